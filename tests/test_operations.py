@@ -1,8 +1,8 @@
-"""The 87 operations: each has a name that exists and a test marked with its number.
+"""Each of the predecessor's 87 storage operations has an equivalent here and a test.
 
-`operations.tsv` lists what callers of the older system could ask of its storage, and what answers it here. A
-test that proves one carries `@pytest.mark.operation(number)`; this one reads the marks from the sources, so
-it holds whichever tests are run.
+`operations.tsv` maps each operation to its equivalent. A test that covers one is marked
+`@pytest.mark.operation(number)`. This file reads the marks from the source files, so it passes whichever
+tests are selected.
 """
 
 import ast

@@ -1,4 +1,4 @@
-"""People choose their own password by a link, which opens that one account once."""
+"""Invitation links: a user sets their own password through a single-use link to their account."""
 
 import csv
 import datetime as dt

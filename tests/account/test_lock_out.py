@@ -1,4 +1,4 @@
-"""An account was stolen: what the thief has, or has made, ends at once and does not come back with its person."""
+"""Locking out a stolen account: its password, logins and keys end at once and stay ended on reactivation."""
 
 import re
 

@@ -1,4 +1,4 @@
-"""Everybody changes their own password, and a browser left open is no way to find it out."""
+"""Changing one's own password, with limits that stop guessing the old one from a signed-in browser."""
 
 import pytest
 from axes.models import AccessAttempt

@@ -1,4 +1,4 @@
-"""With `STAFF_SECOND_FACTOR`, staff without one reach nothing but the way to it."""
+"""`STAFF_SECOND_FACTOR`: staff without a second factor can only set one up or sign out."""
 
 import dataclasses
 

@@ -1,4 +1,4 @@
-"""A second factor is set up, renewed and removed by those who may, and what makes its codes is shown once."""
+"""Setting up, replacing and removing a second factor: who may do it, and that secrets are shown once."""
 
 import base64
 import logging

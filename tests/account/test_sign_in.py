@@ -1,4 +1,4 @@
-"""Somebody with a second factor is signed in by password and code, and by nothing less."""
+"""Signing in with a second factor, which requires both the password and a valid, unused code."""
 
 import datetime as dt
 from concurrent.futures import ThreadPoolExecutor

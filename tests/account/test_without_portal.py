@@ -1,4 +1,4 @@
-"""Signing in where the teachers' pages are switched off."""
+"""Signing in when the teacher portal is disabled."""
 
 import pytest
 from django.contrib import admin

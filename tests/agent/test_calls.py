@@ -1,4 +1,4 @@
-"""How the client calls: patiently, once, and with an exit status that says what came of it."""
+"""The single calls of `gaia-agent`: retries, idempotency, remembered tokens, output and exit statuses."""
 
 from __future__ import annotations
 

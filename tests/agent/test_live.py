@@ -1,4 +1,4 @@
-"""The client against the real site, node and database."""
+"""`gaia-agent` end to end, against a real web process, node and database."""
 
 from __future__ import annotations
 

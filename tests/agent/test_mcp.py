@@ -1,4 +1,4 @@
-"""GAIA's tools as assistants use them: through the protocol's own client, over HTTP and through `gaia-agent mcp`."""
+"""GAIA's MCP tools, called with the protocol's own client over HTTP and through `gaia-agent mcp`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The worker loop and locks, against a server that scripts what happens."""
+"""The worker loop and lock commands of `gaia-agent`, against a scripted stub server."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The admin of coordination and of keys: it shows, asks, and acts through the services."""
+"""The admin pages for coordination and API keys: lists, detail pages, confirmations and actions."""
 
 from __future__ import annotations
 

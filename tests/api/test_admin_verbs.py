@@ -1,4 +1,4 @@
-"""What an operator does in the admin reaches the replicated log."""
+"""Admin actions on sessions, tasks, locks, lessons and the cluster, checked against a real node."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Database work from the event loop, folded."""
+"""Database access from the event loop (`gaia_site.background`): batched calls, cached reads, outages."""
 
 from __future__ import annotations
 

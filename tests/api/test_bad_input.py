@@ -1,4 +1,4 @@
-"""Bad input: the exact error, and nothing half-done."""
+"""Invalid API requests: each gets a precise error and has no partial effect."""
 
 from __future__ import annotations
 

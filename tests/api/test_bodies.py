@@ -1,4 +1,4 @@
-"""Bodies: what is refused before anything looks at its meaning."""
+"""Request body decoding: malformed, oversized or too deeply nested bodies are refused before validation."""
 
 import contextlib
 import gzip

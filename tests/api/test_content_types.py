@@ -1,4 +1,4 @@
-"""The parameters of a Content-Type: web gives them to the record store, and none to Django."""
+"""Content-Type parameters, which the web process passes to the xAPI store but hides from Django."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The coordination calls over real HTTP: the contract, call by call."""
+"""The contract of each coordination endpoint, over real HTTP."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`daphne gaia_site.asgi:application` serves the whole site as well."""
+"""A smoke test that plain `daphne gaia_site.asgi:application` also serves the whole site."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The edge of the API: addresses, methods, credentials, bodies and filters, before any noun has a say."""
+"""Behaviour common to all API endpoints: routing, methods, authentication, bodies, filters and limits."""
 
 import gzip
 import re

@@ -1,4 +1,4 @@
-"""What a request holds on its way through Django, and what it leaves to the next one in its thread."""
+"""Django's request handler: the threads and connections a request holds, and no state leaking to the next."""
 
 from __future__ import annotations
 

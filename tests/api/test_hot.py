@@ -1,4 +1,4 @@
-"""The calls in front of Django keep every promise of the others."""
+"""The hot routes, which bypass Django: they must give the same guarantees as ordinary views."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A short command is answered in front of Django and a long one by its view. No client can tell."""
+"""Equivalence of the hot route, which serves small requests, and the Django view, which serves large ones."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Idempotency-Key: the first answer is the answer, also after a restart and for two at once."""
+"""`Idempotency-Key`: a repeated request gets the first response, even concurrently or after a restart."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keys: issued once, judged by hash, scope and time."""
+"""API keys and session tokens: issuing, scopes, expiry, revocation and caching."""
 
 import asyncio
 from datetime import timedelta

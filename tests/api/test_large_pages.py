@@ -1,4 +1,4 @@
-"""What a list of large tasks costs."""
+"""Listing large tasks: page sizes and the rows read stay bounded."""
 
 import secrets
 

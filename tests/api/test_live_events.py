@@ -1,4 +1,4 @@
-"""Events as they happen: the socket and the stream, complete by their cursor."""
+"""The coordination event WebSocket and stream: access control, and resuming from a cursor without gaps."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A live session and its claims answer to their owner's keys and to admins, though everybody can know their tokens."""
+"""Ownership: only the owner's keys and admins may act on a live session and its claims.
+
+Knowing the tokens is not enough, because they are not secret.
+"""
 
 from __future__ import annotations
 

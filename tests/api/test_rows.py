@@ -1,4 +1,4 @@
-"""Rows in answers: the short way gives what the fields of the schema would."""
+"""The fast path for serializing rows, which must produce the same JSON as the serializer's fields."""
 
 from datetime import datetime
 

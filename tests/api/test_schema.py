@@ -1,4 +1,4 @@
-"""The OpenAPI document: valid, complete, and true of what the site answers."""
+"""The OpenAPI document: it is valid, complete and matches the site's real responses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who may call what: every role at every coordination address, by every verb it has."""
+"""The authorization matrix: every role against every coordination endpoint and method."""
 
 from __future__ import annotations
 

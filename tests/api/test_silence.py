@@ -1,4 +1,4 @@
-"""A PostgreSQL that says nothing is waited for while it works on the statement, and no longer."""
+"""An unresponsive PostgreSQL: a statement is awaited only while the server is still working on it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Statements sent from the event loop, on connections that the pool lends."""
+"""SQL statements run from the event loop on pooled connections: results, cancellation and failures."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Bodies of requests: the short way through a serializer judges as that of Django REST framework does."""
+"""The fast path for validating request bodies, which must agree with Django REST framework's own."""
 
 from __future__ import annotations
 

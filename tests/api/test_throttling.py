@@ -1,4 +1,4 @@
-"""Rate limits: exact for one process, shared by many, never a reason to close."""
+"""Rate limits: exact in one process, shared through Redis, and counted locally while Redis is down."""
 
 from __future__ import annotations
 

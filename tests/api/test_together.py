@@ -1,4 +1,4 @@
-"""Threads that write at the same time share a call, and nobody's failure."""
+"""`Together`, which batches writes from concurrent threads without one bad item failing the others."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Traces as a collector gets them from a real web process."""
+"""The traces that a real web process exports to a collector: their spans, and what they must not contain."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`manage.py verify --against`, beside a system that has work of its own."""
+"""`manage.py verify --against` on a system in use: it leaves other work alone and cleans up its own."""
 
 import asyncio
 from contextlib import closing

@@ -1,4 +1,4 @@
-"""Every page holds the rules of axe-core (WCAG 2.2 AA), light and dark, on a tablet either way up."""
+"""The portal's pages pass axe-core (WCAG 2.2 AA) in light and dark mode and both tablet orientations."""
 
 from __future__ import annotations
 

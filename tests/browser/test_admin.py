@@ -1,4 +1,4 @@
-"""The admin and the API's page in a real browser: their rules of accessibility, and an operator's verbs."""
+"""The admin and the API documentation in a real browser: accessibility, layout and operator actions."""
 
 from __future__ import annotations
 

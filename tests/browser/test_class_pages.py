@@ -1,4 +1,4 @@
-"""Trends, settings, back-tests and profiles in a real browser: rules of accessibility, keyboard, live parts."""
+"""Trends, settings, back-tests and profiles in a real browser: accessibility, keyboard, live updates."""
 
 from __future__ import annotations
 

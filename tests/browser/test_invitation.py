@@ -1,4 +1,4 @@
-"""An invitation from the admin's list to the teacher's first sign-in, each page under the rules of axe-core."""
+"""The invitation flow from the admin to a teacher's first sign-in, with axe-core checks on each page."""
 
 from __future__ import annotations
 

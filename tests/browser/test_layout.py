@@ -1,4 +1,4 @@
-"""What stands in line, and what stands apart, on the two sides of a tablet."""
+"""Alignment and spacing of the portal's pages on a tablet, in both orientations."""
 
 from __future__ import annotations
 

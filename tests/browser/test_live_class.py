@@ -1,4 +1,4 @@
-"""A lesson as a teacher sees it: signals come without a reload, and what is tapped is seen by all."""
+"""The live class page in a real browser: alerts appear without a reload, and co-teachers see each tap."""
 
 from __future__ import annotations
 

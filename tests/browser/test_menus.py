@@ -1,4 +1,4 @@
-"""The menus of the portal behave as menus do: they are seen when opened, and go when something else is meant."""
+"""The portal's menus: visible when opened, and closed by Escape, a tap outside or another menu."""
 
 from __future__ import annotations
 

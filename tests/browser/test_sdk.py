@@ -1,4 +1,4 @@
-"""gaia.js in a real Chromium, in pages of another origin with a strict policy, before the running system."""
+"""The browser SDK gaia.js in Chromium, on cross-origin pages with a strict CSP, against the real system."""
 
 from __future__ import annotations
 

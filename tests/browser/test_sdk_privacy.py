@@ -1,4 +1,4 @@
-"""What a pupil types, pastes, drops or is called is not in a request of gaia.js, a stored byte, a stream or a log."""
+"""Privacy of gaia.js: a student's name and typed, pasted or dropped text reach no request, store or log."""
 
 from __future__ import annotations
 

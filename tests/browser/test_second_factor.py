@@ -1,4 +1,4 @@
-"""A second factor from the menu to the next sign-in, each page under the rules of axe-core."""
+"""Setting up a second factor and signing in with it in a browser, with axe-core checks on each page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What tablets and their Safari do otherwise, played in Chromium: they sleep, are touched, keep pages, are old."""
+"""Tablet and Safari behaviour, emulated in Chromium: sleep, touch, cached pages and old browsers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tasks are handed out no faster than the rows are written, and nothing else waits for that."""
+"""Backpressure: new work is throttled when the projection lags, while other commands are not delayed."""
 
 import asyncio
 import time

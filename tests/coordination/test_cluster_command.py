@@ -1,4 +1,4 @@
-"""`manage.py cluster` against real nodes and their files."""
+"""`manage.py cluster` against real nodes and their files: status, members, backup, restore, inspection."""
 
 import dataclasses
 import errno

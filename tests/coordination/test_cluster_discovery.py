@@ -1,4 +1,4 @@
-"""Members found by DNS, asked of a name server of our own on loopback."""
+"""Discovery of cluster members through DNS, against a stub name server on loopback."""
 
 import socket
 import threading

@@ -1,4 +1,4 @@
-"""Three real nodes over a PostgreSQL of their own, while parts of it are killed, paused, stopped and wiped."""
+"""Three real nodes and a private PostgreSQL, with processes killed, paused, stopped and wiped."""
 
 import os
 import shutil

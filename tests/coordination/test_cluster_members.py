@@ -1,4 +1,4 @@
-"""Members that come and go while three real nodes run, by the command and by the services."""
+"""Adding and removing members of a real three-node cluster, by the command and through the services."""
 
 import re
 import urllib.request

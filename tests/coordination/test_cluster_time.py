@@ -1,4 +1,4 @@
-"""Time belongs to the leader's monotonic clock: neither a stopped leader nor a wall clock that jumps ends a lease."""
+"""Leases follow the leader's monotonic clock: neither a paused leader nor a wall-clock jump expires one."""
 
 import os
 import signal

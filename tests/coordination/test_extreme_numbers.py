@@ -1,6 +1,7 @@
-"""No number that an entry can carry stops a member or the projection: either would fail again at every start.
+"""Extreme numbers in commands must not crash a member or the projection.
 
-The golden logs have every command, so a new one is tried here as well.
+Such a crash would recur on every restart. The commands come from the golden logs, which contain every command
+type, so new types are covered automatically.
 """
 
 from collections.abc import Iterator

@@ -1,4 +1,4 @@
-"""Members compare their states while they run: equal ones never differ, and one of its own is named."""
+"""State fingerprints, which running members compare to detect and name a member that has diverged."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""A node on a real file system without room: what callers, probes and readers are told, and that it goes on."""
+"""A node on a real full file system: what callers, probes and readers see, and how it recovers."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A node that hangs is left by the clients within a moment, whichever it is, and nothing is done twice."""
+"""Client failover: calls quickly leave a node that hangs, and no command is applied twice."""
 
 import asyncio
 import os

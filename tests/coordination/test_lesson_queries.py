@@ -1,4 +1,4 @@
-"""Questions about lessons, locks and affinities."""
+"""Database queries and constraints for lessons, locks and affinities."""
 
 import uuid
 

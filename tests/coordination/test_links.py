@@ -1,4 +1,4 @@
-"""The kept connections to a node: reused while good, ended when in doubt, and honest about what may have happened."""
+"""Keep-alive connections to a node: when they are reused or closed, and when an outcome is unknown."""
 
 from __future__ import annotations
 

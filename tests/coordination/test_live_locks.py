@@ -1,4 +1,4 @@
-"""Locks, lessons and affinities through the services, over a real node and a real database."""
+"""The services for locks, lessons and affinities, against a real node and database."""
 
 import uuid
 from datetime import UTC, datetime, timedelta

@@ -1,4 +1,4 @@
-"""Sessions through the services, over a real node and a real database."""
+"""The services for sessions, against a real node and database."""
 
 import secrets
 import uuid

@@ -1,4 +1,4 @@
-"""Tasks through the services, over a real node and a real database."""
+"""The services for tasks, against a real node and database."""
 
 import dataclasses
 import time

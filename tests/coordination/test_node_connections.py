@@ -1,4 +1,4 @@
-"""A node has more duties than DATABASE_POOL_MAX may allow connections, and more callers than it was given files."""
+"""A node's resource limits: more background jobs than DATABASE_POOL_MAX, and the open-file limit."""
 
 import resource
 from functools import partial

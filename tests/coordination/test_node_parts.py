@@ -1,4 +1,4 @@
-"""Parts of a node, each by itself: signatures, folding, waiting, duties, membership, the client's retries."""
+"""Unit tests of a node's parts: signatures, batching, waiting, background jobs, members, client retries."""
 
 import asyncio
 import dataclasses

@@ -1,4 +1,4 @@
-"""The node's own HTTP: what a client may rely on, and what a stranger cannot do."""
+"""The node's HTTP server: keep-alive, pipelining, backpressure and limits on unauthenticated clients."""
 
 import asyncio
 import gc

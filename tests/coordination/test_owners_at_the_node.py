@@ -1,4 +1,4 @@
-"""What a node proposes for an owner, over the real machine with a member that may lag."""
+"""Ownership checks in a node before it proposes a command, including when its replica lags."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""The projection's pace: at once while little happens, in larger transactions under load, and never standing still."""
+"""Pacing of the projection: immediate writes when idle, larger batches under load, and bounded pauses."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Whatever an event holds reaches PostgreSQL as it is."""
+"""Encoding of the arrays and JSON in events, which must reach PostgreSQL unchanged."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Events become rows exactly once, and the rows are those of the state the events made."""
+"""The projection: each event is written exactly once, and the rows match the state machine's state."""
 
 import random
 import threading

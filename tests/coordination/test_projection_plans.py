@@ -1,4 +1,4 @@
-"""What is done in the projection's turn reads no more than it is about, whatever the statistics say."""
+"""Query plans of the projection: it reads only the relevant rows, even with misleading table statistics."""
 
 import uuid
 

@@ -1,4 +1,4 @@
-"""Hints for listeners, and what goes through the broker."""
+"""Wake-up hints for event listeners: behaviour while the broker is down and when a client disconnects."""
 
 import asyncio
 

@@ -1,4 +1,4 @@
-"""What is over goes when its time is over, and takes nothing along that somebody still needs."""
+"""Retention of coordination rows: old ones are deleted on time, unless something still needs them."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""While the nodes cannot write the rows and web can, nothing that is over or deleted runs again."""
+"""A stalled projection: stale rows must not cause a finished or deleted task to run again."""
 
 import uuid
 from types import SimpleNamespace

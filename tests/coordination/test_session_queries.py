@@ -1,4 +1,4 @@
-"""Questions about sessions."""
+"""Database queries for sessions."""
 
 import uuid
 from datetime import timedelta

@@ -1,4 +1,4 @@
-"""Questions about tasks."""
+"""Database queries, indexes and constraints for tasks."""
 
 import uuid
 

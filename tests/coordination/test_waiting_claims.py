@@ -1,4 +1,7 @@
-"""Claims that wait in a node: who is asked again and when, over the real machine with a log that applies at once."""
+"""Long-polling claims in a node: which waiting claim is retried, and when.
+
+The tests use the real state machine with a log that applies commands immediately.
+"""
 
 import asyncio
 import gc

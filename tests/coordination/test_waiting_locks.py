@@ -1,4 +1,4 @@
-"""Requests that wait for a lock in a node, over the real machine with a log that applies at once."""
+"""Lock requests that wait in a node, using the real state machine and a log that applies immediately."""
 
 import asyncio
 

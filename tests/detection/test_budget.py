@@ -1,4 +1,4 @@
-"""What interrupts a teacher, and why the rest waits in the list."""
+"""The interruption budget: which alerts interrupt a teacher, and why the others only appear in the list."""
 
 from datetime import UTC, datetime
 

@@ -1,4 +1,4 @@
-"""The fold of a classroom: order, lateness, class cards, rebuilding, snapshots."""
+"""Detection for a whole classroom: ordering, late observations, class cards, rebuilding and snapshots."""
 
 import random
 import sys

@@ -1,4 +1,4 @@
-"""Each detector alone: what makes it speak, what does not, and what makes it stop."""
+"""Each detector in isolation: what raises its signal, what does not, and what clears it."""
 
 import pytest
 

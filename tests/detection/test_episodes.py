@@ -1,4 +1,4 @@
-"""From signals to episodes: hold, hysteresis, cooldown, severity by persistence, and what closes one."""
+"""How signals become episodes: hold time, hysteresis, cooldown, escalation and closing."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Attempt sequences: reading them, the scores of evaluate_detectors, and the area under the curve."""
+"""`evaluate_detectors`: reading attempt sequences, scoring them and computing the area under the curve."""
 
 import csv
 import gzip

@@ -1,4 +1,4 @@
-"""Why a pupil is, or is not, on the teacher's screen at a moment."""
+"""The explanation of why a student is or is not on the teacher's screen at a given moment."""
 
 from tests.detection.lesson import START_MS, Pupil, run
 from usability.detection.budget import Controls

@@ -1,4 +1,4 @@
-"""What was wrong in the engine whose names we keep. Each test is one of its defects, and that we do not have it."""
+"""Defects of the predecessor's detection engine. Each test shows that one of them is absent here."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""A class that stops together: the bell, a teacher who explains, a network that is down."""
+"""Lulls: a whole class pausing for the bell, an explanation or an outage is not reported as idle students."""
 
 from unittest.mock import Mock
 

@@ -1,4 +1,4 @@
-"""A stored metric becomes an observation."""
+"""Conversion of a stored metric into an observation."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Rules about pace, hints left alone, clicks that lead nowhere, ratings and good news, each alone."""
+"""The detectors for pace, unused hints, ineffective clicks, ratings and good news, each in isolation."""
 
 import random
 

@@ -1,4 +1,4 @@
-"""Profiles: what is accepted, what is refused and with which words, and that nothing is lost on the way."""
+"""Detector profiles: validation, error messages and the round trip through storage."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Practice of skills, what a class finds hard, and the chance that a skill is not mastered in ten tries."""
+"""Skill practice, class norms and the predicted probability of not mastering a skill in ten attempts."""
 
 from itertools import product
 from math import exp, log

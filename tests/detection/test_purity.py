@@ -1,4 +1,4 @@
-"""Detection is pure: no clock, no chance, no I/O; its words speak of behaviour."""
+"""Detection uses no clock, randomness or I/O, and its texts describe behaviour rather than feelings."""
 
 import ast
 import re

@@ -1,4 +1,4 @@
-"""A pupil's metrics come by several ways at once: from the page, from the app's server, from another tab."""
+"""Detection when one student's metrics arrive from several sources: the page, the app's server, other tabs."""
 
 import pytest
 from hypothesis import given, settings

@@ -1,4 +1,4 @@
-"""The simulated class: repeatable, within the measured quantiles, acceptable to the API, and found out."""
+"""The class simulator: repeatable, within measured quantiles, valid for the API, and its struggles detected."""
 
 import json
 from collections import Counter, defaultdict

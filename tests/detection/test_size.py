@@ -1,4 +1,4 @@
-"""What a class takes in a worker's memory, and that keeping it small changes nothing."""
+"""The memory that a class's state takes in a worker, and that its compact encoding loses nothing."""
 
 import gc
 import tracemalloc

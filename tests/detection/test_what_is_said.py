@@ -1,4 +1,4 @@
-"""What a card says can be checked against what the pupil did."""
+"""The text of a card names an item or skill only when the student's observations support it."""
 
 import pytest
 from hypothesis import given

@@ -1,4 +1,4 @@
-"""Moments and arrays of JSON take a quicker way than Django's, and arrive the same."""
+"""The fast database adapters for timestamps and JSON arrays, which must give the same values as Django's."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Who is let in to Django when more ask than it can answer."""
+"""Admission control in front of Django: fairness between callers and bounded queues under overload."""
 
 import asyncio
 import weakref

@@ -1,4 +1,7 @@
-"""An option that is empty, as from a variable that a script has not set, is not one that was left out. Help is printed."""
+"""Management command arguments: the help prints, and an empty option is not treated as an omitted one.
+
+An empty option typically comes from an unset variable in a script.
+"""
 
 from __future__ import annotations
 

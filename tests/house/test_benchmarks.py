@@ -1,4 +1,4 @@
-"""Benchmarks are started by hand, long after what they import was changed."""
+"""A check that every benchmark still imports. They are run only by hand, so breakage would go unnoticed."""
 
 from __future__ import annotations
 

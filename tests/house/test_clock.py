@@ -1,4 +1,4 @@
-"""A clock that leaps is believed once it has held for a day."""
+"""The wall-clock sanity check: a large jump is trusted only after it has persisted for a day."""
 
 import datetime as dt
 

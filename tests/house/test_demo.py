@@ -1,4 +1,4 @@
-"""The demonstration: its people and keys, its errands, and that it comes through the public API."""
+"""The demo: its users and keys, the tasks its agents run ("errands") and its simulated class traffic."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The weeks before the demonstration: they fill the trends, once, and today's lesson does not notice."""
+"""The demo's generated history: it fills the trends once and does not affect today's lesson."""
 
 from __future__ import annotations
 

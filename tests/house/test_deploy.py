@@ -1,4 +1,4 @@
-"""What lies in deploy/ fits the code: its settings load, its commands exist, its queries ask for what is counted."""
+"""The files in deploy/ match the code: their settings load, and their commands and metrics exist."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Every command of the README and of docs/ works when pasted, in the order in which it stands there."""
+"""The README and docs/: commands work when pasted in order, links resolve, and settings are documented."""
 
 from __future__ import annotations
 

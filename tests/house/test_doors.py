@@ -1,4 +1,4 @@
-"""The rooms of the house and who may open which door, read from the imports of every module."""
+"""Architecture rules: the imports allowed between layers ("doors"), pure packages, and who may write rows."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A web process that is asked to end answers whom it began to answer."""
+"""Graceful shutdown of the web process: requests in progress are completed before it exits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The embedded servers: in awkward folders, as every kind of account, after every kind of end."""
+"""The embedded PostgreSQL and Redis: awkward paths, different accounts and recovery from unclean exits."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Settings from the environment: every variable, its default, and the sentence that refuses a wrong value."""
+"""Settings from the environment: every variable, its default and the error message for an invalid value."""
 
 from __future__ import annotations
 

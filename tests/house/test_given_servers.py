@@ -1,4 +1,4 @@
-"""PostgreSQL and Redis as somebody else has set them up."""
+"""External PostgreSQL and Redis servers with unusual settings, standbys and restricted permissions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Health, readiness and what the processes tell about themselves."""
+"""Health and readiness probes, Prometheus metrics and the logging of failures."""
 
 from __future__ import annotations
 

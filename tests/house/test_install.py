@@ -1,4 +1,4 @@
-"""`.ci/venv`, with which every `make` begins, on every Python supported and after an end at a bad moment."""
+"""`.ci/venv`, which every `make` runs first: supported Python versions and interrupted installs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Migrations on a database of their own."""
+"""Recovery from an interrupted non-atomic migration, on a separate database."""
 
 from __future__ import annotations
 

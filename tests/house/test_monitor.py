@@ -1,4 +1,4 @@
-"""A process's private address: its metrics, and a probe that fails while a loop hangs."""
+"""A process's private monitoring port: its metrics, and a probe that fails while a loop hangs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The supervisor: one log, restarts with back-off, an orderly end. Its children here are small shell commands."""
+"""The supervisor, with small shell commands as children: merged log, restart backoff, orderly shutdown."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`manage.py up` as people use it: started from nothing, killed, started again, stopped, several side by side."""
+"""`manage.py up` end to end: first start, kills, restarts, shutdown and several systems side by side."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the web process bears from clients: slow ones, large ones, and such that say one thing and do another."""
+"""The web server's handling of slow, oversized and misbehaving HTTP and WebSocket clients."""
 
 from __future__ import annotations
 

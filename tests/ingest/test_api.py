@@ -1,4 +1,4 @@
-"""The usability calls that Django serves, from outside: who may ask, what comes back, what is left behind."""
+"""The usability endpoints that Django serves: authorization, responses and stored effects."""
 
 from __future__ import annotations
 

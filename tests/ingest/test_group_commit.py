@@ -1,4 +1,4 @@
-"""The buffer on the real database: durable before acknowledged, each batch once, bounded in bytes and time."""
+"""Group commit on a real database: durable before acknowledged, each batch once, bounded bytes and time."""
 
 from __future__ import annotations
 

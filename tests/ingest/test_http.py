@@ -1,4 +1,4 @@
-"""Taking metrics in as education apps meet it: a real daphne, real HTTP."""
+"""Metric ingest as education apps see it, over HTTP against a real web process."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an app's page may do with the credential it holds: over real HTTP, with a token and with a write-only key."""
+"""What an app's web page may do with a session token or a write-only key, over real HTTP."""
 
 from __future__ import annotations
 

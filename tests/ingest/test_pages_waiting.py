@@ -1,4 +1,4 @@
-"""Which batches of pupils' pages wait, and who does not wait for them."""
+"""Scheduling of batches from students' pages: which ones are delayed, and that help requests are not."""
 
 from __future__ import annotations
 

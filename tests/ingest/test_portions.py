@@ -1,4 +1,4 @@
-"""What one pupil's token may send in ten seconds: all that gaia.js does, and no flood."""
+"""The ten-second quota of a student's token, which allows all that gaia.js sends but stops a flood."""
 
 from __future__ import annotations
 

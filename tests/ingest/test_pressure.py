@@ -1,4 +1,4 @@
-"""The running system with two web processes: its database stands still, and parts of it are killed, under traffic."""
+"""Ingest under traffic with two web processes, while the database freezes or processes are killed."""
 
 from __future__ import annotations
 

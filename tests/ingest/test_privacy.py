@@ -1,9 +1,8 @@
-"""Typed text never enters: a secret, put wherever a client could put it, is in no stored byte, no line of a log,
-no entry of a stream and no label of a metric.
+"""Typed text never reaches storage, logs, streams or metric labels, wherever a client puts it.
 
-Text is told from an id by its shape alone. So the proof has two halves: what is no id is nowhere, and what has
-the shape of an id is where that id belongs and nowhere else. `feedback_text` of a rating is for text, as is what
-a learning record store keeps under /xapi/; both are looked at apart.
+Text can be told from an id only by its shape, so the tests show two things. A value that is not shaped like
+an id is kept nowhere, and a value that is shaped like one is kept only where that id belongs. A rating's
+`feedback_text` and the xAPI record store are meant to hold text, and are tested separately.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""No door takes a pseudonym that an address cannot spell: `7b/../ada` would lead to Ada."""
+"""Every entry point refuses pseudonyms that are unsafe in a URL: `7b/../ada` would lead to Ada's page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Recordings played through the ingest and imported: rows, intervals, repeats, and what detection makes of them."""
+"""Replaying and importing recorded data: the rows, their timing, repeated runs and what detection finds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The tables by themselves: days, constraints, what SQL users see, what the key order costs."""
+"""The usability tables: daily partitions, hypertables, constraints, SQL views and the cost of lookups."""
 
 from __future__ import annotations
 

@@ -1,3 +1,5 @@
+"""`Ingest` on a real database: stored rows, duplicate batches, idempotency keys, help requests, rosters."""
+
 from __future__ import annotations
 
 import asyncio

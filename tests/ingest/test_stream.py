@@ -1,4 +1,4 @@
-"""What detection gets: the same rows by the stream and from the table, and gaps that show."""
+"""The Redis stream that feeds detection: it carries the same rows as the table, and gaps are detectable."""
 
 from __future__ import annotations
 

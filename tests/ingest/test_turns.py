@@ -1,4 +1,4 @@
-"""Long work in the event loop leaves room for everybody else between its pieces."""
+"""`Turns`, which lets the event loop run other work between the pieces of a long job."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""When an empty directory founds, when it joins, and what it must hold before it counts again."""
+"""Admission of a member with an empty directory: whether it founds or joins, and when it may vote again."""
 
 from functools import partial
 

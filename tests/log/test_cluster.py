@@ -1,4 +1,4 @@
-"""Three real processes: killed, stopped, wiped and restarted under traffic; nothing acknowledged is lost."""
+"""Three real Raft processes lose no acknowledged write when killed, paused, wiped or restarted under load."""
 
 import shutil
 import signal

@@ -1,4 +1,4 @@
-"""Whose votes and answers count, and for what."""
+"""Quorum rules: whose votes and acknowledgements count in elections, commits and membership changes."""
 
 from functools import partial
 

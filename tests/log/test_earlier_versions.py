@@ -1,4 +1,4 @@
-"""Data directories of other versions: an earlier one's are taken over as they stood, a newer one's are refused."""
+"""Data directory compatibility: those of earlier versions load, and those of newer versions are refused."""
 
 import shutil
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""How a cluster begins and how a directory finds the one it belongs to, with real members on loopback."""
+"""Founding, joining and resizing a cluster, with real members on loopback."""
 
 from collections.abc import Iterator
 from pathlib import Path

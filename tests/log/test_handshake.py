@@ -1,4 +1,4 @@
-"""Nobody is heard before both sides have proved that they hold the secret, and nothing sealed can be used twice."""
+"""The peer handshake: both sides prove that they know the secret, and frames cannot be replayed."""
 
 import struct
 

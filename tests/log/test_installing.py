@@ -1,4 +1,4 @@
-"""Snapshots in a running member: when one is due, what a leader sends, and what the receiver keeps of its own."""
+"""Snapshots in a running member: when they are taken, how they are sent, and what the receiver keeps."""
 
 from dataclasses import replace
 from functools import partial

@@ -1,4 +1,4 @@
-"""The journal keeps every synced record through cuts at any byte, and refuses bytes that have changed."""
+"""The journal: synced records survive truncation at any byte, and corruption is detected."""
 
 import errno
 import itertools

@@ -1,4 +1,4 @@
-"""A cluster of one, with its thread and a real disk: the embedded default."""
+"""A single-member cluster, the embedded default, with its real thread and disk."""
 
 import errno
 import threading

@@ -1,4 +1,4 @@
-"""What our overrides were written against, and what must never come back."""
+"""The pysyncobj source is the one our overrides were written for, and pickle stays unreachable."""
 
 import ast
 import hashlib

@@ -1,4 +1,4 @@
-"""A linearizable read is answered when a majority has confirmed its leader since, and not before."""
+"""Linearizable reads, which are answered only after a majority has confirmed the leader anew."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""What a replica does with messages it must not act on: nonsense, other clusters, old chunks, the unadmitted."""
+"""Messages that a replica must not act on: malformed, stale, from other clusters or unadmitted members."""
 
 import random
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A full disk: the member steps down, refuses with a reason, can be read, and goes on by itself when there is room."""
+"""A full disk: the member steps down, refuses writes with a reason, stays readable and recovers by itself."""
 
 from __future__ import annotations
 

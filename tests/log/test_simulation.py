@@ -1,9 +1,11 @@
-"""Real replicas under faults drawn from a seed, told step by step, and with one promise broken at a time.
+"""The simulated cluster under random faults, scripted scenarios and deliberate bugs (mutations).
 
-Every run plays 300 seeds that nobody has seen before, drawn from the run's id, or from the date without pytest-xdist;
-GAIA_SIMULATION_SEEDS=0-9999 plays those. A failing seed is named and plays again exactly: put it among
-SEEDS_THAT_FAILED when it is mended. In odd seeds members come and go. Every tenth seed tells another history as well, in
-which the members coordinate sessions, tasks and locks, and the disks are full, slow, or write in the wrong place.
+Every run plays 300 new seeds, derived from the run's id, or from the date without pytest-xdist. Set
+GAIA_SIMULATION_SEEDS=0-9999 to choose a range instead. A failing seed is reported and replays exactly; add it
+to SEEDS_THAT_FAILED once the bug is fixed.
+
+Odd seeds include membership changes. Every tenth seed also runs a second history with the real coordination
+state machine, on disks that are full, slow or write to the wrong place.
 """
 
 import datetime as dt

@@ -1,4 +1,4 @@
-"""A snapshot comes back as it was, or is refused; a damaged newest one falls back to the one before."""
+"""Snapshot files: the round trip, detection of corruption, and fallback to the previous snapshot."""
 
 import itertools
 import random

@@ -1,4 +1,4 @@
-"""Links over real sockets: who gets in, what is refused before it is read, and that order holds across connections."""
+"""The peer transport over real sockets: authentication, limits and message order across connections."""
 
 import os
 import pickle

@@ -1,4 +1,4 @@
-"""One turn of a member: what leaves before what, and what may wait for the next."""
+"""One iteration of a member's loop: the order of sending, syncing and applying, and what may be deferred."""
 
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,7 @@
-"""Each way in which pysyncobj alone, or the implementation this system succeeds, fails: the tests that hold it off.
+"""Known weaknesses of plain pysyncobj and of the predecessor system, and the tests that guard against them.
 
-The tables say in words what goes wrong there and name what would fail if it went wrong here. This test only checks that
-what is named exists; `docs/consensus.md` prints the first table.
+The tables describe each failure and name what would fail if it occurred here. This file checks only that the
+named tests exist and that `docs/consensus.md` lists the weaknesses of the first table.
 """
 
 import ast

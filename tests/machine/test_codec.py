@@ -1,4 +1,4 @@
-"""The encoding is fixed: old logs replay, and a field or command a later version adds does no harm."""
+"""Stability of the encoding: old logs replay, and fields or commands from later versions do no harm."""
 
 from __future__ import annotations
 

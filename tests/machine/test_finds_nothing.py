@@ -1,4 +1,4 @@
-"""A waiting claim stays out of the log while `finds_nothing` says so: it must say what the claim would answer."""
+"""`finds_nothing` must predict an empty claim correctly, since it keeps waiting claims out of the log."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Long histories, weighted towards work that gets done: thousands of steps from one seed each."""
+"""The invariants hold through seeded histories of thousands of steps, weighted towards completing work."""
 
 from __future__ import annotations
 

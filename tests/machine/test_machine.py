@@ -1,4 +1,4 @@
-"""The machine's contract with the log: total, deterministic, exactly once, restorable."""
+"""The state machine's contract: it handles any input, is deterministic, deduplicates and restores exactly."""
 
 from __future__ import annotations
 

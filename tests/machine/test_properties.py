@@ -1,4 +1,4 @@
-"""Random histories: whatever is wished, in whatever order, the rules of the machine hold after every step."""
+"""Property tests: the state machine's invariants hold after every step of a random command sequence."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The ring keeps its events encoded, and is to its readers what a bounded deque would be."""
+"""The event ring, which stores events encoded but must behave like a bounded deque."""
 
 from __future__ import annotations
 

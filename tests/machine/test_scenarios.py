@@ -1,4 +1,4 @@
-"""The stories of `scenarios/*.txt` go as they are told."""
+"""The text scenarios in `scenarios/*.txt` produce their recorded output (see `story.py`)."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Hard filters come first, each with its reason; then the score; then ties by load and name."""
+"""Matching tasks to sessions: hard filters with their reasons, then scores, then ties by load and name."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a teacher taps on a card, as a browser without script and as htmx."""
+"""A teacher's actions on an alert card and their undo, both without JavaScript and through htmx."""
 
 import re
 from datetime import timedelta

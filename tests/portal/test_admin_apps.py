@@ -1,4 +1,4 @@
-"""The pages on which those who make an app find what it did wrong."""
+"""The admin's app health pages, which show an app's developers what was refused and how to fix it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Back-tests and profiles in the admin: asked for, run, shown, kept; wrong input told at its field."""
+"""Back-tests and detector profiles in the admin: requesting, viewing, saving and form errors."""
 
 from __future__ import annotations
 

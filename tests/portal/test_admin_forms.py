@@ -1,4 +1,4 @@
-"""Forms of the admin with rows of others in them: more rows cost no more queries, and are saved as before."""
+"""Admin forms: query counts independent of related rows, validation and concurrent edits."""
 
 from __future__ import annotations
 

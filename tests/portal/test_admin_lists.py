@@ -1,4 +1,4 @@
-"""Every list of the admin: it opens, its name is a word, and twice the rows cost no more queries."""
+"""Every admin list page: it renders, has a readable name and makes a bounded number of queries."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Where things lie on the portal's charts, and how they are said in words."""
+"""The geometry of the portal's charts, and their text descriptions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Trends, settings and exports of a class: what they show, what they save, and that they are nobody else's."""
+"""A class's trends, settings and export pages: content, saving and access control."""
 
 from __future__ import annotations
 

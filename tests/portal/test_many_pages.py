@@ -1,4 +1,4 @@
-"""Many open pages: their pictures are drawn in turn, and what has not changed is not drawn again."""
+"""Many open live pages: rendering is scheduled fairly, and unchanged parts are not rendered again."""
 
 import asyncio
 import datetime as dt

@@ -1,4 +1,4 @@
-"""Every page of the portal renders, and is the caller's own."""
+"""The portal's pages: each renders correctly and shows only the signed-in teacher's own classes."""
 
 import datetime as dt
 import json

@@ -1,6 +1,6 @@
-"""Two teachers tap about one pupil on pages of any age, and each tap may be sent again at any later time.
+"""Two teachers act on one student from arbitrarily stale pages, and any request may be resent later.
 
-They know nothing but the forms that the portal has drawn for them.
+They submit only forms that the portal rendered for them.
 """
 
 import datetime as dt

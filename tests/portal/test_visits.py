@@ -1,4 +1,4 @@
-"""Help that works ends its signal while the teacher is still at the desk. It can be noted all the same."""
+"""A teacher's visit can still be recorded when the help ends the signal before the teacher notes it."""
 
 import datetime as dt
 import re

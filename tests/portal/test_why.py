@@ -1,4 +1,4 @@
-"""Why no alert at 10:42? The section of the pupil's page that answers it, without a script."""
+"""The "Why no alert at 10:42?" section of a student's page, which works without JavaScript."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a teacher does with an alert: every step, its undo, and what a second tap or a co-teacher changes."""
+"""A teacher's actions on an alert: each state change, its undo, repeated taps and co-teachers."""
 
 from __future__ import annotations
 

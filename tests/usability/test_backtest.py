@@ -1,4 +1,4 @@
-"""Back-tests: stored metrics once more through the fold of production, with other parameters."""
+"""Back-tests, which replay stored metrics through production detection with different parameters."""
 
 from __future__ import annotations
 

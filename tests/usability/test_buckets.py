@@ -1,4 +1,4 @@
-"""Stretches of time are the same on a hypertable and without one."""
+"""Time buckets, which must be the same on a TimescaleDB hypertable and on a plain table."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The classroom socket behind the real ASGI application: who may look on, and that nothing is lost or doubled."""
+"""The classroom WebSocket in the real ASGI application: access control, and no lost or duplicate alerts."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clicks that lead nowhere speak of the app: the app's health counts them by place."""
+"""Ineffective clicks point to a problem in the app, so the app's health counts them by location."""
 
 from __future__ import annotations
 

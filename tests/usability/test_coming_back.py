@@ -1,4 +1,4 @@
-"""An alert that has come back is new again, and what was done about it before still counts."""
+"""A reopened alert is shown as new again, while the help given earlier still counts."""
 
 import datetime as dt
 

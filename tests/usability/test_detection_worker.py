@@ -1,4 +1,4 @@
-"""The worker, stepped by hand: from stored metrics to events and alerts, and what a crash changes (nothing)."""
+"""The detection worker, stepped manually: from stored metrics to events and alerts, and crash recovery."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What workers do besides detecting: each duty in its turn, by one worker, safe to repeat."""
+"""The workers' periodic maintenance jobs ("duties"): each runs when due, on one worker, and is idempotent."""
 
 from __future__ import annotations
 

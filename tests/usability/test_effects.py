@@ -1,4 +1,4 @@
-"""Effects of help: what came before and after, beside moments of the same kind in which nobody helped."""
+"""Measuring the effect of help: before and after, compared with similar moments in which nobody helped."""
 
 from __future__ import annotations
 

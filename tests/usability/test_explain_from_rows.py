@@ -1,4 +1,4 @@
-"""Why a pupil was not alerted about, from what is stored: every reason, and what can no longer be known."""
+"""Explaining from stored rows why a student caused no alert: each reason, and what is no longer known."""
 
 from __future__ import annotations
 

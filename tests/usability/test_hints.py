@@ -1,4 +1,4 @@
-"""Hints to the sockets of a classroom: worth sending, never worth waiting for."""
+"""Best-effort wake-up hints to classroom sockets: a slow or absent broker must not hold up the sender."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A card through its lesson, with a worker: what brings it back, what ends it, and what may interrupt."""
+"""A card's life cycle with a real worker: what reopens it, what ends it, and when it may interrupt."""
 
 import datetime as dt
 

@@ -1,6 +1,6 @@
-"""The whole way with real processes: an app posts metrics, a worker detects, a teacher's socket tells.
+"""End to end with real processes: an app posts metrics, a worker detects, and a teacher's socket alerts.
 
-Daphne and the workers run as in production, on the tests' own database and Redis.
+The web process and the workers run as in production, on the tests' database and Redis.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lists of a school year: a page of one is read from an index, wherever it begins and however it is ordered."""
+"""Paging through a school year of rows: every page is read from an index, in any order and at any depth."""
 
 import pytest
 from django.db import connection

@@ -1,4 +1,4 @@
-"""Workers, teachers and an erasure that want the same rows in the same moment."""
+"""Races between workers, teachers and an erasure that write the same rows at the same time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Metrics counted by hour: whatever comes in whatever order, what is read from hours is what the rows say."""
+"""Hourly metric rollups, which must agree with the raw rows despite late data, crashes and imports."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A pupil whose hand is up is moved to another class: the card leaves the old page, and the new teacher has to see it."""
+"""A student with an open help request changes class: the card must move to the new teacher's page."""
 
 from __future__ import annotations
 

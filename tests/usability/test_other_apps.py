@@ -1,4 +1,4 @@
-"""What teachers read of lessons that are not the simulator's: other apps, other ids, other sizes of class."""
+"""Teachers' views of lessons unlike the simulator's: other apps, other ids and other class sizes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is asked again and again reads no more than it is about, whatever the statistics say."""
+"""Query plans of frequently polled queries: they read only the relevant rows, whatever the statistics say."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Sockets are woken for what a teacher must see at once. New words on a card wait for their next poll."""
+"""Only urgent changes to a card wake the sockets. A mere change of wording waits for their next poll."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One pupil's data, handed out as a whole and erased for good, by the command and in the admin."""
+"""Export and permanent erasure of one student's data, by the command and in the admin."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Most classes of a city have no lesson at any one time: they cost a worker little, and lose nothing by that."""
+"""Idle classes, the majority at any time, cost a worker little and are still judged correctly later."""
 
 from __future__ import annotations
 

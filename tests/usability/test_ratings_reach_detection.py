@@ -1,4 +1,4 @@
-"""A rating is an observation too: from the call of an app to the evidence of the pupil's open episode."""
+"""Ratings as observations: from the app's API call to the evidence of the student's open episode."""
 
 from __future__ import annotations
 

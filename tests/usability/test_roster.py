@@ -1,4 +1,4 @@
-"""Rosters as OneRoster 1.2 CSV: what is read, what is refused and where, what changes and what never does."""
+"""Roster import from OneRoster 1.2 CSV: parsing, error reports, and what an import may and may not change."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""A school's information system changes and exports; after each import the database is held against its truth.
+"""A model-based test of roster imports against a simulated school information system.
 
-The database never has more than the truth. It has less only by a `Limit` that docs/rosters.md states.
-To search further, raise `max_examples` and drop `derandomize`.
+The model changes and exports at random, and the database is compared with it after each import. The database
+never contains more than the model, and less only through a `Limit` that docs/rosters.md documents. To search
+further, raise `max_examples` and drop `derandomize`.
 """
 
 from __future__ import annotations

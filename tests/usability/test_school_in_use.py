@@ -1,4 +1,4 @@
-"""Stored profiles and lessons are asked for every second. They cost a worker little, and it misses no change by that."""
+"""A worker's caches of profiles and lessons, which are needed every second: cheap, yet missing no change."""
 
 from __future__ import annotations
 

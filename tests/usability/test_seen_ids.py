@@ -1,4 +1,4 @@
-"""What a worker remembers against repeats: every id exactly, in little memory, for as long as it is asked to."""
+"""The worker's set of seen ids for deduplication: exact, compact, and kept for the requested time."""
 
 import datetime as dt
 import random

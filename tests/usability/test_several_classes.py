@@ -1,4 +1,4 @@
-"""A pupil has several classes and one app for all of them: what is done counts in the lesson in which the pupil sits."""
+"""A student in several classes that share an app: activity counts for the lesson the student is attending."""
 
 from __future__ import annotations
 

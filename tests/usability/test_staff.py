@@ -1,4 +1,4 @@
-"""Staff status opens the admin, and permissions its pages. Portal and API are opened by one permission more."""
+"""Staff permissions: each admin page needs its own, and the portal and API need an additional one."""
 
 from __future__ import annotations
 

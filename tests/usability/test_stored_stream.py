@@ -1,4 +1,7 @@
-"""What a worker reads: the stream while it is there, the rows always, each row once. On a Redis of its own."""
+"""A worker's input: from the stream when possible, from the table otherwise, and each row exactly once.
+
+These tests use a private Redis.
+"""
 
 from __future__ import annotations
 

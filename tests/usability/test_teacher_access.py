@@ -1,4 +1,4 @@
-"""Who sees what: Alice and Bob teach 7B, Charlie teaches 8C, apps see their own records, operators all."""
+"""Access control: Alice and Bob see 7B, Charlie sees 8C, apps see their own records, operators see all."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What callers of the older system could ask of its storage for usability, each proved on real PostgreSQL."""
+"""The usability operations of the predecessor's storage (see `operations.tsv`), on a real PostgreSQL."""
 
 from __future__ import annotations
 

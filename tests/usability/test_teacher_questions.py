@@ -1,4 +1,4 @@
-"""The answers teachers read: the live picture, one pupil, trends, effects of help, health of apps."""
+"""The queries behind teachers' pages: the live class, one student, trends, effects of help and app health."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""No class stalls the others: backlogs are folded in slices, and what a detector fails on is left out alone."""
+"""Fairness in a worker: backlogs are processed in slices, and a detector's failure skips one observation."""
 
 from __future__ import annotations
 

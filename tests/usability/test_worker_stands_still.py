@@ -1,4 +1,4 @@
-"""A worker may stand still anywhere, behind a slow query or in a paused machine. What it has not read is no silence."""
+"""A worker that stalls, in a slow query or a paused machine, must not mistake unread metrics for silence."""
 
 from __future__ import annotations
 

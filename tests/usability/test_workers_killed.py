@@ -1,7 +1,7 @@
-"""Detection workers are killed at random while a lesson goes on; nothing is lost, doubled or different.
+"""Detection workers are killed at random during a lesson, and no result is lost, duplicated or changed.
 
-In `make soak` it takes two minutes (GAIA_CHAOS_S=120). Receipts differ from run to run, so the undisturbed run it is
-compared with is the pure fold over the rows that this run stored.
+In `make soak` this takes two minutes (GAIA_CHAOS_S=120). Receipt times differ between runs, so the expected
+result is computed by pure detection over the rows that this run stored.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A record is read as it was written, and one that no run can have written is not judged."""
+"""History files: operations are read back as written, and invalid lines are refused."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The search: what is linearizable is accepted, what is not is refused with a small part that shows it."""
+"""The linearizability checker: it accepts valid histories and rejects others with a small counterexample."""
 
 import itertools
 import math

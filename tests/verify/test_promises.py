@@ -1,4 +1,4 @@
-"""Each promise of the API, with a history that keeps it and histories that break it."""
+"""The check of each API guarantee, with one history that satisfies it and others that violate it."""
 
 from collections.abc import Callable
 

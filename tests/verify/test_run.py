@@ -1,4 +1,4 @@
-"""`manage.py verify` for real: it holds on the system as it is, and not on one with a promise broken."""
+"""`manage.py verify` end to end: it passes on the real system and fails on deliberately broken nodes."""
 
 import asyncio
 import json

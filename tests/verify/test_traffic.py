@@ -1,4 +1,4 @@
-"""The traffic brings about what the checks are about, and a watcher that hears nothing is not overlooked."""
+"""The traffic of `verify`: it provokes the cases being checked, and reports a watcher that got no events."""
 
 import asyncio
 from unittest.mock import AsyncMock, Mock

@@ -1,4 +1,4 @@
-"""Who may call, in which version, by which syntax."""
+"""Access to the xAPI store: authentication, isolation of apps, versions and the alternate request syntax."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Writers and readers at the same time."""
+"""Concurrent writers and readers of the xAPI store."""
 
 from __future__ import annotations
 

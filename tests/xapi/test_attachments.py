@@ -1,4 +1,4 @@
-"""Attachments and signatures, which come and go as multipart/mixed."""
+"""xAPI attachments and signed statements, which are sent and returned as multipart/mixed."""
 
 from __future__ import annotations
 

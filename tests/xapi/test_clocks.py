@@ -1,4 +1,4 @@
-"""When the metrics of statements happened, where the clock of Ada's tablet is wrong or its queue is old."""
+"""Timestamps of the metrics derived from statements, when a tablet's clock is wrong or its queue is old."""
 
 from __future__ import annotations
 

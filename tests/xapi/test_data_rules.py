@@ -1,4 +1,4 @@
-"""The rules of a statement's data: what is refused is named by its place, and the value is never repeated."""
+"""Validation of xAPI statements: an error names the location of the bad value but never echoes it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Documents: states, and the profiles of activities and agents."""
+"""The xAPI document resources: states, activity profiles and agent profiles."""
 
 from __future__ import annotations
 

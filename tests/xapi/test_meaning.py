@@ -1,4 +1,4 @@
-"""What statements and Caliper events mean for detection: the same metrics, the same alerts, and nothing typed."""
+"""Translation of xAPI statements and Caliper events into metrics and alerts, without any typed text."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What is asked of the store for each request of a pupil reads that pupil's statements, whatever the statistics say."""
+"""Query plans for a student's xAPI request: it reads only their statements, whatever the statistics say."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a pupil's session token may do in the store, and what not. Ada holds it; Ben is in her class."""
+"""What a student's session token may do in the xAPI store. Ada holds the token, and Ben is a classmate."""
 
 from __future__ import annotations
 

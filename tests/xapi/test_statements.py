@@ -1,4 +1,4 @@
-"""Statements as clients send and ask for them."""
+"""The xAPI statements resource: storing, querying and paging."""
 
 from __future__ import annotations
 

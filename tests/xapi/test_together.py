@@ -1,4 +1,4 @@
-"""Requests that share a transaction each get their own answer, and harm no other."""
+"""xAPI requests batched into one transaction: each gets its own response, and none can fail another."""
 
 from __future__ import annotations
 

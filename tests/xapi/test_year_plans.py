@@ -1,4 +1,4 @@
-"""What a large store reads, where nearly all its statements name one verb and one activity."""
+"""Query plans of a large xAPI store in which nearly all statements share one verb and one activity."""
 
 from __future__ import annotations
 
