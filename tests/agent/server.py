@@ -142,6 +142,7 @@ class Server:
         return reply(request) if callable(reply) else reply
 
     def heard(self, verb: str) -> list[Request]:
+        """Return the requests received so far for `verb`, a "METHOD path" string."""
         with self._lock:
             return [request for request in self.requests if request.verb == verb]
 

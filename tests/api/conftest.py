@@ -151,7 +151,7 @@ class Site:
         )
 
     def passing_key(self, *scopes: str, **more: Any) -> tuple[ApiKey, str]:
-        """Issue a key that one test may revoke or expire. The site caches keys briefly, so shared ones won't do."""
+        """Issue a key for one test to revoke. The site caches keys briefly, so tests must not share it."""
         owner = ApiKey.objects.select_related("owner").get(prefix=self.secrets["agent"].split("_")[1]).owner
         return issue_key(name="passing", owner=owner, scopes=scopes, **more)
 

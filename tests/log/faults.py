@@ -40,6 +40,7 @@ def hurt_disks(world: World, seconds: float = 12.0) -> None:
 
 
 def tell(world: World, seconds: float, faults: tuple[str, ...]) -> None:
+    """Run random traffic for `seconds`, injecting faults drawn from `faults`."""
     world.until(lambda: world.leader() is not None)
     rng, end = world.rng, world.now + seconds
     while world.now < end:

@@ -23,10 +23,12 @@ Mutation = Callable[[pytest.MonkeyPatch], None]
 
 
 def skip_sync(patch: pytest.MonkeyPatch) -> None:
+    """Make a sync leave its data volatile."""
     patch.setattr(SimFile, "sync", lambda self: self._disk.operation())
 
 
 def answer_before_sync(patch: pytest.MonkeyPatch) -> None:
+    """Send messages that must wait for the journal's sync before that sync."""
     patch.setattr(Outbox, "flush_early", lambda self: Outbox.flush(self) if self._late else None)
 
     def flush(self: Outbox) -> None:
@@ -58,6 +60,8 @@ def forget_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def ignore_crc(patch: pytest.MonkeyPatch) -> None:
+    """Accept journal records with bad checksums, and unfinished batches, during recovery."""
+
     def read_anything(data: bytes, at: int) -> Record | None:
         if len(data) - at < OVERHEAD_BYTES:
             return None
@@ -87,6 +91,8 @@ def ignore_crc(patch: pytest.MonkeyPatch) -> None:
 
 
 def keep_conflicts(patch: pytest.MonkeyPatch) -> None:
+    """Make a follower keep entries that conflict with its leader's."""
+
     def take(self: Replica, entries: list[tuple[bytes, int, int]], matched: int) -> int:
         for command, index, term in entries:
             if index > self.journal.last_index:
@@ -98,6 +104,7 @@ def keep_conflicts(patch: pytest.MonkeyPatch) -> None:
 
 
 def cut_always(patch: pytest.MonkeyPatch) -> None:
+    """Make a follower truncate its log on every append, even without a conflict."""
     take = Replica._take
 
     def cut_and_take(self: Replica, entries: list[tuple[bytes, int, int]], matched: int) -> int:
@@ -109,6 +116,7 @@ def cut_always(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_old_term(patch: pytest.MonkeyPatch) -> None:
+    """Commit any entry that a majority holds, even one from an older term."""
     tick = Replica._onTick
 
     def commit_and_tick(self: Replica, wait_s: float = 0.0) -> None:
@@ -121,6 +129,7 @@ def commit_old_term(patch: pytest.MonkeyPatch) -> None:
 
 
 def commit_alone(patch: pytest.MonkeyPatch) -> None:
+    """Make the leader commit entries without waiting for a majority."""
     tick = Replica._onTick
 
     def commit_and_tick(self: Replica, wait_s: float = 0.0) -> None:
@@ -132,6 +141,7 @@ def commit_alone(patch: pytest.MonkeyPatch) -> None:
 
 
 def stale_answer(patch: pytest.MonkeyPatch) -> None:
+    """Treat an acknowledgement from an old term as current."""
     on_answer = Replica._on_append_answer
     patch.setattr(
         Replica,
@@ -141,6 +151,7 @@ def stale_answer(patch: pytest.MonkeyPatch) -> None:
 
 
 def trust_chunk_commit(patch: pytest.MonkeyPatch) -> None:
+    """Advance the commit index to that of an incoming snapshot before it is installed."""
     on_chunk = Replica._on_chunk
 
     def trust(self: Replica, node: object, term: int, message: wire.SnapshotChunk) -> None:
@@ -151,6 +162,7 @@ def trust_chunk_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def clear_tail(patch: pytest.MonkeyPatch) -> None:
+    """Discard the journal entries after the snapshot on restart."""
     recover = Replica._recover_snapshot
 
     def recover_and_clear(self: Replica) -> object:
@@ -163,6 +175,8 @@ def clear_tail(patch: pytest.MonkeyPatch) -> None:
 
 
 def vote_without_log_check(patch: pytest.MonkeyPatch) -> None:
+    """Grant votes without checking that the candidate's log is up to date."""
+
     def generous(handler: Callable[..., None]) -> Callable[..., None]:
         def handle(self: Replica, node: object, term: int, message: wire.RequestVote | wire.PreVote) -> None:
             if isinstance(message, wire.RequestVote):
@@ -178,10 +192,12 @@ def vote_without_log_check(patch: pytest.MonkeyPatch) -> None:
 
 
 def count_the_wiped(patch: pytest.MonkeyPatch) -> None:
+    """Let a wiped member vote before it has been admitted again."""
     patch.setattr(identity.Identity, "votes", property(lambda self: self.standing != identity.NEW))
 
 
 def trust_older_copy(patch: pytest.MonkeyPatch) -> None:
+    """Ignore the leader's evidence that this directory has lost acknowledged entries."""
     patch.setattr(Replica, "_keep_word", lambda *_: None)
 
 
@@ -235,6 +251,7 @@ def apply_twice(patch: pytest.MonkeyPatch) -> None:
 
 
 def read_without_round(patch: pytest.MonkeyPatch) -> None:
+    """Serve linearizable reads without confirming leadership with a majority."""
     make = reads.Read
     patch.setattr(reads, "Read", lambda _, *rest: make(0, *rest))
 
@@ -327,10 +344,12 @@ def keep_cut_members(patch: pytest.MonkeyPatch) -> None:
 
 
 def hear_strangers(patch: pytest.MonkeyPatch) -> None:
+    """Accept messages from any peer that has sent a greeting, member or not."""
     patch.setattr(Replica, "_accepts", lambda self, node: node in self._greeted)
 
 
 def later_by_index(patch: pytest.MonkeyPatch) -> None:
+    """Order memberships by log index alone, ignoring their terms."""
     patch.setattr(Members, "place", property(lambda self: (0, self.index)))
 
 

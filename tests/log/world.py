@@ -375,6 +375,7 @@ class World:
         return {file_name: file.durable for file_name, file in self.members[name].disk.files.items()}
 
     def put_back(self, name: str, copy: dict[str, bytes]) -> None:
+        """Kill a member and replace its directory with an earlier result of `copy_of`."""
         self.kill(name)
         member = self.members[name]
         member.disk.files = {file_name: SimFile(member.disk, data) for file_name, data in copy.items()}
@@ -521,6 +522,7 @@ class World:
         return [frame for _, _, frame in self.connection(source, target).pipe[source]]
 
     def block(self, source: str, *targets: str) -> None:
+        """Hold back the frames from `source` to `targets`. They are delayed, not lost."""
         for target in targets:
             self.connection(source, target).blocked[source] = True
 
@@ -529,6 +531,7 @@ class World:
             self.connection(source, target).blocked[source] = False
 
     def cut(self, a: str, *others: str) -> None:
+        """Block both directions between `a` and each of `others`."""
         for b in others:
             self.block(a, b)
             self.block(b, a)
@@ -555,6 +558,7 @@ class World:
             self.at(self.now + RECONNECT_S, lambda: self._reconnect(connection))
 
     def notice(self, connection: Connection, end: str) -> None:
+        """Let `end` notice that its connection has died, if it has."""
         if connection.up[end] is not None and connection.up[end] != connection.epoch:
             connection.up[end] = None
             if self.members[end].replica is not None:
