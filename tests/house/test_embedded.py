@@ -264,14 +264,45 @@ def any_umask(request: pytest.FixtureRequest) -> Iterator[None]:
     os.umask(before)
 
 
-@is_root
-def test_programs_that_were_installed_for_root_alone_are_copied_for_the_servers(folder: Path) -> None:
-    installed = binaries.Binaries(folder / "wheel" / "pginstall" / "bin", folder / "redis-server")
-    installed.postgres.mkdir(mode=0o700, parents=True)
-    for program in (installed.postgres / "postgres", installed.redis):
+@pytest.fixture
+def installed(folder: Path) -> binaries.Binaries:
+    """Two programs that do nothing, which only their owner can read."""
+    programs = binaries.Binaries(folder / "wheel" / "pginstall" / "bin", folder / "redis-server")
+    programs.postgres.mkdir(mode=0o700, parents=True)
+    for program in (programs.postgres / "postgres", programs.redis):
         program.write_text("#!/bin/sh\n")
         program.chmod(0o700)
+    return programs
 
+
+def test_the_copy_of_the_programs_follows_an_upgrade(installed: binaries.Binaries, folder: Path) -> None:
+    accounts._copied(installed, folder)
+    (installed.postgres / "postgres").write_text("#!/bin/sh\n# a later release\n")
+
+    copied = accounts._copied(installed, folder)
+
+    assert "a later release" in (copied.postgres / "postgres").read_text()
+
+
+def test_an_interrupted_copy_of_the_programs_is_made_again(
+    installed: binaries.Binaries, folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def copy_half(source: Path, target: Path) -> None:
+        target.write_text("#!/b")
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr(accounts.shutil, "copy2", copy_half)
+        with pytest.raises(KeyboardInterrupt):
+            accounts._copied(installed, folder)
+
+    assert accounts._copied(installed, folder).redis.read_text() == installed.redis.read_text()
+
+
+@is_root
+def test_programs_that_were_installed_for_root_alone_are_copied_for_the_servers(
+    installed: binaries.Binaries, folder: Path
+) -> None:
     copied = accounts._copied(installed, folder)
 
     for program in (copied.postgres / "postgres", copied.redis):
