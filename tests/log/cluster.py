@@ -126,10 +126,12 @@ class Cluster:
         raise AssertionError(f"nothing was committed within {limit_s} s")
 
     def wait_for_agreement(self) -> list[str]:
-        """Wait until all running members have the same items, and return the items."""
-        eventually(
-            lambda: len({tuple(self.items(name)) for name in self.nodes}) == 1,
-            "the same items everywhere",
-            30.0,
-        )
+        """Wait until all running members have the same items, at least one, and return the items."""
+
+        def is_agreed() -> bool:
+            # A member that does not respond has no items, and several of those would be equal too.
+            held = {tuple(self.items(name)) for name in self.nodes}
+            return len(held) == 1 and () not in held
+
+        eventually(is_agreed, "the same items everywhere", 30.0)
         return self.items(next(iter(self.nodes)))
