@@ -8,8 +8,7 @@ a one-row update in PostgreSQL. A *pair* is a claim and its completion. One clie
 the same kind of event loop as the web process, so the client's overhead is similar for each. etcd is called
 through its JSON gateway.
 
-etcd needs the `etcd` program (Debian: etcd-server), and procrastinate needs network access to be installed. A
-system that is unavailable is reported as left out.
+etcd needs the `etcd` program (Debian: etcd-server). A system that is unavailable is reported as left out.
 
 Run: python -m bench.peers [--seconds 2] [--only ours etcd postgresql procrastinate] [--jsonl FILE]
 """
@@ -36,7 +35,7 @@ import uvloop
 
 from bench.figures import percentile
 from bench.log import sync_ms
-from bench.nodes import ROOT, SECRET, Nodes
+from bench.nodes import SECRET, Nodes
 from coordination.log import protocol
 from coordination.log.client import AsyncNodeClient
 from coordination.machine.commands import (
@@ -59,7 +58,6 @@ SESSIONS = 64
 BATCH = 100
 ALONE = "claims, one command a request"
 TASKS_DEFERRED = 2_000
-PROCRASTINATE = "procrastinate"
 LIMIT_S = 120.0
 REGISTERS_S = 1.0
 """Time limit for registering, since a longer run would hit the cluster's limit of 20,000 sessions."""
@@ -495,13 +493,7 @@ asyncio.run(main(int(sys.argv[2]), int(sys.argv[3])))
 
 
 def measure_procrastinate(table: Table, url: str) -> None:
-    home = ROOT / ".gaia" / "bench-procrastinate"
-    python = home / "bin" / "python"
-    if not python.exists():
-        subprocess.run([sys.executable, "-m", "venv", str(home)], check=True, timeout=LIMIT_S)
-        install = [str(python), "-m", "pip", "install", "-q", PROCRASTINATE, "psycopg[binary]"]
-        subprocess.run(install, check=True, timeout=LIMIT_S)
-    work = [str(python), "-c", DEFER_AND_WORK, url, str(TASKS_DEFERRED), "8"]
+    work = [sys.executable, "-c", DEFER_AND_WORK, url, str(TASKS_DEFERRED), "8"]
     done = subprocess.run(work, check=True, timeout=LIMIT_S, capture_output=True, text=True)
     table.add("procrastinate", "tasks", 8, float(done.stdout.split()[-1]), [])
 

@@ -381,14 +381,16 @@ def report_hours(url: str, now: dt.datetime, count: int) -> None:
 
 def measure(folder: Path, rows: int) -> None:
     """Build the database unless it exists, run the queries, and report."""
-    today = dt.datetime.now(tz=dt.UTC).date()
     lesson = LESSONS_A_DAY - 1
-    now = lesson_begin(today - dt.timedelta(days=1), lesson) + dt.timedelta(minutes=40)
     with store(folder) as url:
         with psycopg.connect(url) as connection:
-            is_empty = connection.execute("SELECT NOT EXISTS (SELECT FROM usability_metrics)").fetchone()[0]
+            newest = connection.execute('SELECT max("timestamp") FROM usability_metrics').fetchone()[0]
+        is_empty = newest is None
+        # A database kept from an earlier day is queried at its own last lesson, where the rows are.
+        last_day = (newest or dt.datetime.now(tz=dt.UTC) - dt.timedelta(days=1)).astimezone(dt.UTC).date()
+        now = lesson_begin(last_day, lesson) + dt.timedelta(minutes=40)
         if is_empty:
-            rate = build(url, rows, today)
+            rate = build(url, rows, last_day + dt.timedelta(days=1))
             add_signals(now)
         with psycopg.connect(url) as connection:
             count = connection.execute("SELECT count(*) FROM usability_metrics").fetchone()[0]
