@@ -73,8 +73,12 @@ def _checked_origin(application: Callable[..., Any]) -> Callable[..., Any]:
     async def route(scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         headers = dict(scope["headers"])
         origin, host = headers.get(b"origin"), headers.get(b"host", b"").lower()
-        is_ours = origin is None or origin.lower() in [scheme + b"://" + host for scheme in schemes]
-        await (application if is_ours or is_trusted(origin) else _no_such_socket)(scope, receive, send)
+        is_allowed = (
+            origin is None
+            or origin.lower() in [scheme + b"://" + host for scheme in schemes]
+            or is_trusted(origin)
+        )
+        await (application if is_allowed else _no_such_socket)(scope, receive, send)
 
     return route
 
@@ -103,7 +107,7 @@ if settings.GAIA.otlp_endpoint:
     from gaia_site.tracing import traced
 
     http = traced(http)
-application = Drain(
+drain = Drain(
     ProtocolTypeRouter(
         {
             "http": http,
@@ -114,7 +118,8 @@ application = Drain(
     ),
     ending,
 )
-application.end_on_signals()
+drain.end_on_signals()
+application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:
     application = ProxyHeadersMiddleware(application, _in_both_families(settings.GAIA.trusted_proxies))
 web_server.arrange()

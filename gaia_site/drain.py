@@ -121,7 +121,7 @@ class Drain:
     def _stop_when_empty(self, deadline: float) -> None:
         is_asked = self._open or time.perf_counter() - self._quiet_since_s < QUIET_S
         if is_asked and time.monotonic() < deadline:
-            reactor.callLater(POLL_S, self._stop_when_empty, deadline)
+            reactor.callLater(POLL_S, self._stop_when_empty, deadline)  # type: ignore[arg-type]  # zope interfaces omit `self`
         else:
             self._stop()
 
@@ -130,12 +130,12 @@ class Drain:
             # Force the exit. The threads of these requests wait for the event loop, and Python would wait
             # forever to join them.
             log.warning("cut_off", open_requests=self._open)
-            reactor.addSystemEventTrigger("after", "shutdown", _leave)
+            reactor.addSystemEventTrigger("after", "shutdown", _leave)  # type: ignore[arg-type]  # zope interfaces omit `self`
         # The thread of a WebSocket, or of a request that arrives after this check, could block the exit too.
         leaving = threading.Timer(EXIT_MOST_S, _leave)
         leaving.daemon = True
         leaving.start()
-        reactor.stop()
+        reactor.stop()  # type: ignore[misc]  # zope interfaces omit `self`
 
 
 def _leave() -> None:

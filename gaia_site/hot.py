@@ -105,7 +105,7 @@ class HotRequest(msgspec.Struct, frozen=True):
 
     def validated(self, serializer: type[Serializer]) -> Any:
         """Validate the body with the serializer of the equivalent Django view. Raises DRF's ValidationError."""
-        return the_one(serializer).run_validation(decode_json(self.body))
+        return the_one(serializer).run_validation(decode_json(self.body))  # type: ignore[arg-type]  # a class is hashable
 
     @property
     def command_id(self) -> bytes:
@@ -331,6 +331,7 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
     """
     loop = asyncio.get_running_loop()
     reason: Exception | None = None
+    watching: asyncio.Handle | asyncio.Task[None]
 
     async def watch() -> None:
         nonlocal reason
@@ -343,7 +344,7 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
         nonlocal watching
         watching = loop.create_task(watch())
 
-    watching: asyncio.Handle | asyncio.Task[None] = loop.call_later(WATCHED_AFTER_S, begin_to_watch)
+    watching = loop.call_later(WATCHED_AFTER_S, begin_to_watch)
     try:
         async with asyncio.timeout(None) as patience, asyncio.timeout(None) as wanted:
             return await work

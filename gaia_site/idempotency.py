@@ -388,7 +388,7 @@ def _settle(outcome: _Outcome) -> None:
         _write(outcome)
 
 
-def _write_soon(outcome: _Outcome) -> asyncio.Future[object]:
+def _write_soon(outcome: _Outcome) -> asyncio.Future[None] | asyncio.Future[bool]:
     if outcome.status is None:
         return _free_together(outcome)
     if len(outcome.body) <= SHARED_BYTES_MOST:
@@ -396,7 +396,7 @@ def _write_soon(outcome: _Outcome) -> asyncio.Future[object]:
     return asyncio.create_task(in_database_aside(_write, outcome))
 
 
-def _note_written(outcome: _Outcome, writing: asyncio.Future[object]) -> None:
+def _note_written(outcome: _Outcome, writing: asyncio.Future[None] | asyncio.Future[bool]) -> None:
     if not writing.cancelled():  # it is cancelled only when the event loop shuts down
         with _running.settling(outcome):
             writing.result()

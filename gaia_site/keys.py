@@ -227,7 +227,9 @@ async def principal_of_async(secret: str) -> Principal:
     known = _recall(prefix)
     age_s = math.inf if known is None else time.monotonic() - known.read_at_s
     found = await _readings.fresher(prefix, age_s, CACHE_S, lambda: _read_in_time(prefix))
-    return _verify(secret, found or known)
+    known = found or known
+    assert known is not None  # without a cache entry, `fresher` waits for the read
+    return _verify(secret, known)
 
 
 def has_known_key(authorization: str) -> bool:

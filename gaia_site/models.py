@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import uuid
 from datetime import datetime
+from enum import StrEnum
 from typing import ClassVar, Self
 
 import uuid_utils
@@ -16,8 +17,8 @@ from django.utils import timezone
 from django_otp.models import Device, ThrottlingMixin
 
 
-class Scope(models.TextChoices):
-    """What a key may do."""
+class Scope(models.TextChoices, StrEnum):
+    """What a key may do. `TextChoices` is a `StrEnum` already, but Django is untyped, so mypy must be told."""
 
     AGENT = "agent", "Sessions, tasks and locks"
     METRICS_WRITE = "metrics:write", "Metrics and ratings of one app"

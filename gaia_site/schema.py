@@ -421,7 +421,9 @@ class EndpointSchema(AutoSchema):
                 answers.setdefault(str(status), answers["400"] | {"description": MEANINGS[status]})
         return operation
 
-    def get_override_parameters(self) -> list[OpenApiParameter]:
+    def get_override_parameters(
+        self,
+    ) -> list[OpenApiParameter | serializers.Serializer | type[serializers.Serializer]]:
         """Add the Idempotency-Key header to writes that support it."""
         is_keyed = self.method in UNSAFE and getattr(self.view, "is_idempotent", False)
         return [IDEMPOTENCY_KEY] if is_keyed else []

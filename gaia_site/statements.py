@@ -39,7 +39,8 @@ _NAME = b"gaia_statement"
 # and chooses sequential scans, and for an array of known length it replans every time.
 _GIVEN = "WITH given AS (SELECT one FROM unnest(ARRAY(SELECT jsonb_array_elements({}::jsonb))) AS one) "
 
-Row = tuple[str, ...]
+Row = tuple[Any, ...]
+"""A row of text columns. Unlike `tuple[str, ...]`, this type is accepted where the length is fixed."""
 
 
 class Statement:

@@ -52,11 +52,11 @@ OF_REQUEST: ContextVar[dict[str, str]] = ContextVar("of_request")
 """Fields added to every log line of a request. Cleared at its end, as a task it started may go on to serve others."""
 
 
-def _add_request_id(_logger: object, _level: str, line: dict[str, Any]) -> dict[str, Any]:
-    return line | OF_REQUEST.get({})
+def _add_request_id(_logger: object, _level: str, line: structlog.typing.EventDict) -> dict[str, Any]:
+    return {**line, **OF_REQUEST.get({})}
 
 
-_SHARED = [
+_SHARED: list[structlog.typing.Processor] = [
     _add_request_id,
     structlog.stdlib.add_log_level,
     structlog.stdlib.add_logger_name,

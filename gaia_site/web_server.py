@@ -19,7 +19,7 @@ from httptools import HttpParserError, HttpParserUpgrade, HttpRequestParser
 from twisted.internet import reactor
 from twisted.internet.address import IPv4Address, IPv6Address, UNIXAddress
 from twisted.internet.error import ConnectionDone, ConnectionLost
-from twisted.internet.interfaces import IAddress, ITransport
+from twisted.internet.interfaces import ITransport
 from twisted.python.failure import Failure
 from uvicorn import Config
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
@@ -430,11 +430,11 @@ class SocketTransport(asyncio.Protocol):
         self._send()
         self._transport.abort()
 
-    def getPeer(self) -> IAddress:  # noqa: N802
+    def getPeer(self) -> IPv4Address | IPv6Address | UNIXAddress:  # noqa: N802
         """Return the client's address."""
         return _address(self._transport.get_extra_info("peername"))
 
-    def getHost(self) -> IAddress:  # noqa: N802
+    def getHost(self) -> IPv4Address | IPv6Address | UNIXAddress:  # noqa: N802
         """Return the server's address."""
         return _address(self._transport.get_extra_info("sockname"))
 
@@ -445,13 +445,13 @@ class SocketTransport(asyncio.Protocol):
         """Do nothing. Both asyncio and uvloop already set TCP_NODELAY."""
 
 
-def _address(name: Any) -> IAddress:
+def _address(name: Any) -> IPv4Address | IPv6Address | UNIXAddress:
     if not isinstance(name, tuple):
         return UNIXAddress(name or None)
     return (IPv6Address if len(name) == 4 else IPv4Address)("TCP", name[0], name[1])
 
 
-class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
+class WebServer(server.Server):
     """daphne's server without its HTTP: `Http` serves `listener`, and daphne takes over after an upgrade.
 
     Once `ending` is set, no new connection is accepted and each open one closes after its next response.
@@ -463,7 +463,7 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         super().__init__(
             application, endpoints=["none"], signal_handlers=False, ready_callable=self._arrange, verbosity=0
         )
-        self.endpoints = []  # daphne's constructor insists on an endpoint
+        self.endpoints: list[str] = []  # daphne's constructor insists on an endpoint
         self._listener = listener
         self._ending = ending
         self._state = ServerState()
@@ -480,7 +480,7 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
         # On a protocol violation, send a close code before dropping the connection (RFC 6455, 7.1.7).
         self.ws_factory.setProtocolOptions(failByDrop=False)
         reactor.callWhenRunning(lambda: asyncio.ensure_future(self._listen()))
-        reactor.addSystemEventTrigger("before", "shutdown", self._close)
+        reactor.addSystemEventTrigger("before", "shutdown", self._close)  # type: ignore[arg-type]  # zope interfaces omit `self`
 
     async def _listen(self) -> None:
         config = Config(
@@ -520,21 +520,21 @@ class WebServer(server.Server):  # type: ignore[misc]  daphne is untyped
     def _refresh_date(self) -> None:
         """Refresh the cached Date header (RFC 9110, 6.6.1), once a second."""
         self._state.default_headers[:1] = [(b"date", formatdate(time.time(), usegmt=True).encode())]
-        reactor.callLater(1, self._refresh_date)
+        reactor.callLater(1, self._refresh_date)  # type: ignore[arg-type]  # zope interfaces omit `self`
 
     def _close(self) -> None:
         for connection in tuple(self._state.connections):
             connection.transport.close()
 
 
-class _Request(http_protocol.WebRequest):  # type: ignore[misc]
+class _Request(http_protocol.WebRequest):
     """A request under plain daphne that leaves form parsing to Django."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs, parsePOSTFormSubmission=False)
 
 
-class _Factory(http_protocol.HTTPFactory):  # type: ignore[misc]
+class _Factory(http_protocol.HTTPFactory):
     """daphne's HTTP factory with `_Request`, and without an access log, which would expose keys in `?key=`."""
 
     def buildProtocol(self, addr: Any) -> Any:  # noqa: N802  Twisted's name
@@ -547,7 +547,7 @@ class _Factory(http_protocol.HTTPFactory):  # type: ignore[misc]
         """Do nothing. Our own log records failures, and metrics count responses."""
 
 
-class _Socket(ws_protocol.WebSocketProtocol):  # type: ignore[misc]
+class _Socket(ws_protocol.WebSocketProtocol):
     """daphne's WebSocket protocol, with flood protection and support for the close code 1013.
 
     autobahn's `sendClose` raises for 1013, which would leave the socket open but unresponsive.

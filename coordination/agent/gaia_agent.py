@@ -966,7 +966,7 @@ class Work:
         # and only the report's response tells why the claim ended.
         self.is_reported = False
         # Retry this task's requests for as long as the claim lasts: hours of work may depend on them.
-        self.patience = {"retry_s": math.inf, "stop": self.cancelled.is_set}
+        self.patience: dict[str, Any] = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
 
     def begin(self, command: list[str], environment: dict[str, str], watchdog: Watchdog) -> Child | None:
@@ -1967,7 +1967,7 @@ def build_parser() -> argparse.ArgumentParser:
     verbs = parser.add_subparsers(title="commands", dest="verb", required=True, metavar="COMMAND")
 
     def verb(
-        name: str, summary: str, about: str, *parents: argparse.ArgumentParser, **more: str
+        name: str, summary: str, about: str, *parents: argparse.ArgumentParser, **more: Any
     ) -> argparse.ArgumentParser:
         return verbs.add_parser(
             name, help=summary, description=about, parents=[*parents, shared], formatter_class=layout, **more

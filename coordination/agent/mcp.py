@@ -21,7 +21,7 @@ import asyncio
 import inspect
 import json
 import secrets
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Annotated, Any, Literal
@@ -411,11 +411,13 @@ async def release_lock(
     )
 
 
-WORKING = (
+_Tool = Callable[..., Awaitable[dict[str, Any]]]
+
+WORKING: tuple[_Tool, ...] = (
     *(register_session, claim_tasks, report_progress, complete_task, fail_task, leave),
     *(acquire_lock, release_lock),
 )
-READING = (find_tasks, get_task, find_sessions)
+READING: tuple[_Tool, ...] = (find_tasks, get_task, find_sessions)
 
 
 def _page_in_brief(page: Answer, fields: tuple[str, ...]) -> Answer:
@@ -454,7 +456,7 @@ async def _call(
     told = json.loads(answered) if answered else {}
     if status >= 300:
         raise ToolError(_reason(told) if told else f"HTTP {status}")
-    return told  # type: ignore[no-any-return]
+    return told
 
 
 def _reason(problem: Mapping[str, Any]) -> str:

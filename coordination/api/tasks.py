@@ -122,7 +122,7 @@ class TaskSerializer(RowSerializer):
 
     class Meta:
         model = DistributedTask
-        fields = (
+        fields: tuple[str, ...] = (
             "id",
             "idempotency_key",
             "task_type",
@@ -169,7 +169,7 @@ class TaskSerializer(RowSerializer):
 
 
 class _BriefTaskSerializer(TaskSerializer):
-    task_data = result = None
+    task_data = result = None  # type: ignore[assignment]  # how DRF removes inherited fields
 
     class Meta(TaskSerializer.Meta):
         fields = read_only_fields = tuple(name for name in TaskSerializer.Meta.fields if name not in LARGE)
@@ -1075,7 +1075,7 @@ class Explain(CoordinationEndpoint):
 def _explanation(task: DistributedTask, live: dict[str, Any] | None) -> dict[str, Any]:
     if live is None:
         obstacles = ["waits to be queued"] if task.status == TaskStatus.PENDING else []
-        nobody = {"session_name": "", "waited_s": None, "candidates": []}
+        nobody: dict[str, Any] = {"session_name": "", "waited_s": None, "candidates": []}
         return {"task_id": task.pk, "status": task.status, "obstacles": obstacles} | nobody
     waited_ms = live.pop("waited_ms")
     return live | {"waited_s": waited_ms / 1000}

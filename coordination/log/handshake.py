@@ -112,7 +112,8 @@ class Handshake:
         if len(frame) > MAX_HELLO_BYTES:
             raise Refused(BAD_FRAME, f"{len(frame)} bytes are too many for a hello")
         if self._awaits_proof:
-            return self._finish_accepting(frame)
+            self._finish_accepting(frame)
+            return None
         return self._finish_dialing(frame) if self._dials else self._accept(frame)
 
     def _hello(self) -> bytes:

@@ -56,7 +56,7 @@ class Record(NamedTuple):
 
     batch: int
     kind: int
-    index: int
+    index: int  # type: ignore[assignment]  # hides tuple.index, which is not used
     term: int
     body: bytes
     end: int
@@ -130,7 +130,7 @@ class _Segment(NamedTuple):
     """No entry in this segment has a greater index."""
 
 
-class Journal(JournalInterface):  # type: ignore[misc]
+class Journal(JournalInterface):
     """pysyncobj's journal interface, implemented on our segment files.
 
     A `position` in that interface counts from the first retained entry. There is always at least one entry,
@@ -143,7 +143,8 @@ class Journal(JournalInterface):  # type: ignore[misc]
     def __init__(self, disk: Disk, segment_bytes: int = SEGMENT_BYTES) -> None:
         self._disk, self._segment_bytes = disk, segment_bytes
         self._entries: list[Entry] = []
-        self._term, self._voted_for = 0, None
+        self._term = 0
+        self._voted_for: str | None = None
         self._buffer: list[bytes] = []
         self._batch = 0
         self._segments: list[_Segment] = []
@@ -173,14 +174,14 @@ class Journal(JournalInterface):  # type: ignore[misc]
                 self._continue(numbers[position - 1])
                 return
         if numbers and good:
-            self._file = self._disk.append(segment_name(numbers[-1]), good)
+            self._file: Appending = self._disk.append(segment_name(numbers[-1]), good)
         else:
             self._start_segment(1, [], 0)
 
     def _continue(self, number: int) -> None:
         data = self._disk.read(segment_name(number))
         good = max((batch[-1].end for batch in read_batches(data)), default=0)
-        self._file: Appending = self._disk.append(segment_name(number), good)
+        self._file = self._disk.append(segment_name(number), good)
 
     def _damage(self, number: int, good: int, behind: int | None) -> str:
         where = f" (intact records follow at byte {behind})" if behind is not None else ""

@@ -120,7 +120,10 @@ class Links:
         try:
             async with asyncio.timeout(timeout_s):
                 _, link = await asyncio.get_running_loop().create_connection(
-                    lambda: _Link(parts.netloc), parts.hostname, port, ssl=is_secure or None
+                    lambda: _Link(parts.netloc),
+                    parts.hostname,  # type: ignore[arg-type]  # asyncio takes None for the local host
+                    port,
+                    ssl=is_secure or None,
                 )
         except (OSError, TimeoutError) as error:
             raise NotAvailable(f"cannot connect ({type(error).__name__})") from error

@@ -70,7 +70,7 @@ def translate(message: dict[str, Any], *, by_transfer: bool) -> wire.Message:
     raise AssertionError(f"pysyncobj sends {message['type']!r}, which the wire does not know")
 
 
-class Outbox(Transport):  # type: ignore[misc]
+class Outbox(Transport):
     """The transport given to pysyncobj, which queues messages until the step flushes them."""
 
     def __init__(self, links: Links) -> None:

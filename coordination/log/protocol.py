@@ -94,11 +94,13 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
 
 def weight_of(commands: Sequence[AnyCommand]) -> int:
     """Return the cost of applying `commands`: one per command, or one per task for batch claims and completions."""
-    return len(commands) + sum(
-        len(command.tasks) - 1 if type(command) is TasksComplete else max(0, command.max_tasks - 1)
-        for command in commands
-        if type(command) in (TasksComplete, TaskClaim)
-    )
+    weight = len(commands)
+    for command in commands:
+        if type(command) is TasksComplete:
+            weight += len(command.tasks) - 1
+        elif type(command) is TaskClaim:
+            weight += max(0, command.max_tasks - 1)
+    return weight
 
 
 def grants_of(commands: Sequence[AnyCommand]) -> int:

@@ -49,7 +49,7 @@ def _private(name: str) -> Any:
     return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
-class Named(Node):  # type: ignore[misc]
+class Named(Node):
     """A peer with the same hash in every process, so that sets of peers iterate in a reproducible order."""
 
     def __init__(self, node_id: str) -> None:
@@ -159,7 +159,7 @@ def raft_conf(
     )
 
 
-class Seat(SyncObj):  # type: ignore[misc]
+class Seat(SyncObj):
     """The state shared by all handlers. `Replica` initialises pysyncobj itself."""
 
     _others = _private("otherNodes")
@@ -178,6 +178,10 @@ class Seat(SyncObj):  # type: ignore[misc]
     _waiting_commit = _private("commandsWaitingCommit")
     _waiting_reply = _private("commandsWaitingReply")
     _append_time = _private("newAppendEntriesTime")
+
+    snapshot_index: int
+    _compacted_at: float
+    _SyncObj__forceLogCompaction: bool
 
     def _prepare(
         self,

@@ -505,7 +505,8 @@ class ScheduleDuty:
 
 def _enables_push(events: list[Recorded]) -> bool:
     return any(
-        type(one.event) in (SessionRegistered, SessionUpdated) and one.event.accepts_push for one in events
+        (type(one.event) is SessionRegistered or type(one.event) is SessionUpdated) and one.event.accepts_push
+        for one in events
     )
 
 

@@ -230,8 +230,12 @@ class NodeInterface:
         loop = asyncio.get_running_loop()
         done: asyncio.Future[Outcome] = loop.create_future()
 
+        def settle(outcome: Outcome) -> None:
+            if not done.done():
+                done.set_result(outcome)
+
         def answered(outcome: Outcome) -> None:
-            loop.call_soon_threadsafe(lambda: done.done() or done.set_result(outcome))
+            loop.call_soon_threadsafe(settle, outcome)
 
         ask(answered)
         async with asyncio.timeout(OUTCOME_TIMEOUT_S):

@@ -42,7 +42,7 @@ from coordination.node.duties import (
 from coordination.node.http import SHUTDOWN_S, NodeInterface, serve
 from coordination.node.membership import members_of
 from coordination.node.proposer import Proposer
-from coordination.node.replica import Replica
+from coordination.node.replica import Listener, Replica
 from coordination.node.waiters import WaitingClaims, WaitingLocks, freed_by
 from gaia_site.background import share_connection
 from gaia_site.env import Environment
@@ -177,7 +177,10 @@ class Node:
         )
         projection = ProjectDuty(replica, member.belief, backlog, begin.rows_before)
         ear = _Ear(self._loop, claims, locks)
-        for listener in (ear, schedule, *([backlog] if self._settings.has_database else [])):
+        listeners: list[Listener] = (
+            [ear, schedule, backlog] if self._settings.has_database else [ear, schedule]
+        )
+        for listener in listeners:
             replica.listen(listener)
         interface = NodeInterface(
             member=member,

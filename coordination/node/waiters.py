@@ -301,7 +301,7 @@ def freed_by(events: list[Recorded]) -> tuple[list[str], set[str]]:
     """Return the tasks that `events` may have made claimable, and the sessions whose claims may now succeed."""
     task_ids, session_names = [], set()
     for recorded in events:
-        event = recorded.event
+        event: Any = recorded.event  # a lookup in the tables above does not narrow its type
         kind = type(event)
         if kind in _FREES_TASK and _FREES_TASK[kind](event):
             task_ids.append(event.task_id)

@@ -4,7 +4,8 @@ import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import Any
+from enum import StrEnum
+from typing import Any, TypeVar
 
 from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
@@ -201,7 +202,10 @@ def _register_command(
     )
 
 
-def _kind(kinds: type, value: str, field_name: str) -> Any:
+_Kind = TypeVar("_Kind", bound=StrEnum)
+
+
+def _kind(kinds: type[_Kind], value: str, field_name: str) -> _Kind:
     try:
         return kinds(value)
     except ValueError as error:

@@ -130,7 +130,7 @@ def refusal(outcome: Rejected) -> RejectedError:
     """Convert a rejection to an exception. Each `*_in_ms` in its data becomes a wall-clock `*_at`."""
     data = {
         name.removesuffix("_in_ms") + "_at" if name.endswith("_in_ms") else name: (
-            in_ms(value) if name.endswith("_in_ms") else value
+            in_ms(cast("int", value)) if name.endswith("_in_ms") else value
         )
         for name, value in outcome.data.items()
     }

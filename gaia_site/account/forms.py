@@ -117,7 +117,7 @@ class NewPasswordFields(SetPasswordMixin, forms.Form):
 
     owner: User
 
-    def clean(self) -> dict[str, Any] | None:
+    def clean(self) -> dict[str, Any]:
         """Validate the new password by the same rules as the admin."""
         self.validate_passwords("new_password1", "new_password2")
         self.validate_password_for_user(self.owner, "new_password2")

@@ -156,6 +156,7 @@ def invitation(request: HttpRequest) -> HttpResponse:
     if not shown.is_valid():
         return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
     user, code = shown.user, shown.cleaned_data["code"]
+    assert user is not None
     form = InvitedPasswordForm(request, user)
     if not form.is_valid():
         return _page(request, "invited", form=form, code=code, name=user.get_username())

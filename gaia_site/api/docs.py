@@ -119,7 +119,11 @@ def shapes(document: Mapping[str, Any], shown: list[Section]) -> list[Shape]:
     wanted = [name for call in calls for name in call.body_objects]
     for call in calls:
         answers = (*call.answers, *call.errors)
-        holders = (*answers, *call.body, *(one for answer in answers for one in answer.fields))
+        holders: tuple[Answer | Field, ...] = (
+            *answers,
+            *call.body,
+            *(one for answer in answers for one in answer.fields),
+        )
         wanted += [name for holder in holders for name in holder.objects]
     found: dict[str, Shape] = {}
     while wanted:
@@ -152,7 +156,8 @@ def _operation(document: Mapping[str, Any], path: str, verb: str, said: Mapping[
 
 def _content(said: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the schema of a request body or response, for its first media type."""
-    return next(iter(said.get("content", {}).values()), {}).get("schema", {})
+    first: Mapping[str, Any] = next(iter(said.get("content", {}).values()), {})
+    return first.get("schema", {})
 
 
 def _answer(document: Mapping[str, Any], status: str, said: Mapping[str, Any]) -> Answer:

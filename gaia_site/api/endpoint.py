@@ -121,7 +121,7 @@ class Endpoint(APIView):
 
     def body(self, serializer: type[serializers.Serializer]) -> Any:
         """Return the validated body, which must be an object. A missing body counts as an empty object."""
-        return the_one(serializer).run_validation(_object(self.request.data))
+        return the_one(serializer).run_validation(_object(self.request.data))  # type: ignore[arg-type]  # a class is hashable
 
     def items(self) -> list[Any] | None:
         """Return the body if it is a batch (a list), else None. Raises `payload-too-large`."""

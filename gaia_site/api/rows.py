@@ -32,7 +32,7 @@ class RowSerializer(serializers.ModelSerializer):
 
     def to_representation(self, row: Model) -> dict[str, Any]:
         """Return every field, in order. All requests share the field objects, so they have no context."""
-        layout = _layout_of(type(self))
+        layout = _layout_of(type(self))  # type: ignore[arg-type]  # a class is hashable
         shown = layout.blank.copy()
         shown.update(zip(layout.columns, layout.read(row), strict=True))
         for name in layout.moments:

@@ -7,9 +7,9 @@ from typing import Any
 
 from django.db.backends.postgresql.psycopg_any import BaseTzLoader
 from psycopg.abc import Buffer
-from psycopg.adapt import AdaptersMap, Dumper, PyFormat
+from psycopg.adapt import AdaptersMap, PyFormat
 from psycopg.postgres import types
-from psycopg.types.array import ListBinaryDumper, ListDumper
+from psycopg.types.array import BaseListDumper, ListBinaryDumper, ListDumper
 
 
 class MomentLoader(BaseTzLoader):
@@ -32,7 +32,7 @@ class ArrayDumper(ListDumper):
     the JSON.
     """
 
-    def upgrade(self, obj: list[Any], format: PyFormat) -> Dumper:  # noqa: A002  psycopg's name
+    def upgrade(self, obj: list[Any], format: PyFormat) -> BaseListDumper:  # noqa: A002  psycopg's name
         """Return the dumper for the items of `obj`, switching to binary for jsonb."""
         dumper = super().upgrade(obj, format)
         if format is PyFormat.AUTO and dumper.oid == types["jsonb"].array_oid:

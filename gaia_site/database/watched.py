@@ -103,8 +103,11 @@ class WatchedConnection(psycopg.Connection):
             return
         if sight.away_since_s is not None and now_s - max(heard_s, sight.away_since_s) >= self.patience_s:
             raise Silence("PostgreSQL does not answer")
-        is_told = sight.at_work is not None and sight.began_s - heard_s >= LOST_S
-        if is_told and self.pgconn.backend_pid not in sight.at_work:
+        if (
+            sight.at_work is not None
+            and sight.began_s - heard_s >= LOST_S
+            and self.pgconn.backend_pid not in sight.at_work
+        ):
             log.error("database_connection_lost")
             raise Silence("PostgreSQL is up, but this connection to it was lost")
         if now_s - sight.began_s >= SILENT_S:

@@ -139,8 +139,8 @@ class ClassAtWork:
         # until the last batch arrived.
         metrics = sorted(self._simulator.until(now_ms), key=lambda metric: metric["student_id"])
         for start in range(0, len(metrics), METRICS_A_BATCH):
-            batch = metrics[start : start + METRICS_A_BATCH]
-            self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": batch})
+            some = metrics[start : start + METRICS_A_BATCH]
+            self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": some})
         while self._waiting:
             batch = self._waiting[0] | {"sent_at": datetime.now(UTC).isoformat().replace("+00:00", "Z")}
             # `batch_id` makes a retry safe. With an Idempotency-Key it would be rejected, because `sent_at`

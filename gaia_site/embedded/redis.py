@@ -109,7 +109,7 @@ class RedisServer:
             unix_socket_path=str(self.socket),
             socket_timeout=_PROBE_TIMEOUT_S,
             socket_connect_timeout=_PROBE_TIMEOUT_S,
-            retry=None,
+            retry=None,  # type: ignore[arg-type]  # redis-py accepts None, which means no retries
         )
         try:
             return bool(client.ping())

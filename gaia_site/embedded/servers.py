@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0
 
+_Server = postgres.Postgres | redis.RedisServer
+
 
 @dataclass(slots=True)
 class Servers:
@@ -41,7 +43,7 @@ class Servers:
             self._wait_for(server, self._running[-1][0], log)
 
     def _spawn(
-        self, server: postgres.Postgres | redis.RedisServer, stop_signal: signal.Signals, output: IO[bytes]
+        self, server: _Server, stop_signal: signal.Signals, output: IO[bytes]
     ) -> subprocess.Popen[bytes]:
         return processes.spawn(
             server.command,
@@ -51,9 +53,7 @@ class Servers:
             output=output,
         )
 
-    def _wait_for(
-        self, server: postgres.Postgres | redis.RedisServer, child: subprocess.Popen[bytes], log: Path
-    ) -> None:
+    def _wait_for(self, server: _Server, child: subprocess.Popen[bytes], log: Path) -> None:
         deadline = time.monotonic() + START_TIMEOUT_S
         while not server.answers():
             if child.poll() is not None or time.monotonic() > deadline:

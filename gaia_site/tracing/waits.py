@@ -29,9 +29,9 @@ def instrument() -> None:
     """Patch the traced methods. Call this once per process."""
     CursorWrapper.execute = _statement(CursorWrapper.execute)
     CursorWrapper.executemany = _statement(CursorWrapper.executemany)
-    Folded.__call__ = _folded(Folded.__call__)
-    NodeClient.submit = _submit(NodeClient.submit)
-    AsyncNodeClient.submit = _submit_async(AsyncNodeClient.submit)
+    Folded.__call__ = _folded(Folded.__call__)  # type: ignore[method-assign]
+    NodeClient.submit = _submit(NodeClient.submit)  # type: ignore[method-assign]
+    AsyncNodeClient.submit = _submit_async(AsyncNodeClient.submit)  # type: ignore[method-assign]
 
 
 @contextmanager
