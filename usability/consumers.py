@@ -97,8 +97,8 @@ class ClassroomConsumer(Socket):
         self._watch = await watching.look_on(self._classroom_id, self)
         await self._watch.ear.wait_for_broker()
         picture = await in_database(self._picture)
-        is_known = after is not None and after <= picture.cursor
-        self._cursor = after if is_known else picture.cursor
+        self._cursor = picture.cursor if after is None else min(after, picture.cursor)
+        is_known = self._cursor == after
         await self.say({"type": "hello", "cursor": self._cursor, "state": state_json(picture)})
         if is_known:
             await self._catch_up(picture.cursor)

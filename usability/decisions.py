@@ -32,7 +32,6 @@ from usability.detection.classroom import (
     ClassStuckClosed,
     ClassStuckOpened,
     ClassStuckUpdated,
-    Decision,
     EpisodeClosed,
     EpisodeEscalated,
     EpisodeOpened,
@@ -95,11 +94,14 @@ class Held(EpisodeUpdated, frozen=True):
 
 Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
 ToldOfClass = ClassStuckOpened | ClassStuckUpdated
-Numbered = tuple[uuid.UUID, int, Decision | Lost]
+# What can be written: `Lost`, and every decision of the fold except `LeftOut`, which the worker only reports.
+Alerting = Told | EpisodeClosed | Recovered | ToldOfClass | ClassStuckClosed | Lost
+Writable = Alerting | AppHealth
+Numbered = tuple[uuid.UUID, int, Writable]
 """A decision, with its classroom and its sequence number in that classroom."""
 
 
-def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.datetime) -> set[uuid.UUID]:
+def write(decided: Mapping[uuid.UUID, Sequence[Writable]], *, now: dt.datetime) -> set[uuid.UUID]:
     """Write each classroom's decisions in order, and return the classrooms that were written.
 
     Must be called inside a transaction. Hints about urgent changes are sent after the commit.
@@ -121,7 +123,7 @@ def write(decided: Mapping[uuid.UUID, Sequence[Decision | Lost]], *, now: dt.dat
     return set(first_seqs)
 
 
-def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[Decision | Lost]]:
+def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[Writable]]:
     """Return the decisions that reconcile each classroom's stored alerts with its state, which has just caught up.
 
     The two differ if the past was replayed under a different policy. Help requests are left alone, and so are
@@ -147,12 +149,12 @@ def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[D
     return {classroom_id: [*held[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
 
 
-def _held_by(state: ClassroomState) -> dict[uuid.UUID, Decision]:
+def _held_by(state: ClassroomState) -> dict[uuid.UUID, Alerting]:
     """Return the state's open episodes and class-wide cards by alert id, as decisions that do not interrupt.
 
     The time to interrupt the teacher about them has passed.
     """
-    held: list[Decision] = [
+    held: list[Alerting] = [
         Held(
             episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="", clock_ms=state.clock_ms
         )
@@ -209,7 +211,7 @@ def alert_id_of(episode_id: str) -> uuid.UUID:
     return uuid.uuid5(NAMESPACE, episode_id)
 
 
-def _alert_id(decision: Decision | Lost) -> uuid.UUID:
+def _alert_id(decision: Alerting) -> uuid.UUID:
     if isinstance(decision, Lost):
         return decision.alert_id
     if isinstance(decision, Told | EpisodeClosed):
@@ -219,23 +221,21 @@ def _alert_id(decision: Decision | Lost) -> uuid.UUID:
     return uuid.UUID(decision.card.id)
 
 
-def _student_of(decision: Decision | Lost) -> str | None:
+def _student_of(decision: Writable) -> str | None:
     """Return the student that the decision is about, or None if it is not about one student."""
     if isinstance(decision, Told | EpisodeClosed):
         return decision.episode.student_id
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
-def _places_of(decisions: Sequence[Decision | Lost]) -> set[tuple[uuid.UUID, str]]:
+def _places_of(decisions: Sequence[Writable]) -> set[tuple[uuid.UUID, str]]:
     """Return the current (classroom, student) enrollments of the students that the decisions are about."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
     wanted.update(*(one.card.students for one in decisions if isinstance(one, ToldOfClass)))
     return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
 
 
-def _is_of_class(
-    decision: Decision | Lost, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]
-) -> bool:
+def _is_of_class(decision: Writable, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]) -> bool:
     """Return whether the decision may be written: its student, if any, is still enrolled, or it ends an episode.
 
     A worker remembers a student for two hours, and would otherwise report one who has moved or was erased as
@@ -245,9 +245,7 @@ def _is_of_class(
     return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
 
 
-def _naming_only(
-    places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: Decision | Lost
-) -> Decision | Lost:
+def _naming_only(places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: Writable) -> Writable:
     """Keep only enrolled students on a class-wide card, so that it cannot bring back one who was just erased."""
     if not isinstance(decision, ToldOfClass):
         return decision
@@ -256,7 +254,7 @@ def _naming_only(
 
 
 def _write_one(
-    rows: DecidedRows, classroom_id: uuid.UUID, decision: Decision | Lost, seq: int, now: dt.datetime
+    rows: DecidedRows, classroom_id: uuid.UUID, decision: Writable, seq: int, now: dt.datetime
 ) -> bool:
     match decision:
         case EpisodeOpened() | EpisodeUpdated() | EpisodeEscalated():
@@ -319,8 +317,9 @@ def _resume_event(rows: DecidedRows, event: FrustrationEvent, held: Held) -> Tea
     if event.ended_at is None and event.revision > held.episode.revision:
         event.revision = 0
     alert = rows.alerts.get(_alert_id(held))
-    is_ended = alert is not None and alert.details.get("closed_by") in ("evidence", LOST)
-    if not is_ended or alert.closed_at > from_ms(held.clock_ms) or _goes_on_elsewhere(event):
+    if alert is None or alert.details.get("closed_by") not in ("evidence", LOST):
+        return None
+    if alert.closed_at > from_ms(held.clock_ms) or _goes_on_elsewhere(event):
         return None
     if event.resolved_by_id is None:
         event.resolved_at = None

@@ -1,9 +1,14 @@
-"""The enumerations of the usability models. Check constraints enforce all of them except `InterventionKind`."""
+"""The enumerations of the usability models. Check constraints enforce all of them except `InterventionKind`.
+
+`TextChoices` is already a `StrEnum`. Naming both tells mypy, for which Django is untyped.
+"""
+
+from enum import StrEnum
 
 from django.db.models import TextChoices
 
 
-class TeacherRole(TextChoices):
+class TeacherRole(TextChoices, StrEnum):
     """A teacher's role in a classroom."""
 
     LEAD = "lead"
@@ -11,7 +16,7 @@ class TeacherRole(TextChoices):
     ASSISTANT = "assistant"
 
 
-class EventSeverity(TextChoices):
+class EventSeverity(TextChoices, StrEnum):
     """How bad an episode is, lowest first."""
 
     LOW = "low"
@@ -20,7 +25,7 @@ class EventSeverity(TextChoices):
     CRITICAL = "critical"
 
 
-class AlertSeverity(TextChoices):
+class AlertSeverity(TextChoices, StrEnum):
     """How urgent an alert is, lowest first."""
 
     INFO = "info"
@@ -28,7 +33,7 @@ class AlertSeverity(TextChoices):
     CRITICAL = "critical"
 
 
-class AlertState(TextChoices):
+class AlertState(TextChoices, StrEnum):
     """The lifecycle state of an alert."""
 
     NEW = "new"
@@ -39,7 +44,7 @@ class AlertState(TextChoices):
     EXPIRED = "expired"
 
 
-class AlertVerb(TextChoices):
+class AlertVerb(TextChoices, StrEnum):
     """What a person can do with an alert."""
 
     ACKNOWLEDGE = "acknowledge"
@@ -53,7 +58,7 @@ class AlertVerb(TextChoices):
 OPEN_ALERT_STATES = (AlertState.NEW, AlertState.ACKNOWLEDGED, AlertState.HELPING)
 
 
-class HealthMeasure(TextChoices):
+class HealthMeasure(TextChoices, StrEnum):
     """What an app's hourly health counters count."""
 
     ACCEPTED = "accepted"
@@ -65,7 +70,7 @@ class HealthMeasure(TextChoices):
     ERROR_CLICK = "error_click"
 
 
-class InterventionKind(TextChoices):
+class InterventionKind(TextChoices, StrEnum):
     """The kinds of intervention that the portal offers. API clients may use others."""
 
     TALKED = "talked"
@@ -77,7 +82,7 @@ class InterventionKind(TextChoices):
     OTHER = "other"
 
 
-class ProfileState(TextChoices):
+class ProfileState(TextChoices, StrEnum):
     """The lifecycle state of a version of a detector profile."""
 
     DRAFT = "draft", "draft"
@@ -86,7 +91,7 @@ class ProfileState(TextChoices):
     RETIRED = "retired", "retired"
 
 
-class RunState(TextChoices):
+class RunState(TextChoices, StrEnum):
     """The lifecycle state of a back-test."""
 
     QUEUED = "queued"

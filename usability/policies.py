@@ -342,7 +342,9 @@ def _profiles_of(own_text: str, common_text: str, copied_text: str) -> Profiles:
     return found.pop(""), found
 
 
-def _copied_by(classroom_ids: Collection[uuid.UUID], profiles: Places) -> dict[uuid.UUID, dict[str, Any]]:
+def _copied_by(
+    classroom_ids: Collection[uuid.UUID], profiles: Places
+) -> dict[uuid.UUID | None, dict[str, Any]]:
     """Return, by classroom, the global parameters that its first profile was copied from, if now retired.
 
     They only matter for merging with an app's profile, so the query is skipped if `profiles` has none.
@@ -406,8 +408,10 @@ def _usable(row: DetectorProfile | None) -> Profile:
     Forms reject invalid rows, but one can come from a restored backup or from detectors that had other
     parameters.
     """
+    if row is None:
+        return DEFAULT
     try:
-        return profile_of(row) if row else DEFAULT
+        return profile_of(row)
     except InvalidProfile as wrong:
         log.exception("profile_unusable", extra={"profile": str(row.pk), "why": str(wrong)})
         return DEFAULT

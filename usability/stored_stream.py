@@ -17,7 +17,7 @@ import time
 import uuid
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 import redis
@@ -143,8 +143,12 @@ class StreamReader:
         self._client, self.is_up = None, False
 
     def _read_page(self, block_ms: int | None) -> list[StreamRow]:
-        keys = {key_of(partition): position for partition, position in self._positions.items()}
-        found = self._client.xread(keys, count=ENTRIES_A_READ, block=block_ms) or []
+        assert self._client is not None
+        # Any, because redis-py's types cover every protocol version and decoding option at once.
+        keys: dict[Any, Any] = {
+            key_of(partition): position for partition, position in self._positions.items()
+        }
+        found: Any = self._client.xread(keys, count=ENTRIES_A_READ, block=block_ms) or []
         partitions = {key_of(partition).encode(): partition for partition in self._positions}
         rows: list[StreamRow] = []
         for key, messages in found:
@@ -196,11 +200,13 @@ class StreamReader:
         Reads alone cannot detect a Redis that rejects writes or was flushed: they succeed, and the stream
         just looks idle.
         """
+        assert self._client is not None
         if self._client.set(self._marker_key, "", px=GONE_MS, get=True) is None:
             self.has_gap = True
 
     def _end_of(self, partition: int) -> str:
-        newest = self._client.xrevrange(key_of(partition), count=1)
+        assert self._client is not None
+        newest: Any = self._client.xrevrange(key_of(partition), count=1)  # Any, as in `_read_page`
         return newest[0][0].decode() if newest else "0-0"
 
     def _lose(self, error: Exception) -> None:
@@ -349,6 +355,7 @@ class StoredStream:
             self.settled = sweep.until - SETTLE
             return rows
         if is_due:
+            assert self._sweeper is not None  # without one, `_from_rows` does the sweep itself
             self._swept_at_s, since = at_s, self._unsettled_since(now)
             found = self._sweeper.submit(returning_connection, self._search(classroom_ids, since, now))
             self._under_way = _Sweep(found, since, now)

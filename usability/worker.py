@@ -57,8 +57,8 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Executor
 
-    from usability.decisions import Lost
-    from usability.detection.classroom import ClassroomState, Decision
+    from usability.decisions import Writable
+    from usability.detection.classroom import ClassroomState
 
 log = logging.getLogger("gaia.detection")
 
@@ -200,7 +200,7 @@ class Folded:
 
     room: Room
     state: ClassroomState
-    decisions: list[Decision | Lost]
+    decisions: list[Writable]
     left_out: list[room_fold.LeftOut]
     waiting: list[StreamRow]
 
@@ -465,6 +465,7 @@ class Worker:
             too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_AT_LEAST + 1
             for room in following.values():
                 if len(room.waiting) >= too_many:
+                    assert self._stream.settled is not None  # it is set while any partition is held
                     room.unread_after, room.left_stream_at = least_id(self._stream.settled), now
                     log.warning("room_far_behind", extra={"classroom": str(room.classroom_id)})
         return rows
@@ -637,6 +638,7 @@ class Worker:
 
 
 def _unread(room: Room, now: dt.datetime, limit: int, *, any_of_them: bool = False) -> list[StreamRow]:
+    assert room.unread_after is not None
     return next_rows_of_class(
         room.classroom_id,
         room.policy.roster,
@@ -681,7 +683,7 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
         now_slice = now_slice[written:]
     state, found = step(state, map(observation_of, now_slice), now_ms=until_ms)
     left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
-    decided = [one for one in found if not isinstance(one, room_fold.LeftOut)]
+    decided: list[Writable] = [one for one in found if not isinstance(one, room_fold.LeftOut)]
     return Folded(room, state, decided, left_out, later)
 
 

@@ -108,7 +108,7 @@ class FrustrationEventAdmin(OfLearner, Growing):
     ordering = ["-detected_at"]
     actions = ["acknowledge", "resolve"]
     readonly_fields = ["lasted", "reason", "found", "explained", "stored", "by_detector"]
-    fieldsets = [
+    fieldsets: list[tuple[str, dict[str, Any]]] = [
         (
             "What was seen",
             {"fields": ["student", "app_name", "event_type", "severity", "reason", "found", "explained"]},

@@ -16,7 +16,7 @@ from django.core.exceptions import ValidationError
 from django.db import transaction
 from django.db.models import Q, QuerySet, Sum
 from django.db.models.functions import TruncDate
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, QueryDict
 from django.urls import reverse
 from django.urls.converters import UUIDConverter
 from django.utils import timezone
@@ -45,11 +45,14 @@ class PrettyJSON(json.JSONEncoder):
     """A JSON encoder that indents and sorts keys, for editing by hand."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **(kwargs | {"indent": 2, "sort_keys": True}))
+        kwargs.update(indent=2, sort_keys=True)
+        super().__init__(*args, **kwargs)
 
 
 class ProfileForm(forms.ModelForm):
     """A new profile version, validated as detection would validate it."""
+
+    data: QueryDict
 
     class Meta:
         model = DetectorProfile

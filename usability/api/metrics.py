@@ -261,6 +261,7 @@ class Metrics(UsabilityEndpoint):
             scope = f"b:{owner_of(self.caller)}"
             help_ids = direct.store_once(decoded, scope=scope, received_at=received_at)
             if is_known := help_ids is None:
+                assert decoded.batch_id is not None  # a batch without an id is always new
                 help_ids = calls_for_help(who_asks(decoded), (scope, decoded.batch_id))
         if not is_trial and not is_known:
             health.count(decoded, {}, app_name=self.caller.app_name, received_at=received_at)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import datetime as dt
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import Any, ClassVar
 
 from django.utils import timezone
 from drf_spectacular.types import OpenApiTypes
@@ -77,7 +78,7 @@ class StudentFrustrationSerializer(serializers.Serializer):
 class StudentEndpoint(UsabilityEndpoint):
     """The base for read-only endpoints about one student."""
 
-    scopes = {"GET": READERS}
+    scopes: ClassVar[Mapping[str, Sequence[str]]] = {"GET": READERS}
 
     def look_at(self, student_id: str, action: str) -> None:
         """Check that the caller may see the student, then log the access. Raises not-found."""

@@ -101,6 +101,7 @@ def _count(
     *_, outcomes = replay(
         str(classroom.pk), chunks, policies, time_zone=classroom.school.time_zone, until=until
     )
+    assert isinstance(outcomes, list)
     raised = [outcome.raised for outcome in outcomes]
     counts = [_counted(profile, classroom.pk, window, raised) for window in _windows(since, until)]
     ShadowCount.objects.bulk_create(counts, ignore_conflicts=True)

@@ -294,7 +294,9 @@ def parameters() -> list[Parameter]:
 
 def _of_struct(prefix: str, struct: Any) -> list[Parameter]:
     found = []
-    for field in msgspec.inspect.type_info(type(struct)).fields:
+    info = msgspec.inspect.type_info(type(struct))
+    assert isinstance(info, msgspec.inspect.StructType)
+    for field in info.fields:
         value = getattr(struct, field.name)
         if isinstance(value, msgspec.Struct):
             found += _of_struct(f"{prefix}.{field.name}", value)

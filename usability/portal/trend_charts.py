@@ -96,7 +96,9 @@ def share_chart(found: Trends) -> ShareChart:
     def y(value: float) -> float:
         return round(FLOOR - (FLOOR - TOP) * min(1.0, value / top), 1)
 
-    dots, lines, line = [], [], []
+    dots = []
+    lines: list[str] = []
+    line: list[tuple[float, float]] = []
     running, over = found.spans[-1], found.spans[:-1]
     for x, span in zip(places, found.spans, strict=True):
         if span.share is None or span.low is None or span.high is None:

@@ -270,7 +270,7 @@ def _found(one: Why) -> str:
 
 def _out_of_play(one: Why) -> str:
     """Return why the detector could not have fired whatever its numbers were, or "" if it could."""
-    warm_up = one.thresholds.get("warm_up")
+    warm_up = one.thresholds.get("warm_up", 0)
     match one.numbers:
         case {"is_mastered": 1}:
             return _("three right in a row at the skill already")

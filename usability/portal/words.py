@@ -6,7 +6,7 @@ from django.utils.translation import gettext_lazy
 
 from usability.models import InterventionKind
 
-HELP_KINDS = {
+HELP_KINDS: dict[str, str] = {
     InterventionKind.EXPLAINED: gettext_lazy("Explained it"),
     InterventionKind.HINTED: gettext_lazy("Gave a hint"),
     InterventionKind.ENCOURAGED: gettext_lazy("Encouraged"),
@@ -83,7 +83,7 @@ def detector(name: str) -> str:
 
 def help_kind(name: str) -> str:
     """Return the display name of a kind of help."""
-    return str(HELP_KINDS.get(name, name.replace("_", " ").replace("-", " ").capitalize()))  # type: ignore[call-overload]
+    return str(HELP_KINDS.get(name, name.replace("_", " ").replace("-", " ").capitalize()))
 
 
 def measure(name: str) -> str:

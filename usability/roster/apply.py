@@ -86,13 +86,13 @@ def _classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
         )
 
     _create(Classroom, (room(row) for row in plan.classes.added))
-    touched = [one.key for one in (*plan.classes.changed, *plan.classes.ended)]
+    ended = [ending.key for ending in plan.classes.ended]
+    touched = [change.key for change in plan.classes.changed] + ended
     # Lock the classrooms in the same order as detection does, to avoid a deadlock.
     list(Classroom.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk"))
     changed = [room(change.row, pk=change.key, updated_at=now) for change in plan.classes.changed]
     # `is_archived` is False on these new instances, so a class that returns to the roster is unarchived.
     _update(Classroom, changed, ["name", "subject", "school", "is_archived"])
-    ended = [ending.key for ending in plan.classes.ended]
     Classroom.objects.filter(pk__any=ended).update(is_archived=True, updated_at=now)
 
 
@@ -117,7 +117,8 @@ def _pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
         unique_fields=["student_id"],
         update_fields=["sourced_id", "display_name", "school"],
     )
-    placed, unplaced = [], []
+    placed: list[Student] = []
+    unplaced: list[Student] = []
     for change in plan.pupils.changed:
         pupil = Student(
             pk=change.key,

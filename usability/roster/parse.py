@@ -474,7 +474,7 @@ def _mode(name: str, said: dict[str, tuple[int, str]], texts: Collection[str], i
         case "bulk" | "delta" as mode:
             if not is_there:
                 issues.add(f"{name}.csv", 0, "", f"is missing, but the manifest lists it as {mode}")
-            return mode  # type: ignore[return-value]  # one of the two words
+            return mode
         case "absent":
             if is_there:
                 issues.add(

@@ -780,7 +780,7 @@ class _Planner:
         }
 
 
-_RANK = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}
+_RANK: dict[str, int] = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}
 
 
 def _role_of(row: Enrolled, *, is_aide: bool) -> TeacherRole:

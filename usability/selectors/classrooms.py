@@ -86,6 +86,7 @@ def struggling(
         alerts = alerts.filter(app_name=app_name)
     by_pupil: dict[tuple[str, str], list[Signal]] = {}
     for signal in in_order(signal_of(alert, pupils) for alert in with_people(alerts)):
+        assert signal.pupil is not None  # the alerts were filtered by student
         by_pupil.setdefault((signal.pupil.student_id, signal.app_name), []).append(signal)
     found = [_struggling(signals) for signals in by_pupil.values()]
     return sorted(
@@ -95,6 +96,7 @@ def struggling(
 
 def _struggling(signals: list[Signal]) -> Struggling:
     worst = max(signals, key=lambda one: EVENT_SEVERITY_RANK[one.severity])
+    assert worst.pupil is not None
     return Struggling(
         pupil=worst.pupil,
         app_name=worst.app_name,

@@ -114,8 +114,9 @@ def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datet
     since = now - SILENT_AFTER
     if classroom.lesson_until(now):
         since = max(since, classroom.lesson_begun_at + dt.timedelta(milliseconds=LESSON_KNOWN_AFTER_MS))
-    is_at_work = presence is not None and presence.last_seen >= since
-    return is_at_work and presence.classroom_id not in (None, classroom.pk)
+    if presence is None or presence.last_seen < since:
+        return False
+    return presence.classroom_id not in (None, classroom.pk)
 
 
 def _is_snoozed(signal: Signal, now: dt.datetime) -> bool:

@@ -81,7 +81,8 @@ def _record(
         if ratings:
             # Create all the students up front and in one order, to avoid a deadlock with another transaction
             # that creates the same ones.
-            Student.objects.ensure({one.student_id: one.app_name for one in (*decoded.metrics, *ratings)})
+            app_names = {one.student_id: one.app_name for one in decoded.metrics}
+            Student.objects.ensure(app_names | {one.student_id: one.app_name for one in ratings})
         direct.store(decoded, received_at=received_at, committed=committed)
         if ratings:
             record_ratings(ratings, now=received_at, committed=committed)

@@ -8,6 +8,7 @@ student's documents). Such text is never copied into a metric.
 from __future__ import annotations
 
 import uuid
+from enum import StrEnum
 
 from django.contrib.postgres.fields import ArrayField
 from django.contrib.postgres.indexes import GinIndex
@@ -19,7 +20,7 @@ from django.utils import timezone
 NO_REGISTRATION = uuid.UUID(int=0)
 
 
-class DocumentKind(models.TextChoices):
+class DocumentKind(models.TextChoices, StrEnum):
     """The three document resources of xAPI."""
 
     STATE = "state"

@@ -82,7 +82,8 @@ def one(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -> Found | N
 def page(app_name: str, asked: Filter) -> Page:
     """Return the statements that match all filters, up to `asked.limit` and `PAGE_BYTES`."""
     order, beyond = ("", ">") if asked.is_ascending else (" DESC", "<")
-    conditions, values = ["s.app_name = %s", f"NOT {_VOIDED}"], [app_name]
+    conditions = ["s.app_name = %s", f"NOT {_VOIDED}"]
+    values: list[object] = [app_name]
     for condition, value in (
         ("s.keys @> %s::uuid[]", list(asked.keys) or None),
         ("s.stored > %s", asked.since),

@@ -292,7 +292,8 @@ def _deduplicated(requests: Sequence[_Request], app_name: str) -> list[list[Arri
 def _meaning_of(
     new: Sequence[Arrival], clock: Clock | None, app_name: str, received_at: dt.datetime
 ) -> _Meaning:
-    items, left_out = [], Counter()
+    items = []
+    left_out: Counter[str] = Counter()
     for one in new:
         found = adapter.metric_of(one.statement, app_name=app_name)
         if isinstance(found, adapter.LeftOut):

@@ -115,7 +115,8 @@ class Resource(View):
         """Handle a request, and add the common headers to every response, including errors."""
         if request.method == "OPTIONS":
             return self._preflight(request)
-        call, extra = None, {}
+        call = None
+        extra: dict[str, str] = {}
         try:
             call = _from_alternate_syntax(_call_of(request))
             call = self._authenticate(call, extra)
