@@ -341,6 +341,9 @@ class IngestBatch(models.Model):
     first_help_id = models.UUIDField(
         null=True, blank=True, help_text="of its first request for help, if it has any"
     )
+    rejections = models.BinaryField(
+        null=True, blank=True, help_text="a code for each metric, if any of them was rejected"
+    )
     received_at = models.DateTimeField(default=timezone.now, db_default=Now())
 
     class Meta:

@@ -21,6 +21,7 @@ from gaia_site.models import Scope
 from tests.ingest.senders import metric
 from usability import services
 from usability.models import (
+    App,
     AppHealthCount,
     Classroom,
     ClassroomTeacher,
@@ -789,3 +790,14 @@ def test_a_repeated_batch_is_not_told_of_a_later_call_for_help(world: World) -> 
     world.app("POST", "metrics", batch | {"batch_id": "b-2"})
 
     assert world.app("POST", "metrics", batch).json()["help_requests"] == first["help_requests"] == own
+
+
+def test_a_repeated_batch_keeps_its_first_verdict_when_a_type_is_registered(world: World) -> None:
+    batch = {"batch_id": "b-1", "metrics": [metric(), metric(metric_type="drag")]}
+    first = world.app("POST", "metrics", batch).json()
+    App.objects.update_or_create(name="maths", defaults={"metric_types": ["drag"]})
+
+    again = world.app("POST", "metrics", batch).json()
+
+    assert first["accepted"] == 1
+    assert again == first | {"duplicate": True}

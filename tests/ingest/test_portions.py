@@ -16,8 +16,7 @@ from gaia_site.keys import issue_key, issue_session_token, principal_of
 from gaia_site.problems import Problem
 from tests.ingest.senders import metric
 from usability.ingest.decode import Metadata, Rules
-from usability.ingest.endpoint import calls_for_help, judged
-from usability.models import HelpRequest, Student
+from usability.ingest.endpoint import judged
 
 ADA = Rules("maths", "stu-0001")
 JSON, LINES = "application/json", "application/x-ndjson"
@@ -91,11 +90,3 @@ def test_a_flood_is_not_read_as_a_rating_either(client: Client, admin_user: Any)
 
     assert [answer.status_code for answer in answers] == [400, 400, 429]
     assert refusal([metric()], Rules("maths", "ada")) is None
-
-
-@pytest.mark.django_db
-def test_a_repeated_batch_of_one_hand_asks_the_database_once(django_assert_num_queries: Any) -> None:
-    asked = HelpRequest.objects.create(student=Student.objects.create(student_id="ada"), app_name="maths")
-
-    with django_assert_num_queries(1):
-        assert calls_for_help([("ada", "maths")] * 700) == [str(asked.pk)] * 700

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import datetime as dt
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import IO, Any, ClassVar
 
 from drf_spectacular.types import OpenApiTypes
@@ -24,7 +25,8 @@ from usability.api.endpoint import UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField
 from usability.ingest import direct, health
 from usability.ingest.decode import BATCH_ID_LIMIT, METRIC_TYPES, Rules
-from usability.ingest.endpoint import asks_for_trial, calls_for_help, judged, owner_of, who_asks
+from usability.ingest.endpoint import asks_for_trial, judged, owner_of
+from usability.ingest.repeats import Outcome, first_outcome, may_have_passed
 from usability.services.metrics import own_types
 
 
@@ -256,20 +258,17 @@ class Metrics(UsabilityEndpoint):
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()
         decoded = judged(media_type, request.data, received_at=received_at, rules=rules)
-        is_known, help_ids = False, None
-        if decoded.metrics and not is_trial:
+        outcome, is_known = Outcome.of(decoded), False
+        if not is_trial:
             scope = f"b:{owner_of(self.caller)}"
-            help_ids = direct.store_once(decoded, scope=scope, received_at=received_at)
-            if is_known := help_ids is None:
-                assert decoded.batch_id is not None  # a batch without an id is always new
-                help_ids = calls_for_help(who_asks(decoded), (scope, decoded.batch_id))
+            help_ids = (
+                direct.store_once(decoded, scope=scope, received_at=received_at) if decoded.metrics else None
+            )
+            if help_ids is not None:
+                outcome = replace(outcome, help_ids=help_ids)
+            elif decoded.batch_id and (decoded.metrics or may_have_passed(decoded.rejected)):
+                first = first_outcome((scope, decoded.batch_id), outcome)
+                outcome, is_known = first or outcome, first is not None or bool(decoded.metrics)
         if not is_trial and not is_known:
             health.count(decoded, {}, app_name=self.caller.app_name, received_at=received_at)
-        answer = {
-            "accepted": len(decoded.metrics),
-            "rejected": [rejection.as_json() for rejection in decoded.rejected],
-            "duplicate": is_known,
-        }
-        if help_ids:
-            answer["help_requests"] = help_ids
-        return Response(answer, status=200 if is_trial else 202)
+        return Response(outcome.as_json(is_duplicate=is_known), status=200 if is_trial else 202)

@@ -105,18 +105,15 @@ class Batch:
     encoded: Encoded
     batch_key: BatchKey | None = None
     fingerprint: bytes = b""
+    # These two are stored with the batch's id, so that a retry gets the first answer (see `repeats`).
+    rejections: bytes | None = None
+    first_help_id: str | None = None
     stored_fingerprint: bytes | None = None  # set if the database already had the batch's id
     size_bytes: int = 0
     done: asyncio.Future[bool] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     def __post_init__(self) -> None:
         self.size_bytes = sum(map(len, self.rows)) + ROW_OVERHEAD_BYTES * len(self.rows) + 200
-
-    @property
-    def first_help_id(self) -> str | None:
-        """The id of the first help request, if any. It is stored so that a retry can find the help requests."""
-        calls = self.encoded.help_calls
-        return calls[0].id.hex() if calls else None
 
     @property
     def rows(self) -> list[bytes]:
@@ -473,14 +470,15 @@ class GroupCommit:
         async with connection.pipeline():
             await connection.execute("BEGIN")
             inserted = await connection.execute(
-                "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint, first_help_id)"
-                " SELECT * FROM unnest(%s::text[], %s::text[], %s::bytea[], %s::uuid[])"
+                "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint, first_help_id, rejections)"
+                " SELECT * FROM unnest(%s::text[], %s::text[], %s::bytea[], %s::uuid[], %s::bytea[])"
                 " ON CONFLICT (scope, batch_id) DO NOTHING RETURNING scope, batch_id",
                 [
                     [scope for scope, _ in keys],
                     [key for _, key in keys],
                     [named[key].fingerprint for key in keys],
                     [named[key].first_help_id for key in keys],
+                    [named[key].rejections for key in keys],
                 ],
             )
         new = set(await inserted.fetchall())

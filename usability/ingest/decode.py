@@ -168,7 +168,7 @@ class Decoded:
     """A validated batch.
 
     `metrics[n]` came from `sittings[n]` and happened at `at_us[n]` (Unix microseconds, corrected for clock
-    skew).
+    skew). `list_at` is the location of the metrics in the body, or None if the body is a single metric.
     """
 
     metrics: list[Metric]
@@ -176,6 +176,7 @@ class Decoded:
     at_us: list[int]
     rejected: list[Rejection] = field(default_factory=list)
     batch_id: str | None = None
+    list_at: Place | None = field(default=None, compare=False)
 
     @classmethod
     def joined(cls, batches: Iterable[Decoded]) -> Decoded:
@@ -481,7 +482,8 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
         received_us + _microseconds(_EPOCH + TIMESTAMP_AFTER_RECEIPT),
     )
     seen = _seen_by(rules)
-    judged = Decoded([], [], [], batch.rejected, batch.batch_id)
+    list_at = None if batch.indexes == [-1] else batch.prefix
+    judged = Decoded([], [], [], batch.rejected, batch.batch_id, list_at)
     for begin in range(0, len(batch.metrics), _CHUNK_METRICS):
         metrics = batch.metrics[begin : begin + _CHUNK_METRICS]
         at = _moments_us(metrics, received_at, received_us, skew_us)
@@ -628,6 +630,19 @@ def _moment_by_age_us(metric: Metric, received_us: int) -> int:
 
 Wrong = tuple[Place, str, str]
 
+# The rejections that depend on more than the body and the caller. `repeats` must know each of them.
+UNKNOWN_TYPE: Wrong = (
+    ("metric_type",),
+    "unknown metric type; a custom type must be registered for the app",
+    "unknown_type",
+)
+TOO_OLD: Wrong = (("timestamp",), f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past", "too_old")
+TOO_NEW: Wrong = (
+    ("timestamp",),
+    f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future; check the clock or send sent_at",
+    "too_new",
+)
+
 
 def _wrong_field(metric: Metric, rules: Rules) -> Wrong | None:
     """Return the location, message and reason code of the first invalid field, or None."""
@@ -660,11 +675,7 @@ def _wrong_value(metric: Metric, rules: Rules) -> Wrong | None:
     if not is_id(metric.metric_type, TYPE_LIMIT) or metric.metric_type not in rules.own_types(
         metric.app_name
     ):
-        return (
-            ("metric_type",),
-            "unknown metric type; a custom type must be registered for the app",
-            "unknown_type",
-        )
+        return UNKNOWN_TYPE
     return None
 
 
@@ -680,11 +691,7 @@ def _wrong_metadata(metadata: Metadata) -> Wrong | None:
 
 def _wrong_time(at_us: int, bounds_us: _Bounds) -> Wrong | None:
     if at_us < bounds_us.oldest:
-        return ("timestamp",), f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past", "too_old"
+        return TOO_OLD
     if at_us > bounds_us.newest:
-        return (
-            ("timestamp",),
-            f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future; check the clock or send sent_at",
-            "too_new",
-        )
+        return TOO_NEW
     return None

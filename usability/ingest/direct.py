@@ -17,6 +17,7 @@ from usability import partitions
 from usability.ingest import roster
 from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, HelpCall, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric, Rejection
+from usability.ingest.repeats import codes_of
 from usability.models import HelpRequest, IngestBatch
 
 Committed = Callable[[Encoded], None]
@@ -60,9 +61,9 @@ def store_once(decoded: Decoded, *, scope: str, received_at: dt.datetime) -> lis
         if not all(claim(scope, [decoded.batch_id])):
             return None
         help_ids = store(decoded, received_at=received_at)
-        if help_ids and decoded.batch_id:
+        if (help_ids or decoded.rejected) and decoded.batch_id:
             IngestBatch.objects.filter(scope=scope, batch_id=decoded.batch_id).update(
-                first_help_id=help_ids[0]
+                first_help_id=help_ids[0] if help_ids else None, rejections=codes_of(decoded.rejected)
             )
     return help_ids
 

@@ -16,8 +16,7 @@ import math
 import time
 import uuid
 from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
 from weakref import WeakKeyDictionary
 
 from django.conf import settings
@@ -36,10 +35,11 @@ from gaia_site.throttling import ITEMS_A_REQUEST, Portion
 from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, BatchKey, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
 from usability.ingest.copy import Encoded, Encoder, ids_from
-from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rejection, Rules, TooManyItems, decode
+from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
+from usability.ingest.repeats import Outcome, codes_of, first_outcome, may_have_passed
 from usability.ingest.stream import Streamer
 from usability.ingest.turns import Beat, Turns
-from usability.models import HelpRequest, IngestBatch, Student
+from usability.models import IngestBatch, Student
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
 LINES_TYPES = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
@@ -147,16 +147,14 @@ class Ingest:
         decoded = await self._decoded(request, arrived_at)
         verdict = Verdict.of(decoded, request.principal, received_at)
         if is_trial:
-            return _answer(200, verdict, is_duplicate=False)
+            return _answer(200, verdict.outcome, is_duplicate=False)
         call = _call_of(request)
-        if call is not None and (decoded.batch_id is not None or not verdict.accepted):
+        if call is not None and (decoded.batch_id is not None or not verdict.outcome.accepted):
             return await self._take_with_separate_key(request, decoded, verdict, call)
-        is_known, help_ids = await self._keep(request, decoded, verdict, call)
+        is_known, outcome = await self._keep(request, decoded, verdict, call)
         # A repeated Idempotency-Key replays the first response, which did not say "duplicate".
         is_replay = is_known and call is not None
-        return _answer(
-            202, verdict, is_duplicate=is_known and not is_replay, help_ids=help_ids, is_replay=is_replay
-        )
+        return _answer(202, outcome, is_duplicate=is_known and not is_replay, is_replay=is_replay)
 
     async def _take_with_separate_key(
         self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call
@@ -166,32 +164,23 @@ class Ingest:
         The key is recorded after the rows are durable. If the process dies in between, the key is still
         unused and the batch id stops the retry from storing the rows again, so nothing is lost or duplicated.
         """
-        batch_key = _own_key(request, decoded)
-        first = await self._first_answer(verdict, call, batch_key)
+        first = await in_database_ahead(_first_answer, call, verdict.outcome)
         if first is not None:
             return first
-        is_duplicate, help_ids = await self._keep(request, decoded, verdict, None)
-        ours = _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids)
-        if await self._note(call, is_duplicate=is_duplicate):
+        is_duplicate, outcome = await self._keep(request, decoded, verdict, None)
+        ours = _answer(202, outcome, is_duplicate=is_duplicate)
+        if await self._note(call, outcome, is_duplicate=is_duplicate):
             return ours
-        return await self._first_answer(verdict, call, batch_key) or ours
+        return await in_database_ahead(_first_answer, call, verdict.outcome) or ours
 
-    async def _first_answer(
-        self, verdict: Verdict, call: Call, batch_key: BatchKey | None
-    ) -> HotResponse | None:
-        """Return the response that this Idempotency-Key got before, or None if the key is new."""
-        is_duplicate = await in_database_ahead(_noted, call)
-        if is_duplicate is None:
-            return None
-        help_ids = await in_database_ahead(calls_for_help, verdict.asking, batch_key)
-        return _answer(202, verdict, is_duplicate=is_duplicate, help_ids=help_ids, is_replay=True)
-
-    async def _note(self, call: Call, *, is_duplicate: bool) -> bool:
+    async def _note(self, call: Call, outcome: Outcome, *, is_duplicate: bool) -> bool:
         """Record the Idempotency-Key with its outcome. Return False if a concurrent request did so first."""
         nothing = Encoded([], range(0), {}, [])
+        fingerprint = call.fingerprint(is_duplicate=is_duplicate)
+        first_help_id = outcome.help_ids[0] if outcome.help_ids else None
         try:
             return not await self._store(
-                Batch(nothing, call.key, call.fingerprint(is_duplicate=is_duplicate))
+                Batch(nothing, call.key, fingerprint, codes_of(outcome.rejected), first_help_id)
             )
         except Problem as problem:
             # The other request had either the same body with a different outcome, or a different body. The
@@ -202,23 +191,31 @@ class Ingest:
 
     async def _keep(
         self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call | None
-    ) -> tuple[bool, list[str]]:
-        """Store the metrics. Return whether the batch was a duplicate, and the ids of its help requests.
+    ) -> tuple[bool, Outcome]:
+        """Store the metrics. Return whether the batch was a duplicate, and the outcome of its first delivery.
 
         `decoded` is emptied before the wait, so that the next request can reuse its memory while that is
         still in the CPU cache.
         """
-        if not verdict.accepted:
+        outcome = verdict.outcome
+        if not outcome.accepted:
+            key = _own_key(request, decoded)
+            if key is not None and may_have_passed(outcome.rejected):
+                first = await in_database_ahead(first_outcome, key, outcome)
+                if first is not None:
+                    return True, first
             self._count(verdict)
-            return False, []
+            return False, outcome
         await self._learn(decoded, dict(verdict.asking))
         batch = self._batch(request, decoded, call, verdict.received_at)
         decoded.clear()
         if await self._store(batch):
-            asking = verdict.asking
-            return True, await in_database_ahead(calls_for_help, asking, batch.batch_key) if asking else []
+            assert batch.batch_key is not None  # only a batch with a key can be a duplicate
+            return True, await in_database_ahead(first_outcome, batch.batch_key, outcome) or outcome
         self._count(verdict)
-        return False, [str(asked.uuid) for asked in batch.encoded.help_calls]
+        if calls := batch.encoded.help_calls:
+            outcome = replace(outcome, help_ids=[str(asked.uuid) for asked in calls])
+        return False, outcome
 
     # ------------------------------------------------------------ steps
 
@@ -291,7 +288,8 @@ class Ingest:
             key, fingerprint = call.key, call.fingerprint(is_duplicate=False)
         else:
             key, fingerprint = None, b""
-        return Batch(encoded, key, fingerprint)
+        first_help_id = encoded.help_calls[0].id.hex() if encoded.help_calls else None
+        return Batch(encoded, key, fingerprint, codes_of(decoded.rejected), first_help_id)
 
     async def _store(self, batch: Batch) -> bool:
         try:
@@ -359,8 +357,7 @@ class Verdict:
     """What is kept of a batch once it is encoded: the data for the response and the app's health counts."""
 
     received_at: dt.datetime
-    accepted: int
-    rejected: list[Rejection]
+    outcome: Outcome
     asking: list[tuple[str, str]]
     counts: Mapping[health.CountKey, int]
 
@@ -368,7 +365,7 @@ class Verdict:
     def of(cls, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> Verdict:
         """Summarise a validated batch."""
         counts = health.counts_of(decoded, principal.app_name, received_at)
-        return cls(received_at, len(decoded.metrics), decoded.rejected, who_asks(decoded), counts)
+        return cls(received_at, Outcome.of(decoded), who_asks(decoded), counts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -379,11 +376,7 @@ class Call:
     body_digest: bytes
 
     def fingerprint(self, *, is_duplicate: bool) -> bytes:
-        """Return the body's digest plus `is_duplicate`.
-
-        Nothing else of the response is stored: a replay gets `accepted` and `rejected` by validating the body
-        again.
-        """
+        """Return the body's digest plus `is_duplicate`. `repeats` restores the rest of the response."""
         return self.body_digest + bytes([is_duplicate])
 
 
@@ -407,8 +400,8 @@ def owner_of(principal: Principal) -> str:
     return f"app:{principal.app_name}"
 
 
-def _noted(call: Call) -> bool | None:
-    """Return whether the first response to this key said "duplicate", or None if the key is new.
+def _first_answer(call: Call, now: Outcome) -> HotResponse | None:
+    """Return the response that this Idempotency-Key got before, or None if the key is new.
 
     Raises the problem idempotency-mismatch if the key was used with a different body.
     """
@@ -420,7 +413,8 @@ def _noted(call: Call) -> bool | None:
         return None
     if bytes(known)[:-1] != call.body_digest:
         raise _mismatch()
-    return bool(bytes(known)[-1])
+    outcome = first_outcome(call.key, now) or now
+    return _answer(202, outcome, is_duplicate=bool(bytes(known)[-1]), is_replay=True)
 
 
 def _not_now() -> Problem:
@@ -442,43 +436,8 @@ def who_asks(decoded: Decoded) -> list[tuple[str, str]]:
     ]
 
 
-def calls_for_help(asking: list[tuple[str, str]], batch_key: BatchKey | None = None) -> list[str]:
-    """Return the ids of the help requests that the first delivery of a repeated batch created.
-
-    If the stored batch has no `first_help_id`, fall back to the newest request of each student.
-    """
-    if asking and batch_key:
-        scope, batch_id = batch_key
-        noted = IngestBatch.objects.filter(scope=scope, batch_id=batch_id)
-        if first := noted.values_list("first_help_id", flat=True).first():
-            # The ids of a batch are consecutive from a random start.
-            own = HelpRequest.objects.filter(id__gte=first, id__lt=uuid.UUID(int=first.int + BATCH_LIMIT))
-            return [str(key) for key in own.order_by("id").values_list("id", flat=True)]
-    newest = {}
-    # Query once per student, not per request: a button that fires in a loop can fill a whole batch.
-    for student_id, app_name in set(asking):
-        known = HelpRequest.objects.filter(student_id=student_id, app_name=app_name)
-        newest[student_id, app_name] = (
-            known.order_by("-requested_at", "-id").values_list("id", flat=True).first()
-        )
-    return [str(newest[hand]) for hand in asking if newest[hand] is not None]
-
-
-def _answer(
-    status: int,
-    verdict: Verdict,
-    *,
-    is_duplicate: bool,
-    help_ids: list[str] | None = None,
-    is_replay: bool = False,
-) -> HotResponse:
-    body: dict[str, Any] = {
-        "accepted": verdict.accepted,
-        "rejected": [rejection.as_json() for rejection in verdict.rejected],
-        "duplicate": is_duplicate,
-    }
-    if help_ids:
-        body["help_requests"] = help_ids
+def _answer(status: int, outcome: Outcome, *, is_duplicate: bool, is_replay: bool = False) -> HotResponse:
+    body = outcome.as_json(is_duplicate=is_duplicate)
     return HotResponse(status, body, {"Idempotent-Replayed": "true"} if is_replay else {})
 
 
