@@ -27,6 +27,7 @@ from usability.ingest import buffer
 from usability.ingest.copy import Encoder, ids_from
 from usability.ingest.decode import Decoded, Metric
 from usability.ingest.endpoint import Ingest, _conninfo
+from usability.ingest.rows import SETTLE
 from usability.models import UsabilityMetric
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -510,3 +511,33 @@ async def test_more_counts_than_a_commit_has_time_for_are_stored_in_parts(
     with psycopg.connect(_conninfo()) as asking:
         by_commit = "SELECT count(*) FROM usability_apphealthcount GROUP BY xmin::text ORDER BY 1"
         assert asking.execute(by_commit).fetchall() == [(1,), (buffer.ROWS_A_COMMIT,)]
+
+
+def test_no_commit_ends_after_readers_take_its_rows_for_settled() -> None:
+    assert SETTLE.total_seconds() > buffer.QUEUED_MOST_S + buffer.COMMIT_TIMEOUT_S
+
+
+async def test_a_batch_that_was_queued_too_long_is_not_stored(commits: buffer.GroupCommit) -> None:
+    stale, fresh = batch(1), batch(2)
+    stale.made_s -= buffer.QUEUED_MOST_S + 1
+
+    outcomes = await asyncio.gather(commits.store(stale), commits.store(fresh), return_exceptions=True)
+
+    assert isinstance(outcomes[0], buffer.Unavailable)
+    assert outcomes[1] is False
+    assert await count() == 1
+
+
+async def test_a_slow_roster_lookup_does_not_age_the_receipt(
+    ingest: Ingest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    learn, learned_at = ingest._learn, []
+
+    async def noting(*arguments: Any) -> None:
+        await learn(*arguments)
+        learned_at.append(dt.datetime.now(tz=dt.UTC))
+
+    monkeypatch.setattr(ingest, "_learn", noting)
+    await sent(ingest, metric())
+
+    assert (await UsabilityMetric.objects.aget()).received_at >= learned_at[0]

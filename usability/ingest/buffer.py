@@ -21,6 +21,7 @@ import logging
 import os
 import select
 import socket
+import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -56,6 +57,9 @@ GATHER_ROWS = 5_000
 GATHER_S = 0.03
 CONNECT_TIMEOUT_S = 3
 COMMIT_TIMEOUT_S = 8.0
+# No commit begins for a batch older than this. A commit goes on after its request has timed out, and it must
+# end before readers of the table take its receipt time for settled (usability.ingest.rows, SETTLE).
+QUEUED_MOST_S = 6.0
 WAIT_TIMEOUT_S = 12.0
 RECONNECT_PAUSE_S = 0.5
 COUNTS_EVERY_S = 5.0
@@ -110,6 +114,7 @@ class Batch:
     first_help_id: str | None = None
     stored_fingerprint: bytes | None = None  # set if the database already had the batch's id
     size_bytes: int = 0
+    made_s: float = field(default_factory=time.monotonic)
     done: asyncio.Future[bool] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     def __post_init__(self) -> None:
@@ -304,6 +309,7 @@ class GroupCommit:
         self, connection: psycopg.AsyncConnection | None, group: list[Batch]
     ) -> psycopg.AsyncConnection | None:
         """Store `group` and resolve its batches. Return the connection to reuse, or None if it was lost."""
+        group = _without_overdue(group)
         counts = self._take_counts()
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
@@ -574,6 +580,15 @@ def _was_ended(idle: psycopg.AsyncConnection) -> bool:
     wire = select.poll()
     wire.register(idle.fileno(), select.POLLIN)
     return bool(wire.poll(0))
+
+
+def _without_overdue(group: list[Batch]) -> list[Batch]:
+    """Fail the batches that are older than `QUEUED_MOST_S`, and return the others."""
+    oldest_s = time.monotonic() - QUEUED_MOST_S
+    for batch in group:
+        if batch.made_s < oldest_s:
+            batch.fail(Unavailable("not stored in time"))
+    return [batch for batch in group if batch.made_s >= oldest_s]
 
 
 def _without_repetitions(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]], list[Batch]]:

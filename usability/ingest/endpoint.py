@@ -117,13 +117,12 @@ class Ingest:
 
     async def take(self, request: HotRequest) -> HotResponse:
         """Handle a request: 202 once the batch is durable, 200 for `validate_only`, or 503 on timeout."""
-        arrived_at = received_at = dt.datetime.now(tz=dt.UTC)
+        arrived_at = dt.datetime.now(tz=dt.UTC)
         try:
             if request.principal.is_pupil or "origin" in request.headers:
                 await self._let_page_wait(request.body)
-                received_at = dt.datetime.now(tz=dt.UTC)
             async with asyncio.timeout(TAKE_TIMEOUT_S):
-                return await self._take(request, arrived_at, received_at)
+                return await self._take(request, arrived_at)
         except TimeoutError as error:
             raise _not_now() from error
 
@@ -134,18 +133,12 @@ class Ingest:
         elif b'"help_request"' not in body:
             await self._pupils.next()
 
-    async def _take(
-        self, request: HotRequest, arrived_at: dt.datetime, received_at: dt.datetime
-    ) -> HotResponse:
-        """Validate and store the batch.
-
-        Ages count from `arrived_at`. The rows are stamped with `received_at`, which is after any wait in a
-        queue, because detection expects a row to be committed soon after its receipt time.
-        """
+    async def _take(self, request: HotRequest, arrived_at: dt.datetime) -> HotResponse:
+        """Validate and store the batch. Ages count from `arrived_at`."""
         request.only("validate_only", "key")
         is_trial = asks_for_trial(request.query.get("validate_only"))
         decoded = await self._decoded(request, arrived_at)
-        verdict = Verdict.of(decoded, request.principal, received_at)
+        verdict = Verdict.of(decoded, request.principal, dt.datetime.now(tz=dt.UTC))
         if is_trial:
             return _answer(200, verdict.outcome, is_duplicate=False)
         call = _call_of(request)
@@ -207,7 +200,7 @@ class Ingest:
             self._count(verdict)
             return False, outcome
         await self._learn(decoded, dict(verdict.asking))
-        batch = self._batch(request, decoded, call, verdict.received_at)
+        batch = self._batch(request, decoded, call)
         decoded.clear()
         if await self._store(batch):
             assert batch.batch_key is not None  # only a batch with a key can be a duplicate
@@ -275,10 +268,10 @@ class Ingest:
         self._roster_read_s = began_s
         self._encoder.forget()
 
-    def _batch(
-        self, request: HotRequest, decoded: Decoded, call: Call | None, received_at: dt.datetime
-    ) -> Batch:
-        received_us = round(received_at.timestamp() * 1e6)
+    def _batch(self, request: HotRequest, decoded: Decoded, call: Call | None) -> Batch:
+        # The receipt time is taken after every wait but the buffer's, because detection expects a row to be
+        # committed soon after it.
+        received_us = time.time_ns() // 1000
         ids = ids_from(received_us, len(decoded.metrics))
         encoded = self._encoder.encode(decoded, ids, received_us)
         if decoded.batch_id is not None:
@@ -356,7 +349,6 @@ def _read(content_type: str, body: bytes, received_at: dt.datetime, rules: Rules
 class Verdict:
     """What is kept of a batch once it is encoded: the data for the response and the app's health counts."""
 
-    received_at: dt.datetime
     outcome: Outcome
     asking: list[tuple[str, str]]
     counts: Mapping[health.CountKey, int]
@@ -365,7 +357,7 @@ class Verdict:
     def of(cls, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> Verdict:
         """Summarise a validated batch."""
         counts = health.counts_of(decoded, principal.app_name, received_at)
-        return cls(received_at, Outcome.of(decoded), who_asks(decoded), counts)
+        return cls(Outcome.of(decoded), who_asks(decoded), counts)
 
 
 @dataclass(frozen=True, slots=True)

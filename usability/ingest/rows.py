@@ -19,7 +19,7 @@ from gaia_site.database.plans import along_btrees
 from usability.ingest.stream import StreamRow
 from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT, moment_of
 
-# Longer than any commit may take (usability.ingest.buffer, WAIT_TIMEOUT_S).
+# Longer than from a row's receipt to its commit (usability.ingest.buffer, QUEUED_MOST_S + COMMIT_TIMEOUT_S).
 SETTLE = dt.timedelta(seconds=15)
 
 PAGE_ROWS = 5_000
