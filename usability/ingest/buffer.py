@@ -328,7 +328,8 @@ class GroupCommit:
             TimeoutError,
         ) as error:
             self._requeue_counts(counts)
-            return await self._handle_outage(connection, group, error)
+            await self._handle_outage(connection, group, error)
+            return None
         except (psycopg.Error, UnicodeError) as error:
             self._requeue_counts(counts)
             FAILURES.labels("refused").inc()
@@ -355,14 +356,14 @@ class GroupCommit:
         await asyncio.sleep(RECONNECT_PAUSE_S)
 
     async def _store_singly(
-        self, connection: psycopg.AsyncConnection, group: list[Batch], error: Exception
+        self, connection: psycopg.AsyncConnection | None, group: list[Batch], error: Exception
     ) -> psycopg.AsyncConnection | None:
         """Retry each batch of a refused group alone. A batch that is refused alone fails with `Refused`."""
         if len(group) <= 1:
             self._fail_group(group, Refused(type(error).__name__))
             return connection
         left = deque(group)
-        current: psycopg.AsyncConnection | None = connection
+        current = connection
         while left:
             current = await self._store_group(current, [left.popleft()])
             if current is None:
@@ -489,19 +490,19 @@ class GroupCommit:
             )
         new = set(await inserted.fetchall())
         if len(new) < len(keys):
-            await self._check_fingerprints(connection, [named[key] for key in keys if key not in new])
+            await self._check_fingerprints(connection, {key: named[key] for key in keys if key not in new})
         return [batch for batch in group if batch.batch_key is None or batch.batch_key in new]
 
     @staticmethod
-    async def _check_fingerprints(connection: psycopg.AsyncConnection, known: list[Batch]) -> None:
+    async def _check_fingerprints(connection: psycopg.AsyncConnection, known: dict[BatchKey, Batch]) -> None:
         rows = await connection.execute(
             "SELECT scope, batch_id, fingerprint FROM usability_ingestbatch"
             " JOIN unnest(%s::text[], %s::text[]) AS wanted (s, b) ON scope = s AND batch_id = b",
-            [[batch.batch_key[0] for batch in known], [batch.batch_key[1] for batch in known]],
+            [[scope for scope, _ in known], [key for _, key in known]],
         )
         first = {(scope, key): bytes(fingerprint) for scope, key, fingerprint in await rows.fetchall()}
-        for batch in known:
-            batch.stored_fingerprint = first.get(batch.batch_key)
+        for batch_key, batch in known.items():
+            batch.stored_fingerprint = first.get(batch_key)
             if batch.stored_fingerprint not in (None, batch.fingerprint):
                 batch.fail(Mismatch("the batch id was used with another body"))
 

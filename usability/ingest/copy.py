@@ -10,11 +10,11 @@ waiting requests would evict each other from the CPU cache and slow down the gar
 from __future__ import annotations
 
 import struct
-import uuid
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass
 from itertools import filterfalse
+from uuid import UUID
 
 import msgspec
 from uuid_utils import uuid4
@@ -62,14 +62,14 @@ class HelpCall:
     is_taking_back: bool
 
     @property
-    def uuid(self) -> uuid.UUID:
+    def uuid(self) -> UUID:
         """The id of the help request, which is also the id of its metric."""
-        return uuid.UUID(bytes=self.id)
+        return UUID(bytes=self.id)
 
     @property
-    def classroom_uuid(self) -> uuid.UUID | None:
+    def classroom_uuid(self) -> UUID | None:
         """The classroom's id."""
-        return uuid.UUID(bytes=self.classroom) if self.classroom else None
+        return UUID(bytes=self.classroom) if self.classroom else None
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,9 +85,9 @@ class Encoded:
     help_calls: list[HelpCall]
 
     @property
-    def uuids(self) -> list[uuid.UUID]:
+    def uuids(self) -> list[UUID]:
         """The ids of the metrics."""
-        return [uuid.UUID(int=metric_id) for metric_id in self.ids]
+        return [UUID(int=metric_id) for metric_id in self.ids]
 
 
 def copy_data(stored: Iterable[Encoded]) -> bytes:
@@ -131,7 +131,7 @@ class Encoder:
     changed.
     """
 
-    def __init__(self, classroom_of: Callable[[str, str], uuid.UUID | None]) -> None:
+    def __init__(self, classroom_of: Callable[[str, str], UUID | None]) -> None:
         self._classroom_of = classroom_of
         self._texts: dict[str, bytes] = {}
         self._placed: dict[Sitting, _Placed] = {}

@@ -17,7 +17,7 @@ import re
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType
@@ -487,9 +487,11 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
     for begin in range(0, len(batch.metrics), _CHUNK_METRICS):
         metrics = batch.metrics[begin : begin + _CHUNK_METRICS]
         at = _moments_us(metrics, received_at, received_us, skew_us)
-        sittings = seen.sittings_of(metrics)
+        known = seen.sittings_of(metrics)
         is_own = not rules.student_id or {one.student_id for one in metrics} == {rules.student_id}
-        if not (is_own and seen.are_right(metrics, sittings, at, bounds_us)):
+        if is_own and seen.are_right(metrics, known, at, bounds_us):
+            sittings = cast("list[Sitting]", known)  # `are_right` found no None
+        else:
             metrics, sittings, at = _judge_each(batch, begin, at, bounds_us, rules, seen)
         judged.metrics += metrics
         judged.sittings += sittings

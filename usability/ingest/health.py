@@ -53,7 +53,7 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
     for metric in decoded.metrics:
         metadata = metric.metadata
         if metric.metric_type in CLICK_TYPES and metric.metric_value:
-            place = "" if metadata is None else next(filter(None, (metadata.item, metadata.element)), "")
+            place = "" if metadata is None else metadata.item or metadata.element or ""
             clicks = min(CLICKS_A_METRIC, max(1, round(metric.metric_value)))
             counts[metric.app_name, hour, metric.metric_type, place] += clicks
         if metadata is not None and metadata.sdk is not UNSET:

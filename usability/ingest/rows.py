@@ -195,7 +195,8 @@ def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list
 
 
 def _stream_row(row: tuple[Any, ...]) -> StreamRow:
-    return StreamRow(*row[:-1], _object(row[-1]))
+    fields: tuple[Any, ...] = (*row[:-1], _object(row[-1]))
+    return StreamRow(*fields)
 
 
 def _object(metadata: Any) -> dict[str, Any] | None:

@@ -195,6 +195,7 @@ class Streamer:
 
         With TLS, a new client would block the event loop while it loads all the system's certificates.
         """
+        assert self._url is not None  # without a URL, nothing is queued
         return redis.asyncio.Redis.from_url(
             self._url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
         )
@@ -235,8 +236,8 @@ class Streamer:
         for partition, parts in waiting.items():
             self._numbers[partition] += 1
             payload = _entry(self._origin, self._numbers[partition], parts)
-            kept = {"maxlen": KEEP_ENTRIES} if partition in self._ahead else {"minid": now_ms - KEEP_MS}
-            pipeline.xadd(key_of(partition), {FIELD: payload}, approximate=True, **kept)
+            maxlen, minid = (KEEP_ENTRIES, None) if partition in self._ahead else (None, now_ms - KEEP_MS)
+            pipeline.xadd(key_of(partition), {FIELD: payload}, approximate=True, maxlen=maxlen, minid=minid)
             # Only a new entry trims the stream, so without an expiry the last entries would stay over the
             # holidays.
             pipeline.pexpire(key_of(partition), GONE_MS)

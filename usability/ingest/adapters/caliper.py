@@ -10,7 +10,7 @@ import datetime as dt
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeGuard
 
 from usability.ingest.adapters.ids import item_id, last_part, student_id
 from usability.ingest.adapters.xapi import LeftOut, Metric
@@ -225,7 +225,7 @@ def _as_number(value: Any) -> float | None:
     return number if _is_number(number) else None
 
 
-def _is_number(value: Any) -> bool:
+def _is_number(value: Any) -> TypeGuard[float]:
     is_number = isinstance(value, int | float) and not isinstance(value, bool)
     return is_number and abs(value) <= NUMBER_LIMIT
 
