@@ -177,7 +177,7 @@ def _http_urls(text: str) -> tuple[str, ...]:
     urls = _words(text)
     for url in urls:
         parts = urlsplit(url)
-        if parts.scheme not in {"http", "https"} or not parts.netloc:
+        if parts.scheme not in {"http", "https"} or not parts.hostname:
             raise ValueError(text)
     return tuple(url.rstrip("/") for url in urls)
 
