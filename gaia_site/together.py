@@ -12,7 +12,7 @@ from collections.abc import Callable, Hashable, Iterator, Sequence, Sized
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import Concatenate, Generic, TypeVar
 from weakref import WeakValueDictionary
 
 from django.db import InterfaceError, OperationalError, connection, transaction
@@ -88,7 +88,7 @@ class Together(Generic[Item, Result]):
     succeeded.
     """
 
-    def __init__(self, write: Callable[..., Sequence[Result]]) -> None:
+    def __init__(self, write: Callable[Concatenate[list[Item], ...], Sequence[Result]]) -> None:
         self._write = write
         self._guard = threading.Lock()
         self._latest: WeakValueDictionary[Hashable, _Group[Item, Result]] = WeakValueDictionary()

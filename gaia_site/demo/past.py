@@ -122,15 +122,14 @@ def measure(begin: datetime) -> None:
 def _write(classroom_id: UUID, decided: Sequence[detection.Decision], begin: datetime) -> None:
     """Store the decisions in one transaction, so that no live page shows a past alert as open.
 
-    `Recovered` decisions are left out, because nothing would close their alerts.
+    `Recovered` decisions are left out, because nothing would close their alerts. `LeftOut` has no row.
     """
     end = begin + LESSON
     with transaction.atomic():
         # Lock the classroom first: `decisions.write` would skip it if someone else held the lock.
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom_id)
-        decisions.write(
-            {classroom_id: [one for one in decided if not isinstance(one, detection.Recovered)]}, now=end
-        )
+        kept = [one for one in decided if not isinstance(one, detection.Recovered | detection.LeftOut)]
+        decisions.write({classroom_id: kept}, now=end)
         ended = FrustrationEvent.objects.filter(pk=OuterRef("event")).values("ended_at")
         TeacherDashboardAlert.objects.filter(
             classroom=classroom_id, created_at=end, event__isnull=False

@@ -45,7 +45,7 @@ class PrettyJSON(json.JSONEncoder):
     """A JSON encoder that indents and sorts keys, for editing by hand."""
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
-        kwargs.update(indent=2, sort_keys=True)
+        kwargs |= {"indent": 2, "sort_keys": True}
         super().__init__(*args, **kwargs)
 
 

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import msgspec
 
 from usability.detection import classroom as fold
+from usability.detection.budget import Controls
 from usability.detection.classroom import (
     ClassStuckClosed,
     ClassStuckOpened,
@@ -101,7 +102,7 @@ class Replay:
             roster=self._policy.roster,
             profile=self._policy.profile,
             app_profiles=self._policy.app_profiles,
-            controls=fold.Controls(
+            controls=Controls(
                 elsewhere=known.elsewhere, lesson_ends_ms=known.lesson_ends_ms, utc_offset_minutes=offset
             ),
         )
