@@ -49,12 +49,12 @@ BATCH_EVERY_S = 2.0
 # Students are split into this many groups, which send in turn. Each group shares one request, because the web
 # process is not what is being measured.
 TURNS = 40
-BATCH_MOST = 5_000  # the API's limit, which a delayed turn can exceed
+BATCH_MAX = 5_000  # the API's limit, which a delayed turn can exceed
 # Time for the worker to set up its rooms and for the simulated students to start (within 20 s).
 WARM_UP_S = 25.0
 LOOK_S = 10.0
 CAUGHT_UP_MS = 2_000
-CATCHES_UP_MOST_S = 600.0
+CATCHES_UP_MAX_S = 600.0
 
 
 class Look(NamedTuple):
@@ -85,8 +85,8 @@ async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
         await asyncio.sleep(began_s + turn * BATCH_EVERY_S / TURNS - time.time())
         now_ms = round(time.time() * 1000)
         metrics = [metric for lesson in lessons[turn % TURNS] for metric in lesson.until(now_ms)]
-        for begin in range(0, len(metrics), BATCH_MOST):
-            batch = metrics[begin : begin + BATCH_MOST]
+        for begin in range(0, len(metrics), BATCH_MAX):
+            batch = metrics[begin : begin + BATCH_MAX]
             status, answer = await connection.post(METRICS, msgspec.json.encode(batch))
             assert status == 202, answer
 
@@ -145,7 +145,7 @@ def stall(worker: Worker, seconds: float) -> None:
     time.sleep(seconds)
     began_s = time.monotonic()
     while True:
-        assert time.monotonic() - began_s < CATCHES_UP_MOST_S, "the worker did not catch up"
+        assert time.monotonic() - began_s < CATCHES_UP_MAX_S, "the worker did not catch up"
         work(worker, 0.5)
         most_bytes = max(most_bytes, psutil.Process().memory_info().rss)
         oldest_ms = min((room.state.clock_ms for room in worker.rooms.values()), default=0)

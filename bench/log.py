@@ -29,7 +29,7 @@ PAYLOAD_BYTES = 100
 WINDOWS = {1: 500, 64: 10_000, 2000: 40_000}
 """Payloads in flight → total payloads in a run."""
 RUNS = 3
-RUNS_AT_MOST = 10
+RUNS_MAX = 10
 FAILOVERS = 30
 IDLE_S = 5.0
 SYNCS = 300
@@ -232,10 +232,10 @@ def sync_ms(folder: Path) -> float:
 
 def one_run(cluster: Cluster, count: int, window: int) -> dict[str, float]:
     """Return the leader's results for one run, retrying if a busy machine caused an election meanwhile."""
-    for _ in range(RUNS_AT_MOST):
+    for _ in range(RUNS_MAX):
         if found := cluster.running[cluster.leader()].ask(op="drive", count=count, window=window):
             return found
-    raise AssertionError(f"the leader changed during each of {RUNS_AT_MOST} runs")
+    raise AssertionError(f"the leader changed during each of {RUNS_MAX} runs")
 
 
 def throughput(cluster: Cluster, members: str) -> None:

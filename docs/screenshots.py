@@ -17,7 +17,7 @@ from playwright.sync_api import Browser, Page, sync_playwright
 ROOT = Path(__file__).resolve().parent.parent
 PICTURE = ROOT / "docs" / "images" / "live-light.png"
 SIZE = {"width": 1366, "height": 900}
-LEAST_SIGNALS = 4
+SIGNALS_MIN = 4
 
 
 def signed_in(browser: Browser, facts: dict) -> Page:
@@ -46,9 +46,9 @@ def main() -> int:
         browser = playwright.chromium.launch(executable_path=chromium, args=["--no-sandbox"])
         page = signed_in(browser, facts)
         deadline = time.monotonic() + given.wait_s
-        while page.locator("[data-card]").count() < LEAST_SIGNALS:
+        while page.locator("[data-card]").count() < SIGNALS_MIN:
             if time.monotonic() > deadline:
-                print(f"Fewer than {LEAST_SIGNALS} signals within {given.wait_s:.0f} s.", file=sys.stderr)
+                print(f"Fewer than {SIGNALS_MIN} signals within {given.wait_s:.0f} s.", file=sys.stderr)
                 return 1
             time.sleep(1)
         page.mouse.move(2, 2)

@@ -33,13 +33,13 @@ This keeps teachers from queueing behind agents, and dashboards from queueing be
 """
 AREAS_OF_KEYS = ("api", "xapi")
 """The areas that accept an API key or a student's session token."""
-WAIT_MOST_S = 10.0
+WAIT_MAX_S = 10.0
 REFUSED_AFTER_S = 5.0
 """How long a rejection is delayed when the queue is full.
 
 Without the delay, a client that retries immediately would keep the event loop busy rejecting it.
 """
-SEATED_MOST_S = 2.0
+SEATED_MAX_S = 2.0
 """How long a request may hold a seat. It then continues without one, as it may be blocked on a database lock."""
 FLOWS_OF_ADDRESS = 8
 """Maximum concurrent flows per client address. Further callers at that address share one flow.
@@ -197,7 +197,7 @@ class Admission:
                 raise _NoRoom
             if not ticket.admitted.done() and await _hangs_up_waiting(ticket, receive, area):
                 return {"type": "http.disconnect"}
-            loop.call_later(SEATED_MOST_S, gate.stand, ticket)
+            loop.call_later(SEATED_MAX_S, gate.stand, ticket)
             return message
 
         async def leave_and_send(message: dict[str, Any]) -> None:
@@ -226,7 +226,7 @@ async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool
     try:
         with REQUESTS_WAITING.labels(area).track_inprogress():
             done, _ = await asyncio.wait(
-                (ticket.admitted, leaving), timeout=WAIT_MOST_S, return_when=asyncio.FIRST_COMPLETED
+                (ticket.admitted, leaving), timeout=WAIT_MAX_S, return_when=asyncio.FIRST_COMPLETED
             )
     finally:
         leaving.cancel()
@@ -240,7 +240,7 @@ def _shed(area: str) -> Problem:
     detail = "Too many requests are waiting. This one was not processed. Try again."
     # Use a long Retry-After: thousands of clients retrying every second would leave time only for rejecting
     # them.
-    return Problem("overloaded", detail, retry_after_s=WAIT_MOST_S)
+    return Problem("overloaded", detail, retry_after_s=WAIT_MAX_S)
 
 
 def _area_of(path: str) -> str:

@@ -90,7 +90,7 @@ async def in_database_aside(function: Callable[P, R], *args: P.args, **kwargs: P
 class Readings:
     """Refresh-ahead for values that the caller caches from the database.
 
-    A value may be up to `most_s` old. From half that age on, a caller starts a background refresh and
+    A value may be up to `max_s` old. From half that age on, a caller starts a background refresh and
     continues with the cached value. Callers wait only if the value is too old, and concurrent callers share
     one read.
     """
@@ -101,13 +101,13 @@ class Readings:
         )
 
     async def fresher(
-        self, what: Hashable, age_s: float, most_s: float, read: Callable[[], Coroutine[Any, Any, R]]
+        self, what: Hashable, age_s: float, max_s: float, read: Callable[[], Coroutine[Any, Any, R]]
     ) -> R | None:
         """Refresh `what` if due. Return the result of `read` if the cached value was too old to use, else None.
 
         `read` must update the cache itself.
         """
-        if age_s < most_s / 2:
+        if age_s < max_s / 2:
             return None
         running = self._running.setdefault(asyncio.get_running_loop(), {})
         reading = running.get(what)
@@ -115,7 +115,7 @@ class Readings:
             reading = running[what] = asyncio.create_task(read())
             reading.add_done_callback(lambda done: self._end(running, what, done))
         # Shield the read, because other callers share it.
-        return await asyncio.shield(reading) if age_s >= most_s else None
+        return await asyncio.shield(reading) if age_s >= max_s else None
 
     @staticmethod
     def _end(running: dict[Hashable, asyncio.Task[Any]], what: Hashable, reading: asyncio.Task[Any]) -> None:

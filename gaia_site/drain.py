@@ -34,8 +34,8 @@ if TYPE_CHECKING:
     Send = Callable[[Message], Awaitable[None]]
     Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
-DRAIN_MOST_S = 10.0
-EXIT_MOST_S = 3.0
+DRAIN_MAX_S = 10.0
+EXIT_MAX_S = 3.0
 """Time allowed between stopping the server and exiting. Exporting the last spans takes up to a second of it."""
 QUIET_S = 0.25
 """How long no request must be open before stopping. A proxy may be about to reuse the connection it just used."""
@@ -116,7 +116,7 @@ class Drain:
         self._ending.set()
         self._quiet_since_s = time.perf_counter()  # a connection may be accepted but not yet read
         log.info("draining", open_requests=self._open)
-        self._stop_when_empty(time.monotonic() + DRAIN_MOST_S)
+        self._stop_when_empty(time.monotonic() + DRAIN_MAX_S)
 
     def _stop_when_empty(self, deadline: float) -> None:
         is_asked = self._open or time.perf_counter() - self._quiet_since_s < QUIET_S
@@ -132,7 +132,7 @@ class Drain:
             log.warning("cut_off", open_requests=self._open)
             reactor.addSystemEventTrigger("after", "shutdown", _leave)  # type: ignore[arg-type]  # zope interfaces omit `self`
         # The thread of a WebSocket, or of a request that arrives after this check, could block the exit too.
-        leaving = threading.Timer(EXIT_MOST_S, _leave)
+        leaving = threading.Timer(EXIT_MAX_S, _leave)
         leaving.daemon = True
         leaving.start()
         reactor.stop()  # type: ignore[misc]  # zope interfaces omit `self`

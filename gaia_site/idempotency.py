@@ -50,7 +50,7 @@ SILENT_S = 7.0
 
 This must be longer than a pulse may have to wait for a pooled connection.
 """
-RUNNING_MOST_S = 60.0
+RUNNING_MAX_S = 60.0
 """No request runs this long, so one that has still not reported an outcome stops getting pulses."""
 LOOKS_APART_S = 2.0
 """A longer gap between two polls restarts the SILENT_S timer.
@@ -59,12 +59,12 @@ Whatever stalled the poller, such as PostgreSQL, may have stalled the pulse too.
 """
 WAIT_S = 10.0
 POLL_S = 0.05
-POLL_MOST_S = 0.5
-UNWRITTEN_MOST = 1_000
-SHARED_BYTES_MOST = 300_000
+POLL_MAX_S = 0.5
+UNWRITTEN_MAX = 1_000
+SHARED_BYTES_MAX = 300_000
 """A larger response (it may hold a hundred payloads) is committed alone, so that it does not delay a batch."""
 TIDY_EVERY_S = 600.0
-TIDY_MOST = 10_000
+TIDY_MAX = 10_000
 KEPT_HEADERS = (
     "Content-Type",
     "Location",
@@ -187,7 +187,7 @@ class _Patience:
     def next_pause_s(self) -> float:
         if time.monotonic() >= self._give_up_at_s:
             raise Problem("overloaded", f"The first request with this {HEADER} is still running.")
-        self._pause_s = min(POLL_MOST_S, self._pause_s * 2)
+        self._pause_s = min(POLL_MAX_S, self._pause_s * 2)
         return self._pause_s
 
     def finds_silent(self, record: IdempotencyRecord) -> bool:
@@ -318,7 +318,7 @@ class _Running:
     def settling(self, outcome: _Outcome) -> Iterator[None]:
         """Wrap the writing of `outcome`, and queue it for a retry if the database fails.
 
-        Beyond UNWRITTEN_MOST queued outcomes, the oldest is dropped.
+        Beyond UNWRITTEN_MAX queued outcomes, the oldest is dropped.
         """
         try:
             yield
@@ -326,7 +326,7 @@ class _Running:
             log.warning("idempotency_record_waits", extra={"reason": type(error).__name__})
             with self._guard:
                 self._unwritten[outcome.started] = outcome
-                if len(self._unwritten) > UNWRITTEN_MOST:
+                if len(self._unwritten) > UNWRITTEN_MAX:
                     forgotten, _ = self._unwritten.popitem(last=False)
                     self._since_s.pop(forgotten, None)
             self._wake()
@@ -337,9 +337,7 @@ class _Running:
         """Retry the unwritten outcomes, then increment the pulse of requests older than PULSE_EVERY_S."""
         with self._guard:
             waiting = list(self._unwritten.values())
-            for started in [
-                one for one, since_s in self._since_s.items() if since_s < now_s - RUNNING_MOST_S
-            ]:
+            for started in [one for one, since_s in self._since_s.items() if since_s < now_s - RUNNING_MAX_S]:
                 if started not in self._unwritten:
                     del self._since_s[started]
         for outcome in waiting:
@@ -391,7 +389,7 @@ def _settle(outcome: _Outcome) -> None:
 def _write_soon(outcome: _Outcome) -> asyncio.Future[None] | asyncio.Future[bool]:
     if outcome.status is None:
         return _free_together(outcome)
-    if len(outcome.body) <= SHARED_BYTES_MOST:
+    if len(outcome.body) <= SHARED_BYTES_MAX:
         return _keep_together(outcome)
     return asyncio.create_task(in_database_aside(_write, outcome))
 
@@ -441,9 +439,9 @@ _free_together = Folded(partial(_write_all, _FREE))
 
 
 def delete_old(now: datetime) -> int:
-    """Delete up to TIDY_MOST expired records, and return how many were deleted."""
+    """Delete up to TIDY_MAX expired records, and return how many were deleted."""
     old = IdempotencyRecord.objects.filter(started_at__lt=now - KEPT)
-    some = old.order_by("started_at")[:TIDY_MOST].values("pk")
+    some = old.order_by("started_at")[:TIDY_MAX].values("pk")
     # Filtering on `old` again rechecks each row, so a record that was taken over meanwhile is spared.
     return old.filter(pk__in=some).delete()[0]
 
@@ -462,7 +460,7 @@ def _is_tidying_due() -> bool:
 
 def _tidy() -> None:
     global _tidy_at_s  # noqa: PLW0603  per-process state
-    if delete_old(timezone.now()) == TIDY_MOST:
+    if delete_old(timezone.now()) == TIDY_MAX:
         # Run again at once: more may be left, and records can expire faster than one batch per TIDY_EVERY_S.
         _tidy_at_s = time.monotonic()
 

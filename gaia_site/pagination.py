@@ -26,7 +26,7 @@ from rest_framework.request import Request
 from gaia_site.problems import FieldError, invalid, validation
 
 LIMIT_DEFAULT = 100
-LIMIT_MOST = 500
+LIMIT_MAX = 500
 PAGE_CHARACTERS = 8 * 1024 * 1024
 """Size limit for the large columns of a page's rows together. A page of a single row may exceed it."""
 LIST_PARAMETERS = frozenset({"limit", "cursor", "ordering"})
@@ -167,8 +167,8 @@ def _limit(query: Mapping[str, str]) -> int:
     text = query.get("limit")
     if text is None:
         return LIMIT_DEFAULT
-    if not (text.isascii() and text.isdigit() and len(text) < 7 and 1 <= int(text) <= LIMIT_MOST):
-        raise invalid(("query", "limit"), f"Must be a whole number from 1 to {LIMIT_MOST}.")
+    if not (text.isascii() and text.isdigit() and len(text) < 7 and 1 <= int(text) <= LIMIT_MAX):
+        raise invalid(("query", "limit"), f"Must be a whole number from 1 to {LIMIT_MAX}.")
     return int(text)
 
 

@@ -26,7 +26,7 @@ from drf_spectacular.utils import (
 from rest_framework import serializers
 
 from gaia_site.api.endpoint import UNSAFE
-from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MOST
+from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MAX
 from gaia_site.problems import KINDS, MEDIA_TYPE
 
 DESCRIPTION = """\
@@ -195,7 +195,7 @@ IDEMPOTENCY_KEY = OpenApiParameter(
 LIST_PARAMETERS = (
     OpenApiParameter(
         "limit",
-        {"type": "integer", "minimum": 1, "maximum": LIMIT_MOST, "default": LIMIT_DEFAULT},
+        {"type": "integer", "minimum": 1, "maximum": LIMIT_MAX, "default": LIMIT_DEFAULT},
         description="The maximum number of results in a page.",
     ),
     OpenApiParameter(

@@ -42,11 +42,11 @@ from gaia_site.problems import LOAD_ANEW
 
 BROWSER_COOKIE = "known-browser"
 KNOWN_FOR = timedelta(days=365)
-STRANGERS_MOST = 50
+STRANGERS_MAX = 50
 
 _guard = threading.Lock()
 _turns: WeakValueDictionary[tuple[str, str], threading.Lock] = WeakValueDictionary()
-_strangers = threading.BoundedSemaphore(STRANGERS_MOST)
+_strangers = threading.BoundedSemaphore(STRANGERS_MAX)
 _strangers_cores = threading.BoundedSemaphore(max(1, (os.cpu_count() or 1) - 1))
 
 

@@ -32,7 +32,7 @@ TIMEOUT_S = 30.0
 WAKE_EVERY_S = 0.5
 LOOK_EVERY_S = 0.025
 """How often an idle loan checks whether someone else is waiting for its connection."""
-USES_MOST = 1_000
+USES_MAX = 1_000
 """Maximum executions of one prepared plan, which may have been made when the table had only a few rows."""
 _NAME = b"gaia_statement"
 # Going through ARRAY(...) makes the planner always estimate ten rows. For a JSON array it estimates a hundred
@@ -103,7 +103,7 @@ class _Loan:
         return self._taken.acquire(blocking=False)
 
     async def execute(self, parameter: bytes) -> PGresult:
-        """Run the statement. The loan ends on any failure, after USES_MOST uses, or if someone waits for the pool."""
+        """Run the statement. The loan ends on any failure, after USES_MAX uses, or if someone waits for the pool."""
         try:
             lent, pool = self._lent.result() if self._uses else await asyncio.wrap_future(self._lent)
             if self._uses == lent.prepare_threshold:
@@ -119,7 +119,7 @@ class _Loan:
             self._over.set()
             raise
         self._uses, self._used_s = self._uses + 1, time.monotonic()
-        if self._uses >= USES_MOST or is_wanted(pool):
+        if self._uses >= USES_MAX or is_wanted(pool):
             self._over.set()
         else:
             self._taken.release()

@@ -20,7 +20,7 @@ from psycopg.errors import DeadlockDetected, LockNotAvailable
 
 from gaia_site.background import hand_back_connection
 
-GROUP_MOST = 100
+GROUP_MAX = 100
 SHORT_BYTES = 32 * 1024
 """A larger item gets its own transaction, so that it does not delay a group."""
 LOCK_WAIT_MS = 250
@@ -108,7 +108,7 @@ class Together(Generic[Item, Result]):
         """Join or lead a group, wait for it to finish, and return it with the item's index in it."""
         with self._guard:
             group = before = self._latest.get(common)
-            if group is None or not group.is_open or len(group.items) >= GROUP_MOST:
+            if group is None or not group.is_open or len(group.items) >= GROUP_MAX:
                 group = self._latest[common] = _Group(common)
             place = len(group.items)
             group.items.append(item)

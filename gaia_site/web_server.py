@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 HEAD_BYTES_MAX = 32 * 1024
 """Limit for the request line and headers. A header counts as name + value + 32 bytes (RFC 9113, 6.5.2)."""
 
-CHUNKS_MOST = 20_000
+CHUNKS_MAX = 20_000
 """Maximum chunks per body, including the empty last one: four for each line of a full metrics batch.
 
 A one-byte chunk costs the event loop as much time as a thousand-byte chunk.
@@ -66,20 +66,20 @@ UNREAD_TIMEOUT_S = 60.0
 LINGER_S = 5.0
 """How long the rest of an unwanted body is read, so that the client sees the rejection before the close."""
 
-QUEUED_MOST = 100
+QUEUED_MAX = 100
 """Maximum pipelined requests queued on a connection. Beyond it, the connection closes once they are answered.
 
 uvicorn resumes reading after each response, and a queued short request takes a hundred times its size in
 memory.
 """
 
-FRAMES_MOST = 500
+FRAMES_MAX = 500
 """Maximum frames per second from a WebSocket client. Our clients only answer pings.
 
 Even a six-byte frame costs the event loop 40 µs.
 """
 
-UNSENT_BYTES_MOST = 32 * 1024
+UNSENT_BYTES_MAX = 32 * 1024
 """Flush threshold for buffered frames. The transport can only apply backpressure to data that it was given."""
 
 FRAMED_REMEMBERED = 16
@@ -149,7 +149,7 @@ class Http(HttpToolsProtocol):
 
     def on_message_begin(self) -> None:
         """Reset the counters for a new request, unless too many are pipelined."""
-        if len(self.pipeline) >= QUEUED_MOST:
+        if len(self.pipeline) >= QUEUED_MAX:
             raise ValueError("too many requests wait")  # the parser treats it as a bad request
         super().on_message_begin()
         self._head_bytes = self._unparsed_bytes = self._chunks = 0
@@ -181,9 +181,9 @@ class Http(HttpToolsProtocol):
             self.cycle.transport = _Answer(self)  # type: ignore[assignment]
 
     def on_chunk_header(self) -> None:
-        """Count a chunk against CHUNKS_MOST."""
+        """Count a chunk against CHUNKS_MAX."""
         self._chunks += 1
-        if self._chunks > CHUNKS_MOST:
+        if self._chunks > CHUNKS_MAX:
             raise ValueError("the body has too many chunks")  # the parser turns this into a 400
 
     def on_body(self, body: bytes) -> None:
@@ -408,7 +408,7 @@ class SocketTransport(asyncio.Protocol):
         if not self._unsent:
             asyncio.get_running_loop().call_soon(self._send)
         self._unsent += data
-        if len(self._unsent) >= UNSENT_BYTES_MOST:
+        if len(self._unsent) >= UNSENT_BYTES_MAX:
             self._send()
 
     def _send(self) -> None:
@@ -577,7 +577,7 @@ class _Socket(ws_protocol.WebSocketProtocol):
             self._frames, self._counted_until_s = 0, now_s + 1
         self._frames += 1
         super().onFrameBegin()
-        if self._frames > FRAMES_MOST:
+        if self._frames > FRAMES_MAX:
             self.dropConnection(abort=True)
 
     def send_texts(self, texts: tuple[bytes, ...]) -> None:

@@ -15,11 +15,11 @@ from django.utils.safestring import SafeString
 
 from gaia_site.row_page import RowPage
 
-MATCHES_MOST = 1_000
+MATCHES_MAX = 1_000
 """Maximum number of matching related rows, such as students or sessions, that a search follows."""
-CHOICES_MOST = 200
+CHOICES_MAX = 200
 """Maximum number of values that a filter offers. A free-text column may have as many values as rows."""
-INDENTED_MOST = 64_000
+INDENTED_MAX = 64_000
 """JSON with more characters than this is not indented. If deeply nested, it would grow sixty-fold."""
 
 
@@ -27,7 +27,7 @@ def as_text(stored: Any) -> SafeString | str:
     """Render stored JSON as indented HTML, or as a dash if it is empty."""
     if stored in (None, {}, []):
         return "–"
-    indent = 2 if len(json.dumps(stored)) <= INDENTED_MOST else None
+    indent = 2 if len(json.dumps(stored)) <= INDENTED_MAX else None
     return format_html("<pre>{}</pre>", json.dumps(stored, indent=indent, ensure_ascii=False, sort_keys=True))
 
 
@@ -36,10 +36,10 @@ class StepFilter(admin.AllValuesFieldListFilter):
 
     def __init__(self, field: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(field, *args, **kwargs)
-        values = _values_of(field.model._meta.db_table, field.column, CHOICES_MOST + 1)  # noqa: SLF001  Django documents it
-        self.lookup_choices = values[:CHOICES_MOST]
-        if len(values) > CHOICES_MOST:
-            self.title = f"{field.verbose_name} (the first {CHOICES_MOST})"
+        values = _values_of(field.model._meta.db_table, field.column, CHOICES_MAX + 1)  # noqa: SLF001  Django documents it
+        self.lookup_choices = values[:CHOICES_MAX]
+        if len(values) > CHOICES_MAX:
+            self.title = f"{field.verbose_name} (the first {CHOICES_MAX})"
 
 
 def _values_of(table: str, column: str, most: int) -> list[Any]:
@@ -91,7 +91,7 @@ class Window(RowPage):
             field = self.opts.get_field(first)
             if field.related_model is not None:
                 rows = field.related_model._default_manager.filter(**{lookup: term})  # noqa: SLF001  Django documents it
-                found |= Q(**{f"{first}__in": list(rows.only(field.target_field.name)[:MATCHES_MOST])})
+                found |= Q(**{f"{first}__in": list(rows.only(field.target_field.name)[:MATCHES_MAX])})
                 continue
             try:
                 found |= Q(**{name: field.to_python(term)})

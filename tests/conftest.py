@@ -90,7 +90,7 @@ KEPT = {
     "coordination_projectionstate",  # without its watermark, a running node would rewrite all its rows
 }
 GROWS = "usability_metrics"
-EMPTIED_MOST = 5
+EMPTIED_MAX = 5
 
 
 def empty_all_tables() -> None:
@@ -109,7 +109,7 @@ def empty_all_tables() -> None:
         grown = f"TRUNCATE {GROWS}; " if cursor.fetchone()[0] else ""
     # The order does not matter, because foreign keys are checked at commit.
     statement = grown + "; ".join(f'DELETE FROM "{table}"' for table in sorted(tables))
-    for left in reversed(range(EMPTIED_MOST)):
+    for left in reversed(range(EMPTIED_MAX)):
         try:
             with transaction.atomic(), connection.cursor() as cursor:
                 cursor.execute(statement)

@@ -23,10 +23,10 @@ from usability.querysets import NEXT_TO_NOTHING
 
 BIN_S = 30
 WINDOW = dt.timedelta(minutes=10)
-STROKES_AT_LEAST = 10
+STROKES_MIN = 10
 # In a larger class, a sample of this size decides when a lesson was running. Otherwise the cost would grow
 # with the square of the class size.
-CLASSMATES_MOST = 40
+CLASSMATES_MAX = 40
 
 RIGHT_ANSWERS = "right_answers"
 WORKING = "working"
@@ -120,7 +120,7 @@ SELECT s.k, {_BIN}, count(*) FILTER (WHERE {IS_RIGHT}), count(*)
     UNCORRECTED: f"""
 SELECT s.k, {_BIN}, coalesce(sum(m.metric_value) FILTER (WHERE m.metric_type = 'keypress'), 0) / sum(m.metric_value), 1
 {_ROWS} AND m.metric_type IN ('keypress', 'backspace') AND m.metric_value > {NEXT_TO_NOTHING}
-GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_AT_LEAST}
+GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_MIN}
 """,
 }
 # The bins in which a lesson was running: enough classmates were active, and the student's latest metric was
@@ -132,7 +132,7 @@ CROSS JOIN LATERAL (
   SELECT array_agg(student_id) AS pupils, ceil(count(*) * {LESSON_SHARE}) AS needed FROM (
     SELECT student_id FROM usability_enrollment
     WHERE classroom_id = s.room AND student_id <> s.student AND (ended_on IS NULL OR ended_on > s.start::date)
-    ORDER BY hashtext(student_id) LIMIT {CLASSMATES_MOST}) AS sample
+    ORDER BY hashtext(student_id) LIMIT {CLASSMATES_MAX}) AS sample
 ) AS others
 CROSS JOIN generate_series(s.begins, s.ends - interval '1 s', interval '{BIN_S} s') AS bin
 WHERE others.needed > 0 AND others.needed = (SELECT count(*) FROM (

@@ -27,8 +27,8 @@ from usability.querysets import EVENT_SEVERITY_RANK
 
 # How long after the end of a window to wait for rows that are still in flight.
 GRACE = dt.timedelta(seconds=30)
-COUNTED_AT_LEAST = 5
-EPISODES_AT_LEAST = 5
+COUNTED_MIN = 5
+EPISODES_MIN = 5
 # The ages of an episode at which it is measured (landmark analysis: Anderson, Cain and Gelber 1983). Help is
 # compared with the episodes that lasted until the nearest landmark, measured at that landmark. Landmarks are
 # closely spaced because a later one has more of a struggle before it and less after it, which would look like
@@ -39,7 +39,7 @@ STILL_SHOWN = dt.timedelta(seconds=30)
 # A change counts as unusual only if it is this many standard deviations from the mean of the controls.
 UNUSUAL = 2
 COMPARED_BACK = dt.timedelta(days=90)
-COMPARED_MOST = 500
+COMPARED_MAX = 500
 # How far back episodes are measured, since their metrics must still exist. Any that a longer outage missed
 # are skipped.
 MEASURED_BACK = dt.timedelta(days=3)
@@ -98,7 +98,7 @@ def verdict_of(before: Share, after: Share) -> str:
     It is better or worse only if the 95 % interval of the difference excludes zero.
     """
     change = gap(before, after)
-    if change is None or min(before.n, after.n) < COUNTED_AT_LEAST:
+    if change is None or min(before.n, after.n) < COUNTED_MIN:
         return INSUFFICIENT
     return BETTER if change.low > 0 else WORSE if change.high < 0 else UNCLEAR
 
@@ -107,7 +107,7 @@ def comparison_of(own: BeforeAfter, unhelped: BeforeAfter, episodes: int) -> str
     """Return whether the change with help was more than, like or less than without, or else insufficient_data."""
     change, other = gap(own.before, own.after), gap(unhelped.before, unhelped.after)
     counted = min(own.before.n, own.after.n, unhelped.before.n, unhelped.after.n)
-    if change is None or other is None or counted < COUNTED_AT_LEAST or episodes < EPISODES_AT_LEAST:
+    if change is None or other is None or counted < COUNTED_MIN or episodes < EPISODES_MIN:
         return INSUFFICIENT
     between = gap_of_gaps(change, other)
     return MORE if between.low > 0 else LESS if between.high < 0 else LIKE
@@ -180,8 +180,8 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
         ("class", Q(classroom=alert.classroom)),
         ("school", Q(classroom__school=alert.classroom.school_id)),
     ):
-        found = list(moments.filter(where).exclude(event=alert.event).order_by("-at", "id")[:COMPARED_MOST])
-        if len(found) >= EPISODES_AT_LEAST:
+        found = list(moments.filter(where).exclude(event=alert.event).order_by("-at", "id")[:COMPARED_MAX])
+        if len(found) >= EPISODES_MIN:
             others = [counts_of(one) for one in found]
             both = together(others)
             change, compared = gap(both.before, both.after), comparison_of(own, both, len(found))
@@ -199,7 +199,7 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
 def _is_unusual(own: BeforeAfter, others: Sequence[BeforeAfter]) -> bool:
     """Return whether `own` is an outlier among the controls, which vary by more than sampling error."""
     mine, *theirs = (change.value for one in (own, *others) if (change := gap(one.before, one.after)))
-    return len(theirs) >= EPISODES_AT_LEAST and abs(mine - fmean(theirs)) > UNUSUAL * stdev(theirs)
+    return len(theirs) >= EPISODES_MIN and abs(mine - fmean(theirs)) > UNUSUAL * stdev(theirs)
 
 
 def landmark_of(lasted_s: float) -> int:

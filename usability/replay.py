@@ -16,8 +16,8 @@ from usability.recordings import RecordingError, Sequence, is_sequence_file, rea
 
 BATCH_METRICS = 500
 FLUSH_MS = 1000  # metrics within one second are sent together
-ATTEMPTS_MOST = 8
-RETRY_MOST_S = 10.0
+ATTEMPTS_MAX = 8
+RETRY_MAX_S = 10.0
 RETRY_STATUSES = frozenset({429, 503})
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  naive, so that isoformat adds no offset
@@ -129,14 +129,14 @@ def _sent(
     sleep: Callable[[float], None],
     tally: Tally,
 ) -> Answer:
-    """Send a batch and return the response, retrying under the same batch id for up to `ATTEMPTS_MOST` attempts."""
+    """Send a batch and return the response, retrying under the same batch id for up to `ATTEMPTS_MAX` attempts."""
     batch_id = str(uuid.uuid4())
-    for _ in range(ATTEMPTS_MOST):
+    for _ in range(ATTEMPTS_MAX):
         answer = post({"batch_id": batch_id, "sent_at": rfc3339(clock_ms()), "metrics": metrics})
         if answer.status not in RETRY_STATUSES:
             break
         tally.retries += 1
-        sleep(min(RETRY_MOST_S, answer.retry_after_s))
+        sleep(min(RETRY_MAX_S, answer.retry_after_s))
     if answer.status not in {200, 202}:
         raise ReplayRefusedError(f"{answer.status}: {answer.body.get('detail') or answer.body.get('title')}")
     return answer

@@ -84,7 +84,7 @@ LAST_PAGE_ROWS = 100_000
 # The most observations that one step folds across all rooms, and the smallest slice per room. With smaller
 # slices, forty busy classrooms would send rows faster than they are folded.
 STEP_ROWS = 8_000
-SLICE_AT_LEAST = 100
+SLICE_MIN = 100
 # The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of
 # other rooms are delayed by this much.
 TURNS_S = 0.1
@@ -120,7 +120,7 @@ STAYS_AWAY_S = 30.0
 SET_BACK_EVERY_S = 600.0
 # The cap on the backoff of a room whose classroom row is locked. The room waits as long as the lock has
 # lasted so far: a teacher's action holds it for a moment, and a roster import for a minute.
-LOCKED_REST_MOST_S = 1.0
+LOCKED_REST_MAX_S = 1.0
 # Decisions made at least this long before the previous owner's watermark are assumed to be written already.
 # Later ones are written again and deduplicated by id and revision.
 REPEATED = dt.timedelta(seconds=60)
@@ -462,7 +462,7 @@ class Worker:
         for row in rows:
             queues[row.classroom_id].append(row)
         if (waiting := self._waiting()) >= BUSY_ROWS:
-            too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_AT_LEAST + 1
+            too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_MIN + 1
             for room in following.values():
                 if len(room.waiting) >= too_many:
                     assert self._stream.settled is not None  # it is set while any partition is held
@@ -517,7 +517,7 @@ class Worker:
         self._prepare(working, now)
         is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
         rooms = [room for room in (awake if is_cursor_due else working) if room.classroom_id in self.rooms]
-        most = max(SLICE_AT_LEAST, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
+        most = max(SLICE_MIN, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
         in_a_turn = max(most, STEP_ROWS // TURNS_SHARING)
         slices = ((room, most if room.left_behind_s is None else in_a_turn) for room in self._in_turn(rooms))
         folded = [one for room, size in slices if (one := self._fold_room(room, until_ms, size))]
@@ -571,7 +571,7 @@ class Worker:
         at_s = self._monotonic_s()
         if locked.locked_since_s is None:
             locked.locked_since_s = at_s
-        locked.rests_until_s = at_s + min(at_s - locked.locked_since_s, LOCKED_REST_MOST_S)
+        locked.rests_until_s = at_s + min(at_s - locked.locked_since_s, LOCKED_REST_MAX_S)
 
     def _judged_until(self, partition: int, after: Mapping[uuid.UUID, int]) -> dt.datetime:
         """Return a partition's watermark: the earliest clock of its rooms.

@@ -15,7 +15,7 @@ from django.utils.text import Truncator
 
 from coordination import selectors, services
 from coordination.access import Caller
-from coordination.admin.window import ROWS_MOST, Window, badge, way_to_history
+from coordination.admin.window import ROWS_MAX, Window, badge, way_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
@@ -273,10 +273,10 @@ class TaskAdmin(Window):
         For a task that is claimed, the message tells the operator how to free it.
         """
         count = tasks.count()
-        oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MOST]
+        oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MAX]
         self.perform_in_parts(request, oldest, _requeue, done="requeued")
-        if count > ROWS_MOST:
-            words = f"These were the oldest {ROWS_MOST} of {count}. Filter by status and select the others."
+        if count > ROWS_MAX:
+            words = f"These were the oldest {ROWS_MAX} of {count}. Filter by status and select the others."
             messages.warning(request, words)
 
     @admin.action(description="Cancel", permissions=["act"])

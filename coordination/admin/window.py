@@ -28,14 +28,14 @@ from gaia_site import window
 from gaia_site.icons import icon
 from gaia_site.row_page import Way
 
-REASON_MOST = 500
+REASON_MAX = 500
 REFUSALS_TOLD = 5
-ROWS_MOST = 2_000
+ROWS_MAX = 2_000
 """The most rows that one action handles, if it acts on tasks or asks for a reason.
 
 "Select all" can mean millions of tasks, and the form that asks for a reason has a field for each row.
 """
-PART_MOST = 200
+PART_MAX = 200
 """The most commands in one request to the node. Agents' requests wait while they are applied."""
 
 InParts = Callable[[list[Any], Caller], Sequence[object]]
@@ -140,7 +140,7 @@ class Window(window.Window):
         verb: InParts,
         *,
         done: str,
-        size: int = PART_MOST,
+        size: int = PART_MAX,
     ) -> None:
         """Work like `perform`, but pass `verb` up to `size` rows at a time.
 
@@ -182,19 +182,19 @@ class Window(window.Window):
         self, request: HttpRequest, rows: QuerySet[Any], *, action: str, title: str, warning: str, verb: str
     ) -> str | HttpResponse:
         """Return the operator's reason for an irreversible action, or the page that asks for it."""
-        reason = request.POST.get("reason", "").replace("\0", "").strip()[:REASON_MOST]
+        reason = request.POST.get("reason", "").replace("\0", "").strip()[:REASON_MAX]
         if request.POST.get("confirmed") and reason:
             return reason
         return self.question(
             request,
             "admin/coordination/ask.html",
             title,
-            list(rows[:ROWS_MOST]),
+            list(rows[:ROWS_MAX]),
             warning=warning,
             verb=verb,
             action=action,
             count=rows.count(),
             is_missing=bool(request.POST.get("confirmed")),
-            reason_most=REASON_MOST,
+            reason_max=REASON_MAX,
             seen=_seen_in(request) or selectors.projected_revision(),
         )

@@ -45,28 +45,28 @@ NOT_NOW = os.EX_TEMPFAIL  # CMD's exit status for a temporary failure, such as a
 LOCK_TTL_S = 60.0
 CALL_TIMEOUT_S = 30.0
 # Lower bound on a heartbeat's timeout, however short the interval: directives arrive only in the response.
-HEARTBEAT_TIMEOUT_LEAST_S = 1.0
+HEARTBEAT_TIMEOUT_MIN_S = 1.0
 # How long an idle connection may be reused: longer than the heartbeat interval, and shorter than the usual
 # keep-alive timeout of servers.
 CONNECTION_KEPT_S = 15.0
 REPEATABLE = ("/heartbeat", "/renew", "/start")  # idempotent writes, which need no Idempotency-Key
 BACKOFF_FIRST_S = 0.2
-BACKOFF_MOST_S = 15.0
+BACKOFF_MAX_S = 15.0
 # A 500 may be a bug and a 403 a firewall rule, so retrying them for a whole minute is pointless.
-UNEXPECTED_REPEATS_MOST = 3
+UNEXPECTED_REPEATS_MAX = 3
 # Statuses that mean "try again later". 520-530 are Cloudflare's for an origin that it cannot reach.
 LATER = (408, 429, 502, 503, 504, *range(520, 531))
-OUTPUT_BYTES_MOST = 4 * 2**20  # kept from both the start and the end of a command's standard output
-TEXT_RESULT_MOST = 64_000  # characters
-ERROR_TEXT_MOST = 4_000
+OUTPUT_BYTES_MAX = 4 * 2**20  # kept from both the start and the end of a command's standard output
+TEXT_RESULT_MAX = 64_000  # characters
+ERROR_TEXT_MAX = 4_000
 LONG_POLL_S = 20.0
 LOCK_OVERLAP_S = 2.0  # how long before one wait for a lock ends the next one is sent
 LOCK_MARGIN_S = 0.25  # time needed to notice that a lock is expiring and to kill its command
-LOCK_GRANTS_MOST = 3  # how many grants may arrive already expired before `acquire` gives up
-PROCESS_ID_MOST = 2**31 - 1  # the largest pid_t
+LOCK_GRANTS_MAX = 3  # how many grants may arrive already expired before `acquire` gives up
+PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
 HOOK_PATIENCE_S = 3.0  # short, because the assistant blocks on its hooks
-MCP_CALLS_MOST = 16  # concurrent calls
+MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
 HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
 WAY_BACK = (
@@ -260,7 +260,7 @@ class Client:
                     return answer
                 problem = _refusal(status, answer)
                 unexpected += problem.code == UNEXPECTED
-                if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MOST:
+                if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MAX:
                     raise problem
             pause_s = patience.next_pause_s(retry_after_s)
             if pause_s is None or stop():
@@ -323,7 +323,7 @@ class Patience:
         if left_s < max(retry_after_s, BACKOFF_FIRST_S):
             return None
         # 2**1024 overflows a float.
-        ceiling = min(BACKOFF_MOST_S, BACKOFF_FIRST_S * 2 ** min(self._tries, 20))
+        ceiling = min(BACKOFF_MAX_S, BACKOFF_FIRST_S * 2 ** min(self._tries, 20))
         self._tries += 1
         return max(retry_after_s, random.uniform(0, min(ceiling, left_s)))
 
@@ -638,7 +638,7 @@ class Session:
 
     def fail(self, task_id: str, token: int, error: str, *, retryable: bool, **more: Any) -> dict[str, Any]:
         """Report a task as failed."""
-        body = {"claim_token": token, "error_message": error[:ERROR_TEXT_MOST], "retryable": retryable}
+        body = {"claim_token": token, "error_message": error[:ERROR_TEXT_MAX], "retryable": retryable}
         return self._finish(task_id, "fail", body, **more)
 
     def _finish(self, task_id: str, verb: str, body: dict[str, Any], **more: Any) -> dict[str, Any]:
@@ -742,8 +742,8 @@ class Child:
         )
         self._watchdog = watchdog
         watchdog.watch(self._process.pid)
-        self._out = Tail(OUTPUT_BYTES_MOST)
-        self._err = Tail(ERROR_TEXT_MOST)
+        self._out = Tail(OUTPUT_BYTES_MAX)
+        self._err = Tail(ERROR_TEXT_MAX)
         self._threads: list[threading.Thread] = []
         self._stopping = threading.Lock()
         self._is_stopped = False
@@ -759,8 +759,8 @@ class Child:
 
     def result(self) -> Any:
         """Return the output as a task result. Raises AgentError if it is JSON and was truncated."""
-        if len(self._out.beginning) > OUTPUT_BYTES_MOST and is_truncated_json(text_of(self._out.beginning)):
-            raise AgentError(INVALID, f"the output is JSON of more than {OUTPUT_BYTES_MOST // 2**20} MiB")
+        if len(self._out.beginning) > OUTPUT_BYTES_MAX and is_truncated_json(text_of(self._out.beginning)):
+            raise AgentError(INVALID, f"the output is JSON of more than {OUTPUT_BYTES_MAX // 2**20} MiB")
         return result_of(self.output)
 
     @property
@@ -942,7 +942,7 @@ def result_of(output: bytes) -> Any:
         result = json.loads(text)
         json.dumps(result, allow_nan=False)  # `loads` accepts NaN and Infinity, which are not JSON
     except (ValueError, RecursionError):
-        return {"output": text[-TEXT_RESULT_MOST:]}
+        return {"output": text[-TEXT_RESULT_MAX:]}
     return result
 
 
@@ -1135,8 +1135,8 @@ class Worker:
             time.sleep(0.05)
 
     def _is_idle_for_long(self) -> bool:
-        most_s = self._arguments.idle_exit
-        return most_s is not None and not self._running and self._nothing_at - self._idle_since >= most_s
+        max_s = self._arguments.idle_exit
+        return max_s is not None and not self._running and self._nothing_at - self._idle_since >= max_s
 
     def _end(self) -> None:
         """Stop the running commands and end the session, which returns their tasks to the queue."""
@@ -1344,7 +1344,7 @@ class Worker:
             self._tell("completed", task=work.id)
             return
         reason = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
-        said = work.child.last_words[-(ERROR_TEXT_MOST - len(f"{reason}: ")) :]
+        said = work.child.last_words[-(ERROR_TEXT_MAX - len(f"{reason}: ")) :]
         error_text = f"{reason}: {said}" if said else reason
         is_retryable = status != PERMANENT_FAILURE
         answer = self._session.fail(work.id, work.token, error_text, retryable=is_retryable, **work.patience)
@@ -1376,7 +1376,7 @@ class Worker:
             with self._lock:
                 progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token
-            timeout_s = max(self._interval_s, HEARTBEAT_TIMEOUT_LEAST_S)
+            timeout_s = max(self._interval_s, HEARTBEAT_TIMEOUT_MIN_S)
             try:
                 answer = self._session.heartbeat(progress, retry_s=self._interval_s / 2, timeout_s=timeout_s)
             except AgentError as error:
@@ -1458,7 +1458,7 @@ class HeldLock:
         acquired again.
         """
         until = time.monotonic() + wait_s
-        for _ in range(LOCK_GRANTS_MOST):
+        for _ in range(LOCK_GRANTS_MAX):
             held = self._queue(until)
             try:
                 if self._due_in_s() <= 0:
@@ -2228,7 +2228,7 @@ def _positive(text: str) -> int:
 
 def _process_id(text: str) -> int:
     """Parse a process id. To `kill`, 0 and below mean groups, which would never seem to exit."""
-    if (pid := _positive(text)) > PROCESS_ID_MOST:
+    if (pid := _positive(text)) > PROCESS_ID_MAX:
         raise argparse.ArgumentTypeError(f"must be the id of a process, not {pid}")
     return pid
 
@@ -2506,7 +2506,7 @@ def perform_mcp(client: Client, printer: Printer) -> int:
     """Run `mcp` until standard input ends."""
     bridge = Bridge(client, printer.line)
     threading.Thread(target=exit_when_stdout_closes, daemon=True).start()
-    with ThreadPoolExecutor(MCP_CALLS_MOST) as pool:
+    with ThreadPoolExecutor(MCP_CALLS_MAX) as pool:
         for line in sys.stdin.buffer:
             if line.strip():
                 pool.submit(bridge.relay, line)

@@ -23,7 +23,7 @@ from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.models import CoordinationEvent
 from gaia_site.background import Folded
 from gaia_site.keys import Principal, bearer, principal_now
-from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MOST, whole_number
+from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MAX, whole_number
 from gaia_site.problems import Problem, invalid
 from gaia_site.schema import READ_PARAMETERS, describes
 
@@ -152,7 +152,7 @@ class News(msgspec.Struct, frozen=True):
 
 
 def _read_news(after: int) -> News:
-    found, has_more = events_after(after, LIMIT_MOST)
+    found, has_more = events_after(after, LIMIT_MAX)
     lines, encode = EventSerializer(found, many=True).data, msgspec.json.encode
     worded = [
         _Worded(line["index"], cursor, line["kind"].encode(), encode(line), encode(_without_proofs(line)))
@@ -209,7 +209,7 @@ class Events(CoordinationEndpoint):
             ),
             OpenApiParameter(
                 "limit",
-                {"type": "integer", "minimum": 1, "maximum": LIMIT_MOST, "default": LIMIT_DEFAULT},
+                {"type": "integer", "minimum": 1, "maximum": LIMIT_MAX, "default": LIMIT_DEFAULT},
                 description=(
                     "The maximum number of events in a page, unless a single index has more. It does not "
                     "apply to streams."
@@ -223,7 +223,7 @@ class Events(CoordinationEndpoint):
         """Return a page of events, or a stream if the client accepts `text/event-stream`."""
         self.only("after_index", "limit", *(parameter.name for parameter in READ_PARAMETERS))
         after = whole_number(request.query_params, "after_index")
-        limit = whole_number(request.query_params, "limit", least=1, most=LIMIT_MOST) or LIMIT_DEFAULT
+        limit = whole_number(request.query_params, "limit", least=1, most=LIMIT_MAX) or LIMIT_DEFAULT
         revision = self.read_index()
         if EVENT_STREAM in request.headers.get("Accept", ""):
             secret = bearer(request.headers.get("Authorization", ""))

@@ -19,10 +19,10 @@ from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntege
 from gaia_site.bodies import stored_bytes
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
-INTEGER_MOST = 2**63 - 1
+INTEGER_MAX = 2**63 - 1
 CAPABILITY_PATTERN = r"\A[A-Za-z0-9._:/@#+-]+\Z"
 MINUTES_A_DAY = 1440
-PRIORITY_MOST = 1_000
+PRIORITY_MAX = 1_000
 
 
 class SessionNameField(StrictCharField):
@@ -104,23 +104,23 @@ class MomentField(serializers.DateTimeField):
 
 @extend_schema_field({"type": "object", "additionalProperties": True})
 class ObjectField(serializers.Field):
-    """An arbitrary JSON object of at most `bytes_most` bytes as compact JSON."""
+    """An arbitrary JSON object of at most `bytes_max` bytes as compact JSON."""
 
     default_error_messages = {
         "invalid": "Must be a JSON object.",
         "too_long": "Must be at most {most} bytes as JSON.",
     }
 
-    def __init__(self, *, bytes_most: int, **options: Any) -> None:
-        self.bytes_most = bytes_most
+    def __init__(self, *, bytes_max: int, **options: Any) -> None:
+        self.bytes_max = bytes_max
         super().__init__(**options)
 
     def to_internal_value(self, data: Any) -> dict[str, Any]:
         """Check the type and size, and return the object unchanged."""
         if not isinstance(data, dict):
             self.fail("invalid")
-        if is_too_long(data, self.bytes_most):
-            self.fail("too_long", most=self.bytes_most)
+        if is_too_long(data, self.bytes_max):
+            self.fail("too_long", most=self.bytes_max)
         return data
 
     def to_representation(self, value: Any) -> Any:
@@ -130,18 +130,18 @@ class ObjectField(serializers.Field):
 
 @extend_schema_field({})
 class AnyJSONField(serializers.Field):
-    """Any JSON value of at most `bytes_most` bytes as compact JSON."""
+    """Any JSON value of at most `bytes_max` bytes as compact JSON."""
 
     default_error_messages = {"too_long": "Must be at most {most} bytes as JSON."}
 
-    def __init__(self, *, bytes_most: int, **options: Any) -> None:
-        self.bytes_most = bytes_most
+    def __init__(self, *, bytes_max: int, **options: Any) -> None:
+        self.bytes_max = bytes_max
         super().__init__(**options)
 
     def to_internal_value(self, data: Any) -> Any:
         """Check the size, and return the value unchanged."""
-        if is_too_long(data, self.bytes_most):
-            self.fail("too_long", most=self.bytes_most)
+        if is_too_long(data, self.bytes_max):
+            self.fail("too_long", most=self.bytes_max)
         return data
 
     def to_representation(self, value: Any) -> Any:
@@ -149,7 +149,7 @@ class AnyJSONField(serializers.Field):
         return value
 
 
-def is_too_long(value: Any, bytes_most: int) -> bool:
+def is_too_long(value: Any, bytes_max: int) -> bool:
     """Return whether a service would reject `value` as too large, which would fail a whole batch.
 
     The services' encoder is slower than msgspec and writes some numbers differently (1e-05 for 0.00001). That
@@ -157,9 +157,9 @@ def is_too_long(value: Any, bytes_most: int) -> bool:
     half the limit.
     """
     size_bytes = stored_bytes(msgspec.json.encode(value))
-    if 2 * size_bytes <= bytes_most:
+    if 2 * size_bytes <= bytes_max:
         return False
-    return size_bytes > bytes_most or stored_bytes(as_json_text(value).encode()) > bytes_most
+    return size_bytes > bytes_max or stored_bytes(as_json_text(value).encode()) > bytes_max
 
 
 def capabilities(**options: Any) -> BoundedListField:
@@ -175,7 +175,7 @@ def capabilities(**options: Any) -> BoundedListField:
 
 def priority(**options: Any) -> StrictIntegerField:
     """Return a field for the priority of a lesson or task."""
-    return StrictIntegerField(min_value=-PRIORITY_MOST, max_value=PRIORITY_MOST, **options)
+    return StrictIntegerField(min_value=-PRIORITY_MAX, max_value=PRIORITY_MAX, **options)
 
 
 class TimeWindowSerializer(StrictSerializer):

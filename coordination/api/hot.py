@@ -104,13 +104,13 @@ class Acquire(Struct, forbid_unknown_fields=True):
     """The body of a request for a lock."""
 
     owner_id: Annotated[str, Meta(min_length=1, max_length=255)]
-    ttl_s: Annotated[float, Meta(ge=0.001, le=locks.TTL_MOST_S)]
-    wait_s: Annotated[float, Meta(ge=0, le=locks.WAIT_MOST_S)] = 0.0
+    ttl_s: Annotated[float, Meta(ge=0.001, le=locks.TTL_MAX_S)]
+    wait_s: Annotated[float, Meta(ge=0, le=locks.WAIT_MAX_S)] = 0.0
     metadata: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
 class _Patient(Struct):
-    wait_s: Annotated[float, Meta(ge=0, le=max(tasks.CLAIM_WAIT_MOST_S, locks.WAIT_MOST_S))] = 0.0
+    wait_s: Annotated[float, Meta(ge=0, le=max(tasks.CLAIM_WAIT_MAX_S, locks.WAIT_MAX_S))] = 0.0
 
 
 class _ToolArguments(Struct):

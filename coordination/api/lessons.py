@@ -25,8 +25,8 @@ from gaia_site.schema import NOT_FOUND, describes, help_texts, list_parameters, 
 
 TAG = "lessons"
 ORDERINGS = ("-created_at", "priority", "updated_at")
-DESCRIPTION_MOST = 20_000
-MINUTES_MOST = 1_000_000
+DESCRIPTION_MAX = 20_000
+MINUTES_MAX = 1_000_000
 ABOUT_PRIORITY = (
     "From -1,000 to 1,000. It only orders lists of lessons. To run tasks sooner, raise their own `priority`."
 )
@@ -90,7 +90,7 @@ class NewLessonSerializer(StrictSerializer):
     )
     title = StrictCharField(max_length=255, help_text="A short name for the lesson.")
     description = StrictCharField(
-        max_length=DESCRIPTION_MOST,
+        max_length=DESCRIPTION_MAX,
         allow_blank=True,
         default="",
         help_text="The lesson's objective, in up to 20,000 characters.",
@@ -98,14 +98,14 @@ class NewLessonSerializer(StrictSerializer):
     priority = priority(default=0, help_text=ABOUT_PRIORITY)
     estimated_duration_minutes = StrictIntegerField(
         min_value=0,
-        max_value=MINUTES_MOST,
+        max_value=MINUTES_MAX,
         required=False,
         allow_null=True,
         default=None,
         help_text=ABOUT_ESTIMATE,
     )
     metadata = ObjectField(
-        bytes_most=METADATA_BYTES_MAX,
+        bytes_max=METADATA_BYTES_MAX,
         default=dict,
         help_text="Any JSON object of up to 16 KiB, for your own use.",
     )
@@ -123,17 +123,17 @@ class ChangedLessonSerializer(StrictSerializer):
     )
     title = StrictCharField(max_length=255, required=False, help_text="A short name for the lesson.")
     description = StrictCharField(
-        max_length=DESCRIPTION_MOST,
+        max_length=DESCRIPTION_MAX,
         allow_blank=True,
         required=False,
         help_text="The lesson's objective, in up to 20,000 characters.",
     )
     priority = priority(required=False, help_text=ABOUT_PRIORITY)
     estimated_duration_minutes = StrictIntegerField(
-        min_value=0, max_value=MINUTES_MOST, required=False, allow_null=True, help_text=ABOUT_ESTIMATE
+        min_value=0, max_value=MINUTES_MAX, required=False, allow_null=True, help_text=ABOUT_ESTIMATE
     )
     metadata = ObjectField(
-        bytes_most=METADATA_BYTES_MAX,
+        bytes_max=METADATA_BYTES_MAX,
         required=False,
         help_text="Any JSON object of up to 16 KiB. It replaces the previous one.",
     )

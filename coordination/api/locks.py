@@ -13,7 +13,7 @@ from rest_framework.response import Response
 
 from coordination import access, selectors, services
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step
-from coordination.api.fields import INTEGER_MOST, ObjectField, StrictFloatField
+from coordination.api.fields import INTEGER_MAX, ObjectField, StrictFloatField
 from coordination.models import DistributedLock
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
@@ -24,8 +24,8 @@ from gaia_site.schema import ProblemSerializer, describes, help_texts, list_para
 
 TAG = "locks"
 ORDERINGS = ("lock_key", "expires_at", "acquired_at")
-TTL_MOST_S = 86_400
-WAIT_MOST_S = 30
+TTL_MAX_S = 86_400
+WAIT_MAX_S = 30
 HELD_BY_ANOTHER = (
     "`conflict`: another owner still holds the lock after `wait_s`. Try again later, with a new "
     "`Idempotency-Key` if you sent one."
@@ -89,17 +89,17 @@ class AcquireSerializer(StrictSerializer):
     )
     ttl_s = StrictFloatField(
         min_value=0.001,
-        max_value=TTL_MOST_S,
+        max_value=TTL_MAX_S,
         help_text="How long to hold the lock without a renewal, in seconds, up to a day.",
     )
     wait_s = StrictFloatField(
         min_value=0,
-        max_value=WAIT_MOST_S,
+        max_value=WAIT_MAX_S,
         default=0,
         help_text="How long to wait if another owner holds the lock, in seconds.",
     )
     metadata = ObjectField(
-        bytes_most=METADATA_BYTES_MAX,
+        bytes_max=METADATA_BYTES_MAX,
         required=False,
         help_text=(
             "Any JSON object of up to 16 KiB, shown with the lock. If the holder omits it, the "
@@ -114,7 +114,7 @@ class HolderSerializer(StrictSerializer):
     owner_id = StrictCharField(max_length=255, help_text="The name that the lock was acquired under.")
     fencing_token = StrictIntegerField(
         min_value=1,
-        max_value=INTEGER_MOST,
+        max_value=INTEGER_MAX,
         help_text="The token that you received when you acquired the lock.",
     )
 
@@ -124,7 +124,7 @@ class RenewLockSerializer(HolderSerializer):
 
     ttl_s = StrictFloatField(
         min_value=0.001,
-        max_value=TTL_MOST_S,
+        max_value=TTL_MAX_S,
         required=False,
         allow_null=True,
         help_text=(

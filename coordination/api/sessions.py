@@ -15,7 +15,7 @@ from rest_framework.response import Response
 from coordination import access, selectors, services
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint, Step, in_order
 from coordination.api.fields import (
-    INTEGER_MOST,
+    INTEGER_MAX,
     ObjectField,
     OneOfField,
     PercentField,
@@ -40,9 +40,9 @@ from gaia_site.schema import NOT_FOUND, describes, help_texts, lines_of, list_pa
 
 TAG = "sessions"
 ORDERINGS = ("created_at", "session_name", "updated_at")
-TASKS_MOST = 1_000
-LEASE_LEAST_S = 5
-LEASE_MOST_S = 3_600
+TASKS_MAX = 1_000
+LEASE_MIN_S = 5
+LEASE_MAX_S = 3_600
 ABOUT_LESSON = "A lesson whose tasks the session prefers, or null for none. It still gets other tasks."
 ABOUT_WINDOWS = (
     "Up to 20 windows. The session gets tasks only while one is open, or always if there are none."
@@ -140,7 +140,7 @@ class NewSessionSerializer(StrictSerializer):
     )
     max_concurrent_tasks = StrictIntegerField(
         min_value=1,
-        max_value=TASKS_MOST,
+        max_value=TASKS_MAX,
         default=5,
         help_text="The maximum number of tasks that the session can hold at once.",
     )
@@ -148,7 +148,7 @@ class NewSessionSerializer(StrictSerializer):
     time_windows = TimeWindowSerializer(many=True, required=False, max_length=20, help_text=ABOUT_WINDOWS)
     capabilities = capabilities(required=False, help_text=ABOUT_CAPABILITIES)
     metadata = ObjectField(
-        bytes_most=METADATA_BYTES_MAX,
+        bytes_max=METADATA_BYTES_MAX,
         required=False,
         help_text="Any JSON object of up to 16 KiB, for your own use.",
     )
@@ -164,7 +164,7 @@ class NewSessionSerializer(StrictSerializer):
         required=False,
         allow_null=True,
         min_value=1,
-        max_value=INTEGER_MOST,
+        max_value=INTEGER_MAX,
         help_text=(
             "Send the current token to resume a live session and keep its claims. The request "
             "replaces all settings, so omitted fields return to their defaults."
@@ -173,8 +173,8 @@ class NewSessionSerializer(StrictSerializer):
     lease_ttl_s = StrictFloatField(
         required=False,
         allow_null=True,
-        min_value=LEASE_LEAST_S,
-        max_value=LEASE_MOST_S,
+        min_value=LEASE_MIN_S,
+        max_value=LEASE_MAX_S,
         help_text=(
             "How long the lease lasts after each heartbeat, in seconds. If you set it, "
             "`heartbeat_interval_s` is a third of it. Defaults to the server's setting, normally 30."
@@ -205,7 +205,7 @@ class GrantedSessionSerializer(serializers.Serializer):
     )
     time_windows = TimeWindowSerializer(many=True)
     capabilities = serializers.ListField(child=serializers.CharField())
-    metadata = ObjectField(bytes_most=METADATA_BYTES_MAX)
+    metadata = ObjectField(bytes_max=METADATA_BYTES_MAX)
     how = serializers.ChoiceField(choices=["new", "resumed", "takeover"])
 
 
@@ -215,19 +215,19 @@ class ChangedSessionSerializer(StrictSerializer):
     max_concurrent_tasks = StrictIntegerField(
         required=False,
         min_value=1,
-        max_value=TASKS_MOST,
+        max_value=TASKS_MAX,
         help_text="The maximum number of tasks that the session can hold at once.",
     )
     lesson_id = StrictUUIDField(required=False, allow_null=True, help_text=ABOUT_LESSON)
     time_windows = TimeWindowSerializer(many=True, required=False, max_length=20, help_text=ABOUT_WINDOWS)
     capabilities = capabilities(required=False, help_text=ABOUT_CAPABILITIES)
     metadata = ObjectField(
-        bytes_most=METADATA_BYTES_MAX,
+        bytes_max=METADATA_BYTES_MAX,
         required=False,
         help_text="Any JSON object of up to 16 KiB. It replaces the previous one.",
     )
     lease_token = StrictIntegerField(
-        required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST, help_text=ABOUT_OPTIONAL_LEASE
+        required=False, allow_null=True, min_value=1, max_value=INTEGER_MAX, help_text=ABOUT_OPTIONAL_LEASE
     )
 
 
@@ -237,7 +237,7 @@ class ProgressSerializer(StrictSerializer):
     task_id = StrictUUIDField(help_text="The id of the task.")
     claim_token = StrictIntegerField(
         min_value=1,
-        max_value=INTEGER_MOST,
+        max_value=INTEGER_MAX,
         help_text="The task's claim token. If it is stale, the response has a `cancel_task` directive.",
     )
     percent = PercentField(
@@ -261,7 +261,7 @@ class HeartbeatSerializer(StrictSerializer):
 
     lease_token = StrictIntegerField(
         min_value=1,
-        max_value=INTEGER_MOST,
+        max_value=INTEGER_MAX,
         help_text="The token that the session received when it registered.",
     )
     load = StrictFloatField(
@@ -286,7 +286,7 @@ class HeartbeatSerializer(StrictSerializer):
     progress = ProgressSerializer(
         many=True,
         required=False,
-        max_length=TASKS_MOST,
+        max_length=TASKS_MAX,
         help_text="Progress reports for claimed tasks. Each renews that task's claim.",
     )
 
@@ -379,7 +379,7 @@ class ReasonSerializer(StrictSerializer):
         help_text="Why the change is made. It is recorded in the event history.",
     )
     lease_token = StrictIntegerField(
-        required=False, allow_null=True, min_value=1, max_value=INTEGER_MOST, help_text=ABOUT_OPTIONAL_LEASE
+        required=False, allow_null=True, min_value=1, max_value=INTEGER_MAX, help_text=ABOUT_OPTIONAL_LEASE
     )
 
 

@@ -16,7 +16,7 @@ from rest_framework.response import Response
 from coordination import access, selectors, services
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint, in_order
 from coordination.api.fields import (
-    INTEGER_MOST,
+    INTEGER_MAX,
     AnyJSONField,
     MomentField,
     ObjectField,
@@ -68,13 +68,13 @@ from gaia_site.schema import (
 
 TAG = "tasks"
 ORDERINGS = ("-created_at", "priority", "updated_at")
-CLAIM_WAIT_MOST_S = 30
-CLAIM_MOST = 100
-RETRIES_MOST = 100
-DEPENDENCIES_MOST = 100
-CLAIM_TTL_MOST_S = 86_400
-TIMEOUT_MOST_S = 30 * 86_400
-RUN_AFTER_MOST = timedelta(days=3_650)
+CLAIM_WAIT_MAX_S = 30
+CLAIM_MAX = 100
+RETRIES_MAX = 100
+DEPENDENCIES_MAX = 100
+CLAIM_TTL_MAX_S = 86_400
+TIMEOUT_MAX_S = 30 * 86_400
+RUN_AFTER_MAX = timedelta(days=3_650)
 STALE_CLAIM = (
     "`stale-token`: the claim has expired or ended, or is not yours. Nothing was changed. Stop working on "
     "the task."
@@ -85,7 +85,7 @@ _REFERENCES = {"lesson": "lesson_id", "session": "target_session", "task": "depe
 
 def soon_enough(run_after: datetime) -> None:
     """Reject a `run_after` beyond the longest delay that the state machine accepts."""
-    if run_after - datetime.now(UTC) > RUN_AFTER_MOST:
+    if run_after - datetime.now(UTC) > RUN_AFTER_MAX:
         raise serializers.ValidationError("Must be at most ten years from now.")
 
 
@@ -114,11 +114,11 @@ class TaskSerializer(RowSerializer):
         help_text="The tier that a session must have to get the task. Empty for any.",
     )
     result = AnyJSONField(
-        bytes_most=RESULT_BYTES_MAX,
+        bytes_max=RESULT_BYTES_MAX,
         read_only=True,
         help_text="The result that the task was completed with, or null.",
     )
-    task_data = ObjectField(bytes_most=TASK_DATA_BYTES_MAX, read_only=True, help_text="The task's input.")
+    task_data = ObjectField(bytes_max=TASK_DATA_BYTES_MAX, read_only=True, help_text="The task's input.")
 
     class Meta:
         model = DistributedTask
@@ -179,12 +179,12 @@ class ListedTaskSerializer(TaskSerializer):
     """A task in a list."""
 
     task_data = ObjectField(
-        bytes_most=TASK_DATA_BYTES_MAX,
+        bytes_max=TASK_DATA_BYTES_MAX,
         required=False,
         help_text="The task's input. Omitted with `brief=true`.",
     )
     result = AnyJSONField(
-        bytes_most=RESULT_BYTES_MAX,
+        bytes_max=RESULT_BYTES_MAX,
         required=False,
         help_text="The task's result, or null. Omitted with `brief=true`.",
     )
@@ -252,7 +252,7 @@ class NewTaskSerializer(StrictSerializer):
         ),
     )
     task_data = ObjectField(
-        bytes_most=TASK_DATA_BYTES_MAX,
+        bytes_max=TASK_DATA_BYTES_MAX,
         default=dict,
         help_text="The task's input: any JSON object of up to 256 KiB. Defaults to `{}`.",
     )
@@ -285,7 +285,7 @@ class NewTaskSerializer(StrictSerializer):
     )
     depends_on = BoundedListField(
         child=StrictUUIDField(),
-        max_length=DEPENDENCIES_MOST,
+        max_length=DEPENDENCIES_MAX,
         required=False,
         default=list,
         help_text="The ids of up to 100 existing tasks that must complete before this one can be claimed.",
@@ -307,7 +307,7 @@ class NewTaskSerializer(StrictSerializer):
     )
     max_retries = StrictIntegerField(
         min_value=0,
-        max_value=RETRIES_MOST,
+        max_value=RETRIES_MAX,
         required=False,
         help_text=(
             "How many times the task is retried after its first attempt. Defaults to the server's "
@@ -316,7 +316,7 @@ class NewTaskSerializer(StrictSerializer):
     )
     claim_ttl_s = StrictFloatField(
         min_value=0.1,
-        max_value=CLAIM_TTL_MOST_S,
+        max_value=CLAIM_TTL_MAX_S,
         required=False,
         allow_null=True,
         default=None,
@@ -327,7 +327,7 @@ class NewTaskSerializer(StrictSerializer):
     )
     timeout_s = StrictFloatField(
         min_value=0.1,
-        max_value=TIMEOUT_MOST_S,
+        max_value=TIMEOUT_MAX_S,
         required=False,
         allow_null=True,
         default=None,
@@ -353,7 +353,7 @@ class ChangedTaskSerializer(StrictSerializer):
     )
     max_retries = StrictIntegerField(
         min_value=0,
-        max_value=RETRIES_MOST,
+        max_value=RETRIES_MAX,
         required=False,
         help_text="The new limit on retries. It must not be less than the task's `retry_count`.",
     )
@@ -370,18 +370,18 @@ class ClaimSerializer(StrictSerializer):
     session_name = SessionNameField(help_text="The name of the session that will do the work.")
     lease_token = StrictIntegerField(
         min_value=1,
-        max_value=INTEGER_MOST,
+        max_value=INTEGER_MAX,
         help_text="The token that the session received when it registered.",
     )
     max = StrictIntegerField(
         min_value=1,
-        max_value=CLAIM_MOST,
+        max_value=CLAIM_MAX,
         default=1,
         help_text="The maximum number of tasks to claim. The session's `max_concurrent_tasks` also applies.",
     )
     wait_s = StrictFloatField(
         min_value=0,
-        max_value=CLAIM_WAIT_MOST_S,
+        max_value=CLAIM_WAIT_MAX_S,
         default=0,
         help_text="How long to wait if no task is available, in seconds.",
     )
@@ -399,7 +399,7 @@ class ClaimedTaskSerializer(serializers.Serializer):
     id = serializers.UUIDField()
     task_type = serializers.CharField()
     task_data = ObjectField(
-        bytes_most=TASK_DATA_BYTES_MAX,
+        bytes_max=TASK_DATA_BYTES_MAX,
         allow_null=True,
         help_text=(
             "The task's input. Null only if the database was unavailable: retrieve the task before "
@@ -440,7 +440,7 @@ class TokenSerializer(StrictSerializer):
 
     claim_token = StrictIntegerField(
         min_value=1,
-        max_value=INTEGER_MOST,
+        max_value=INTEGER_MAX,
         help_text="The token that you received when you claimed the task.",
     )
 
@@ -470,7 +470,7 @@ class CompleteSerializer(TokenSerializer):
     """A claim and the task's result."""
 
     result = AnyJSONField(
-        bytes_most=RESULT_BYTES_MAX,
+        bytes_max=RESULT_BYTES_MAX,
         required=False,
         allow_null=True,
         default=None,

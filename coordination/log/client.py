@@ -32,7 +32,7 @@ from coordination.machine.outcomes import Accepted, Rejected
 
 DEADLINE_S = 10.0
 ATTEMPT_TIMEOUT_S = 6.0
-ATTEMPT_LEAST_S = 0.5
+ATTEMPT_MIN_S = 0.5
 """The minimum timeout of an attempt, even just before the deadline.
 
 An attempt with no time to receive a refusal would leave the outcome unknown.
@@ -136,8 +136,8 @@ def _may_repeat(commands: Sequence[AnyCommand]) -> bool:
     )
 
 
-def _attempt_s(left_s: float, most_s: float) -> float:
-    return min(max(left_s, ATTEMPT_LEAST_S), most_s)
+def _attempt_s(left_s: float, max_s: float) -> float:
+    return min(max(left_s, ATTEMPT_MIN_S), max_s)
 
 
 class NodeClient:
@@ -160,7 +160,7 @@ class NodeClient:
 
         With an `owner`, they cannot affect another user's sessions or claims. `wait_s` turns a single claim
         or lock request into a long poll. No attempt starts after `deadline_s + wait_s`, and the last may end
-        up to ATTEMPT_LEAST_S later.
+        up to ATTEMPT_MIN_S later.
 
         Raises NotAvailable (certainly not applied) or OutcomeUnknown (may have been applied, or may still
         be).

@@ -2,7 +2,7 @@
 
 import msgspec
 
-MOST = 10**12  # upper bound of every field
+VALUE_MAX = 10**12  # upper bound of every field
 ZERO_ALLOWED = frozenset(
     {
         "affinity_bonus_ms",
@@ -72,7 +72,9 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=Tru
             if value < (0 if name in ZERO_ALLOWED else 1)
         ]
         found.extend(
-            f"{name} must be at most {MOST}, not {value}" for name, value in values.items() if value > MOST
+            f"{name} must be at most {VALUE_MAX}, not {value}"
+            for name, value in values.items()
+            if value > VALUE_MAX
         )
         if self.lease_ms <= self.heartbeat_interval_ms:
             found.append("lease_ms must be longer than heartbeat_interval_ms")

@@ -30,7 +30,7 @@ FEW_SHARE = 0.25
 They have their own queue, so that large batches cannot starve them.
 """
 LOOK_EVERY_S = 0.01
-WAIT_MOST_S = 4.0
+WAIT_MAX_S = 4.0
 """The longest wait at the brake.
 
 It is shorter than the web process's timeout, after which that process could not tell whether anything was
@@ -80,7 +80,7 @@ class Brake:
         line = self._few if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign else self._many
         if not self._waiting and not self._is_behind():
             return await self._let_pass(commands, tasks, line)
-        wanted = await self._wanted_in_turn(commands, line, WAIT_MOST_S + wait_s)
+        wanted = await self._wanted_in_turn(commands, line, WAIT_MAX_S + wait_s)
         staying = [command for command in commands if command.request_id in wanted]
         outcomes = iter(await self._let_pass(staying, grants_of(staying), line) if staying else ())
         return [next(outcomes) if command.request_id in wanted else HELD_BACK for command in commands]

@@ -129,13 +129,13 @@ PROJECT_AT_ONCE_EVENTS = 20
 PROJECT_AT_ONCE_RATE = 200.0
 FORGET_PAUSE_S = 2.0
 FORGET_REST_S = 60.0
-FORGET_TASKS_MOST = 500
+FORGET_TASKS_MAX = 500
 """The most tasks deleted per step, which blocks the projection for about 0.1 s.
 
 That makes 15,000 a minute, above the 10,000 that SPEC 3.2 expects of one machine.
 """
-FORGET_SESSIONS_MOST = 200
-FORGET_EVENTS_MOST = 5_000
+FORGET_SESSIONS_MAX = 200
+FORGET_EVENTS_MAX = 5_000
 
 
 def leads(status: Belief) -> bool:
@@ -709,9 +709,9 @@ class ForgetDuty:
 
     def _delete(self, before: datetime) -> int:
         return (
-            delete_old_tasks(before, FORGET_TASKS_MOST)
-            + delete_old_sessions(before, FORGET_SESSIONS_MOST, self._forgotten)
-            + delete_old_events(before, FORGET_EVENTS_MOST)
+            delete_old_tasks(before, FORGET_TASKS_MAX)
+            + delete_old_sessions(before, FORGET_SESSIONS_MAX, self._forgotten)
+            + delete_old_events(before, FORGET_EVENTS_MAX)
         )
 
     def _forgotten(self, session_names: Sequence[str]) -> list[str]:

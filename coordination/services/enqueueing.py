@@ -69,7 +69,7 @@ A conflict here means that the row was read from a lagging projection.
 CATCH_UP_S = 2.0
 
 LARGE = ("task_data", "result", "error_message")
-KNOWN_BYTES_MOST = 32 * 2**20
+KNOWN_BYTES_MAX = 32 * 2**20
 """If the existing tasks of a batch exceed this size in the LARGE columns, they are read without them."""
 _LARGE_BYTES = Func(
     *LARGE, template="octet_length(jsonb_build_array(%(expressions)s)::text)", output_field=IntegerField()
@@ -240,14 +240,14 @@ def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
     """Return the existing tasks by key, each annotated with the watermark as `seen_revision`.
 
     `times` maps each key to how often its task appears in the response, which counts towards
-    KNOWN_BYTES_MOST.
+    KNOWN_BYTES_MAX.
     """
     if not times:
         return {}  # Django would compile both queries before noticing that they match nothing
     rows = DistributedTask.objects.filter(idempotency_key__in=times)
     # Use a cursor so that we can stop early. Measuring up to 5 GB would exceed the statement timeout.
     with closing(rows.values_list("idempotency_key", _LARGE_BYTES).iterator(100)) as sizes:
-        if any(total > KNOWN_BYTES_MOST for total in accumulate(size * times[key] for key, size in sizes)):
+        if any(total > KNOWN_BYTES_MAX for total in accumulate(size * times[key] for key, size in sizes)):
             rows = rows.defer(*LARGE)
     watermark = Subquery(ProjectionState.objects.values("revision"))
     rows = rows.select_related("target_session", "claimed_by").annotate(seen_revision=Greatest(watermark, 1))

@@ -24,7 +24,7 @@ from coordination.services.submitting import (
     verb,
 )
 
-WAITS_MOST = 20
+WAITS_MAX = 20
 """The most waits that one request can start by being cut off and retried.
 
 Each wait that has ended costs the next retry one more command (see `_waits_of`).
@@ -106,7 +106,7 @@ def _waits_of(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
     """
     ends_s = time.monotonic() + command.wait_ms / 1000
     yield command
-    for number in range(1, WAITS_MOST):
+    for number in range(1, WAITS_MAX):
         # Never 0, because a node checks the remembered outcome of an earlier wait only for a command that
         # waits.
         left_ms = max(1, round((ends_s - time.monotonic()) * 1000))

@@ -18,7 +18,7 @@ from gaia_site.schema import DESCRIPTION, NOUNS
 
 VERBS = ("get", "post", "put", "patch", "delete")
 ALTERNATIVES = ("oneOf", "anyOf", "allOf")
-INTEGER_COLUMN_MOST = 2**31 - 1
+INTEGER_COLUMN_MAX = 2**31 - 1
 
 
 @cache
@@ -236,7 +236,7 @@ def _kind(document: Mapping[str, Any], shape: Mapping[str, Any]) -> str:
 
 def _bounds(shape: Mapping[str, Any]) -> str:
     """Describe a number's range or a string's length, omitting a range that only reflects a column's width."""
-    if "minimum" in shape and shape.get("maximum", INTEGER_COLUMN_MOST) < INTEGER_COLUMN_MOST:
+    if "minimum" in shape and shape.get("maximum", INTEGER_COLUMN_MAX) < INTEGER_COLUMN_MAX:
         return f", {shape['minimum']:,.10g} to {shape['maximum']:,.10g}"
     return f", up to {shape['maxLength']:,} characters" if "maxLength" in shape else ""
 

@@ -27,7 +27,7 @@ from gaia_site.pagination import check_parameters
 from gaia_site.problems import Problem, invalid
 
 UNSAFE = frozenset({"POST", "PUT", "PATCH", "DELETE"})
-UNKNOWN_NAMED_MOST = 20
+UNKNOWN_NAMED_MAX = 20
 """Maximum unknown fields reported per object. A body may have half a million, whose errors would take a gigabyte."""
 
 
@@ -77,7 +77,7 @@ class StrictSerializer(serializers.Serializer):
         return dict(self.fields)
 
     def _unknown(self, data: Mapping[str, Any]) -> dict[str, str]:
-        names = [str(name) for name in data if name not in self._known][:UNKNOWN_NAMED_MOST]
+        names = [str(name) for name in data if name not in self._known][:UNKNOWN_NAMED_MAX]
         errors = dict.fromkeys(names, "Unknown field.")
         errors[names[0]] += f" Known here: {', '.join(self._known)}."
         return errors

@@ -15,7 +15,7 @@ from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import Silence
 from gaia_site.env import WrongSetting
 
-PARAMETERS_MOST = 65_535
+PARAMETERS_MAX = 65_535
 """Maximum parameters per statement. PostgreSQL's protocol counts them in 16 bits."""
 
 
@@ -24,7 +24,7 @@ class Cursor(base.ServerBindingCursor):
 
     def execute(self, query: Any, params: Any = None, **options: Any) -> Any:
         """Execute `query`, inlining the parameters if there are too many. libpq's error would look like an outage."""
-        if params is not None and len(params) > PARAMETERS_MOST:
+        if params is not None and len(params) > PARAMETERS_MAX:
             query, params = psycopg.ClientCursor(self.connection).mogrify(query, params), None
         return super().execute(query, params, **options)
 

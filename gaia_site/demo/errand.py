@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
-BYTES_MOST = 2_000_000
+BYTES_MAX = 2_000_000
 
 
 class WrongErrand(Exception):
@@ -26,7 +26,7 @@ class WrongErrand(Exception):
 def file_of(task_data: dict[str, Any]) -> Path:
     """Return the task's file. Raises WrongErrand unless it is a small file inside the checkout."""
     path = (ROOT / str(task_data.get("path", ""))).resolve()
-    if not path.is_relative_to(ROOT) or not path.is_file() or path.stat().st_size > BYTES_MOST:
+    if not path.is_relative_to(ROOT) or not path.is_file() or path.stat().st_size > BYTES_MAX:
         raise WrongErrand(f"not a small file of the checkout: {task_data.get('path')!r}")
     return path
 

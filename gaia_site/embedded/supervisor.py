@@ -22,8 +22,8 @@ from gaia_site.embedded.processes import OURSELVES, Identity
 
 DEATHS_ALLOWED = 5
 DEATHS_WINDOW_S = 60.0
-BACKOFF_FIRST_S, BACKOFF_MOST_S = 0.25, 5.0
-LINE_BYTES_MOST = 16_384
+BACKOFF_FIRST_S, BACKOFF_MAX_S = 0.25, 5.0
+LINE_BYTES_MAX = 16_384
 READ_BYTES = 65_536
 STEP_S = 0.5
 READY_POLL_S = 0.05
@@ -231,7 +231,7 @@ class Supervisor:
                 f"{part.name} died {DEATHS_ALLOWED} times within a minute, the last time by {how}."
             )
         recent = sum(1 for death in deaths if now - death <= DEATHS_WINDOW_S)
-        delay_s = min(part.restart_delay_s * 2 ** (recent - 1), BACKOFF_MOST_S)
+        delay_s = min(part.restart_delay_s * 2 ** (recent - 1), BACKOFF_MAX_S)
         self._log.write(
             "up", f"{part.name} (pid {child.process.pid}) ended by {how}; restarting in {delay_s:.2g} s"
         )
@@ -303,11 +303,11 @@ class Supervisor:
             return False
         child.unfinished += content
         *lines, rest = child.unfinished.split(b"\n")
-        if len(rest) > LINE_BYTES_MOST:
+        if len(rest) > LINE_BYTES_MAX:
             lines, rest = [*lines, rest], bytearray()
         child.unfinished = bytearray(rest)
         for line in lines:
-            self._log.write(child.part.name, line[:LINE_BYTES_MOST].decode(errors="replace").rstrip())
+            self._log.write(child.part.name, line[:LINE_BYTES_MAX].decode(errors="replace").rstrip())
         return True
 
     def _drain(self, child: _Child) -> None:

@@ -586,7 +586,7 @@ def test_patience_lasts_for_as_long_as_a_pause_fits():
 def test_who_waits_for_ever_still_does_after_a_night_without_a_server():
     patience = gaia_agent.Patience(float("inf"))
 
-    assert max(patience.next_pause_s(0.0) for _ in range(6_000)) <= gaia_agent.BACKOFF_MOST_S
+    assert max(patience.next_pause_s(0.0) for _ in range(6_000)) <= gaia_agent.BACKOFF_MAX_S
 
 
 def test_a_sandbox_without_network_is_told_of_at_once(monkeypatch):

@@ -877,7 +877,7 @@ def test_of_too_many_tasks_the_oldest_are_requeued(client, operator, fleet, monk
     monkeypatch.setattr(
         services, "retry_many", lambda task_ids, by: [retried.append(one) for one in task_ids]
     )
-    monkeypatch.setattr("coordination.admin.tasks.ROWS_MOST", 2)
+    monkeypatch.setattr("coordination.admin.tasks.ROWS_MAX", 2)
 
     answer = client.post(
         reverse("admin:coordination_distributedtask_changelist"),

@@ -496,7 +496,7 @@ def test_what_nobody_can_ask_for_any_more_goes_by_itself(monkeypatch):
 
 @pytest.mark.django_db
 def test_where_many_keys_come_as_many_go(monkeypatch):
-    monkeypatch.setattr(idempotency, "TIDY_MOST", 1)
+    monkeypatch.setattr(idempotency, "TIDY_MAX", 1)
     monkeypatch.setattr(idempotency, "_tidy_at_s", float("inf"))
     for number in range(3):
         begin(attempt(key=f"old-{number}"))

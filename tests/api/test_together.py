@@ -64,7 +64,7 @@ def test_what_may_be_committed_is_not_written_again(number: int, error: type[Exc
 
 
 def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(together, "GROUP_MOST", 2)
+    monkeypatch.setattr(together, "GROUP_MAX", 2)
     double = Doubler()
 
     in_one_group(lambda number: double(number, "piano" if number == 2 else "maths"), [1, 2, 3, 4])

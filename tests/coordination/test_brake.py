@@ -119,8 +119,8 @@ async def test_of_claims_that_waited_together_those_not_withdrawn_are_proposed(l
 
 
 async def test_a_claim_is_refused_before_web_would_give_up_on_the_node(log, monkeypatch):
-    assert brake.WAIT_MOST_S < ATTEMPT_TIMEOUT_S
-    monkeypatch.setattr(brake, "WAIT_MOST_S", 0.01)
+    assert brake.WAIT_MAX_S < ATTEMPT_TIMEOUT_S
+    monkeypatch.setattr(brake, "WAIT_MAX_S", 0.01)
 
     _, *late = await asyncio.gather(*await log.asked(*map(claim, "abc")))
 

@@ -1371,7 +1371,7 @@ async def test_a_read_whose_answer_is_lost_has_no_outcome_to_be_unknown(scripted
 @pytest.fixture
 def slow_to_refuse(scripted, monkeypatch, refusals_are_heard):
     """The address of a node whose refusal takes longer than is left of a deadline of 0.05 s."""
-    monkeypatch.setattr("coordination.log.client.ATTEMPT_LEAST_S", ATTEMPT_TIMEOUT_S)
+    monkeypatch.setattr("coordination.log.client.ATTEMPT_MIN_S", ATTEMPT_TIMEOUT_S)
     return scripted(NO_LEADER, takes_s=0.1).url
 
 

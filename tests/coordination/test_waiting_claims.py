@@ -196,7 +196,7 @@ async def test_a_repetition_gets_its_grant_however_little_time_it_has(node):
 
 async def test_long_polls_wait_at_the_brake_for_as_long_as_they_said(node, monkeypatch):
     monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
-    monkeypatch.setattr(brake, "WAIT_MOST_S", 0.0)
+    monkeypatch.setattr(brake, "WAIT_MAX_S", 0.0)
     earlier = await node.wait(node.claim_of("a"))
     node.unwritten = brake.BEHIND_EVENTS
     node.apply(task("t1"), task("t2"))

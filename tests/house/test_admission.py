@@ -61,7 +61,7 @@ class Site:
 
 @pytest.fixture
 async def site(monkeypatch):
-    monkeypatch.setattr(admission, "SEATED_MOST_S", 60)
+    monkeypatch.setattr(admission, "SEATED_MAX_S", 60)
     site = Site()
     yield site
     for call in site.calls:
@@ -94,7 +94,7 @@ async def test_a_request_that_waits_for_something_else_leaves_its_seat(site, pat
 
 
 async def test_a_request_that_takes_long_leaves_its_seat(site, monkeypatch):
-    monkeypatch.setattr(admission, "SEATED_MOST_S", 0)
+    monkeypatch.setattr(admission, "SEATED_MAX_S", 0)
 
     await site.ask("a" * 10)
 
@@ -130,7 +130,7 @@ async def test_nothing_is_begun_for_who_has_hung_up(site):
     ("requests", "size_bytes", "wait_s"), [(4, 0, 0), (1_004, 0, 60), (10, 10_000_000, 60)]
 )
 async def test_waiting_is_bounded_in_time_number_and_bytes(site, monkeypatch, requests, size_bytes, wait_s):
-    monkeypatch.setattr(admission, "WAIT_MOST_S", wait_s)
+    monkeypatch.setattr(admission, "WAIT_MAX_S", wait_s)
     monkeypatch.setattr(admission, "REFUSED_AFTER_S", 0)
 
     await site.ask("a" * requests, body=bytes(size_bytes))

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from gaia_site.embedded import processes
-from gaia_site.embedded.supervisor import LINE_BYTES_MOST, Part, PartFailed, Stopped, Supervisor
+from gaia_site.embedded.supervisor import LINE_BYTES_MAX, Part, PartFailed, Stopped, Supervisor
 from tests.running import ROOT, inherited
 
 
@@ -65,9 +65,9 @@ def test_each_line_of_output_carries_the_name_of_its_part(supervisor: Supervisor
 
 
 def test_a_line_without_end_is_cut_and_not_collected_for_ever(supervisor: Supervisor, log: Lines) -> None:
-    supervisor.run_to_end(shell("a", f"head -c {5 * LINE_BYTES_MOST} /dev/zero | tr '\\0' x"), timeout_s=10)
+    supervisor.run_to_end(shell("a", f"head -c {5 * LINE_BYTES_MAX} /dev/zero | tr '\\0' x"), timeout_s=10)
 
-    assert all(len(line) <= LINE_BYTES_MOST for line in log.of("a"))
+    assert all(len(line) <= LINE_BYTES_MAX for line in log.of("a"))
 
 
 def test_bytes_that_are_no_text_pass_without_harm(supervisor: Supervisor, log: Lines) -> None:

@@ -514,12 +514,12 @@ async def test_more_counts_than_a_commit_has_time_for_are_stored_in_parts(
 
 
 def test_no_commit_ends_after_readers_take_its_rows_for_settled() -> None:
-    assert SETTLE.total_seconds() > buffer.QUEUED_MOST_S + buffer.COMMIT_TIMEOUT_S
+    assert SETTLE.total_seconds() > buffer.QUEUED_MAX_S + buffer.COMMIT_TIMEOUT_S
 
 
 async def test_a_batch_that_was_queued_too_long_is_not_stored(commits: buffer.GroupCommit) -> None:
     stale, fresh = batch(1), batch(2)
-    stale.made_s -= buffer.QUEUED_MOST_S + 1
+    stale.made_s -= buffer.QUEUED_MAX_S + 1
 
     outcomes = await asyncio.gather(commits.store(stale), commits.store(fresh), return_exceptions=True)
 

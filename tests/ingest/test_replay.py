@@ -39,7 +39,7 @@ from usability.partitions import drop_expired
 from usability.policies import to_ms
 from usability.recordings import RecordingError
 from usability.replay import (
-    ATTEMPTS_MOST,
+    ATTEMPTS_MAX,
     Answer,
     ReplayRefusedError,
     batches,
@@ -201,7 +201,7 @@ def test_a_batch_is_sent_again_under_the_same_id_until_it_is_taken():
     assert clock.slept.count(0.5) == tally.retries
 
 
-@pytest.mark.parametrize(("status", "times"), [(403, 1), (503, ATTEMPTS_MOST)])
+@pytest.mark.parametrize(("status", "times"), [(403, 1), (503, ATTEMPTS_MAX)])
 def test_a_refusal_ends_the_replay_at_once_and_overload_in_the_end(status, times):
     seen = []
 
@@ -551,7 +551,7 @@ def test_nor_is_one_that_cannot_be_read(settings, tmp_path):
 
 
 def test_the_command_says_that_nobody_answers(monkeypatch, site):
-    monkeypatch.setattr("usability.replay.RETRY_MOST_S", 0.001)
+    monkeypatch.setattr("usability.replay.RETRY_MAX_S", 0.001)
     site.shutdown()
     site.server_close()
     url = f"http://127.0.0.1:{site.server_port}"

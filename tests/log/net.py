@@ -3,7 +3,7 @@
 import socket
 from collections import deque
 
-KEPT_MOST = 64
+KEPT_MAX = 64
 _kept: deque[socket.socket] = deque()
 
 
@@ -18,6 +18,6 @@ def free_ports(count: int) -> list[int]:
         each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         each.bind(("127.0.0.1", 0))
     _kept.extend(sockets)
-    while len(_kept) > KEPT_MOST:
+    while len(_kept) > KEPT_MAX:
         _kept.popleft().close()
     return [each.getsockname()[1] for each in sockets]

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from usability import services
 from usability.models import Classroom, ClassroomTeacher, Intervention
-from usability.portal.views import ALSO_MOST
+from usability.portal.views import ALSO_MAX
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -232,7 +232,7 @@ def test_a_snoozed_card_wakes_whole(as_alice, classroom, alert, other):
 
 
 def test_a_tap_is_about_no_more_alerts_than_a_card_can_say(as_alice, classroom, alert, other):
-    tap(as_alice, classroom, alert, "dismiss", also=[alert.pk] * ALSO_MOST + [other.pk])
+    tap(as_alice, classroom, alert, "dismiss", also=[alert.pk] * ALSO_MAX + [other.pk])
 
     assert (state_of(alert), state_of(other)) == ("dismissed", "new")
 

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.django_db
 admin.autodiscover()
 
 LISTS = sorted(model._meta.label_lower for model in admin.site._registry)
-MOST_QUERIES = 25
+QUERIES_MAX = 25
 
 
 def add_rows(classroom, user, number: int) -> None:
@@ -86,7 +86,7 @@ def test_a_list_asks_the_database_a_bounded_number_of_times(label, operator, cla
     add_rows(classroom, alice, 2)
 
     assert queries_of(operator, address) <= few
-    assert few <= MOST_QUERIES
+    assert few <= QUERIES_MAX
 
 
 @pytest.mark.parametrize(

@@ -242,7 +242,7 @@ def test_of_too_many_signals_the_latest_are_exported_and_the_name_says_so(
 ):
     whole = page_of(as_alice, classroom, "signals-csv")
     for module in ("usability.selectors.trends", "usability.portal.class_pages"):
-        monkeypatch.setattr(sys.modules[module], "EXPORTED_MOST", 4)
+        monkeypatch.setattr(sys.modules[module], "EXPORTED_MAX", 4)
 
     cut = page_of(as_alice, classroom, "signals-csv")
 

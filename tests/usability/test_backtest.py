@@ -409,7 +409,7 @@ def test_a_budget_is_not_tried_for_one_app_as_it_is_the_classs(room, lesson):
 
 
 def test_all_classes_are_not_cut_short_without_a_word(room, other_room, begin, monkeypatch):
-    monkeypatch.setattr("usability.backtest.wish.CLASSES_MOST", 1)
+    monkeypatch.setattr("usability.backtest.wish.CLASSES_MAX", 1)
 
     with pytest.raises(WishError, match="there are more than 1 classes"):
         make_wish(classrooms=["all"], since=begin, until=begin + MINUTE)

@@ -69,7 +69,7 @@ def test_how_a_backlog_is_sliced_changes_nothing(room, monkeypatch):
     expected = told()
     begin_again(first)
     monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
-    monkeypatch.setattr(worker_module, "SLICE_AT_LEAST", 3)
+    monkeypatch.setattr(worker_module, "SLICE_MIN", 3)
     clock = Clock(lesson.at(200))
     sliced = worker_at(clock, "w2")
 
@@ -294,10 +294,10 @@ def in_miniature(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in [
         *(name for name in vars(worker_module) if name.endswith("_ROWS")),
         "WAITING_MAX",
-        "SLICE_AT_LEAST",
+        "SLICE_MIN",
     ]:
         monkeypatch.setattr(worker_module, name, getattr(worker_module, name) // 100)
-    monkeypatch.setattr(stored_rows, "PUPIL_ROWS_MOST", stored_rows.PUPIL_ROWS_MOST // 100)
+    monkeypatch.setattr(stored_rows, "PUPIL_ROWS_MAX", stored_rows.PUPIL_ROWS_MAX // 100)
 
 
 def keys(lesson: Lesson, student_id: str, count: int, *, begin_s: float, within_s: float = 0.5) -> None:
@@ -488,7 +488,7 @@ def test_more_than_is_folded_of_many_classes_fills_no_memory_and_loses_nothing(r
         waited.append(sum(len(one.waiting) for one in worker.rooms.values()))
 
     with monkeypatch.context() as patch:
-        bounds = {"STEP_ROWS": 20, "SLICE_AT_LEAST": 2, "BUSY_ROWS": 50, "PAGE_ROWS": 50, "WAITING_MAX": 100}
+        bounds = {"STEP_ROWS": 20, "SLICE_MIN": 2, "BUSY_ROWS": 50, "PAGE_ROWS": 50, "WAITING_MAX": 100}
         for name, bound in (bounds | {"TURNS_S": 0}).items():
             patch.setattr(worker_module, name, bound)
         run_until(worker, clock, lessons[0].at(60), step_s=1, before_step=note)
@@ -551,7 +551,7 @@ def test_a_worker_each_of_whose_sweeps_is_like_standing_still_detects_all_the_sa
 
 def test_while_a_room_is_behind_its_partition_is_not_said_to_be_judged(room, monkeypatch):
     monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
-    monkeypatch.setattr(worker_module, "SLICE_AT_LEAST", 5)
+    monkeypatch.setattr(worker_module, "SLICE_MIN", 5)
     lesson = Lesson(room, begin_of_lesson())
     for number in range(50):
         lesson.does(number, "p0", "keypress", 3)

@@ -35,7 +35,7 @@ def course(store: Store) -> None:
 def test_a_page_by_a_common_verb_reads_its_own_statements_however_often_it_is_asked_for() -> None:
     asked = query.Filter(keys=(key(Role.VERB, VERB + "answered"),))
 
-    assert most_read(TABLE, lambda: query.page("maths", asked)) < 2 * query.PAGE_MOST
+    assert most_read(TABLE, lambda: query.page("maths", asked)) < 2 * query.PAGE_MAX
 
 
 def entries_read() -> int:

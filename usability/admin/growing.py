@@ -10,12 +10,12 @@ from django.utils.functional import cached_property
 
 from gaia_site.window import Window
 
-COUNTED_MOST = 10_000
-PAGES_MOST = 200
+COUNTED_MAX = 10_000
+PAGES_MAX = 200
 
 
 class EstimatingPaginator(Paginator):
-    """A paginator that counts up to `COUNTED_MOST` rows, and uses the planner's estimate beyond that.
+    """A paginator that counts up to `COUNTED_MAX` rows, and uses the planner's estimate beyond that.
 
     Counting a year of rows would take longer than reading the page. The number of pages is capped too,
     because a large offset is just as slow. To see older rows, narrow the list with a filter.
@@ -23,9 +23,9 @@ class EstimatingPaginator(Paginator):
 
     @cached_property
     def count(self) -> int:
-        """The number of rows: exact below `COUNTED_MOST`, and otherwise an estimate."""
-        counted = self.object_list.order_by()[:COUNTED_MOST].count()
-        if counted < COUNTED_MOST:
+        """The number of rows: exact below `COUNTED_MAX`, and otherwise an estimate."""
+        counted = self.object_list.order_by()[:COUNTED_MAX].count()
+        if counted < COUNTED_MAX:
             return counted
         sql, params = self.object_list.query.sql_with_params()
         with connection.cursor() as cursor:
@@ -35,8 +35,8 @@ class EstimatingPaginator(Paginator):
 
     @cached_property
     def num_pages(self) -> int:
-        """The number of pages, capped at `PAGES_MOST`."""
-        return min(super().num_pages, PAGES_MOST)
+        """The number of pages, capped at `PAGES_MAX`."""
+        return min(super().num_pages, PAGES_MAX)
 
 
 class Growing(Window):

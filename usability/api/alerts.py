@@ -27,7 +27,7 @@ TAG = "alerts"
 TEACHERS = ("teacher", "admin")
 ORDERINGS = ("-created_at", "seq", "updated_at")
 INTERVENTION_ORDERINGS = ("-at",)
-NOTE_MOST = 1_000
+NOTE_MAX = 1_000
 ALREADY_CLOSED = (
     "`conflict`: the alert is already resolved, dismissed or expired. Retrieve it to see its state."
 )
@@ -97,7 +97,7 @@ class RemarkSerializer(StrictSerializer):
     """The body is optional."""
 
     note = NoteField(
-        max_length=NOTE_MOST,
+        max_length=NOTE_MAX,
         required=False,
         default="",
         help_text=(
@@ -118,7 +118,7 @@ class NewInterventionSerializer(StrictSerializer):
     """Help that a teacher has given."""
 
     intervention_note = NoteField(
-        max_length=NOTE_MOST,
+        max_length=NOTE_MAX,
         required=False,
         default="",
         help_text="What the teacher did, in up to 1,000 characters.",

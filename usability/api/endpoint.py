@@ -16,8 +16,8 @@ from gaia_site.problems import invalid
 from usability import services
 
 SPAN_DEFAULT = dt.timedelta(days=1)
-SPAN_MOST = dt.timedelta(days=400)
-TEXT_MOST = 100
+SPAN_MAX = dt.timedelta(days=400)
+TEXT_MAX = 100
 
 SINCE = OpenApiParameter(
     "since",
@@ -30,7 +30,7 @@ SINCE = OpenApiParameter(
 UNTIL = OpenApiParameter(
     "until", OpenApiTypes.DATETIME, description="The end of the period, exclusive. Defaults to now."
 )
-TEXT = {"type": "string", "minLength": 1, "maxLength": TEXT_MOST}
+TEXT = {"type": "string", "minLength": 1, "maxLength": TEXT_MAX}
 APP_NAME = OpenApiParameter("app_name", TEXT, description="Only data from this app.")
 METRIC_TYPE = OpenApiParameter("metric_type", TEXT, description="Only metrics of this type.")
 BUCKET_S = OpenApiParameter(
@@ -52,14 +52,14 @@ class UsabilityEndpoint(Endpoint):
     def span(self, default: dt.timedelta = SPAN_DEFAULT) -> tuple[dt.datetime, dt.datetime]:
         """Return the query's `since` and `until`, which default to a period of length `default` ending now.
 
-        Raises validation-error if either is malformed, or if the period is empty or longer than `SPAN_MOST`.
+        Raises validation-error if either is malformed, or if the period is empty or longer than `SPAN_MAX`.
         """
         until = self.moment("until") or timezone.now()
         since = self.moment("since") or until - default
         if not since < until:
             raise invalid(("query", "since"), "Must be before until.")
-        if until - since > SPAN_MOST:
-            raise invalid(("query", "since"), f"Must be at most {SPAN_MOST.days} days before until.")
+        if until - since > SPAN_MAX:
+            raise invalid(("query", "since"), f"Must be at most {SPAN_MAX.days} days before until.")
         return since, until
 
     def moment(self, name: str) -> dt.datetime | None:
@@ -67,10 +67,10 @@ class UsabilityEndpoint(Endpoint):
         return moment(self.request.query_params, name)
 
     def text(self, name: str) -> str | None:
-        """Return a query parameter of 1 to `TEXT_MOST` characters, or None if it is absent."""
+        """Return a query parameter of 1 to `TEXT_MAX` characters, or None if it is absent."""
         text = self.request.query_params.get(name)
-        if text is not None and not 0 < len(text) <= TEXT_MOST:
-            raise invalid(("query", name), f"Must have 1 to {TEXT_MOST} characters.")
+        if text is not None and not 0 < len(text) <= TEXT_MAX:
+            raise invalid(("query", name), f"Must have 1 to {TEXT_MAX} characters.")
         return text
 
     def number(self, name: str, *, least: int, most: int) -> int | None:

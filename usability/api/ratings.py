@@ -22,7 +22,7 @@ from usability.xapi.receiving import handing_over
 
 TAG = "ratings"
 ORDERINGS = ("-created_at", "rating")
-FEEDBACK_MOST = 1_000
+FEEDBACK_MAX = 1_000
 
 RatingsSummarySerializer = described(RatingsSummary)
 
@@ -37,7 +37,7 @@ class NewRatingSerializer(StrictSerializer):
     )
     rating = StrictIntegerField(min_value=1, max_value=5, help_text="From 1 (worst) to 5 (best).")
     feedback_text = NoteField(
-        max_length=FEEDBACK_MOST,
+        max_length=FEEDBACK_MAX,
         required=False,
         default="",
         help_text="The pupil's comment, in up to 1,000 characters of free text.",

@@ -21,7 +21,7 @@ from usability.services.pupil_data import erase_late_examples
 
 log = logging.getLogger("gaia.backtest")
 
-UNFINISHED_MOST = 10
+UNFINISHED_MAX = 10
 # A run regularly reports its progress. One that has been silent for this long is assumed to have lost its
 # process.
 SILENT = dt.timedelta(seconds=60)
@@ -31,8 +31,8 @@ KEPT = dt.timedelta(days=180)
 
 def ask(wish: Wish, *, who: Any) -> BackTest:
     """Queue a back-test. Raises `Conflict` if too many are unfinished."""
-    if BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING]).count() >= UNFINISHED_MOST:
-        raise Conflict(f"{UNFINISHED_MOST} back-tests are already queued. Try again when some have finished.")
+    if BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING]).count() >= UNFINISHED_MAX:
+        raise Conflict(f"{UNFINISHED_MAX} back-tests are already queued. Try again when some have finished.")
     return BackTest.objects.create(created_by=person(who), wish=wish.as_json())
 
 

@@ -18,8 +18,8 @@ from usability.models import Classroom, DetectorProfile
 from usability.policies import PRESETS, WINDOW_S, holding, profile_of, room_policies, with_preset
 
 LONGEST = dt.timedelta(days=92)
-CLASSES_MOST = 500
-CHANGES_MOST = 100
+CLASSES_MAX = 500
+CHANGES_MAX = 100
 # The profile sections other than detectors that a change may name. Those in OF_CLASS apply to a whole
 # classroom, whatever the app.
 PARTS = ("episodes", "budget", "class_stuck")
@@ -125,13 +125,13 @@ def _classrooms(given: Iterable[str], errors: list[tuple[str, str]]) -> list[uui
     asked = [one for one in given if one]
     if asked == ["all"]:
         found = Classroom.objects.filter(is_archived=False).order_by("pk").values_list("pk", flat=True)
-        if found.count() > CLASSES_MOST:
-            errors.append(("classroom", f"there are more than {CLASSES_MOST} classes: name the ones to test"))
-        return list(found[:CLASSES_MOST])
+        if found.count() > CLASSES_MAX:
+            errors.append(("classroom", f"there are more than {CLASSES_MAX} classes: name the ones to test"))
+        return list(found[:CLASSES_MAX])
     if not asked:
         errors.append(("classroom", "name at least one class, or all"))
-    if len(asked) > CLASSES_MOST:
-        errors.append(("classroom", f"at most {CLASSES_MOST} classes, not {len(asked)}"))
+    if len(asked) > CLASSES_MAX:
+        errors.append(("classroom", f"at most {CLASSES_MAX} classes, not {len(asked)}"))
         return []
     keys = []
     for one in asked:
@@ -166,8 +166,8 @@ def _changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Chang
             errors.append(("set", f"{line.strip()!r} is not of the form detector.parameter=value"))
             continue
         found.append((name, _value(value)))
-    if len(found) > CHANGES_MOST:
-        errors.append(("set", f"at most {CHANGES_MOST} changes, not {len(found)}"))
+    if len(found) > CHANGES_MAX:
+        errors.append(("set", f"at most {CHANGES_MAX} changes, not {len(found)}"))
     return tuple(found)
 
 

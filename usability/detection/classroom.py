@@ -69,7 +69,7 @@ BACKLOG_GAP_MS = 5_000  # How long to wait for that sender's next batch before i
 # The same wait for gaia.js, whose batch may queue for 10 s behind the rest of the school, and then once more.
 PAGE_GAP_MS = 30_000
 # The most observations that a help request can hold up while it waits for the backlog it overtook.
-HELD_MOST = 16
+HELD_MAX = 16
 PENDING_LIMIT = 5000  # buffered observations per desk
 AT_ONCE_IDS = 16
 LARGE_BYTES = 3700  # Limit for payload plus record. With the key and object overhead, that is nearly 4 KiB.
@@ -907,7 +907,7 @@ def _is_help_ahead(desk: Desk) -> bool:
 def _settles_at(desk: Desk) -> int:
     """Return the clock time from which the first buffered observation may be folded."""
     observation = desk.pending[0]
-    if observation.metric_type == HELP_REQUEST and len(desk.pending) <= HELD_MOST and _is_help_ahead(desk):
+    if observation.metric_type == HELP_REQUEST and len(desk.pending) <= HELD_MAX and _is_help_ahead(desk):
         return desk.seen_ms + PAGE_GAP_MS
     ordered_ms, gathered_ms = observation.at_ms + REORDER_MS, observation.received_ms + GATHER_MS
     return ordered_ms if ordered_ms > gathered_ms else gathered_ms

@@ -52,7 +52,7 @@ SKILL_ANSWERS = 10.0
 SKILL_PUPILS = 8.0
 PUPIL_INFORMATION = 4.0
 SKILL_INFORMATION = 24.0  # prior strength of a skill's intercept, as a sum of p x (1 - p)
-LEANING_MOST = 2.0  # cap on that intercept: it is a linear approximation and would overshoot
+LEANING_MAX = 2.0  # cap on that intercept: it is a linear approximation and would overshoot
 LATELY = 0.15  # weight of the newest answer in `lately`
 
 
@@ -92,7 +92,7 @@ class SkillNorm(msgspec.Struct, frozen=True, array_like=True, gc=False):
         correlated, so a rarely seen skill would otherwise be moved by noise.
         """
         leaning = self.surprise * self.information / (self.information + SKILL_INFORMATION) ** 2
-        return max(-LEANING_MOST, min(LEANING_MOST, leaning))
+        return max(-LEANING_MAX, min(LEANING_MAX, leaning))
 
 
 NO_NORM = SkillNorm()

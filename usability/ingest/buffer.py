@@ -59,7 +59,7 @@ CONNECT_TIMEOUT_S = 3
 COMMIT_TIMEOUT_S = 8.0
 # No commit begins for a batch older than this. A commit goes on after its request has timed out, and it must
 # end before readers of the table take its receipt time for settled (usability.ingest.rows, SETTLE).
-QUEUED_MOST_S = 6.0
+QUEUED_MAX_S = 6.0
 WAIT_TIMEOUT_S = 12.0
 RECONNECT_PAUSE_S = 0.5
 COUNTS_EVERY_S = 5.0
@@ -584,8 +584,8 @@ def _was_ended(idle: psycopg.AsyncConnection) -> bool:
 
 
 def _without_overdue(group: list[Batch]) -> list[Batch]:
-    """Fail the batches that are older than `QUEUED_MOST_S`, and return the others."""
-    oldest_s = time.monotonic() - QUEUED_MOST_S
+    """Fail the batches that are older than `QUEUED_MAX_S`, and return the others."""
+    oldest_s = time.monotonic() - QUEUED_MAX_S
     for batch in group:
         if batch.made_s < oldest_s:
             batch.fail(Unavailable("not stored in time"))

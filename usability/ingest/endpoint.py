@@ -54,10 +54,10 @@ SHORT_BYTES = 16 * 1024
 BACKLOG_BYTES = 6 * 1024
 BACKLOG_WAIT_S = 10.0
 # Maximum age of the cached custom metric types and of the cached roster.
-OWN_TYPES_MOST_S = 5.0
-ROSTER_MOST_S = 20.0
+OWN_TYPES_MAX_S = 5.0
+ROSTER_MAX_S = 20.0
 # The periodic roster refresh covers at most this many students. Others are looked up when they next send.
-RENEWED_MOST = 20_000
+RENEWED_MAX = 20_000
 # How long the insert of new students may wait for another writer's row lock. It is below the deadlock
 # timeout.
 ROW_WAIT_MS = 250
@@ -214,7 +214,7 @@ class Ingest:
 
     async def _decoded(self, request: HotRequest, arrived_at: dt.datetime) -> Decoded:
         age_s = time.monotonic() - self._own_types_read_s
-        await self._readings.fresher("types", age_s, OWN_TYPES_MOST_S, self._read_own_types)
+        await self._readings.fresher("types", age_s, OWN_TYPES_MAX_S, self._read_own_types)
         if len(request.body) > SHORT_BYTES:
             await self._turns.next()
         principal = request.principal
@@ -227,7 +227,7 @@ class Ingest:
     async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Look up the classrooms of students who are not cached, and of those in `asking` for help."""
         age_s = time.monotonic() - self._roster_read_s
-        await self._readings.fresher("roster", age_s, ROSTER_MOST_S, self._read_roster)
+        await self._readings.fresher("roster", age_s, ROSTER_MAX_S, self._read_roster)
         if asking:
             # Bypass the cache: a help request sent to a class that the student has just left would reach
             # nobody.
@@ -244,7 +244,7 @@ class Ingest:
 
         The encoder calls this once per sitting after each refresh, so the calls show who is still sending.
         """
-        if len(self._sent) < RENEWED_MOST:
+        if len(self._sent) < RENEWED_MAX:
             self._sent.add(student_id)
         return self._roster.classroom_of(student_id, app_name)
 

@@ -19,12 +19,12 @@ from gaia_site.database.plans import along_btrees
 from usability.ingest.stream import StreamRow
 from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT, moment_of
 
-# Longer than from a row's receipt to its commit (usability.ingest.buffer, QUEUED_MOST_S + COMMIT_TIMEOUT_S).
+# Longer than from a row's receipt to its commit (usability.ingest.buffer, QUEUED_MAX_S + COMMIT_TIMEOUT_S).
 SETTLE = dt.timedelta(seconds=15)
 
 PAGE_ROWS = 5_000
 # Four times what a student sends in two hours of work. It keeps one student's flood from delaying the class.
-PUPIL_ROWS_MOST = 20_000
+PUPIL_ROWS_MAX = 20_000
 
 Series = tuple[str, str]
 """The metrics of one student and type: (student id, metric type)."""
@@ -109,7 +109,7 @@ def next_rows_of_class(
     """Like `rows_of_class`, but return the first `limit` rows with an id above `after`.
 
     With `any_of_them`, return any `limit` such rows, which avoids reading them all. Only each student's
-    latest `PUPIL_ROWS_MOST` rows and latest help request are considered.
+    latest `PUPIL_ROWS_MAX` rows and latest help request are considered.
     """
     asked = {
         "classroom": classroom_id,
@@ -118,7 +118,7 @@ def next_rows_of_class(
         "until": until + TIMESTAMP_AFTER_RECEIPT,
         "after": after,
         "before": least_id(until),
-        "of_pupil": PUPIL_ROWS_MOST,
+        "of_pupil": PUPIL_ROWS_MAX,
         "limit": limit,
     }
     with along_btrees(), connection.cursor() as cursor:

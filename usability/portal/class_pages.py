@@ -24,7 +24,7 @@ from usability.portal.doors import teacher_page
 from usability.portal.forms import CUSTOM, BudgetForm, RulesForm, initial_of
 from usability.selectors.live import ROOM_ROWS, places_of, room_of
 from usability.selectors.settings import ClassSettings, quiet_in_words
-from usability.selectors.trends import EXPORTED_MOST, end_of
+from usability.selectors.trends import EXPORTED_MAX, end_of
 
 PAUSE_MINUTES_MAX = 120
 SEAT_FIELD = "seat:"
@@ -87,8 +87,8 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     pupils = sorted({alert.student_id for alert, _name, _seat in found if alert.student_id})
     services.record_looks(request.user, student_ids=pupils, action="export_signals")
     name = re.sub(r"[^A-Za-z0-9]+", "-", request.classroom.name).strip("-") or "class"
-    if len(found) == EXPORTED_MOST:
-        name += f"-latest-{EXPORTED_MOST}"
+    if len(found) == EXPORTED_MAX:
+        name += f"-latest-{EXPORTED_MAX}"
     return spreadsheets.download(f"signals-{name}-{timezone.localdate(now)}", HEAD, starmap(_line, found))
 
 

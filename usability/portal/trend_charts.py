@@ -20,7 +20,7 @@ from usability.selectors.shapes import Effect
 from usability.selectors.trends import DAY, WEEK, Ratings, SignalFamily, Trends, Week
 
 LEFT, RIGHT, TOP, FLOOR = 44.0, 600.0, 24.0, 200.0
-SPANS_AT_LEAST = 4  # a trend needs two days or weeks in each half
+SPANS_MIN = 4  # a trend needs two days or weeks in each half
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +135,7 @@ def _span_words(day: dt.date) -> str:
 
 def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
     """Return a title that claims no more than the intervals support, and a sentence that justifies it."""
-    if len(spans) < SPANS_AT_LEAST:
+    if len(spans) < SPANS_MIN:
         return _("Too little data for a trend"), (
             _("A trend needs at least four whole days with work in the app.")
             if step == "day"

@@ -50,7 +50,7 @@ THEME_AGE = timedelta(days=365)
 CLASSES_A_PAGE = 60
 # The most further alerts that one action may name, far more than a card ever shows. A thousand would hold a
 # database connection and the lock on the class's row for half a minute.
-ALSO_MOST = 50
+ALSO_MAX = 50
 PAGES_ARE_OF = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
 
 
@@ -224,7 +224,7 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     if verb not in SENTENCES:
         raise Http404(verb)
     who, given = request.user, request.POST
-    alerts = [access.get_alert(who, one) for one in (alert_id, *given.getlist("also")[:ALSO_MOST])]
+    alerts = [access.get_alert(who, one) for one in (alert_id, *given.getlist("also")[:ALSO_MAX])]
     if any(one.student_id != alerts[0].student_id for one in alerts):
         raise Http404(str(alert_id))
     signal = selectors.live_signal(alert_id, who=who)

@@ -45,7 +45,7 @@ from usability.selectors.signals import without_accents
 PSEUDONYM_LIMIT = 50
 USERNAME_LIMIT = 150
 # Shorter parts of a name would occur in too many ids by coincidence.
-NAME_PART_AT_LEAST = 3
+NAME_PART_MIN = 3
 _SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü": "ue"})
 # Letters that Unicode does not decompose into a base letter and an accent.
 _PLAIN = str.maketrans(
@@ -813,7 +813,7 @@ def _name_of(user: User) -> str:
 
 def _ids_of(user: User) -> tuple[str, ...]:
     """Return the user's ids that can serve as a pseudonym: well-formed, and not revealing the name."""
-    names = {part for part in _all_names_of(user) if len(part) >= NAME_PART_AT_LEAST}
+    names = {part for part in _all_names_of(user) if len(part) >= NAME_PART_MIN}
     return tuple(
         value
         for value in dict.fromkeys((user.identifier, user.username))

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 STRIP_S = 600
 STRIP_BIN_S = 30
 STRIP_MARKS = 60
-PAUSE_AT_LEAST_S = 10
-TYPED_AT_LEAST = 10
+PAUSE_MIN_S = 10
+TYPED_MIN = 10
 # How many of one student's latest rows a query reads. It is more than a person produces, and far less than a
 # script looping in the student's page would.
 ROWS_A_PUPIL = 2_000
@@ -150,7 +150,7 @@ def _mark(metric_type: str, at_s: float, value: float, *, is_right: bool) -> Mar
         return Mark("wrong", at_s) if value > 0 else None
     if metric_type == "hint":
         return Mark("hint", at_s)
-    return Mark("pause", at_s, value) if value >= PAUSE_AT_LEAST_S else None
+    return Mark("pause", at_s, value) if value >= PAUSE_MIN_S else None
 
 
 def _correction_bins(
@@ -165,7 +165,7 @@ def _correction_bins(
         " AND metric_type IN ('keypress', 'backspace') AND metric_value > %s"
         " GROUP BY 1, 2 HAVING sum(metric_value) >= %s"
         " AND bool_or(metric_type = 'backspace') AND bool_or(metric_type = 'keypress') ORDER BY 2",
-        [STRIP_BIN_S, ORIGIN, student_ids, begin, until, within, NEXT_TO_NOTHING, TYPED_AT_LEAST],
+        [STRIP_BIN_S, ORIGIN, student_ids, begin, until, within, NEXT_TO_NOTHING, TYPED_MIN],
     )
 
 

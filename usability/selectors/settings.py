@@ -23,7 +23,7 @@ from usability.selectors.trends import class_hours
 
 HISTORY = 8
 PREVIEW_BACK = dt.timedelta(days=14)
-PREVIEW_MOST = 5_000
+PREVIEW_MAX = 5_000
 _FAMILIES = frozenset(one.value for one in SignalFamily)
 
 
@@ -213,9 +213,7 @@ def budget_preview(
         TeacherDashboardAlert.objects.filter(classroom=classroom, created_at__gte=since, created_at__lt=now)
         .exclude(alert_type="recovered")
         .order_by("created_at", "id")
-        .values_list("created_at", "severity", "alert_type", "student_id", "details__held_back")[
-            :PREVIEW_MOST
-        ]
+        .values_list("created_at", "severity", "alert_type", "student_id", "details__held_back")[:PREVIEW_MAX]
     )
     budget, interrupting, waiting = full(profile.budget), 0, 0
     for at, severity, family, student_id, held_back in alerts:

@@ -29,9 +29,9 @@ from usability.policies import zone_of
 from usability.proportions import Share
 from usability.selectors.shapes import Effect
 
-GROUP_AT_LEAST = 5
-EXPORTED_MOST = 50_000
-MOMENTS_MOST = 5_000
+GROUP_MIN = 5
+EXPORTED_MAX = 50_000
+MOMENTS_MAX = 5_000
 DAY, WEEK = "day", "week"
 
 
@@ -246,7 +246,7 @@ def _span(
     """
     share = (
         Share(with_signal, max(enrolled, ceil(with_signal)))
-        if with_signal is not None and enrolled >= GROUP_AT_LEAST
+        if with_signal is not None and enrolled >= GROUP_MIN
         else Share(0, 0)
     )
     low, high = share.interval() or (None, None)
@@ -259,7 +259,7 @@ def _span(
         high=high,
         alerts=alerts,
         helped=helped,
-        average_rating=average_rating if ratings >= GROUP_AT_LEAST else None,
+        average_rating=average_rating if ratings >= GROUP_MIN else None,
         ratings=ratings,
         error_rate=error_rate,
     )
@@ -303,7 +303,7 @@ def _moments_like(
     if not alike:
         return []
     moments = UnhelpedMoment.objects.filter(classroom=classroom, at__gte=since, at__lt=until)
-    return list(moments.filter(Q(*alike, _connector=Q.OR)).order_by("-at", "id")[:MOMENTS_MOST])
+    return list(moments.filter(Q(*alike, _connector=Q.OR)).order_by("-at", "id")[:MOMENTS_MAX])
 
 
 def _help(
@@ -321,10 +321,10 @@ def _help(
     for (kind, measure), found in sorted(
         groups.items(), key=lambda pair: (pair[0][1] != RIGHT_ANSWERS, pair[0][1], -len(pair[1]))
     ):
-        if len(found) < GROUP_AT_LEAST:
+        if len(found) < GROUP_MIN:
             continue
         pairs = matched(found, moments)
-        if len(pairs) < GROUP_AT_LEAST:
+        if len(pairs) < GROUP_MIN:
             pairs = []
         kinds.append(HelpKind(kind, len(found), _pooled_effect(found, measure, pairs)))
         beside.setdefault(measure, {}).update((moment, counts_of(moment)) for _, moment in pairs)
@@ -407,7 +407,7 @@ def _ratings(classroom: Classroom, since: dt.datetime, until: dt.datetime) -> It
         by_app.setdefault(row["app_name"], [0] * 5)[row["rating"] - 1] = row["n"]
     for app_name, counts in by_app.items():
         total = sum(counts)
-        if total >= GROUP_AT_LEAST:
+        if total >= GROUP_MIN:
             mean = sum(stars * n for stars, n in enumerate(counts, start=1)) / total
             one, two, three, four, five = counts
             yield Ratings(app_name, total, (one, two, three, four, five), mean)
@@ -421,7 +421,7 @@ def exported_signals(
 ) -> Iterator[tuple[TeacherDashboardAlert, str, str]]:
     """Yield (alert, student's name, seat) for the class's alerts in the time range, oldest first.
 
-    At most the latest `EXPORTED_MOST` are included. The caller must record in the access log whose data it
+    At most the latest `EXPORTED_MAX` are included. The caller must record in the access log whose data it
     exports. Raise `NotFound` if `who` may not see the class.
     """
     classroom = access.get_classroom(who, classroom_id)
@@ -434,7 +434,7 @@ def exported_signals(
         .filter(classroom=classroom, detected_at__gte=since, detected_at__lt=until)
         .select_related("event")
         .prefetch_related("interventions")
-        .order_by("-detected_at", "-id")[:EXPORTED_MOST]
+        .order_by("-detected_at", "-id")[:EXPORTED_MAX]
     )
     for alert in reversed(list(alerts)):
         name, seat = people.get(alert.student_id, (alert.student_id or "", ""))

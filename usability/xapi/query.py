@@ -20,7 +20,7 @@ from django.db import connection
 from gaia_site.database.plans import planned_anew
 from usability.xapi.references import Role, key
 
-PAGE_MOST = 500
+PAGE_MAX = 500
 PAGE_BYTES = 8 * 1024 * 1024
 """The size limit for a page's statements and attachments. A single statement may exceed it."""
 
@@ -54,7 +54,7 @@ class Filter:
     keys: tuple[uuid.UUID, ...] = ()
     since: dt.datetime | None = None
     until: dt.datetime | None = None
-    limit: int = PAGE_MOST
+    limit: int = PAGE_MAX
     is_ascending: bool = False
     after: tuple[dt.datetime, int] | None = None
 

@@ -21,8 +21,8 @@ from coordination.verify.traffic import Refused
 from gaia_site.arguments import HELP_COLUMNS, add_notes, not_empty
 from gaia_site.embedded.binaries import EmbeddedServerError
 
-NODES_MOST = 9
-MINUTES_MOST = 24 * 60.0
+NODES_MAX = 9
+MINUTES_MAX = 24 * 60.0
 
 NOTES = f"""\
 kinds of fault:
@@ -56,7 +56,7 @@ class Command(BaseCommand):
             type=int,
             default=3,
             metavar="N",
-            help=f"number of nodes in the throw-away cluster, from 1 to {NODES_MOST} (default: 3)",
+            help=f"number of nodes in the throw-away cluster, from 1 to {NODES_MAX} (default: 3)",
         )
         parser.add_argument(
             "--minutes",
@@ -134,10 +134,10 @@ class Command(BaseCommand):
 
     def _options(self, options: dict[str, Any]) -> run.Options:
         nodes, minutes = options["nodes"], options["minutes"]
-        if not 1 <= nodes <= NODES_MOST:
-            raise CommandError(f"--nodes must be from 1 to {NODES_MOST}, not {nodes}")
-        if not 0 < minutes <= MINUTES_MOST:
-            raise CommandError(f"--minutes must be above 0 and at most {MINUTES_MOST:.0f}, not {minutes}")
+        if not 1 <= nodes <= NODES_MAX:
+            raise CommandError(f"--nodes must be from 1 to {NODES_MAX}, not {nodes}")
+        if not 0 < minutes <= MINUTES_MAX:
+            raise CommandError(f"--minutes must be above 0 and at most {MINUTES_MAX:.0f}, not {minutes}")
         kinds = tuple(kind for kind in options["faults"].split(",") if kind)
         unknown = sorted(set(kinds) - set(KINDS))
         if unknown:

@@ -19,7 +19,7 @@ from usability.backtest.wish import LONGEST, Wish, WishError, make_wish
 from usability.errors import UsabilityError
 from usability.services.profiles import save_candidate
 
-PROCESSES_MOST = 32
+PROCESSES_MAX = 32
 
 NOTES = """\
 reading the result (see docs/profiles.md):
@@ -88,7 +88,7 @@ class Command(BaseCommand):
             type=int,
             default=min(4, os.cpu_count() or 1),
             metavar="N",
-            help=f"how many processes to use at most, from 1 to {PROCESSES_MOST} (default: one per CPU, up to 4)",
+            help=f"how many processes to use at most, from 1 to {PROCESSES_MAX} (default: one per CPU, up to 4)",
         )
         parser.add_argument(
             "--limit",
@@ -113,8 +113,8 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if not 1 <= options["processes"] <= PROCESSES_MOST:
-            raise CommandError(f"--processes: must be from 1 to {PROCESSES_MOST}, not {options['processes']}")
+        if not 1 <= options["processes"] <= PROCESSES_MAX:
+            raise CommandError(f"--processes: must be from 1 to {PROCESSES_MAX}, not {options['processes']}")
         if not options["limit"] > 0:
             raise CommandError(f"--limit: must be more than 0, not {options['limit']:g}")
         if options["work"]:

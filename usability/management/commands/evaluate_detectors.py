@@ -13,7 +13,7 @@ from django.core.management.base import BaseCommand, CommandError
 from usability.evaluation import JUDGED_AFTER, Collector, Interval, Quality, quality, scores
 from usability.recordings import RecordingError, read_sequences
 
-RESAMPLES_MOST = 100_000
+RESAMPLES_MAX = 100_000
 
 
 class Command(BaseCommand):
@@ -48,8 +48,8 @@ class Command(BaseCommand):
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
-        if not 0 <= options["resamples"] <= RESAMPLES_MOST:
-            raise CommandError(f"--resamples: must be from 0 to {RESAMPLES_MOST}, not {options['resamples']}")
+        if not 0 <= options["resamples"] <= RESAMPLES_MAX:
+            raise CommandError(f"--resamples: must be from 0 to {RESAMPLES_MAX}, not {options['resamples']}")
         if options["scores"].resolve() == options["path"].resolve():
             raise CommandError(f"--scores: {options['scores']} is the input file; name another file")
         collector = Collector()

@@ -167,7 +167,7 @@ def _filter(call: Call) -> Filter:
         keys=tuple(keys),
         since=asking.moment(call, "since"),
         until=asking.moment(call, "until"),
-        limit=min(asking.whole_number(call, "limit") or query.PAGE_MOST, query.PAGE_MOST),
+        limit=min(asking.whole_number(call, "limit") or query.PAGE_MAX, query.PAGE_MAX),
         is_ascending=asking.flag(call, "ascending"),
         after=asking.place(call),
     )
