@@ -37,10 +37,10 @@ from bench.nodes import SECRET
 from coordination.log import protocol
 from coordination.log.client import AsyncNodeClient
 from coordination.log.contract import Answer, Committed, MemberSettings, Outcome, Peer
-from coordination.log.disk import Folder
+from coordination.log.disk import DataDirectory
 from coordination.log.replica import Replica as Log
 from coordination.log.transport import PeerLinks
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
     AnyCommand,
@@ -209,7 +209,7 @@ class Members:
         links: Any = SimpleNamespace(
             send=send, backlog=lambda _: 0, drop=nothing, meet=nothing, forget=nothing
         )
-        return Log(settings, Folder(folder), links, Replica(Policy()), lambda *_: None)
+        return Log(settings, DataDirectory(folder), links, Replica(Policy()), lambda *_: None)
 
     def _hear(self, name: str, most: int = 1_000) -> None:
         for _ in range(min(most, len(self._frames[name]))):
@@ -227,7 +227,7 @@ class Members:
     def _propose(self, commands: list[AnyCommand]) -> list[Outcome]:
         answers: list[Outcome] = []
         payload = encode_batch(Batch(stamp_ms=time.time_ns() // 1_000_000, commands=commands))
-        self._logs["n0"].propose(payload, Waiting(answers.append, core.monotonicTime() + LIMIT_S))
+        self._logs["n0"].propose(payload, PendingRequest(answers.append, core.monotonicTime() + LIMIT_S))
         return answers
 
     def ask(self, *commands: AnyCommand) -> list[Any]:

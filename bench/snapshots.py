@@ -22,9 +22,9 @@ from pathlib import Path
 
 from bench.figures import percentile, report
 from coordination.log.contract import Committed, MemberSettings, Outcome
-from coordination.log.disk import Folder
+from coordination.log.disk import DataDirectory
 from coordination.log.replica import Replica as Log
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 from coordination.machine import codec
 from coordination.machine.commands import (
     AnyCommand,
@@ -69,7 +69,7 @@ def payload(*commands: AnyCommand) -> bytes:
 
 def ask(log: Log, content: bytes) -> None:
     """Propose `content` to a single-member log, ignoring the outcome."""
-    log.propose(content, Waiting(lambda _: None, math.inf))
+    log.propose(content, PendingRequest(lambda _: None, math.inf))
 
 
 def task(number: int, *, capabilities: tuple[str, ...] = (), after: tuple[str, ...] = ()) -> TaskEnqueue:
@@ -105,14 +105,14 @@ def stalls_ms(log: Log, *, with_snapshots: bool) -> tuple[list[float], int]:
 def measure_stalls(tasks: int) -> None:
     aside = ThreadPoolExecutor(1)
 
-    def run_aside(work) -> Future[int]:  # type: ignore[no-untyped-def]
+    def run_in_background(work) -> Future[int]:  # type: ignore[no-untyped-def]
         return aside.submit(work)
 
     with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder:
         machine = Replica(Policy())
         settings = MemberSettings("n1", Path(folder), snapshot_entries=1 << 40, snapshot_bytes=1 << 40)
         before = resident_mib()
-        log = Log(settings, Folder(Path(folder)), Alone(), machine, lambda *_: None, run_aside)
+        log = Log(settings, DataDirectory(Path(folder)), Alone(), machine, lambda *_: None, run_in_background)
         for at in range(0, SESSIONS, 100):
             commands = [
                 SessionRegister(session_id=f"s{n}", session_name=f"agent/{n}") for n in range(at, at + 100)
@@ -191,7 +191,7 @@ def worked(log: Log, commands: int) -> None:
                 assert isinstance(one.value, ClaimAnswer)
                 grants.extend(one.value.grants)
 
-        log.propose(payload(*tasks, *claims), Waiting(answered, math.inf))
+        log.propose(payload(*tasks, *claims), PendingRequest(answered, math.inf))
         while not grants:
             log.step()
         done = [
@@ -209,7 +209,7 @@ def measure_replay(what: str, commands: int, fill: Callable[[Log, int], None]) -
     """Time a restart that has to read, verify and apply `commands` commands after the last snapshot."""
     with tempfile.TemporaryDirectory() as folder:
         settings = MemberSettings("n1", Path(folder), snapshot_entries=1 << 40, snapshot_bytes=1 << 40)
-        disk = Folder(Path(folder))
+        disk = DataDirectory(Path(folder))
         log = Log(settings, disk, Alone(), Replica(Policy()), lambda *_: None)
         sessions = [
             SessionRegister(
@@ -226,7 +226,7 @@ def measure_replay(what: str, commands: int, fill: Callable[[Log, int], None]) -
         log.journal.close()
         disk.close()
         started, cpu = time.perf_counter(), time.process_time()
-        log = Log(settings, Folder(Path(folder)), Alone(), Replica(Policy()), lambda *_: None)
+        log = Log(settings, DataDirectory(Path(folder)), Alone(), Replica(Policy()), lambda *_: None)
         while log.raftLastApplied < last:
             log.step()
         report(

@@ -28,7 +28,7 @@ ADMIN = "admin"
 AGENT = "agent"
 
 
-class Asker(Protocol):
+class Requester(Protocol):
     """The authenticated party behind a request. The site's `Principal` implements this protocol."""
 
     @property
@@ -61,22 +61,22 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     request_id: bytes = b""
 
 
-def may_use(asker: Asker) -> bool:
-    """Return whether `asker` may read and request sessions, tasks and locks at all."""
-    return bool(asker.scopes & {AGENT, ADMIN})
+def may_use(requester: Requester) -> bool:
+    """Return whether `requester` may read and request sessions, tasks and locks at all."""
+    return bool(requester.scopes & {AGENT, ADMIN})
 
 
-def may_operate(asker: Asker) -> bool:
-    """Return whether `asker` may change other users' sessions, tasks and locks without their tokens."""
-    return ADMIN in asker.scopes
+def may_operate(requester: Requester) -> bool:
+    """Return whether `requester` may change other users' sessions, tasks and locks without their tokens."""
+    return ADMIN in requester.scopes
 
 
-def caller_of(asker: Asker, request_id: bytes = b"") -> Caller:
+def caller_of(requester: Requester, request_id: bytes = b"") -> Caller:
     """Return the caller for an API request."""
-    if may_operate(asker):
-        return Caller(actor=asker.actor, owner="", request_id=request_id)
-    assert asker.user is not None, "whoever may use coordination acts for a user"
-    return Caller(actor=asker.actor, owner=str(asker.user.pk), request_id=request_id)
+    if may_operate(requester):
+        return Caller(actor=requester.actor, owner="", request_id=request_id)
+    assert requester.user is not None, "whoever may use coordination acts for a user"
+    return Caller(actor=requester.actor, owner=str(requester.user.pk), request_id=request_id)
 
 
 def caller_in_admin(user: AbstractBaseUser) -> Caller:
@@ -84,26 +84,26 @@ def caller_in_admin(user: AbstractBaseUser) -> Caller:
     return Caller(actor=f"admin:{user.get_username()}", owner="")
 
 
-def sessions(asker: Asker) -> ClaudeSessionQuerySet:
-    """Return the sessions that `asker` may see."""
-    return ClaudeSession.objects.all() if may_use(asker) else ClaudeSession.objects.none()
+def sessions(requester: Requester) -> ClaudeSessionQuerySet:
+    """Return the sessions that `requester` may see."""
+    return ClaudeSession.objects.all() if may_use(requester) else ClaudeSession.objects.none()
 
 
-def tasks(asker: Asker) -> DistributedTaskQuerySet:
-    """Return the tasks that `asker` may see."""
-    return DistributedTask.objects.all() if may_use(asker) else DistributedTask.objects.none()
+def tasks(requester: Requester) -> DistributedTaskQuerySet:
+    """Return the tasks that `requester` may see."""
+    return DistributedTask.objects.all() if may_use(requester) else DistributedTask.objects.none()
 
 
-def lessons(asker: Asker) -> LessonQuerySet:
-    """Return the lessons that `asker` may see."""
-    return Lesson.objects.all() if may_use(asker) else Lesson.objects.none()
+def lessons(requester: Requester) -> LessonQuerySet:
+    """Return the lessons that `requester` may see."""
+    return Lesson.objects.all() if may_use(requester) else Lesson.objects.none()
 
 
-def locks(asker: Asker) -> DistributedLockQuerySet:
-    """Return the locks that `asker` may see."""
-    return DistributedLock.objects.all() if may_use(asker) else DistributedLock.objects.none()
+def locks(requester: Requester) -> DistributedLockQuerySet:
+    """Return the locks that `requester` may see."""
+    return DistributedLock.objects.all() if may_use(requester) else DistributedLock.objects.none()
 
 
-def affinities(asker: Asker) -> SessionAffinityQuerySet:
-    """Return the affinities that `asker` may see."""
-    return SessionAffinity.objects.all() if may_use(asker) else SessionAffinity.objects.none()
+def affinities(requester: Requester) -> SessionAffinityQuerySet:
+    """Return the affinities that `requester` may see."""
+    return SessionAffinity.objects.all() if may_use(requester) else SessionAffinity.objects.none()

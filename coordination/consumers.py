@@ -18,7 +18,7 @@ from django.db import Error as DatabaseError
 from django.urls import path
 
 from coordination import access, push, selectors
-from coordination.api.events import news_after
+from coordination.api.events import batch_after
 from gaia_site.background import Folded
 from gaia_site.problems import Problem
 from gaia_site.sockets import NOT_ALLOWED, NOT_AUTHENTICATED, TRY_AGAIN_LATER, Socket, close_code
@@ -86,17 +86,17 @@ class CoordinationConsumer(Socket):
                 await self.wait_for_room()
                 if not has_more:
                     await hint()
-                if not await self._is_still_welcome():
+                if not await self._is_still_authorized():
                     await self.close(NOT_AUTHENTICATED)
                     return
 
     async def _send_after(self, cursor: int) -> tuple[int, bool]:
         """Send the next page of events. Return the new cursor and whether more events are waiting."""
-        news = await news_after(cursor)
-        await self.say_all(news.to(self._principal, EVENT))
-        return news.cursor, news.has_more
+        batch = await batch_after(cursor)
+        await self.say_all(batch.to(self._principal, EVENT))
+        return batch.cursor, batch.has_more
 
-    async def _is_still_welcome(self) -> bool:
+    async def _is_still_authorized(self) -> bool:
         """Authenticate again and return whether the client may still listen.
 
         It may not once its key is revoked or expired, the browser has signed out, or the user has lost

@@ -29,7 +29,7 @@ log = logging.getLogger("gaia.push")
 
 WATCH_EVERY_S = 0.25
 LOOK_ANYWAY_S = 1.0
-GIVEN_UP = "coordination.given_up"
+CANCELLATIONS = "coordination.given_up"
 BROKER_TIMEOUT_S = 1.0
 
 
@@ -87,25 +87,25 @@ async def _watch(watch: _Watch) -> None:
         watch.task = None
 
 
-async def tell_given_up(call: str) -> None:
+async def publish_cancellation(call: str) -> None:
     """Broadcast to all web processes that the client has cancelled `call`.
 
     A broker failure is logged, not raised. The call then keeps running.
     """
     try:
         async with asyncio.timeout(BROKER_TIMEOUT_S):
-            await get_channel_layer().group_send(GIVEN_UP, {"type": GIVEN_UP, "call": call})
+            await get_channel_layer().group_send(CANCELLATIONS, {"type": CANCELLATIONS, "call": call})
     except (OSError, RedisError) as error:
         log.warning("given_up_not_told", extra={"reason": type(error).__name__})
 
 
-async def given_up() -> AsyncIterator[str]:
+async def cancellations() -> AsyncIterator[str]:
     """Yield the name of each call that is cancelled from now on, through any web process."""
     layer = get_channel_layer()
-    channel = await new_channel_in(layer, GIVEN_UP)
+    channel = await new_channel_in(layer, CANCELLATIONS)
     while True:
         try:
             call = str((await layer.receive(channel))["call"])
-        except (KeyError, TypeError, ValueError):  # not a message from `tell_given_up`
+        except (KeyError, TypeError, ValueError):  # not a message from `publish_cancellation`
             continue
         yield call

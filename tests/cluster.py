@@ -116,11 +116,11 @@ class Cluster:
     def __init__(self, count: int, *, database_url: str | None, extra: dict[str, str] | None = None) -> None:
         self.folder = Path(tempfile.mkdtemp(prefix="gaia-nodes-"))
         ports = free_ports(2 * count)
-        seats = [(f"n{n}", ports[2 * n], ports[2 * n + 1]) for n in range(count)]
-        members = ",".join(f"{node_id}=127.0.0.1:{raft}" for node_id, raft, _ in seats)
+        endpoints = [(f"n{n}", ports[2 * n], ports[2 * n + 1]) for n in range(count)]
+        members = ",".join(f"{node_id}=127.0.0.1:{raft}" for node_id, raft, _ in endpoints)
         self.nodes = [
             self._node(node_id, raft, http, members, count, database_url, extra or {})
-            for node_id, raft, http in seats
+            for node_id, raft, http in endpoints
         ]
 
     def _node(
@@ -312,10 +312,10 @@ def projected(client: NodeClient, timeout_s: float = 15.0) -> int:
 
 def clear(client: NodeClient) -> None:
     """Delete all coordination rows, and any state from which the node could later project new ones."""
-    from coordination.projection.writer import take_turn
+    from coordination.projection.writer import lock_watermark
 
     with transaction.atomic(), connection.cursor() as cursor:
-        take_turn(cursor)
+        lock_watermark(cursor)
         # Mark waiting tasks as enqueued, so that the feeder does not submit them after the machine is
         # emptied.
         cursor.execute(

@@ -144,7 +144,7 @@ async def answer(request: HotRequest) -> HotResponse:
     message = _message_of(request.body)
     conversation = request.headers.get(MCP_SESSION_ID_HEADER) or secrets.token_urlsafe()
     if message.method == "notifications/cancelled":
-        await push.tell_given_up(_call_name(request, conversation, message.params.request_id))
+        await push.publish_cancellation(_call_name(request, conversation, message.params.request_id))
     call = _call_name(request, conversation, message.id)
     with anyio.CancelScope() as scope:
         here.calls[call] = scope
@@ -542,7 +542,7 @@ async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, c
     """Run the SDK's manager for the life of the event loop, and apply clients' cancellations."""
     async with manager.run():
         is_ready.set()
-        async for call in push.given_up():
+        async for call in push.cancellations():
             if call in calls:
                 calls[call].cancel()
 

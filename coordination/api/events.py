@@ -1,6 +1,6 @@
 """The event history endpoint: pages for catching up, and server-sent events on the same URL.
 
-The WebSocket in `coordination.consumers` reads its events through `news_after` too.
+The WebSocket in `coordination.consumers` reads its events through `batch_after` too.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ EVENT_STREAM = "text/event-stream"
 SERVER_SENT = b"id: %(cursor)d\nevent: %(kind)b\ndata: %(event)b\n\n"
 COMMENT_EVERY_S = 15.0
 STREAM_LIFE_S = 3_600.0
-PROOFS = frozenset({"lease_token", "claim_token"})
+TOKEN_FIELDS = frozenset({"lease_token", "claim_token"})
 
 
 class EventSerializer(serializers.Serializer):
@@ -58,17 +58,17 @@ class EventSerializer(serializers.Serializer):
     )
 
 
-def shown(found: list[CoordinationEvent], asker: access.Asker) -> list[dict[str, Any]]:
-    """Serialize events for `asker`.
+def shown(found: list[CoordinationEvent], requester: access.Requester) -> list[dict[str, Any]]:
+    """Serialize events for `requester`.
 
     Only operators see lease and claim tokens, because a token would let the reader act as its holder.
     """
     lines: list[dict[str, Any]] = EventSerializer(found, many=True).data
-    return lines if access.may_operate(asker) else [_without_proofs(line) for line in lines]
+    return lines if access.may_operate(requester) else [_without_tokens(line) for line in lines]
 
 
-def _without_proofs(line: dict[str, Any]) -> dict[str, Any]:
-    return line | {"data": {name: value for name, value in line["data"].items() if name not in PROOFS}}
+def _without_tokens(line: dict[str, Any]) -> dict[str, Any]:
+    return line | {"data": {name: value for name, value in line["data"].items() if name not in TOKEN_FIELDS}}
 
 
 class EventPageSerializer(serializers.Serializer):
@@ -111,7 +111,7 @@ def cursors(after: int, found: Sequence[CoordinationEvent]) -> list[int]:
     return reached
 
 
-class _Worded(msgspec.Struct, frozen=True, gc=False):
+class _EncodedEvent(msgspec.Struct, frozen=True, gc=False):
     """An event encoded as JSON twice: `whole` for operators, and `public` without tokens for all others."""
 
     index: int
@@ -121,58 +121,60 @@ class _Worded(msgspec.Struct, frozen=True, gc=False):
     public: bytes
 
 
-class News(msgspec.Struct, frozen=True):
+class EventBatch(msgspec.Struct, frozen=True):
     """A page of the events after the index `after`, encoded once and shared by all listeners."""
 
     after: int
-    events: list[_Worded]
+    events: list[_EncodedEvent]
     has_more: bool
-    _told: dict[tuple[bytes, bool], tuple[bytes, ...]] = {}
+    _formatted: dict[tuple[bytes, bool], tuple[bytes, ...]] = {}
 
     @property
     def cursor(self) -> int:
         """The index to continue from after this page."""
         return self.events[-1].index if self.events else self.after
 
-    def to(self, asker: access.Asker, form: bytes) -> tuple[bytes, ...]:
-        """Return one message for each event, with only what `asker` may read.
+    def to(self, requester: access.Requester, form: bytes) -> tuple[bytes, ...]:
+        """Return one message for each event, with only what `requester` may read.
 
         `form` is a %-template that can use `cursor`, `kind` and `event`, the event as JSON.
         """
-        is_whole = access.may_operate(asker)
-        if (form, is_whole) not in self._told:
-            self._told[form, is_whole] = tuple(
+        is_whole = access.may_operate(requester)
+        if (form, is_whole) not in self._formatted:
+            self._formatted[form, is_whole] = tuple(
                 form % self._parts(one, is_whole=is_whole) for one in self.events
             )
-        return self._told[form, is_whole]
+        return self._formatted[form, is_whole]
 
-    def _parts(self, one: _Worded, *, is_whole: bool) -> dict[bytes, int | bytes]:
+    def _parts(self, one: _EncodedEvent, *, is_whole: bool) -> dict[bytes, int | bytes]:
         event = one.whole if is_whole else one.public
         return {b"cursor": max(one.cursor, self.after), b"kind": one.kind, b"event": event}
 
 
-def _read_news(after: int) -> News:
+def _read_batch(after: int) -> EventBatch:
     found, has_more = events_after(after, LIMIT_MAX)
     lines, encode = EventSerializer(found, many=True).data, msgspec.json.encode
-    worded = [
-        _Worded(line["index"], cursor, line["kind"].encode(), encode(line), encode(_without_proofs(line)))
+    encoded = [
+        _EncodedEvent(
+            line["index"], cursor, line["kind"].encode(), encode(line), encode(_without_tokens(line))
+        )
         for cursor, line in zip(cursors(after, found), lines, strict=True)
     ]
-    return News(after, worded, has_more)
+    return EventBatch(after, encoded, has_more)
 
 
-def _after_each(indexes: Sequence[int]) -> list[News]:
-    found: dict[int, News] = {}
+def _after_each(indexes: Sequence[int]) -> list[EventBatch]:
+    found: dict[int, EventBatch] = {}
     read = None
     for index in sorted(set(indexes)):
         if read is None or (read.has_more and index >= read.cursor):
-            read = _read_news(index)
-        found[index] = News(index, [one for one in read.events if one.index > index], read.has_more)
+            read = _read_batch(index)
+        found[index] = EventBatch(index, [one for one in read.events if one.index > index], read.has_more)
     return [found[index] for index in indexes]
 
 
-news_after = Folded(_after_each)
-"""An async function that returns the `News` after an index.
+batch_after = Folded(_after_each)
+"""An async function that returns the `EventBatch` after an index.
 
 Concurrent listeners less than a page apart share one query, and have the same cursor from then on.
 """
@@ -279,22 +281,24 @@ async def _messages(
         yield f"id: {after}\n\n".encode()
     said_s = loop.time()
     async with push.hints() as hint:
-        while loop.time() < ends_s and not ending.is_set() and (asker := await _listener(who)) is not None:
-            news = await news_after(after)
-            if news.events:
-                yield b"".join(news.to(asker, SERVER_SENT))
-                after, said_s = news.cursor, loop.time()
+        while (
+            loop.time() < ends_s and not ending.is_set() and (requester := await _listener(who)) is not None
+        ):
+            batch = await batch_after(after)
+            if batch.events:
+                yield b"".join(batch.to(requester, SERVER_SENT))
+                after, said_s = batch.cursor, loop.time()
             elif loop.time() - said_s > COMMENT_EVERY_S:
                 yield b": still here\n\n"
                 said_s = loop.time()
-            if not news.has_more:
+            if not batch.has_more:
                 await hint()
 
 
 async def _listener(who: Callable[[], Awaitable[Principal]]) -> Principal | None:
     """Authenticate again. Return the caller, or None if its key or login no longer allows reading events."""
     try:
-        asker = await who()
+        requester = await who()
     except Problem:
         return None
-    return asker if access.may_use(asker) else None
+    return requester if access.may_use(requester) else None

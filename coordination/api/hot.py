@@ -109,7 +109,7 @@ class Acquire(Struct, forbid_unknown_fields=True):
     metadata: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
 
 
-class _Patient(Struct):
+class _WaitField(Struct):
     wait_s: Annotated[float, Meta(ge=0, le=max(tasks.CLAIM_WAIT_MAX_S, locks.WAIT_MAX_S))] = 0.0
 
 
@@ -127,7 +127,7 @@ class _Exchange(Struct):
 
 
 _exchange = decoder_of(_Exchange)
-_patient = decoder_of(_Patient)
+_wait_field = decoder_of(_WaitField)
 _acquire = decoder_of(Acquire)
 _claim = decoder_of(Claim)
 _complete = decoder_of(Complete)
@@ -348,7 +348,7 @@ def routes() -> tuple[Route, ...]:
 
 def _asks_to_wait(body: bytes) -> bool:
     try:
-        return _patient.decode(body).wait_s > 0
+        return _wait_field.decode(body).wait_s > 0
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return False  # the handler reports the error
 

@@ -21,14 +21,14 @@ from coordination.log.contract import BUSY, CONFLICT, MISSING, NOT_LEADER, Commi
 from coordination.log.elections import Elections
 from coordination.log.journal import WHAT_TO_DO, JournalDamaged
 from coordination.log.members import Members
-from coordination.log.seat import FOLLOWER, LEADER, CatchingUp
 from coordination.log.snapshot import BASE_INDEX
-from coordination.log.waiting import Waiting
+from coordination.log.state import FOLLOWER, LEADER, CatchUpRound
+from coordination.log.waiting import PendingRequest
 
 log = logging.getLogger(__name__)
 
 
-class Changes(Elections):
+class MembershipChanges(Elections):
     """The membership handlers. Invariant: majorities are counted by the newest membership in the journal."""
 
     # ---- tracking the membership
@@ -71,14 +71,14 @@ class Changes(Elections):
         """Return the membership in effect at log index `index`."""
         return [self._memberships[0], *(held for held in self._memberships if held.index <= index)][-1]
 
-    def _note_members(self, command: bytes) -> None:
+    def _append_membership(self, command: bytes) -> None:
         """Activate the membership in `command`, if any. Called for each entry appended to the journal."""
         held = members.in_command(command)
         if held is not None:
             self._memberships.append(held)
             self._activate()
 
-    def _unnote_members(self, index: int) -> None:
+    def _truncate_memberships(self, index: int) -> None:
         """Revert the memberships from `index` on, after the journal was truncated there."""
         if self._memberships[-1].index >= index and len(self._memberships) > 1:
             self._memberships = [self._memberships[0]] + [m for m in self._memberships[1:] if m.index < index]
@@ -112,16 +112,16 @@ class Changes(Elections):
         held, me = self.members, self.identity.node_id
         before, voted = self._nodes.keys() | self._hinted, self._others
         self._hinted = set()
-        looked_after = {seat.id: seat for seat in held.seats}
+        looked_after = {member.id: member for member in held.configs}
         if not self._is_settled and len(self._memberships) > 1:
-            looked_after = {seat.id: seat for seat in self._memberships[-2].seats} | looked_after
+            looked_after = {member.id: member for member in self._memberships[-2].configs} | looked_after
         self._nodes = {node_id: self._node(node_id) for node_id in looked_after if node_id != me}
         self._voters = {node_id: self._node(node_id) for node_id in held.voters if node_id != me}
         self._others = set(self._voters.values())
         was_voter, self._is_voter = self._is_voter, me in held.voters
         if self._state == LEADER:
             for node in self._nodes.values():
-                self._begin_feeding(node)
+                self._init_progress(node)
             for node in self._others - voted:
                 self._last_response[node] = core.monotonicTime()  # not updated while it was a learner
         for node_id in sorted(before - self._nodes.keys()):
@@ -130,16 +130,16 @@ class Changes(Elections):
             self._links.meet(node_id, self._addresses.get(node_id) or looked_after[node_id].address)
         if self._is_voter and not was_voter and self._state != LEADER:
             self._deadline = core.monotonicTime() + self._SyncObj__generateRaftTimeout()
-        self._claim_seat(held)
+        self._accept_promotion(held)
         for node in self._greeted:
             self.greet(node)
 
-    def _begin_feeding(self, node: Node) -> None:
+    def _init_progress(self, node: Node) -> None:
         if node not in self._last_response:
             self._next[node], self._match[node] = self.journal.last_index + 1, 0
             self._last_response[node] = core.monotonicTime()
 
-    def _claim_seat(self, held: Members) -> None:
+    def _accept_promotion(self, held: Members) -> None:
         """Become a full member if `held` lists this data directory as a voter.
 
         A promotion names the instance that caught up, so no other directory with the same node id can use it.
@@ -235,7 +235,7 @@ class Changes(Elections):
             self._next[node], self._match[node] = self.journal.last_index + 1, 0
         super()._SyncObj__onBecomeLeader()
         for node in self._nodes.values():
-            self._begin_feeding(node)
+            self._init_progress(node)
         if self.members.index == 0:
             self._append_members(self.members.at(self.journal.last_index + 1))
 
@@ -244,7 +244,7 @@ class Changes(Elections):
         held = msgspec.structs.replace(held, term=self.raftCurrentTerm)
         command = members.KIND + members.encode(held)
         self.journal.add(command, held.index, self.raftCurrentTerm)
-        self._note_members(command)
+        self._append_membership(command)
         return held.index
 
     def _why_change_blocked(self) -> str:
@@ -255,11 +255,11 @@ class Changes(Elections):
             return "another membership change is under way"
         return "leadership is being handed over" if self._transfer is not None else ""
 
-    def _propose_members(self, held: Members, waiting: Waiting) -> None:
+    def _propose_members(self, held: Members, waiting: PendingRequest) -> None:
         index = self._append_members(held)
         self._waiting_commit[index].append((self.raftCurrentTerm, waiting.answer))
 
-    def add_member(self, node_id: str, address: str, waiting: Waiting) -> None:
+    def add_member(self, node_id: str, address: str, waiting: PendingRequest) -> None:
         """Add a learner. The outcome is `Committed(Members)`, also if it is already a member at this address."""
         if not self._leads_changes(waiting):
             return
@@ -271,12 +271,12 @@ class Changes(Elections):
             waiting.settle(Committed(held))
         elif found is not None:
             waiting.settle(NotApplied(f"{node_id} is a member already, at another address", CONFLICT))
-        elif any(seat.address == address for seat in held.seats):
+        elif any(member.address == address for member in held.configs):
             waiting.settle(NotApplied(f"{address} is another member's address", CONFLICT))
         else:
             self._propose_members(held.with_learner(self.journal.last_index + 1, node_id, address), waiting)
 
-    def remove_member(self, node_id: str, waiting: Waiting) -> None:
+    def remove_member(self, node_id: str, waiting: PendingRequest) -> None:
         """Remove a member. A leader asked to remove itself transfers leadership and responds with NOT_LEADER."""
         if not self._leads_changes(waiting):
             return
@@ -287,7 +287,7 @@ class Changes(Elections):
         elif found.votes and len(held.voters) == 1:
             waiting.settle(NotApplied(f"{node_id} is the only voting member", CONFLICT))
         elif node_id == self.identity.node_id:
-            self._hand_over_and_leave(waiting)
+            self._transfer_and_leave(waiting)
         elif found.votes and not self._would_have_majority(held.voters - {node_id}):
             waiting.settle(
                 NotApplied(f"without {node_id} too few of the voting members can be reached", CONFLICT)
@@ -295,7 +295,7 @@ class Changes(Elections):
         else:
             self._propose_members(held.without(self.journal.last_index + 1, node_id), waiting)
 
-    def _leads_changes(self, waiting: Waiting) -> bool:
+    def _leads_changes(self, waiting: PendingRequest) -> bool:
         if self._state != LEADER:
             waiting.settle(
                 NotApplied(
@@ -317,16 +317,16 @@ class Changes(Elections):
         )
         return 2 * heard > len(voters)
 
-    def _hand_over_and_leave(self, waiting: Waiting) -> None:
+    def _transfer_and_leave(self, waiting: PendingRequest) -> None:
         def handed_over(outcome: object) -> None:
             if isinstance(outcome, Committed):
                 waiting.settle(NotApplied("leadership was handed over first: ask the new leader", NOT_LEADER))
             else:
                 waiting.settle(NotApplied("leadership could not be handed over first", BUSY))
 
-        self.hand_over(Waiting(handed_over, waiting.deadline, is_read=True))
+        self.transfer_to_best(PendingRequest(handed_over, waiting.deadline, is_read=True))
 
-    def _pursue_changes(self) -> None:
+    def _advance_changes(self) -> None:
         """Promote a learner whose last catch-up round took at most an election timeout (Raft thesis, 4.2.1)."""
         if self._state != LEADER or not self.members.learners or self._why_change_blocked():
             return
@@ -335,15 +335,15 @@ class Changes(Elections):
             node = self._node(node_id)
             greeting = self._greeted.get(node)
             if greeting is None:
-                self._reign.catching_up.pop(node, None)
+                self._leader_state.catching_up.pop(node, None)
                 continue
-            round_ = self._reign.catching_up.setdefault(node, CatchingUp(last, now))
-            if self._reign.progress.get(node, 0) < round_.target:
+            round_ = self._leader_state.catching_up.setdefault(node, CatchUpRound(last, now))
+            if self._leader_state.progress.get(node, 0) < round_.target:
                 continue
             if now - round_.began > self._settings.election_timeout_s:
-                self._reign.catching_up[node] = CatchingUp(last, now)
+                self._leader_state.catching_up[node] = CatchUpRound(last, now)
                 continue
-            del self._reign.catching_up[node]
+            del self._leader_state.catching_up[node]
             self._append_members(
                 self.members.with_promoted(last + 1, node_id, greeting.instance, greeting.address)
             )

@@ -9,7 +9,7 @@ from pysyncobj.node import Node
 
 from coordination.log import identity, members, snapshot, wire
 from coordination.log.disk import DiskFull
-from coordination.log.seat import LEADER, Outgoing, Seat
+from coordination.log.state import LEADER, OutgoingSnapshot, ReplicaState
 
 log = logging.getLogger(__name__)
 
@@ -19,7 +19,7 @@ RETRY_S = 5.0
 """How long to wait before retrying a snapshot that failed because the disk was full."""
 
 
-class Compaction(Seat):
+class Compaction(ReplicaState):
     """The snapshot handlers. Invariant: snapshot and journal together cover every acknowledged entry."""
 
     _compact_after = -math.inf
@@ -64,7 +64,7 @@ class Compaction(Seat):
                 return 0
             return index
 
-        self._compacting = self._run_aside(store)
+        self._compacting = self._run_in_background(store)
         if self._compacting.done():
             self._finish_compaction(self._compacting.result())
 
@@ -88,13 +88,13 @@ class Compaction(Seat):
 
     def _send_chunk(self, node: Node) -> None:
         """Send the next snapshot chunk, or an empty one as a heartbeat while the last is unacknowledged."""
-        outgoing = self._reign.outgoing.get(node)
+        outgoing = self._leader_state.outgoing.get(node)
         if outgoing is None:
             newest = self._snapshots.newest_bytes()
             if newest is None:
                 self.forceLogCompaction()
                 return
-            outgoing = self._reign.outgoing[node] = Outgoing(*newest)
+            outgoing = self._leader_state.outgoing[node] = OutgoingSnapshot(*newest)
         now, data = core.monotonicTime(), b""
         resend_after = self._settings.heartbeat_timeout_s * RESEND_SHARE
         if outgoing.sent != outgoing.offset or now - outgoing.sent_at > resend_after:
@@ -116,11 +116,13 @@ class Compaction(Seat):
     def _on_chunk_wanted(self, node: Node, sender_term: int, message: wire.ChunkWanted) -> None:
         if sender_term != self.raftCurrentTerm or self._state != LEADER:
             return
-        self._reign.seen[node] = core.monotonicTime()
+        self._leader_state.seen[node] = core.monotonicTime()
         if self.counts(node):
-            self._last_response[node] = self._reign.seen[node]
-            self._reign.acked_round[node] = max(self._reign.acked_round.get(node, 0), message.round)
-        outgoing = self._reign.outgoing.get(node)
+            self._last_response[node] = self._leader_state.seen[node]
+            self._leader_state.acked_round[node] = max(
+                self._leader_state.acked_round.get(node, 0), message.round
+            )
+        outgoing = self._leader_state.outgoing.get(node)
         if outgoing is None or outgoing.position != (message.index, message.snapshot_term):
             return
         is_news = outgoing.offset != message.offset
@@ -152,7 +154,7 @@ class Compaction(Seat):
             self._outbox.send(node, wanted)
 
     def _install(self, node: Node, message: wire.SnapshotChunk) -> None:
-        data, self._incoming = bytes(self._incoming.data), snapshot.Incoming()
+        data, self._incoming = bytes(self._incoming.data), snapshot.IncomingSnapshot()
         try:
             received = snapshot.decode(data, self._cluster_id())
         except snapshot.SnapshotDamaged as error:

@@ -150,7 +150,7 @@ class MemberView:
 
 
 @dataclass(frozen=True, slots=True)
-class Belief:
+class SoftState:
     """The subset of `MemberStatus` that is cheap enough to poll many times a second."""
 
     node_id: str

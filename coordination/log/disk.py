@@ -35,7 +35,7 @@ class DiskFailed(RuntimeError):
     """A write or sync failed, not for lack of space. Only a restart can show what is durable."""
 
 
-class Appending(Protocol):
+class AppendOnlyFile(Protocol):
     """An append-only file. `write` and `sync` raise DiskFull or DiskFailed."""
 
     size: int
@@ -59,10 +59,10 @@ class Disk(Protocol):
     def read(self, name: str) -> bytes:
         """Return a file's content."""
 
-    def append(self, name: str, size: int) -> Appending:
+    def append(self, name: str, size: int) -> AppendOnlyFile:
         """Truncate a file to `size` bytes and open it for appending."""
 
-    def create(self, name: str, data: bytes) -> Appending:
+    def create(self, name: str, data: bytes) -> AppendOnlyFile:
         """Create a file with `data`, sync it, and return it open for appending."""
 
     def replace(self, name: str, data: bytes) -> None:
@@ -125,7 +125,7 @@ class OpenFile:
             self._descriptor = -1
 
 
-class Folder:
+class DataDirectory:
     """A data directory on a real file system, locked until `close`."""
 
     def __init__(self, path: Path) -> None:

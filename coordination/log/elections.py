@@ -11,21 +11,21 @@ from pysyncobj.node import Node
 
 from coordination.log import wire
 from coordination.log.contract import Committed, NotApplied
-from coordination.log.seat import LEADER, Reign, Seat, Transfer
-from coordination.log.waiting import Waiting
+from coordination.log.state import LEADER, LeaderState, ReplicaState, Transfer
+from coordination.log.waiting import PendingRequest
 
 QUIET_SHARE = 0.8
 """The leader counts as alive, and candidates are ignored, for this fraction of the heartbeat timeout."""
 
 
-class Elections(Seat):
+class Elections(ReplicaState):
     """The handlers for pre-votes, votes, role changes and leadership transfer."""
 
-    def _stand(self, now: float) -> None:
+    def _start_pre_vote(self, now: float) -> None:
         """Start a pre-vote if the election timeout has expired. pysyncobj campaigns only if that succeeds."""
         if self._state == LEADER:
             return
-        if not self.may_stand:
+        if not self.is_promotable:
             self._deadline = math.inf
             return
         if self._deadline >= now or self._may_campaign or not self._voters:
@@ -41,7 +41,7 @@ class Elections(Seat):
             self._outbox.send(node, wire.PreVote(term, self.journal.last_index, self.journal.last_term))
 
     @property
-    def may_stand(self) -> bool:
+    def is_promotable(self) -> bool:
         """Whether this member may be a candidate: it is an admitted voter and has not been removed."""
         return bool(self.identity.votes and self._is_voter and not self.is_removed)
 
@@ -68,7 +68,7 @@ class Elections(Seat):
         if node not in self._others:
             return
         voters.add(node.id)
-        if self._is_majority(len(voters)) and self.may_stand:
+        if self._is_majority(len(voters)) and self.is_promotable:
             self._pre_votes = (0, set())
             self._campaign()
 
@@ -82,7 +82,7 @@ class Elections(Seat):
         if message.term == self.raftCurrentTerm and self._voted_for == node.id and self._state != LEADER:
             self._outbox.send(node, wire.VoteGranted(message.term))  # the first grant may have been lost
             return
-        self._stock(
+        self._pass_to_pysyncobj(
             node,
             {
                 "type": "request_vote",
@@ -100,17 +100,17 @@ class Elections(Seat):
             self._votes = {vote for vote in self._votes if vote[0] == message.term} | {
                 (message.term, node.id)
             }
-            self._stock(node, {"type": "response_vote", "term": message.term})
+            self._pass_to_pysyncobj(node, {"type": "response_vote", "term": message.term})
 
     def _on_timeout_now(self, node: Node, sender_term: int, message: wire.TimeoutNow) -> None:
-        if message.term == self.raftCurrentTerm and node == self._leader and self.may_stand:
-            self._transferring = self.stands_by_transfer = True
+        if message.term == self.raftCurrentTerm and node == self._leader and self.is_promotable:
+            self._transferring = self.campaigns_by_transfer = True
             self._campaign()
 
     def _on_state_changed(self, old: int, new: int) -> None:
         if new == LEADER:
-            self._reign = Reign()
-            self._told = (0, 0)
+            self._leader_state = LeaderState()
+            self._last_broadcast = (0, 0)
             self._count("terms_led")
         elif old == LEADER:
             self._count("terms_ended")
@@ -118,7 +118,7 @@ class Elections(Seat):
             self._reads_lost()
             self._commits_unknown()
 
-    def transfer(self, node_id: str, waiting: Waiting) -> None:
+    def transfer(self, node_id: str, waiting: PendingRequest) -> None:
         """Start a leadership transfer to `node_id`."""
         target = self._voters.get(node_id)
         if self._state != LEADER:
@@ -135,7 +135,7 @@ class Elections(Seat):
             limit = core.monotonicTime() + 4 * self._settings.election_timeout_s
             self._transfer = Transfer(target, waiting, limit)
 
-    def hand_over(self, waiting: Waiting) -> None:
+    def transfer_to_best(self, waiting: PendingRequest) -> None:
         """Start a leadership transfer to the connected voter with the highest match index."""
         if self._state != LEADER:  # only a leader knows the match indexes
             waiting.settle(NotApplied("this member is not the leader"))
@@ -146,7 +146,7 @@ class Elections(Seat):
         else:
             self.transfer(max(there, key=lambda node: (self._match[node], node.id)).id, waiting)
 
-    def _pursue_transfer(self) -> None:
+    def _advance_transfer(self) -> None:
         """Advance a pending transfer: send TimeoutNow once the target has every entry and all are committed.
 
         The leader appends no new commands in the meantime.

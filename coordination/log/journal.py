@@ -24,7 +24,7 @@ from typing import NamedTuple, overload
 import google_crc32c
 from pysyncobj.journal import Journal as JournalInterface
 
-from coordination.log.disk import Appending, Disk, DiskFull
+from coordination.log.disk import AppendOnlyFile, Disk, DiskFull
 
 Entry = tuple[bytes, int, int]
 """A log entry as pysyncobj represents it: (command including its kind byte, index, term)."""
@@ -174,7 +174,7 @@ class Journal(JournalInterface):
                 self._continue(numbers[position - 1])
                 return
         if numbers and good:
-            self._file: Appending = self._disk.append(segment_name(numbers[-1]), good)
+            self._file: AppendOnlyFile = self._disk.append(segment_name(numbers[-1]), good)
         else:
             self._start_segment(1, [], 0)
 

@@ -17,7 +17,7 @@ FILE_NAME = "membership.json"
 _Name = Annotated[str, Meta(max_length=255)]
 
 
-class Seated(Struct, frozen=True, array_like=True):
+class MemberConfig(Struct, frozen=True, array_like=True):
     """One member of a membership.
 
     `address` is where it was last known to listen; the member's own greeting overrides it. `votes` is False
@@ -35,7 +35,7 @@ class Members(Struct, frozen=True, array_like=True):
     """A membership. `index` and `term` are those of its log entry, or 0 if it comes from the configuration."""
 
     index: Annotated[int, Meta(ge=0, le=2**63 - 1)]
-    seats: tuple[Seated, ...]
+    configs: tuple[MemberConfig, ...]
     term: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
 
     @property
@@ -50,20 +50,20 @@ class Members(Struct, frozen=True, array_like=True):
     @property
     def voters(self) -> frozenset[str]:
         """The ids of the voting members."""
-        return frozenset(seat.id for seat in self.seats if seat.votes)
+        return frozenset(member.id for member in self.configs if member.votes)
 
     @property
     def learners(self) -> tuple[str, ...]:
         """The ids of the members that are still catching up and do not vote."""
-        return tuple(seat.id for seat in self.seats if not seat.votes)
+        return tuple(member.id for member in self.configs if not member.votes)
 
-    def find(self, node_id: str) -> Seated | None:
+    def find(self, node_id: str) -> MemberConfig | None:
         """Return the member with this id, or None."""
-        return next((seat for seat in self.seats if seat.id == node_id), None)
+        return next((member for member in self.configs if member.id == node_id), None)
 
     def with_learner(self, index: int, node_id: str, address: str) -> "Members":
         """Return this membership with a learner added."""
-        return Members(index, (*self.seats, Seated(node_id, address, False)))
+        return Members(index, (*self.configs, MemberConfig(node_id, address, False)))
 
     def with_promoted(self, index: int, node_id: str, instance: str, address: str) -> "Members":
         """Return this membership with a learner promoted to voter, under its current instance and address.
@@ -74,18 +74,20 @@ class Members(Struct, frozen=True, array_like=True):
         return Members(
             index,
             tuple(
-                Seated(seat.id, address or seat.address, True, instance) if seat.id == node_id else seat
-                for seat in self.seats
+                MemberConfig(member.id, address or member.address, True, instance)
+                if member.id == node_id
+                else member
+                for member in self.configs
             ),
         )
 
     def without(self, index: int, node_id: str) -> "Members":
         """Return this membership with `node_id` removed."""
-        return Members(index, tuple(seat for seat in self.seats if seat.id != node_id))
+        return Members(index, tuple(member for member in self.configs if member.id != node_id))
 
     def at(self, index: int) -> "Members":
         """Return the same members with another entry index."""
-        return Members(index, self.seats)
+        return Members(index, self.configs)
 
 
 class NotMembers(ValueError):
@@ -115,5 +117,5 @@ def in_command(command: bytes) -> Members | None:
 
 def configured(node_id: str, address: str, peers: tuple[tuple[str, str], ...]) -> Members:
     """Return the configured founders: this node and its (id, address) `peers`, sorted by id."""
-    seats = [Seated(node_id, address, True), *(Seated(peer, at, True) for peer, at in peers)]
-    return Members(0, tuple(sorted(seats, key=lambda seat: seat.id)))
+    configs = [MemberConfig(node_id, address, True), *(MemberConfig(peer, at, True) for peer, at in peers)]
+    return Members(0, tuple(sorted(configs, key=lambda member: member.id)))

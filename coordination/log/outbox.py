@@ -34,7 +34,7 @@ class Links(Protocol):
         """Stop dialling this peer. An open connection is left open."""
 
 
-class Speaker(Protocol):
+class Sender(Protocol):
     """The part of the replica that the outbox uses."""
 
     @property
@@ -42,7 +42,7 @@ class Speaker(Protocol):
         """The term that goes into the envelope."""
 
     @property
-    def stands_by_transfer(self) -> bool:
+    def campaigns_by_transfer(self) -> bool:
         """Whether the leader asked for the current election, as part of a leadership transfer."""
 
     def refuse_forward(self, request_id: int) -> None:
@@ -78,7 +78,7 @@ class Outbox(Transport):
         self._links = links
         self._early: list[tuple[str, int, wire.Message]] = []
         self._late: list[tuple[str, int, wire.Message]] = []
-        self.speaker: Speaker
+        self.sender: Sender
 
     @property
     def ready(self) -> bool:
@@ -88,9 +88,9 @@ class Outbox(Transport):
     def send(self, node: Node, message: dict[str, Any] | wire.Message) -> bool:
         """Queue a message, either pysyncobj's or ours, with the current term."""
         if isinstance(message, dict):
-            message = translate(message, by_transfer=self.speaker.stands_by_transfer)
+            message = translate(message, by_transfer=self.sender.campaigns_by_transfer)
         queue = self._early if isinstance(message, EARLY) else self._late
-        queue.append((node.id, self.speaker.raftCurrentTerm, message))
+        queue.append((node.id, self.sender.raftCurrentTerm, message))
         return True
 
     def flush_early(self) -> None:
@@ -113,12 +113,12 @@ class Outbox(Transport):
         self._early = [early for early in self._early if isinstance(early[2], wire.Greeting)]
         for _, _, message in waiting:
             if isinstance(message, wire.Forward):
-                self.speaker.refuse_forward(message.request_id)
+                self.sender.refuse_forward(message.request_id)
 
     def _leave(self, waiting: list[tuple[str, int, wire.Message]]) -> None:
         for peer, term, message in waiting:
             if not self._links.send(peer, wire.encode(term, message)) and isinstance(message, wire.Forward):
-                self.speaker.refuse_forward(message.request_id)
+                self.sender.refuse_forward(message.request_id)
 
     def connected(self, node: Node) -> None:
         """Tell pysyncobj that a peer is connected. Called once the peer has greeted."""

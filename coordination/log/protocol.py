@@ -104,7 +104,7 @@ def weight_of(commands: Sequence[AnyCommand]) -> int:
 
 
 def grants_of(commands: Sequence[AnyCommand]) -> int:
-    """Return the most tasks that `commands` can hand out. Commands that hand out any are subject to `node.brake`."""
+    """Return the most tasks that `commands` can hand out. Commands that hand out any are subject to `node.throttle`."""
     granting = [command for command in commands if type(command) in (TaskClaim, TaskAssign)]
     return weight_of(granting) if granting else 0
 

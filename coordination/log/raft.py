@@ -11,19 +11,19 @@ import pysyncobj.syncobj as core
 from coordination.log.contract import (
     Answer,
     AppliedHook,
-    Belief,
     Committed,
     Machine,
     MemberSettings,
     MemberStatus,
     NotApplied,
+    SoftState,
     StoppedHook,
 )
-from coordination.log.disk import Folder
+from coordination.log.disk import DataDirectory
 from coordination.log.identity import WrongIdentity
 from coordination.log.replica import Replica
 from coordination.log.transport import PeerLinks
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 
 log = logging.getLogger(__name__)
 
@@ -59,15 +59,15 @@ class Member:
     ) -> None:
         self._settings, self._machine = settings, machine
         self._on_applied, self._on_stopped = on_applied or _ignore_applied, on_stopped or _ignore_stopped
-        self._work: deque[tuple[Callable[[Waiting], None], Waiting]] = deque()
-        self._open: deque[Waiting] = deque()
+        self._work: deque[tuple[Callable[[PendingRequest], None], PendingRequest]] = deque()
+        self._open: deque[PendingRequest] = deque()
         self._lock = threading.Lock()
         self._is_running = self._is_woken = False
         self._thread: threading.Thread | None = None
         self._aside: ThreadPoolExecutor | None = None
         self._replica: Replica
         self._links: PeerLinks
-        self._disk: Folder
+        self._disk: DataDirectory
 
     # ---- any thread
 
@@ -75,21 +75,21 @@ class Member:
         """Recover from the data directory and start the thread. Raises if the directory is in use or damaged."""
         assert self._thread is None, "a member is started once"
         settings = self._settings
-        self._disk = Folder(settings.data_dir)
+        self._disk = DataDirectory(settings.data_dir)
         try:
             self._links = self._make_links()
             self._aside = ThreadPoolExecutor(1, "snapshot")
             self._replica = Replica(
-                settings, self._disk, self._links, self._machine, self._on_applied, self._run_aside
+                settings, self._disk, self._links, self._machine, self._on_applied, self._run_in_background
             )
         except BaseException:
             self._close()
             raise
         self._links.listener = self._replica
-        if self._replica.members.seats[1:] and not settings.bind:
+        if self._replica.members.configs[1:] and not settings.bind:
             self._close()
             raise WrongIdentity(
-                f"{settings.data_dir} belongs to a cluster of {len(self._replica.members.seats)}: CLUSTER_ENABLED must be "
+                f"{settings.data_dir} belongs to a cluster of {len(self._replica.members.configs)}: CLUSTER_ENABLED must be "
                 "true"
             )
         self._is_running = True
@@ -103,7 +103,7 @@ class Member:
         not have to detect that it is gone.
         """
         if self._is_running and self._thread is not threading.current_thread():
-            self._hand_over()
+            self._transfer_before_stop()
         with self._lock:
             self._is_running = False
         if self._thread is not None and self._thread is not threading.current_thread():
@@ -136,10 +136,10 @@ class Member:
         """
         self._ask(lambda waiting: self._replica.transfer(node_id, waiting), callback, is_read=True)
 
-    def _hand_over(self) -> None:
+    def _transfer_before_stop(self) -> None:
         """Try to transfer leadership, and wait until that succeeds, fails or times out."""
         done = threading.Event()
-        self._ask(self._replica.hand_over, lambda _: done.set(), is_read=True)
+        self._ask(self._replica.transfer_to_best, lambda _: done.set(), is_read=True)
         done.wait(min(HAND_OVER_S, 5 * self._settings.election_timeout_s))
 
     def add_member(self, node_id: str, address: str, callback: Answer) -> None:
@@ -153,7 +153,7 @@ class Member:
     def take_snapshot(self, callback: Answer) -> None:
         """Trigger a snapshot. `callback` gets `Committed(applied index)` without waiting for it to be written."""
 
-        def ask(waiting: Waiting) -> None:
+        def ask(waiting: PendingRequest) -> None:
             self._replica.forceLogCompaction()
             waiting.settle(Committed(self._replica.raftLastApplied))
 
@@ -176,10 +176,10 @@ class Member:
             stale=self.stale,
         )
 
-    def belief(self) -> Belief:
+    def soft_state(self) -> SoftState:
         """Return the member's role and term, at a fraction of the cost of `status`."""
         replica = self._replica
-        return Belief(
+        return SoftState(
             self._settings.node_id, replica.role, replica.raftCurrentTerm, replica.identity.cluster_id
         )
 
@@ -188,9 +188,13 @@ class Member:
         """Why reads here may be stale (the disk is full, or no leader is known), or an empty string."""
         return self._replica.full or ("" if self._replica.leader_id else "no leader is known")
 
-    def _ask(self, work: Callable[[Waiting], None], callback: Answer, *, is_read: bool = False) -> None:
+    def _ask(
+        self, work: Callable[[PendingRequest], None], callback: Answer, *, is_read: bool = False
+    ) -> None:
         """Queue `work` for the member's thread. `callback` gets its outcome within the command timeout."""
-        waiting = Waiting(callback, core.monotonicTime() + self._settings.command_timeout_s, is_read=is_read)
+        waiting = PendingRequest(
+            callback, core.monotonicTime() + self._settings.command_timeout_s, is_read=is_read
+        )
         with self._lock:
             refusal = ""
             if not self._is_running:
@@ -263,7 +267,7 @@ class Member:
             self._replica.journal.close()
         self._disk.close()
 
-    def _run_aside(self, work: Callable[[], int]) -> "Future[int]":
+    def _run_in_background(self, work: Callable[[], int]) -> "Future[int]":
         assert self._aside is not None, "the thread for snapshots lives as long as the replica"
         done = self._aside.submit(work)
         done.add_done_callback(lambda _: self._links.wake())

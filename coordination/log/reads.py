@@ -11,14 +11,14 @@ from pysyncobj.node import Node
 
 from coordination.log import wire
 from coordination.log.contract import Committed, NotApplied
-from coordination.log.seat import LEADER, Read, Seat
-from coordination.log.waiting import Waiting
+from coordination.log.state import LEADER, Read, ReplicaState
+from coordination.log.waiting import PendingRequest
 
 
-class Reads(Seat):
+class Reads(ReplicaState):
     """The read-index protocol (Raft thesis, 6.4)."""
 
-    def read(self, waiting: Waiting) -> None:
+    def read(self, waiting: PendingRequest) -> None:
         """Start a linearizable read. `waiting` is settled once the read index has been applied here."""
         if self._state == LEADER:
             self._reads.append(Read(self._round + 1, max(self._commit, self._noop), waiting, None))
@@ -48,7 +48,9 @@ class Reads(Seat):
     def _serve_reads(self) -> None:
         """Release the reads whose round a majority has acknowledged."""
         if self._reads and self._state == LEADER:
-            acked = sorted((self._reign.acked_round.get(n, 0) for n in self._voters.values()), reverse=True)
+            acked = sorted(
+                (self._leader_state.acked_round.get(n, 0) for n in self._voters.values()), reverse=True
+            )
             needed = (len(self._voters) + 1) // 2
             confirmed = acked[needed - 1] if needed else math.inf
             open_reads = []
@@ -57,8 +59,8 @@ class Reads(Seat):
                     open_reads.append(read)
                 elif read.local is not None:
                     self._reads_ready.append((read.index, read.local))
-                elif read.asker is not None:
-                    self._outbox.send(read.asker[0], wire.ReadAnswer(read.asker[1], read.index))
+                elif read.requester is not None:
+                    self._outbox.send(read.requester[0], wire.ReadAnswer(read.requester[1], read.index))
             self._reads = open_reads
 
     def _settle_reads(self) -> None:
@@ -77,5 +79,5 @@ class Reads(Seat):
         asked, self._reads_asked = self._reads_asked, {}
         for waiting in [read.local for read in reads if read.local] + list(asked.values()):
             waiting.settle(NotApplied("the leader changed"))
-        for asker in [read.asker for read in reads if read.asker]:
-            self._outbox.send(asker[0], wire.ReadAnswer(asker[1], 0))
+        for requester in [read.requester for read in reads if read.requester]:
+            self._outbox.send(requester[0], wire.ReadAnswer(requester[1], 0))

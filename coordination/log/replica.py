@@ -31,14 +31,14 @@ from coordination.log.compaction import Compaction
 from coordination.log.contract import AppliedHook, Machine, MemberSettings, MemberView
 from coordination.log.disk import Disk, DiskFull
 from coordination.log.journal import WHAT_TO_DO, JournalDamaged
-from coordination.log.members import Seated
+from coordination.log.members import MemberConfig
 from coordination.log.outbox import Links
 from coordination.log.reads import Reads
 from coordination.log.replication import Replication
-from coordination.log.room import Room
-from coordination.log.seat import LEADER, ROLES, Named, RunAside, raft_conf, run_here
-from coordination.log.standing import Standing
-from coordination.log.waiting import Waiting
+from coordination.log.room import DiskFullHandling
+from coordination.log.standing import Admissions
+from coordination.log.state import LEADER, ROLES, PeerNode, RunInBackground, raft_conf, run_inline
+from coordination.log.waiting import PendingRequest
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class _NoPoller:
     def poll(self, timeout: float) -> None: ...
 
 
-class Replica(Standing, Replication, Reads, Compaction, Room):
+class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling):
     """One member's Raft state and handlers. Raises JournalDamaged or WrongIdentity if it is unsafe to start."""
 
     def __init__(
@@ -59,13 +59,13 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         links: Links,
         machine: Machine,
         on_applied: AppliedHook,
-        run_aside: RunAside = run_here,
+        run_in_background: RunInBackground = run_inline,
     ) -> None:
-        self._prepare(settings, disk, links, machine, on_applied, run_aside)
+        self._prepare(settings, disk, links, machine, on_applied, run_in_background)
         newest = self._recover_snapshot()
         self._recover_members()
         conf = raft_conf(settings, self.journal, self._on_state_changed)
-        super().__init__(Named(settings.node_id), [], conf, nodeClass=Named, transport=self._outbox)
+        super().__init__(PeerNode(settings.node_id), [], conf, nodeClass=PeerNode, transport=self._outbox)
         self._SyncObj__needLoadDumpFile = False
         # Seed the request ids from the clock, so that a late response to a request from before a restart
         # cannot be mistaken for the response to a new one.
@@ -121,25 +121,25 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
 
     def step(self) -> None:
         """Do all the work between two polls of the network. After DiskFailed, nothing more may be sent."""
-        if not self._has_room():
+        if not self._is_disk_writable():
             self._outbox.flush_early()  # only greetings, which promise nothing new
             return
         try:
             self._step()
         except DiskFull as error:
-            self._no_room(error)
+            self._on_disk_full(error)
 
     def _step(self) -> None:
         now = core.monotonicTime()
-        self._forgive_stall(now)
-        self._stand(now)
+        self._extend_timeouts_after_stall(now)
+        self._start_pre_vote(now)
         was_leader = self._state == LEADER
         self._onTick(0)
         self._watch_members()
-        self._pursue_changes()
-        self._may_campaign = self.stands_by_transfer = False
+        self._advance_changes()
+        self._may_campaign = self.campaigns_by_transfer = False
         self._serve_reads()
-        self._pursue_transfer()
+        self._advance_transfer()
         # A sole voter elects itself within one step. Its new term is not on disk yet, so nothing may be sent
         # in that term before the sync.
         if was_leader or self._state != LEADER:
@@ -171,7 +171,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
             return min(self._deadline, compaction)
         return min(self._append_time, compaction) if self._nodes else max(now + 0.01, compaction)
 
-    def _forgive_stall(self, now: float) -> None:
+    def _extend_timeouts_after_stall(self, now: float) -> None:
         """Extend the timeouts if this process stalled: the peers only seem silent because we were not reading."""
         stalled = now - self._due
         if stalled > self._settings.heartbeat_timeout_s / 2:
@@ -189,7 +189,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         """Handle a lost connection. Any messages in flight on it are lost too."""
         node = self._node(peer)
         self._greeted.pop(node, None)
-        self._reign.outgoing.pop(node, None)
+        self._leader_state.outgoing.pop(node, None)
         self._outbox.disconnected(node)
         if self._leader == node:
             self._forwards_unknown()
@@ -214,7 +214,7 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         try:
             self._handle(node, sender_term, message)
         except DiskFull as error:
-            self._no_room(error)
+            self._on_disk_full(error)
             if isinstance(message, wire.Greeting):
                 # It will reconnect and greet again.
                 self._links.drop(node.id, "our disk is too full to handle its greeting")
@@ -236,21 +236,21 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
 
     # ---- requests from callers
 
-    def propose(self, payload: bytes, waiting: Waiting) -> None:
+    def propose(self, payload: bytes, waiting: PendingRequest) -> None:
         """Append `payload` to the log or forward it to the leader, unless the disk is full."""
         if self.full:
             waiting.settle(contract.NotApplied(self.full))
         else:
             super().propose(payload, waiting)
 
-    def read(self, waiting: Waiting) -> None:
+    def read(self, waiting: PendingRequest) -> None:
         """Start a linearizable read, unless the disk is full, in which case the replica receives no updates."""
         if self.full:
             waiting.settle(contract.NotApplied(self.full))
         else:
             super().read(waiting)
 
-    def transfer(self, node_id: str, waiting: Waiting) -> None:
+    def transfer(self, node_id: str, waiting: PendingRequest) -> None:
         """Start a leadership transfer, unless the disk is full, in which case the replica has already stepped down."""
         if self.full:
             waiting.settle(contract.NotApplied(self.full))
@@ -279,20 +279,20 @@ class Replica(Standing, Replication, Reads, Compaction, Room):
         """Return a view of every member, this one first. Only the leader knows the others' progress."""
         me = self.identity.node_id
         mine = MemberView(me, self._settings.address, self.role, self.journal.last_index, 0, 0.0)
-        return (mine, *(self._view(seat) for seat in self.members.seats if seat.id != me))
+        return (mine, *(self._view(member) for member in self.members.configs if member.id != me))
 
-    def _view(self, seat: Seated) -> MemberView:
-        node_id, address = seat.id, self._addresses.get(seat.id) or seat.address
+    def _view(self, member: MemberConfig) -> MemberView:
+        node_id, address = member.id, self._addresses.get(member.id) or member.address
         node = self._node(node_id)
         role = contract.FOLLOWER if node != self._leader else contract.LEADER
         greeting = self._greeted.get(node)
-        if not seat.votes:
+        if not member.votes:
             role = contract.LEARNER
         elif greeting is not None and greeting.standing != identity.MEMBER:
             role = contract.JOINING
         if self._state != LEADER:
             return MemberView(node_id, address, role)
-        match, seen = self._reign.progress.get(node, 0), self._reign.seen.get(node)
+        match, seen = self._leader_state.progress.get(node, 0), self._leader_state.seen.get(node)
         # Read our last index after the peer's. The member's thread keeps running, so in the other order the
         # lag could come out negative.
         last, now = self.journal.last_index, core.monotonicTime()

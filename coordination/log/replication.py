@@ -5,16 +5,16 @@ from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
 from coordination.log import members, wire
-from coordination.log.changes import Changes
+from coordination.log.changes import MembershipChanges
 from coordination.log.journal import JournalDamaged
-from coordination.log.seat import FOLLOWER, LEADER
-from coordination.log.waiting import Waiting
+from coordination.log.state import FOLLOWER, LEADER
+from coordination.log.waiting import PendingRequest
 
 REGULAR = b"\x00"
 """pysyncobj's kind byte for a regular command. Of its other kinds, only the no-op appears in our log."""
 FEED_BYTES = 4 * 1024 * 1024
 """The most sent to one peer in one round. A peer with this much unsent backlog gets only heartbeats."""
-COMMIT_NEWS_S = 0.002
+COMMIT_NOTIFY_DELAY_S = 0.002
 """How long the leader may delay announcing a new commit index, unless a follower's caller is waiting for it.
 
 Under load the commit index then travels with the next entries, which halves the number of messages.
@@ -23,7 +23,7 @@ APPLY_SLICE_S = 0.02
 """The longest a step spends applying entries, so that a member that is catching up still handles messages."""
 
 
-class Replication(Changes):
+class Replication(MembershipChanges):
     """The replication handlers. Invariant: our log matches the leader's up to every index acknowledged this term."""
 
     def _follow(self, node: Node, term: int) -> bool:
@@ -76,12 +76,12 @@ class Replication(Changes):
             held = self.journal.term_at(index)
             if held is not None and held != term:
                 self.journal.cut_from(index)
-                self._unnote_members(index)
+                self._truncate_memberships(index)
                 held = None
             if held is None:
                 assert index == self.journal.last_index + 1, "the leader's entries are not in sequence"
                 self.journal.add(command, index, term)
-                self._note_members(command)
+                self._append_membership(command)
             matched = index
         return matched
 
@@ -111,12 +111,12 @@ class Replication(Changes):
         """
         if sender_term != self.raftCurrentTerm or self._state != LEADER or node not in self._match:
             return
-        reign, now = self._reign, core.monotonicTime()
-        reign.seen[node] = now
+        leader_state, now = self._leader_state, core.monotonicTime()
+        leader_state.seen[node] = now
         if message.counted:
             self._last_response[node] = now
-            reign.acked_round[node] = max(reign.acked_round.get(node, 0), message.round)
-            reign.joiners.pop(node, None)
+            leader_state.acked_round[node] = max(leader_state.acked_round.get(node, 0), message.round)
+            leader_state.joiners.pop(node, None)
         else:
             self._match[node] = 0
             if node in self._others:
@@ -124,27 +124,27 @@ class Replication(Changes):
         last, matched, following = self.journal.last_index, self._match[node], self._next[node]
         if message.success:
             verified = min(message.next_index - 1, last)
-            reign.progress[node] = max(reign.progress.get(node, 0), verified)
+            leader_state.progress[node] = max(leader_state.progress.get(node, 0), verified)
             if message.counted:
                 self._match[node] = matched = max(matched, verified)
             following = max(following, verified + 1)
         else:
             following = min(following, message.next_index)
         self._next[node] = following = min(max(following, matched + 1, 2), last + 1)
-        outgoing = reign.outgoing.get(node)
+        outgoing = leader_state.outgoing.get(node)
         if outgoing is not None and following > outgoing.position[0]:
             # The snapshot is installed; if the peer needs another, it gets the newest.
-            del reign.outgoing[node]
+            del leader_state.outgoing[node]
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
         self._append_time = core.monotonicTime() + self._settings.append_period_s
         self._round += 1
-        self._told = (self.journal.last_index, self._commit)
+        self._last_broadcast = (self.journal.last_index, self._commit)
         for node in self._nodes.values():
             if node in self._connected:
-                self._feed(node)
+                self._send_append(node)
 
-    def _feed(self, node: Node) -> None:
+    def _send_append(self, node: Node) -> None:
         """Send `node` as many entries as its connection has room for, or at least a heartbeat."""
         following = self._next[node]
         if following <= self.journal.first_index:
@@ -177,7 +177,7 @@ class Replication(Changes):
                 break
         self._next[node] = following
 
-    def propose(self, payload: bytes, waiting: Waiting) -> None:
+    def propose(self, payload: bytes, waiting: PendingRequest) -> None:
         """Append `payload` to the log, or forward it to the leader."""
         self._applyCommand(payload, waiting.answer, 0)
 
@@ -185,20 +185,20 @@ class Replication(Changes):
         """Append queued commands and decide when to send. The tick calls this after it commits.
 
         New entries are sent at once, and so is a commit index that a follower's caller is waiting for. Any
-        other new commit index waits up to COMMIT_NEWS_S for entries to travel with.
+        other new commit index waits up to COMMIT_NOTIFY_DELAY_S for entries to travel with.
         """
         if self._transfer is None or self._state != LEADER:
             super()._checkCommandsToApply()
         if self._has_forwarded:
             self._has_forwarded, self._awaited_elsewhere = False, self.journal.last_index
         if self._state == LEADER and self._nodes:
-            told_last, told_commit = self._told
+            told_last, told_commit = self._last_broadcast
             has_reads = any(read.round > self._round for read in self._reads)
             is_awaited = told_commit < min(self._commit, self._awaited_elsewhere)
             if has_reads or is_awaited or told_last != self.journal.last_index:
                 self._SyncObj__sendAppendEntries()
             elif told_commit != self._commit:
-                self._append_time = min(self._append_time, core.monotonicTime() + COMMIT_NEWS_S)
+                self._append_time = min(self._append_time, core.monotonicTime() + COMMIT_NOTIFY_DELAY_S)
 
     def _on_forward(self, node: Node, sender_term: int, message: wire.Forward) -> None:
         if len(message.payload) > self._settings.max_payload_bytes:
@@ -206,13 +206,13 @@ class Replication(Changes):
             self._outbox.send(node, refusal)
             return
         self._has_forwarded = True
-        self._stock(
+        self._pass_to_pysyncobj(
             node,
             {"type": "apply_command", "command": REGULAR + message.payload, "request_id": message.request_id},
         )
 
     def _on_forward_answer(self, node: Node, sender_term: int, message: wire.ForwardAnswer) -> None:
-        self._stock(
+        self._pass_to_pysyncobj(
             node,
             {
                 "type": "apply_command_response",

@@ -13,21 +13,21 @@ from pysyncobj.node import Node
 
 from coordination.log import wire
 from coordination.log.disk import DiskFull
-from coordination.log.seat import FOLLOWER, LEADER, Seat
+from coordination.log.state import FOLLOWER, LEADER, ReplicaState
 
 log = logging.getLogger(__name__)
 
 RETRY_S = 0.5
 
 
-class Room(Seat):
+class DiskFullHandling(ReplicaState):
     """The handlers for entering and leaving the disk-full state."""
 
     full = ""
     """The error message while the disk is full, otherwise empty."""
     _full_retry_at = math.inf
 
-    def _no_room(self, error: DiskFull) -> None:
+    def _on_disk_full(self, error: DiskFull) -> None:
         """Step down, ask the best follower to take over, and fail all pending requests."""
         if not self.full:
             self._count("disk_full")
@@ -50,7 +50,7 @@ class Room(Seat):
         able = [node for node in self._connected & self._others if self.counts(node)]
         return max(able, key=lambda node: self._match[node], default=None)
 
-    def _has_room(self) -> bool:
+    def _is_disk_writable(self) -> bool:
         """Return whether the disk is writable. While it is full, retry the pending sync every RETRY_S."""
         if not self.full:
             return True

@@ -167,7 +167,7 @@ class Snapshots:
 
 
 @dataclass(slots=True)
-class Incoming:
+class IncomingSnapshot:
     """A snapshot being received from the leader, one chunk at a time and in order."""
 
     position: tuple[int, int] = (0, 0)

@@ -15,12 +15,12 @@ import pysyncobj.syncobj as core
 from pysyncobj.node import Node
 
 from coordination.log import identity, snapshot, wire
-from coordination.log.seat import FOLLOWER, LEADER, Joiner, Seat
+from coordination.log.state import FOLLOWER, LEADER, Joiner, ReplicaState
 
 log = logging.getLogger(__name__)
 
 
-class Standing(Seat):
+class Admissions(ReplicaState):
     """The handlers for greetings and admissions."""
 
     def greet(self, node: Node) -> None:
@@ -30,7 +30,7 @@ class Standing(Seat):
         self._greeted_with[node] = self.members.index
         # Either value alone can be too high: the match index may be from an earlier term, and the progress
         # from a data directory that has since been replaced.
-        acknowledged = min(self._match.get(node, 0), self._reign.progress.get(node, 0))
+        acknowledged = min(self._match.get(node, 0), self._leader_state.progress.get(node, 0))
         self._outbox.send(
             node,
             wire.Greeting(
@@ -81,12 +81,12 @@ class Standing(Seat):
         self._greeted[node] = greeting
         self._learn_addresses(node, greeting)
         if self.identity.standing == identity.NEW:
-            self._find_standing()
+            self._bootstrap_or_join()
         # The leader may have failed before the entry that promotes us arrived here, and may now need our
         # vote.
-        self._claim_seat(greeting.members)
+        self._accept_promotion(greeting.members)
         if self.identity.votes and greeting.acknowledged:
-            self._keep_word(node, sender_term, greeting.acknowledged)
+            self._rejoin_if_entries_lost(node, sender_term, greeting.acknowledged)
         if is_new and self._greeted.get(node) is greeting:
             self._outbox.connected(node)
         self._dismiss(node)
@@ -106,12 +106,12 @@ class Standing(Seat):
             if node.id in self._nodes:
                 self._links.meet(node.id, greeting.address)
         if greeting.members.place > self.members.place:
-            for seat in greeting.members.seats:
-                if seat.id != self.identity.node_id and seat.id not in self._nodes:
-                    self._hinted.add(seat.id)
-                    self._links.meet(seat.id, self._addresses.get(seat.id) or seat.address)
+            for member in greeting.members.configs:
+                if member.id != self.identity.node_id and member.id not in self._nodes:
+                    self._hinted.add(member.id)
+                    self._links.meet(member.id, self._addresses.get(member.id) or member.address)
 
-    def _find_standing(self) -> None:
+    def _bootstrap_or_join(self) -> None:
         """Decide whether this NEW directory founds a cluster, joins an existing one, or keeps waiting.
 
         An empty directory cannot tell whether it is new or was wiped. If no other member has a history, it
@@ -141,7 +141,7 @@ class Standing(Seat):
             instances = [g.instance for g in founders] + [self.identity.instance]
             self._become(identity.MEMBER, known[0] if known else identity.bootstrap_cluster_id(instances))
 
-    def _keep_word(self, leader: Node, term: int, acknowledged: int) -> None:
+    def _rejoin_if_entries_lost(self, leader: Node, term: int, acknowledged: int) -> None:
         """Go back to JOINING if our log lacks entries that the leader says we acknowledged.
 
         This directory is then an older copy, or its disk lost synced data. It is treated as wiped: it gets a
@@ -168,9 +168,9 @@ class Standing(Seat):
         holds = (
             self._verified[0] == message.term == self.raftCurrentTerm and self._verified[1] >= message.index
         )
-        is_seated = self._is_voter and self.members.index > 0
+        is_listed_voter = self._is_voter and self.members.index > 0
         is_ours = message.instance == self.identity.instance and self.identity.standing == identity.JOINING
-        if not (holds and is_seated and is_ours):
+        if not (holds and is_listed_voter and is_ours):
             return
         # A voter that is not connected to us may still be connected to a live process that has our previous
         # data directory.
@@ -182,17 +182,17 @@ class Standing(Seat):
         self._waits_for = missing
 
     def _consider_admission(self, node: Node, instance: str) -> None:
-        joiner = self._reign.joiners.get(node)
+        joiner = self._leader_state.joiners.get(node)
         if joiner is None or joiner.instance != instance:
-            self._reign.joiners[node] = Joiner(instance, self._round + 1)
-            self._reign.progress.pop(node, None)
+            self._leader_state.joiners[node] = Joiner(instance, self._round + 1)
+            self._leader_state.progress.pop(node, None)
             return
         if self._members_at(self._commit).index == 0:
             return
         if not self._is_confirmed(node) or self._commit < self._noop:
             return
         joiner.barrier = joiner.barrier or self._commit
-        if self._reign.progress.get(node, 0) >= joiner.barrier:
+        if self._leader_state.progress.get(node, 0) >= joiner.barrier:
             self._outbox.send(node, wire.Admission(self.raftCurrentTerm, instance, joiner.barrier))
 
     def _is_confirmed(self, joining: Node) -> bool:
@@ -209,10 +209,10 @@ class Standing(Seat):
         # During a membership change, a forgotten vote or acknowledgement may belong to a majority of either
         # membership.
         memberships = [self._members_at(self._commit).voters, self.members.voters]
-        joiners = self._reign.joiners
+        joiners = self._leader_state.joiners
         voters = {node for node in self._nodes.values() if any(node.id in held for held in memberships)}
         forgetful = {node for node in voters if node in joiners} | {joining}
         if any(2 * sum(node.id in held for node in forgetful) > len(held) for held in memberships):
             return False
         asked_round = max(joiners[node].asked_round for node in forgetful)
-        return all(self._reign.acked_round.get(node, 0) >= asked_round for node in voters - forgetful)
+        return all(self._leader_state.acked_round.get(node, 0) >= asked_round for node in voters - forgetful)

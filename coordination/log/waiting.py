@@ -21,7 +21,7 @@ UNKNOWN = {
 }
 
 
-class Waiting:
+class PendingRequest:
     """A caller waiting for one outcome, which it gets exactly once and no later than `deadline`.
 
     `deadline` is on the replica's clock. `is_read` marks a request that appends nothing to the log, and so

@@ -15,7 +15,7 @@ from pathlib import Path
 import msgspec
 
 from coordination.log import identity, members, snapshot
-from coordination.log.disk import Folder
+from coordination.log.disk import DataDirectory
 from coordination.log.journal import (
     CUT,
     ENTRY,
@@ -104,7 +104,7 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
     restored = msgspec.structs.replace(decode_snapshot(state), term=0)
     state = encode_snapshot(restored)
     cluster_id = hashlib.sha256(b"restored\0" + backup + name.encode()).hexdigest()[: 2 * identity.ID_BYTES]
-    disk = Folder(data_dir)
+    disk = DataDirectory(data_dir)
     try:
         content = snapshot.encode(snapshot.Snapshot(BASE_INDEX, BASE_TERM, state), bytes.fromhex(cluster_id))
         snapshot.Snapshots(disk, bytes.fromhex(cluster_id), retain=1).store(BASE_INDEX, BASE_TERM, content)

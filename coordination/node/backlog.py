@@ -19,7 +19,7 @@ class Backlog:
         self._history: deque[int] = deque()  # the revision of each audited event
         self._events_max = events_max
         self._lock = threading.Lock()
-        self._bell = threading.Event()
+        self._wakeup = threading.Event()
         self._pressing_revision = 0
 
     def on_events(self, events: list[Recorded]) -> None:
@@ -41,14 +41,14 @@ class Backlog:
                 self._events.clear()
                 self._history.clear()
         if is_first or is_pressing:
-            self._bell.set()
+            self._wakeup.set()
 
     def on_restored(self) -> None:
         """Drop the queued events, since the ones that follow a snapshot do not continue from them."""
         with self._lock:
             self._events.clear()
             self._history.clear()
-        self._bell.set()
+        self._wakeup.set()
 
     def count_history(self) -> int:
         """Return the number of queued audited events. Each needs its own row in the event history."""
@@ -81,21 +81,21 @@ class Backlog:
         Otherwise a large idle fleet would cost one transaction per heartbeat.
         """
         if not self._has_heartbeats_alone():
-            self._await_bell(timeout_s)
+            self._await_wakeup(timeout_s)
         if self._has_heartbeats_alone():
-            self._await_bell(heartbeats_until_s - time.monotonic())
+            self._await_wakeup(heartbeats_until_s - time.monotonic())
 
     def _has_heartbeats_alone(self) -> bool:
         with self._lock:
             return bool(self._events) and self._events[0].revision > self._pressing_revision
 
-    def _await_bell(self, timeout_s: float) -> None:
-        self._bell.wait(timeout_s)
-        self._bell.clear()
+    def _await_wakeup(self, timeout_s: float) -> None:
+        self._wakeup.wait(timeout_s)
+        self._wakeup.clear()
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         """Wake the thread that is blocked in `wait`."""
-        self._bell.set()
+        self._wakeup.set()
 
     def __len__(self) -> int:
         return len(self._events)

@@ -26,7 +26,7 @@ from django.db import Error as DatabaseError
 from django.db import connection
 
 from coordination.errors import CoordinationError, NotAvailable
-from coordination.log.contract import LEADER, Belief
+from coordination.log.contract import LEADER, SoftState
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import (
     AnyCommand,
@@ -54,16 +54,16 @@ from coordination.machine.state import State, has_outstanding, state_of
 from coordination.models import DistributedTask
 from coordination.node import meters
 from coordination.node.backlog import Backlog
-from coordination.node.brake import BEHIND_EVENTS
 from coordination.node.replica import Replica
+from coordination.node.throttle import BEHIND_EVENTS
 from coordination.node.waiters import freed_by
 from coordination.offers import cancelled_among, dependencies_of, offer_of
 from coordination.projection import (
     REVISION_MARGIN,
-    Author,
     Behind,
     Gap,
     Watermark,
+    WriterIdentity,
     database_now,
     delete_old_events,
     delete_old_sessions,
@@ -71,7 +71,7 @@ from coordination.projection import (
     project,
     read_watermark,
     reconcile,
-    show_life,
+    touch_watermark,
     uncounted_ms,
 )
 from gaia_site.clock import is_believed
@@ -81,7 +81,7 @@ log = logging.getLogger("gaia.node")
 
 Submit = Callable[[Sequence[AnyCommand]], list[Accepted | Rejected]]
 ReadBarrier = Callable[[], None]
-Status = Callable[[], Belief]
+Status = Callable[[], SoftState]
 
 ACTOR = "coordinator"
 ROWS_TAKEN = (
@@ -117,7 +117,7 @@ SCHEDULE_SHARE = 0.1
 """The share of time to spend on planning. Tasks accumulate for the next plan, for SCHEDULE_GATHER_S at most."""
 SCHEDULE_GATHER_S = 0.04
 PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
-"""Audited events per transaction: few enough that the next batch is ready while the brake holds claims back."""
+"""Audited events per transaction: few enough that the next batch is ready while the throttle holds claims back."""
 CATCH_UP_EVENTS = 20_000
 """The backlog length at which transactions grow to this many audited events.
 
@@ -138,7 +138,7 @@ FORGET_SESSIONS_MAX = 200
 FORGET_EVENTS_MAX = 5_000
 
 
-def leads(status: Belief) -> bool:
+def leads(status: SoftState) -> bool:
     """Return whether this node believes that it is the leader."""
     return status.role == LEADER
 
@@ -453,12 +453,12 @@ class ScheduleDuty:
         self._is_changed = self._has_push_sessions = True
         self._planned = 0
         self._looked_s = self._gather_s = 0.0
-        self._bell = threading.Event()
+        self._wakeup = threading.Event()
 
     def await_change(self, timeout_s: float) -> None:
         """Block until there may be work, or `timeout_s` passes."""
-        self._bell.wait(timeout_s)
-        self._bell.clear()
+        self._wakeup.wait(timeout_s)
+        self._wakeup.clear()
 
     def on_events(self, events: list[Recorded]) -> None:
         """Wake up if a task or session became free or, while no session accepts pushes, if one starts to."""
@@ -466,12 +466,12 @@ class ScheduleDuty:
             any(freed_by(events)) if self._has_push_sessions else _enables_push(events)
         ):
             self._is_changed = True
-            self._bell.set()
+            self._wakeup.set()
 
     def on_restored(self) -> None:
         """Wake up, since anything may have changed."""
         self._is_changed = True
-        self._bell.set()
+        self._wakeup.set()
 
     def step(self) -> bool:
         """Propose up to SCHEDULE_MAX assignments. Return True if any succeeded, since there may be more."""
@@ -510,7 +510,7 @@ def _enables_push(events: list[Recorded]) -> bool:
     )
 
 
-class Pace:
+class ProjectionPacer:
     """A throttle for projection transactions: immediate while events are few, else one per PROJECT_PERIOD_S.
 
     A transaction costs a few milliseconds however small it is, so under load, fewer and larger ones leave
@@ -555,7 +555,7 @@ class ProjectDuty:
         self._status = status
         self._backlog = backlog
         self._before_writing = before_writing
-        self.pace = Pace()
+        self.pace = ProjectionPacer()
         self._trimmed_s = 0.0
         self._noted_s: float | None = None
         self.revision = 0
@@ -596,19 +596,19 @@ class ProjectDuty:
             return False
         return True
 
-    def _project(self, status: Belief) -> bool:
+    def _project(self, status: SoftState) -> bool:
         is_far_behind = len(self._backlog) >= CATCH_UP_EVENTS
         events = self._backlog.first(CATCH_UP_EVENTS if is_far_behind else PROJECT_HISTORY_MAX)
         if not events:
             return self._catch_up(status)
-        author = Author(status.node_id, status.cluster_id, status.term)
+        writer = WriterIdentity(status.node_id, status.cluster_id, status.term)
         self.pace.note(len(events), time.monotonic())
         began_s = time.perf_counter()
         try:
-            self._note(project(events, author))
+            self._note(project(events, writer))
         except Gap as gap:
             log.warning("projection_gap", extra={"watermark": gap.watermark.revision})
-            self._close_gap(gap, author)
+            self._close_gap(gap, writer)
         else:
             meters.PROJECTED_EVENTS.inc(len(events))
         meters.PROJECTION_SECONDS.observe(time.perf_counter() - began_s)
@@ -618,7 +618,7 @@ class ProjectDuty:
     def _is_next_full(self) -> bool:
         return self._backlog.count_history() >= PROJECT_HISTORY_MAX
 
-    def _catch_up(self, status: Belief) -> bool:
+    def _catch_up(self, status: SoftState) -> bool:
         """With an empty backlog, close any gap between state and projection, or else refresh the watermark.
 
         After a restart from a snapshot, the state can be ahead of the projection with no event queued.
@@ -631,41 +631,41 @@ class ProjectDuty:
         if revision > watermark.revision and len(self._backlog) == 0:
             self._close_gap(
                 Gap(watermark, watermark.revision + 1),
-                Author(status.node_id, status.cluster_id, status.term),
+                WriterIdentity(status.node_id, status.cluster_id, status.term),
             )
         elif watermark.age_s >= SHOW_LIFE_S:
-            show_life(status.cluster_id)
+            touch_watermark(status.cluster_id)
         return False
 
-    def _close_gap(self, gap: Gap, author: Author) -> None:
+    def _close_gap(self, gap: Gap, writer: WriterIdentity) -> None:
         """Close a gap from the events that the state still holds, or else by reconciling from the whole state."""
-        if gap.watermark.is_foreign_to(author.cluster_id):
+        if gap.watermark.is_foreign_to(writer.cluster_id):
             self.has_rows = False
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
             # Check the age again: two clusters that start together can both find the database free.
             if is_below or read_watermark().age_s < LIVES_S:
                 raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
-        if missed and gap.watermark.cluster_id in ("", author.cluster_id):
+        if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
             try:
-                self._note(project(missed, author))
+                self._note(project(missed, writer))
             except Gap:
                 pass
             else:
                 return
         state = state_of(decode_snapshot(self._replica.encoded()))
         try:
-            self._note(reconcile(state, author))
+            self._note(reconcile(state, writer))
         except Behind as behind:
             log.warning("reconciliation_waits", extra={"reason": str(behind)})
             return
         meters.RECONCILIATIONS.inc()
         log.warning("projection_reconciled", extra={"from": gap.watermark.revision, "to": state.revision})
 
-    def _trim(self, status: Belief) -> None:
+    def _trim(self, status: SoftState) -> None:
         """Drop the events that the leader has projected.
 
-        This runs every TRIM_PAUSE_S, or at every step while the backlog is long, because this node's brake
+        This runs every TRIM_PAUSE_S, or at every step while the backlog is long, because this node's throttle
         depends on its length.
         """
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S and not self._is_next_full():
@@ -674,7 +674,7 @@ class ProjectDuty:
         self._look(status)
         self._backlog.drop_through(self.revision)
 
-    def _look(self, status: Belief) -> Watermark:
+    def _look(self, status: SoftState) -> Watermark:
         watermark = read_watermark()
         if watermark.is_foreign_to(status.cluster_id):
             self.has_rows = False
@@ -687,7 +687,7 @@ class ProjectDuty:
         meters.PROJECTION_REVISION.set(revision)
 
 
-class ForgetDuty:
+class RetentionDuty:
     """The retention duty, which deletes finished tasks, departed sessions and events that are older than `kept`.
 
     It uses PostgreSQL's clock, because a node whose own clock was a year ahead would delete everything.

@@ -307,8 +307,8 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
     meters.RAFT_APPLIED_INDEX.set(status.applied_index)
     meters.RAFT_IS_LEADER.set(1 if status.leader == status.node_id else 0)
     meters.RAFT_MEMBER_LAG.clear()  # otherwise a removed member would report its last lag forever
-    for seat in status.members:
-        meters.RAFT_MEMBER_LAG.labels(seat.id).set(seat.lag or 0)
+    for view in status.members:
+        meters.RAFT_MEMBER_LAG.labels(view.id).set(view.lag or 0)
     for kind, count in status.counters.items():
         meters.RAFT_EVENTS.labels(kind).set(count)
     with replica.reading() as state:

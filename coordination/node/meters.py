@@ -16,7 +16,7 @@ ENTRY_COMMANDS = Histogram(
 COMMANDS_WAITING = Gauge("gaia_node_commands_waiting", "Commands not yet answered")
 CLAIMS_WAITING = Gauge("gaia_node_claims_waiting", "Claims that wait for a task")
 LOCKS_WAITING = Gauge("gaia_node_locks_waiting", "Lock requests that wait for their turn")
-BRAKED_SECONDS = Counter("gaia_node_braked_seconds_total", "Time that claims waited for the projection")
+THROTTLED_SECONDS = Counter("gaia_node_braked_seconds_total", "Time that claims waited for the projection")
 REQUESTS_REFUSED = Counter("gaia_node_requests_refused_total", "Requests not carried out", ["reason"])
 
 RAFT_TERM = Gauge("gaia_raft_term", "The term this node is in")

@@ -20,7 +20,7 @@ from coordination.machine.commands import AnyCommand, Batch, SessionHeartbeat
 from coordination.machine.machine import Applied
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.node import meters
-from coordination.node.brake import Brake
+from coordination.node.throttle import Throttle
 
 ENTRIES_IN_FLIGHT_MAX = 4
 HEARTBEAT_ENTRIES_IN_FLIGHT_MAX = 2
@@ -70,15 +70,15 @@ class _Lane:
 class Proposer:
     """A batcher of callers' commands into log entries. Call `submit` only from the event loop's thread.
 
-    `unwritten` returns the projection's backlog, for the `Brake`. The default, for a node without a database,
+    `unwritten` returns the projection's backlog, for the `Throttle`. The default, for a node without a database,
     is always 0.
     """
 
     def __init__(
         self, member: Member, loop: asyncio.AbstractEventLoop, unwritten: Callable[[], int] = int
     ) -> None:
-        self._brake = Brake(self._submit, unwritten)
-        self.withdraw = self._brake.withdraw
+        self._throttle = Throttle(self._submit, unwritten)
+        self.withdraw = self._throttle.withdraw
         self._member = member
         self._loop = loop
         self._others = _Lane(ENTRIES_IN_FLIGHT_MAX)
@@ -90,8 +90,8 @@ class Proposer:
         meters.COMMANDS_WAITING.set_function(lambda: self._waiting)
 
     async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> Outcomes:
-        """Return one outcome per command; see `Brake.submit`. Raises NotAvailable (not applied) or OutcomeUnknown."""
-        return await self._brake.submit(commands, wait_s) if commands else []
+        """Return one outcome per command; see `Throttle.submit`. Raises NotAvailable (not applied) or OutcomeUnknown."""
+        return await self._throttle.submit(commands, wait_s) if commands else []
 
     async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
         weight = weight_of(commands)

@@ -33,8 +33,8 @@ from coordination.node.duties import (
     TICK_MS,
     BeginDuty,
     FeedDuty,
-    ForgetDuty,
     ProjectDuty,
+    RetentionDuty,
     ScheduleDuty,
     StampDuty,
     TickDuty,
@@ -110,7 +110,7 @@ def settings_of(environment: Environment) -> NodeSettings:
     )
 
 
-class _Ear:
+class _LongPollListener:
     """A listener that passes the events relevant to long polls from the member's thread to the event loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, claims: WaitingClaims, locks: WaitingLocks) -> None:
@@ -166,19 +166,19 @@ class Node:
         self._proposer = Proposer(member, self._loop, backlog.count_history)
         claims = WaitingClaims(self._proposer, replica, self._loop)
         locks = WaitingLocks(self._proposer, replica, self._loop)
-        schedule = ScheduleDuty(replica, member.belief, self._submit)
+        schedule = ScheduleDuty(replica, member.soft_state, self._submit)
         begin = BeginDuty(
             replica,
-            member.belief,
+            member.soft_state,
             self._submit,
             self._barrier,
             self._settings.policy,
             has_database=self._settings.has_database,
         )
-        projection = ProjectDuty(replica, member.belief, backlog, begin.rows_before)
-        ear = _Ear(self._loop, claims, locks)
+        projection = ProjectDuty(replica, member.soft_state, backlog, begin.rows_before)
+        long_polls = _LongPollListener(self._loop, claims, locks)
         listeners: list[Listener] = (
-            [ear, schedule, backlog] if self._settings.has_database else [ear, schedule]
+            [long_polls, schedule, backlog] if self._settings.has_database else [long_polls, schedule]
         )
         for listener in listeners:
             replica.listen(listener)
@@ -200,7 +200,7 @@ class Node:
         await self._ended.wait()
         log.info("node_stopping", extra={"node": self._settings.member.node_id})
         self._stopping.set()
-        backlog.ring()
+        backlog.wake()
         await server.close(SHUTDOWN_S)
         offering.cancel()
         await asyncio.to_thread(self._stop_threads, member)
@@ -215,22 +215,24 @@ class Node:
         projection: ProjectDuty,
         backlog: Backlog,
     ) -> None:
-        tick = TickDuty(replica, member.belief, self._submit)
+        tick = TickDuty(replica, member.soft_state, self._submit)
         self._start("begin", begin.step, lambda: self._pause(BEGIN_PAUSE_S))
         self._start("tick", tick.step, lambda: self._pause(TICK_MS / 1000))
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
         self._start("fingerprint", replica.take_fingerprint, lambda: self._pause(FINGERPRINT_PAUSE_S))
         if self._settings.has_database:
-            feed = FeedDuty(member.belief, self._submit)
+            feed = FeedDuty(member.soft_state, self._submit)
             self._start(
                 "feed", lambda: projection.has_rows and feed.step(), lambda: self._pause(FEED_PAUSE_S)
             )
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
-            stamp = StampDuty(replica, member.belief, self._submit)
+            stamp = StampDuty(replica, member.soft_state, self._submit)
             self._start("stamp", stamp.step, lambda: self._pause(STAMP_PAUSE_S))
-            forget = ForgetDuty(replica, member.belief, self._settings.kept)
+            retention = RetentionDuty(replica, member.soft_state, self._settings.kept)
             self._start(
-                "forget", lambda: projection.has_rows and forget.step(), lambda: self._pause(forget.pause_s)
+                "forget",
+                lambda: projection.has_rows and retention.step(),
+                lambda: self._pause(retention.pause_s),
             )
 
     def _start(self, name: str, step: Callable[[], bool], pause: Callable[[], object]) -> None:

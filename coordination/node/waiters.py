@@ -121,7 +121,7 @@ class WaitingClaims:
         if wait_ms <= 0 or not _is_worth_waiting(outcome):
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
-        # Check now, since another attempt could time out at the brake.
+        # Check now, since another attempt could time out at the throttle.
         known = self._replica.read(waiting.answered_before)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
             return known or outcome
@@ -252,7 +252,7 @@ class WaitingClaims:
 
     async def _ask_live(self, live: list[_WaitingClaim]) -> None:
         try:
-            # Allow the maximum wait at the brake, since each claim withdraws itself at its own deadline.
+            # Allow the maximum wait at the throttle, since each claim withdraws itself at its own deadline.
             outcomes = await self._proposer.submit([claim.again() for claim in live], WAIT_MS_MAX / 1000)
         except CoordinationError as failure:
             # A task may have been granted without our knowing. Fail the claims, so that each caller retries

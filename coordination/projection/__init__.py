@@ -8,25 +8,25 @@ projectors take turns. `delete_old_tasks`, `delete_old_sessions` and `delete_old
 from coordination.projection.retention import delete_old_events, delete_old_sessions, delete_old_tasks
 from coordination.projection.writer import (
     REVISION_MARGIN,
-    Author,
     Behind,
     Gap,
     Watermark,
+    WriterIdentity,
     cancel_unqueued_dependants,
     database_now,
     project,
     read_watermark,
     reconcile,
-    show_life,
+    touch_watermark,
     uncounted_ms,
 )
 
 __all__ = [
     "REVISION_MARGIN",
-    "Author",
     "Behind",
     "Gap",
     "Watermark",
+    "WriterIdentity",
     "cancel_unqueued_dependants",
     "database_now",
     "delete_old_events",
@@ -35,6 +35,6 @@ __all__ = [
     "project",
     "read_watermark",
     "reconcile",
-    "show_life",
+    "touch_watermark",
     "uncounted_ms",
 ]

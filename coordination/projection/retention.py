@@ -13,7 +13,7 @@ from django.db import connection, transaction
 from django.db.models import OuterRef, QuerySet, Subquery
 
 from coordination.models import LIVE, ClaudeSession, CoordinationEvent, DistributedTask
-from coordination.projection.writer import database_now, delete_tasks, take_turn
+from coordination.projection.writer import database_now, delete_tasks, lock_watermark
 
 EVENTS_FORGOTTEN = "events_forgotten"
 READ_AT_ONCE = 50
@@ -25,7 +25,7 @@ def delete_old_tasks(before: datetime, most: int) -> int:
     Tasks that a live task depends on are kept.
     """
     with transaction.atomic(), connection.cursor() as cursor:
-        take_turn(cursor)
+        lock_watermark(cursor)
         old = DistributedTask.objects.ended_before(before)
         first = old.filter(pk__in=_first_unneeded(old.order_by("completed_at"), most))
         locked = list(first.select_for_update(skip_locked=True).values_list("pk", flat=True))
@@ -68,7 +68,7 @@ def delete_old_sessions(
     `forgotten` filters a list of names down to the ones it does not.
     """
     with transaction.atomic(), connection.cursor() as cursor:
-        take_turn(cursor)
+        lock_watermark(cursor)
         old = ClaudeSession.objects.left_before(before).order_by("last_heartbeat")
         ids = dict(old.values_list("session_name", "pk")[:most])
         gone = [ids[session_name] for session_name in forgotten(list(ids))]
@@ -84,7 +84,7 @@ def delete_old_events(before: datetime, most: int) -> int:
     A marker event replaces them, so a reader that resumes from too old a cursor learns that it missed events.
     """
     with transaction.atomic(), connection.cursor() as cursor:
-        take_turn(cursor)
+        lock_watermark(cursor)
         events = CoordinationEvent.objects.exclude(kind=EVENTS_FORGOTTEN)
         first = events.order_by("raft_index", "sequence").values_list("raft_index", "occurred_at")[:most]
         # Read in chunks, since usually only a few events are old enough.

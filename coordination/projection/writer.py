@@ -37,7 +37,7 @@ HANGS_AFTER = "30s"
 
 
 @dataclass(frozen=True, slots=True)
-class Author:
+class WriterIdentity:
     """The node that writes the projection, recorded with the watermark."""
 
     node_id: str
@@ -82,7 +82,7 @@ def read_watermark() -> Watermark:
     return Watermark(*found) if found else Watermark(0, "")
 
 
-def show_life(cluster_id: str) -> None:
+def touch_watermark(cluster_id: str) -> None:
     """Touch the watermark to show that an idle cluster is still running. `uncounted_ms` is unaffected."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -116,24 +116,24 @@ def uncounted_ms(clock_ms: int) -> int:
     return max(0, found[0]) if found else 0
 
 
-def project(events: Sequence[Recorded], author: Author) -> int:
+def project(events: Sequence[Recorded], writer: WriterIdentity) -> int:
     """Write the events above the watermark, and return the new watermark.
 
     `events` must be in order, and include every event of each revision they cover. Those at or below the
     watermark are skipped, so the call is idempotent. Raises Gap if a revision is missing.
     """
     with transaction.atomic(), connection.cursor() as cursor:
-        watermark = take_turn(cursor)
+        watermark = lock_watermark(cursor)
         new = [recorded for recorded in events if recorded.revision > watermark.revision]
-        _require_next(new, watermark, author)
+        _require_next(new, watermark, writer)
         if not new:
             return watermark.revision
         _write_in_parts(cursor, new)
-        _move(cursor, new[-1].revision, new[-1].clock_ms, author)
+        _move(cursor, new[-1].revision, new[-1].clock_ms, writer)
         return new[-1].revision
 
 
-def take_turn(cursor: CursorWrapper) -> Watermark:
+def lock_watermark(cursor: CursorWrapper) -> Watermark:
     """Lock the watermark's row for this transaction, and return the watermark.
 
     If this node hangs, PostgreSQL ends the transaction after HANGS_AFTER.
@@ -151,8 +151,8 @@ def take_turn(cursor: CursorWrapper) -> Watermark:
     return Watermark(*found[:2])
 
 
-def _require_next(new: Sequence[Recorded], watermark: Watermark, author: Author) -> None:
-    if watermark.is_foreign_to(author.cluster_id):
+def _require_next(new: Sequence[Recorded], watermark: Watermark, writer: WriterIdentity) -> None:
+    if watermark.is_foreign_to(writer.cluster_id):
         raise Gap(watermark, new[0].revision if new else watermark.revision)
     last = watermark.revision
     for recorded in new:
@@ -163,12 +163,12 @@ def _require_next(new: Sequence[Recorded], watermark: Watermark, author: Author)
 
 
 def _move(
-    cursor: CursorWrapper, revision: int, clock_ms: int, author: Author, *, reconciled: int = 0
+    cursor: CursorWrapper, revision: int, clock_ms: int, writer: WriterIdentity, *, reconciled: int = 0
 ) -> None:
     cursor.execute(
         "UPDATE coordination_projectionstate SET revision = %s, clock_ms = %s, term = %s, node_id = %s,"
         " cluster_id = %s, reconciled_count = reconciled_count + %s, updated_at = now() WHERE id = 1",
-        [revision, clock_ms, author.term, author.node_id, author.cluster_id, reconciled],
+        [revision, clock_ms, writer.term, writer.node_id, writer.cluster_id, reconciled],
     )
 
 
@@ -367,7 +367,7 @@ def _delete_lessons(cursor: CursorWrapper, lesson_ids: Iterable[str]) -> None:
 # Reconciliation after a gap
 
 
-def reconcile(state: State, author: Author) -> int:
+def reconcile(state: State, writer: WriterIdentity) -> int:
     """Rewrite the rows from `state`, record the gap in the history, and return the new watermark.
 
     A state that is not ahead of its own cluster's projection changes nothing. Raises Behind if the projection
@@ -375,15 +375,15 @@ def reconcile(state: State, author: Author) -> int:
     that of the lost one.
     """
     with transaction.atomic(), connection.cursor() as cursor:
-        watermark = take_turn(cursor)
-        is_foreign = watermark.is_foreign_to(author.cluster_id)
+        watermark = lock_watermark(cursor)
+        is_foreign = watermark.is_foreign_to(writer.cluster_id)
         if is_foreign and state.revision <= watermark.revision:
             raise Behind(f"the rows show revision {watermark.revision} of another cluster")
         if not is_foreign and state.revision <= watermark.revision:
             return watermark.revision
         _rewrite(cursor, state, watermark, is_lost=is_foreign)
         _note_gap(cursor, state, watermark, is_lost=is_foreign)
-        _move(cursor, state.revision, state.clock_ms, author, reconciled=1)
+        _move(cursor, state.revision, state.clock_ms, writer, reconciled=1)
         return state.revision
 
 

@@ -189,12 +189,12 @@ def add_member(node_id: str, address: str) -> ClusterStatus:
     Raises InvalidError for a malformed id or address, and RejectedError if the id is a member at another
     address or the address belongs to another member. Also raises NotAvailable or OutcomeUnknown.
     """
-    _check_seat(node_id, address)
+    _check_id_and_address(node_id, address)
     node_client().add_member(node_id, address)
     return _status_where(lambda members: node_id in members)
 
 
-def _check_seat(node_id: str, address: str) -> None:
+def _check_id_and_address(node_id: str, address: str) -> None:
     """Reject a malformed id or address, which the log would otherwise keep and every member would dial."""
     if re.fullmatch(r"[A-Za-z0-9._-]+", node_id) is None or len(node_id) > NODE_ID_LENGTH_MAX:
         raise InvalidError("id", f"must be 1 to {NODE_ID_LENGTH_MAX} characters from A-Z a-z 0-9 . _ -")

@@ -122,7 +122,7 @@ class Part:
             await asyncio.sleep(POLL_S)
 
     @property
-    def last_words(self) -> str:
+    def log_tail(self) -> str:
         """The end of its log."""
         return self.log.read_text(errors="replace")[-1500:] if self.log.exists() else ""
 
@@ -143,7 +143,7 @@ class Settings:
     environment: Mapping[str, str] = field(default_factory=dict)
 
 
-class ThrowAway:
+class EphemeralSystem:
     """A throw-away system. Always call `close` after `start`, even if `start` failed."""
 
     def __init__(self, settings: Settings, network: Network) -> None:
@@ -384,7 +384,7 @@ class ThrowAway:
         while not await asyncio.to_thread(condition):
             dead = [part for part in self.parts if part.is_meant_to_run and not part.is_running]
             if time.monotonic() > ends_s:
-                told = "".join(f"\n{part.name}: {part.last_words}" for part in dead or self.parts)
+                told = "".join(f"\n{part.name}: {part.log_tail}" for part in dead or self.parts)
                 raise NotStarted(f"timed out after {timeout_s:.0f} s waiting for {what}{told}")
             await asyncio.sleep(POLL_S)
 

@@ -12,7 +12,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
-from coordination.verify.cluster import THIS_VERSION, NotStarted, Part, ThrowAway
+from coordination.verify.cluster import THIS_VERSION, EphemeralSystem, NotStarted, Part
 from coordination.verify.traffic import Api, Refused
 
 QUIET_S = (2.0, 5.0)
@@ -58,7 +58,7 @@ _WEIGHTS = {"kill-leader": 3, "pause-leader": 2, "partition": 2, "partition-one-
 
 
 @dataclass(frozen=True, slots=True)
-class Planned:
+class PlannedFault:
     """A planned fault, which lasts `length_s` after a pause of `quiet_s`. `chance` seeds its details."""
 
     kind: str
@@ -68,7 +68,7 @@ class Planned:
 
 
 @dataclass(slots=True)
-class Done:
+class FaultAttempt:
     """An attempted fault, timed on the history's clock. `skipped` is the reason if it could not run."""
 
     kind: str
@@ -78,10 +78,10 @@ class Done:
     skipped: str = ""
 
 
-def plan(seed: int, seconds: float, kinds: Sequence[str] = KINDS) -> list[Planned]:
+def plan(seed: int, seconds: float, kinds: Sequence[str] = KINDS) -> list[PlannedFault]:
     """Plan the faults of a run: every kind once, in random order, and then weighted random repeats."""
     rng = random.Random(f"{seed} faults")
-    found: list[Planned] = []
+    found: list[PlannedFault] = []
     left_s = seconds - SETTLE_S
     fresh: list[str] = []
     while kinds:
@@ -93,7 +93,9 @@ def plan(seed: int, seconds: float, kinds: Sequence[str] = KINDS) -> list[Planne
             )
             rng.shuffle(fresh)
         kind = fresh.pop()
-        planned = Planned(kind, rng.uniform(*QUIET_S), rng.uniform(*_LENGTHS_S[kind]), rng.getrandbits(32))
+        planned = PlannedFault(
+            kind, rng.uniform(*QUIET_S), rng.uniform(*_LENGTHS_S[kind]), rng.getrandbits(32)
+        )
         left_s -= planned.quiet_s + planned.length_s
         if left_s < 0:
             break
@@ -105,15 +107,15 @@ def plan(seed: int, seconds: float, kinds: Sequence[str] = KINDS) -> list[Planne
 class Faults:
     """The injector that carries out a plan of faults on a system."""
 
-    system: ThrowAway
+    system: EphemeralSystem
     api: Api
     on_done: Callable[[str], None]
     joined: int = 0
-    done: list[Done] = field(default_factory=list)
+    done: list[FaultAttempt] = field(default_factory=list)
     troubles: list[str] = field(default_factory=list)
     """Messages about the parts that did not recover after being started."""
 
-    async def run(self, planned: Sequence[Planned], ends_s: float) -> None:
+    async def run(self, planned: Sequence[PlannedFault], ends_s: float) -> None:
         """Inject and heal the faults one at a time, skipping any that would not finish by `ends_s`."""
         for fault in planned:
             await self._watch(min(fault.quiet_s, ends_s - time.monotonic()))
@@ -122,7 +124,7 @@ class Faults:
             await self._carry_out(fault)
         if self.system.version != THIS_VERSION:  # a requested upgrade runs even if the plan had none
             await self._watch((ends_s - time.monotonic()) / 2)
-            await self._carry_out(Planned("rolling", quiet_s=0.0, length_s=0.0, chance=0))
+            await self._carry_out(PlannedFault("rolling", quiet_s=0.0, length_s=0.0, chance=0))
             await self._watch(SETTLE_S)
 
     async def _watch(self, seconds: float) -> None:
@@ -133,11 +135,11 @@ class Faults:
                 part.start()
             await asyncio.sleep(0.1)
 
-    async def _carry_out(self, fault: Planned) -> None:
+    async def _carry_out(self, fault: PlannedFault) -> None:
         rng = random.Random(fault.chance)
-        done = Done(fault.kind, begin_ns=time.monotonic_ns())
+        done = FaultAttempt(fault.kind, begin_ns=time.monotonic_ns())
         self.done.append(done)
-        act: Callable[[Done, random.Random, float], Awaitable[None]] = {
+        act: Callable[[FaultAttempt, random.Random, float], Awaitable[None]] = {
             "kill": self._kill,
             "kill-leader": self._kill,
             "pause": self._pause,
@@ -163,7 +165,7 @@ class Faults:
 
     # ---- choosing
 
-    async def _victim(self, done: Done, rng: random.Random) -> Part:
+    async def _victim(self, done: FaultAttempt, rng: random.Random) -> Part:
         nodes = self.system.nodes
         number = None
         if done.kind.endswith("-leader"):
@@ -174,7 +176,7 @@ class Faults:
 
     # ---- the faults
 
-    async def _kill(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _kill(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         node = await self._victim(done, rng)
         done.detail = f"kill -9 {node.name}, {length_s:.1f} s down"
         done.begin_ns = time.monotonic_ns()
@@ -182,7 +184,7 @@ class Faults:
         await asyncio.sleep(length_s)
         node.start()
 
-    async def _pause(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _pause(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         node = await self._victim(done, rng)
         done.detail = f"SIGSTOP {node.name} for {length_s:.1f} s"
         done.begin_ns = time.monotonic_ns()
@@ -192,7 +194,7 @@ class Faults:
         finally:
             node.send(signal.SIGCONT)
 
-    async def _partition(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _partition(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         """Cut a minority off from the rest, in both directions or in only one."""
         count = len(self.system.nodes)
         numbers = list(range(count))
@@ -222,7 +224,7 @@ class Faults:
         finally:
             await self.system.network.heal()
 
-    async def _restart_all(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _restart_all(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         done.detail = f"kill -9 of every node, {length_s:.1f} s down"
         for node in self.system.nodes:
             node.is_meant_to_run = False
@@ -233,7 +235,7 @@ class Faults:
         for node in rng.sample(self.system.nodes, len(self.system.nodes)):
             node.start()
 
-    async def _transfer(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _transfer(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         leader = await asyncio.to_thread(self.system.leader)
         others = [node.name for number, node in enumerate(self.system.nodes) if number != leader]
         target = rng.choice(others)
@@ -246,24 +248,24 @@ class Faults:
         except Refused:
             done.detail += ": no response"
 
-    async def _postgres(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _postgres(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         number = rng.choice([signal.SIGINT, signal.SIGQUIT, signal.SIGKILL])
         done.detail = f"PostgreSQL ended with {number.name} and started again"
         await self.system.restart_server("postgres", number)
 
-    async def _redis(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _redis(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         number = rng.choice([signal.SIGTERM, signal.SIGKILL])
         done.detail = f"Redis ended with {number.name} and started again"
         await self.system.restart_server("redis", number)
 
-    async def _web(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _web(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         web = rng.choice(self.system.web)
         done.detail = f"kill -9 {web.name}, {length_s:.1f} s down"
         await web.end(signal.SIGKILL)
         await asyncio.sleep(length_s)
         web.start()
 
-    async def _rolling(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _rolling(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         """Restart each node and web process cleanly in turn, upgrading first if that was requested."""
         done.detail = "rolling restart of nodes and web, one after the other"
         if self.system.version != THIS_VERSION:
@@ -275,7 +277,7 @@ class Faults:
             is_back = self.system.web_answers if part in self.system.web else self.system.is_ready
             await self.system.until(is_back, READY_TIMEOUT_S, f"{part.name} after its restart")
 
-    async def _disk_full(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _disk_full(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         """Fill the last node's disk for a while. The node is allowed to exit, and is then restarted."""
         if self.system.small_disk is None:
             done.skipped = "cannot mount a small file system here (needs root and namespaces)"
@@ -293,7 +295,7 @@ class Faults:
             node.start()
         node.is_meant_to_run = True
 
-    async def _membership(self, done: Done, rng: random.Random, length_s: float) -> None:
+    async def _membership(self, done: FaultAttempt, rng: random.Random, length_s: float) -> None:
         """Add a node, keep it for a while, and remove it."""
         number = self.system.settings.nodes
         network = self.system.network
@@ -343,7 +345,7 @@ def _detail(body: object) -> str:
 
 
 def recoveries(
-    done: Sequence[Done], successes_ns: Sequence[tuple[int, int]]
+    done: Sequence[FaultAttempt], successes_ns: Sequence[tuple[int, int]]
 ) -> list[tuple[float | None, float | None]]:
     """Return (recovery, longest gap) in seconds for each fault, or (None, None) if it never recovered.
 

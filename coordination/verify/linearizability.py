@@ -30,7 +30,7 @@ class Access(NamedTuple):
     operation: Operation
 
 
-class Judgement(NamedTuple):
+class CheckResult(NamedTuple):
     """The result for one register; `is_linearizable` is None if the search gave up after `steps` steps."""
 
     is_linearizable: bool | None
@@ -68,13 +68,13 @@ def _frozen(value: Any) -> Any:
     return repr(value) if isinstance(value, list | dict) else value
 
 
-def judge(operations: Sequence[Operation], *, initial: Any = None, steps_max: int = STEPS_MAX) -> Judgement:
+def judge(operations: Sequence[Operation], *, initial: Any = None, steps_max: int = STEPS_MAX) -> CheckResult:
     """Check one register's history. If it is not linearizable, `witness` is a small subset that shows it."""
     found = accesses(operations)
     verdict, steps = search(found, initial, steps_max)
     if verdict is not False:
-        return Judgement(verdict, steps)
-    return Judgement(False, steps, tuple(access.operation for access in shrink(found, initial)))
+        return CheckResult(verdict, steps)
+    return CheckResult(False, steps, tuple(access.operation for access in shrink(found, initial)))
 
 
 def search(found: Sequence[Access], initial: Any, steps_max: int) -> tuple[bool | None, int]:

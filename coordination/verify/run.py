@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from coordination.verify import chains, promises, traffic, verdict
-from coordination.verify.cluster import THIS_VERSION, Build, NotStarted, Settings, ThrowAway, Version
+from coordination.verify.cluster import THIS_VERSION, Build, EphemeralSystem, NotStarted, Settings, Version
 from coordination.verify.faults import KINDS, Faults, plan, recoveries
 from coordination.verify.history import OPS, HistoryDamaged, Operation, Seen, read
 from coordination.verify.network import Namespaces, Proxies
@@ -96,16 +96,16 @@ async def throw_away(options: Options, say: Say) -> Verdict:
     return found
 
 
-def _system(settings: Settings, *, in_namespaces: bool) -> ThrowAway:
+def _system(settings: Settings, *, in_namespaces: bool) -> EphemeralSystem:
     if in_namespaces:
-        return ThrowAway(settings, Namespaces())
+        return EphemeralSystem(settings, Namespaces())
     network = Proxies()
-    system = ThrowAway(settings, network)
+    system = EphemeralSystem(settings, network)
     network.pids = system.pids
     return system
 
 
-async def _observe(options: Options, run: str, system: ThrowAway, say: Say) -> Verdict:
+async def _observe(options: Options, run: str, system: EphemeralSystem, say: Say) -> Verdict:
     recorder = Recorder(system.folder / "history.jsonl")
     try:
         async with Api(system.urls, system.key) as api:
@@ -201,7 +201,7 @@ async def _as_coroutine(work: Awaitable[None]) -> None:
     await work
 
 
-async def _settle(system: ThrowAway) -> list[str]:
+async def _settle(system: EphemeralSystem) -> list[str]:
     """Undo all faults and wait for a complete cluster with one leader; return what failed to recover."""
     await system.network.heal()
     system.note_deaths()
@@ -257,7 +257,7 @@ async def _final(
     return record, troubles
 
 
-async def _converged(system: ThrowAway, load: Traffic) -> Result:
+async def _converged(system: EphemeralSystem, load: Traffic) -> Result:
     """Check that all nodes reach the same revision and clock with byte-identical state."""
     check, promise = "convergence", "after healing all nodes come to the same state, byte for byte"
     await _leave(load)
@@ -280,7 +280,7 @@ async def _converged(system: ThrowAway, load: Traffic) -> Result:
     return Result(check, promise, looked_at, (Finding(check, "", detail),))
 
 
-def _digests(system: ThrowAway, digests: dict[int, str]) -> str:
+def _digests(system: EphemeralSystem, digests: dict[int, str]) -> str:
     return ", ".join(f"{system.member_name(number)} {digest[:12]}" for number, digest in digests.items())
 
 

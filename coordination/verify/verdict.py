@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.verify.faults import Done
+from coordination.verify.faults import FaultAttempt
 from coordination.verify.history import OPS, Operation
 from coordination.verify.promises import Finding, Result
 
@@ -84,7 +84,7 @@ def enough_traffic(operations: Sequence[Operation], seconds: float, ops: Sequenc
 
 
 def faults_of(
-    done: Sequence[Done], recoveries: Sequence[tuple[float | None, float | None]], begin_ns: int
+    done: Sequence[FaultAttempt], recoveries: Sequence[tuple[float | None, float | None]], begin_ns: int
 ) -> list[Fault]:
     """Return the faults with their recovery times, and with times relative to `begin_ns`."""
     return [
@@ -101,7 +101,7 @@ def faults_of(
     ]
 
 
-def untried(kinds: Sequence[str], done: Sequence[Done]) -> list[str]:
+def untried(kinds: Sequence[str], done: Sequence[FaultAttempt]) -> list[str]:
     """Return a note listing the requested faults that never ran, since a short run can hold without them."""
     tried = {one.kind for one in done if not one.skipped}
     left = [kind for kind in kinds if kind not in tried]

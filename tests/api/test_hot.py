@@ -26,7 +26,7 @@ from urllib3.exceptions import ReadTimeoutError
 from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskClaim, TaskEnqueue, TaskSpec
-from coordination.projection.writer import take_turn
+from coordination.projection.writer import lock_watermark
 from gaia_site import hot, throttling
 from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
@@ -129,10 +129,10 @@ def test_a_claim_of_somebody_who_hung_up_while_the_rows_were_behind_takes_no_tas
     key, accepts = name("key") if way == "with a key" else None, "application/json, text/event-stream"
 
     with transaction.atomic(), connection.cursor() as cursor, ThreadPoolExecutor(4) as pool:
-        take_turn(cursor)
+        lock_watermark(cursor)
         node = site.cluster.client()
         node.submit([TaskEnqueue(task_id=f"{bulk}{n}", spec=TaskSpec(task_type=bulk)) for n in range(4000)])
-        # Two of these pass at once, then one a second: its turn comes before the brake would refuse it.
+        # Two of these pass at once, then one a second: its turn comes before the throttle would refuse it.
         ahead = [
             pool.submit(node.submit, [TaskClaim(**one, max_tasks=100, task_types=(bulk,))] * 10)
             for one in busy

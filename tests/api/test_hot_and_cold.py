@@ -11,7 +11,7 @@ import pytest
 from django.db import connection, transaction
 
 from coordination.models import ClaudeSession, DistributedTask, Lesson
-from coordination.projection.writer import take_turn
+from coordination.projection.writer import lock_watermark
 from coordination.services.sessions import METADATA_BYTES_MAX
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site.hot import SHORT_BYTES
@@ -89,7 +89,7 @@ def targeted_life(site, post, own):
     wish = {"task_type": own, "target_session": own}
     post("tasks", **wish, idempotency_key=own)
     with transaction.atomic(), connection.cursor() as cursor:
-        take_turn(cursor)  # so the session has no row yet
+        lock_watermark(cursor)  # so the session has no row yet
         session = site.session(own)
         first = beside(lambda: post("tasks", **wish, idempotency_key=own))
         assert not wait([first], timeout=0.2).done

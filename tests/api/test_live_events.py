@@ -105,9 +105,9 @@ async def test_no_page_of_events_is_read_before_the_client_has_taken_the_last(si
     async def endless(cursor):
         asked.append(cursor)
         await asyncio.sleep(0)
-        return events.News(cursor, [], has_more=True)
+        return events.EventBatch(cursor, [], has_more=True)
 
-    monkeypatch.setattr("coordination.consumers.news_after", endless)
+    monkeypatch.setattr("coordination.consumers.batch_after", endless)
     headers = [(b"host", b"localhost"), (b"authorization", f"Bearer {site.secrets['agent']}".encode())]
     socket = WebsocketCommunicator(application, "/ws/coordination/?after=0", headers=headers)
     socket.scope["has_room"] = reader = SlowReader()
@@ -382,10 +382,10 @@ def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_curso
         return [row for row in rows if row.raft_index in later[:5]], len(later) > 5
 
     async def listen(begin):
-        news, told = events.News(begin, [], has_more=True), []
-        while news.has_more:
-            news = await events.news_after(news.cursor)
-            told += map(json.loads, news.to(app_key(), consumers.EVENT))
+        batch, told = events.EventBatch(begin, [], has_more=True), []
+        while batch.has_more:
+            batch = await events.batch_after(batch.cursor)
+            told += map(json.loads, batch.to(app_key(), consumers.EVENT))
         reached = [begin, *(one["cursor"] for one in told)]
         assert reached == sorted(reached)
         assert [one["event"]["sequence"] for one in told] == [
@@ -393,7 +393,7 @@ def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_curso
         ]
 
     async def all_of_them():
-        await asyncio.gather(*map(events.news_after, beginnings))
+        await asyncio.gather(*map(events.batch_after, beginnings))
         assert len(asked) <= len(set(indexes)) // 5 + 1
         await asyncio.gather(*map(listen, beginnings))
 
@@ -404,15 +404,15 @@ def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_curso
 def test_listeners_with_the_same_rights_share_their_messages_and_no_others():
     row = CoordinationEvent(raft_index=1, sequence=0, data={"lease_token": 7})
     with patch.object(events, "events_after", return_value=([row], False)):
-        news = events._read_news(0)
+        batch = events._read_batch(0)
     admin = SimpleNamespace(scopes={"admin"})
 
-    whole, first, second = (news.to(one, consumers.EVENT) for one in (admin, app_key(), app_key()))
+    whole, first, second = (batch.to(one, consumers.EVENT) for one in (admin, app_key(), app_key()))
 
     assert first is second
     assert b"lease_token" in whole[0]
     assert b"lease_token" not in first[0]
-    assert news.to(admin, events.SERVER_SENT)[0].startswith(b"id: 1\n")
+    assert batch.to(admin, events.SERVER_SENT)[0].startswith(b"id: 1\n")
 
 
 async def test_sockets_that_come_together_are_greeted_from_few_readings(site):

@@ -12,9 +12,9 @@ from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient
 from coordination.log.protocol import HELD_BACK
 from coordination.machine import commands as c
 from coordination.machine.outcomes import Accepted, ClaimAnswer, Grant
-from coordination.node import brake
-from coordination.node.brake import BEHIND_EVENTS, TRICKLE_RATE, Brake
-from coordination.projection.writer import take_turn
+from coordination.node import throttle
+from coordination.node.throttle import BEHIND_EVENTS, TRICKLE_RATE, Throttle
+from coordination.projection.writer import lock_watermark
 
 GRANT = Grant(task_id="t", task_type="work", attempt=1, claim_token=1, expires_ms=1, ttl_ms=1)
 
@@ -31,7 +31,7 @@ class Log:
         self.failure = None
         self.answers = asyncio.Event()
         self.answers.set()
-        self.brake = Brake(self.submit, lambda: self.unwritten)
+        self.throttle = Throttle(self.submit, lambda: self.unwritten)
 
     async def submit(self, commands):
         self.proposed += commands
@@ -42,7 +42,7 @@ class Log:
 
     async def asked(self, *commands) -> list[asyncio.Task]:
         """Each by a caller of its own, who has got as far as is possible without waiting."""
-        callers = [asyncio.create_task(self.brake.submit([command])) for command in commands]
+        callers = [asyncio.create_task(self.throttle.submit([command])) for command in commands]
         await asyncio.sleep(0)
         return callers
 
@@ -50,7 +50,7 @@ class Log:
 @pytest.fixture
 def log(monkeypatch) -> Log:
     """Whose rows are behind; one claim may trickle through, and the next in a day."""
-    monkeypatch.setattr(brake, "TRICKLE_RATE", 0.001)
+    monkeypatch.setattr(throttle, "TRICKLE_RATE", 0.001)
     return Log()
 
 
@@ -107,11 +107,11 @@ async def test_a_small_claim_or_a_push_waits_behind_no_batch(log, command):
 @pytest.mark.parametrize(("leaving", "staying"), [("bc", ""), ("b", "c"), ("c", "b")])
 async def test_of_claims_that_waited_together_those_not_withdrawn_are_proposed(log, leaving, staying):
     await log.asked(claim("a"))
-    post = asyncio.create_task(log.brake.submit([claim("b"), claim("c")]))
+    post = asyncio.create_task(log.throttle.submit([claim("b"), claim("c")]))
     await asyncio.sleep(0)
 
-    assert not log.brake.withdraw(b"a")
-    assert all(log.brake.withdraw(name.encode()) for name in leaving)
+    assert not log.throttle.withdraw(b"a")
+    assert all(log.throttle.withdraw(name.encode()) for name in leaving)
     log.unwritten = 0
 
     assert [outcome is HELD_BACK for outcome in await post] == [name in leaving for name in "bc"]
@@ -119,8 +119,8 @@ async def test_of_claims_that_waited_together_those_not_withdrawn_are_proposed(l
 
 
 async def test_a_claim_is_refused_before_web_would_give_up_on_the_node(log, monkeypatch):
-    assert brake.WAIT_MAX_S < ATTEMPT_TIMEOUT_S
-    monkeypatch.setattr(brake, "WAIT_MAX_S", 0.01)
+    assert throttle.WAIT_MAX_S < ATTEMPT_TIMEOUT_S
+    monkeypatch.setattr(throttle, "WAIT_MAX_S", 0.01)
 
     _, *late = await asyncio.gather(*await log.asked(*map(claim, "abc")))
 
@@ -155,7 +155,7 @@ async def test_the_largest_post_keeps_the_next_waiting_for_a_second_at_most():
 
     async with asyncio.timeout(30):
         for _ in range(3):
-            await log.brake.submit([claim(max_tasks=log.grants)])
+            await log.throttle.submit([claim(max_tasks=log.grants)])
 
 
 async def test_a_claim_that_has_waited_too_long_in_web_is_refused_and_not_sent(monkeypatch):
@@ -211,7 +211,7 @@ def test_while_the_rows_stand_still_claims_trickle_and_a_lock_overtakes_them(liv
         return overtaken, answers
 
     with transaction.atomic(), connection.cursor() as cursor:
-        take_turn(cursor)
+        lock_watermark(cursor)
         client.submit(
             [c.TaskEnqueue(task_id=f"{kind}{n}", spec=c.TaskSpec(task_type=kind)) for n in range(tasks)]
         )

@@ -19,7 +19,7 @@ from coordination import services
 from coordination.admin.cluster import sentence_of
 from coordination.errors import NotAvailable
 from coordination.log.client import node_client
-from coordination.log.disk import DiskFull, Folder
+from coordination.log.disk import DataDirectory, DiskFull
 from coordination.log.journal import Journal
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.machine import Machine
@@ -186,7 +186,7 @@ def test_a_restore_that_finds_no_room_says_so_and_leaves_nothing_in_the_way_of_t
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
 
     with monkeypatch.context() as full:
-        full.setattr(Folder, "create", Mock(side_effect=DiskFull("no room")))
+        full.setattr(DataDirectory, "create", Mock(side_effect=DiskFull("no room")))
         with pytest.raises(CommandError, match="no room"):
             said("restore", str(tmp_path / "backup"))
 
@@ -223,7 +223,7 @@ def test_a_folder_that_is_not_there_is_not_an_empty_journal(tmp_path):
 
 def journal_in(folder, *, changed_vote):
     """Three votes, each synced by itself; one has a byte changed."""
-    disk = Folder(folder)
+    disk = DataDirectory(folder)
     journal = Journal(disk)
     journal.reset(2, 1)
     for term in (1, 2, 3):

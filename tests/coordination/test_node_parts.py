@@ -34,16 +34,16 @@ from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
 from coordination.log.contract import (
-    Belief,
     Committed,
     MemberSettings,
     MemberStatus,
     MemberView,
     NotApplied,
     Peer,
+    SoftState,
     Unknown,
 )
-from coordination.log.disk import Folder
+from coordination.log.disk import DataDirectory
 from coordination.log.journal import Journal, JournalDamaged, read_batches
 from coordination.log.raft import Member
 from coordination.machine import codec
@@ -77,8 +77,8 @@ from coordination.node.duties import (
     TICK_COUNTED_MS_MAX,
     BeginDuty,
     FeedDuty,
-    ForgetDuty,
     ProjectDuty,
+    RetentionDuty,
     ScheduleDuty,
     StampDuty,
     TickDuty,
@@ -407,8 +407,8 @@ async def test_a_place_that_cannot_be_given_up_for_a_caller_who_has_gone_is_no_e
 # Duties
 
 
-def status(*, role: str = "leader", term: int = 1) -> Belief:
-    return Belief("n1", role, term, "c1")
+def status(*, role: str = "leader", term: int = 1) -> SoftState:
+    return SoftState("n1", role, term, "c1")
 
 
 class Log:
@@ -928,7 +928,7 @@ def test_the_scheduler_sleeps_beside_a_fleet_that_pulls_until_a_session_takes_pu
     assert not duty.step()
 
     log.submit([TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x"))])
-    assert not duty._bell.is_set()
+    assert not duty._wakeup.is_set()
 
     log.submit([taker])
     assert duty.step()
@@ -983,17 +983,17 @@ def test_the_leader_alone_deletes_what_is_no_longer_kept():
     ended_before(days=91)
     replica = Log().replica
 
-    ForgetDuty(replica, lambda: status(role="follower"), timedelta(days=90)).step()
+    RetentionDuty(replica, lambda: status(role="follower"), timedelta(days=90)).step()
     assert DistributedTask.objects.exists()
 
-    ForgetDuty(replica, status, timedelta(days=90)).step()
+    RetentionDuty(replica, status, timedelta(days=90)).step()
     assert not DistributedTask.objects.exists()
 
 
 @pytest.mark.django_db
 def test_deleting_goes_on_soon_where_there_was_something_and_rests_where_not():
     ended_before(days=91)
-    duty = ForgetDuty(Log().replica, status, timedelta(days=90))
+    duty = RetentionDuty(Log().replica, status, timedelta(days=90))
 
     duty.step()
     after_some = duty.pause_s
@@ -1008,7 +1008,7 @@ def test_a_node_whose_clock_is_a_year_ahead_deletes_nothing(monkeypatch):
     next_year = timezone.now() + timedelta(days=365)
     monkeypatch.setattr(timezone, "now", lambda: next_year)
 
-    ForgetDuty(Log().replica, status, timedelta(days=90)).step()
+    RetentionDuty(Log().replica, status, timedelta(days=90)).step()
 
     assert DistributedTask.objects.exists()
 
@@ -1016,7 +1016,7 @@ def test_a_node_whose_clock_is_a_year_ahead_deletes_nothing(monkeypatch):
 @pytest.mark.django_db
 def test_nothing_is_deleted_when_the_clock_of_the_database_leaps(monkeypatch):
     ended_before(days=1)
-    duty = ForgetDuty(Log().replica, status, timedelta(days=90))
+    duty = RetentionDuty(Log().replica, status, timedelta(days=90))
     duty.step()
     monkeypatch.setattr("coordination.node.duties.database_now", lambda: timezone.now() + timedelta(days=365))
 
@@ -1032,7 +1032,7 @@ def test_a_session_that_the_machine_knows_stays_in_the_rows():
     for session_name in ("known", "forgotten"):
         rows.session(session_name=session_name, status="offline", last_heartbeat=long_ago)
 
-    ForgetDuty(log.replica, status, timedelta(days=90)).step()
+    RetentionDuty(log.replica, status, timedelta(days=90)).step()
 
     assert [session.session_name for session in ClaudeSession.objects.all()] == ["known"]
 
@@ -1586,7 +1586,7 @@ def test_time_goes_on_in_a_cluster_restored_after_many_elections(tmp_path):
 
 
 def _journal(folder: Path, segment_bytes: int = 400) -> list[Path]:
-    disk = Folder(folder)
+    disk = DataDirectory(folder)
     journal = Journal(disk, segment_bytes)
     for index in range(1, 40):
         journal.add(b"\0" + encode_batch(Batch(stamp_ms=1, commands=[register(f"s{index}")])), index, 1)
@@ -1643,7 +1643,7 @@ def test_a_look_finds_what_a_start_refuses(tmp_path):
     for folder in ("misplaced", "begun later"):
         wrong = [line.kind for line in inspected(tmp_path / folder) if line.note]
         assert wrong == ["damaged"]
-        disk = Folder(tmp_path / folder)
+        disk = DataDirectory(tmp_path / folder)
         with pytest.raises(JournalDamaged):
             Journal(disk)
         disk.close()

@@ -5,18 +5,18 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordination.node.duties import PROJECT_AT_ONCE_EVENTS, PROJECT_PERIOD_S, Pace
+from coordination.node.duties import PROJECT_AT_ONCE_EVENTS, PROJECT_PERIOD_S, ProjectionPacer
 
 
 def test_a_few_events_are_written_at_once():
-    pace = Pace()
+    pace = ProjectionPacer()
     pace.note(1, 100.0)
 
     assert pace.rest_s(100.0) == 0.0
 
 
 def test_many_events_gather_for_one_period():
-    pace = Pace()
+    pace = ProjectionPacer()
     pace.note(50 * PROJECT_AT_ONCE_EVENTS, 100.0)
 
     assert pace.rest_s(100.0) == PROJECT_PERIOD_S
@@ -24,7 +24,7 @@ def test_many_events_gather_for_one_period():
 
 
 def test_after_a_quiet_time_events_are_written_at_once_again():
-    pace = Pace()
+    pace = ProjectionPacer()
     pace.note(50 * PROJECT_AT_ONCE_EVENTS, 100.0)
 
     pace.note(1, 1_000.0)
@@ -33,7 +33,7 @@ def test_after_a_quiet_time_events_are_written_at_once_again():
 
 
 def test_seconds_after_a_long_load_single_events_are_projected_at_once_again():
-    pace = Pace()
+    pace = ProjectionPacer()
     for second in range(600):
         pace.note(5_000, second)
     assert pace.rest_s(599) > 0
@@ -45,7 +45,7 @@ def test_seconds_after_a_long_load_single_events_are_projected_at_once_again():
 
 @given(st.lists(st.tuples(st.integers(0, 10_000), st.floats(0.0, 5.0)), max_size=30), st.floats(0.0, 5.0))
 def test_it_never_rests_longer_than_one_period(steps, later_s):
-    pace, now_s = Pace(), 100.0
+    pace, now_s = ProjectionPacer(), 100.0
     for events, passed_s in steps:
         now_s += passed_s
         pace.note(events, now_s)

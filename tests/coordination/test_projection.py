@@ -49,14 +49,23 @@ from coordination.models import (
     TaskAttempt,
     TaskResult,
 )
-from coordination.projection import Author, Behind, Gap, changes, project, read_watermark, reconcile, writer
+from coordination.projection import (
+    Behind,
+    Gap,
+    WriterIdentity,
+    changes,
+    project,
+    read_watermark,
+    reconcile,
+    writer,
+)
 from tests.cluster import without_shared_node
 from tests.coordination.histories import BASE_MS, LESSONS, NAMES, TASKS, History
 
 pytestmark = pytest.mark.django_db
 
-US = Author(node_id="n1", cluster_id="c1", term=1)
-OTHERS = Author(node_id="n1", cluster_id="c2", term=1)
+US = WriterIdentity(node_id="n1", cluster_id="c1", term=1)
+OTHERS = WriterIdentity(node_id="n1", cluster_id="c2", term=1)
 
 
 @pytest.fixture(autouse=True)
@@ -590,7 +599,7 @@ def test_two_projectors_take_turns_and_write_everything_once():
     def run(node_id: str) -> None:
         try:
             for part in parts:
-                project(part, Author(node_id=node_id, cluster_id="c1", term=1))
+                project(part, WriterIdentity(node_id=node_id, cluster_id="c1", term=1))
         except BaseException as failure:  # noqa: BLE001  handed to the test
             failures.append(failure)
         finally:
@@ -617,7 +626,7 @@ def test_a_leader_that_hangs_within_its_turn_does_not_keep_the_watermark(monkeyp
         with monkeypatch.context() as patch:
             patch.setattr(writer, "HANGS_AFTER", "2s")
             hanging.submit(turn.__enter__).result()
-            hanging.submit(lambda: writer.take_turn(connection.cursor())).result()
+            hanging.submit(lambda: writer.lock_watermark(connection.cursor())).result()
         try:
             assert project(history.events, US) == history.state.revision
         finally:

@@ -12,7 +12,7 @@ from tests.broker import queues_left_by
 async def test_a_broker_that_is_away_costs_no_memory_however_often_it_is_tried(monkeypatch):
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0)
 
-    assert await queues_left_by(anext(push.given_up()), push, monkeypatch) == 0
+    assert await queues_left_by(anext(push.cancellations()), push, monkeypatch) == 0
 
 
 @pytest.mark.parametrize("turns", range(4))

@@ -7,7 +7,7 @@ import pytest
 
 from coordination import services
 from coordination.errors import NotAvailable, RejectedError
-from coordination.log.contract import LEADER, Belief
+from coordination.log.contract import LEADER, SoftState
 from coordination.machine.commands import PolicySet, TaskCancel, TaskDelete
 from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, ProjectionState
@@ -39,7 +39,7 @@ def history(monkeypatch) -> History:
 
 
 def feed(history: History) -> None:
-    FeedDuty(lambda: Belief("n1", LEADER, 1, "c1"), lambda commands: history.wish(*commands)).step()
+    FeedDuty(lambda: SoftState("n1", LEADER, 1, "c1"), lambda commands: history.wish(*commands)).step()
 
 
 def test_a_task_that_is_sent_again_after_it_was_finished_and_forgotten_is_not_queued(history):

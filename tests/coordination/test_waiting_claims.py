@@ -26,9 +26,9 @@ from coordination.machine.commands import (
 )
 from coordination.machine.kinds import RejectionCode, Tier
 from coordination.machine.policy import Policy
-from coordination.node import brake, waiters
+from coordination.node import throttle, waiters
 from coordination.node.replica import Replica
-from coordination.node.runner import _Ear
+from coordination.node.runner import _LongPollListener
 
 
 class Node:
@@ -38,9 +38,11 @@ class Node:
         loop = asyncio.get_running_loop()
         self.replica = Replica(Policy())
         self.unwritten = 0
-        before_log = brake.Brake(self._propose, lambda: self.unwritten)
+        before_log = throttle.Throttle(self._propose, lambda: self.unwritten)
         self.claims = waiters.WaitingClaims(before_log, self.replica, loop)
-        self.replica.listen(_Ear(loop, self.claims, waiters.WaitingLocks(before_log, self.replica, loop)))
+        self.replica.listen(
+            _LongPollListener(loop, self.claims, waiters.WaitingLocks(before_log, self.replica, loop))
+        )
         self.asked: list[str] = []
         self.entries = 0
         self.is_cut_off = False
@@ -120,10 +122,10 @@ async def test_the_work_of_others_puts_no_idle_agents_claim_into_the_log(node):
 async def test_who_leaves_or_runs_out_of_time_at_the_brake_leaves_the_task_to_others(
     node, monkeypatch, hangs_up
 ):
-    monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
+    monkeypatch.setattr(throttle._WaitQueue, "may_trickle", lambda _: False)
     leaving = asyncio.create_task(node.claims.claim(node.claim_of("a"), 300))
     staying = await node.wait(node.claim_of("b"))
-    node.unwritten = brake.BEHIND_EVENTS
+    node.unwritten = throttle.BEHIND_EVENTS
     node.apply(task("t1"), task("t2"))
     await settled()
 
@@ -195,10 +197,10 @@ async def test_a_repetition_gets_its_grant_however_little_time_it_has(node):
 
 
 async def test_long_polls_wait_at_the_brake_for_as_long_as_they_said(node, monkeypatch):
-    monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
-    monkeypatch.setattr(brake, "WAIT_MAX_S", 0.0)
+    monkeypatch.setattr(throttle._WaitQueue, "may_trickle", lambda _: False)
+    monkeypatch.setattr(throttle, "WAIT_MAX_S", 0.0)
     earlier = await node.wait(node.claim_of("a"))
-    node.unwritten = brake.BEHIND_EVENTS
+    node.unwritten = throttle.BEHIND_EVENTS
     node.apply(task("t1"), task("t2"))
     later = await node.wait(node.claim_of("b"))
 
@@ -351,8 +353,8 @@ async def test_a_claim_that_fails_after_its_caller_has_gone_is_no_error(node, mo
     asyncio.get_running_loop().set_exception_handler(lambda _, about: errors.append(about["message"]))
     await node.wait(node.claim_of("gone"))
     staying = await node.wait(node.claim_of("b"))
-    monkeypatch.setattr(brake._Line, "may_trickle", lambda _: False)
-    node.unwritten = brake.BEHIND_EVENTS
+    monkeypatch.setattr(throttle._WaitQueue, "may_trickle", lambda _: False)
+    node.unwritten = throttle.BEHIND_EVENTS
     node.apply(task("t1"), task("t2"))
     await settled()
 

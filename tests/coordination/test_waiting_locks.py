@@ -10,7 +10,7 @@ from coordination.machine.commands import Batch, LockAcquire, LockRelease, Polic
 from coordination.machine.policy import Policy
 from coordination.node import waiters
 from coordination.node.replica import Replica
-from coordination.node.runner import _Ear
+from coordination.node.runner import _LongPollListener
 from tests.coordination.test_waiting_claims import settled
 
 RELEASE = LockRelease(lock_key="k", force=True, reason="its holder is done")
@@ -27,7 +27,9 @@ class Node:
         loop = asyncio.get_running_loop()
         self.replica = Replica(Policy())
         self.locks = waiters.WaitingLocks(self, self.replica, loop)
-        self.replica.listen(_Ear(loop, waiters.WaitingClaims(self, self.replica, loop), self.locks))
+        self.replica.listen(
+            _LongPollListener(loop, waiters.WaitingClaims(self, self.replica, loop), self.locks)
+        )
         self.is_cut_off = False
         self.running: list[asyncio.Task] = []
         apply(self.replica, LockAcquire(lock_key="k", owner_id="holder", ttl_ms=60_000))

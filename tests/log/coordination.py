@@ -155,7 +155,7 @@ class Coordinated(World):
         states = {
             name: self.members[name].machine.machine.snapshot()
             for name in self.names
-            if self.seated().find(name)
+            if self.membership().find(name)
         }
         if len(set(states.values())) != 1:
             raise Violation(f"the states of {sorted(states)} are not the same bytes")

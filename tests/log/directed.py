@@ -45,7 +45,7 @@ def elect(world: World, wanted: str, settle: float = 0.5, silent: tuple[str, ...
 def campaign(world: World, name: str) -> None:
     """Make `name` start an election that the others do not refuse even though their leader is alive."""
     replica = world.members[name].live
-    replica._transferring = replica.stands_by_transfer = True
+    replica._transferring = replica.campaigns_by_transfer = True
     replica._campaign()
 
 
@@ -579,7 +579,7 @@ def joined(world: World, *names: str) -> None:
     for name in names:
         world.join(name, told_of=["n1"])
         change(world, "add", name)
-        world.until(lambda name=name: name in world.seated().voters)
+        world.until(lambda name=name: name in world.membership().voters)
         world.until(lambda name=name: world.is_whole(name))
 
 
@@ -590,7 +590,7 @@ def member_added_during_partition(world: World) -> None:
     world.cut("n3", "n1", "n2")
     world.join("n4", told_of=["n2"])
     change(world, "add", "n4")
-    world.until(lambda: "n4" in world.seated().voters)
+    world.until(lambda: "n4" in world.membership().voters)
     propose(world, "n1", 10)
     world.until(lambda: len(world.acked) == 10)
     world.kill("n1")

@@ -5,7 +5,7 @@ partitions, pauses, wiped directories, snapshots and leadership transfers.
 """
 
 from coordination.log.journal import JournalDamaged, read_batches
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 from tests.log.world import Violation, World
 
 CHANGES = ("add", "add", "remove", "remove_leader", "add_wiped", "old_configuration")
@@ -157,7 +157,7 @@ def may_wipe(world: World, name: str) -> bool:
     leader = world.leader()
     if leader is None:
         return False
-    replica, voters = world.members[leader].live, world.seated().voters
+    replica, voters = world.members[leader].live, world.membership().voters
     gone = {voter for voter in voters if not world.is_whole(voter)} | ({name} & voters)
     is_held_back = any(world.held_by(other).place > replica.members.place for other in world.names)
     is_settled = replica.members.index <= replica.raftCommitIndex and not is_held_back
@@ -168,9 +168,9 @@ def change(world: World, kind: str) -> None:
     rng, leader = world.rng, world.leader()
     if leader is None or not is_calm(world):
         return
-    seated = world.seated()
-    outside = [name for name in world.members if seated.find(name) is None]
-    if kind in ("add", "add_wiped") and outside and len(seated.seats) < 6:
+    membership = world.membership()
+    outside = [name for name in world.members if membership.find(name) is None]
+    if kind in ("add", "add_wiped") and outside and len(membership.configs) < 6:
         name = rng.choice(outside)
         if kind == "add_wiped" and name in world.names:
             world.wipe(name)
@@ -180,9 +180,9 @@ def change(world: World, kind: str) -> None:
             lambda: world.join(name, told_of=[other for other in told_of if other != name]),
         )
         world.change("add", name)
-    elif kind == "remove" and len(seated.voters) > 2:
-        world.change("remove", rng.choice([seat.id for seat in seated.seats]))
-    elif kind == "remove_leader" and len(seated.voters) > 2:
+    elif kind == "remove" and len(membership.voters) > 2:
+        world.change("remove", rng.choice([member.id for member in membership.configs]))
+    elif kind == "remove_leader" and len(membership.voters) > 2:
         world.change("remove", leader)
     elif kind == "old_configuration":
         # The member restarts with a peer list of either the founders or everyone who was ever a member.
@@ -204,6 +204,6 @@ def kill(world: World, name: str) -> None:
 def transfer(world: World, target: str) -> None:
     leader = world.leader()
     if leader is not None and leader != target:
-        waiting = Waiting(lambda outcome: None, world.now + 4.0, is_read=True)
+        waiting = PendingRequest(lambda outcome: None, world.now + 4.0, is_read=True)
         world.waiting.append(waiting)
         world.members[leader].live.transfer(target, waiting)

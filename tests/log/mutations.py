@@ -14,7 +14,7 @@ from coordination.log.journal import CHECKED, OVERHEAD_BYTES, PREFIX, Journal, R
 from coordination.log.members import Members
 from coordination.log.outbox import Outbox
 from coordination.log.replica import Replica
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 from coordination.machine.rules import locks, tasks
 from coordination.machine.state import State
 from tests.log.world import SimFile
@@ -198,19 +198,19 @@ def count_the_wiped(patch: pytest.MonkeyPatch) -> None:
 
 def trust_older_copy(patch: pytest.MonkeyPatch) -> None:
     """Ignore the leader's evidence that this directory has lost acknowledged entries."""
-    patch.setattr(Replica, "_keep_word", lambda *_: None)
+    patch.setattr(Replica, "_rejoin_if_entries_lost", lambda *_: None)
 
 
 def admit_at_once(patch: pytest.MonkeyPatch) -> None:
     """Make a wiped member act as a founder although its peers already have a history."""
-    find = Replica._find_standing
+    find = Replica._bootstrap_or_join
 
     def found(self: Replica) -> None:
         find(self)
         if self.identity.standing == identity.JOINING:
             self._become(identity.MEMBER, self.identity.cluster_id)
 
-    patch.setattr(Replica, "_find_standing", found)
+    patch.setattr(Replica, "_bootstrap_or_join", found)
 
 
 def admit_a_majority(patch: pytest.MonkeyPatch) -> None:
@@ -218,10 +218,12 @@ def admit_a_majority(patch: pytest.MonkeyPatch) -> None:
     is_confirmed = Replica._is_confirmed
 
     def confirmed(self: Replica, joining: Node) -> bool:
-        joiners = self._reign.joiners
+        joiners = self._leader_state.joiners
         asked = max(joiner.asked_round for joiner in joiners.values())
         rest = self._others - joiners.keys()
-        return is_confirmed(self, joining) or all(self._reign.acked_round.get(o, 0) >= asked for o in rest)
+        return is_confirmed(self, joining) or all(
+            self._leader_state.acked_round.get(o, 0) >= asked for o in rest
+        )
 
     patch.setattr(Replica, "_is_confirmed", confirmed)
 
@@ -230,11 +232,11 @@ def confirm_for_one(patch: pytest.MonkeyPatch) -> None:
     """Accept confirmations from after this joiner arrived, instead of after the last joiner arrived."""
 
     def confirmed(self: Replica, joining: Node) -> bool:
-        joiners = self._reign.joiners
+        joiners = self._leader_state.joiners
         rest = self._others - joiners.keys()
         is_minority = 2 * len(joiners.keys() & self._others) <= len(self._voters) + 1
         return is_minority and all(
-            self._reign.acked_round.get(o, 0) >= joiners[joining].asked_round for o in rest
+            self._leader_state.acked_round.get(o, 0) >= joiners[joining].asked_round for o in rest
         )
 
     patch.setattr(Replica, "_is_confirmed", confirmed)
@@ -301,7 +303,7 @@ def count_uncounted(patch: pytest.MonkeyPatch) -> None:
 
 def count_learners(patch: pytest.MonkeyPatch) -> None:
     """Let learners vote and count towards majorities."""
-    patch.setattr(Members, "voters", property(lambda self: frozenset(seat.id for seat in self.seats)))
+    patch.setattr(Members, "voters", property(lambda self: frozenset(member.id for member in self.configs)))
     count_the_wiped(patch)
 
 
@@ -340,7 +342,7 @@ def forget_members_in_snapshots(patch: pytest.MonkeyPatch) -> None:
 
 def keep_cut_members(patch: pytest.MonkeyPatch) -> None:
     """Keep a membership in effect after its entry was truncated from the journal."""
-    patch.setattr(Replica, "_unnote_members", lambda self, index: None)
+    patch.setattr(Replica, "_truncate_memberships", lambda self, index: None)
 
 
 def hear_strangers(patch: pytest.MonkeyPatch) -> None:
@@ -356,11 +358,11 @@ def later_by_index(patch: pytest.MonkeyPatch) -> None:
 def remove_oneself(patch: pytest.MonkeyPatch) -> None:
     """Make a leader remove itself without transferring leadership, while still counting itself."""
 
-    def leave(self: Replica, waiting: Waiting) -> None:
+    def leave(self: Replica, waiting: PendingRequest) -> None:
         held = self.members.without(self.journal.last_index + 1, self.identity.node_id)
         self._propose_members(held, waiting)
 
-    patch.setattr(Replica, "_hand_over_and_leave", leave)
+    patch.setattr(Replica, "_transfer_and_leave", leave)
 
 
 def accept_stale_token(patch: pytest.MonkeyPatch) -> None:

@@ -7,7 +7,7 @@ import pytest
 
 from coordination.log import identity, wire
 from tests.log.test_counting import entry
-from tests.log.test_refusals import FOUNDERS, Seated, greeting
+from tests.log.test_refusals import FOUNDERS, ReplicaHarness, greeting
 from tests.log.test_turn import LAST, Elected, Following, Leading
 
 CLUSTER = "ab" * 16
@@ -19,24 +19,24 @@ CLUSTER = "ab" * 16
     ids=["they have just founded it", "they have forgotten too"],
 )
 def test_among_peers_without_history_it_takes_their_cluster(theirs: str, ours: str) -> None:
-    seated = Seated(are_silent=True)
+    harness = ReplicaHarness(are_silent=True)
 
     for peer in ("n2", "n3"):
-        seated.hear(peer, 0, greeting(CLUSTER, peer, theirs, history=False))
+        harness.hear(peer, 0, greeting(CLUSTER, peer, theirs, history=False))
 
-    assert (seated.replica.identity.standing, seated.replica.identity.cluster_id) == (ours, CLUSTER)
+    assert (harness.replica.identity.standing, harness.replica.identity.cluster_id) == (ours, CLUSTER)
 
 
 def test_a_vote_is_a_history(monkeypatch) -> None:
     """A wiped peer would else take itself for a founder, and vote a second time in that term."""
     monkeypatch.setattr(core, "monotonicTime", lambda: 1000.0)
-    seated = Seated()
-    seated.hear("n2", 1, wire.RequestVote(1, 1, 0, transfer=False))
+    harness = ReplicaHarness()
+    harness.hear("n2", 1, wire.RequestVote(1, 1, 0, transfer=False))
 
-    seated.replica.link_up("n3")
-    seated.replica.step()
+    harness.replica.link_up("n3")
+    harness.replica.step()
 
-    assert [told.history for _, told in seated.wire.sent if type(told) is wire.Greeting] == [True]
+    assert [told.history for _, told in harness.wire.sent if type(told) is wire.Greeting] == [True]
 
 
 def is_admitted(leader: Elected, instance: str = "wiped", **other: int) -> bool:

@@ -15,7 +15,7 @@ from tests.polling import eventually
 SECRET = "a secret that all members share"
 
 
-class Seats:
+class LocalCluster:
     """Members in this process, each with a directory and a port of its own; stopped at the end of the test."""
 
     def __init__(self, folder: Path) -> None:
@@ -66,149 +66,151 @@ class Seats:
 
 
 @pytest.fixture
-def seats(tmp_path) -> Iterator[Seats]:
-    seats = Seats(tmp_path)
-    yield seats
-    seats.close()
+def cluster(tmp_path) -> Iterator[LocalCluster]:
+    cluster = LocalCluster(tmp_path)
+    yield cluster
+    cluster.close()
 
 
-def stays(seats: Seats, name: str, role: str, steps: int = 40) -> None:
+def stays(cluster: LocalCluster, name: str, role: str, steps: int = 40) -> None:
     """For several election time-outs this member's role is this one."""
     seen = []
-    eventually(lambda: seen.append(seats.role(name)) or len(seen) > steps, "some looks", 10.0, pause_s=0.005)
+    eventually(
+        lambda: seen.append(cluster.role(name)) or len(seen) > steps, "some looks", 10.0, pause_s=0.005
+    )
     assert set(seen) == {role}
 
 
-def test_all_founders_must_be_there_at_the_very_first_start(seats) -> None:
-    seats.start("a", "abc")
-    seats.start("b", "abc")
-    stays(seats, "a", "joining")
+def test_all_founders_must_be_there_at_the_very_first_start(cluster) -> None:
+    cluster.start("a", "abc")
+    cluster.start("b", "abc")
+    stays(cluster, "a", "joining")
 
-    seats.start("c", "abc")
+    cluster.start("c", "abc")
 
-    assert isinstance(outcome_of(lambda answer: seats.leader().propose(b"first", answer)), Committed)
+    assert isinstance(outcome_of(lambda answer: cluster.leader().propose(b"first", answer)), Committed)
 
 
-def test_after_the_first_start_a_majority_is_enough(seats) -> None:
+def test_after_the_first_start_a_majority_is_enough(cluster) -> None:
     for name in "abc":
-        seats.start(name, "abc")
-    seats.leader()
-    seats.close()
+        cluster.start(name, "abc")
+    cluster.leader()
+    cluster.close()
 
-    seats.start("a", "abc")
-    seats.start("c", "abc")
+    cluster.start("a", "abc")
+    cluster.start("c", "abc")
 
-    assert seats.leader().status().cluster_id
-
-
-def test_founders_that_mean_different_clusters_found_none(seats) -> None:
-    seats.start("a", "ab")
-    seats.start("b", "abc")
-    seats.start("c", "abc")
-
-    stays(seats, "a", "joining")
-    assert {seats.role(name) for name in "bc"} == {"joining"}
+    assert cluster.leader().status().cluster_id
 
 
-def test_two_clusters_that_began_apart_never_merge(seats) -> None:
-    seats.start("a", "a")
-    seats.start("b", "b")
-    first, second = seats.running["a"], seats.running["b"]
-    eventually(lambda: seats.role("a") == seats.role("b") == "leader", "two clusters")
+def test_founders_that_mean_different_clusters_found_none(cluster) -> None:
+    cluster.start("a", "ab")
+    cluster.start("b", "abc")
+    cluster.start("c", "abc")
+
+    stays(cluster, "a", "joining")
+    assert {cluster.role(name) for name in "bc"} == {"joining"}
+
+
+def test_two_clusters_that_began_apart_never_merge(cluster) -> None:
+    cluster.start("a", "a")
+    cluster.start("b", "b")
+    first, second = cluster.running["a"], cluster.running["b"]
+    eventually(lambda: cluster.role("a") == cluster.role("b") == "leader", "two clusters")
     ids = first.status().cluster_id, second.status().cluster_id
 
-    outcome_of(lambda answer: first.add_member("b", seats.address("b"), answer))
+    outcome_of(lambda answer: first.add_member("b", cluster.address("b"), answer))
     eventually(lambda: first.status().counters.get("refused_wrong_cluster", 0) > 0, "a refusal")
 
     assert (first.status().cluster_id, second.status().cluster_id) == ids
     assert ids[0] != ids[1]
-    assert seats.role("b") == "leader"
+    assert cluster.role("b") == "leader"
     assert [view.role for view in first.status().members if view.id == "b"] == ["learner"]
 
 
-def test_without_leave_to_found_an_empty_directory_waits_to_be_added(seats) -> None:
-    seats.start("d", "d", may_found=False)
-    stays(seats, "d", "joining")
-    seats.start("a", "a")
-    seats.leader()
+def test_without_leave_to_found_an_empty_directory_waits_to_be_added(cluster) -> None:
+    cluster.start("d", "d", may_found=False)
+    stays(cluster, "d", "joining")
+    cluster.start("a", "a")
+    cluster.leader()
 
-    outcome_of(lambda answer: seats.running["a"].add_member("d", seats.address("d"), answer))
+    outcome_of(lambda answer: cluster.running["a"].add_member("d", cluster.address("d"), answer))
 
-    eventually(lambda: seats.role("d") == "follower", "it votes")
-    assert seats.running["d"].status().cluster_id == seats.running["a"].status().cluster_id
+    eventually(lambda: cluster.role("d") == "follower", "it votes")
+    assert cluster.running["d"].status().cluster_id == cluster.running["a"].status().cluster_id
 
 
-def test_a_cluster_grows_from_one_to_three_and_shrinks_to_one(seats) -> None:
-    seats.start("a", "a")
-    seats.leader()
+def test_a_cluster_grows_from_one_to_three_and_shrinks_to_one(cluster) -> None:
+    cluster.start("a", "a")
+    cluster.leader()
     for name in "bc":
-        seats.start(name, "a", may_found=False)
-        outcome_of(lambda answer, name=name: seats.leader().add_member(name, seats.address(name), answer))
-        eventually(lambda name=name: seats.role(name) == "follower", "it votes", 30.0)
-    assert outcome_of(lambda answer: seats.leader().propose(b"three", answer)) == Committed(1)
+        cluster.start(name, "a", may_found=False)
+        outcome_of(lambda answer, name=name: cluster.leader().add_member(name, cluster.address(name), answer))
+        eventually(lambda name=name: cluster.role(name) == "follower", "it votes", 30.0)
+    assert outcome_of(lambda answer: cluster.leader().propose(b"three", answer)) == Committed(1)
 
     for name in "bc":
-        eventually(lambda name=name: isinstance(_removed(seats, name), Committed), "it goes", 30.0)
+        eventually(lambda name=name: isinstance(_removed(cluster, name), Committed), "it goes", 30.0)
 
-    assert outcome_of(lambda answer: seats.running["a"].propose(b"one", answer)) == Committed(2)
-
-
-def _removed(seats: Seats, name: str) -> object:
-    return outcome_of(lambda answer: seats.leader().remove_member(name, answer))
+    assert outcome_of(lambda answer: cluster.running["a"].propose(b"one", answer)) == Committed(2)
 
 
-def test_the_last_voter_stays(seats) -> None:
-    seats.start("a", "a")
+def _removed(cluster: LocalCluster, name: str) -> object:
+    return outcome_of(lambda answer: cluster.leader().remove_member(name, answer))
 
-    outcome = outcome_of(lambda answer: seats.leader().remove_member("a", answer))
+
+def test_the_last_voter_stays(cluster) -> None:
+    cluster.start("a", "a")
+
+    outcome = outcome_of(lambda answer: cluster.leader().remove_member("a", answer))
 
     assert outcome == NotApplied("a is the only voting member", "conflict")
 
 
-def test_a_member_that_moves_is_found_at_its_new_address(seats) -> None:
+def test_a_member_that_moves_is_found_at_its_new_address(cluster) -> None:
     for name in "abc":
-        seats.start(name, "abc")
-    seats.leader()
-    seats.stop("c")
-    seats.move("c")
+        cluster.start(name, "abc")
+    cluster.leader()
+    cluster.stop("c")
+    cluster.move("c")
 
-    seats.start("c", "ab")  # the greatest id: the others dial it, at an address where nobody is
+    cluster.start("c", "ab")  # the greatest id: the others dial it, at an address where nobody is
 
-    eventually(lambda: seats.role("c") == "follower", "it is back", 30.0)
-    shown = {view.id: view.address for view in seats.leader().status().members}
+    eventually(lambda: cluster.role("c") == "follower", "it is back", 30.0)
+    shown = {view.id: view.address for view in cluster.leader().status().members}
     eventually(
-        lambda: {v.id: v.address for v in seats.leader().status().members}["c"] == seats.address("c"),
+        lambda: {v.id: v.address for v in cluster.leader().status().members}["c"] == cluster.address("c"),
         "its address",
     )
     assert set(shown) == {"a", "b", "c"}
 
 
-def test_members_that_have_all_moved_find_one_another_by_their_list(seats) -> None:
+def test_members_that_have_all_moved_find_one_another_by_their_list(cluster) -> None:
     for name in "abc":
-        seats.start(name, "abc")
-    cluster_id = seats.leader().status().cluster_id
-    seats.close()
+        cluster.start(name, "abc")
+    cluster_id = cluster.leader().status().cluster_id
+    cluster.close()
     for name in "abc":
-        seats.move(name)
+        cluster.move(name)
 
     for name in "abc":
-        seats.start(name, "abc")
+        cluster.start(name, "abc")
 
-    assert seats.leader().status().cluster_id == cluster_id
+    assert cluster.leader().status().cluster_id == cluster_id
 
 
-def test_members_added_at_a_wrong_address_find_one_another_after_a_restart(seats) -> None:
-    seats.start("a", "a")
+def test_members_added_at_a_wrong_address_find_one_another_after_a_restart(cluster) -> None:
+    cluster.start("a", "a")
     for name, wrong in (("b", "127.0.0.1:1"), ("c", "127.0.0.1:2")):
-        seats.start(name, "a", may_found=False)
-        outcome_of(lambda answer, wrong=wrong, name=name: seats.leader().add_member(name, wrong, answer))
-        eventually(lambda name=name: seats.role(name) == "follower", "it votes", 30.0)
-    seats.close()
+        cluster.start(name, "a", may_found=False)
+        outcome_of(lambda answer, wrong=wrong, name=name: cluster.leader().add_member(name, wrong, answer))
+        eventually(lambda name=name: cluster.role(name) == "follower", "it votes", 30.0)
+    cluster.close()
 
-    seats.start("b", "b")
-    seats.start("c", "c")
+    cluster.start("b", "b")
+    cluster.start("c", "c")
 
-    assert seats.leader().status().cluster_id
+    assert cluster.leader().status().cluster_id
 
 
 def test_a_single_node_without_sockets_takes_nobody_in(tmp_path) -> None:
@@ -222,19 +224,19 @@ def test_a_single_node_without_sockets_takes_nobody_in(tmp_path) -> None:
         member.stop()
 
 
-def test_a_clusters_directory_does_not_start_alone(seats, tmp_path) -> None:
+def test_a_clusters_directory_does_not_start_alone(cluster, tmp_path) -> None:
     for name in "abc":
-        seats.start(name, "abc")
-    seats.leader()
-    eventually(lambda: seats.running["a"].status().commit_index > 2, "the members are written down")
-    seats.stop("a")
+        cluster.start(name, "abc")
+    cluster.leader()
+    eventually(lambda: cluster.running["a"].status().commit_index > 2, "the members are written down")
+    cluster.stop("a")
 
     with pytest.raises(WrongIdentity, match="belongs to a cluster of 3"):
         Member(MemberSettings("a", tmp_path / "a"), Items()).start()
 
 
-def test_silence_is_noticed_within_an_election_time_out(seats) -> None:
-    member = seats.start("a", "a")
+def test_silence_is_noticed_within_an_election_time_out(cluster) -> None:
+    member = cluster.start("a", "a")
 
     assert member._links._silence_s <= max(MIN_SILENCE_S, 0.6)
     assert member._links._ping_s < member._links._silence_s / 2

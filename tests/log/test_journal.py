@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from coordination.log.disk import DirectoryInUse, DiskFailed, DiskFull, Folder
+from coordination.log.disk import DataDirectory, DirectoryInUse, DiskFailed, DiskFull
 from coordination.log.journal import Journal, JournalDamaged, read_batches
 from tests.log.world import PowerLost, SimDisk, SimFile
 
@@ -395,17 +395,17 @@ def _tail_equal(found: State, expected: State) -> bool:
 
 
 def test_a_second_process_cannot_open_the_directory(tmp_path) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
 
     with pytest.raises(DirectoryInUse, match="in use by another process"):
-        Folder(tmp_path)
+        DataDirectory(tmp_path)
 
     folder.close()
-    Folder(tmp_path).close()
+    DataDirectory(tmp_path).close()
 
 
 def test_a_journal_on_a_real_disk_survives_reopening_and_rolling(tmp_path) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     journal = Journal(folder, segment_bytes=2000)
     for index in range(1, 200):
         journal.add(b"\0entry %d" % index, index, 1)
@@ -415,7 +415,7 @@ def test_a_journal_on_a_real_disk_survives_reopening_and_rolling(tmp_path) -> No
     journal.close()
     folder.close()
 
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     reopened = Journal(folder, segment_bytes=2000)
 
     assert _tail_equal(state(reopened), expected)
@@ -425,7 +425,7 @@ def test_a_journal_on_a_real_disk_survives_reopening_and_rolling(tmp_path) -> No
 
 
 def test_a_full_disk_is_named_and_takes_nothing_with_it(tmp_path, monkeypatch) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     journal = Journal(folder)
     journal.add(b"\0kept", 1, 1)
     journal.sync()
@@ -441,13 +441,13 @@ def test_a_full_disk_is_named_and_takes_nothing_with_it(tmp_path, monkeypatch) -
     journal.close()
     folder.close()
 
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     assert Journal(folder)[:] == [(b"\0kept", 1, 1)]
     folder.close()
 
 
 def test_a_failed_sync_is_never_retried(tmp_path, monkeypatch) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     journal = Journal(folder)
     journal.add(b"\0entry", 1, 1)
 

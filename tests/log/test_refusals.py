@@ -14,7 +14,7 @@ from coordination.log import identity, members, snapshot, wire
 from coordination.log.contract import JOINING, MemberSettings, NotApplied, Outcome, Peer
 from coordination.log.journal import JournalDamaged
 from coordination.log.replica import Replica
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 from tests.log.directed import begin, elect, propose
 from tests.log.machines import Items
 from tests.log.world import PowerLost, SimDisk, World
@@ -60,7 +60,7 @@ def greeting(
     return wire.Greeting(cluster_id, instance, standing, history, address, of)
 
 
-class Seated:
+class ReplicaHarness:
     """A member, of three unless said, whose peers the test plays; it founds a cluster unless they are silent."""
 
     def __init__(self, *, are_silent: bool = False, others: tuple[str, ...] = ("n2", "n3")) -> None:
@@ -94,33 +94,33 @@ class Seated:
 
 
 @pytest.fixture
-def seated() -> Seated:
-    return Seated()
+def harness() -> ReplicaHarness:
+    return ReplicaHarness()
 
 
-def test_three_without_history_found_a_cluster_under_one_id(seated) -> None:
+def test_three_without_history_found_a_cluster_under_one_id(harness) -> None:
     expected = identity.bootstrap_cluster_id(
-        ["instance of n2", "instance of n3", seated.replica.identity.instance]
+        ["instance of n2", "instance of n3", harness.replica.identity.instance]
     )
 
-    assert seated.replica.identity.standing == identity.MEMBER
-    assert seated.replica.identity.cluster_id == expected
+    assert harness.replica.identity.standing == identity.MEMBER
+    assert harness.replica.identity.cluster_id == expected
 
 
-def test_a_peer_of_another_cluster_is_dropped_and_counted(seated) -> None:
-    seated.hear("n2", 9, greeting("ff" * 16, "other", identity.MEMBER, history=True))
+def test_a_peer_of_another_cluster_is_dropped_and_counted(harness) -> None:
+    harness.hear("n2", 9, greeting("ff" * 16, "other", identity.MEMBER, history=True))
 
-    assert seated.wire.dropped == ["n2"]
-    assert seated.replica.counters["refused_wrong_cluster"] == 1
+    assert harness.wire.dropped == ["n2"]
+    assert harness.replica.counters["refused_wrong_cluster"] == 1
 
 
-def test_bytes_that_are_no_message_drop_the_peer(seated) -> None:
-    before = seated.facts()
+def test_bytes_that_are_no_message_drop_the_peer(harness) -> None:
+    before = harness.facts()
 
-    seated.replica.frame("n2", b"\x80\x04no message")
+    harness.replica.frame("n2", b"\x80\x04no message")
 
-    assert seated.wire.dropped == ["n2"]
-    assert seated.facts() == before
+    assert harness.wire.dropped == ["n2"]
+    assert harness.facts() == before
 
 
 @settings(max_examples=200)
@@ -142,36 +142,36 @@ def test_any_bytes_are_a_message_or_malformed(data: bytes) -> None:
         wire.SnapshotChunk(1, 9, 1, 10, 0, 1, b"0123456789"),
     ],
 )
-def test_nothing_is_heard_before_the_greeting(seated, message) -> None:
-    seated.replica.link_down("n2")
-    before = seated.facts()
+def test_nothing_is_heard_before_the_greeting(harness, message) -> None:
+    harness.replica.link_down("n2")
+    before = harness.facts()
 
-    answers = seated.hear("n2", 1, message)
+    answers = harness.hear("n2", 1, message)
 
     assert answers == []
-    assert seated.facts() == before
+    assert harness.facts() == before
 
 
-def test_a_deposed_leader_is_told_the_newer_term(seated) -> None:
-    seated.fill(5)
-    seated.hear("n3", 7, wire.AppendEntries(7, 5, 5, 1, 1, []))
-    before = seated.facts()
+def test_a_deposed_leader_is_told_the_newer_term(harness) -> None:
+    harness.fill(5)
+    harness.hear("n3", 7, wire.AppendEntries(7, 5, 5, 1, 1, []))
+    before = harness.facts()
 
-    (answer,) = seated.hear("n2", 1, wire.AppendEntries(1, 9, 5, 1, 2, [(b"\0old", 6, 1)]))
+    (answer,) = harness.hear("n2", 1, wire.AppendEntries(1, 9, 5, 1, 2, [(b"\0old", 6, 1)]))
 
     assert isinstance(answer, wire.AppendAnswer)
     assert not answer.success
-    assert seated.facts() == before
+    assert harness.facts() == before
 
 
-def test_entries_that_are_here_are_neither_cut_nor_written_again(seated) -> None:
-    seated.fill(8)
-    before = seated.facts()
+def test_entries_that_are_here_are_neither_cut_nor_written_again(harness) -> None:
+    harness.fill(8)
+    before = harness.facts()
 
-    (answer,) = seated.hear("n2", 1, wire.AppendEntries(1, 8, 3, 1, 2, [(b"\0%d" % 4, 4, 1)]))
+    (answer,) = harness.hear("n2", 1, wire.AppendEntries(1, 8, 3, 1, 2, [(b"\0%d" % 4, 4, 1)]))
 
     assert (answer.success, answer.next_index) == (True, 9)  # all that is committed is known to be equal
-    assert seated.facts() == before
+    assert harness.facts() == before
 
 
 @pytest.mark.parametrize(
@@ -183,26 +183,26 @@ def test_entries_that_are_here_are_neither_cut_nor_written_again(seated) -> None
     ],
     ids=["in the place of one", "behind another", "a snapshot"],
 )
-def test_a_member_stops_where_its_leader_lacks_what_is_committed(seated, message) -> None:
+def test_a_member_stops_where_its_leader_lacks_what_is_committed(harness, message) -> None:
     """It would go on with a state that no other member has, and might lead with it."""
-    seated.fill(8)
-    before = seated.facts()
+    harness.fill(8)
+    before = harness.facts()
 
     with pytest.raises(JournalDamaged, match="acknowledged commands are lost"):
-        seated.hear("n3", 2, message)
+        harness.hear("n3", 2, message)
 
-    assert seated.facts() == before
+    assert harness.facts() == before
 
 
-def test_a_member_stops_where_its_leaders_log_ends_within_its_snapshot(seated) -> None:
+def test_a_member_stops_where_its_leaders_log_ends_within_its_snapshot(harness) -> None:
     """It would answer for entries that it does not store, until the leader's log has grown to its own."""
-    seated.fill(8)
-    seated.replica.forceLogCompaction()
-    seated.replica.step()
-    seated.hear("n3", 2, wire.AppendEntries(2, 1, 3, 1, 1, [(b"\0four", 4, 1)]))
+    harness.fill(8)
+    harness.replica.forceLogCompaction()
+    harness.replica.step()
+    harness.hear("n3", 2, wire.AppendEntries(2, 1, 3, 1, 1, [(b"\0four", 4, 1)]))
 
     with pytest.raises(JournalDamaged, match="acknowledged commands are lost"):
-        seated.hear("n3", 2, wire.AppendEntries(2, 1, 4, 1, 1, [(b"\0other", 5, 2)]))
+        harness.hear("n3", 2, wire.AppendEntries(2, 1, 4, 1, 1, [(b"\0other", 5, 2)]))
 
 
 @pytest.mark.parametrize(
@@ -216,21 +216,23 @@ def test_a_member_stops_where_its_leaders_log_ends_within_its_snapshot(seated) -
     ],
     ids=["all is here", "an entry is not", "the term is not", "a new leader", "a deposed leader"],
 )
-def test_a_directory_that_lacks_what_it_acknowledged_joins_anew(seated, term, acknowledged, standing) -> None:
-    seated.fill(8)
-    seated.hear("n3", 3, wire.AppendEntries(3, 8, 8, 1, 1, []))
-    before = seated.replica.identity
+def test_a_directory_that_lacks_what_it_acknowledged_joins_anew(
+    harness, term, acknowledged, standing
+) -> None:
+    harness.fill(8)
+    harness.hear("n3", 3, wire.AppendEntries(3, 8, 8, 1, 1, []))
+    before = harness.replica.identity
     told = wire.Greeting(before.cluster_id, "instance", identity.MEMBER, True, "", FOUNDERS, acknowledged)
 
-    seated.hear("n2", term, told)
+    harness.hear("n2", term, told)
 
-    stored = identity.load(seated.disk, "n1")
+    stored = identity.load(harness.disk, "n1")
     assert (stored.standing, stored.instance == before.instance) == (standing, standing == identity.MEMBER)
 
 
 def test_a_copy_from_before_its_promotion_does_not_take_the_seat() -> None:
     """The membership names it, for it is the same instance; but it has nothing of what that has acknowledged since."""
-    copy = Seated(are_silent=True)
+    copy = ReplicaHarness(are_silent=True)
     copy.hear("n3", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
     promoted = FOUNDERS.with_promoted(5, "n1", copy.replica.identity.instance, "n1")
 
@@ -248,40 +250,40 @@ def test_a_greeting_may_have_fewer_fields_or_more() -> None:
         assert wire.decode(msgspec.msgpack.encode([term, other])).message == plain
 
 
-def test_refusals_give_one_constant_hint(seated) -> None:
-    seated.fill(4)
+def test_refusals_give_one_constant_hint(harness) -> None:
+    harness.fill(4)
 
     hints = {
-        seated.hear("n2", 1, wire.AppendEntries(1, 4, previous, 1, 2, []))[0].next_index
+        harness.hear("n2", 1, wire.AppendEntries(1, 4, previous, 1, 2, []))[0].next_index
         for previous in (9, 20, 7)
     }
 
     assert hints == {5}
 
 
-def test_a_chunk_of_an_older_snapshot_changes_nothing(seated) -> None:
-    seated.fill(8)
-    before = seated.facts()
+def test_a_chunk_of_an_older_snapshot_changes_nothing(harness) -> None:
+    harness.fill(8)
+    before = harness.facts()
 
-    (answer,) = seated.hear("n2", 1, wire.SnapshotChunk(1, 6, 1, 4, 0, 2, b"data"))
+    (answer,) = harness.hear("n2", 1, wire.SnapshotChunk(1, 6, 1, 4, 0, 2, b"data"))
 
     assert (answer.success, answer.next_index) == (True, 9)
-    assert seated.facts() == before
+    assert harness.facts() == before
 
 
-def test_a_directory_that_has_lost_its_membership_does_not_start(seated) -> None:
+def test_a_directory_that_has_lost_its_membership_does_not_start(harness) -> None:
     """It would go by its list: one that names nobody else makes it the leader of a cluster of one."""
-    seated.fill(8)
-    seated.replica.forceLogCompaction()
-    seated.replica.step()
-    seated.disk.remove(members.FILE_NAME)
+    harness.fill(8)
+    harness.replica.forceLogCompaction()
+    harness.replica.step()
+    harness.disk.remove(members.FILE_NAME)
 
     with pytest.raises(JournalDamaged, match=r"membership\.json is missing.*start with an empty one"):
-        Replica(seated.settings, seated.disk, Wire(), Items(), lambda *_: None)
+        Replica(harness.settings, harness.disk, Wire(), Items(), lambda *_: None)
 
 
 def test_a_snapshot_from_before_the_first_membership_keeps_nobody_from_starting() -> None:
-    joiner = Seated(are_silent=True)
+    joiner = ReplicaHarness(are_silent=True)
     joiner.hear("n2", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
     joiner.fill(8)
     joiner.replica.forceLogCompaction()
@@ -292,75 +294,75 @@ def test_a_snapshot_from_before_the_first_membership_keeps_nobody_from_starting(
     assert again.snapshot_index == 8
 
 
-def test_a_damaged_snapshot_is_neither_installed_nor_acknowledged(seated) -> None:
-    seated.fill(4)
-    before = seated.facts()
+def test_a_damaged_snapshot_is_neither_installed_nor_acknowledged(harness) -> None:
+    harness.fill(4)
+    before = harness.facts()
 
-    answers = seated.hear("n2", 1, wire.SnapshotChunk(1, 60, 1, 4, 0, 2, b"junk"))
+    answers = harness.hear("n2", 1, wire.SnapshotChunk(1, 60, 1, 4, 0, 2, b"junk"))
 
     assert answers == []
-    assert seated.facts() == before
-    assert seated.replica.counters["refused_snapshots"] == 1
+    assert harness.facts() == before
+    assert harness.replica.counters["refused_snapshots"] == 1
 
 
-def test_a_snapshot_is_never_on_the_disk_without_the_term_of_its_sender(seated, monkeypatch) -> None:
+def test_a_snapshot_is_never_on_the_disk_without_the_term_of_its_sender(harness, monkeypatch) -> None:
     """With an older term the member would follow a deposed leader, and stop because that lacks what is committed."""
-    seated.fill(4)
+    harness.fill(4)
     state = snapshot.Snapshot(60, 5, Items().snapshot())
-    data = snapshot.encode(state, bytes.fromhex(seated.replica.identity.cluster_id))
-    monkeypatch.setattr(seated.replica.journal, "reset", Mock(side_effect=PowerLost))
+    data = snapshot.encode(state, bytes.fromhex(harness.replica.identity.cluster_id))
+    monkeypatch.setattr(harness.replica.journal, "reset", Mock(side_effect=PowerLost))
 
     with pytest.raises(PowerLost):
-        seated.hear("n3", 7, wire.SnapshotChunk(7, 60, 5, len(data), 0, 1, data, members.encode(FOUNDERS)))
+        harness.hear("n3", 7, wire.SnapshotChunk(7, 60, 5, len(data), 0, 1, data, members.encode(FOUNDERS)))
 
-    again = Replica(seated.settings, seated.disk, Wire(), Items(), lambda *_: None)
+    again = Replica(harness.settings, harness.disk, Wire(), Items(), lambda *_: None)
     assert (again.snapshot_index, again.raftCurrentTerm) == (60, 7)
 
 
-def test_a_forwarded_payload_over_the_limit_is_refused(seated) -> None:
-    said = seated.hear("n2", 0, wire.Forward(3, bytes(5 * 1024 * 1024)))
+def test_a_forwarded_payload_over_the_limit_is_refused(harness) -> None:
+    said = harness.hear("n2", 0, wire.Forward(3, bytes(5 * 1024 * 1024)))
     # On a busy machine its time to stand for election may have come as well.
     (answer,) = [message for message in said if isinstance(message, wire.ForwardAnswer)]
 
     assert (answer.request_id, answer.error) == (3, 6)
 
 
-def test_kinds_that_pysyncobj_would_unpickle_are_applied_as_nothing(seated) -> None:
+def test_kinds_that_pysyncobj_would_unpickle_are_applied_as_nothing(harness) -> None:
     bomb = b"\x03cos\nsystem\n(S'false'\ntR."
     entries = [(bomb, 2, 1), (b"\x02" + bomb[1:], 3, 1), (b"\0real", 4, 1)]
 
-    seated.hear("n2", 1, wire.AppendEntries(1, 4, 1, 0, 1, entries))
+    harness.hear("n2", 1, wire.AppendEntries(1, 4, 1, 0, 1, entries))
 
-    assert seated.machine.items == [b"real"]
-    assert seated.replica.raftLastApplied == 4
-
-
-def test_a_member_that_hears_its_leader_votes_for_nobody_else(seated) -> None:
-    seated.fill(4)
-
-    assert seated.hear("n3", 1, wire.PreVote(2, 90, 90)) == []
-    assert seated.hear("n3", 2, wire.RequestVote(2, 90, 90, transfer=False)) == []
-    assert seated.replica.raftCurrentTerm == 1
+    assert harness.machine.items == [b"real"]
+    assert harness.replica.raftLastApplied == 4
 
 
-def test_a_transfer_is_a_reason_to_vote_although_the_leader_lives(seated) -> None:
-    seated.fill(4)
+def test_a_member_that_hears_its_leader_votes_for_nobody_else(harness) -> None:
+    harness.fill(4)
 
-    answers = seated.hear("n3", 2, wire.RequestVote(2, 90, 90, transfer=True))
+    assert harness.hear("n3", 1, wire.PreVote(2, 90, 90)) == []
+    assert harness.hear("n3", 2, wire.RequestVote(2, 90, 90, transfer=False)) == []
+    assert harness.replica.raftCurrentTerm == 1
+
+
+def test_a_transfer_is_a_reason_to_vote_although_the_leader_lives(harness) -> None:
+    harness.fill(4)
+
+    answers = harness.hear("n3", 2, wire.RequestVote(2, 90, 90, transfer=True))
 
     assert answers == [wire.VoteGranted(2)]
 
 
-def test_a_lost_vote_is_granted_again_to_the_same_candidate_only(seated) -> None:
+def test_a_lost_vote_is_granted_again_to_the_same_candidate_only(harness) -> None:
     request = wire.RequestVote(2, 90, 90, transfer=True)
 
-    assert seated.hear("n3", 2, request) == [wire.VoteGranted(2)]
-    assert seated.hear("n3", 2, request) == [wire.VoteGranted(2)]
-    assert seated.hear("n2", 2, request) == []
+    assert harness.hear("n3", 2, request) == [wire.VoteGranted(2)]
+    assert harness.hear("n3", 2, request) == [wire.VoteGranted(2)]
+    assert harness.hear("n2", 2, request) == []
 
 
 def test_a_directory_that_meets_a_history_joins_and_does_not_vote() -> None:
-    member = Seated(are_silent=True)
+    member = ReplicaHarness(are_silent=True)
 
     member.hear("n2", 4, greeting("ab" * 16, "instance of n2", identity.MEMBER, history=True))
 
@@ -421,7 +423,7 @@ def test_a_member_that_never_led_has_nothing_to_hand_over() -> None:
         world.until(lambda: world.leader() is not None)
         follower = next(name for name in world.names if name != world.leader())
 
-        world.members[follower].live.hand_over(Waiting(outcomes.append, world.now + 1))
+        world.members[follower].live.transfer_to_best(PendingRequest(outcomes.append, world.now + 1))
 
         assert outcomes == [NotApplied("this member is not the leader")]
 
@@ -434,43 +436,43 @@ def no_time_passes(monkeypatch) -> None:
 
 def test_a_vote_that_is_granted_again_counts_once(no_time_passes) -> None:
     """pysyncobj counts grants, not voters: of five, two would do for a leader."""
-    seated = Seated(others=("n2", "n3", "n4", "n5"))
-    seated.replica._campaign()
-    seated.replica.step()
+    harness = ReplicaHarness(others=("n2", "n3", "n4", "n5"))
+    harness.replica._campaign()
+    harness.replica.step()
 
     for _ in range(2):
-        seated.hear("n2", 1, wire.VoteGranted(1))
-    assert seated.replica.leader_id == ""
+        harness.hear("n2", 1, wire.VoteGranted(1))
+    assert harness.replica.leader_id == ""
 
-    seated.hear("n3", 1, wire.VoteGranted(1))
-    assert seated.replica.leader_id == "n1"
+    harness.hear("n3", 1, wire.VoteGranted(1))
+    assert harness.replica.leader_id == "n1"
 
 
 def test_a_late_vote_of_an_earlier_term_lets_nobody_count_twice(no_time_passes) -> None:
-    seated = Seated(others=("n2", "n3", "n4", "n5"))
+    harness = ReplicaHarness(others=("n2", "n3", "n4", "n5"))
     for _ in range(2):
-        seated.replica._campaign()
-        seated.replica.step()
+        harness.replica._campaign()
+        harness.replica.step()
 
     for peer, term in [("n2", 2), ("n3", 1), ("n2", 2)]:
-        seated.hear(peer, term, wire.VoteGranted(term))
+        harness.hear(peer, term, wire.VoteGranted(term))
 
-    assert seated.replica.leader_id == ""
-
-
-def test_who_lacks_entries_is_not_told_that_it_could_win(no_time_passes, seated) -> None:
-    seated.fill(5)
-    seated.replica.link_down("n2")
-
-    assert wire.PreVoteGranted(2) not in seated.hear("n3", 1, wire.PreVote(2, 4, 1))
-    assert wire.PreVoteGranted(2) in seated.hear("n3", 1, wire.PreVote(2, 5, 1))
+    assert harness.replica.leader_id == ""
 
 
-def test_nobody_but_its_leader_makes_a_member_stand_at_once(no_time_passes, seated) -> None:
-    seated.fill(5)
+def test_who_lacks_entries_is_not_told_that_it_could_win(no_time_passes, harness) -> None:
+    harness.fill(5)
+    harness.replica.link_down("n2")
 
-    seated.hear("n3", 1, wire.TimeoutNow(1))
-    assert seated.replica.raftCurrentTerm == 1
+    assert wire.PreVoteGranted(2) not in harness.hear("n3", 1, wire.PreVote(2, 4, 1))
+    assert wire.PreVoteGranted(2) in harness.hear("n3", 1, wire.PreVote(2, 5, 1))
 
-    seated.hear("n2", 1, wire.TimeoutNow(1))
-    assert seated.replica.raftCurrentTerm == 2
+
+def test_nobody_but_its_leader_makes_a_member_stand_at_once(no_time_passes, harness) -> None:
+    harness.fill(5)
+
+    harness.hear("n3", 1, wire.TimeoutNow(1))
+    assert harness.replica.raftCurrentTerm == 1
+
+    harness.hear("n2", 1, wire.TimeoutNow(1))
+    assert harness.replica.raftCurrentTerm == 2

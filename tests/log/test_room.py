@@ -10,7 +10,7 @@ import pytest
 
 from coordination.log import members, wire
 from coordination.log.contract import REMOVED, Committed, MemberSettings, NotApplied, Outcome, Unknown
-from coordination.log.disk import DiskFull, Folder
+from coordination.log.disk import DataDirectory, DiskFull
 from coordination.log.journal import Journal
 from coordination.log.raft import Member
 from coordination.log.snapshot import Snapshot, encode
@@ -18,7 +18,7 @@ from tests.log.cluster import Cluster
 from tests.log.directed import begin, change, elect, propose
 from tests.log.machines import Items, outcome_of
 from tests.log.small_disk import small_disk
-from tests.log.test_refusals import FOUNDERS, Seated
+from tests.log.test_refusals import FOUNDERS, ReplicaHarness
 from tests.log.world import TICK_S, SimDisk, World
 from tests.polling import eventually
 
@@ -50,9 +50,9 @@ def test_a_leader_whose_disk_is_full_hands_over_and_follows_again_when_there_is_
 
 
 def _ask(world: World, name: str, outcomes: list[Outcome]) -> None:
-    from coordination.log.waiting import Waiting
+    from coordination.log.waiting import PendingRequest
 
-    world.members[name].live.propose(b"-1", Waiting(outcomes.append, world.now + 1))
+    world.members[name].live.propose(b"-1", PendingRequest(outcomes.append, world.now + 1))
 
 
 def test_a_member_that_is_removed_while_its_disk_is_full_is_told() -> None:
@@ -120,24 +120,24 @@ def test_a_snapshot_that_was_stored_but_found_no_room_for_its_journal_covers_not
 
 def test_a_greeting_leaves_although_the_disk_filled_up_in_the_same_turn() -> None:
     """It is said once a connection, and without it nothing else is heard."""
-    seated = Seated()
+    harness = ReplicaHarness()
     state = Items().snapshot()
-    data = encode(Snapshot(60, 1, state), bytes.fromhex(seated.replica.identity.cluster_id))
-    seated.replica.link_down("n3")
-    seated.replica.link_up("n3")
-    seated.disk.full = 1.0
+    data = encode(Snapshot(60, 1, state), bytes.fromhex(harness.replica.identity.cluster_id))
+    harness.replica.link_down("n3")
+    harness.replica.link_up("n3")
+    harness.disk.full = 1.0
 
-    seated.hear("n2", 1, wire.SnapshotChunk(1, 60, 1, len(data), 0, 1, data, members.encode(FOUNDERS)))
+    harness.hear("n2", 1, wire.SnapshotChunk(1, 60, 1, len(data), 0, 1, data, members.encode(FOUNDERS)))
 
-    assert seated.replica.full
-    assert [type(message) for peer, message in seated.wire.sent if peer == "n3"] == [wire.Greeting]
+    assert harness.replica.full
+    assert [type(message) for peer, message in harness.wire.sent if peer == "n3"] == [wire.Greeting]
 
 
 # The journal
 
 
 def test_a_batch_without_room_is_written_when_there_is_some(tmp_path, monkeypatch) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     journal = Journal(folder)
     journal.add(b"\0kept", 1, 1)
     journal.sync()
@@ -154,17 +154,17 @@ def test_a_batch_without_room_is_written_when_there_is_some(tmp_path, monkeypatc
     journal.close()
     folder.close()
 
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     assert [body for body, _, _ in Journal(folder)[:]] == [b"\0kept", b"\0waits", b"\0after"]
     folder.close()
 
 
 def test_a_segment_without_room_for_the_next_goes_on(tmp_path, monkeypatch) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     journal = Journal(folder, segment_bytes=200)
 
     with monkeypatch.context() as patch:
-        patch.setattr(Folder, "create", _no_room_to_create)
+        patch.setattr(DataDirectory, "create", _no_room_to_create)
         for index in range(1, 20):
             journal.add(b"\0entry", index, 1)
             journal.sync()
@@ -179,7 +179,7 @@ def test_a_segment_without_room_for_the_next_goes_on(tmp_path, monkeypatch) -> N
 
 
 def test_a_file_that_finds_no_room_leaves_nothing_behind(tmp_path, monkeypatch) -> None:
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr("os.pwrite", _no_room)
         with pytest.raises(DiskFull, match="is full"):

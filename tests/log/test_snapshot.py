@@ -10,11 +10,11 @@ from types import FrameType
 import pytest
 
 from coordination.log.contract import MemberSettings
-from coordination.log.disk import Folder
+from coordination.log.disk import DataDirectory
 from coordination.log.journal import JournalDamaged
 from coordination.log.replica import Replica
 from coordination.log.snapshot import (
-    Incoming,
+    IncomingSnapshot,
     Snapshot,
     SnapshotDamaged,
     Snapshots,
@@ -116,7 +116,7 @@ def test_a_damaged_one_takes_no_whole_ones_place() -> None:
 def test_a_snapshot_whose_writing_was_cut_short_is_cleared_away(tmp_path) -> None:
     (tmp_path / (file_name(30, 1) + ".new")).write_bytes(b"half of it")
 
-    folder = Folder(tmp_path)
+    folder = DataDirectory(tmp_path)
 
     assert Snapshots(folder, CLUSTER, retain=2).newest() is None
     assert folder.names() == []
@@ -197,7 +197,7 @@ def test_one_is_installed_or_sent_at_any_moment_while_another_is_taken(
     tmp_path: Path, work: str, by: str, retain: int
 ) -> None:
     def play(at: int) -> bool:
-        folder = Folder(tmp_path / str(at))
+        folder = DataDirectory(tmp_path / str(at))
         snapshots = Snapshots(folder, CLUSTER, retain)
 
         def store(index: int) -> None:
@@ -228,7 +228,7 @@ def test_copies_that_an_operator_left_beside_the_snapshots_are_neither_read_nor_
 
 
 def test_chunks_out_of_order_change_nothing() -> None:
-    incoming = Incoming()
+    incoming = IncomingSnapshot()
 
     incoming.add((7, 1), 6, 0, b"abc")
     is_whole = incoming.add((7, 1), 6, 4, b"ef")
@@ -239,7 +239,7 @@ def test_chunks_out_of_order_change_nothing() -> None:
 
 
 def test_a_chunk_beyond_the_announced_size_is_not_taken() -> None:
-    incoming = Incoming()
+    incoming = IncomingSnapshot()
 
     incoming.add((7, 1), 6, 0, b"abcdefgh")
 
@@ -248,7 +248,7 @@ def test_a_chunk_beyond_the_announced_size_is_not_taken() -> None:
 
 @pytest.mark.parametrize(("position", "total"), [((9, 1), 4), ((9, 1), 6), ((7, 1), 4)])
 def test_another_snapshot_starts_over(position: tuple[int, int], total: int) -> None:
-    incoming = Incoming()
+    incoming = IncomingSnapshot()
     incoming.add((7, 1), 6, 0, b"abc")
 
     incoming.add(position, total, 0, b"wx")

@@ -14,15 +14,15 @@ from coordination.log.contract import LEADER, Committed, Outcome
 from coordination.log.disk import DiskFull
 from coordination.log.journal import Journal
 from coordination.log.replica import Replica
-from coordination.log.replication import COMMIT_NEWS_S
-from coordination.log.waiting import Waiting
-from tests.log.test_refusals import Seated, greeting
+from coordination.log.replication import COMMIT_NOTIFY_DELAY_S
+from coordination.log.waiting import PendingRequest
+from tests.log.test_refusals import ReplicaHarness, greeting
 from tests.log.world import World
 
 LAST = 3
 
 
-class Following(Seated):
+class Following(ReplicaHarness):
     """The member follows n2 in term 1, and time stands still unless the test moves it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
@@ -33,10 +33,10 @@ class Following(Seated):
         super().__init__(others=others)
         self.fill(LAST)
 
-    def ask(self, wish: Callable[[Waiting], None]) -> list[Outcome]:
+    def ask(self, wish: Callable[[PendingRequest], None]) -> list[Outcome]:
         """What a caller is answered, once it is."""
         outcomes: list[Outcome] = []
-        wish(Waiting(outcomes.append, self.now + 1))
+        wish(PendingRequest(outcomes.append, self.now + 1))
         self.replica.step()
         return outcomes
 
@@ -84,7 +84,7 @@ class Leading(Elected):
         super().__init__(monkeypatch, size)
         for peer in self.majority:
             self.answered(peer)
-        self.pass_time(COMMIT_NEWS_S * 2)
+        self.pass_time(COMMIT_NOTIFY_DELAY_S * 2)
         assert self.replica.role == "leader"
         assert self.replica.raftCommitIndex == self.replica.journal.last_index
 
@@ -108,7 +108,7 @@ def leading(monkeypatch) -> Leading:
 
 def propose(leading: Leading) -> list[Outcome]:
     outcomes: list[Outcome] = []
-    leading.replica.propose(b"ours", Waiting(outcomes.append, leading.now + 1))
+    leading.replica.propose(b"ours", PendingRequest(outcomes.append, leading.now + 1))
     leading.replica.step()
     return outcomes
 
@@ -129,16 +129,16 @@ def test_entries_are_on_their_way_while_the_leaders_own_disk_writes_them(leading
 
 
 def test_a_follower_answers_for_new_entries_before_it_applies_old_ones(monkeypatch) -> None:
-    seated = Seated()
+    harness = ReplicaHarness()
     answered: list[bool] = []
-    apply = seated.machine.apply
+    apply = harness.machine.apply
 
     def watched(payload: bytes) -> object:
-        answered.append(any(isinstance(message, wire.AppendAnswer) for _, message in seated.wire.sent))
+        answered.append(any(isinstance(message, wire.AppendAnswer) for _, message in harness.wire.sent))
         return apply(payload)
 
-    monkeypatch.setattr(seated.machine, "apply", watched)
-    seated.fill(LAST)
+    monkeypatch.setattr(harness.machine, "apply", watched)
+    harness.fill(LAST)
 
     assert answered == [True] * (LAST - 1)
 
@@ -147,7 +147,7 @@ def test_news_of_a_commit_waits_a_little_for_entries_to_go_with(leading) -> None
     outcomes = propose(leading)
 
     told_at_once = leading.have_all()
-    told_later = leading.pass_time(COMMIT_NEWS_S * 1.1)
+    told_later = leading.pass_time(COMMIT_NOTIFY_DELAY_S * 1.1)
 
     assert [type(outcome) for outcome in outcomes] == [Committed]
     assert told_at_once == []
@@ -201,7 +201,7 @@ def test_a_machine_that_stood_still_elects_nobody_new() -> None:
 
 
 def test_a_directory_that_waits_for_its_cluster_sleeps_however_long_that_takes(monkeypatch) -> None:
-    waiting = Seated(are_silent=True)
+    waiting = ReplicaHarness(are_silent=True)
     later_s = core.monotonicTime() + 2 * waiting.settings.snapshot_interval_s
     monkeypatch.setattr(core, "monotonicTime", lambda: later_s)
 

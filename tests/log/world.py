@@ -37,7 +37,7 @@ from coordination.log.contract import (
 from coordination.log.disk import DiskFull
 from coordination.log.members import Members
 from coordination.log.replica import Replica
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 
 TICK_S = 0.01
 SPARES = 3
@@ -300,7 +300,7 @@ class World:
         self.acked: dict[int, str] = {}
         self.not_applied: set[int] = set()
         self.leaders: dict[int, str] = {}
-        self.waiting: list[Waiting] = []
+        self.waiting: list[PendingRequest] = []
         self.stale_reads: list[set[int]] = []
         self.writes: list[tuple[float, float, int, int]] = []
         self.reads: list[Call] = []
@@ -414,7 +414,7 @@ class World:
             elif isinstance(outcome, NotApplied):
                 self.not_applied.add(value)
 
-        waiting = Waiting(answer, self.now + COMMAND_TIMEOUT_S)
+        waiting = PendingRequest(answer, self.now + COMMAND_TIMEOUT_S)
         self.waiting.append(waiting)
         self.members[name].is_woken = True
         self.members[name].live.propose(b"%d" % value, waiting)
@@ -435,7 +435,7 @@ class World:
             if isinstance(outcome, Committed) and not known <= set(machine.history):
                 self.stale_reads.append(known - set(machine.history))
 
-        waiting = Waiting(answer, self.now + COMMAND_TIMEOUT_S, is_read=True)
+        waiting = PendingRequest(answer, self.now + COMMAND_TIMEOUT_S, is_read=True)
         self.waiting.append(waiting)
         self.members[name].is_woken = True
         self.members[name].live.read(waiting)
@@ -447,7 +447,7 @@ class World:
         leader = self.leader()
         if leader is None:
             return outcomes
-        waiting = Waiting(outcomes.append, self.now + COMMAND_TIMEOUT_S)
+        waiting = PendingRequest(outcomes.append, self.now + COMMAND_TIMEOUT_S)
         self.waiting.append(waiting)
         self.members[leader].is_woken = True
         replica = self.members[leader].live
@@ -668,7 +668,7 @@ class World:
         self.run(2.0)
         self._check_histories()
 
-    def seated(self) -> Members:
+    def membership(self) -> Members:
         """Return the leader's view of the membership."""
         leader = self.leader()
         assert leader is not None, "nobody leads"
@@ -718,15 +718,17 @@ class World:
         wrong = applied & self.not_applied
         if wrong:
             raise Violation(f"answered as not applied, and applied: {sorted(wrong)[:5]}")
-        seated = self.seated()
+        membership = self.membership()
         for name in self.names:
             member = self.members[name]
-            if seated.find(name) is None:
+            if membership.find(name) is None:
                 if member.live.role in (LEADER, FOLLOWER, CANDIDATE):
                     raise Violation(f"{name} was removed and is a {member.live.role}")
                 continue
-            if member.live.members != seated:
-                raise Violation(f"{name} takes {member.live.members} for the members, the leader {seated}")
+            if member.live.members != membership:
+                raise Violation(
+                    f"{name} takes {member.live.members} for the members, the leader {membership}"
+                )
             if member.machine.history != self.history:
                 raise Violation(
                     f"{name} ends with {len(member.machine.history)} commands, not {len(self.history)}"

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from channels.layers import get_channel_layer
 
-from coordination.push import GIVEN_UP, given_up, tell_given_up
+from coordination.push import CANCELLATIONS, cancellations, publish_cancellation
 from gaia_site import broker
 from tests.broker import OwnRedis, queues_left_by
 from tests.polling import until
@@ -153,11 +153,11 @@ async def test_who_listens_for_calls_that_are_given_up_passes_over_what_is_none(
     at_own_redis: OwnRedis,
 ) -> None:
     """The MCP server of the process would end with it."""
-    call = asyncio.ensure_future(anext(given_up()))
+    call = asyncio.ensure_future(anext(cancellations()))
     await until_subscribed(at_own_redis)
 
-    say_nonsense(at_own_redis, GIVEN_UP)
-    await tell_given_up("ours")
+    say_nonsense(at_own_redis, CANCELLATIONS)
+    await publish_cancellation("ours")
 
     await until(call.done)
     assert call.result() == "ours"

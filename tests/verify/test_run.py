@@ -12,8 +12,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from django.core.management import CommandError, call_command
 
-from coordination.verify.cluster import THIS_VERSION, Settings, ThrowAway
-from coordination.verify.faults import Faults, Planned
+from coordination.verify.cluster import THIS_VERSION, EphemeralSystem, Settings
+from coordination.verify.faults import Faults, PlannedFault
 from coordination.verify.history import OPS, encode, read
 from coordination.verify.network import Proxies
 from coordination.verify.promises import Finding, Record, Result
@@ -89,7 +89,7 @@ def test_an_upgrade_begins_with_the_earlier_version_and_starts_nothing_of_it_aga
 
 def test_the_env_file_of_the_checkout_does_not_reach_the_throw_away_system(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("ALLOWED_HOSTS=gaia.example\nMETRICS_ADDR=10.0.0.1:7611\n")
-    system = ThrowAway(Settings(tmp_path, nodes=0), Proxies())
+    system = EphemeralSystem(Settings(tmp_path, nodes=0), Proxies())
     system._database, system._broker = Mock(url=""), Mock(url="")
     program = f"""
 import pathlib, gaia_site.env
@@ -173,7 +173,7 @@ def test_a_new_node_that_never_catches_up_is_a_trouble() -> None:
     system.joining_part.return_value = Mock(is_running=False, end=AsyncMock())
     faults = Faults(system, AsyncMock(), on_done=Mock())
 
-    asyncio.run(faults.run([Planned("membership", 0.0, 0.0, 0)], time.monotonic() + 3600))
+    asyncio.run(faults.run([PlannedFault("membership", 0.0, 0.0, 0)], time.monotonic() + 3600))
 
     (trouble,) = faults.troubles
     assert "did not catch up" in trouble

@@ -1,6 +1,6 @@
 """Backpressure: while the projection lags, tasks are handed out no faster than it can write them.
 
-The state machine can grant tasks several times faster than PostgreSQL can store them. Without a brake,
+The state machine can grant tasks several times faster than PostgreSQL can store them. Without a throttle,
 draining a long queue in batches would overflow the backlog and lose event history. Only claims and
 assignments wait here, because a delayed completion or renewal could arrive after its claim has expired.
 """
@@ -15,7 +15,7 @@ from coordination.machine.outcomes import Accepted, ClaimAnswer, Outcome
 from coordination.node import meters
 
 BEHIND_EVENTS = 3_000
-"""The brake engages at this many unwritten audited events, which is half a second of projection work."""
+"""The throttle engages at this many unwritten audited events, which is half a second of projection work."""
 TRICKLE_RATE = 1_000
 """Tasks per second that pass however far the projection lags, so that work continues while PostgreSQL is down."""
 CHARGED_MAX = TRICKLE_RATE
@@ -31,7 +31,7 @@ They have their own queue, so that large batches cannot starve them.
 """
 LOOK_EVERY_S = 0.01
 WAIT_MAX_S = 4.0
-"""The longest wait at the brake.
+"""The longest wait at the throttle.
 
 It is shorter than the web process's timeout, after which that process could not tell whether anything was
 granted.
@@ -40,7 +40,7 @@ granted.
 Submit = Callable[[Sequence[AnyCommand]], Awaitable[list[Outcome]]]
 
 
-class _Line:
+class _WaitQueue:
     """A first-come, first-served queue of waiting requests, with its token bucket."""
 
     def __init__(self, rate: float) -> None:
@@ -55,7 +55,7 @@ class _Line:
         return self.trickle > 0
 
 
-class Brake:
+class Throttle:
     """A wrapper around `submit` that delays grants while the projection lags. It runs in the event loop.
 
     `unwritten` returns the number of audited events that are not projected yet.
@@ -66,7 +66,7 @@ class Brake:
         self._unwritten = unwritten
         self._in_flight = 0
         self._waiting: dict[int, set[bytes]] = {}  # per waiting batch, the request ids not yet withdrawn
-        self._few, self._many = _Line(TRICKLE_RATE * FEW_SHARE), _Line(TRICKLE_RATE)
+        self._few, self._many = _WaitQueue(TRICKLE_RATE * FEW_SHARE), _WaitQueue(TRICKLE_RATE)
 
     async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> list[Outcome]:
         """Wait for a turn if necessary, then submit `commands` and return their outcomes.
@@ -77,12 +77,12 @@ class Brake:
         tasks = grants_of(commands)
         if not tasks:
             return await self._submit(commands)
-        line = self._few if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign else self._many
+        queue = self._few if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign else self._many
         if not self._waiting and not self._is_behind():
-            return await self._let_pass(commands, tasks, line)
-        wanted = await self._wanted_in_turn(commands, line, WAIT_MAX_S + wait_s)
+            return await self._admit(commands, tasks, queue)
+        wanted = await self._await_turn(commands, queue, WAIT_MAX_S + wait_s)
         staying = [command for command in commands if command.request_id in wanted]
-        outcomes = iter(await self._let_pass(staying, grants_of(staying), line) if staying else ())
+        outcomes = iter(await self._admit(staying, grants_of(staying), queue) if staying else ())
         return [next(outcomes) if command.request_id in wanted else HELD_BACK for command in commands]
 
     def withdraw(self, request_id: bytes) -> bool:
@@ -93,26 +93,26 @@ class Brake:
                 return True
         return False
 
-    async def _wanted_in_turn(
-        self, commands: Sequence[AnyCommand], line: _Line, timeout_s: float
+    async def _await_turn(
+        self, commands: Sequence[AnyCommand], queue: _WaitQueue, timeout_s: float
     ) -> set[bytes]:
         """Wait for this batch's turn, and return the request ids that should still be proposed."""
         wanted = {command.request_id for command in commands}
         self._waiting[id(wanted)] = wanted
         try:
-            async with asyncio.timeout(timeout_s), line.turn:
-                while wanted and self._is_behind() and not line.may_trickle():
+            async with asyncio.timeout(timeout_s), queue.turn:
+                while wanted and self._is_behind() and not queue.may_trickle():
                     await asyncio.sleep(LOOK_EVERY_S)
-                    meters.BRAKED_SECONDS.inc(LOOK_EVERY_S)
+                    meters.THROTTLED_SECONDS.inc(LOOK_EVERY_S)
         except TimeoutError:
             wanted.clear()
         finally:
             del self._waiting[id(wanted)]
         return wanted
 
-    async def _let_pass(self, commands: Sequence[AnyCommand], tasks: int, line: _Line) -> list[Outcome]:
+    async def _admit(self, commands: Sequence[AnyCommand], tasks: int, queue: _WaitQueue) -> list[Outcome]:
         charged = min(tasks, CHARGED_MAX) if self._is_behind() else 0
-        line.trickle -= charged
+        queue.trickle -= charged
         self._in_flight += tasks
         outcomes: list[Outcome] = []
         try:
@@ -121,7 +121,7 @@ class Brake:
         finally:
             self._in_flight -= tasks
             if charged:  # refund what was not granted: most claims get fewer tasks than they ask for
-                line.trickle += max(0, charged - sum(map(_granted, outcomes)))
+                queue.trickle += max(0, charged - sum(map(_granted, outcomes)))
 
     def _is_behind(self) -> bool:
         return self._unwritten() + self._in_flight >= BEHIND_EVENTS

@@ -1,6 +1,6 @@
 """The Raft state of one member: aliases for pysyncobj's private attributes, and our own state beside them.
 
-`Seat` holds state and makes no decisions. The handlers are subclasses of it (in `standing`, `elections`,
+`ReplicaState` holds state and makes no decisions. The handlers are subclasses of it (in `standing`, `elections`,
 `changes`, `replication`, `reads`, `compaction` and `room`), and `replica.Replica` combines them.
 """
 
@@ -23,7 +23,7 @@ from coordination.log.contract import AppliedHook, Machine, MemberSettings
 from coordination.log.disk import Disk
 from coordination.log.journal import Journal
 from coordination.log.outbox import Links, Outbox
-from coordination.log.waiting import Waiting
+from coordination.log.waiting import PendingRequest
 
 _stock_create_journal = core.createJournal
 core.createJournal = lambda given: given if isinstance(given, Journal) else _stock_create_journal(given)
@@ -33,10 +33,10 @@ core.monotonicTime = time.monotonic
 FOLLOWER, CANDIDATE, LEADER = range(3)
 ROLES = {FOLLOWER: contract.FOLLOWER, CANDIDATE: contract.CANDIDATE, LEADER: contract.LEADER}
 
-RunAside = Callable[[Callable[[], int]], "Future[int]"]
+RunInBackground = Callable[[Callable[[], int]], "Future[int]"]
 
 
-def run_here(work: Callable[[], int]) -> "Future[int]":
+def run_inline(work: Callable[[], int]) -> "Future[int]":
     """Run background work synchronously, as the simulation does."""
     done: Future[int] = Future()
     done.set_result(work())
@@ -49,7 +49,7 @@ def _private(name: str) -> Any:
     return property(attrgetter(mangled), lambda self, value: setattr(self, mangled, value))
 
 
-class Named(Node):
+class PeerNode(Node):
     """A peer with the same hash in every process, so that sets of peers iterate in a reproducible order."""
 
     def __init__(self, node_id: str) -> None:
@@ -67,17 +67,17 @@ class Named(Node):
 class Read:
     """A linearizable read that waits for a majority to acknowledge `round`, the first one sent after it arrived.
 
-    Either `local` is our own caller, or `asker` is the follower that asked and its request id.
+    Either `local` is our own caller, or `requester` is the follower that asked and its request id.
     """
 
     round: int
     index: int
-    local: Waiting | None
-    asker: tuple[Node, int] | None
+    local: PendingRequest | None
+    requester: tuple[Node, int] | None
 
 
 @dataclass(slots=True)
-class Outgoing:
+class OutgoingSnapshot:
     """A snapshot being sent to a peer. `offset` is the one the peer wants next, `sent` the one last sent."""
 
     position: tuple[int, int]
@@ -106,13 +106,13 @@ class Transfer:
     """A leadership transfer in progress. The leader appends no new commands meanwhile."""
 
     target: Node
-    waiting: Waiting
+    waiting: PendingRequest
     deadline: float
     is_sent: bool = False
 
 
 @dataclass(slots=True)
-class CatchingUp:
+class CatchUpRound:
     """One catch-up round of a learner, which lasts from `began` until it has every entry up to `target`."""
 
     target: int
@@ -120,15 +120,15 @@ class CatchingUp:
 
 
 @dataclass(slots=True)
-class Reign:
+class LeaderState:
     """A leader's state about its peers, reset at each election."""
 
     acked_round: dict[Node, int] = field(default_factory=dict)  # latest round acknowledged
     progress: dict[Node, int] = field(default_factory=dict)  # match index, even of peers that do not count
-    outgoing: dict[Node, Outgoing] = field(default_factory=dict)
+    outgoing: dict[Node, OutgoingSnapshot] = field(default_factory=dict)
     joiners: dict[Node, Joiner] = field(default_factory=dict)
     seen: dict[Node, float] = field(default_factory=dict)  # time of the last response
-    catching_up: dict[Node, CatchingUp] = field(default_factory=dict)
+    catching_up: dict[Node, CatchUpRound] = field(default_factory=dict)
 
 
 def raft_conf(
@@ -159,7 +159,7 @@ def raft_conf(
     )
 
 
-class Seat(SyncObj):
+class ReplicaState(SyncObj):
     """The state shared by all handlers. `Replica` initialises pysyncobj itself."""
 
     _others = _private("otherNodes")
@@ -190,11 +190,11 @@ class Seat(SyncObj):
         links: Links,
         machine: Machine,
         on_applied: AppliedHook,
-        run_aside: RunAside,
+        run_in_background: RunInBackground,
     ) -> None:
         """Initialise our own state. This must run before pysyncobj's `__init__`, which reads some of it."""
         self._settings, self._disk, self._links, self._machine = settings, disk, links, machine
-        self._on_applied, self._run_aside = on_applied, run_aside
+        self._on_applied, self._run_in_background = on_applied, run_in_background
         self.counters: dict[str, int] = {}
         self.identity = identity.load(disk, settings.node_id)
         self.journal = Journal(disk, settings.segment_bytes)
@@ -210,13 +210,15 @@ class Seat(SyncObj):
         self._hinted: set[str] = set()  # peers known only from another member's later membership
         self._greeted_with: dict[Node, int] = {}  # the membership index we last sent to each peer
         self._outbox = Outbox(links)
-        self._outbox.speaker = self
-        self.stands_by_transfer = False
-        self._reign = Reign()
+        self._outbox.sender = self
+        self.campaigns_by_transfer = False
+        self._leader_state = LeaderState()
         self._round = 0  # counts our AppendEntries broadcasts
         self._reads: list[Read] = []  # on the leader, waiting for a majority
-        self._reads_asked: dict[int, Waiting] = {}  # on a follower, waiting for the leader's read index
-        self._reads_ready: list[tuple[int, Waiting]] = []  # waiting for their index to be applied
+        self._reads_asked: dict[
+            int, PendingRequest
+        ] = {}  # on a follower, waiting for the leader's read index
+        self._reads_ready: list[tuple[int, PendingRequest]] = []  # waiting for their index to be applied
         self._read_count = 0
         self._transfer: Transfer | None = None
         self._may_campaign = False
@@ -226,9 +228,9 @@ class Seat(SyncObj):
         self._verified = (0, 0)  # (term, index) up to which our log matches that term's leader
         self._greeted: dict[Node, wire.Greeting] = {}
         self._waits_for: list[str] = []  # unconnected voters that hold up our admission
-        self._incoming = snapshot.Incoming()
+        self._incoming = snapshot.IncomingSnapshot()
         self._compacting: Future[int] | None = None
-        self._told = (0, 0)  # (last index, commit index) in our latest broadcast
+        self._last_broadcast = (0, 0)  # (last index, commit index) in our latest broadcast
         self._has_forwarded = False
         self._awaited_elsewhere = 0  # a follower's caller waits for commits up to this index
         self._due = math.inf  # when the next step should run, for detecting stalls
@@ -243,7 +245,7 @@ class Seat(SyncObj):
         self._SyncObj__setState(FOLLOWER)
         self._leader = None
 
-    def _stock(self, node: Node, message: dict[str, Any]) -> None:
+    def _pass_to_pysyncobj(self, node: Node, message: dict[str, Any]) -> None:
         """Pass a message to pysyncobj's own handler."""
         super()._SyncObj__onMessageReceived(node, message)
 
@@ -253,7 +255,7 @@ class Seat(SyncObj):
     def _node(self, node_id: str) -> Node:
         """Return the one `Node` object for this peer, whether or not it is a member."""
         if node_id not in self._known:
-            self._known[node_id] = Named(node_id)
+            self._known[node_id] = PeerNode(node_id)
         return self._known[node_id]
 
     def _cluster_id(self) -> bytes:
