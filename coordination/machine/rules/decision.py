@@ -18,8 +18,8 @@ from coordination.machine.outcomes import Value
 class Refusal:
     """A rule's rejection of a command.
 
-    Rejections are remembered in the replicated state, `detail` included. After an upgrade that rewords one,
-    members' fingerprints can differ until the old outcomes are evicted. `overloaded` is not remembered.
+    Rejections are remembered in the replicated state, `detail` included. Rewording one therefore needs a new
+    `BATCH_VERSION`, or old log entries would replay to a different state.
 
     This is a dataclass because every command's result is checked with `isinstance`, which is three times
     slower on a msgspec.Struct.

@@ -59,9 +59,7 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
     rows = state.affinities.get(session.session_id, {})
     known = rows.get(command.lesson_id)
     if known is None and len(rows) >= state.policy.max_affinities:
-        return Refusal(
-            RejectionCode.OVERLOADED, f"the session has reached its limit of {len(rows)} affinities"
-        )
+        return Refusal(RejectionCode.OVERLOADED, f"{len(rows)} affinities are all a session can have")
     ahead_ms = max(0, start_ms - state.stamp_ms) if command.waits_for_window else 0
     yield AffinityChanged(
         affinity_id=command.affinity_id,

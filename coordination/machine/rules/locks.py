@@ -20,7 +20,7 @@ def acquire(state: State, command: LockAcquire) -> Decision:
         return invalid(problem)
     lock = state.locks.get(command.lock_key)
     if lock is None and len(state.locks) >= state.policy.max_locks:
-        return Refusal(RejectionCode.OVERLOADED, f"the limit of {len(state.locks)} held locks is reached")
+        return Refusal(RejectionCode.OVERLOADED, f"{len(state.locks)} locks are all there can be")
     if lock is not None and _is_left_over(state, lock) and lock.owner_id != command.owner_id:
         yield from expire_lock(state, lock)
         lock = None
@@ -44,7 +44,7 @@ def _wait(state: State, command: LockAcquire, lock: Lock) -> Decision:
     """Join the wait queue. An owner that is already waiting keeps its place, now under this request's id."""
     waits = any(waiter.owner_id == command.owner_id for waiter in lock.waiters)
     if not waits and len(lock.waiters) >= state.policy.max_waiters_per_lock:
-        return Refusal(RejectionCode.OVERLOADED, f"the wait queue of lock {lock.lock_key} is full")
+        return Refusal(RejectionCode.OVERLOADED, f"{len(lock.waiters)} wait for {lock.lock_key} already")
     yield LockQueued(
         lock_key=lock.lock_key,
         owner_id=command.owner_id,

@@ -77,9 +77,7 @@ def _register_new(state: State, command: SessionRegister) -> Decision:
     if len(state.sessions) >= state.policy.max_sessions:
         longest_offline = state.longest_offline()
         if longest_offline is None:
-            return Refusal(
-                RejectionCode.OVERLOADED, f"the limit of {len(state.sessions)} sessions is reached"
-            )
+            return Refusal(RejectionCode.OVERLOADED, f"{len(state.sessions)} sessions are all there can be")
         yield SessionForgotten(
             session_id=longest_offline.session_id, session_name=longest_offline.session_name
         )
@@ -331,8 +329,7 @@ def _offline(session: Session) -> Refusal:
 def _below_claims(session: Session) -> Refusal:
     return Refusal(
         RejectionCode.CONFLICT,
-        f"session {session.session_name} holds {session.current_task_count} tasks; "
-        "max_concurrent_tasks cannot be lower",
+        f"session {session.session_name} has {session.current_task_count} tasks, more than that",
         {"current_task_count": session.current_task_count},
     )
 

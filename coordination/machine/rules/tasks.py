@@ -66,7 +66,7 @@ from .endings import (
 from .grants import claimed, grant_of, renewal
 from .sessions import leased, no_session
 
-QUEUE_IS_FULL = "tasks are pending or claimed; the queue is full"
+QUEUE_IS_FULL = "live tasks are all there can be"
 """The end of the message for a full queue. Callers match on it, since too many dependents is `overloaded` too."""
 
 # Enqueueing
