@@ -41,7 +41,7 @@ from usability.detection.practice import (
     features,
     learned,
 )
-from usability.evaluation import Judged, quality
+from usability.evaluation import Sample, quality
 from usability.recordings import Attempt, read_sequences
 from usability.recordings import Sequence as Pupil
 
@@ -205,22 +205,22 @@ def report(shape: str, rows: list[Row], fit: Fit) -> None:
             print(json.dumps({"bench": "fit_wheel_spin", **figures}), flush=True)
 
 
-def _fixed(rows: list[Row], fit: Fit) -> list[tuple[int, Judged]]:
+def _fixed(rows: list[Row], fit: Fit) -> list[tuple[int, Sample]]:
     return [
-        (tries, Judged(student, _product(fit.weights, fit.centred(x)), is_spinning))
+        (tries, Sample(student, _product(fit.weights, fit.centred(x)), is_spinning))
         for tries, x, is_spinning, student, _ in rows
     ]
 
 
-def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Judged]], list[tuple[int, Judged]]]:
+def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]], list[tuple[int, Sample]]]:
     """Score the rows like `_fixed`, but with weights that keep learning from the earlier students.
 
     Returns two lists: these scores, and the same with each skill's learned offset (`leaning`) added.
     """
     weighing = Weighing(tuple(fit.weights), tuple(map(tuple, fit.spread)))
     known: dict[str, SkillNorm] = {}
-    learning: list[tuple[int, Judged]] = []
-    leaning: list[tuple[int, Judged]] = []
+    learning: list[tuple[int, Sample]] = []
+    leaning: list[tuple[int, Sample]] = []
     for _, group in groupby(rows, key=itemgetter(3)):
         own = [
             (tries, fit.centred(x), is_spinning, student, skill)
@@ -228,9 +228,9 @@ def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Judged]], list
         ]
         for tries, x, is_spinning, student, skill in own:
             logit = _product(weighing.means, x) - weighing.means[0] + fit.weights[0]
-            learning.append((tries, Judged(student, logit, is_spinning)))
+            learning.append((tries, Sample(student, logit, is_spinning)))
             logit += known.get(skill, NO_NORM).leaning
-            leaning.append((tries, Judged(student, logit, is_spinning)))
+            leaning.append((tries, Sample(student, logit, is_spinning)))
         for tries, x, is_spinning, _, skill in own:
             if tries in LEARNED_AFTER:
                 left_over = weighing.left_over(x, is_spinning=is_spinning)

@@ -37,7 +37,7 @@ from usability.models import (
 
 
 @dataclass(frozen=True, slots=True)
-class Reach:
+class Visibility:
     """What a caller may see: everything, one teacher's classrooms, one app's records, or nothing.
 
     With `is_teacher`, the caller sees not only the students' records but also alerts and interventions, which
@@ -50,18 +50,18 @@ class Reach:
     app_name: str = ""
 
 
-def reach_of(who: Any) -> Reach:
+def visibility_of(who: Any) -> Visibility:
     """Return what a user or principal may see. Anonymous callers and students' session tokens see nothing."""
     principal = who if isinstance(who, Principal) else _principal_of(who)
     if principal is None or principal.kind == "student":
-        return Reach()
+        return Visibility()
     if principal.is_admin:
-        return Reach(everything=True)
+        return Visibility(everything=True)
     if principal.app_name and principal.has_any(Scope.METRICS_READ) and not principal.has_any(Scope.TEACHER):
-        return Reach(app_name=principal.app_name)
+        return Visibility(app_name=principal.app_name)
     if principal.user is not None and principal.has_any(Scope.TEACHER, Scope.METRICS_READ):
-        return Reach(teacher_id=principal.user.pk, is_teacher=principal.has_any(Scope.TEACHER))
-    return Reach()
+        return Visibility(teacher_id=principal.user.pk, is_teacher=principal.has_any(Scope.TEACHER))
+    return Visibility()
 
 
 def _principal_of(user: Any) -> Principal | None:
@@ -82,24 +82,26 @@ def person(who: Any) -> Any:
 
 def visible_classrooms(who: Any) -> QuerySet[Classroom]:
     """Return the classrooms that the caller teaches. An operator sees all of them, and an app none."""
-    reach = reach_of(who)
-    if reach.everything:
+    visibility = visibility_of(who)
+    if visibility.everything:
         return Classroom.objects.all()
-    if reach.teacher_id is None:
+    if visibility.teacher_id is None:
         return Classroom.objects.none()
-    return Classroom.objects.filter(_taught_by(reach.teacher_id))
+    return Classroom.objects.filter(_taught_by(visibility.teacher_id))
 
 
 def visible_students(who: Any) -> QuerySet[Student]:
     """Return the students currently enrolled in a visible classroom. An app sees those it has reported on."""
-    reach = reach_of(who)
-    if reach.everything:
+    visibility = visibility_of(who)
+    if visibility.everything:
         return Student.objects.all()
-    if reach.teacher_id is not None:
-        return Student.objects.filter(_enrolled_with(reach.teacher_id))
-    if reach.app_name:
-        reported = UsabilityMetric.objects.filter(student_id=OuterRef("student_id"), app_name=reach.app_name)
-        return Student.objects.filter(Q(first_seen_app=reach.app_name) | Exists(reported))
+    if visibility.teacher_id is not None:
+        return Student.objects.filter(_enrolled_with(visibility.teacher_id))
+    if visibility.app_name:
+        reported = UsabilityMetric.objects.filter(
+            student_id=OuterRef("student_id"), app_name=visibility.app_name
+        )
+        return Student.objects.filter(Q(first_seen_app=visibility.app_name) | Exists(reported))
     return Student.objects.none()
 
 
@@ -120,13 +122,13 @@ def visible_ratings(who: Any) -> QuerySet[SatisfactionRating]:
 
 def visible_alerts(who: Any) -> QuerySet[TeacherDashboardAlert]:
     """Return the alerts of visible classrooms, except those addressed to another teacher. An app sees none."""
-    reach = reach_of(who)
-    if reach.everything:
+    visibility = visibility_of(who)
+    if visibility.everything:
         return TeacherDashboardAlert.objects.all()
-    if not reach.is_teacher:
+    if not visibility.is_teacher:
         return TeacherDashboardAlert.objects.none()
-    mine = Q(teacher__isnull=True) | Q(teacher_id=reach.teacher_id)
-    return TeacherDashboardAlert.objects.filter(_taught_by(reach.teacher_id, "classroom_id"), mine)
+    mine = Q(teacher__isnull=True) | Q(teacher_id=visibility.teacher_id)
+    return TeacherDashboardAlert.objects.filter(_taught_by(visibility.teacher_id, "classroom_id"), mine)
 
 
 def visible_interventions(who: Any) -> QuerySet[Intervention]:
@@ -141,7 +143,7 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
     """
     if isinstance(who, Principal) and who.kind == "student":
         return HelpRequest.objects.filter(student_id=who.student_id, app_name=who.app_name)
-    if reach_of(who).everything:
+    if visibility_of(who).everything:
         return HelpRequest.objects.all()
     if isinstance(who, Principal) and who.app_name and who.has_any(Scope.METRICS_WRITE, Scope.METRICS_READ):
         return HelpRequest.objects.filter(app_name=who.app_name)
@@ -153,7 +155,7 @@ def visible_help_requests(who: Any) -> QuerySet[HelpRequest]:
 
 def classes_within(who: Any) -> list[uuid.UUID] | None:
     """Return the ids of the classrooms whose metrics a teacher's totals may include, or None for other callers."""
-    if reach_of(who).teacher_id is None:
+    if visibility_of(who).teacher_id is None:
         return None
     return list(visible_classrooms(who).values_list("pk", flat=True))
 
@@ -171,14 +173,14 @@ def _enrolled_with(teacher_id: Any) -> Exists:
 
 
 def _of_students(rows: QuerySet, who: Any) -> QuerySet:
-    reach = reach_of(who)
-    if reach.everything:
+    visibility = visibility_of(who)
+    if visibility.everything:
         return rows
-    if reach.teacher_id is not None:
-        mine = Q(classroom=None) | _taught_by(reach.teacher_id, "classroom_id")
-        return rows.filter(_enrolled_with(reach.teacher_id), mine)
-    if reach.app_name:
-        return rows.filter(app_name=reach.app_name)
+    if visibility.teacher_id is not None:
+        mine = Q(classroom=None) | _taught_by(visibility.teacher_id, "classroom_id")
+        return rows.filter(_enrolled_with(visibility.teacher_id), mine)
+    if visibility.app_name:
+        return rows.filter(app_name=visibility.app_name)
     return rows.none()
 
 

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
 
     from usability.models import Classroom
     from usability.selectors.shapes import AlertChange, LiveClass, Seat, Signal
-    from usability.selectors.watch import News
+    from usability.selectors.watch import PollResult
 
 # Browsers cannot set headers on a WebSocket, so an API key may be passed as the second of two subprotocols.
 SUBPROTOCOL = "gaia.bearer"
@@ -63,7 +63,7 @@ class ClassroomConsumer(Socket):
 
     async def connect(self) -> None:
         """Accept the socket, and only then close it if it is refused: a rejected handshake carries no close code."""
-        self._held: list[News] | None = []
+        self._held: list[PollResult] | None = []
         self._send_lock = asyncio.Lock()
         # What each sent card looked like, for as long as its alert is unattended.
         self._standing: dict[uuid.UUID, tuple[object, ...]] = {}
@@ -81,21 +81,21 @@ class ClassroomConsumer(Socket):
             await self._begin(after)
         except NotFound:
             await self.close(NOT_ALLOWED)
-        except (watching.TooMany, DatabaseError):
+        except (watching.TooManySockets, DatabaseError):
             await self.close(TRY_AGAIN_LATER)
 
     async def disconnect(self, code: int) -> None:
         """Unsubscribe from the classroom."""
         if self._watch is not None:
-            await watching.look_away(self._watch, self)
+            await watching.unsubscribe(self._watch, self)
 
     # ------------------------------------------------------------ initial state
 
     async def _begin(self, after: int | None) -> None:
         """Subscribe first and read the state second, so that any change the read misses arrives as an update."""
         await self._check()
-        self._watch = await watching.look_on(self._classroom_id, self)
-        await self._watch.ear.wait_for_broker()
+        self._watch = await watching.subscribe(self._classroom_id, self)
+        await self._watch.subscriber.wait_for_broker()
         picture = await in_database(self._picture)
         self._cursor = picture.cursor if after is None else min(after, picture.cursor)
         is_known = self._cursor == after
@@ -104,8 +104,8 @@ class ClassroomConsumer(Socket):
             await self._catch_up(picture.cursor)
         async with self._send_lock:
             held, self._held = self._held or [], None
-            for news in held:
-                await self._tell(news)
+            for result in held:
+                await self._tell(result)
 
     def _picture(self) -> LiveClass:
         return selectors.live_class(self._classroom_id, who=self._principal)
@@ -123,15 +123,15 @@ class ClassroomConsumer(Socket):
 
     # ------------------------------------------------------------ updates
 
-    async def deliver(self, news: News) -> None:
+    async def deliver(self, result: PollResult) -> None:
         """Send or buffer an update, in order. Close the socket if the caller has lost access."""
         async with self._send_lock:
-            if not await self._may_stay(CHECK_QUIET_EVERY_S if news.is_empty else CHECK_EVERY_S):
+            if not await self._may_stay(CHECK_QUIET_EVERY_S if result.is_empty else CHECK_EVERY_S):
                 await self.close(NOT_ALLOWED)
             elif self._held is None:
-                await self._tell(news)
+                await self._tell(result)
             elif len(self._held) < HELD_LIMIT:
-                self._held.append(news)
+                self._held.append(result)
             else:
                 await self.close(TRY_AGAIN_LATER)
 
@@ -139,15 +139,15 @@ class ClassroomConsumer(Socket):
         """Close the socket because updates cannot be read or sent. The client polls instead, and reconnects."""
         await self.close(TRY_AGAIN_LATER)
 
-    async def _tell(self, news: News) -> None:
-        await self._send_changes(news.changes, self._cursor)
-        self._cursor = max(self._cursor, news.known.cursor)
-        for seat in news.seats:
+    async def _tell(self, result: PollResult) -> None:
+        await self._send_changes(result.changes, self._cursor)
+        self._cursor = max(self._cursor, result.baseline.cursor)
+        for seat in result.seats:
             await self.say({"type": "student", "cursor": self._cursor, "student": seat_json(seat)})
-        for row in news.snapshots:
+        for row in result.snapshots:
             await self.say({"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(row)})
         if self._is_page and self._watch is not None:
-            await self._beat(is_polling=self._watch.ear.is_deaf)
+            await self._beat(is_polling=self._watch.subscriber.is_deaf)
 
     async def _beat(self, *, is_polling: bool) -> None:
         if is_polling != self._is_polling or time.monotonic() - self._beat_s >= BEAT_EVERY_S:

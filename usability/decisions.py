@@ -7,7 +7,7 @@ event's `revision` records which decisions have been written.
 Teachers' actions are respected. A dismissed alert stays dismissed for the rest of its episode. A resolved
 alert is reopened if the episode is still going on five minutes later, or if the student asks for help again.
 
-After a takeover, the past may be replayed under a changed policy and yield different episodes. `amends` then
+After a takeover, the past may be replayed under a changed policy and yield different episodes. `reconcile` then
 reconciles the stored rows with the new state, through `Lost` and `Held` decisions.
 """
 
@@ -92,16 +92,16 @@ class Held(EpisodeUpdated, frozen=True):
     clock_ms: int
 
 
-Told = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
-ToldOfClass = ClassStuckOpened | ClassStuckUpdated
+EpisodeDecision = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
+ClassDecision = ClassStuckOpened | ClassStuckUpdated
 # What can be written: `Lost`, and every decision of the fold except `LeftOut`, which the worker only reports.
-Alerting = Told | EpisodeClosed | Recovered | ToldOfClass | ClassStuckClosed | Lost
-Writable = Alerting | AppHealth
-Numbered = tuple[uuid.UUID, int, Writable]
+AlertDecision = EpisodeDecision | EpisodeClosed | Recovered | ClassDecision | ClassStuckClosed | Lost
+WritableDecision = AlertDecision | AppHealth
+Numbered = tuple[uuid.UUID, int, WritableDecision]
 """A decision, with its classroom and its sequence number in that classroom."""
 
 
-def write(decided: Mapping[uuid.UUID, Sequence[Writable]], *, now: dt.datetime) -> set[uuid.UUID]:
+def write(decided: Mapping[uuid.UUID, Sequence[WritableDecision]], *, now: dt.datetime) -> set[uuid.UUID]:
     """Write each classroom's decisions in order, and return the classrooms that were written.
 
     Must be called inside a transaction. Hints about urgent changes are sent after the commit.
@@ -123,7 +123,7 @@ def write(decided: Mapping[uuid.UUID, Sequence[Writable]], *, now: dt.datetime) 
     return set(first_seqs)
 
 
-def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[Writable]]:
+def reconcile(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[WritableDecision]]:
     """Return the decisions that reconcile each classroom's stored alerts with its state, which has just caught up.
 
     The two differ if the past was replayed under a different policy. Help requests are left alone, and so are
@@ -149,12 +149,12 @@ def amends(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, list[W
     return {classroom_id: [*held[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
 
 
-def _held_by(state: ClassroomState) -> dict[uuid.UUID, Alerting]:
+def _held_by(state: ClassroomState) -> dict[uuid.UUID, AlertDecision]:
     """Return the state's open episodes and class-wide cards by alert id, as decisions that do not interrupt.
 
     The time to interrupt the teacher about them has passed.
     """
-    held: list[Alerting] = [
+    held: list[AlertDecision] = [
         Held(
             episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="", clock_ms=state.clock_ms
         )
@@ -188,7 +188,7 @@ def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
     decisions = [decision for *_, decision in numbered]
     places = _places_of(decisions)
     rows = DecidedRows(
-        episodes=[one.episode for one in decisions if isinstance(one, Told | EpisodeClosed)],
+        episodes=[one.episode for one in decisions if isinstance(one, EpisodeDecision | EpisodeClosed)],
         events=[one.event_id for one in decisions if isinstance(one, Lost) and one.event_id],
         alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
     )
@@ -211,31 +211,33 @@ def alert_id_of(episode_id: str) -> uuid.UUID:
     return uuid.uuid5(NAMESPACE, episode_id)
 
 
-def _alert_id(decision: Alerting) -> uuid.UUID:
+def _alert_id(decision: AlertDecision) -> uuid.UUID:
     if isinstance(decision, Lost):
         return decision.alert_id
-    if isinstance(decision, Told | EpisodeClosed):
+    if isinstance(decision, EpisodeDecision | EpisodeClosed):
         return alert_id_of(decision.episode.id)
     if isinstance(decision, Recovered):
         return uuid.uuid5(NAMESPACE, f"{decision.student_id}\n{decision.app_name}\n{decision.at_ms}")
     return uuid.UUID(decision.card.id)
 
 
-def _student_of(decision: Writable) -> str | None:
+def _student_of(decision: WritableDecision) -> str | None:
     """Return the student that the decision is about, or None if it is not about one student."""
-    if isinstance(decision, Told | EpisodeClosed):
+    if isinstance(decision, EpisodeDecision | EpisodeClosed):
         return decision.episode.student_id
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
-def _places_of(decisions: Sequence[Writable]) -> set[tuple[uuid.UUID, str]]:
+def _places_of(decisions: Sequence[WritableDecision]) -> set[tuple[uuid.UUID, str]]:
     """Return the current (classroom, student) enrollments of the students that the decisions are about."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
-    wanted.update(*(one.card.students for one in decisions if isinstance(one, ToldOfClass)))
+    wanted.update(*(one.card.students for one in decisions if isinstance(one, ClassDecision)))
     return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
 
 
-def _is_of_class(decision: Writable, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]) -> bool:
+def _is_of_class(
+    decision: WritableDecision, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]
+) -> bool:
     """Return whether the decision may be written: its student, if any, is still enrolled, or it ends an episode.
 
     A worker remembers a student for two hours, and would otherwise report one who has moved or was erased as
@@ -245,16 +247,18 @@ def _is_of_class(decision: Writable, classroom_id: uuid.UUID, places: set[tuple[
     return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
 
 
-def _naming_only(places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: Writable) -> Writable:
+def _naming_only(
+    places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: WritableDecision
+) -> WritableDecision:
     """Keep only enrolled students on a class-wide card, so that it cannot bring back one who was just erased."""
-    if not isinstance(decision, ToldOfClass):
+    if not isinstance(decision, ClassDecision):
         return decision
     students = tuple(one for one in decision.card.students if (classroom_id, one) in places)
     return replace(decision, card=replace(decision.card, students=students))
 
 
 def _write_one(
-    rows: DecidedRows, classroom_id: uuid.UUID, decision: Writable, seq: int, now: dt.datetime
+    rows: DecidedRows, classroom_id: uuid.UUID, decision: WritableDecision, seq: int, now: dt.datetime
 ) -> bool:
     match decision:
         case EpisodeOpened() | EpisodeUpdated() | EpisodeEscalated():
@@ -280,7 +284,7 @@ def _write_one(
 
 
 def _write_episode(
-    rows: DecidedRows, classroom_id: uuid.UUID, told: Told, seq: int, now: dt.datetime
+    rows: DecidedRows, classroom_id: uuid.UUID, told: EpisodeDecision, seq: int, now: dt.datetime
 ) -> bool:
     episode = told.episode
     event = rows.events.get(uuid.UUID(episode.id))
@@ -391,7 +395,7 @@ def _write_alert(
     rows: DecidedRows,
     classroom_id: uuid.UUID,
     event: FrustrationEvent,
-    told: Told,
+    told: EpisodeDecision,
     details: dict[str, Any],
     seq: int,
     now: dt.datetime,
@@ -446,7 +450,7 @@ def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
     return AlertState.NEW if alert.acknowledged_at is None else AlertState.ACKNOWLEDGED
 
 
-def _should_reopen(alert: TeacherDashboardAlert, told: Told, now: dt.datetime) -> bool:
+def _should_reopen(alert: TeacherDashboardAlert, told: EpisodeDecision, now: dt.datetime) -> bool:
     """Return whether a closed alert should reopen. This goes by event time, as the worker may be catching up."""
     if alert.is_open:
         return False
@@ -643,7 +647,7 @@ def _card_details(card: Any, held_back: str) -> dict[str, Any]:
 # ---------------------------------------------------------------- details
 
 
-def details_of(told: Told) -> dict[str, Any]:
+def details_of(told: EpisodeDecision) -> dict[str, Any]:
     """Return the details of an alert and its event: the reason, the evidence and the activity strip."""
     return {**episode_details(told.episode), "held_back": told.held_back}
 
@@ -699,7 +703,7 @@ def _words(reason: Reason) -> dict[str, Any]:
     return {"reason": reason.text, "reason_key": reason.key, "reason_params": dict(reason.params)}
 
 
-def _delay_s(told: Told, now: dt.datetime) -> float:
+def _delay_s(told: EpisodeDecision, now: dt.datetime) -> float:
     """Return the seconds from when the alert was due until it is written, at `now`.
 
     It is due once its newest evidence has been received and its hold time, if any, has passed.

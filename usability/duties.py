@@ -23,7 +23,7 @@ from prometheus_client import Gauge
 from gaia_site.clock import is_believed
 from usability import effects, hours, partitions, snapshots
 from usability.backtest import queue, shadow
-from usability.backtest.errand import Errand
+from usability.backtest.process import BackTestProcess
 from usability.models import (
     AppHealthCount,
     ClassroomMetricsSnapshot,
@@ -102,7 +102,7 @@ class Duties:
     def __init__(self, started_at: dt.datetime) -> None:
         long_ago = started_at - dt.timedelta(days=1)
         self._done_at: defaultdict[str, dt.datetime] = defaultdict(lambda: long_ago)
-        self._errand = Errand()
+        self._backtest_process = BackTestProcess()
         # A round of some duties takes many steps. These hold each duty's remaining work, and the duties that
         # have had a failed step in this round.
         self._left: dict[str, list[uuid.UUID]] = {}
@@ -137,9 +137,12 @@ class Duties:
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (
                 BACK_TESTS_EVERY,
-                lambda: self._start_errand(is_due=queue.is_waiting, now=now),
+                lambda: self._start_backtest_process(is_due=queue.is_waiting, now=now),
             )
-            duties["shadows"] = (SHADOWS_EVERY, lambda: self._start_errand(is_due=shadow.is_due, now=now))
+            duties["shadows"] = (
+                SHADOWS_EVERY,
+                lambda: self._start_backtest_process(is_due=shadow.is_due, now=now),
+            )
         for name in self._done_at.keys() - duties.keys():  # these duties have moved to another worker
             FAILING.labels(name).set(0)
         # A last run in the future means that the clock was set back. `abs` keeps the duty from waiting until
@@ -153,7 +156,7 @@ class Duties:
 
     def stop(self) -> None:
         """Stop the back-test process. A back-test that it was running will be reported as interrupted."""
-        self._errand.stop()
+        self._backtest_process.stop()
 
     def _do(self, name: str, duty: Callable[[], int]) -> int:
         try:
@@ -212,10 +215,10 @@ class Duties:
         self._has_old_rows = forget_old_rows(now)
         return int(self._has_old_rows)
 
-    def _start_errand(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
+    def _start_backtest_process(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
         """Start the back-test process if it has work to do and is not already running."""
-        if self._errand.is_free() and is_due(now):
-            self._errand.start()
+        if self._backtest_process.is_free() and is_due(now):
+            self._backtest_process.start()
         return 0
 
 

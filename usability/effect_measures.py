@@ -65,7 +65,7 @@ class BeforeAfter:
 
 
 @dataclass(frozen=True, slots=True)
-class Course:
+class MeasureSeries:
     """The measurements of a `Stretch` in half-minute bins, numbered from its start.
 
     `counts` has the bins for which the app sent data, and `lesson` the bins in which a lesson was running.
@@ -149,15 +149,15 @@ WHERE others.needed > 0 AND others.needed = (SELECT count(*) FROM (
 """  # noqa: S608 - constants alone
 
 
-def measured(stretches: Sequence[Stretch]) -> list[Course]:
+def measured(stretches: Sequence[Stretch]) -> list[MeasureSeries]:
     """Measure each stretch, and return the results in the same order."""
-    courses = [Course(one.measure) for one in stretches]
+    series = [MeasureSeries(one.measure) for one in stretches]
     for measure, query in _COUNTS.items():
         for key, place, good, n in _rows(query, stretches, measure):
-            courses[key].counts[place] = Share(float(good), n)
+            series[key].counts[place] = Share(float(good), n)
     for key, place in _rows(_LESSON, stretches, WORKING):
-        courses[key].lesson.add(place)
-    return courses
+        series[key].lesson.add(place)
+    return series
 
 
 def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[Any, ...]]:

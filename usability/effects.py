@@ -52,7 +52,7 @@ NOTE = (
 )
 
 
-class Likeness(NamedTuple):
+class MatchCriteria(NamedTuple):
     """The criteria by which an unhelped moment is comparable to an intervention."""
 
     family: str
@@ -80,7 +80,7 @@ def began_at(intervention: Intervention) -> dt.datetime:
     return began
 
 
-def likeness_of(intervention: Intervention) -> Likeness | None:
+def match_criteria_of(intervention: Intervention) -> MatchCriteria | None:
     """Return the criteria for an intervention's controls, or None if it has no episode or that had already ended.
 
     Ongoing episodes are not a valid comparison for one that was over.
@@ -89,7 +89,7 @@ def likeness_of(intervention: Intervention) -> Likeness | None:
     if event is None or (event.ended_at is not None and began > event.ended_at + STILL_SHOWN):
         return None
     landmark = landmark_of((began - event.detected_at).total_seconds())
-    return Likeness(alert.alert_type, landmark, similar_severities(event.severity))
+    return MatchCriteria(alert.alert_type, landmark, similar_severities(event.severity))
 
 
 def verdict_of(before: Share, after: Share) -> str:
@@ -131,8 +131,8 @@ def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
     )
     found = measured([_stretch_of(one) for one in due])
     count = 0
-    for intervention, course in zip(due, found, strict=True):
-        effect = _effect(intervention, course.around())
+    for intervention, series in zip(due, found, strict=True):
+        effect = _effect(intervention, series.around())
         count += Intervention.objects.filter(pk=intervention.pk, effect__isnull=True).update(effect=effect)
     return count
 
@@ -170,10 +170,10 @@ def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
 
 
 def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, Any] | None, str]:
-    alert, likeness = intervention.alert, likeness_of(intervention)
-    if likeness is None:
+    alert, criteria = intervention.alert, match_criteria_of(intervention)
+    if criteria is None:
         return None, INSUFFICIENT
-    moments = UnhelpedMoment.objects.filter(likeness.moments(), at__gte=intervention.at - COMPARED_BACK)
+    moments = UnhelpedMoment.objects.filter(criteria.moments(), at__gte=intervention.at - COMPARED_BACK)
     # Use the classroom's own controls if it has enough, or else the school's. Either way they are pooled, so
     # no student can be identified.
     for among, where in (
@@ -190,7 +190,7 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
                 "after": both.after.as_json(),
                 "change": change.as_json() if change else None,
                 "episodes": len(found),
-                "lasted_s": likeness.after_s,
+                "lasted_s": criteria.after_s,
                 "among": among,
             }, LIKE if compared in (MORE, LESS) and not _is_unusual(own, others) else compared
     return None, INSUFFICIENT
@@ -236,12 +236,12 @@ def matched(
         by_landmark.setdefault((moment.family, moment.after_s), []).append(moment)
     pairs, taken = [], set()
     for one in helped:
-        if (likeness := likeness_of(one)) is None:
+        if (criteria := match_criteria_of(one)) is None:
             continue
         free = [
             (abs(moment.at - one.at), moment.pk, moment)
-            for moment in by_landmark.get((likeness.family, likeness.after_s), ())
-            if moment.severity in likeness.severities and moment.event_id not in taken
+            for moment in by_landmark.get((criteria.family, criteria.after_s), ())
+            if moment.severity in criteria.severities and moment.event_id not in taken
         ]
         if free:
             *_, nearest = min(free)
@@ -281,8 +281,8 @@ def measure_unhelped(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid
         for event in events
     ]
     rows = [
-        _moment(event, landmark, course.around(landmark))
-        for event, course in zip(events, measured(stretches), strict=True)
+        _moment(event, landmark, series.around(landmark))
+        for event, series in zip(events, measured(stretches), strict=True)
         for landmark in _landmarks_reached(event)
     ]
     return len(UnhelpedMoment.objects.bulk_create(rows, ignore_conflicts=True))

@@ -51,7 +51,7 @@ class Score:
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class Sample:
     """A decided pair that was not yet mastered after k attempts: its score at that point and its final outcome."""
 
     student: str
@@ -115,19 +115,19 @@ class Collector:
         if self._runs[pair] >= MASTERY_RUN:
             self._mastered_at.setdefault(pair, score.k)
 
-    def judged(self, k: int) -> list[Judged]:
+    def judged(self, k: int) -> list[Sample]:
         """Return the decided pairs that had at least `k` attempts and were not mastered by then."""
         found = []
         for pair, kept in self._scores.items():
             mastered_at = self._mastered_at.get(pair)
             is_decided = mastered_at is not None or len(kept) >= SPINNING_AFTER
             if is_decided and len(kept) >= k and (mastered_at is None or mastered_at > k):
-                found.append(Judged(pair[0], kept[k - 1], mastered_at is None))
+                found.append(Sample(pair[0], kept[k - 1], mastered_at is None))
         return found
 
 
 def quality(
-    judged: list[Judged], *, k: int, resamples: int, seed: int, threshold: float = OPERATING_SCORE
+    judged: list[Sample], *, k: int, resamples: int, seed: int, threshold: float = OPERATING_SCORE
 ) -> Quality:
     """Compute the quality after `k` attempts at `threshold`.
 
@@ -158,16 +158,16 @@ def quality(
     )
 
 
-def _by_score(judged: list[Judged]) -> list[list[Judged]]:
+def _by_score(judged: list[Sample]) -> list[list[Sample]]:
     """Group the pairs by score, lowest first."""
-    groups: dict[float, list[Judged]] = defaultdict(list)
+    groups: dict[float, list[Sample]] = defaultdict(list)
     for each in judged:
         groups[each.score].append(each)
     return [groups[score] for score in sorted(groups)]
 
 
 def _figures(
-    ordered: list[list[Judged]], weights: dict[str, int], threshold: float
+    ordered: list[list[Sample]], weights: dict[str, int], threshold: float
 ) -> tuple[float, float, float, float]:
     """Return the AUC, precision, recall and flagged share, weighting each student by `weights`.
 

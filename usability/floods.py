@@ -26,7 +26,7 @@ FLOODS = Counter(
 )
 
 
-class Floods:
+class FloodLimiter:
     """A fixed-window rate limiter, keyed by student and metric type."""
 
     def __init__(self) -> None:

@@ -41,7 +41,7 @@ class Fenced(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Holding:
+class Lease:
     """An owned partition, with its epoch and its watermark (`judged_until`) when the lease was taken or renewed."""
 
     partition: int
@@ -49,7 +49,7 @@ class Holding:
     judged_until: dt.datetime | None
 
 
-def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Holding]:
+def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Lease]:
     """Renew the worker's leases on `held`, take free partitions up to its share, and return all that it now owns.
 
     Partitions beyond its share are released, highest number first. Leases expire by PostgreSQL's clock,
@@ -74,7 +74,7 @@ def release(name: str) -> None:
 
 
 @contextmanager
-def fenced(name: str, holdings: Collection[Holding]) -> Iterator[None]:
+def fenced(name: str, holdings: Collection[Lease]) -> Iterator[None]:
     """Open a transaction during which the worker keeps these partitions. Raises `Fenced` if it has lost one."""
     with _transaction(), connection.cursor() as cursor:
         cursor.execute(
@@ -189,7 +189,7 @@ def _share() -> int:
     return -(-PARTITIONS // max(1, alive))
 
 
-def _keep(name: str, partitions: list[int]) -> list[Holding]:
+def _keep(name: str, partitions: list[int]) -> list[Lease]:
     return _update(
         "UPDATE usability_streampartition SET until = clock_timestamp() + %s"
         " WHERE partition = ANY(%s) AND owner = %s RETURNING partition, epoch, cursor_received_at",
@@ -201,7 +201,7 @@ def _let_go(name: str, *, but: list[int]) -> None:
     StreamPartition.objects.filter(owner=name).exclude(partition__in=but).update(owner="", until=None)
 
 
-def _take(name: str, count: int) -> list[Holding]:
+def _take(name: str, count: int) -> list[Lease]:
     """Take up to `count` partitions that have no valid lease, including any that this name held before a restart."""
     if count <= 0:
         return []
@@ -214,7 +214,7 @@ def _take(name: str, count: int) -> list[Holding]:
     )
 
 
-def _update(sql: str, parameters: list[object]) -> list[Holding]:
+def _update(sql: str, parameters: list[object]) -> list[Lease]:
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
-        return [Holding(*row) for row in cursor.fetchall()]
+        return [Lease(*row) for row in cursor.fetchall()]

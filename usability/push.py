@@ -71,7 +71,7 @@ async def _send(hint: dict[str, object]) -> None:
         await get_channel_layer().group_send(GROUP, {"type": "classroom.hint", **hint})
 
 
-class Ear:
+class HintSubscriber:
     """A subscriber that calls `heard` with the classroom id of each hint, for as long as its event loop runs.
 
     If the broker is down, it waits for it. One instance serves the whole process. The channel layer runs one

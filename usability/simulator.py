@@ -52,7 +52,7 @@ class Struggle:
 
 
 @dataclass(frozen=True, slots=True)
-class Temper:
+class Traits:
     """The behavioural parameters of a simulated student."""
 
     ability: float  # share of first answers that are right
@@ -63,7 +63,7 @@ class Temper:
 
 
 @dataclass(frozen=True, slots=True)
-class Happening:
+class Action:
     """One action of a student, `at_s` seconds into the lesson. `metadata` has the API's format."""
 
     at_s: float
@@ -126,27 +126,27 @@ class ClassSimulator:
             own = tuple(each for each in self.struggles(lesson) if each.student_id == student_id)
             rng = random.Random(f"{self.seed}:{lesson}:{student_id}")
             offset_s = lesson * LESSON_S
-            for happening in _lesson(temper(self.seed, student_id), own, rng, lesson):
-                at_ms = self.start_ms + round((offset_s + happening.at_s) * 1000 / self.speed)
-                yield at_ms, self._metric(student_id, at_ms, happening, lesson)
+            for action in _lesson(traits_of(self.seed, student_id), own, rng, lesson):
+                at_ms = self.start_ms + round((offset_s + action.at_s) * 1000 / self.speed)
+                yield at_ms, self._metric(student_id, at_ms, action, lesson)
             lesson += 1
 
-    def _metric(self, student_id: str, at_ms: int, happening: Happening, lesson: int) -> dict[str, Any]:
+    def _metric(self, student_id: str, at_ms: int, action: Action, lesson: int) -> dict[str, Any]:
         return {
             "student_id": student_id,
             "app_name": self.app_name,
-            "metric_type": happening.metric_type,
-            "metric_value": happening.value,
+            "metric_type": action.metric_type,
+            "metric_value": action.value,
             "timestamp": rfc3339(at_ms),
             "session_id": f"simulated-{self.seed}-{lesson}",
-            "metadata": happening.metadata,
+            "metadata": action.metadata,
         }
 
 
-def temper(seed: int, student_id: str) -> Temper:
+def traits_of(seed: int, student_id: str) -> Traits:
     """Return a student's behavioural parameters, which are the same in every lesson."""
     rng = random.Random(f"{seed}:{student_id}:temper")
-    return Temper(
+    return Traits(
         ability=min(0.98, max(0.7, rng.gauss(0.9, 0.05))),
         corrections=min(0.3, max(0.04, rng.betavariate(5, 27))),
         strokes_s=rng.uniform(1.4, 3.2),
@@ -156,13 +156,13 @@ def temper(seed: int, student_id: str) -> Temper:
 
 
 def _lesson(
-    pupil: Temper, struggles: Sequence[Struggle], rng: random.Random, lesson: int
-) -> Iterator[Happening]:
+    pupil: Traits, struggles: Sequence[Struggle], rng: random.Random, lesson: int
+) -> Iterator[Action]:
     """Generate one student's lesson: item after item, interrupted by each struggle at its start time."""
     waiting = sorted(struggles, key=lambda each: each.start_s)
     at_s = rng.uniform(1.0, 20.0)
     index = 0
-    yield Happening(at_s, "focus", 1.0, {})
+    yield Action(at_s, "focus", 1.0, {})
     while at_s < LESSON_S - 60.0:
         skill = SKILLS[(index // ITEMS_A_SKILL + lesson) % len(SKILLS)]
         item = f"{skill}-{index % ITEMS_A_SKILL + 1}"
@@ -174,31 +174,31 @@ def _lesson(
             until_s = LESSON_S
         else:
             steps = _item(pupil, at_s, where, rng)
-        for happening in steps:
-            if happening.at_s >= until_s:
+        for action in steps:
+            if action.at_s >= until_s:
                 at_s = until_s  # a struggle begins in the middle of an item
                 break
-            yield happening
-            at_s = happening.at_s
+            yield action
+            at_s = action.at_s
         else:
             at_s += rng.uniform(1.0, 5.0)
         index += 1
 
 
-def _item(pupil: Temper, at_s: float, where: dict[str, Any], rng: random.Random) -> Iterator[Happening]:
+def _item(pupil: Traits, at_s: float, where: dict[str, Any], rng: random.Random) -> Iterator[Action]:
     """Generate one item: read, type and answer until right. A third wrong answer is followed by the last hint."""
-    yield Happening(at_s, "navigation", 1.0, where)
+    yield Action(at_s, "navigation", 1.0, where)
     at_s += _thinking(pupil.read_s, rng)
-    yield Happening(at_s, "scrolling", float(rng.randint(1, 4)), where)
+    yield Action(at_s, "scrolling", float(rng.randint(1, 4)), where)
     for attempt in range(1, 5):
-        for happening in _typing(pupil, at_s, rng.uniform(6.0, 24.0), where, rng):
-            yield happening
-            at_s = happening.at_s
+        for action in _typing(pupil, at_s, rng.uniform(6.0, 24.0), where, rng):
+            yield action
+            at_s = action.at_s
         at_s += _thinking(2.5, rng)
         is_right = rng.random() < min(0.98, pupil.ability + 0.06 * (attempt - 1)) or attempt == 4
         yield _answer(at_s, where, correct=is_right, attempt=attempt)
         if is_right:
-            yield Happening(at_s + 0.2, "completion", 1.0, where)
+            yield Action(at_s + 0.2, "completion", 1.0, where)
             return
         at_s += rng.uniform(3.0, 9.0)
         if rng.random() < pupil.hints or attempt == 3:
@@ -212,13 +212,13 @@ def _thinking(median_s: float, rng: random.Random) -> float:
 
 
 def _typing(
-    pupil: Temper,
+    pupil: Traits,
     at_s: float,
     length_s: float,
     where: dict[str, Any],
     rng: random.Random,
     corrections: float | None = None,
-) -> Iterator[Happening]:
+) -> Iterator[Action]:
     """Generate keystrokes aggregated per second, as the SDK does. A second without any is not reported."""
     share = pupil.corrections if corrections is None else corrections
     metadata = {**where, "bucket_ms": 1000}
@@ -228,35 +228,35 @@ def _typing(
         strokes = round(rng.gammavariate(3.0, pupil.strokes_s / 3.0))
         deleted = sum(rng.random() < share for _ in range(strokes))
         if strokes > deleted:
-            yield Happening(at_s, "keypress", float(strokes - deleted), metadata)
+            yield Action(at_s, "keypress", float(strokes - deleted), metadata)
         if deleted:
-            yield Happening(at_s, "backspace", float(deleted), metadata)
+            yield Action(at_s, "backspace", float(deleted), metadata)
         if rng.random() < 0.12:
-            yield Happening(at_s, "mouse_movement", float(rng.randint(20, 900)), metadata)
+            yield Action(at_s, "mouse_movement", float(rng.randint(20, 900)), metadata)
 
 
 def _answer(
     at_s: float, where: dict[str, Any], *, correct: bool, attempt: int, duration_ms: int | None = None
-) -> Happening:
+) -> Action:
     metadata = {**where, "correct": correct, "attempt": attempt}
     if duration_ms is not None:
         metadata["duration_ms"] = duration_ms
-    return Happening(at_s, "answer", float(correct), metadata)
+    return Action(at_s, "answer", float(correct), metadata)
 
 
-def _hint(at_s: float, where: dict[str, Any], *, level: int) -> Happening:
-    return Happening(at_s, "hint", float(level), {**where, "hint_level": level, "is_bottom": level == 3})
+def _hint(at_s: float, where: dict[str, Any], *, level: int) -> Action:
+    return Action(at_s, "hint", float(level), {**where, "hint_level": level, "is_bottom": level == 3})
 
 
 def _stuck(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate repeated wrong answers on one item, each after real work."""
     attempt = 1
     while at_s < end_s:
-        for happening in _typing(pupil, at_s, rng.uniform(8.0, 16.0), where, rng):
-            yield happening
-            at_s = happening.at_s
+        for action in _typing(pupil, at_s, rng.uniform(8.0, 16.0), where, rng):
+            yield action
+            at_s = action.at_s
         at_s += rng.uniform(4.0, 10.0)
         yield _answer(at_s, where, correct=False, attempt=attempt)
         attempt += 1
@@ -264,14 +264,14 @@ def _stuck(
 
 
 def _guessing(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate an answer every few seconds, most of them wrong."""
     attempt = 1
     while at_s < end_s:
         took_s = rng.uniform(1.2, 4.0)
         at_s += took_s + rng.uniform(0.5, 6.0)
-        yield Happening(at_s - 0.3, "click", 1.0, where)
+        yield Action(at_s - 0.3, "click", 1.0, where)
         is_right = rng.random() < 0.2
         yield _answer(at_s, where, correct=is_right, attempt=attempt, duration_ms=round(took_s * 1000))
         attempt += 1
@@ -279,8 +279,8 @@ def _guessing(
 
 
 def _wheel(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate many attempts at a new skill that are sometimes right, but never three times in a row."""
     run, tries = 0, 0
     skill = f"{where['skill']}-advanced"
@@ -289,14 +289,14 @@ def _wheel(
         at_s += rng.uniform(8.0, 20.0)
         is_right = run < 2 and rng.random() < 0.4
         run = run + 1 if is_right else 0
-        yield Happening(at_s - 2.0, "keypress", float(rng.randint(2, 6)), {**item, "bucket_ms": 1000})
+        yield Action(at_s - 2.0, "keypress", float(rng.randint(2, 6)), {**item, "bucket_ms": 1000})
         yield _answer(at_s, item, correct=is_right, attempt=1)
         tries += 1
 
 
 def _corrections(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate typing with far more corrections than usual."""
     yield from _typing(
         pupil, at_s, end_s - at_s, where, rng, corrections=min(0.6, pupil.corrections * 2 + 0.3)
@@ -305,25 +305,25 @@ def _corrections(
 
 
 def _silent(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate a wrong answer followed by silence."""
     yield _answer(at_s + 3.0, where, correct=False, attempt=1)
     yield from _item(pupil, end_s, where, rng)
 
 
 def _away(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate a period in which another window hides the app."""
-    yield Happening(at_s + 2.0, "blur", 1.0, {})
-    yield Happening(end_s, "focus", 1.0, {})
+    yield Action(at_s + 2.0, "blur", 1.0, {})
+    yield Action(end_s, "focus", 1.0, {})
     yield from _item(pupil, end_s + 2.0, where, rng)
 
 
 def _hints(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate rapid clicking through the hints of item after item."""
     index = 0
     while at_s < end_s:
@@ -339,28 +339,28 @@ def _hints(
 
 
 def _pauses(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate short bursts of work separated by long pauses."""
     while at_s < end_s:
-        for happening in _typing(pupil, at_s, rng.uniform(4.0, 8.0), where, rng):
-            yield happening
-            at_s = happening.at_s
+        for action in _typing(pupil, at_s, rng.uniform(4.0, 8.0), where, rng):
+            yield action
+            at_s = action.at_s
         paused_s = rng.uniform(40.0, 75.0)
         at_s += paused_s
-        yield Happening(at_s, "hesitation", round(paused_s, 1), where)
+        yield Action(at_s, "hesitation", round(paused_s, 1), where)
     yield from _item(pupil, at_s + 5.0, where, rng)
 
 
 def _help(
-    pupil: Temper, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
-) -> Iterator[Happening]:
+    pupil: Traits, at_s: float, end_s: float, where: dict[str, Any], rng: random.Random
+) -> Iterator[Action]:
     """Generate a wrong answer and a help request, followed by slow work."""
     yield _answer(at_s + 3.0, where, correct=False, attempt=1)
-    yield Happening(at_s + 8.0, "help_request", 1.0, where)
+    yield Action(at_s + 8.0, "help_request", 1.0, where)
     at_s += 20.0
     while at_s < end_s:
-        yield Happening(at_s, "keypress", float(rng.randint(1, 5)), {**where, "bucket_ms": 1000})
+        yield Action(at_s, "keypress", float(rng.randint(1, 5)), {**where, "bucket_ms": 1000})
         at_s += rng.uniform(8.0, 25.0)
     yield from _item(pupil, end_s + 5.0, where, rng)
 

@@ -247,7 +247,7 @@ class StoredStream:
         self._monotonic_s = monotonic_s
         self._sweeper = sweeper
         self._under_way: _Sweep | None = None
-        self._floods = floods.Floods()
+        self._floods = floods.FloodLimiter()
         self._seen = SeenIds()
         self._packed_at_s = float("-inf")
         self._swept_at_s = float("-inf")

@@ -21,7 +21,7 @@ from prometheus_client import Gauge
 
 from gaia_site.background import Folded, in_database
 from usability import push, selectors
-from usability.selectors.watch import Known, News, news_of_alerts, news_of_seats
+from usability.selectors.watch import Baseline, PollResult, poll_alerts, poll_seats
 
 if TYPE_CHECKING:
     import uuid
@@ -41,14 +41,14 @@ FAILURES_LIMIT = 5
 
 SOCKETS = Gauge("gaia_usability_sockets", "Open classroom sockets of this process")
 
-_read_alerts = Folded(news_of_alerts)
-_read_seats = Folded(news_of_seats)
+_read_alerts = Folded(poll_alerts)
+_read_seats = Folded(poll_seats)
 
 
-class Looker(Protocol):
+class Viewer(Protocol):
     """A subscriber of a watch, in practice a socket."""
 
-    async def deliver(self, news: News) -> None:
+    async def deliver(self, result: PollResult) -> None:
         """Send an update to the client."""
         ...
 
@@ -57,21 +57,21 @@ class Looker(Protocol):
         ...
 
 
-class TooMany(Exception):
+class TooManySockets(Exception):
     """The classroom has reached its limit of sockets in this process."""
 
 
 class Watch:
-    """The pollers of one classroom, which send its sockets every change after `known` until stopped."""
+    """The pollers of one classroom, which send its sockets every change after `baseline` until stopped."""
 
-    def __init__(self, known: Known) -> None:
-        self.classroom_id = classroom_id = known.classroom_id
-        self.lookers: set[Looker] = set()
+    def __init__(self, baseline: Baseline) -> None:
+        self.classroom_id = classroom_id = baseline.classroom_id
+        self.viewers: set[Viewer] = set()
         # The seat poll gets no cursor. It would never update it, and so would pass on a stale value after the
         # alert cursor has moved back.
-        seats = _Poll(_read_seats, replace(known, cursor=0), self.lookers, failures_limit=math.inf)
-        self._alerts = _Poll(_read_alerts, known, self.lookers, then=seats)
-        self.ear = _ear_of(asyncio.get_running_loop())
+        seats = _Poll(_read_seats, replace(baseline, cursor=0), self.viewers, failures_limit=math.inf)
+        self._alerts = _Poll(_read_alerts, baseline, self.viewers, then=seats)
+        self.subscriber = _subscriber_of(asyncio.get_running_loop())
         self._tasks = [
             asyncio.create_task(poll.for_ever(), name=f"watch-{classroom_id}")
             for poll in (self._alerts, seats)
@@ -92,13 +92,13 @@ class Watch:
 class _Poll:
     """The polling loop for one kind of update.
 
-    `known` is the state that all lookers have been sent. A nudge is forwarded to the poll `then` once this
+    `baseline` is the state that all viewers have been sent. A nudge is forwarded to the poll `then` once this
     one has delivered.
     """
 
-    read: Callable[[Known], Awaitable[News]]
-    known: Known
-    lookers: set[Looker]
+    read: Callable[[Baseline], Awaitable[PollResult]]
+    baseline: Baseline
+    viewers: set[Viewer]
     failures_limit: float = FAILURES_LIMIT
     then: _Poll | None = None
     nudged: asyncio.Event = field(default_factory=asyncio.Event)
@@ -124,30 +124,30 @@ class _Poll:
                     exc_info=None if is_expected else error,
                 )
                 if failures >= self.failures_limit:
-                    await self._tell_all(lambda looker: looker.give_up())
+                    await self._tell_all(lambda viewer: viewer.give_up())
             if was_nudged and self.then is not None:
                 self.then.nudged.set()
             await asyncio.sleep(REST_S)
 
     def _until_shift_s(self) -> float:
-        begins_s = self.known.classroom_id.int % SHIFTS * POLL_EVERY_S / SHIFTS
+        begins_s = self.baseline.classroom_id.int % SHIFTS * POLL_EVERY_S / SHIFTS
         return (begins_s - asyncio.get_running_loop().time()) % POLL_EVERY_S
 
     async def _poll(self) -> None:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            news = await self.read(self.known)
-        is_set_back = news.known.cursor < self.known.cursor
-        self.known = news.known
+            result = await self.read(self.baseline)
+        is_set_back = result.baseline.cursor < self.baseline.cursor
+        self.baseline = result.baseline
         if is_set_back:
             # The sequence has gone back, as after a database failover. The sockets' cursors would skip the
             # alerts that reuse those numbers.
-            await self._tell_all(lambda looker: looker.give_up())
+            await self._tell_all(lambda viewer: viewer.give_up())
         # Deliver even if nothing is new, because that is when each socket rechecks its access.
-        await self._tell_all(lambda looker: _deliver(looker, news))
+        await self._tell_all(lambda viewer: _deliver(viewer, result))
 
-    async def _tell_all(self, tell: Callable[[Looker], Awaitable[None]]) -> None:
+    async def _tell_all(self, tell: Callable[[Viewer], Awaitable[None]]) -> None:
         answers = await asyncio.gather(
-            *(tell(looker) for looker in list(self.lookers)), return_exceptions=True
+            *(tell(viewer) for viewer in list(self.viewers)), return_exceptions=True
         )
         for answer in answers:
             if isinstance(answer, DatabaseError):
@@ -156,12 +156,12 @@ class _Poll:
                 log.error("socket_not_told", exc_info=answer)
 
 
-async def _deliver(looker: Looker, news: News) -> None:
-    """Deliver `news`, and close the socket if that fails. The client catches up when it reconnects."""
+async def _deliver(viewer: Viewer, result: PollResult) -> None:
+    """Deliver `result`, and close the socket if that fails. The client catches up when it reconnects."""
     try:
-        await looker.deliver(news)
+        await viewer.deliver(result)
     except Exception:
-        await looker.give_up()
+        await viewer.give_up()
         raise
 
 
@@ -169,42 +169,42 @@ _watches: dict[tuple[int, uuid.UUID], Watch] = {}
 
 
 @cache
-def _ear_of(loop: asyncio.AbstractEventLoop) -> push.Ear:
+def _subscriber_of(loop: asyncio.AbstractEventLoop) -> push.HintSubscriber:
     def nudge(classroom_id: uuid.UUID) -> None:
         if watch := _watches.get((id(loop), classroom_id)):
             watch.nudge()
 
-    return push.Ear(nudge)
+    return push.HintSubscriber(nudge)
 
 
-async def look_on(classroom_id: uuid.UUID, looker: Looker) -> Watch:
-    """Subscribe `looker` to the classroom's changes from now on. Raises `TooMany`.
+async def subscribe(classroom_id: uuid.UUID, viewer: Viewer) -> Watch:
+    """Subscribe `viewer` to the classroom's changes from now on. Raises `TooManySockets`.
 
-    Any state that the looker reads afterwards includes all alerts and seats that the watch already knows, so
+    Any state that the viewer reads afterwards includes all alerts and seats that the watch already knows, so
     no change can fall between that read and the updates.
     """
     key = (id(asyncio.get_running_loop()), classroom_id)
     watch = _watches.get(key)
     if watch is None:
         cursor = await in_database(selectors.cursor_of, classroom_id)
-        first = await _read_seats(Known(classroom_id, cursor))
+        first = await _read_seats(Baseline(classroom_id, cursor))
         watch = _watches.get(key)
         if watch is None:
-            watch = _watches[key] = Watch(first.known)
-    if len(watch.lookers) >= SOCKETS_LIMIT:
-        raise TooMany
-    watch.lookers.add(looker)
+            watch = _watches[key] = Watch(first.baseline)
+    if len(watch.viewers) >= SOCKETS_LIMIT:
+        raise TooManySockets
+    watch.viewers.add(viewer)
     SOCKETS.inc()
     return watch
 
 
-async def look_away(watch: Watch, looker: Looker) -> None:
-    """Unsubscribe `looker`, and stop the watch if it was the last one."""
-    if looker not in watch.lookers:
+async def unsubscribe(watch: Watch, viewer: Viewer) -> None:
+    """Unsubscribe `viewer`, and stop the watch if it was the last one."""
+    if viewer not in watch.viewers:
         return
-    watch.lookers.discard(looker)
+    watch.viewers.discard(viewer)
     SOCKETS.dec()
-    if not watch.lookers:
+    if not watch.viewers:
         key = (id(asyncio.get_running_loop()), watch.classroom_id)
         if _watches.get(key) is watch:
             del _watches[key]

@@ -47,7 +47,7 @@ from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_heard, least_id, next_rows_of_class
 from usability.ingest.stream import KEEP_MS, StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
-from usability.ownership import CLOCK_AHEAD, Fenced, Holding
+from usability.ownership import CLOCK_AHEAD, Fenced, Lease
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
 from usability.querysets import moment_of
 from usability.stored_stream import StoredStream
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Executor
 
-    from usability.decisions import Writable
+    from usability.decisions import WritableDecision
     from usability.detection.classroom import ClassroomState
 
 log = logging.getLogger("gaia.detection")
@@ -195,12 +195,12 @@ class Room:
 
 
 @dataclass(frozen=True, slots=True)
-class Folded:
+class FoldResult:
     """The uncommitted result of folding one slice: the room's new state, the decisions and the remaining rows."""
 
     room: Room
     state: ClassroomState
-    decisions: list[Writable]
+    decisions: list[WritableDecision]
     left_out: list[room_fold.LeftOut]
     waiting: list[StreamRow]
 
@@ -229,7 +229,7 @@ class Worker:
         sweeper: Executor | None = None,
     ) -> None:
         self.name = name
-        self.held: dict[int, Holding] = {}
+        self.held: dict[int, Lease] = {}
         self.rooms: dict[uuid.UUID, Room] = {}
         self._to_set_up: dict[uuid.UUID, float] = {}
         self._clock = clock
@@ -375,7 +375,7 @@ class Worker:
     def _set_up_room(
         self,
         classroom_id: uuid.UUID,
-        holding: Holding,
+        holding: Lease,
         policy: RoomPolicy,
         now: dt.datetime,
     ) -> None:
@@ -521,7 +521,7 @@ class Worker:
         in_a_turn = max(most, STEP_ROWS // TURNS_SHARING)
         slices = ((room, most if room.left_behind_s is None else in_a_turn) for room in self._in_turn(rooms))
         folded = [one for room, size in slices if (one := self._fold_room(room, until_ms, size))]
-        folded = _amended(folded)
+        folded = _reconciled(folded)
         judged = rooms if is_cursor_due else [one.room for one in folded if one.decisions]
         if partitions := {room.partition for room in judged}:
             folded = self._write(folded, partitions, now)
@@ -555,7 +555,7 @@ class Worker:
             if self._monotonic_s() >= ends_s:
                 return
 
-    def _write(self, folded: list[Folded], partitions: set[int], now: dt.datetime) -> list[Folded]:
+    def _write(self, folded: list[FoldResult], partitions: set[int], now: dt.datetime) -> list[FoldResult]:
         """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""
         decided = {one.room.classroom_id: one.decisions for one in folded if one.decisions}
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
@@ -591,7 +591,7 @@ class Worker:
             )
         )
 
-    def _fold_room(self, room: Room, now_ms: int, most: int) -> Folded | None:
+    def _fold_room(self, room: Room, now_ms: int, most: int) -> FoldResult | None:
         """Fold the room's next slice. If that raises, schedule the room to be rebuilt and return None."""
         try:
             return _folded(room, now_ms, most)
@@ -650,7 +650,7 @@ def _unread(room: Room, now: dt.datetime, limit: int, *, any_of_them: bool = Fal
     )
 
 
-def _folded(room: Room, now_ms: int, most: int) -> Folded:
+def _folded(room: Room, now_ms: int, most: int) -> FoldResult:
     """Fold about `most` of the room's earliest waiting rows.
 
     The clock advances to `now_ms` or, if more rows remain, only to the last receipt time in the slice. Rows
@@ -683,12 +683,12 @@ def _folded(room: Room, now_ms: int, most: int) -> Folded:
         now_slice = now_slice[written:]
     state, found = step(state, map(observation_of, now_slice), now_ms=until_ms)
     left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
-    decided: list[Writable] = [one for one in found if not isinstance(one, room_fold.LeftOut)]
-    return Folded(room, state, decided, left_out, later)
+    decided: list[WritableDecision] = [one for one in found if not isinstance(one, room_fold.LeftOut)]
+    return FoldResult(room, state, decided, left_out, later)
 
 
-def _amended(folded: list[Folded]) -> list[Folded]:
-    """Add reconciling decisions (`decisions.amends`) for the rooms that have just caught up for the first time.
+def _reconciled(folded: list[FoldResult]) -> list[FoldResult]:
+    """Add reconciling decisions (`decisions.reconcile`) for the rooms that have just caught up for the first time.
 
     This also applies to a room loaded from a checkpoint, which may have been saved halfway through a rebuild.
     """
@@ -697,8 +697,10 @@ def _amended(folded: list[Folded]) -> list[Folded]:
     }
     if not states:
         return folded
-    amends = decisions.amends(states)
-    return [replace(one, decisions=one.decisions + amends.get(one.room.classroom_id, [])) for one in folded]
+    corrections = decisions.reconcile(states)
+    return [
+        replace(one, decisions=one.decisions + corrections.get(one.room.classroom_id, [])) for one in folded
+    ]
 
 
 def _is_set_back(room: Room, now: dt.datetime) -> bool:

@@ -95,7 +95,7 @@ def play(classroom_id: UUID, begin: datetime, *, seed: int, struggles: int) -> S
     _write(classroom_id, decided, begin)
     shown: Shown = {}
     for one in decided:
-        if isinstance(one, decisions.Told) and one.alert != AlertSeverity.INFO:
+        if isinstance(one, decisions.EpisodeDecision) and one.alert != AlertSeverity.INFO:
             shown.setdefault(decisions.alert_id_of(one.episode.id), (from_ms(one.episode.changed_ms), end))
         elif (
             isinstance(one, detection.EpisodeClosed)

@@ -12,7 +12,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from usability.detection.practice import KEPT_SKILLS
-from usability.evaluation import Collector, Judged, quality, scores
+from usability.evaluation import Collector, Sample, quality, scores
 from usability.recordings import RecordingError, is_sequence_file, read_metrics, read_sequences
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
@@ -175,7 +175,7 @@ def naive_auc(judged):
 def test_the_auc_is_the_share_of_pairs_in_the_right_order():
     rng = random.Random(3)
     judged = [
-        Judged(f"{index % 23}", round(rng.random(), 1) + 0.1 * (index % 3 == 0), index % 3 == 0)
+        Sample(f"{index % 23}", round(rng.random(), 1) + 0.1 * (index % 3 == 0), index % 3 == 0)
         for index in range(200)
     ]
 
@@ -186,7 +186,7 @@ def test_the_auc_is_the_share_of_pairs_in_the_right_order():
     assert (found.students, found.pairs, found.spinning) == (23, 200, 67)
 
 
-@pytest.mark.parametrize("judged", [[], [Judged("1", 0.4, True)]])
+@pytest.mark.parametrize("judged", [[], [Sample("1", 0.4, True)]])
 def test_without_both_outcomes_there_is_no_auc(judged):
     found = quality(judged, k=4, resamples=5, seed=1)
 
@@ -195,7 +195,7 @@ def test_without_both_outcomes_there_is_no_auc(judged):
 
 
 def test_resampling_is_by_student_and_repeatable():
-    judged = [Judged(f"{index // 4}", index % 7, index % 3 == 0) for index in range(80)]
+    judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0) for index in range(80)]
 
     assert quality(judged, k=4, resamples=30, seed=5) == quality(judged, k=4, resamples=30, seed=5)
     assert quality(judged, k=4, resamples=30, seed=5) != quality(judged, k=4, resamples=30, seed=6)
@@ -289,7 +289,7 @@ def test_a_json_list_is_not_taken_for_sequences(tmp_path):
 
 
 def test_precision_and_recall_are_those_at_the_operating_point():
-    judged = [Judged(f"{index}", index / 10, index in {5, 8, 9}) for index in range(10)]
+    judged = [Sample(f"{index}", index / 10, index in {5, 8, 9}) for index in range(10)]
 
     found = quality(judged, k=4, resamples=50, seed=1, threshold=0.7)
 

@@ -11,7 +11,7 @@ from usability.detection.classroom import EpisodeOpened, Recovered
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import from_metric
 from usability.ingest.decode import BATCH_LIMIT, Rules, decode
-from usability.simulator import KINDS, LESSON_S, ClassSimulator, temper
+from usability.simulator import KINDS, LESSON_S, ClassSimulator, traits_of
 
 START_MS = 1_760_000_000_000
 PUPILS = [f"pupil-{index:02d}" for index in range(28)]
@@ -120,8 +120,8 @@ def test_every_metric_is_one_the_api_takes(lesson):
 
 
 def test_a_pupil_is_the_same_in_every_lesson_and_pupils_differ():
-    assert temper(1, "a") == temper(1, "a")
-    assert len({temper(1, pupil).corrections for pupil in PUPILS}) == len(PUPILS)
+    assert traits_of(1, "a") == traits_of(1, "a")
+    assert len({traits_of(1, pupil).corrections for pupil in PUPILS}) == len(PUPILS)
 
 
 def test_struggles_are_dealt_to_different_pupils_and_change_by_lesson():

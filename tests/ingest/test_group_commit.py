@@ -79,7 +79,7 @@ async def test_pupils_who_send_one_after_the_other_share_a_commit(
         waiting.append(asyncio.create_task(sent(ingest, metric(metric_value=7), principal=pupil)))
         await sent(ingest, metric())  # an app's own server waits for no beat
 
-    ingest._pupils._strike(ingest._pupils._coming)
+    ingest._pupils._tick(ingest._pupils._coming)
     await asyncio.gather(*waiting)
     await ingest.close()
 
@@ -143,7 +143,7 @@ async def test_what_waits_for_its_commit_keeps_no_decoded_metrics(
 ) -> None:
     one = Metric("ada", "maths", "keypress", 1.0)
     decoded = Decoded([one], [one.sitting], [time.time_ns() // 1000])
-    monkeypatch.setattr("usability.ingest.endpoint.judged", lambda *_, **__: decoded)
+    monkeypatch.setattr("usability.ingest.endpoint.decode_body", lambda *_, **__: decoded)
 
     with locked_table():
         waiting = asyncio.create_task(sent(ingest, metric()))

@@ -16,7 +16,7 @@ from gaia_site.keys import issue_key, issue_session_token, principal_of
 from gaia_site.problems import Problem
 from tests.ingest.senders import metric
 from usability.ingest.decode import Metadata, Rules
-from usability.ingest.endpoint import judged
+from usability.ingest.endpoint import decode_body
 
 ADA = Rules("maths", "stu-0001")
 JSON, LINES = "application/json", "application/x-ndjson"
@@ -34,7 +34,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 def refusal(body: Any, rules: Rules = ADA, content_type: str = JSON) -> Problem | None:
     raw = body if isinstance(body, bytes) else json.dumps(body).encode()
     try:
-        judged(content_type, raw, received_at=dt.datetime.now(tz=dt.UTC), rules=rules)
+        decode_body(content_type, raw, received_at=dt.datetime.now(tz=dt.UTC), rules=rules)
     except Problem as problem:
         return problem
     return None

@@ -49,7 +49,7 @@ from usability.replay import (
     with_students,
 )
 from usability.selectors.trends import class_hours, trends
-from usability.selectors.watch import Known, news_of_seats
+from usability.selectors.watch import Baseline, poll_seats
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 T0 = 1_760_000_000_000
@@ -618,12 +618,12 @@ def test_an_import_of_one_app_keeps_no_worker_from_the_snapshot_of_another(six):
 def test_sockets_are_told_the_workers_snapshot_and_not_an_imports_of_half_the_window(six):
     now = timezone.now()
     start = snapshots.start_of(now)
-    (before,) = news_of_seats([Known(six.id)], now=now)
+    (before,) = poll_seats([Baseline(six.id)], now=now)
 
     snapshots.take_imported({snapshots.Window(six.id, "maths", start)})
-    (imported,) = news_of_seats([before.known], now=now)
+    (imported,) = poll_seats([before.baseline], now=now)
     whole = snapshots.take_snapshot(six, "maths", start, start + snapshots.WINDOW)
-    (taken,) = news_of_seats([imported.known], now=now)
+    (taken,) = poll_seats([imported.baseline], now=now)
 
     assert (imported.snapshots, taken.snapshots) == ((), (whole,))
 

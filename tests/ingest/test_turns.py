@@ -1,15 +1,15 @@
-"""`Turns`, which lets the event loop run other work between the pieces of a long job."""
+"""`TurnQueue`, which lets the event loop run other work between the pieces of a long job."""
 
 from __future__ import annotations
 
 import asyncio
 import itertools
 
-from usability.ingest.turns import Turns
+from usability.ingest.turns import TurnQueue
 
 
 async def test_the_event_loop_goes_round_between_two_pieces_of_work() -> None:
-    turns, seen = Turns(), []
+    turns, seen = TurnQueue(), []
 
     async def work(name: str) -> None:
         await turns.next()
@@ -28,7 +28,7 @@ async def test_the_event_loop_goes_round_between_two_pieces_of_work() -> None:
 
 
 async def test_who_gives_up_waiting_holds_up_nobody() -> None:
-    turns = Turns()
+    turns = TurnQueue()
     await turns.next()
     gone, next_one = asyncio.create_task(turns.next()), asyncio.create_task(turns.next())
     gone.cancel()

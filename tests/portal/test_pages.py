@@ -38,7 +38,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.selectors import live_signal
-from usability.services.looks import VISIT
+from usability.services.access_log import VISIT
 from usability.stream_partition import partition_of
 
 pytestmark = pytest.mark.django_db

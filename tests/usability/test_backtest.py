@@ -24,10 +24,10 @@ from tests.detection.lesson import START_MS, Pupil
 from tests.locks import beside, until_waited_for
 from usability import selectors
 from usability.backtest import queue, rows, shadow
-from usability.backtest.compare import Label, difference, judged, matched
+from usability.backtest.compare import Label, difference, label_counts, matched
 from usability.backtest.replay import Raised, Replay
 from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, policies_of, run
-from usability.backtest.wish import Wish, WishError, from_json, make_wish, parameters
+from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
 from usability.detection.policy import from_dict, to_dict
 from usability.errors import Conflict, Invalid
 from usability.ingest.rows import rows_of_class
@@ -65,8 +65,8 @@ def lesson(room, begin) -> Lesson:
     return written
 
 
-def wish_for(room, lesson, *changes: str, **more) -> Wish:
-    return make_wish(
+def spec_for(room, lesson, *changes: str, **more) -> BackTestSpec:
+    return make_spec(
         classrooms=[str(room.pk)],
         since=lesson.begin - MINUTE,
         until=lesson.begin + 10 * MINUTE,
@@ -126,7 +126,7 @@ def test_the_present_profile_raises_what_the_worker_raised(room, lesson):
     worker = worker_at(clock)
     run_until(worker, clock, lesson.begin + 10 * MINUTE)
 
-    found = run(wish_for(room, lesson))
+    found = run(spec_for(room, lesson))
 
     raised = TeacherDashboardAlert.objects.exclude(alert_type="recovered")
     assert raised.exists()
@@ -167,11 +167,11 @@ def test_a_lesson_is_judged_with_the_class_of_then(room, begin):
     written.store()
     room.enrollments.filter(student_id__gte="p2").update(ended_on=begin.date() + dt.timedelta(days=1))
 
-    assert run(wish_for(room, written))[PRESENT]["alerts"] == 0
+    assert run(spec_for(room, written))[PRESENT]["alerts"] == 0
 
 
 def test_nothing_is_written_and_nobody_is_alerted(room, lesson):
-    run(wish_for(room, lesson, "error_streak.warn=2", "error_streak.strong=3"))
+    run(spec_for(room, lesson, "error_streak.warn=2", "error_streak.strong=3"))
 
     assert not FrustrationEvent.objects.exists()
     assert not TeacherDashboardAlert.objects.exists()
@@ -181,7 +181,7 @@ def test_nothing_is_written_and_nobody_is_alerted(room, lesson):
 
 
 def test_a_longer_hold_moves_what_lasts_and_loses_what_does_not(room, lesson):
-    found = run(wish_for(room, lesson, "episodes.hold_s=120"))
+    found = run(spec_for(room, lesson, "episodes.hold_s=120"))
 
     lost = {(one["student_id"], one["family"]) for one in found["examples"]["lost"]}
     assert ("p0", "accuracy") in lost
@@ -190,7 +190,7 @@ def test_a_longer_hold_moves_what_lasts_and_loses_what_does_not(room, lesson):
 
 
 def test_a_lower_threshold_raises_more_and_shows_where(room, lesson):
-    less = run(wish_for(room, lesson, "error_streak.enabled=false", "low_recent_success.enabled=false"))
+    less = run(spec_for(room, lesson, "error_streak.enabled=false", "low_recent_success.enabled=false"))
 
     assert less["difference"]["lost"] >= 2
     example = less["examples"]["lost"][0]
@@ -204,14 +204,14 @@ def test_the_classes_take_turns_in_the_examples(room, other_room, lesson, monkey
     Lesson(other_room, lesson.begin).answers("q0", "+----++++++", every_s=20).store()
     off = ["error_streak.enabled=false", "low_recent_success.enabled=false"]
 
-    found = run(make_wish(classrooms=["all"], since=lesson.begin, until=lesson.at(600), changes=off))
+    found = run(make_spec(classrooms=["all"], since=lesson.begin, until=lesson.at(600), changes=off))
 
     assert found["difference"]["lost"] > 2
     assert [one["student_id"] for one in found["examples"]["lost"]] == ["p1", "q0"]
 
 
 def test_a_class_hour_is_counted_where_there_was_work(room, lesson):
-    found = run(wish_for(room, lesson))
+    found = run(spec_for(room, lesson))
 
     assert found["class_hours"] in {round(1 / 12, 2), round(2 / 12, 2)}
     assert found["metrics"] == 44
@@ -220,7 +220,7 @@ def test_a_class_hour_is_counted_where_there_was_work(room, lesson):
 def test_an_app_alone_can_be_replayed(room, lesson):
     lesson.answers("p4", "---------", app_name="other-app", every_s=20).store()
 
-    of_app = run(wish_for(room, lesson, app_name="other-app"))
+    of_app = run(spec_for(room, lesson, app_name="other-app"))
 
     assert of_app["metrics"] == 9
 
@@ -233,7 +233,7 @@ def test_only_dismissals_and_help_count_as_labels(room, lesson, alice):
     TeacherDashboardAlert.objects.filter(pk=first.pk).update(state="dismissed", closed_by=alice)
     TeacherDashboardAlert.objects.filter(pk=second.pk).update(acknowledged_by=alice)
 
-    found = run(wish_for(room, lesson, "episodes.hold_s=120"))
+    found = run(spec_for(room, lesson, "episodes.hold_s=120"))
 
     before, after = (found[side]["against_teachers"] for side in (PRESENT, CANDIDATE))
     assert (before["problems"], before["n"], before["precision"]) == (1, 2, 0.5)
@@ -334,19 +334,19 @@ def test_a_label_nobody_gave_counts_for_nothing():
         Label("c", APP, "accuracy", 0, is_problem=False),
     ]
 
-    found = judged(matched([raised("a", 1000), raised("b", 1000)], labels), labels)
+    found = label_counts(matched([raised("a", 1000), raised("b", 1000)], labels), labels)
 
     assert (found.right, found.n, found.dismissed) == (1, 1, 0)
 
 
 @pytest.mark.django_db(transaction=True)
 def test_several_processes_come_to_the_same_result(committed, room, lesson, monkeypatch):
-    wish = wish_for(room, lesson, "episodes.hold_s=120")
-    in_turn = run(wish, processes=1)
+    spec = spec_for(room, lesson, "episodes.hold_s=120")
+    in_turn = run(spec, processes=1)
     monkeypatch.setattr("usability.backtest.run.SMALL", 0)
     told: list[int] = []
 
-    apart = run(wish, processes=2, tell=told.append)
+    apart = run(spec, processes=2, tell=told.append)
 
     assert apart | {"elapsed_s": 0} == in_turn | {"elapsed_s": 0}
     assert told[-1] == 88
@@ -396,28 +396,28 @@ def test_the_processes_of_a_run_end_with_it(settings):
     ],
 )
 def test_a_wrong_change_is_refused_by_its_name(room, lesson, change, said):
-    with pytest.raises(WishError) as refused:
-        wish_for(room, lesson, change)
+    with pytest.raises(SpecError) as refused:
+        spec_for(room, lesson, change)
 
     assert [field for field, _ in refused.value.errors] == ["set"]
     assert said in str(refused.value)
 
 
 def test_a_budget_is_not_tried_for_one_app_as_it_is_the_classs(room, lesson):
-    with pytest.raises(WishError, match=r"budget\.burst: applies to a whole class"):
-        wish_for(room, lesson, "budget.burst=1", app_name=APP)
+    with pytest.raises(SpecError, match=r"budget\.burst: applies to a whole class"):
+        spec_for(room, lesson, "budget.burst=1", app_name=APP)
 
 
 def test_all_classes_are_not_cut_short_without_a_word(room, other_room, begin, monkeypatch):
-    monkeypatch.setattr("usability.backtest.wish.CLASSES_MAX", 1)
+    monkeypatch.setattr("usability.backtest.spec.CLASSES_MAX", 1)
 
-    with pytest.raises(WishError, match="there are more than 1 classes"):
-        make_wish(classrooms=["all"], since=begin, until=begin + MINUTE)
+    with pytest.raises(SpecError, match="there are more than 1 classes"):
+        make_spec(classrooms=["all"], since=begin, until=begin + MINUTE)
 
 
 def test_every_wrong_field_is_told_at_once(begin):
-    with pytest.raises(WishError) as refused:
-        make_wish(classrooms=["7B"], since=begin, until=begin, profile="boldest", changes=["x"])
+    with pytest.raises(SpecError) as refused:
+        make_spec(classrooms=["7B"], since=begin, until=begin, profile="boldest", changes=["x"])
 
     assert [field for field, _ in refused.value.errors] == ["classroom", "until", "profile", "set"]
 
@@ -428,18 +428,18 @@ def test_every_parameter_named_for_people_can_be_changed(room, lesson):
 
     assert {"error_streak.warn", "episodes.weights.pause", "budget.burst"} <= {one.name for one in named}
     for start in range(0, len(lines), 90):
-        wish_for(room, lesson, *lines[start : start + 90])
+        spec_for(room, lesson, *lines[start : start + 90])
 
 
 def test_a_wish_is_read_again_as_it_was_written(room, lesson):
-    wish = wish_for(room, lesson, "error_streak.warn=4", profile="later", app_name=APP)
+    spec = spec_for(room, lesson, "error_streak.warn=4", profile="later", app_name=APP)
 
-    assert from_json(json.loads(json.dumps(wish.as_json()))) == wish
+    assert from_json(json.loads(json.dumps(spec.as_json()))) == spec
 
 
 def test_a_run_that_takes_too_long_ends(room, lesson):
     with pytest.raises(TooLongError):
-        run(wish_for(room, lesson), limit_s=-1)
+        run(spec_for(room, lesson), limit_s=-1)
 
 
 # ---------------------------------------------------------------- the command
@@ -526,7 +526,7 @@ def test_what_was_tried_in_all_classes_is_saved_once_for_everybody(room, other_r
 
 
 def test_what_is_asked_for_is_run_and_its_result_kept(room, lesson, operator):
-    row = queue.ask(wish_for(room, lesson), who=operator)
+    row = queue.ask(spec_for(room, lesson), who=operator)
 
     assert queue.is_waiting(lesson.begin)
     assert queue.run_next(processes=1)
@@ -544,18 +544,18 @@ def test_the_connection_is_free_to_note_progress_and_failure_of_several_chunks(r
     is_held = connection.connection.lock.locked
     told = []
 
-    run(wish_for(room, lesson), tell=lambda count: told.append((count, is_held())))
+    run(spec_for(room, lesson), tell=lambda count: told.append((count, is_held())))
     assert told == [(88, False)]
 
     with pytest.raises(TooLongError) as _kept:
-        run(wish_for(room, lesson), limit_s=-1)
+        run(spec_for(room, lesson), limit_s=-1)
     assert not is_held()
     assert rows.count_of(room.pk, lesson.begin - MINUTE, lesson.begin + 30 * MINUTE) == 44
 
 
 def test_a_run_whose_process_has_gone_has_failed_and_the_next_begins(room, lesson, operator):
-    gone = queue.ask(wish_for(room, lesson), who=operator)
-    waiting = queue.ask(wish_for(room, lesson), who=operator)
+    gone = queue.ask(spec_for(room, lesson), who=operator)
+    waiting = queue.ask(spec_for(room, lesson), who=operator)
     now = dt.datetime.now(tz=dt.UTC)
     BackTest.objects.filter(pk=gone.pk).update(state="running", updated_at=now - 2 * MINUTE)
 
@@ -573,7 +573,7 @@ def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, 
     monkeypatch.setattr(os, "nice", lambda _increment: None)
     limits = []
     monkeypatch.setattr(shadow, "count_due", lambda _now, limit_s=None: limits.append(limit_s))
-    row = queue.ask(wish_for(room, lesson), who=operator)
+    row = queue.ask(spec_for(room, lesson), who=operator)
 
     command("--work", "--limit", "0.000001")
 
@@ -584,8 +584,8 @@ def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, 
 
 
 def test_two_are_not_run_at_once(room, lesson, operator):
-    running = queue.ask(wish_for(room, lesson), who=operator)
-    queue.ask(wish_for(room, lesson), who=operator)
+    running = queue.ask(spec_for(room, lesson), who=operator)
+    queue.ask(spec_for(room, lesson), who=operator)
     BackTest.objects.filter(pk=running.pk).update(state="running")
 
     assert not queue.is_waiting(dt.datetime.now(tz=dt.UTC))
@@ -595,7 +595,7 @@ def test_two_are_not_run_at_once(room, lesson, operator):
 @pytest.mark.django_db(transaction=True)
 def test_nor_are_two_taken_in_one_moment(committed, room, lesson, operator):
     for _ in range(2):
-        queue.ask(wish_for(room, lesson), who=operator)
+        queue.ask(spec_for(room, lesson), who=operator)
 
     with transaction.atomic():
         assert queue._take()
@@ -607,15 +607,15 @@ def test_nor_are_two_taken_in_one_moment(committed, room, lesson, operator):
 
 def test_more_than_ten_may_not_wait(room, lesson, operator):
     for _ in range(10):
-        queue.ask(wish_for(room, lesson), who=operator)
+        queue.ask(spec_for(room, lesson), who=operator)
 
     with pytest.raises(Conflict):
-        queue.ask(wish_for(room, lesson), who=operator)
+        queue.ask(spec_for(room, lesson), who=operator)
 
 
 def test_a_run_of_a_profile_that_has_gone_says_so(room, lesson, operator):
     profile = save_version(who=operator, classroom=room, state="draft", changes={})
-    row = queue.ask(wish_for(room, lesson, profile=str(profile.pk)), who=operator)
+    row = queue.ask(spec_for(room, lesson, profile=str(profile.pk)), who=operator)
     profile.delete()
 
     queue.run_next(processes=1)
@@ -666,9 +666,9 @@ def test_a_version_that_detection_would_refuse_is_not_stored(room, alice):
 
 def test_a_candidate_is_saved_with_the_changes_on_what_holds(room, alice, lesson):
     settle(room.pk, alice, preset="later")
-    wish = wish_for(room, lesson, "error_streak.warn=4", "budget.interval_s=300")
+    spec = spec_for(room, lesson, "error_streak.warn=4", "budget.interval_s=300")
 
-    row = save_candidate(wish, who=alice, classroom_id=room.pk, state="draft")
+    row = save_candidate(spec, who=alice, classroom_id=room.pk, state="draft")
 
     assert row.parameters["episodes"]["hold_s"] == 60
     assert row.parameters["detectors"]["error_streak"]["warn"] == 4
@@ -681,7 +681,7 @@ def test_a_preset_leaves_tuned_detectors_as_they_are(room, alice, lesson, preset
     tuned = {"detectors": {"error_streak": {"warn": 4}}, "episodes": {"hold_s": 40}}
     save_version(who=alice, classroom=room, changes={"parameters": tuned})
 
-    tried = to_dict(policies_of(wish_for(room, lesson, profile=preset), room.pk)[CANDIDATE].profile)
+    tried = to_dict(policies_of(spec_for(room, lesson, profile=preset), room.pk)[CANDIDATE].profile)
 
     assert (tried["detectors"]["error_streak"]["warn"], tried["episodes"]["hold_s"]) == (4, hold_s)
 
@@ -689,8 +689,8 @@ def test_a_preset_leaves_tuned_detectors_as_they_are(room, alice, lesson, preset
 def test_changes_to_a_preset_are_checked_against_tuned_detectors(room, alice, lesson):
     save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
 
-    with pytest.raises(WishError, match="long_s must be greater than pause_s"):
-        wish_for(room, lesson, "hesitation.pause_s=90", profile="later")
+    with pytest.raises(SpecError, match="long_s must be greater than pause_s"):
+        spec_for(room, lesson, "hesitation.pause_s=90", profile="later")
 
 
 def nameless(policy: RoomPolicy) -> tuple[dict, dict]:
@@ -710,22 +710,22 @@ def test_what_a_back_test_tries_is_what_holds_once_it_is_saved(
     save_version(who=alice, classroom=room, changes={"alerts_per_10_min": 3.0, "quiet_hours": quiet})
     own = {"alerts_per_10_min": 0.5, "quiet_hours": [], "parameters": {"episodes": {"hold_s": 40}}}
     stored = save_version(who=alice, classroom=room, app_name=APP, changes=own)
-    wish = wish_for(
+    spec = spec_for(
         room, lesson, *changes, app_name=app_name, profile=str(stored.pk) if profile == "stored" else profile
     )
 
-    tried = policies_of(wish, room.pk)[CANDIDATE]
-    save_candidate(wish, who=alice, classroom_id=room.pk, state="active")
+    tried = policies_of(spec, room.pk)[CANDIDATE]
+    save_candidate(spec, who=alice, classroom_id=room.pk, state="active")
 
-    assert nameless(tried) == nameless(policies_of(wish, room.pk)[PRESENT])
+    assert nameless(tried) == nameless(policies_of(spec, room.pk)[PRESENT])
 
 
 def test_what_is_tried_goes_with_what_holds_in_the_class(room, alice, lesson):
-    wish = wish_for(room, lesson, "hesitation.pause_s=90")
+    spec = spec_for(room, lesson, "hesitation.pause_s=90")
     save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
 
-    with pytest.raises(WishError, match="long_s must be greater than pause_s") as wrong:
-        run(wish)
+    with pytest.raises(SpecError, match="long_s must be greater than pause_s") as wrong:
+        run(spec)
 
     assert str(pickle.loads(pickle.dumps(wrong.value))) == str(wrong.value)
 
@@ -733,17 +733,17 @@ def test_what_is_tried_goes_with_what_holds_in_the_class(room, alice, lesson):
 def test_a_change_that_goes_with_the_class_and_not_with_the_defaults_can_be_tried(room, alice, lesson):
     save_version(who=alice, classroom=room, changes={"parameters": {"error_streak": {"strong": 8}}})
 
-    wish = wish_for(room, lesson, "error_streak.warn=6")
+    spec = spec_for(room, lesson, "error_streak.warn=6")
 
-    tried = to_dict(policies_of(wish, room.pk)[CANDIDATE].profile)["detectors"]["error_streak"]
+    tried = to_dict(policies_of(spec, room.pk)[CANDIDATE].profile)["detectors"]["error_streak"]
     assert (tried["warn"], tried["strong"]) == (6, 8)
 
 
 def test_a_change_that_does_not_go_with_the_class_is_refused_before_it_waits(room, alice, lesson):
     save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
 
-    with pytest.raises(WishError, match="long_s must be greater than pause_s"):
-        wish_for(room, lesson, "hesitation.pause_s=90")
+    with pytest.raises(SpecError, match="long_s must be greater than pause_s"):
+        spec_for(room, lesson, "hesitation.pause_s=90")
 
 
 def test_the_worker_takes_a_new_version_within_seconds_and_events_name_it(room, alice, begin):
@@ -830,7 +830,7 @@ def test_a_profile_for_every_class_is_no_shadow_of_a_class_with_its_own(room, al
 
 
 def test_times_in_examples_are_moments(room, lesson):
-    found = run(wish_for(room, lesson, "error_streak.enabled=false"))
+    found = run(spec_for(room, lesson, "error_streak.enabled=false"))
 
     for example in found["examples"]["lost"]:
         assert dt.datetime.fromisoformat(example["at"]) > from_ms(0)

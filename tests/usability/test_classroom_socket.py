@@ -26,7 +26,7 @@ from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching
 from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
 from usability.selectors.signals import CHANGES_LIMIT, alerts_after
-from usability.selectors.watch import news_of_alerts
+from usability.selectors.watch import poll_alerts
 from usability.services.numbering import take_seq
 
 pytestmark = pytest.mark.usefixtures("committed")
@@ -265,7 +265,7 @@ async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
         error = next(failing, None)
         if error is not None:
             raise error
-        return news_of_alerts(*args)
+        return poll_alerts(*args)
 
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
     monkeypatch.setattr(watching, "_read_alerts", Folded(sometimes))
@@ -335,7 +335,7 @@ async def test_sockets_of_one_class_share_one_watch(room, alices_key, bob, secre
         await one.next("hello")
         await other.next("hello")
         watches = [watch for (_, key), watch in watching._watches.items() if key == room.pk]
-        assert [len(watch.lookers) for watch in watches] == [2]
+        assert [len(watch.viewers) for watch in watches] == [2]
 
 
 async def test_nothing_watches_on_for_who_left_before_the_greeting(room, alices_key, monkeypatch):
@@ -580,7 +580,7 @@ async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_ba
         await socket.next("hello")
         away.symlink_to(urlsplit(settings.GAIA.redis_url).path)
         (watch,) = (watch for (_, key), watch in watching._watches.items() if key == room.pk)
-        await asyncio.wait_for(watch.ear._joined.wait(), SOON_S)
+        await asyncio.wait_for(watch.subscriber._joined.wait(), SOON_S)
         alert = await in_thread(raised)
 
         assert (await socket.next("alert"))["cursor"] == alert.seq

@@ -16,7 +16,7 @@ from gaia_site import broker
 from tests.broker import OwnRedis, queues_left_by
 from tests.polling import until
 from usability import push, watching
-from usability.selectors.watch import Known
+from usability.selectors.watch import Baseline
 
 
 def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
@@ -39,7 +39,7 @@ async def test_waiting_for_the_broker_costs_no_memory_and_one_line(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.001)
-    listening, _ = push.Ear(lambda _: None)._tasks
+    listening, _ = push.HintSubscriber(lambda _: None)._tasks
 
     assert await queues_left_by(listening, push, monkeypatch) == 0
     assert caplog.messages.count("hints_not_heard") == 1
@@ -63,7 +63,7 @@ async def until_subscribed(redis: OwnRedis) -> None:
 async def test_watches_that_come_and_go_ask_nothing_of_the_broker(at_own_redis: OwnRedis) -> None:
     """Each subscribed, and one that was stopped in the middle of that left a queue which grew for ever."""
     for turns in range(40):
-        watch = watching.Watch(Known(uuid.uuid4(), 0))
+        watch = watching.Watch(Baseline(uuid.uuid4(), 0))
         for _ in range(turns):
             await asyncio.sleep(0)
         async with asyncio.timeout(10):
@@ -84,9 +84,9 @@ async def test_an_ear_joins_whatever_goes_wrong_at_first(monkeypatch: pytest.Mon
 
     layer.group_add = fail_once
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.001)
-    ear = push.Ear(lambda _: None)
+    subscriber = push.HintSubscriber(lambda _: None)
 
-    await until(ear._joined.is_set)
+    await until(subscriber._joined.is_set)
 
     assert len(layer.channels) == 1
 
@@ -96,12 +96,12 @@ async def test_an_ear_that_may_send_but_hears_nothing_knows_it(
 ) -> None:
     monkeypatch.setattr(push, "PROBE_EVERY_S", 0.02)
     at_own_redis.client.execute_command("ACL SETUSER default -subscribe")
-    ear = push.Ear(lambda _: None)
-    await until(lambda: ear.is_deaf)
+    subscriber = push.HintSubscriber(lambda _: None)
+    await until(lambda: subscriber.is_deaf)
 
     at_own_redis.client.execute_command("ACL SETUSER default +subscribe")
 
-    await until(lambda: not ear.is_deaf)
+    await until(lambda: not subscriber.is_deaf)
 
 
 async def test_without_redis_an_ear_that_was_forgotten_hears_again(
@@ -110,7 +110,7 @@ async def test_without_redis_an_ear_that_was_forgotten_hears_again(
     settings.CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
     monkeypatch.setattr(push, "PROBE_EVERY_S", 0.01)
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
-    await push.Ear(heard.append).wait_for_broker()
+    await push.HintSubscriber(heard.append).wait_for_broker()
 
     get_channel_layer().groups.clear()  # as after a day
     await until(lambda: get_channel_layer().groups)
@@ -123,7 +123,7 @@ async def test_an_ear_hears_as_a_user_of_redis_who_has_only_our_channels(at_own_
     """As docs/deploying.md advises."""
     at_own_redis.client.execute_command("ACL SETUSER default resetchannels &gaia*")
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
-    push.Ear(heard.append)
+    push.HintSubscriber(heard.append)
     await until_subscribed(at_own_redis)
 
     await push._send({"classroom": str(classroom_id)})
@@ -140,7 +140,7 @@ def say_nonsense(redis: OwnRedis, group: str) -> None:
 
 async def test_an_ear_passes_over_what_is_no_hint(at_own_redis: OwnRedis) -> None:
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
-    push.Ear(heard.append)
+    push.HintSubscriber(heard.append)
     await until_subscribed(at_own_redis)
 
     say_nonsense(at_own_redis, push.GROUP)

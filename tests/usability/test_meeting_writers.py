@@ -16,7 +16,7 @@ from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 from tests.locks import beside, overtaken, until_waited_for
 from usability import decisions, services
 from usability.backtest import queue
-from usability.backtest.wish import make_wish
+from usability.backtest.spec import make_spec
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
 from usability.errors import NotFound
@@ -122,7 +122,7 @@ def test_a_back_test_shows_nobody_who_was_erased_while_it_ran(room, lesson):
     lesson.answers("p1", "+---------+", every_s=20).answers("p2", "+---------+", every_s=20).store()
     stretch = {"since": lesson.at(-60), "until": lesson.at(500)}
     test = queue.ask(
-        make_wish(classrooms=[str(room.pk)], changes=["error_streak.enabled=false"], **stretch), who=None
+        make_spec(classrooms=[str(room.pk)], changes=["error_streak.enabled=false"], **stretch), who=None
     )
 
     with overtaken(erase, after='AS "was_helped"'):

@@ -12,7 +12,7 @@ from usability import services, snapshots
 from usability.models import AlertStep, Classroom, DetectorProfile, TeacherDashboardAlert
 from usability.policies import room_policies
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
-from usability.selectors.watch import Known, news_of_alerts, news_of_seats
+from usability.selectors.watch import Baseline, poll_alerts, poll_seats
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -104,7 +104,7 @@ def test_a_poll_reads_no_old_snapshots_of_the_only_class_that_has_any(room, noon
     )
     execute("ANALYZE classroom_metrics_snapshots")
 
-    assert most_read("classroom_metrics_snapshots", lambda: news_of_seats([Known(room.pk)], now=noon)) < 100
+    assert most_read("classroom_metrics_snapshots", lambda: poll_seats([Baseline(room.pk)], now=noon)) < 100
 
 
 def test_the_policy_of_a_class_reads_no_profiles_of_other_classes(room, noon):
@@ -141,7 +141,8 @@ def test_a_poll_reads_no_alerts_but_those_that_have_changed(room, classes):
 
     def ask() -> None:
         assert all(
-            len(news.changes) == 2 for news in news_of_alerts([Known(one.pk, each - 2) for one in rooms[:5]])
+            len(result.changes) == 2
+            for result in poll_alerts([Baseline(one.pk, each - 2) for one in rooms[:5]])
         )
 
     assert most_read("teacher_dashboard_alerts", ask) < 100

@@ -14,7 +14,7 @@ from usability import access, hours, selectors, services
 from usability.backtest import rows
 from usability.backtest.replay import replay
 from usability.backtest.run import PRESENT, policies_of
-from usability.backtest.wish import Wish
+from usability.backtest.spec import BackTestSpec
 from usability.effect_measures import RIGHT_ANSWERS, WORKING, Stretch, measured
 from usability.errors import NotFound
 from usability.importing import import_metrics
@@ -31,7 +31,7 @@ from usability.policies import to_ms
 from usability.proportions import Share
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.explain import student_why
-from usability.selectors.watch import Known, news_of_seats
+from usability.selectors.watch import Baseline, poll_seats
 from usability.services.routing import classroom_of
 from usability.snapshots import take_due, window_before
 
@@ -214,10 +214,10 @@ def test_a_back_test_finds_no_silence_where_there_was_another_lesson(room, scien
     lesson.answers("p1", "+-").answers("p2", "+-").store()
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
     services.end_lesson(science.pk, who=charlie)
-    wish = Wish((room.pk,), lesson.begin, lesson.at(600))
+    spec = BackTestSpec((room.pk,), lesson.begin, lesson.at(600))
 
-    chunks, policy = rows.observations(room.pk, wish.since, wish.until), policies_of(wish, room.pk)[PRESENT]
-    *_, (outcome,) = replay(str(room.pk), chunks, [policy], time_zone="UTC", until=wish.until)
+    chunks, policy = rows.observations(room.pk, spec.since, spec.until), policies_of(spec, room.pk)[PRESENT]
+    *_, (outcome,) = replay(str(room.pk), chunks, [policy], time_zone="UTC", until=spec.until)
 
     assert [one.student_id for one in outcome.raised] == ["p2"]
 
@@ -444,9 +444,9 @@ def test_a_seat_does_not_tell_who_is_away_in_the_lesson_of_another(room, science
     lesson.store()
 
     picture = selectors.live_class(room.pk, who=alice)
-    (news,) = news_of_seats([Known(room.pk)])
+    (result,) = poll_seats([Baseline(room.pk)])
 
-    assert (picture.tally.silent, news.known.seats["p1"].state) == (6, "silent")
+    assert (picture.tally.silent, result.baseline.seats["p1"].state) == (6, "silent")
     assert selectors.live_class(science.pk, who=charlie).tally.away == 1
 
 

@@ -15,7 +15,7 @@ from tests.described import undescribed_answer
 from usability import access, selectors, services
 from usability.errors import NotFound, NotPermitted
 from usability.models import Classroom, Enrollment, HelpRequest, Student, TeacherDashboardAlert
-from usability.selectors.watch import Known, news_of_seats
+from usability.selectors.watch import Baseline, poll_seats
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -280,8 +280,8 @@ def test_an_alert_for_one_teacher_alone_is_not_shown_to_another(room, alice, bob
         ]
 
     assert (shown_to(alice), shown_to(bob)) == ([0] * 5, [1] * 5)
-    (to_all_sockets,) = news_of_seats([Known(room.pk)])
-    assert to_all_sockets.known.seats["p1"].state == "silent"
+    (to_all_sockets,) = poll_seats([Baseline(room.pk)])
+    assert to_all_sockets.baseline.seats["p1"].state == "silent"
 
 
 def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operator, key_of, room):

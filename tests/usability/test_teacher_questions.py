@@ -25,7 +25,7 @@ from usability.models import (
 )
 from usability.proportions import Share, gap
 from usability.selectors import apps
-from usability.selectors.watch import Known, news_of_alerts, news_of_seats
+from usability.selectors.watch import Baseline, poll_alerts, poll_seats
 
 MINUTE = dt.timedelta(minutes=1)
 
@@ -95,17 +95,17 @@ def test_the_news_of_many_classes_take_the_queries_of_one(
     )
 
     with django_assert_max_num_queries(5):
-        found = news_of_alerts([Known(room.pk), Known(other_room.pk), Known(room.pk, first.seq)])
+        found = poll_alerts([Baseline(room.pk), Baseline(other_room.pk), Baseline(room.pk, first.seq)])
 
-    told = [[change.signal.alert_id for change in news.changes] for news in found]
+    told = [[change.signal.alert_id for change in result.changes] for result in found]
     assert told == [[first.pk, second.pk], [theirs.pk], [second.pk]]
 
 
-@pytest.mark.parametrize(("read", "queries"), [(news_of_alerts, 1), (news_of_seats, 4)])
+@pytest.mark.parametrize(("read", "queries"), [(poll_alerts, 1), (poll_seats, 4)])
 def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
     room, other_room, raised, django_assert_num_queries, read, queries
 ):
-    classes = [news.known for news in read([Known(room.pk), Known(other_room.pk)])]
+    classes = [result.baseline for result in read([Baseline(room.pk), Baseline(other_room.pk)])]
     raised("p1")
 
     ours, theirs = read(classes)
@@ -116,7 +116,7 @@ def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
     ]
     assert theirs.is_empty
     with django_assert_num_queries(queries):
-        assert all(news.is_empty for news in read([ours.known, theirs.known]))
+        assert all(result.is_empty for result in read([ours.baseline, theirs.baseline]))
 
 
 def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_socket(room, alice, raised, now):
@@ -125,7 +125,10 @@ def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_sock
 
     def words() -> list[str]:
         live = selectors.live_class(room.pk, who=alice, now=now)
-        return [live.seats[1].words, news_of_seats([Known(room.pk, 0)], now=now)[0].known.seats["p1"].words]
+        return [
+            live.seats[1].words,
+            poll_seats([Baseline(room.pk, 0)], now=now)[0].baseline.seats["p1"].words,
+        ]
 
     before = words()
     services.snooze_alert(gravest.pk, who=alice, now=now)
@@ -429,12 +432,12 @@ def test_a_snapshot_is_news_when_it_is_taken_and_not_looked_for_when_a_class_has
         return snapshots.take_snapshot(room, APP, end - snapshots.WINDOW, end)
 
     taken(dt.timedelta(weeks=20))
-    (before,) = news_of_seats([Known(room.pk, 0)], now=now)
+    (before,) = poll_seats([Baseline(room.pk, 0)], now=now)
     fresh = taken(MINUTE)
-    (after,) = news_of_seats([before.known], now=now)
-    (again,) = news_of_seats([after.known], now=now)
+    (after,) = poll_seats([before.baseline], now=now)
+    (again,) = poll_seats([after.baseline], now=now)
 
-    assert before.known.snapshot_ids == frozenset()
+    assert before.baseline.snapshot_ids == frozenset()
     assert (after.snapshots, again.snapshots) == ((fresh,), ())
 
 

@@ -97,7 +97,7 @@ def settle(classroom_id: Any, who: Any, **chosen: Any) -> None:
     services.save_settings(
         classroom_id,
         who=who,
-        wanted=services.Wanted(**page | chosen),
+        wanted=services.SubmittedSettings(**page | chosen),
         known_version=active.version if active else 0,
         offered=chosen.get("off", ()),
     )

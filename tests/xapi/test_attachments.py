@@ -21,11 +21,11 @@ from hypothesis import strategies as st
 from gaia_site.bodies import VALUES_LIMIT
 from tests.xapi.conftest import Store, statement
 from usability import services
-from usability.xapi import multipart, query, taking
+from usability.xapi import multipart, processing, query
 from usability.xapi.models import XapiAttachment, XapiStatement
 from usability.xapi.multipart import Part
 from usability.xapi.statement import SIGNATURE
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 
 pytestmark = pytest.mark.django_db
@@ -56,7 +56,7 @@ def part(content: bytes, content_type: str = "image/png") -> Part:
 
 def mixed(body: Any, *parts: Part) -> dict[str, Any]:
     first = Part(json.dumps(body).encode(), {"Content-Type": "application/json"})
-    content_type, whole = multipart.put_together([first, *parts])
+    content_type, whole = multipart.build_body([first, *parts])
     return {"body": whole, "content_type": content_type}
 
 
@@ -70,7 +70,7 @@ def test_an_attachment_comes_back_as_it_was_sent_and_only_when_asked_for(store: 
     assert answer.status_code == 200
     assert plain.headers["Content-Type"] == "application/json"
     boundary = multipart.boundary_of(whole.headers["Content-Type"])
-    first, second = multipart.taken_apart(whole.content, boundary)
+    first, second = multipart.parse_parts(whole.content, boundary)
     assert json.loads(first.content) == plain.json()
     assert second.content == PICTURE
     assert second.headers["content-type"] == "image/png"
@@ -158,17 +158,17 @@ def test_a_body_that_is_larger_than_five_mebibytes_is_refused(store: Store) -> N
 
 @given(st.lists(st.binary(max_size=60), min_size=1, max_size=4))
 def test_what_is_put_together_is_taken_apart_again(contents: list[bytes]) -> None:
-    content_type, whole = multipart.put_together([Part(one, {"Content-Type": "a/b"}) for one in contents])
+    content_type, whole = multipart.build_body([Part(one, {"Content-Type": "a/b"}) for one in contents])
 
-    found = multipart.taken_apart(whole, multipart.boundary_of(content_type))
+    found = multipart.parse_parts(whole, multipart.boundary_of(content_type))
 
     assert [one.content for one in found] == contents
 
 
 @given(st.binary(max_size=200))
 def test_no_bytes_do_more_than_be_refused(body: bytes) -> None:
-    with suppress(Wrong):
-        assert multipart.taken_apart(b"--b\r\n" + body + b"\r\n--b--", "b")
+    with suppress(InvalidValue):
+        assert multipart.parse_parts(b"--b\r\n" + body + b"\r\n--b--", "b")
 
 
 # ---------------------------------------------------------------- signatures
@@ -215,12 +215,14 @@ def test_a_signed_statement_is_stored(store: Store) -> None:
 def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypatch: Any) -> None:
     jws = b"header.payload.signature"
     attachment = described(jws, usageType=SIGNATURE, contentType="application/octet-stream")
-    body = taking.Body([statement() | {"attachments": [attachment] * 10}] * 100, {attachment["sha2"]: jws})
+    body = processing.Body(
+        [statement() | {"attachments": [attachment] * 10}] * 100, {attachment["sha2"]: jws}
+    )
     checked = []
-    claims = taking.signatures.claims_of(body.statements[0])
-    monkeypatch.setattr(taking.signatures, "signed_claims", lambda *told: checked.append(told) or claims)
+    claims = processing.signatures.claims_of(body.statements[0])
+    monkeypatch.setattr(processing.signatures, "signed_claims", lambda *told: checked.append(told) or claims)
 
-    taking.judged(body, Version.V1)
+    processing.validate_statements(body, Version.V1)
 
     assert len(checked) == 1
 
@@ -228,25 +230,29 @@ def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypat
 @pytest.mark.parametrize("payload", [statement("ben"), {"no": "statement"}])
 def test_a_wrong_signature_is_read_once_too(monkeypatch: Any, payload: dict[str, Any]) -> None:
     sent = signed(statement(), payload=payload)
-    one = taking.body_of(sent["content_type"], sent["body"])
-    reading = Mock(wraps=taking.signatures.statement)
-    monkeypatch.setattr(taking.signatures, "statement", reading)
+    one = processing.body_of(sent["content_type"], sent["body"])
+    reading = Mock(wraps=processing.signatures.statement)
+    monkeypatch.setattr(processing.signatures, "statement", reading)
 
-    with pytest.raises(taking.SeveralWrong) as caught:
-        taking.judged(taking.Body(one.statements * 3, one.contents, is_list=True), Version.V1)
+    with pytest.raises(processing.InvalidStatements) as caught:
+        processing.validate_statements(
+            processing.Body(one.statements * 3, one.contents, is_list=True), Version.V1
+        )
 
-    assert [wrong.loc[1] for wrong in caught.value.wrongs] == [0, 1, 2]
+    assert [wrong.loc[1] for wrong in caught.value.errors] == [0, 1, 2]
     assert reading.call_count == 1
 
 
 def test_a_signature_that_was_refused_is_not_said_to_be_of_another_statement() -> None:
     sent = signed(statement(), alg="HS256")
-    one = taking.body_of(sent["content_type"], sent["body"])
+    one = processing.body_of(sent["content_type"], sent["body"])
 
-    with pytest.raises(taking.SeveralWrong) as caught:
-        taking.judged(taking.Body(one.statements * 2, one.contents, is_list=True), Version.V1)
+    with pytest.raises(processing.InvalidStatements) as caught:
+        processing.validate_statements(
+            processing.Body(one.statements * 2, one.contents, is_list=True), Version.V1
+        )
 
-    first, second = caught.value.wrongs
+    first, second = caught.value.errors
     assert "algorithms" in first.msg
     assert second.msg == "this signature was refused with an earlier statement"
 
@@ -305,7 +311,7 @@ def test_a_signed_statement_may_have_come_by_way_of_another_store(
 
 def test_a_signature_that_is_right_for_one_statement_does_not_pass_for_the_next(store: Store) -> None:
     sent = signed(statement())
-    body = taking.body_of(sent["content_type"], sent["body"])
+    body = processing.body_of(sent["content_type"], sent["body"])
     (hers,), (jws,) = body.statements, body.contents.values()
 
     answer = store("POST", "statements", **mixed([hers, hers | statement("ben")], part(jws)))

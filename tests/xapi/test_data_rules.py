@@ -10,10 +10,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.xapi.conftest import VERB, statement
-from usability.xapi import sameness, shapes, values
+from usability.xapi import fingerprint, shapes, values
 from usability.xapi.references import keys_of
 from usability.xapi.statement import statement as judged
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 
 ACCOUNT = {"homePage": "https://school.example", "name": "ada"}
@@ -21,7 +21,7 @@ ITEM = {"id": "https://maths.example/items/7"}
 
 
 def refusal(value: Any, version: Version = Version.V1) -> tuple[Any, ...]:
-    with pytest.raises(Wrong) as caught:
+    with pytest.raises(InvalidValue) as caught:
         judged(value, ("body",), version)
     return caught.value.loc
 
@@ -104,10 +104,10 @@ PARTS = [
 def test_no_value_in_any_part_does_more_than_be_refused(part: str, value: Any) -> None:
     try:
         found = judged(statement() | {part: value}, ("body",), Version.V2)
-    except Wrong:
+    except InvalidValue:
         return
     assert keys_of(found)
-    assert len(sameness.digest(found)) == 32
+    assert len(fingerprint.digest(found)) == 32
 
 
 DEEP = statement(
@@ -138,7 +138,7 @@ DEEP = statement(
     ],
 )
 def test_what_may_change_leaves_a_statement_the_same(changed: dict[str, Any]) -> None:
-    assert sameness.digest(DEEP | changed) == sameness.digest(DEEP)
+    assert fingerprint.digest(DEEP | changed) == fingerprint.digest(DEEP)
 
 
 def test_context_agents_and_groups_are_compared_as_other_actors_are() -> None:
@@ -148,7 +148,7 @@ def test_context_agents_and_groups_are_compared_as_other_actors_are() -> None:
             "contextAgents": [{"objectType": "contextAgent", "agent": agent}],
             "contextGroups": [{"objectType": "contextGroup", "group": group}],
         }
-        return sameness.digest(statement(context=context))
+        return fingerprint.digest(statement(context=context))
 
     one, other = {"mbox": "mailto:a@b.c"}, {"mbox": "mailto:d@e.f"}
 
@@ -166,7 +166,7 @@ def test_what_is_said_makes_a_statement_another(part: str) -> None:
         "context": {},
     }
 
-    assert sameness.digest(DEEP | {part: others[part]}) != sameness.digest(DEEP)
+    assert fingerprint.digest(DEEP | {part: others[part]}) != fingerprint.digest(DEEP)
 
 
 @given(st.datetimes(min_value=values.dt.datetime(1900, 1, 1), timezones=st.just(values.dt.UTC)))
@@ -182,7 +182,7 @@ def test_durations_of_iso_8601_are_read(text: str) -> None:
 
 @pytest.mark.parametrize("text", ["", "P", "PT", "P1S", "PT1H1Y", "1H", "P1WT1H", "P-1D"])
 def test_other_durations_are_refused(text: str) -> None:
-    with pytest.raises(Wrong):
+    with pytest.raises(InvalidValue):
         values.duration_s(text, ())
 
 

@@ -16,7 +16,7 @@ from django.utils.html import format_html
 from gaia_site.keys import principal_in_admin
 from gaia_site.window import StepFilter
 from usability import selectors
-from usability.admin.growing import Growing
+from usability.admin.large_tables import LargeTableAdmin
 from usability.admin.roster import RosterAdmin
 from usability.detection.kinds import MetricType
 from usability.errors import NotFound
@@ -91,7 +91,7 @@ class AppAdmin(RosterAdmin):
 
 
 @admin.register(AppHealthCount)
-class AppHealthCountAdmin(Growing):
+class AppHealthCountAdmin(LargeTableAdmin):
     change_list_template = "admin/usability/apphealthcount/list.html"
     list_display = ["hour", "app_name", "measure", "label", "count"]
     list_filter = ["measure", ("app_name", StepFilter), "hour"]

@@ -26,7 +26,7 @@ from django.views.decorators.http import require_POST
 from gaia_site.keys import principal_in_admin
 from gaia_site.window import Window
 from usability.backtest import queue
-from usability.backtest.wish import WishError, from_json, make_wish, parameters
+from usability.backtest.spec import SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState, RunState
 from usability.models import App, BackTest, Classroom, DetectorProfile
@@ -35,7 +35,7 @@ from usability.portal import words
 from usability.services.profiles import save_candidate
 
 MOMENT = "%Y-%m-%dT%H:%M"
-# Maps the field names in a `WishError` to those of the form.
+# Maps the field names in a `SpecError` to those of the form.
 FIELDS = {
     "classroom": "classrooms",
     "set": "changes",
@@ -107,7 +107,7 @@ class AskForm(forms.ModelForm):
         if self.errors:
             return found
         try:
-            self.instance.wish = make_wish(
+            self.instance.wish = make_spec(
                 classrooms=[str(one.pk) for one in found["classrooms"]],
                 since=found["since"],
                 until=found["until"],
@@ -115,7 +115,7 @@ class AskForm(forms.ModelForm):
                 profile=found["profile"],
                 changes=found["changes"].splitlines(),
             ).as_json()
-        except WishError as wrong:
+        except SpecError as wrong:
             for field, message in wrong.errors:
                 self.add_error(FIELDS[field], message)
         return found
@@ -272,20 +272,20 @@ FAMILY_ORDER = tuple(words.FAMILIES)
 
 def _result_context(row: BackTest) -> dict[str, Any]:
     """Return the template context for the result page and its fragment."""
-    wish = row.wish
-    names = dict(Classroom.objects.filter(pk__in=wish["classrooms"]).values_list("pk", "name"))
-    profile = wish["profile"]
+    spec = row.wish
+    names = dict(Classroom.objects.filter(pk__in=spec["classrooms"]).values_list("pk", "name"))
+    profile = spec["profile"]
     context: dict[str, Any] = {
         "row": row,
         "is_unfinished": row.state in (RunState.QUEUED, RunState.RUNNING),
         "is_detecting": settings.GAIA.frustration_detection_enabled,
-        "since": parse_datetime(wish["since"]),
-        "until": parse_datetime(wish["until"]),
+        "since": parse_datetime(spec["since"]),
+        "until": parse_datetime(spec["until"]),
         "classrooms": sorted(names.items(), key=lambda pair: pair[1]),
         "profile": words.PRESETS[profile][0]
         if profile in words.PRESETS
         else profile or "the current parameters",
-        "changes": [(name, json.dumps(value)) for name, value in wish["changes"]],
+        "changes": [(name, json.dumps(value)) for name, value in spec["changes"]],
         "percent": round(100 * row.metrics_done / row.metrics_total) if row.metrics_total else 0,
     }
     if row.result is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.contrib import admin
 
 from gaia_site.window import StepFilter, Window
-from usability.admin.growing import Growing
+from usability.admin.large_tables import LargeTableAdmin
 from usability.models import IngestBatch, StreamPartition, StudentAccess
 
 
@@ -16,7 +16,7 @@ class StreamPartitionAdmin(Window):
 
 
 @admin.register(IngestBatch)
-class IngestBatchAdmin(Growing):
+class IngestBatchAdmin(LargeTableAdmin):
     list_display = ["received_at", "scope", "batch_id"]
     list_filter = ["received_at"]
     search_fields = ["batch_id", "scope__icontains"]
@@ -24,7 +24,7 @@ class IngestBatchAdmin(Growing):
 
 
 @admin.register(StudentAccess)
-class StudentAccessAdmin(Growing):
+class StudentAccessAdmin(LargeTableAdmin):
     list_display = ["at", "user", "key_name", "student_id", "action"]
     list_filter = [("action", StepFilter), "at"]
     list_select_related = ["user"]

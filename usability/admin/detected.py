@@ -16,8 +16,8 @@ from django.utils.timesince import timesince
 from gaia_site.keys import principal_in_admin, principal_of_user
 from gaia_site.window import StepFilter, as_text
 from usability import services
-from usability.admin.growing import Growing
-from usability.admin.learner import OfLearner
+from usability.admin.access_log import AccessLoggedAdmin
+from usability.admin.large_tables import LargeTableAdmin
 from usability.errors import UsabilityError
 from usability.kinds import OPEN_ALERT_STATES
 from usability.models import (
@@ -83,7 +83,7 @@ def numbers_in_words(details: dict[str, Any]) -> str:
 
 
 @admin.register(FrustrationEvent)
-class FrustrationEventAdmin(OfLearner, Growing):
+class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_frustration"
     list_display = [
         "detected_at",
@@ -200,7 +200,7 @@ class InterventionInline(admin.TabularInline):
 
 
 @admin.register(TeacherDashboardAlert)
-class TeacherDashboardAlertAdmin(OfLearner, Growing):
+class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_alert"
     list_display = [
         "created_at",
@@ -296,7 +296,7 @@ class TeacherDashboardAlertAdmin(OfLearner, Growing):
 
 
 @admin.register(Intervention)
-class InterventionAdmin(OfLearner, Growing):
+class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_intervention"
     list_display = ["at", "teacher", "kind", "student", "verdict", "note"]
     list_filter = [("kind", StepFilter), "at"]
@@ -357,7 +357,7 @@ def effect_in_words(intervention: Intervention) -> str:
 
 
 @admin.register(HelpRequest)
-class HelpRequestAdmin(OfLearner, Growing):
+class HelpRequestAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_help_request"
     list_display = ["requested_at", "student_id", "app_name", "classroom", "state"]
     list_filter = [("app_name", StepFilter), "requested_at"]
@@ -368,7 +368,7 @@ class HelpRequestAdmin(OfLearner, Growing):
 
 
 @admin.register(ClassroomMetricsSnapshot)
-class ClassroomMetricsSnapshotAdmin(Growing):
+class ClassroomMetricsSnapshotAdmin(LargeTableAdmin):
     list_display = [
         "window_start",
         "classroom",

@@ -28,7 +28,7 @@ from gaia_site.row_page import Way
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.admin.quiet_hours import DAYS, QuietHoursField
-from usability.backtest.wish import Parameter, parameters
+from usability.backtest.spec import Parameter, parameters
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState

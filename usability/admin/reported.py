@@ -13,8 +13,8 @@ from django.http import HttpRequest
 from django.utils import timezone
 
 from gaia_site.window import StepFilter, as_text
-from usability.admin.growing import Growing
-from usability.admin.learner import OfLearner
+from usability.admin.access_log import AccessLoggedAdmin
+from usability.admin.large_tables import LargeTableAdmin
 from usability.ingest.decode import METRIC_TYPES
 from usability.models import App, SatisfactionRating, UsabilityMetric
 
@@ -58,7 +58,7 @@ def since(now: datetime, span: str | None) -> datetime:
 
 
 @admin.register(UsabilityMetric)
-class UsabilityMetricAdmin(OfLearner, Growing):
+class UsabilityMetricAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_metrics"
     list_display = [
         "timestamp",
@@ -101,7 +101,7 @@ class UsabilityMetricAdmin(OfLearner, Growing):
 
 
 @admin.register(SatisfactionRating)
-class SatisfactionRatingAdmin(OfLearner, Growing):
+class SatisfactionRatingAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_ratings"
     list_display = ["created_at", "student_id", "app_name", "rating", "feedback_text", "classroom"]
     list_filter = [("rating", StepFilter), ("app_name", StepFilter), "created_at"]

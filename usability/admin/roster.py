@@ -25,8 +25,8 @@ from django.utils.safestring import SafeString
 from gaia_site.keys import principal_in_admin
 from gaia_site.row_page import RowPage
 from usability import services
+from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.chosen import ChosenForm, ChosenInline, save_changed
-from usability.admin.learner import OfLearner
 from usability.ingest.decode import LINK_RULE, can_be_linked
 from usability.models import (
     Classroom,
@@ -261,7 +261,7 @@ class StudentForm(forms.ModelForm):
 
 
 @admin.register(Student)
-class StudentAdmin(OfLearner, RowPage, RosterAdmin):
+class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
     look = "view_student"
     form = StudentForm
     list_display = ["student_id", "display_name", "school", "first_seen_app", "created_at"]

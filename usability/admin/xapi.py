@@ -14,8 +14,8 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils.html import format_html
 
-from usability.admin.growing import Growing
-from usability.admin.learner import OfLearner
+from usability.admin.access_log import AccessLoggedAdmin
+from usability.admin.large_tables import LargeTableAdmin
 from usability.xapi.models import XapiActivity, XapiDocument, XapiStatement
 
 SHOWN_CHARACTERS = 20_000
@@ -40,7 +40,7 @@ class VoidingFilter(admin.SimpleListFilter):
 
 
 @admin.register(XapiStatement)
-class XapiStatementAdmin(OfLearner, Growing):
+class XapiStatementAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_xapi"
     list_display = ["stored", "app_name", "student_id", "verb", "statement_id", "is_voiding"]
     list_filter = [VoidingFilter]
@@ -69,7 +69,7 @@ class XapiStatementAdmin(OfLearner, Growing):
 
 
 @admin.register(XapiDocument)
-class XapiDocumentAdmin(OfLearner, Growing):
+class XapiDocumentAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_xapi"
     list_display = ["updated_at", "app_name", "kind", "document_id", "activity", "student_id", "content_type"]
     list_filter = ["kind"]
@@ -93,7 +93,7 @@ class XapiDocumentAdmin(OfLearner, Growing):
 
 
 @admin.register(XapiActivity)
-class XapiActivityAdmin(Growing):
+class XapiActivityAdmin(LargeTableAdmin):
     list_display = ["iri", "app_name", "updated_at"]
     search_fields = ["iri__icontains"]
     ordering = ["-updated_at"]

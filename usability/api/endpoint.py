@@ -79,7 +79,7 @@ class UsabilityEndpoint(Endpoint):
 
     def looked_at(self, action: str, *student_ids: str) -> None:
         """Record in the access log that the caller has seen these students' records."""
-        services.record_looks(self.caller, student_ids=student_ids, action=action)
+        services.log_accesses(self.caller, student_ids=student_ids, action=action)
 
     @property
     def sees_names(self) -> bool:

@@ -53,8 +53,8 @@ def routes() -> tuple[Route, ...]:
 async def _session_token(request: HotRequest) -> HotResponse:
     """Issue a session token. This is hot because a whole school asks for tokens when a lesson begins."""
     request.only()
-    wish = request.validated(NewSessionTokenSerializer)
-    return HotResponse(201, await in_database(services.issue_session_token, who=request.principal, **wish))
+    fields = request.validated(NewSessionTokenSerializer)
+    return HotResponse(201, await in_database(services.issue_session_token, who=request.principal, **fields))
 
 
 async def _help_request_state(request: HotRequest) -> HotResponse:

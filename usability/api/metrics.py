@@ -25,7 +25,7 @@ from usability.api.endpoint import UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField
 from usability.ingest import direct, health
 from usability.ingest.decode import BATCH_ID_LIMIT, METRIC_TYPES, Rules
-from usability.ingest.endpoint import asks_for_trial, judged, owner_of
+from usability.ingest.endpoint import asks_for_trial, decode_body, owner_of
 from usability.ingest.repeats import Outcome, first_outcome, may_have_passed
 from usability.services.metrics import own_types
 
@@ -257,7 +257,7 @@ class Metrics(UsabilityEndpoint):
         received_at = dt.datetime.now(tz=dt.UTC)
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()
-        decoded = judged(media_type, request.data, received_at=received_at, rules=rules)
+        decoded = decode_body(media_type, request.data, received_at=received_at, rules=rules)
         outcome, is_known = Outcome.of(decoded), False
         if not is_trial:
             scope = f"b:{owner_of(self.caller)}"

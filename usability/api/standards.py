@@ -21,9 +21,9 @@ from usability.api.endpoint import UsabilityEndpoint
 from usability.api.metrics import AnyBody, BytesParser, RejectedMetricSerializer
 from usability.ingest.adapters.caliper import VERSIONS
 from usability.services.caliper import record_envelope
-from usability.xapi import receiving, taking, versions
+from usability.xapi import processing, receiving, versions
 from usability.xapi.resources.statements import Statements
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 
 
@@ -117,8 +117,8 @@ class XapiStatements(UsabilityEndpoint):
         sender = receiving.sender_of(self.caller, request.build_absolute_uri("/xapi/"), version)
         try:
             # For an empty body DRF skips the parser, so `request.data` is not bytes.
-            body = taking.body_of(request.headers.get("Content-Type", ""), request.data or b"")
-        except Wrong as wrong:
+            body = processing.body_of(request.headers.get("Content-Type", ""), request.data or b"")
+        except InvalidValue as wrong:
             if wrong.loc[:1] == ("header",):
                 raise Problem("unsupported-media-type", f"Content-Type: {wrong.msg}.") from wrong
             raise validation([FieldError(wrong.loc, wrong.msg)]) from wrong
@@ -156,7 +156,7 @@ class CaliperEvents(UsabilityEndpoint):
                 received_at=dt.datetime.now(tz=dt.UTC),
                 committed=receiving.handing_over(request._request),  # noqa: SLF001  DRF has no other name for it
             )
-        except Wrong as wrong:
+        except InvalidValue as wrong:
             raise validation([FieldError(wrong.loc, wrong.msg)]) from wrong
         answer = {
             "accepted": recorded.accepted,

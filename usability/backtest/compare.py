@@ -101,7 +101,7 @@ def _end(one: Raised) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Judged:
+class LabelCounts:
     """Counts of the alerts that teachers have labelled: `right` out of `n` were a real problem."""
 
     right: int
@@ -143,10 +143,10 @@ def matched(raised: Iterable[Raised], labels: Sequence[Label]) -> list[bool]:
     ]
 
 
-def judged(found: Sequence[bool], labels: Sequence[Label]) -> Judged:
+def label_counts(found: Sequence[bool], labels: Sequence[Label]) -> LabelCounts:
     """Count the labels that `matched` found. Unlabelled alerts are not counted."""
     own = [label for label, is_found in zip(labels, found, strict=True) if is_found]
-    return Judged(sum(label.is_problem for label in own), len(own))
+    return LabelCounts(sum(label.is_problem for label in own), len(own))
 
 
 def bins_with_work(at_ms: Iterable[int]) -> set[int]:
@@ -164,7 +164,7 @@ class Tally:
     right: int = 0
     labelled: int = 0
 
-    def add(self, outcome: Outcome, found: Judged) -> None:
+    def add(self, outcome: Outcome, found: LabelCounts) -> None:
         """Add the results of one classroom."""
         self.raised += len(outcome.raised)
         self.interrupting += sum(one.interrupts for one in outcome.raised)
@@ -181,7 +181,7 @@ class Tally:
             "alerts_per_class_hour": _rate(self.raised, class_hours),
             "interrupting_per_class_hour": _rate(self.interrupting, class_hours),
             "by_family": dict(sorted(self.by_family.items())),
-            "against_teachers": Judged(self.right, self.labelled).as_json(),
+            "against_teachers": LabelCounts(self.right, self.labelled).as_json(),
         }
 
 

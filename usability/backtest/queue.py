@@ -13,7 +13,7 @@ from django.utils import timezone
 from usability.access import person
 from usability.backtest import rows
 from usability.backtest.run import LIMIT_S, TooLongError, run
-from usability.backtest.wish import Wish, WishError, from_json
+from usability.backtest.spec import BackTestSpec, SpecError, from_json
 from usability.errors import Conflict
 from usability.kinds import RunState
 from usability.models import BackTest
@@ -29,11 +29,11 @@ TELL_EVERY_S = 0.5
 KEPT = dt.timedelta(days=180)
 
 
-def ask(wish: Wish, *, who: Any) -> BackTest:
+def ask(spec: BackTestSpec, *, who: Any) -> BackTest:
     """Queue a back-test. Raises `Conflict` if too many are unfinished."""
     if BackTest.objects.filter(state__in=[RunState.QUEUED, RunState.RUNNING]).count() >= UNFINISHED_MAX:
         raise Conflict(f"{UNFINISHED_MAX} back-tests are already queued. Try again when some have finished.")
-    return BackTest.objects.create(created_by=person(who), wish=wish.as_json())
+    return BackTest.objects.create(created_by=person(who), wish=spec.as_json())
 
 
 def is_waiting(now: dt.datetime) -> bool:
@@ -50,16 +50,16 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
     if row is None:
         return False
     try:
-        wish = from_json(row.wish)
+        spec = from_json(row.wish)
         total = 2 * sum(
-            rows.count_of(one, wish.since, wish.until, wish.app_name) for one in wish.classroom_ids
+            rows.count_of(one, spec.since, spec.until, spec.app_name) for one in spec.classroom_ids
         )
         BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
-        result = run(wish, processes=processes, limit_s=limit_s, tell=_ProgressWriter(row))
+        result = run(spec, processes=processes, limit_s=limit_s, tell=_ProgressWriter(row))
     except TooLongError:
         late = f"The back-test took more than {limit_s:g} s. Choose a shorter period or fewer classes."
         _end(row, RunState.FAILED, error=late)
-    except WishError as refusal:
+    except SpecError as refusal:
         _end(row, RunState.FAILED, error=str(refusal))
     except Exception as error:
         # One failed back-test must not end the loop. The row records the failure, and the log the cause.

@@ -30,11 +30,11 @@ from usability.backtest.compare import (
     Tally,
     bins_with_work,
     difference,
-    judged,
+    label_counts,
     matched,
 )
 from usability.backtest.replay import Outcome, Raised, replay
-from usability.backtest.wish import Wish, version_of
+from usability.backtest.spec import BackTestSpec, version_of
 from usability.kinds import AlertState, ProfileState
 from usability.models import Classroom, DetectorProfile, Intervention, TeacherDashboardAlert
 from usability.policies import RoomPolicy, from_ms, room_policies, roster_at, to_ms
@@ -54,7 +54,7 @@ class TooLongError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Folded:
+class UnitResult:
     """The result of one unit of work: the outcome of each of its sides, and the time bins that had activity."""
 
     classroom_id: uuid.UUID
@@ -64,23 +64,23 @@ class Folded:
 
 
 def run(
-    wish: Wish, *, processes: int = 1, limit_s: float = LIMIT_S, tell: Tell = lambda _count: None
+    spec: BackTestSpec, *, processes: int = 1, limit_s: float = LIMIT_S, tell: Tell = lambda _count: None
 ) -> dict[str, Any]:
     """Run a back-test, and return its result in the form that is stored and printed. Raises `TooLongError`."""
     began_s = time.monotonic()
     deadline_s = began_s + limit_s
-    if _is_small(wish):
-        folded = _in_turn(wish, _units(wish, 1), deadline_s, tell)
+    if _is_small(spec):
+        folded = _in_turn(spec, _units(spec, 1), deadline_s, tell)
     else:
-        folded = _in_processes(wish, _units(wish, processes), processes, deadline_s, tell)
-    return _result(wish, folded, time.monotonic() - began_s)
+        folded = _in_processes(spec, _units(spec, processes), processes, deadline_s, tell)
+    return _result(spec, folded, time.monotonic() - began_s)
 
 
-def _is_small(wish: Wish) -> bool:
+def _is_small(spec: BackTestSpec) -> bool:
     """Return whether the back-test would finish in less time than it takes to start child processes."""
     count = 0
-    for one in wish.classroom_ids:
-        count += rows.count_of(one, wish.since, wish.until, wish.app_name)
+    for one in spec.classroom_ids:
+        count += rows.count_of(one, spec.since, spec.until, spec.app_name)
         if count > SMALL:
             return False
     return True
@@ -89,14 +89,14 @@ def _is_small(wish: Wish) -> bool:
 Unit = tuple[uuid.UUID, tuple[str, ...]]
 
 
-def _units(wish: Wish, processes: int) -> list[Unit]:
+def _units(spec: BackTestSpec, processes: int) -> list[Unit]:
     both = (PRESENT, CANDIDATE)
-    if len(wish.classroom_ids) >= processes:
-        return [(one, both) for one in wish.classroom_ids]
-    return [(one, (side,)) for one in wish.classroom_ids for side in both]
+    if len(spec.classroom_ids) >= processes:
+        return [(one, both) for one in spec.classroom_ids]
+    return [(one, (side,)) for one in spec.classroom_ids for side in both]
 
 
-def _in_turn(wish: Wish, units: Sequence[Unit], deadline_s: float, tell: Tell) -> list[Folded]:
+def _in_turn(spec: BackTestSpec, units: Sequence[Unit], deadline_s: float, tell: Tell) -> list[UnitResult]:
     """Run the units one after another in this process.
 
     Progress is only reported between units. During one, the connection is busy with COPY and a query would
@@ -105,14 +105,14 @@ def _in_turn(wish: Wish, units: Sequence[Unit], deadline_s: float, tell: Tell) -
     counts: list[int] = []
     folded = []
     for unit in units:
-        folded.append(fold_class(wish, unit, deadline_s, counts.append))
+        folded.append(fold_class(spec, unit, deadline_s, counts.append))
         tell(sum(counts))
     return folded
 
 
 def _in_processes(
-    wish: Wish, units: Sequence[Unit], processes: int, deadline_s: float, tell: Tell
-) -> list[Folded]:
+    spec: BackTestSpec, units: Sequence[Unit], processes: int, deadline_s: float, tell: Tell
+) -> list[UnitResult]:
     # Use spawn, because a forked process would share this one's connections and inherit the state of its
     # threads.
     context = multiprocessing.get_context("spawn")
@@ -121,7 +121,7 @@ def _in_processes(
     with ProcessPoolExecutor(
         min(processes, len(units)), mp_context=context, initializer=child.begin, initargs=(database, shared)
     ) as pool:
-        waiting = {pool.submit(_fold_in_child, wish, unit, deadline_s) for unit in units}
+        waiting = {pool.submit(_fold_in_child, spec, unit, deadline_s) for unit in units}
         folded = []
         try:
             while waiting:
@@ -133,7 +133,7 @@ def _in_processes(
     return folded
 
 
-def _fold_in_child(wish: Wish, unit: Unit, deadline_s: float) -> Folded:
+def _fold_in_child(spec: BackTestSpec, unit: Unit, deadline_s: float) -> UnitResult:
     shared = child.counter
     assert shared is not None, "child.begin has run"
 
@@ -142,24 +142,24 @@ def _fold_in_child(wish: Wish, unit: Unit, deadline_s: float) -> Folded:
             shared.value += count
 
     try:
-        return fold_class(wish, unit, deadline_s, add)
+        return fold_class(spec, unit, deadline_s, add)
     finally:
         connections.close_all()
 
 
-def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
+def fold_class(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Tell) -> UnitResult:
     """Replay one unit, calling `add` with the number of metrics in each chunk. Raises `TooLongError`."""
     classroom_id, sides = unit
-    policies = policies_of(wish, classroom_id)
+    policies = policies_of(spec, classroom_id)
     outcomes: list[Outcome] = []
     bins: set[int] = set()
-    chunks = rows.observations(classroom_id, wish.since, wish.until, wish.app_name)
+    chunks = rows.observations(classroom_id, spec.since, spec.until, spec.app_name)
     found = replay(
         str(classroom_id),
         _noted(chunks, bins),
         [policies[side] for side in sides],
         time_zone=Classroom.objects.get(pk=classroom_id).school.time_zone,
-        until=wish.until,
+        until=spec.until,
     )
     with closing(chunks):  # free the connection, which is needed to record a failure
         for step in found:
@@ -170,20 +170,20 @@ def fold_class(wish: Wish, unit: Unit, deadline_s: float, add: Tell) -> Folded:
             else:
                 outcomes = step
     hold_s = max(policy.profile.episodes.hold_s for policy in policies.values())
-    return Folded(
+    return UnitResult(
         classroom_id, dict(zip(sides, outcomes, strict=True)), frozenset(bins), max(1, hold_s) * 1000
     )
 
 
-def policies_of(wish: Wish, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
+def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPolicy]:
     """Return the classroom's present and candidate policies, both with the roster at the start of the period."""
     now, classroom = timezone.now(), Classroom.objects.get(pk=classroom_id)
-    roster = roster_at(classroom, wish.since)
+    roster = roster_at(classroom, spec.since)
     return {
         side: replace(
-            room_policies([classroom_id], now, trying=trying, since=wish.since)[classroom_id], roster=roster
+            room_policies([classroom_id], now, trying=trying, since=spec.since)[classroom_id], roster=roster
         )
-        for side, trying in ((PRESENT, None), (CANDIDATE, version_of(wish, classroom)))
+        for side, trying in ((PRESENT, None), (CANDIDATE, version_of(spec, classroom)))
     }
 
 
@@ -226,8 +226,8 @@ Examples = dict[str, list[list[dict[str, Any]]]]
 """Examples by kind (new, lost or moved), with one list per classroom."""
 
 
-def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str, Any]:
-    by_class: dict[uuid.UUID, list[Folded]] = {}
+def _result(spec: BackTestSpec, folded: Sequence[UnitResult], elapsed_s: float) -> dict[str, Any]:
+    by_class: dict[uuid.UUID, list[UnitResult]] = {}
     for one in folded:
         by_class.setdefault(one.classroom_id, []).append(one)
     names = dict(Classroom.objects.filter(pk__in=by_class).values_list("pk", "name"))
@@ -238,10 +238,10 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
     classes, bins, metrics = [], 0, 0
     for classroom_id, parts in sorted(by_class.items(), key=lambda pair: names.get(pair[0], "")):
         outcomes = {side: outcome for part in parts for side, outcome in part.outcomes.items()}
-        labels = labels_of(classroom_id, wish.since, wish.until)
+        labels = labels_of(classroom_id, spec.since, spec.until)
         marks = {side: matched(outcome.raised, labels) for side, outcome in outcomes.items()}
         for side, outcome in outcomes.items():
-            tallies[side].add(outcome, judged(marks[side], labels))
+            tallies[side].add(outcome, label_counts(marks[side], labels))
         _add_labels(labelled, labels, marks)
         found = difference(outcomes[PRESENT].raised, outcomes[CANDIDATE].raised, hold_ms=parts[0].hold_ms)
         _add_counts(counts, found)
@@ -260,7 +260,7 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
         )
     hours = bins / BINS_AN_HOUR
     return {
-        "wish": wish.as_json(),
+        "wish": spec.as_json(),
         "metrics": metrics,
         "class_hours": round(hours, 2),
         PRESENT: tallies[PRESENT].as_json(hours),
@@ -269,7 +269,7 @@ def _result(wish: Wish, folded: Sequence[Folded], elapsed_s: float) -> dict[str,
         "labels": labelled,
         "examples": {kind: _by_turns(of_classes) for kind, of_classes in examples.items()},
         "classes": classes,
-        "apps_not_reached": [] if wish.app_name else _apps_with_own_profiles(wish.classroom_ids),
+        "apps_not_reached": [] if spec.app_name else _apps_with_own_profiles(spec.classroom_ids),
         "elapsed_s": round(elapsed_s, 2),
     }
 

@@ -41,7 +41,7 @@ from usability.detection.answer_times import ITEMS_A_PUPIL, ItemTimes, times_of,
 from usability.detection.budget import Budget, Controls, HeldBack, Stretch, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.detector import is_activity
-from usability.detection.engine import Happening, Plan
+from usability.detection.engine import Output, Plan
 from usability.detection.episodes import Episode, EpisodeChange
 from usability.detection.kinds import (
     ALERT_RANK,
@@ -546,11 +546,11 @@ class _Room:
             return
         record.at_once_ids = (*record.at_once_ids, observation.id)[-AT_ONCE_IDS:]
         try:
-            happenings = engine.fold_at_once(desk.student, observation, plan)
+            outputs = engine.fold_at_once(desk.student, observation, plan)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
             self._leave_out(observation, error)
         else:
-            self._tell(desk, happenings)
+            self._tell(desk, outputs)
 
     def _leave_out(self, observation: Observation, error: Exception) -> None:
         self.decisions.append(
@@ -567,9 +567,9 @@ class _Room:
             self._fold_next(desk, plan)
         student, horizon_ms = desk.student, clock_ms - REORDER_MS
         if _timers_at(desk) <= clock_ms or student.plan is not plan:
-            happenings = self._run_timers(student, horizon_ms, plan)
-            if happenings:
-                self._tell(desk, happenings)
+            outputs = self._run_timers(student, horizon_ms, plan)
+            if outputs:
+                self._tell(desk, outputs)
         # A signal in its hold or cooldown also counts towards a card, but no episode change reports its end.
         if self.state.cards and not student.has_episode and topics_before.keys() - student.topics_seen_ms:
             self._review_cards()
@@ -604,15 +604,15 @@ class _Room:
             observation = self._with_usual_time(desk, observation)
         norms = self.state.norms.get(student.app_name, NO_NORMS)
         if student.due_ms <= observation.at_ms or student.plan is not plan:
-            happenings = self._run_timers(student, observation.at_ms, plan)
+            outputs = self._run_timers(student, observation.at_ms, plan)
         else:
-            happenings = []
+            outputs = []
         try:
-            happenings += engine.fold(student, observation, plan, norms)
+            outputs += engine.fold(student, observation, plan, norms)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
             self._leave_out(observation, error)
-        if happenings:
-            self._tell(desk, happenings)
+        if outputs:
+            self._tell(desk, outputs)
         if len(self.state.apps_of[student.student_id]) > 1 and is_activity(observation):
             self._end_absence_elsewhere(observation)
 
@@ -649,20 +649,20 @@ class _Room:
             self._tell(there, engine.end_absence(there.student, observation.at_ms, self.plans[app_name]))
             self._schedule(key, there)
 
-    def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Happening]:
+    def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Output]:
         """Run the student's timers up to `until_ms`.
 
         A student who has sent nothing since another class's lesson began, or since this class's lesson ended,
         is treated as having left when the next timer is due.
         """
         setting_of = partial(self._setting_of, student.student_id)
-        happenings: list[Happening] = []
+        outputs: list[Output] = []
         for out in self._ways_out(student.student_id):
             if student.watermark_ms < out.known_ms <= until_ms and not student.has_left:
-                happenings += engine.run_timers(student, out.known_ms - 1, plan, setting_of)
+                outputs += engine.run_timers(student, out.known_ms - 1, plan, setting_of)
                 if student.due_ms <= min(until_ms, out.until_ms):
-                    happenings += engine.leave(student, student.due_ms, plan)
-        return happenings + engine.run_timers(student, until_ms, plan, setting_of)
+                    outputs += engine.leave(student, student.due_ms, plan)
+        return outputs + engine.run_timers(student, until_ms, plan, setting_of)
 
     def _ways_out(self, student_id: str) -> list[Stretch]:
         ends_ms = self.controls.lesson_ends_ms
@@ -708,14 +708,14 @@ class _Room:
             insort(agenda, (due_ms, key))
             desk.due_ms = due_ms
 
-    def _tell(self, desk: Desk, happenings: list[Happening]) -> None:
-        for happening in happenings:
-            if isinstance(happening, EpisodeChange):
-                self._tell_change(happening)
-            elif happening.family == SignalFamily.RECOVERY:
-                self._tell_recovery(desk.student, happening)
+    def _tell(self, desk: Desk, outputs: list[Output]) -> None:
+        for output in outputs:
+            if isinstance(output, EpisodeChange):
+                self._tell_change(output)
+            elif output.family == SignalFamily.RECOVERY:
+                self._tell_recovery(desk.student, output)
             else:
-                self.decisions.append(AppHealth(desk.student.student_id, desk.student.app_name, happening))
+                self.decisions.append(AppHealth(desk.student.student_id, desk.student.app_name, output))
         if self.state.cards:
             self._review_cards()
 

@@ -40,7 +40,7 @@ WITHOUT_EPISODES = frozenset({SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, Si
 ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
 ABSENCE_STARTS = {detector.name: detector.start() for detector in DETECTORS if detector.family in ABSENCE}
 
-Happening = EpisodeChange | Signal
+Output = EpisodeChange | Signal
 SettingOf = Callable[[Signal, EpisodePolicy], lull.Setting]
 """A callback that classifies a student's absence by what the rest of the class is doing."""
 
@@ -138,7 +138,7 @@ def is_new(student: StudentState, observation: Observation) -> bool:
     return kind in OUTCOMES and turn > student.notes.outcome_watermarks.get(kind, (0, ""))
 
 
-def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Happening]:
+def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Output]:
     """Fold one observation into `student`.
 
     The observation must pass `is_new`, and the timers must have been run up to its time with the plan
@@ -146,10 +146,10 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     """
     at_ms, kind = observation.at_ms, observation.metric_type
     audience = ready.audiences.get(kind, NOBODY)
-    happenings: list[Happening] = []
+    outputs: list[Output] = []
     student.has_left = False
     if observation.session_id and observation.session_id not in student.session_ids:
-        happenings += _begin_session(student, observation, ready)
+        outputs += _begin_session(student, observation, ready)
     turn = at_ms, observation.id
     if turn > (student.watermark_ms, student.watermark_id):
         student.watermark_ms, student.watermark_id = turn
@@ -170,18 +170,18 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if kind == ANSWER and observation.skill:
         signals += _run_skill_detectors(student, audience.of_practice, observation, norms)
     if signals:
-        happenings += _heard(student, signals, ready)
+        outputs += _heard(student, signals, ready)
     student.due_ms = _next_due(student, ready)
-    return happenings
+    return outputs
 
 
-def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
+def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -> list[Output]:
     """Fold an observation into the detectors that handle its type on receipt, without reordering."""
-    happenings = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
+    outputs = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
     if signals := _run_detectors(student, ready.audience(observation.metric_type).at_once, observation):
-        happenings += _heard(student, signals, ready)
+        outputs += _heard(student, signals, ready)
     student.due_ms = _next_due(student, ready)
-    return happenings
+    return outputs
 
 
 def is_waited_for(student: StudentState) -> bool:
@@ -203,26 +203,26 @@ def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
     return lull.Classmate(student.last_activity_ms, is_unfinished, student.has_own_reason)
 
 
-def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
     """Reset the absence detectors and clear their signals, as the student is in another app or session.
 
     Silence in this app then means nothing until the student is active here again.
     """
-    happenings = [] if student.plan is ready else _take_plan(student, at_ms, ready)
+    outputs = [] if student.plan is ready else _take_plan(student, at_ms, ready)
     student.elsewhere_ms = at_ms
     for name, start in ABSENCE_STARTS.items():
         student.set_state(name, start)
     over = [signal for signal in raised_signals(student) if signal.family in ABSENCE]
-    return happenings + _take_back(student, over, at_ms, ready)
+    return outputs + _take_back(student, over, at_ms, ready)
 
 
-def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
+def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: SettingOf) -> list[Output]:
     """Advance `student` to `until_ms`, running each timer at the time it is due."""
-    happenings = [] if student.plan is ready else _take_plan(student, until_ms, ready)
+    outputs = [] if student.plan is ready else _take_plan(student, until_ms, ready)
     while student.due_ms <= until_ms:
-        happenings += _run_due(student, student.due_ms, ready, setting_of)
+        outputs += _run_due(student, student.due_ms, ready, setting_of)
         student.due_ms = _next_due(student, ready)
-    return happenings
+    return outputs
 
 
 def raised_signals(student: StudentState) -> list[Signal]:
@@ -250,7 +250,7 @@ def _note(student: StudentState, observation: Observation, *marks: StripPoint | 
         student.record.strip, notes.marks = strip.extended(student.record.strip, *notes.marks), ()
 
 
-def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
     """Switch the student to a new plan.
 
     Detectors that it disables are reset and their signals cleared, since nothing else would ever clear them.
@@ -264,12 +264,12 @@ def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Happening
     return _take_back(student, over, at_ms, ready)
 
 
-def _take_back(student: StudentState, over: list[Signal], at_ms: int, ready: Plan) -> list[Happening]:
+def _take_back(student: StudentState, over: list[Signal], at_ms: int, ready: Plan) -> list[Output]:
     """Clear the signals in `over`, whose detectors have been reset, and recompute the timers."""
     cleared = [msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms) for signal in over]
-    happenings = _heard(student, cleared, ready) if cleared else []
+    outputs = _heard(student, cleared, ready) if cleared else []
     _plan_timers(student, ready)
-    return happenings
+    return outputs
 
 
 def _plan_timers(student: StudentState, ready: Plan) -> None:
@@ -300,7 +300,7 @@ def _plan_families(student: StudentState, ready: Plan) -> None:
     student.dues[FAMILIES] = min((due for due in dues if due is not None), default=NEVER)
 
 
-def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: SettingOf) -> list[Happening]:
+def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: SettingOf) -> list[Output]:
     signals: list[Signal] = []
     for listener in ready.timers:
         name = listener.name
@@ -309,27 +309,27 @@ def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: Settin
             student.set_state(name, after)
             _plan_timer(student, listener)
             signals += found
-    happenings: list[Happening] = []
+    outputs: list[Output] = []
     policy = ready.profile.episodes
     for place, signal in enumerate(signals):
         setting = setting_of(signal, policy) if _is_absence(signal) else "lesson"
         if setting == "lull":
             student.lull_ms = now_ms
-            happenings += _close(student, ABSENCE, now_ms, "lull", ready)
+            outputs += _close(student, ABSENCE, now_ms, "lull", ready)
         elif setting == "group" or (setting == "no_lesson" and signal.family == SignalFamily.AWAY):
             signals[place] = msgspec.structs.replace(signal, strength=Strength.WEAK)
     if signals:
-        happenings += _heard(student, signals, ready)
+        outputs += _heard(student, signals, ready)
     if student.dues[FAMILIES] <= now_ms:
         for family, state in list(student.record.families.items()):
             due = episodes.due_ms(state, policy, family)
             if due is not None and due <= now_ms:
                 after, changes = episodes.on_time(state, now_ms, policy, _subject(student, family, ready))
-                happenings += _changed(student, family, after, changes)
+                outputs += _changed(student, family, after, changes)
         _plan_families(student, ready)
     if _left_at(student, ready) <= now_ms:
-        happenings += leave(student, now_ms, ready)
-    return happenings
+        outputs += leave(student, now_ms, ready)
+    return outputs
 
 
 def _run_detectors(
@@ -375,14 +375,14 @@ def _run_skill_detectors(
     return signals
 
 
-def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Happening]:
+def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Output]:
     """Apply the signals of one moment to the episodes, one family at a time."""
     # Signals from a late outcome, or from its timers, must not move an episode's time back before the
     # watermark.
     signals = [
         msgspec.structs.replace(signal, at_ms=max(signal.at_ms, student.watermark_ms)) for signal in signals
     ]
-    happenings: list[Happening] = [
+    outputs: list[Output] = [
         signal
         for signal in signals
         if signal.family in WITHOUT_EPISODES - {SignalFamily.RATING} and signal.raised
@@ -393,9 +393,9 @@ def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Ha
     for family, heard in _by_family(student, signals).items():
         state = student.record.families.get(family, FamilyState())
         after, changes = episodes.hear(state, heard, policy, _subject(student, family, ready))
-        happenings += _changed(student, family, after, changes)
+        outputs += _changed(student, family, after, changes)
     _plan_families(student, ready)
-    return happenings
+    return outputs
 
 
 def _is_absence(signal: Signal) -> bool:
@@ -431,7 +431,7 @@ def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamil
 
 def _changed(
     student: StudentState, family: SignalFamily, after: FamilyState, changes: episodes.Changes
-) -> list[Happening]:
+) -> list[Output]:
     record = student.record
     record.families[family] = after
     student.has_episode = any(state.episode for state in record.families.values())
@@ -453,7 +453,7 @@ def _left_at(student: StudentState, ready: Plan) -> int:
     return student.watermark_ms + ready.left_ms
 
 
-def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
     """Mark the student as having left, after a long silence or at the end of a lesson.
 
     Open episodes close and the detectors start a new session. A help request stays open.
@@ -461,18 +461,18 @@ def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
     for detector in DETECTORS:
         if not detector.at_once:
             student.set_state(detector.name, detector.new_session(student.state_of(detector.name)))
-    happenings = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
+    outputs = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
     _plan_timers(student, ready)
     student.has_left = True
-    return happenings
+    return outputs
 
 
-def end_day(student: StudentState, at_ms: int, ready: Plan) -> list[Happening]:
+def end_day(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
     """Close all episodes before the state is dropped. A profile's timeouts may be longer than `FORGET_MS`."""
     return _close(student, student.record.families.keys(), at_ms, "left", ready)
 
 
-def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Happening]:
+def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Output]:
     """Record a new session. The silence before it does not count as a pause, but other signals remain."""
     student.session_ids = (*student.session_ids, observation.session_id)[-SESSIONS_KEPT:]
     if observation.at_ms < student.watermark_ms:
@@ -482,10 +482,10 @@ def _begin_session(student: StudentState, observation: Observation, ready: Plan)
 
 def _close(
     student: StudentState, families: Container[SignalFamily], at_ms: int, closed_by: ClosedBy, ready: Plan
-) -> list[Happening]:
-    happenings: list[Happening] = []
+) -> list[Output]:
+    outputs: list[Output] = []
     for family, state in list(student.record.families.items()):
         if family in families:
             after, changes = episodes.close(state, at_ms, closed_by, _subject(student, family, ready))
-            happenings += _changed(student, family, after, changes)
-    return happenings
+            outputs += _changed(student, family, after, changes)
+    return outputs

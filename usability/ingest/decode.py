@@ -630,23 +630,27 @@ def _moment_by_age_us(metric: Metric, received_us: int) -> int:
     return received_us
 
 
-Wrong = tuple[Place, str, str]
+Violation = tuple[Place, str, str]
 
 # The rejections that depend on more than the body and the caller. `repeats` must know each of them.
-UNKNOWN_TYPE: Wrong = (
+UNKNOWN_TYPE: Violation = (
     ("metric_type",),
     "unknown metric type; a custom type must be registered for the app",
     "unknown_type",
 )
-TOO_OLD: Wrong = (("timestamp",), f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past", "too_old")
-TOO_NEW: Wrong = (
+TOO_OLD: Violation = (
+    ("timestamp",),
+    f"more than {TIMESTAMP_BEFORE_RECEIPT.days} days in the past",
+    "too_old",
+)
+TOO_NEW: Violation = (
     ("timestamp",),
     f"more than {TIMESTAMP_AFTER_RECEIPT.seconds // 60} minutes in the future; check the clock or send sent_at",
     "too_new",
 )
 
 
-def _wrong_field(metric: Metric, rules: Rules) -> Wrong | None:
+def _wrong_field(metric: Metric, rules: Rules) -> Violation | None:
     """Return the location, message and reason code of the first invalid field, or None."""
     if not is_id(metric.student_id, STUDENT_ID_LIMIT):
         return ("student_id",), _id_rule(STUDENT_ID_LIMIT), "bad_id"
@@ -666,7 +670,7 @@ def _wrong_field(metric: Metric, rules: Rules) -> Wrong | None:
     return wrong
 
 
-def _wrong_value(metric: Metric, rules: Rules) -> Wrong | None:
+def _wrong_value(metric: Metric, rules: Rules) -> Violation | None:
     value = metric.metric_value
     if metric.metric_type in METRIC_TYPES:
         if value < 0:
@@ -681,7 +685,7 @@ def _wrong_value(metric: Metric, rules: Rules) -> Wrong | None:
     return None
 
 
-def _wrong_metadata(metadata: Metadata) -> Wrong | None:
+def _wrong_metadata(metadata: Metadata) -> Violation | None:
     for name, text in (("item", metadata.item), ("skill", metadata.skill), ("element", metadata.element)):
         if text is not UNSET and not is_id(text, METADATA_ID_LIMIT):
             return ("metadata", name), _id_rule(METADATA_ID_LIMIT), "bad_id"
@@ -691,7 +695,7 @@ def _wrong_metadata(metadata: Metadata) -> Wrong | None:
     return None
 
 
-def _wrong_time(at_us: int, bounds_us: _Bounds) -> Wrong | None:
+def _wrong_time(at_us: int, bounds_us: _Bounds) -> Violation | None:
     if at_us < bounds_us.oldest:
         return TOO_OLD
     if at_us > bounds_us.newest:

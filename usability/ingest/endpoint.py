@@ -38,7 +38,7 @@ from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
 from usability.ingest.repeats import Outcome, codes_of, first_outcome, may_have_passed
 from usability.ingest.stream import Streamer
-from usability.ingest.turns import Beat, Turns
+from usability.ingest.turns import Ticker, TurnQueue
 from usability.models import IngestBatch, Student
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
@@ -93,9 +93,9 @@ class Ingest:
     """The state that the requests of one event loop share: the roster cache, write buffer and streamer."""
 
     def __init__(self, conninfo: str, redis_url: str | None) -> None:
-        self._turns = Turns()
-        self._backlogs = Turns()
-        self._pupils = Beat(PUPILS_EVERY_S)
+        self._turns = TurnQueue()
+        self._backlogs = TurnQueue()
+        self._pupils = Ticker(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
         self._buffer = GroupCommit(conninfo, self._streamer.hand_over)
         self._readings = Readings()
@@ -222,7 +222,7 @@ class Ingest:
         rules = Rules(
             principal.app_name, principal.student_id, lambda app_name: own_types.get(app_name, frozenset())
         )
-        return judged(request.content_type, request.body, received_at=arrived_at, rules=rules)
+        return decode_body(request.content_type, request.body, received_at=arrived_at, rules=rules)
 
     async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Look up the classrooms of students who are not cached, and of those in `asking` for help."""
@@ -312,7 +312,7 @@ def asks_for_trial(validate_only: str | None) -> bool:
     return validate_only in ("1", "true")
 
 
-def judged(content_type: str, body: bytes, *, received_at: dt.datetime, rules: Rules) -> Decoded:
+def decode_body(content_type: str, body: bytes, *, received_at: dt.datetime, rules: Rules) -> Decoded:
     """Decode and validate `body`, and charge it to the student's quota if a student sent it.
 
     Raises a `Problem` if the body is not a batch or the quota is used up.
@@ -357,7 +357,7 @@ class Verdict:
     def of(cls, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> Verdict:
         """Summarise a validated batch."""
         counts = health.counts_of(decoded, principal.app_name, received_at)
-        return cls(Outcome.of(decoded), who_asks(decoded), counts)
+        return cls(Outcome.of(decoded), help_requesters(decoded), counts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,7 +419,7 @@ def _mismatch() -> Problem:
     return Problem("idempotency-mismatch", "This Idempotency-Key was already used with a different body.")
 
 
-def who_asks(decoded: Decoded) -> list[tuple[str, str]]:
+def help_requesters(decoded: Decoded) -> list[tuple[str, str]]:
     """Return the (student id, app name) of each help request in the batch."""
     return [
         (metric.student_id, metric.app_name)

@@ -1,6 +1,6 @@
-"""Scheduling in the event loop: `Turns` spreads long jobs out, and `Beat` groups short ones.
+"""Scheduling in the event loop: `TurnQueue` spreads long jobs out, and `Ticker` groups short ones.
 
-Without `Turns`, requests that arrive together would be decoded back to back. PostgreSQL's responses and all
+Without `TurnQueue`, requests that arrive together would be decoded back to back. PostgreSQL's responses and all
 other requests would then wait for tens of milliseconds.
 """
 
@@ -10,7 +10,7 @@ import asyncio
 import math
 
 
-class Turns:
+class TurnQueue:
     """A FIFO queue that lets the event loop poll its sockets between one waiter's turn and the next."""
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class Turns:
         asyncio.get_running_loop().call_soon(self._turn.release)
 
 
-class Beat:
+class Ticker:
     """A timer that releases all its waiters together, at most once per `every_s`."""
 
     def __init__(self, every_s: float) -> None:
@@ -35,9 +35,9 @@ class Beat:
         if self._coming is None:
             self._coming = asyncio.Event()
             loop = asyncio.get_running_loop()
-            loop.call_later(max(0.0, self._last_s + self._every_s - loop.time()), self._strike, self._coming)
+            loop.call_later(max(0.0, self._last_s + self._every_s - loop.time()), self._tick, self._coming)
         await self._coming.wait()
 
-    def _strike(self, coming: asyncio.Event) -> None:
+    def _tick(self, coming: asyncio.Event) -> None:
         self._last_s, self._coming = asyncio.get_running_loop().time(), None
         coming.set()

@@ -85,7 +85,7 @@ def signals_csv(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
         selectors.exported_signals(classroom_id, who=request.user, since=period.since(end), until=end)
     )
     pupils = sorted({alert.student_id for alert, _name, _seat in found if alert.student_id})
-    services.record_looks(request.user, student_ids=pupils, action="export_signals")
+    services.log_accesses(request.user, student_ids=pupils, action="export_signals")
     name = re.sub(r"[^A-Za-z0-9]+", "-", request.classroom.name).strip("-") or "class"
     if len(found) == EXPORTED_MAX:
         name += f"-latest-{EXPORTED_MAX}"

@@ -13,7 +13,7 @@ from usability.detection.registry import DETECTORS
 from usability.policies import SHORTEST_INTERVAL_S
 from usability.portal import words
 from usability.selectors.settings import ClassSettings
-from usability.services import Wanted
+from usability.services import SubmittedSettings
 
 # Signal families that a teacher cannot turn off. Help requests always get through, and the others raise no
 # signal about a struggling student.
@@ -86,7 +86,7 @@ class RulesForm(BudgetForm):
                 self.add_error("days", _("At least one day."))
         return found
 
-    def wanted(self) -> Wanted:
+    def wanted(self) -> SubmittedSettings:
         """Return the settings that a valid form asks for."""
         found = self.cleaned_data
         quiet = {"days": found["days"], "from": found["quiet_from"], "until": found["quiet_until"]}
@@ -97,7 +97,7 @@ class RulesForm(BudgetForm):
         )
         # The form shows the budget rounded, so keep the exact value unless the teacher has edited it.
         is_as_shown = found["alerts"] == float(initial_of(self.settings)["alerts"])
-        return Wanted(
+        return SubmittedSettings(
             alerts=self.settings.alerts_per_10_min if is_as_shown else found["alerts"],
             per_minutes=found["per_minutes"],
             burst=found["burst"],

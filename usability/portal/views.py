@@ -298,7 +298,7 @@ def _moment(text: str) -> datetime | None:
 def student(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpResponse:
     """Show a student's open signals, timeline and interventions, up to the `until` parameter or now."""
     context = _student_context(request, classroom_id, student_id, selectors.student_page)
-    services.record_look(request.user, student_id=student_id, action="view_timeline")
+    services.log_access(request.user, student_id=student_id, action="view_timeline")
     page = context["page"]
     context |= {
         "chart": timeline.chart_of(page),
@@ -319,7 +319,7 @@ def student_fragment(request: HttpRequest, classroom_id: UUID, student_id: str) 
     page.
     """
     context = _student_context(request, classroom_id, student_id, selectors.student_now)
-    services.continue_look(request.user, student_id=student_id, action="view_timeline")
+    services.log_continued_access(request.user, student_id=student_id, action="view_timeline")
     return render(request, "portal/_student.html", context)
 
 
@@ -377,7 +377,7 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
         if refusal.slug != "overloaded":
             raise
         return {**found, "error": _("There is too much to look through just now. Try again in a minute.")}
-    services.record_look(request.user, student_id=student_id, action="view_explanation")
+    services.log_access(request.user, student_id=student_id, action="view_explanation")
     if not answer.classes:
         return {**found, "error": _("By then the pupil had left this class.")}
     return {**found, "answers": why.answers_of(answer.classes[0])}

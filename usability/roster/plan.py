@@ -153,7 +153,7 @@ class Diff(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class PassedOver:
+class IgnoredRow:
     """A row of the roster that has no effect, with the reason."""
 
     file: str
@@ -181,8 +181,8 @@ class Plan:
     places: Diff[PlaceRow] = field(default_factory=Diff)
     teachers: Diff[TeacherRow] = field(default_factory=Diff)
     freed: list[Any] = field(default_factory=list)
-    orphans: list[PassedOver] = field(default_factory=list)
-    skipped: list[PassedOver] = field(default_factory=list)
+    orphans: list[IgnoredRow] = field(default_factory=list)
+    skipped: list[IgnoredRow] = field(default_factory=list)
     bulk_needed_on: dt.date | None = None
 
     def tables(self) -> dict[str, Diff[Any]]:
@@ -257,10 +257,10 @@ class _Planner:
         return said.school if said else there.school.sourced_id if there else None
 
     def _orphan(self, file: str, row: Any, reason: str) -> None:
-        self.made.orphans.append(PassedOver(file, row.line, row.sourced_id, reason))
+        self.made.orphans.append(IgnoredRow(file, row.line, row.sourced_id, reason))
 
     def _skip(self, file: str, row: Any, reason: str) -> None:
-        self.made.skipped.append(PassedOver(file, row.line, row.sourced_id, reason))
+        self.made.skipped.append(IgnoredRow(file, row.line, row.sourced_id, reason))
 
     # ------------------------------------------------------------ schools and classes
 

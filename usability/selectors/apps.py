@@ -50,7 +50,7 @@ def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[
 
     Apps with the most rejected metrics come first. The list is empty for anyone but an operator.
     """
-    if not access.reach_of(who).everything:
+    if not access.visibility_of(who).everything:
         return []
     names = App.objects.order_by("name").values_list("name", flat=True)[:APPS_SHOWN]
     counts: dict[str, dict[str, list[tuple[str, int]]]] = {name: {} for name in names}
@@ -65,7 +65,7 @@ def refusals(
     app_name: str, *, who: Any, since: dt.datetime, until: dt.datetime
 ) -> list[tuple[dt.datetime, str, int]]:
     """Return an app's rejected metrics as (hour, reason, count), latest first. Empty for non-operators."""
-    if not access.reach_of(who).everything:
+    if not access.visibility_of(who).everything:
         return []
     rows = AppHealthCount.objects.filter(
         app_name=app_name, measure=HealthMeasure.REJECTED, hour__gte=hour_of(since), hour__lt=until
@@ -103,15 +103,15 @@ def _health(
 
 
 def _may_see(app_name: str, who: Any, since: dt.datetime, until: dt.datetime) -> bool:
-    reach = access.reach_of(who)
-    if reach.everything:
+    visibility = access.visibility_of(who)
+    if visibility.everything:
         return (
             App.objects.filter(name=app_name).exists()
             or AppHealthCount.objects.filter(app_name=app_name).exists()
         )
-    if reach.app_name:
-        return reach.app_name == app_name
-    if reach.teacher_id is None:
+    if visibility.app_name:
+        return visibility.app_name == app_name
+    if visibility.teacher_id is None:
         return False
     listed = access.visible_classrooms(who).values_list("app_names", flat=True)
     pupils = list(access.visible_students(who).values_list("student_id", flat=True))

@@ -122,7 +122,7 @@ def student_page(
             student_id,
             since=min(since, now - dt.timedelta(days=7)),
             until=now,
-            app_name=access.reach_of(who).app_name or None,
+            app_name=access.visibility_of(who).app_name or None,
             within=access.classes_within(who),
         ),
         late_count=sum(bucket.late for bucket in buckets),
@@ -152,15 +152,15 @@ def student_buckets(
             f"too small: at most {BUCKETS_LIMIT} buckets may lie between since and until",
             place="query",
         )
-    reach = access.reach_of(who)
-    if reach.app_name and app_name not in (None, reach.app_name):
+    visibility = access.visibility_of(who)
+    if visibility.app_name and app_name not in (None, visibility.app_name):
         return []
     return buckets_of(
         [student.student_id],
         since=since,
         until=until,
         bucket_s=bucket_s,
-        app_name=reach.app_name or app_name,
+        app_name=visibility.app_name or app_name,
         metric_type=metric_type,
         within=access.classes_within(who),
     )

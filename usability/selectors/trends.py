@@ -15,7 +15,7 @@ from django.db.models import Count, F, Max, Q, Sum
 from usability import access
 from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, WINDOW, BeforeAfter, measure_of
-from usability.effects import comparison_of, counts_of, likeness_of, matched, together, verdict_of
+from usability.effects import comparison_of, counts_of, match_criteria_of, matched, together, verdict_of
 from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
@@ -299,7 +299,7 @@ def _counts(row: Intervention) -> BeforeAfter:
 def _moments_like(
     helped: list[Intervention], classroom: Classroom, since: dt.datetime, until: dt.datetime
 ) -> list[UnhelpedMoment]:
-    alike = [one.moments() for one in {likeness_of(row) for row in helped} if one is not None]
+    alike = [one.moments() for one in {match_criteria_of(row) for row in helped} if one is not None]
     if not alike:
         return []
     moments = UnhelpedMoment.objects.filter(classroom=classroom, at__gte=since, at__lt=until)

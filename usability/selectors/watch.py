@@ -24,11 +24,11 @@ if TYPE_CHECKING:
 
 # A snapshot is taken within a minute of its window, so an older one is not news. Without this bound, every
 # poll would search for a long-idle class's last snapshot among all that other classes have had since.
-SNAPSHOT_IS_NEWS = dt.timedelta(minutes=15)
+SNAPSHOT_AGE_MAX = dt.timedelta(minutes=15)
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
+class Baseline:
     """What has already been read about a classroom.
 
     That is its alerts up to `cursor`, its seats by pseudonym, and the id of each app's latest snapshot.
@@ -41,10 +41,10 @@ class Known:
 
 
 @dataclass(frozen=True, slots=True)
-class News:
-    """The changes that one poll found. `known` is the baseline for the next poll."""
+class PollResult:
+    """The changes that one poll found. `baseline` is the baseline for the next poll."""
 
-    known: Known
+    baseline: Baseline
     changes: tuple[AlertChange, ...] = ()
     seats: tuple[Seat, ...] = ()
     snapshots: tuple[ClassroomMetricsSnapshot, ...] = ()
@@ -55,12 +55,12 @@ class News:
         return not (self.changes or self.seats or self.snapshots)
 
 
-def news_of_alerts(classes: Sequence[Known]) -> list[News]:
+def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
     """Return the changed alerts of each class. Raise `NotFound` if a class no longer exists.
 
     This takes one query for any number of classes, plus a fixed number more if any of them has changes.
     """
-    keys = {known.classroom_id for known in classes}
+    keys = {baseline.classroom_id for baseline in classes}
     # Read the sequence numbers before the rows. Once a number is visible, so are all changes below it, and
     # the cursor therefore never gets ahead of the rows.
     newest = dict(Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq"))
@@ -77,16 +77,16 @@ def news_of_alerts(classes: Sequence[Known]) -> list[News]:
     ]
 
 
-def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -> list[News]:
+def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -> list[PollResult]:
     """Return the changed seats and new snapshots of each class, in four queries.
 
     The first poll of a class only sets the baseline and reports nothing.
     """
     now = now or timezone.now()
-    keys = {known.classroom_id for known in classes}
+    keys = {baseline.classroom_id for baseline in classes}
     seats = _seats(keys, now)
     recent = ClassroomMetricsSnapshot.objects.watched().filter(
-        classroom_id__in=keys, window_end__gt=now - SNAPSHOT_IS_NEWS
+        classroom_id__in=keys, window_end__gt=now - SNAPSHOT_AGE_MAX
     )
     snapshots: dict[uuid.UUID, list[ClassroomMetricsSnapshot]] = {key: [] for key in keys}
     # Order by the window first. A generic plan for the highest id would walk through all ids when there is no
@@ -97,19 +97,23 @@ def news_of_seats(classes: Sequence[Known], *, now: dt.datetime | None = None) -
     return [_changed_seats(one, seats[one.classroom_id], snapshots[one.classroom_id]) for one in classes]
 
 
-def _changed_alerts(known: Known, newest: int, found: Sequence[AlertChange]) -> News:
-    if newest <= known.cursor:
-        return News(replace(known, cursor=newest))  # moves back if a failover lost the last changes
-    changes = tuple(one for one in found if one.cursor > known.cursor)
-    told = changes[-1].cursor if changes else known.cursor
-    return News(replace(known, cursor=max(newest, told)), changes)
+def _changed_alerts(baseline: Baseline, newest: int, found: Sequence[AlertChange]) -> PollResult:
+    if newest <= baseline.cursor:
+        return PollResult(replace(baseline, cursor=newest))  # moves back if a failover lost the last changes
+    changes = tuple(one for one in found if one.cursor > baseline.cursor)
+    told = changes[-1].cursor if changes else baseline.cursor
+    return PollResult(replace(baseline, cursor=max(newest, told)), changes)
 
 
-def _changed_seats(known: Known, seats: dict[str, Seat], snapshots: list[ClassroomMetricsSnapshot]) -> News:
-    return News(
-        known=replace(known, seats=seats, snapshot_ids=frozenset(row.pk for row in snapshots)),
-        seats=tuple(seat for key, seat in seats.items() if known.seats and known.seats.get(key) != seat),
-        snapshots=tuple(row for row in snapshots if known.seats and row.pk not in known.snapshot_ids),
+def _changed_seats(
+    baseline: Baseline, seats: dict[str, Seat], snapshots: list[ClassroomMetricsSnapshot]
+) -> PollResult:
+    return PollResult(
+        baseline=replace(baseline, seats=seats, snapshot_ids=frozenset(row.pk for row in snapshots)),
+        seats=tuple(
+            seat for key, seat in seats.items() if baseline.seats and baseline.seats.get(key) != seat
+        ),
+        snapshots=tuple(row for row in snapshots if baseline.seats and row.pk not in baseline.snapshot_ids),
     )
 
 

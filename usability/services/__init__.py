@@ -10,6 +10,7 @@ Conventions shared by the services:
 - Errors are the exceptions in `usability.errors`.
 """
 
+from usability.services.access_log import log_access, log_accesses, log_continued_access
 from usability.services.alerts import (
     acknowledge_alert,
     dismiss_alert,
@@ -25,7 +26,7 @@ from usability.services.alerts import (
     undo,
 )
 from usability.services.class_settings import (
-    Wanted,
+    SubmittedSettings,
     begin_lesson,
     end_lesson,
     note_help,
@@ -35,18 +36,16 @@ from usability.services.class_settings import (
     set_seats,
 )
 from usability.services.events import acknowledge_event, record_event, resolve_event
-from usability.services.looks import continue_look, record_look, record_looks
 from usability.services.metrics import record_metrics
 from usability.services.pupil_data import erase_pupil, export_name, export_pupil
 from usability.services.ratings import issue_session_token, record_rating
 from usability.snapshots import take_snapshot
 
 __all__ = [
-    "Wanted",
+    "SubmittedSettings",
     "acknowledge_alert",
     "acknowledge_event",
     "begin_lesson",
-    "continue_look",
     "dismiss_alert",
     "end_lesson",
     "erase_pupil",
@@ -55,14 +54,15 @@ __all__ = [
     "export_pupil",
     "helped",
     "issue_session_token",
+    "log_access",
+    "log_accesses",
+    "log_continued_access",
     "note_help",
     "on_my_way",
     "pause_class",
     "raise_alert",
     "record_event",
     "record_intervention",
-    "record_look",
-    "record_looks",
     "record_metrics",
     "record_rating",
     "resolve_alert",

@@ -51,7 +51,7 @@ def record_envelope(
 ) -> Recorded:
     """Store an envelope's events atomically. A duplicate is acknowledged but not stored again.
 
-    `owner` identifies the sender, and duplicates are detected per owner. Raises `values.Wrong` if `value` is
+    `owner` identifies the sender, and duplicates are detected per owner. Raises `values.InvalidValue` if `value` is
     not an envelope.
     """
     envelope = adapter.envelope(value)

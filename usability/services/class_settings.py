@@ -26,8 +26,8 @@ from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
 from usability.selectors.settings import preset_of
 from usability.selectors.signals import name_of
+from usability.services.access_log import log_accesses
 from usability.services.hands import ask_again, latest_requests
-from usability.services.looks import record_looks
 from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
 
@@ -50,7 +50,7 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
     with transaction.atomic():
         classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = pupils_of(classroom.pk)
-        record_looks(who, student_ids=pupils, action="begin_lesson")
+        log_accesses(who, student_ids=pupils, action="begin_lesson")
         waiting = HelpRequest.objects.filter(
             # A request has no alert if detection has not seen it yet, or if it is an earlier one of many sent
             # by a looping button. Of those without an alert, only the latest counts.
@@ -139,7 +139,7 @@ def _quiet_entry(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
+class SubmittedSettings:
     """The values submitted by the settings page. A `preset` of None keeps the parameters an admin tuned."""
 
     alerts: float
@@ -151,7 +151,7 @@ class Wanted:
 
 
 def save_settings(
-    classroom_id: Any, *, who: Any, wanted: Wanted, known_version: int, offered: Collection[str]
+    classroom_id: Any, *, who: Any, wanted: SubmittedSettings, known_version: int, offered: Collection[str]
 ) -> DetectorProfile | None:
     """Save the settings as one new profile version, or return None if they are already in effect.
 
@@ -181,7 +181,9 @@ def save_settings(
         return save_version(who=who, classroom=classroom, changes=changes)
 
 
-def _parameters(stored: Mapping[str, Any], wanted: Wanted, offered: Collection[str]) -> dict[str, Any]:
+def _parameters(
+    stored: Mapping[str, Any], wanted: SubmittedSettings, offered: Collection[str]
+) -> dict[str, Any]:
     """Return `stored` with the page's preset and switches applied, keeping whatever else an admin tuned."""
     found = parts_of(stored) if wanted.preset == preset_of(stored) else with_preset(stored, wanted.preset)
     detectors = found["detectors"]

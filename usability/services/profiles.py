@@ -16,7 +16,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from usability.access import person
-from usability.backtest.wish import Wish, WishError, version_of
+from usability.backtest.spec import BackTestSpec, SpecError, version_of
 from usability.detection.policy import InvalidProfile
 from usability.errors import Conflict, Invalid, NotFound
 from usability.kinds import ProfileState
@@ -141,7 +141,9 @@ def _lock(classroom: Classroom | None) -> None:
         cursor.execute("SELECT pg_advisory_xact_lock(%s)", [_LOCK])
 
 
-def save_candidate(wish: Wish, *, who: Any, classroom_id: Any, state: str, note: str = "") -> DetectorProfile:
+def save_candidate(
+    spec: BackTestSpec, *, who: Any, classroom_id: Any, state: str, note: str = ""
+) -> DetectorProfile:
     """Save the parameters that a back-test tried as a new version for its app.
 
     A `classroom_id` of None saves them for all classrooms.
@@ -151,13 +153,13 @@ def save_candidate(wish: Wish, *, who: Any, classroom_id: Any, state: str, note:
     except (Classroom.DoesNotExist, ValidationError) as error:
         raise NotFound from error
     try:
-        tried = version_of(wish, classroom)
-    except WishError as wrong:
+        tried = version_of(spec, classroom)
+    except SpecError as wrong:
         raise Conflict(str(wrong)) from wrong
     return save_version(
         who=who,
         classroom=classroom,
-        app_name=wish.app_name,
+        app_name=spec.app_name,
         state=state,
         note=note or "from a back-test",
         changes={name: getattr(tried, name) for name in SETTLED},

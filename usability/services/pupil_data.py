@@ -37,7 +37,7 @@ from usability.models import (
     UnhelpedMoment,
     UsabilityMetric,
 )
-from usability.services.looks import record_look
+from usability.services.access_log import log_access
 from usability.xapi.models import XapiAttachment, XapiDocument, XapiStatement
 from usability.xapi.store import attachments_of_student, delete_student
 
@@ -55,7 +55,7 @@ def export_pupil(student_id: str, *, who: Any) -> Generator[bytes, None, None]:
     """
     if not is_known(student_id):
         raise NotFound
-    record_look(who, student_id=student_id, action="export")
+    log_access(who, student_id=student_id, action="export")
     return _lines(student_id)
 
 
@@ -70,7 +70,7 @@ def erase_pupil(student_id: str, *, who: Any) -> Iterator[tuple[str, int]]:
     """
     if not is_known(student_id):
         raise NotFound
-    record_look(who, student_id=student_id, action="erase")
+    log_access(who, student_id=student_id, action="erase")
     return _erasing(student_id)
 
 

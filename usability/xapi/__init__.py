@@ -3,11 +3,11 @@
 It stores statements and documents, and turns statements into metrics for detection. Its modules are:
 
 - Validation: `values` (primitive types), `actors`, `activities` and `statement`.
-- Statement logic: `references` (search keys), `sameness` (duplicate detection), `shapes` (response formats),
+- Statement logic: `references` (search keys), `fingerprint` (duplicate detection), `shapes` (response formats),
   `multipart` and `signatures` (attachments).
 - Database: `models`, `store` (writing and deleting statements), `query` (reading them) and `documents`.
-- Receiving statements: `receiving`, `taking` (from request body to rows and metrics) and `clocks` (device
+- Receiving statements: `receiving`, `processing` (from request body to rows and metrics) and `clocks` (device
   clock correction).
-- HTTP: `web`, `resources`, `asking` (query parameters), `versions` and `pupils` (what a session token may
+- HTTP: `web`, `resources`, `query_params` (query parameters), `versions` and `pupils` (what a session token may
   do).
 """

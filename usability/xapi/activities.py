@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any
 
 from usability.xapi import values
-from usability.xapi.values import Place, Wrong, list_at, object_at
+from usability.xapi.values import InvalidValue, Place, list_at, object_at
 
 # The interaction types, each with the component lists that it may have.
 COMPONENTS: dict[str, tuple[str, ...]] = {
@@ -35,7 +35,7 @@ def activity(value: Any, loc: Place) -> dict[str, Any]:
     """Validate and return an activity, which has an id and optionally a definition."""
     found = object_at(value, loc, ("objectType", "id", "definition"), ("id",))
     if found.get("objectType", "Activity") != "Activity":
-        raise Wrong((*loc, "objectType"), "must be Activity")
+        raise InvalidValue((*loc, "objectType"), "must be Activity")
     values.iri(found["id"], (*loc, "id"))
     if "definition" in found:
         definition(found["definition"], (*loc, "definition"))
@@ -62,7 +62,7 @@ def _interaction(found: dict[str, Any], loc: Place) -> None:
     """Validate the interaction properties of a definition, which describe a question."""
     kind = found.get("interactionType")
     if kind is not None and (not isinstance(kind, str) or kind not in COMPONENTS):
-        raise Wrong((*loc, "interactionType"), f"must be one of {', '.join(COMPONENTS)}")
+        raise InvalidValue((*loc, "interactionType"), f"must be one of {', '.join(COMPONENTS)}")
     if "correctResponsesPattern" in found:
         place = (*loc, "correctResponsesPattern")
         for index, pattern in enumerate(list_at(found["correctResponsesPattern"], place)):
@@ -71,10 +71,10 @@ def _interaction(found: dict[str, Any], loc: Place) -> None:
     for name in _LISTS:
         if name in found:
             if name not in allowed:
-                raise Wrong((*loc, name), "not allowed for this interactionType")
+                raise InvalidValue((*loc, name), "not allowed for this interactionType")
             _components(found[name], (*loc, name))
     if kind is None and "correctResponsesPattern" in found:
-        raise Wrong((*loc, "interactionType"), "required when correctResponsesPattern is given")
+        raise InvalidValue((*loc, "interactionType"), "required when correctResponsesPattern is given")
 
 
 def _components(value: Any, loc: Place) -> None:
@@ -84,7 +84,7 @@ def _components(value: Any, loc: Place) -> None:
         found = object_at(component, place, ("id", "description"), ("id",))
         name = values.string(found["id"], (*place, "id"))
         if not name or name in seen:
-            raise Wrong((*place, "id"), "must be a non-empty string that is unique in this list")
+            raise InvalidValue((*place, "id"), "must be a non-empty string that is unique in this list")
         seen.add(name)
         if "description" in found:
             values.language_map(found["description"], (*place, "description"))

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from usability.xapi import values
-from usability.xapi.values import Place, Wrong, list_at, object_at
+from usability.xapi.values import InvalidValue, Place, list_at, object_at
 
 IDENTIFIERS = ("mbox", "mbox_sha1sum", "openid", "account")
 _AGENT = ("objectType", "name", *IDENTIFIERS)
@@ -29,10 +29,10 @@ def agent(value: Any, loc: Place) -> dict[str, Any]:
     """Validate and return an agent, which has exactly one identifier."""
     found = object_at(value, loc, _AGENT)
     if found.get("objectType", "Agent") != "Agent":
-        raise Wrong((*loc, "objectType"), "must be Agent")
+        raise InvalidValue((*loc, "objectType"), "must be Agent")
     _named(found, loc)
     if _identified(found, loc) is None:
-        raise Wrong(loc, f"needs exactly one of {', '.join(IDENTIFIERS)}")
+        raise InvalidValue(loc, f"needs exactly one of {', '.join(IDENTIFIERS)}")
     return found
 
 
@@ -40,13 +40,13 @@ def group(value: Any, loc: Place) -> dict[str, Any]:
     """Validate and return a group, which has an identifier, members (all agents) or both."""
     found = object_at(value, loc, _GROUP)
     if found.get("objectType") != "Group":
-        raise Wrong((*loc, "objectType"), "must be Group")
+        raise InvalidValue((*loc, "objectType"), "must be Group")
     _named(found, loc)
     members = list_at(found.get("member", []), (*loc, "member"))
     for index, member in enumerate(members):
         agent(member, (*loc, "member", index))
     if _identified(found, loc) is None and not members:
-        raise Wrong((*loc, "member"), "an anonymous group needs at least one member")
+        raise InvalidValue((*loc, "member"), "an anonymous group needs at least one member")
     return found
 
 
@@ -54,7 +54,7 @@ def authority(value: Any, loc: Place) -> dict[str, Any]:
     """Validate and return an authority: an agent, or an anonymous group of OAuth consumer and user."""
     found = actor(value, loc)
     if found.get("objectType") == "Group" and (identifier_of(found) or len(found.get("member", ())) != 2):
-        raise Wrong(loc, "must be an agent, or an anonymous group of two agents")
+        raise InvalidValue(loc, "must be an agent, or an anonymous group of two agents")
     return found
 
 
@@ -67,7 +67,7 @@ def _identified(found: dict[str, Any], loc: Place) -> str | None:
     """Validate the actor's identifier and return its property name, or None if it has none."""
     present = [name for name in IDENTIFIERS if name in found]
     if len(present) > 1:
-        raise Wrong(loc, f"needs exactly one of {', '.join(IDENTIFIERS)}")
+        raise InvalidValue(loc, f"needs exactly one of {', '.join(IDENTIFIERS)}")
     if not present:
         return None
     name = present[0]

@@ -18,7 +18,7 @@ from django.utils import timezone
 
 from gaia_site.bodies import LIMIT_BYTES, too_large
 from usability.xapi.models import NO_REGISTRATION, XapiDocument
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 
 LIST_LIMIT = 5_000
 """The maximum number of document ids in one listing."""
@@ -139,7 +139,7 @@ def replace(
 def merge(owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions) -> None:
     """Create a document, or merge a JSON object into the existing one, replacing top-level keys.
 
-    Raises `ConditionFailed`, `Wrong` if either is not a JSON object, and payload-too-large if the result
+    Raises `ConditionFailed`, `InvalidValue` if either is not a JSON object, and payload-too-large if the result
     exceeds the limit for a request body.
     """
     told = object_in(content, "body") if _is_json(content_type) else None
@@ -148,7 +148,7 @@ def merge(owner: Owner, document_id: str, content_type: str, content: bytes, con
         conditions.check(known.etag if known else None, is_replacing=False)
         if known is not None:
             if told is None or not _is_json(known.content_type):
-                raise Wrong(
+                raise InvalidValue(
                     ("header", "content-type"),
                     "to merge, both this body and the stored document must be application/json",
                 )
@@ -201,10 +201,10 @@ def _is_json(content_type: str) -> bool:
 
 
 def object_in(content: bytes, where: str) -> dict[str, msgspec.Raw]:
-    """Split a JSON object into its members, leaving the values undecoded. Raises `Wrong` at `where`."""
+    """Split a JSON object into its members, leaving the values undecoded. Raises `InvalidValue` at `where`."""
     try:
         return msgspec.json.decode(content, type=dict[str, msgspec.Raw])
     except msgspec.ValidationError as error:
-        raise Wrong((where,), "must be a JSON object") from error
+        raise InvalidValue((where,), "must be a JSON object") from error
     except (ValueError, RecursionError) as error:
-        raise Wrong((where,), "not valid JSON") from error
+        raise InvalidValue((where,), "not valid JSON") from error

@@ -11,7 +11,7 @@ import secrets
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 
 PARTS_LIMIT = 500
 HEADER_LIMIT_BYTES = 8_000
@@ -33,44 +33,44 @@ class Part:
 
 
 def boundary_of(content_type: str) -> str:
-    """Return the boundary parameter of a Content-Type. Raises `Wrong` if there is none."""
+    """Return the boundary parameter of a Content-Type. Raises `InvalidValue` if there is none."""
     found = _BOUNDARY.search(content_type)
     if found is None:
-        raise Wrong(("header", "content-type"), "multipart/mixed needs a boundary")
+        raise InvalidValue(("header", "content-type"), "multipart/mixed needs a boundary")
     return found[1] or found[2]
 
 
-def taken_apart(body: bytes, boundary: str) -> list[Part]:
-    """Split a multipart body into its parts. Raises `Wrong` if it is malformed."""
+def parse_parts(body: bytes, boundary: str) -> list[Part]:
+    """Split a multipart body into its parts. Raises `InvalidValue` if it is malformed."""
     line = b"--" + boundary.encode("latin-1", "replace")
     pieces = (b"\r\n" + body).split(b"\r\n" + line)
     if len(pieces) < 3 or not pieces[-1].startswith(b"--"):
-        raise Wrong(
+        raise InvalidValue(
             ("body",), "must open, separate and close its parts with the boundary given in Content-Type"
         )
     if len(pieces) - 2 > PARTS_LIMIT:
-        raise Wrong(("body",), f"must have at most {PARTS_LIMIT} parts")
+        raise InvalidValue(("body",), f"must have at most {PARTS_LIMIT} parts")
     return [_part(piece, ("body", index)) for index, piece in enumerate(pieces[1:-1])]
 
 
 def _part(piece: bytes, loc: tuple[str | int, ...]) -> Part:
     rest = piece.lstrip(b" \t")
     if not rest.startswith(b"\r\n"):
-        raise Wrong(loc, "there is no line break after the boundary")
+        raise InvalidValue(loc, "there is no line break after the boundary")
     head, separator, content = rest.partition(b"\r\n\r\n")
     if not separator or len(head) > HEADER_LIMIT_BYTES:
-        raise Wrong(loc, "a part needs headers, an empty line and its content")
+        raise InvalidValue(loc, "a part needs headers, an empty line and its content")
     headers = {}
     for line in head.decode("latin-1").split("\r\n"):
         if line:
             name, colon, value = line.partition(":")
             if not colon:
-                raise Wrong(loc, "a header line has no colon")
+                raise InvalidValue(loc, "a header line has no colon")
             headers[name.strip().lower()] = value.strip()
     return Part(content, headers)
 
 
-def put_together(parts: Iterable[Part]) -> tuple[str, bytes]:
+def build_body(parts: Iterable[Part]) -> tuple[str, bytes]:
     """Return the Content-Type and the body of a multipart message with these parts."""
     boundary = secrets.token_hex(16)
     pieces: list[bytes] = []

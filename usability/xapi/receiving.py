@@ -14,9 +14,9 @@ from gaia_site.problems import FieldError, Problem, validation
 from usability.ingest.copy import Encoded
 from usability.ingest.direct import Committed
 from usability.ingest.endpoint import hand_over
-from usability.xapi import pupils, store, taking
-from usability.xapi.taking import Body, Sender, SeveralWrong, Taken
-from usability.xapi.values import Wrong
+from usability.xapi import processing, pupils, store
+from usability.xapi.processing import Body, InvalidStatements, Receipt, Sender
+from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 
 METRICS = "X-Gaia-Metrics"
@@ -28,19 +28,19 @@ def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
     return Sender(caller.app_name, base_url, account, version, caller.student_id)
 
 
-def receive(body: Body, sender: Sender, request: HttpRequest) -> Taken:
+def receive(body: Body, sender: Sender, request: HttpRequest) -> Receipt:
     """Validate and store a request's statements. Raises a `Problem` that lists the invalid locations."""
     if sender.student_id:
         pupils.check_parts(body.contents)
     try:
-        arrivals = taking.judged(body, sender.version)
+        arrivals = processing.validate_statements(body, sender.version)
         if sender.student_id:
             pupils.check_statements(body.statements, body.place, student_id=sender.student_id)
-        return taking.take(arrivals, body, sender, handing_over(request))
-    except SeveralWrong as several:
-        raise validation([FieldError(wrong.loc, wrong.msg) for wrong in several.wrongs]) from several
-    except Wrong as wrong:
-        raise validation([FieldError(wrong.loc, wrong.msg)]) from wrong
+        return processing.take(arrivals, body, sender, handing_over(request))
+    except InvalidStatements as several:
+        raise validation([FieldError(error.loc, error.msg) for error in several.errors]) from several
+    except InvalidValue as error:
+        raise validation([FieldError(error.loc, error.msg)]) from error
     except store.Conflict as conflict:
         place = (*body.place(conflict.index), "id")
         raise Problem(
@@ -67,7 +67,7 @@ def _hand_over(encoded: Encoded) -> None:
     async_to_sync(hand_over)(encoded)
 
 
-def headers_of(found: Taken) -> dict[str, str]:
+def headers_of(found: Receipt) -> dict[str, str]:
     """Return the header that says how many new statements became metrics, and why the others did not."""
     left_out = [f"{reason}={count}" for reason, count in sorted(found.left_out.items())]
     return {METRICS: ", ".join([f"stored={found.metrics}", *left_out])}

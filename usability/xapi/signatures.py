@@ -19,9 +19,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
 from gaia_site.bodies import any_json, check_values
-from usability.xapi import sameness
+from usability.xapi import fingerprint
 from usability.xapi.statement import SIGNATURE, statement
-from usability.xapi.values import Place, Wrong, moment
+from usability.xapi.values import InvalidValue, Place, moment
 from usability.xapi.versions import Version
 
 ALGORITHMS: dict[str, type[hashes.HashAlgorithm]] = {
@@ -40,23 +40,23 @@ def is_signature(attachment: dict[str, Any]) -> bool:
 
 
 def check_type(attachment: dict[str, Any], loc: Place) -> None:
-    """Raise `Wrong` unless the attachment has the media type of a signature."""
+    """Raise `InvalidValue` unless the attachment has the media type of a signature."""
     if attachment["contentType"].partition(";")[0].strip().lower() != "application/octet-stream":
-        raise Wrong((*loc, "contentType"), "a signature must have the type application/octet-stream")
+        raise InvalidValue((*loc, "contentType"), "a signature must have the type application/octet-stream")
 
 
 def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
     """Verify the JWS in `content` and return the `claims_of` the statement that it signs.
 
-    Raises `Wrong` if it is not a valid signature, or payload-too-large.
+    Raises `InvalidValue` if it is not a valid signature, or payload-too-large.
     """
     parts = content.split(b".")
     if len(parts) != 3:
-        raise Wrong(loc, "a signature must be a JWS in compact form")
+        raise InvalidValue(loc, "a signature must be a JWS in compact form")
     header = _json(parts[0], loc, "the header of the JWS")
     algorithm = header.get("alg")
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
-        raise Wrong(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
+        raise InvalidValue(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
     payload = _json(parts[1], loc, "the payload of the JWS")
     _check_key(header, parts, ALGORITHMS[algorithm](), loc)
     return claims_of(statement(payload, loc, version))
@@ -69,7 +69,7 @@ def claims_of(whole: dict[str, Any]) -> Claims:
     have more, because a forwarding store adds an id and a timestamp, and some signers leave out attachments.
     """
     told = {name: inner for name, inner in whole.items() if name != "attachments"}
-    claims: set[tuple[str, object]] = {("digest", sameness.digest(told))}
+    claims: set[tuple[str, object]] = {("digest", fingerprint.digest(told))}
     if "id" in whole:
         claims.add(("id", whole["id"].lower()))
     if "timestamp" in whole:
@@ -87,9 +87,9 @@ def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:
         check_values(raw)
         found = any_json(raw)
     except (ValueError, RecursionError) as error:
-        raise Wrong(loc, f"{what} must be base64url-encoded JSON") from error
+        raise InvalidValue(loc, f"{what} must be base64url-encoded JSON") from error
     if not isinstance(found, dict):
-        raise Wrong(loc, f"{what} must be an object")
+        raise InvalidValue(loc, f"{what} must be an object")
     return found
 
 
@@ -108,10 +108,10 @@ def _check_key(
         certificate = x509.load_der_x509_certificate(base64.b64decode(chain[0], validate=True))
         key = certificate.public_key()
     except (ValueError, TypeError, LookupError, x509.InvalidVersion, UnsupportedAlgorithm) as error:
-        raise Wrong(loc, "x5c of the JWS must hold a certificate") from error
+        raise InvalidValue(loc, "x5c of the JWS must hold a certificate") from error
     if not isinstance(key, rsa.RSAPublicKey) or key.key_size > KEY_BITS_LIMIT:
-        raise Wrong(loc, f"the certificate needs an RSA key of at most {KEY_BITS_LIMIT:,} bits")
+        raise InvalidValue(loc, f"the certificate needs an RSA key of at most {KEY_BITS_LIMIT:,} bits")
     try:
         key.verify(_bytes(parts[2]), parts[0] + b"." + parts[1], padding.PKCS1v15(), algorithm)
     except (InvalidSignature, ValueError) as error:
-        raise Wrong(loc, "the signature was not made with the key of its certificate") from error
+        raise InvalidValue(loc, "the signature was not made with the key of its certificate") from error

@@ -10,7 +10,7 @@ from typing import Any
 
 from usability.xapi import actors, values
 from usability.xapi.activities import activity
-from usability.xapi.values import Place, Wrong, list_at, object_at
+from usability.xapi.values import InvalidValue, Place, list_at, object_at
 from usability.xapi.versions import Version
 
 VOIDED = "http://adlnet.gov/expapi/verbs/voided"
@@ -30,7 +30,7 @@ _VERSION_2 = re.compile(r"(?:1\.0|2\.0)(?:\.\d+)?")
 
 
 def statement(value: Any, loc: Place, version: Version) -> dict[str, Any]:
-    """Validate and return a statement sent by a client. Raises `Wrong`."""
+    """Validate and return a statement sent by a client. Raises `InvalidValue`."""
     found = object_at(value, loc, _STATEMENT, ("actor", "verb", "object"))
     if "id" in found:
         values.uuid(found["id"], (*loc, "id"))
@@ -42,7 +42,7 @@ def statement(value: Any, loc: Place, version: Version) -> dict[str, Any]:
         _version(found["version"], (*loc, "version"), version)
     _check_common(found, loc, version, is_inner=False)
     if found["verb"]["id"] == VOIDED and found["object"].get("objectType") != "StatementRef":
-        raise Wrong((*loc, "object", "objectType"), "must be StatementRef when the verb is voided")
+        raise InvalidValue((*loc, "object", "objectType"), "must be StatementRef when the verb is voided")
     return found
 
 
@@ -66,7 +66,7 @@ def _check_common(found: dict[str, Any], loc: Place, version: Version, *, is_inn
 def _version(value: Any, loc: Place, version: Version) -> None:
     pattern = _VERSION_1 if version is Version.V1 else _VERSION_2
     if not pattern.fullmatch(values.string(value, loc)):
-        raise Wrong(loc, f"must be a supported xAPI version, such as {version.value}")
+        raise InvalidValue(loc, f"must be a supported xAPI version, such as {version.value}")
 
 
 def _verb(value: Any, loc: Place) -> None:
@@ -91,14 +91,16 @@ def _object(value: Any, loc: Place, version: Version, *, is_inner: bool) -> None
             )
         case _:
             inner = "" if is_inner else ", SubStatement"
-            raise Wrong((*loc, "objectType"), f"must be one of Activity, Agent, Group, StatementRef{inner}")
+            raise InvalidValue(
+                (*loc, "objectType"), f"must be one of Activity, Agent, Group, StatementRef{inner}"
+            )
 
 
 def statement_ref(value: Any, loc: Place) -> None:
     """Validate a reference to another statement."""
     found = object_at(value, loc, ("objectType", "id"), ("objectType", "id"))
     if found["objectType"] != "StatementRef":
-        raise Wrong((*loc, "objectType"), "must be StatementRef")
+        raise InvalidValue((*loc, "objectType"), "must be StatementRef")
     values.uuid(found["id"], (*loc, "id"))
 
 
@@ -122,12 +124,12 @@ def _score(value: Any, loc: Place) -> None:
     found = object_at(value, loc, ("scaled", "raw", "min", "max"))
     scores = {name: values.number(inner, (*loc, name)) for name, inner in found.items()}
     if not -1 <= scores.get("scaled", 0) <= 1:
-        raise Wrong((*loc, "scaled"), "must lie between -1 and 1")
+        raise InvalidValue((*loc, "scaled"), "must lie between -1 and 1")
     least, most = scores.get("min", float("-inf")), scores.get("max", float("inf"))
     if "min" in scores and "max" in scores and least >= most:
-        raise Wrong((*loc, "max"), "must be greater than min")
+        raise InvalidValue((*loc, "max"), "must be greater than min")
     if not least <= scores.get("raw", least if "min" in scores else most) <= most:
-        raise Wrong((*loc, "raw"), "must lie between min and max")
+        raise InvalidValue((*loc, "raw"), "must lie between min and max")
 
 
 def _context(value: Any, loc: Place, version: Version, *, is_activity: bool) -> None:
@@ -144,7 +146,7 @@ def _context(value: Any, loc: Place, version: Version, *, is_activity: bool) -> 
         if name in found:
             values.string(found[name], (*loc, name))
             if not is_activity:
-                raise Wrong((*loc, name), "allowed only if the object is an activity")
+                raise InvalidValue((*loc, name), "allowed only if the object is an activity")
     if "language" in found:
         values.language(found["language"], (*loc, "language"))
     if "statement" in found:
@@ -174,12 +176,12 @@ def _relevant(context: dict[str, Any], loc: Place, name: str, inner: str) -> Non
         found = object_at(one, place, ("objectType", inner, "relevantTypes"), ("objectType", inner))
         kind = f"context{inner.title()}"
         if found["objectType"] != kind:
-            raise Wrong((*place, "objectType"), f"must be {kind}")
+            raise InvalidValue((*place, "objectType"), f"must be {kind}")
         (actors.agent if inner == "agent" else actors.group)(found[inner], (*place, inner))
         if "relevantTypes" in found:
             types = list_at(found["relevantTypes"], (*place, "relevantTypes"))
             if not types:
-                raise Wrong((*place, "relevantTypes"), "must not be empty")
+                raise InvalidValue((*place, "relevantTypes"), "must not be empty")
             for number, one_type in enumerate(types):
                 values.iri(one_type, (*place, "relevantTypes", number))
 
@@ -193,7 +195,7 @@ def _attachment(value: Any, loc: Place) -> None:
     values.media_type(found["contentType"], (*loc, "contentType"))
     length = found["length"]
     if isinstance(length, bool) or not isinstance(length, int) or length < 0:
-        raise Wrong((*loc, "length"), "must be a number of bytes")
+        raise InvalidValue((*loc, "length"), "must be a number of bytes")
     values.sha2(found["sha2"], (*loc, "sha2"))
     if "fileUrl" in found:
         values.irl(found["fileUrl"], (*loc, "fileUrl"))

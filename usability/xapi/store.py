@@ -22,7 +22,7 @@ from django.db import connection, transaction
 
 from gaia_site.bodies import LIMIT_BYTES, stored_bytes, too_large
 from usability.ingest.adapters.ids import kept_under
-from usability.xapi import sameness, values
+from usability.xapi import fingerprint, values
 from usability.xapi.activities import join
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.models import XapiStatement
@@ -96,7 +96,7 @@ def arrival(statement: dict[str, Any], new_id: uuid.UUID) -> Arrival:
     return Arrival(
         statement=statement,
         id=uuid.UUID(statement["id"]) if "id" in statement else new_id,
-        digest=sameness.digest(statement),
+        digest=fingerprint.digest(statement),
         given=values.moment(given, ()) if given is not None else None,
         attachments=[one["sha2"].lower() for one in attachments_of(statement)],
     )
@@ -270,7 +270,7 @@ def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> s
 def _matches_stored_body(one: Arrival, app_name: str) -> bool:
     """Compare `one` with the body stored under its id, whose digest may be of an older canonical form."""
     stored = XapiStatement.objects.filter(app_name=app_name, statement_id=one.id)
-    return any(sameness.digest(body) == one.digest for body in stored.values_list("body", flat=True))
+    return any(fingerprint.digest(body) == one.digest for body in stored.values_list("body", flat=True))
 
 
 def _pass_on_keys(new: Sequence[Arrival], app_name: str) -> None:

@@ -1,6 +1,6 @@
 """Validators for the primitive types of xAPI data.
 
-Each takes a value and its location `loc`. If the value is invalid it raises `Wrong`, which names the location
+Each takes a value and its location `loc`. If the value is invalid it raises `InvalidValue`, which names the location
 but never includes the value.
 
 Sources: xAPI 1.0.3, part two, sections 2.2, 2.4 and 4; IEEE 9274.1.1-2023, section 4.2.7. IRIs: RFC 3987;
@@ -48,7 +48,7 @@ _LANGUAGE = re.compile(
 _YEAR_DAYS, _MONTH_DAYS = 365.25, 365.25 / 12
 
 
-class Wrong(ValueError):
+class InvalidValue(ValueError):
     """A validation error at `loc`. `msg` states the rule that is broken, and never includes the value."""
 
     def __init__(self, loc: Place, msg: str) -> None:
@@ -62,50 +62,52 @@ def object_at(
 ) -> dict[str, Any]:
     """Validate an object that has only `known` properties, all `required` ones, and no null values."""
     if not isinstance(value, dict):
-        raise Wrong(loc, "must be an object")
+        raise InvalidValue(loc, "must be an object")
     for name, inner in value.items():
         if name not in known:
-            raise Wrong((*loc, name[:SHOWN_LIMIT]), f"unknown property; allowed here: {', '.join(known)}")
+            raise InvalidValue(
+                (*loc, name[:SHOWN_LIMIT]), f"unknown property; allowed here: {', '.join(known)}"
+            )
         if inner is None:
-            raise Wrong((*loc, name), "must not be null")
+            raise InvalidValue((*loc, name), "must not be null")
     for name in required:
         if name not in value:
-            raise Wrong((*loc, name), "required")
+            raise InvalidValue((*loc, name), "required")
     return value
 
 
 def list_at(value: Any, loc: Place) -> list[Any]:
     """Validate a list."""
     if not isinstance(value, list):
-        raise Wrong(loc, "must be a list")
+        raise InvalidValue(loc, "must be a list")
     return value
 
 
 def string(value: Any, loc: Place) -> str:
     """Validate a string."""
     if not isinstance(value, str):
-        raise Wrong(loc, "must be a string")
+        raise InvalidValue(loc, "must be a string")
     return value
 
 
 def boolean(value: Any, loc: Place) -> bool:
     """Validate a boolean."""
     if not isinstance(value, bool):
-        raise Wrong(loc, "must be true or false")
+        raise InvalidValue(loc, "must be true or false")
     return value
 
 
 def number(value: Any, loc: Place) -> float:
     """Validate a number. Booleans do not count as numbers."""
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise Wrong(loc, "must be a number")
+        raise InvalidValue(loc, "must be a number")
     return value
 
 
 def _matching(value: Any, loc: Place, pattern: re.Pattern[str], what: str) -> str:
     text = string(value, loc)
     if len(text) > IRI_LIMIT or not pattern.fullmatch(text):
-        raise Wrong(loc, f"must be {what}")
+        raise InvalidValue(loc, f"must be {what}")
     return text
 
 
@@ -154,7 +156,7 @@ def language(value: Any, loc: Place) -> str:
 def language_map(value: Any, loc: Place) -> dict[str, str]:
     """Validate a map from language tags to strings."""
     if not isinstance(value, dict):
-        raise Wrong(loc, "must be a map from language tags to strings")
+        raise InvalidValue(loc, "must be a map from language tags to strings")
     for tag, text in value.items():
         language(tag, (*loc, tag[:SHOWN_LIMIT]))
         string(text, (*loc, tag[:SHOWN_LIMIT]))
@@ -164,7 +166,7 @@ def language_map(value: Any, loc: Place) -> dict[str, str]:
 def extensions(value: Any, loc: Place) -> dict[str, Any]:
     """Validate a map from IRIs to arbitrary values, including null."""
     if not isinstance(value, dict):
-        raise Wrong(loc, "must be a map from IRIs to values")
+        raise InvalidValue(loc, "must be a map from IRIs to values")
     for name in value:
         iri(name, (*loc, name[:SHOWN_LIMIT]))
     return value
@@ -178,17 +180,17 @@ def moment(value: Any, loc: Place) -> dt.datetime:
     text = string(value, loc)
     found = _TIME.fullmatch(text) if len(text) <= 80 else None
     if found is None:
-        raise Wrong(loc, "must be an RFC 3339 timestamp such as 2026-01-31T12:00:00Z")
+        raise InvalidValue(loc, "must be an RFC 3339 timestamp such as 2026-01-31T12:00:00Z")
     zone = found["zone"] or "Z"
     if zone[0] == "-" and not zone.strip("-0:"):
-        raise Wrong(loc, "the offset -00:00 is not allowed")
+        raise InvalidValue(loc, "the offset -00:00 is not allowed")
     try:
         parsed = dt.datetime.fromisoformat(found["day"] + "T" + _six_digits(found["time"]) + zone.upper())
         parsed = parsed.astimezone(dt.UTC)
     except (ValueError, OverflowError) as error:
-        raise Wrong(loc, "not a valid date and time") from error
+        raise InvalidValue(loc, "not a valid date and time") from error
     if not 1 < parsed.year < 9999:
-        raise Wrong(loc, "not a valid date and time")
+        raise InvalidValue(loc, "not a valid date and time")
     return parsed
 
 
@@ -210,7 +212,7 @@ def duration_s(value: Any, loc: Place) -> float:
     text = string(value, loc)
     found = _DURATION.fullmatch(text) if len(text) <= 200 else None
     if found is None:
-        raise Wrong(loc, "must be an ISO 8601 duration such as PT4H35M59.14S")
+        raise InvalidValue(loc, "must be an ISO 8601 duration such as PT4H35M59.14S")
     part = {name: float((text or "0").replace(",", ".")) for name, text in found.groupdict().items()}
     days = part["weeks"] * 7 + part["years"] * _YEAR_DAYS + part["months"] * _MONTH_DAYS + part["days"]
     return days * 86_400 + part["hours"] * 3_600 + part["minutes"] * 60 + part["seconds"]

@@ -28,7 +28,7 @@ from gaia_site.keys import Principal, basic_or_bearer, principal_of
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem, from_exception, response, validation
 from usability.xapi import pupils, versions
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 
 ALLOWED_HEADERS = (
@@ -121,8 +121,8 @@ class Resource(View):
             call = _from_alternate_syntax(_call_of(request))
             call = self._authenticate(call, extra)
             answer = self._handle(call)
-        except Wrong as wrong:
-            answer = response(validation([FieldError(wrong.loc or ("body",), wrong.msg)]), request.path)
+        except InvalidValue as error:
+            answer = response(validation([FieldError(error.loc or ("body",), error.msg)]), request.path)
         except Exception as error:  # noqa: BLE001  the edge of the request: whatever it is becomes an answer
             answer = response(from_exception(error), request.path)
         if answer.status_code == 401:
@@ -190,10 +190,10 @@ class Resource(View):
         for name in call.parameters:
             if name not in allowed.known:
                 known = ", ".join(sorted(allowed.known)) or "none"
-                raise Wrong(("query", name[:60]), f"unknown parameter; allowed here: {known}")
+                raise InvalidValue(("query", name[:60]), f"unknown parameter; allowed here: {known}")
         for name in allowed.required:
             if not call.parameters.get(name):
-                raise Wrong(("query", name), "required")
+                raise InvalidValue(("query", name), "required")
         is_pupils = not self.is_public and call.caller.is_pupil
         with throttling.turn_of(call.caller.subject) if is_pupils else nullcontext():
             return getattr(self, f"do_{method.lower()}")(call)
@@ -228,7 +228,7 @@ def _call_of(request: HttpRequest) -> Call:
         told = request.META.get("QUERY_STRING", "")
         pairs = parse_qsl(told, keep_blank_values=True, max_num_fields=PARAMETERS_LIMIT)
     except ValueError as error:
-        raise Wrong(("query",), f"must have at most {PARAMETERS_LIMIT} parameters") from error
+        raise InvalidValue(("query",), f"must have at most {PARAMETERS_LIMIT} parameters") from error
     return Call(
         method=request.method or "",
         path=request.path,
@@ -244,9 +244,9 @@ def _once_each(pairs: list[tuple[str, str]], where: str) -> dict[str, str]:
     found: dict[str, str] = {}
     for name, value in pairs:
         if name in found:
-            raise Wrong((where, name[:60]), "given twice")
+            raise InvalidValue((where, name[:60]), "given twice")
         if "\0" in value:
-            raise Wrong((where, name[:60]), "must not contain the NUL character")
+            raise InvalidValue((where, name[:60]), "must not contain the NUL character")
         found[name] = value
     return found
 

@@ -15,7 +15,7 @@ from typing import Any, TypeGuard
 from usability.ingest.adapters.ids import item_id, last_part, student_id
 from usability.ingest.adapters.xapi import LeftOut, Metric
 from usability.ingest.decode import APP_NAME_LIMIT, NUMBER_LIMIT, SESSION_ID_LIMIT, is_id
-from usability.xapi.values import Place, Wrong, list_at, moment, string
+from usability.xapi.values import InvalidValue, Place, list_at, moment, string
 
 DATA_LIMIT = 5_000
 VERSIONS = ("http://purl.imsglobal.org/ctx/caliper/v1p2", "http://purl.imsglobal.org/ctx/caliper/v1p1")
@@ -42,18 +42,18 @@ class Envelope:
 
 
 def envelope(value: Any, loc: Place = ("body",)) -> Envelope:
-    """Validate and return the envelope in a body. Raises `Wrong` with the location of the error."""
+    """Validate and return the envelope in a body. Raises `InvalidValue` with the location of the error."""
     if not isinstance(value, dict):
-        raise Wrong(loc, "must be an envelope: an object with sensor, sendTime, dataVersion and data")
+        raise InvalidValue(loc, "must be an envelope: an object with sensor, sendTime, dataVersion and data")
     for name in ("sensor", "sendTime", "dataVersion", "data"):
         if value.get(name) is None:
-            raise Wrong((*loc, name), "required")
+            raise InvalidValue((*loc, name), "required")
     string(value["sensor"], (*loc, "sensor"))
     if value["dataVersion"] not in VERSIONS:
-        raise Wrong((*loc, "dataVersion"), f"must be {VERSIONS[0]}")
+        raise InvalidValue((*loc, "dataVersion"), f"must be {VERSIONS[0]}")
     data = list_at(value["data"], (*loc, "data"))
     if len(data) > DATA_LIMIT:
-        raise Wrong((*loc, "data"), f"at most {DATA_LIMIT:,} events at a time")
+        raise InvalidValue((*loc, "data"), f"at most {DATA_LIMIT:,} events at a time")
     return Envelope(moment(value["sendTime"], (*loc, "sendTime")), data)
 
 
@@ -73,7 +73,7 @@ def meaning_of(
         return LeftOut("unknown_event", "detection does not use events with this type and action")
     try:
         at = moment(event["eventTime"], ("eventTime",)) + skew
-    except (Wrong, OverflowError):
+    except (InvalidValue, OverflowError):
         return LeftOut("bad_time", "eventTime is not an RFC 3339 timestamp")
     learner = student_id(last_part(_id(event.get("actor"))))
     app = app_name or _app_of(event)
@@ -175,7 +175,7 @@ def _details(attempt: dict[str, Any]) -> dict[str, Any]:
         found["attempt"] = count
     if isinstance(assignable, dict) and (whole := _id(assignable.get("isPartOf"))):
         found["skill"] = item_id(whole)
-    with suppress(Wrong):
+    with suppress(InvalidValue):
         took = moment(attempt.get("endedAtTime"), ()) - moment(attempt.get("startedAtTime"), ())
         if took > dt.timedelta():
             found["duration_ms"] = min(NUMBER_LIMIT, took // dt.timedelta(milliseconds=1))

@@ -64,10 +64,10 @@ def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
     }
 
 
-Told = tuple[str, float, dict[str, Any]]
+MetricParts = tuple[str, float, dict[str, Any]]
 
 
-def _answer(statement: dict[str, Any]) -> Told | LeftOut:
+def _answer(statement: dict[str, Any]) -> MetricParts | LeftOut:
     result = statement.get("result", {})
     is_right = _is_right(result)
     if is_right is None:
@@ -78,7 +78,7 @@ def _answer(statement: dict[str, Any]) -> Told | LeftOut:
     return "answer", float(is_right), metadata
 
 
-def _attempt(statement: dict[str, Any]) -> Told | LeftOut:
+def _attempt(statement: dict[str, Any]) -> MetricParts | LeftOut:
     """Translate "attempted", which is an answer only if `result.success` is set.
 
     Courses also send this verb when they start, sometimes with the score so far.
@@ -88,7 +88,7 @@ def _attempt(statement: dict[str, Any]) -> Told | LeftOut:
     return _answer(statement)
 
 
-def _completion(statement: dict[str, Any]) -> Told:
+def _completion(statement: dict[str, Any]) -> MetricParts:
     """Translate "completed", which means that all the content was attempted, successfully or not."""
     is_right = _is_right(statement.get("result", {}))
     return "completion", 1.0, {} if is_right is None else {"correct": is_right}
@@ -104,11 +104,11 @@ def _is_right(result: dict[str, Any]) -> bool | None:
     return score["scaled"] >= 1 if "scaled" in score else None
 
 
-def _always(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], Told]:
+def _always(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], MetricParts]:
     return lambda _statement: (metric_type, 1.0, dict(metadata))
 
 
-_MAKERS: dict[str, Callable[[dict[str, Any]], Told | LeftOut]] = {
+_MAKERS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
     **dict.fromkeys(ANSWERS, _answer),
     "attempted": _attempt,
     "completed": _completion,

@@ -15,7 +15,7 @@ from django.utils.dateparse import parse_date, parse_datetime
 from gaia_site.arguments import add_notes, not_empty
 from usability.backtest import queue, shadow
 from usability.backtest.run import CANDIDATE, LIMIT_S, PRESENT, TooLongError, run
-from usability.backtest.wish import LONGEST, Wish, WishError, make_wish
+from usability.backtest.spec import LONGEST, BackTestSpec, SpecError, make_spec
 from usability.errors import UsabilityError
 from usability.services.profiles import save_candidate
 
@@ -120,21 +120,21 @@ class Command(BaseCommand):
         if options["work"]:
             self._work(options["processes"], options["limit"])
             return
-        wish = _wish(options)
+        spec = _spec(options)
         try:
-            result = run(wish, processes=options["processes"], limit_s=options["limit"])
+            result = run(spec, processes=options["processes"], limit_s=options["limit"])
         except TooLongError as late:
             raise CommandError(
                 f"--limit: it took more than {options['limit']:g} s; choose a shorter period or fewer classes"
             ) from late
-        except WishError as wrong:
+        except SpecError as wrong:
             raise CommandError(str(wrong)) from wrong
         if options["save"]:
-            if wish.app_name and not result["metrics"]:
+            if spec.app_name and not result["metrics"]:
                 raise CommandError(
-                    f"--app: no metrics from {wish.app_name!r} in these classes and this period. Nothing was saved."
+                    f"--app: no metrics from {spec.app_name!r} in these classes and this period. Nothing was saved."
                 )
-            result["saved"] = self._save(wish, options["save"], is_for_all="all" in options["classroom"])
+            result["saved"] = self._save(spec, options["save"], is_for_all="all" in options["classroom"])
         self.stdout.write(json.dumps(result) if options["json"] else in_words(result))
 
     def _work(self, processes: int, limit_s: float) -> None:
@@ -144,22 +144,22 @@ class Command(BaseCommand):
             pass
         shadow.count_due(timezone.now(), limit_s=limit_s)
 
-    def _save(self, wish: Wish, state: str, *, is_for_all: bool) -> list[str]:
-        classrooms = (None,) if is_for_all and len(wish.classroom_ids) != 1 else wish.classroom_ids
+    def _save(self, spec: BackTestSpec, state: str, *, is_for_all: bool) -> list[str]:
+        classrooms = (None,) if is_for_all and len(spec.classroom_ids) != 1 else spec.classroom_ids
         try:
             return [
-                str(save_candidate(wish, who=None, classroom_id=one, state=state).pk) for one in classrooms
+                str(save_candidate(spec, who=None, classroom_id=one, state=state).pk) for one in classrooms
             ]
         except UsabilityError as refusal:
             raise CommandError(f"--save: {refusal.detail}") from refusal
 
 
-def _wish(options: dict[str, Any]) -> Wish:
+def _spec(options: dict[str, Any]) -> BackTestSpec:
     errors: list[tuple[str, str]] = []
     until = _moment("until", options["until"], errors) or timezone.now()
     since = _moment("since", options["since"], errors) or until - dt.timedelta(days=7)
     try:
-        wish = make_wish(
+        spec = make_spec(
             classrooms=options["classroom"],
             since=since,
             until=until,
@@ -167,11 +167,11 @@ def _wish(options: dict[str, Any]) -> Wish:
             profile=options["profile"] or "",
             changes=options["changes"],
         )
-    except WishError as wrong:
+    except SpecError as wrong:
         errors += wrong.errors
     if errors:
         raise CommandError("\n".join(f"--{field}: {message}" for field, message in errors))
-    return wish
+    return spec
 
 
 def _moment(field: str, text: str | None, errors: list[tuple[str, str]]) -> dt.datetime | None:

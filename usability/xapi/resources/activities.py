@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.http import HttpResponse
 
-from usability.xapi import asking, query
+from usability.xapi import query, query_params
 from usability.xapi.web import Allowed, Call, Resource, json_answer
 
 
@@ -16,7 +16,7 @@ class Activities(Resource):
 
     def do_get(self, call: Call) -> HttpResponse:
         """Return the activity, with its definition if a statement has supplied one."""
-        iri = asking.iri(call, "activityId") or ""
+        iri = query_params.iri(call, "activityId") or ""
         known = query.definitions(call.app_name, [iri]).get(iri)
         definition = {} if known is None else {"definition": known}
         return json_answer({"objectType": "Activity", "id": iri} | definition)

@@ -14,11 +14,11 @@ from django.utils.http import http_date
 from gaia_site.bodies import decode_json
 from gaia_site.problems import Problem
 from usability.ingest.adapters.ids import kept_under
-from usability.xapi import asking, documents, pupils
+from usability.xapi import documents, pupils, query_params
 from usability.xapi.actors import identifier_of, pseudonym_of
 from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, Unconditional
 from usability.xapi.models import DocumentKind, XapiDocument
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 from usability.xapi.web import WRITING, Allowed, Call, Resource, done, json_answer
 
@@ -58,7 +58,7 @@ class Documents(Resource):
             if found is None:
                 raise Problem("not-found", "There is no such document.")
             return _document(found)
-        names, newest = documents.ids(owner, asking.moment(call, "since"))
+        names, newest = documents.ids(owner, query_params.moment(call, "since"))
         return json_answer(
             names, headers={"Last-Modified": http_date(newest.timestamp())} if newest else None
         )
@@ -77,7 +77,7 @@ class Documents(Resource):
 
     def _named(self, call: Call) -> tuple[Owner, str | None]:
         """Return the requested owner and document id. Raises permission-denied if a token may not use them."""
-        name, owner = asking.name_of(call, self.id_name), self.owner(call)
+        name, owner = query_params.name_of(call, self.id_name), self.owner(call)
         if call.caller.is_pupil:
             pupils.check_document(call.caller, owner, name, is_changing=call.method in WRITING)
         return owner, name
@@ -86,7 +86,9 @@ class Documents(Resource):
         owner, name = self._named(call)
         content_type = call.headers.get("content-type") or _DEFAULT_CONTENT_TYPE
         if len(content_type) > CONTENT_TYPE_LIMIT:
-            raise Wrong(("header", "content-type"), f"must have at most {CONTENT_TYPE_LIMIT} characters")
+            raise InvalidValue(
+                ("header", "content-type"), f"must have at most {CONTENT_TYPE_LIMIT} characters"
+            )
         if call.content_type == documents.JSON:
             decode_json(call.body)
         with pupils.within_room(call.caller) if call.caller.is_pupil else nullcontext():
@@ -106,7 +108,9 @@ class Documents(Resource):
                 "The document already exists. To replace it, read it and send its ETag in If-Match.",
             ) from error
         except Unconditional as error:
-            raise Wrong(("header", "if-none-match"), "send If-None-Match: * to create a profile") from error
+            raise InvalidValue(
+                ("header", "if-none-match"), "send If-None-Match: * to create a profile"
+            ) from error
         return done()
 
 
@@ -122,7 +126,7 @@ def _document(found: XapiDocument) -> HttpResponse:
 
 
 def _agent(call: Call) -> dict[str, Any]:
-    found = asking.agent(call)
+    found = query_params.agent(call)
     assert found is not None
     return found
 
@@ -159,10 +163,10 @@ class State(Documents):
         return Owner(
             app_name=call.app_name,
             kind=self.kind,
-            activity=asking.iri(call, "activityId") or "",
+            activity=query_params.iri(call, "activityId") or "",
             agent=identifier_of(found),
             student_id=kept_under(pseudonym_of(found)),
-            registration=asking.identity(call, "registration"),
+            registration=query_params.identity(call, "registration"),
         )
 
 
@@ -176,7 +180,9 @@ class ActivityProfile(Documents):
 
     def owner(self, call: Call) -> Owner:
         """Return the owner for the requested activity."""
-        return Owner(app_name=call.app_name, kind=self.kind, activity=asking.iri(call, "activityId") or "")
+        return Owner(
+            app_name=call.app_name, kind=self.kind, activity=query_params.iri(call, "activityId") or ""
+        )
 
 
 class AgentProfile(Documents):

@@ -12,12 +12,12 @@ from django.http import HttpResponse
 from django.utils.http import http_date
 
 from gaia_site.problems import Problem
-from usability.xapi import asking, multipart, query, receiving, shapes, store, taking, values
+from usability.xapi import multipart, processing, query, query_params, receiving, shapes, store, values
 from usability.xapi.actors import identifier_of
 from usability.xapi.multipart import Part
 from usability.xapi.query import Filter, Found
 from usability.xapi.references import Role, activities_in, key
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.web import Allowed, Call, Resource, done, json_answer
 
 CONSISTENT_THROUGH = "X-Experience-API-Consistent-Through"
@@ -69,18 +69,18 @@ class Statements(Resource):
 
     def do_put(self, call: Call) -> HttpResponse:
         """Store one statement under the id in the `statementId` parameter."""
-        statement_id = asking.identity(call, "statementId")
-        body = taking.body_of(call.headers.get("content-type", ""), call.body)
-        value = taking.one_statement(body)
+        statement_id = query_params.identity(call, "statementId")
+        body = processing.body_of(call.headers.get("content-type", ""), call.body)
+        value = processing.one_statement(body)
         if isinstance(value, dict):
             told = value.setdefault("id", str(statement_id))
             if isinstance(told, str) and told.lower() != str(statement_id):
-                raise Wrong(("body", "id"), "must match the statementId in the URL")
+                raise InvalidValue(("body", "id"), "must match the statementId in the URL")
         return done(_headers_of(_received(call, body)))
 
     def do_post(self, call: Call) -> HttpResponse:
         """Store one or more statements and return their ids."""
-        body = taking.body_of(call.headers.get("content-type", ""), call.body)
+        body = processing.body_of(call.headers.get("content-type", ""), call.body)
         found = _received(call, body)
         return json_answer(found.ids, headers=_headers_of(found))
 
@@ -93,12 +93,12 @@ class Statements(Resource):
         return answer
 
 
-def _received(call: Call, body: taking.Body) -> taking.Taken:
+def _received(call: Call, body: processing.Body) -> processing.Receipt:
     sender = receiving.sender_of(call.caller, call.base_url, call.version)
     return receiving.receive(body, sender, call.request)
 
 
-def _headers_of(found: taking.Taken) -> dict[str, str]:
+def _headers_of(found: processing.Receipt) -> dict[str, str]:
     headers = receiving.headers_of(found)
     if found.consistent_through is not None:
         headers[CONSISTENT_THROUGH] = values.moment_text(found.consistent_through)
@@ -112,11 +112,11 @@ def _one(call: Call, names: frozenset[str] | set[str]) -> HttpResponse:
     """Return one statement. A voided statement is found only by `voidedStatementId`."""
     extra = call.parameters.keys() - names - _BESIDE_ONE
     if len(names) > 1 or extra:
-        raise Wrong(
+        raise InvalidValue(
             ("query", min(extra or names)), "cannot be combined with statementId or voidedStatementId"
         )
     name = next(iter(names))
-    statement_id = asking.identity(call, name)
+    statement_id = query_params.identity(call, name)
     assert statement_id is not None
     found = query.one(call.app_name, statement_id, is_voided=name == "voidedStatementId")
     if found is None:
@@ -132,7 +132,7 @@ def _page(call: Call) -> HttpResponse:
     more = ""
     if found.has_more:
         last = found.statements[-1]
-        told = call.parameters | {"cursor": asking.place_text(last.stored, last.id)}
+        told = call.parameters | {"cursor": query_params.place_text(last.stored, last.id)}
         more = f"{call.path}?{urlencode(told)}"
     bodies = b",".join(_shaped(found.statements, call))
     body = b'{"statements":[' + bodies + b'],"more":' + query.encode(more) + b"}"
@@ -145,31 +145,33 @@ def _page(call: Call) -> HttpResponse:
 
 def _filter(call: Call) -> Filter:
     keys = []
-    agent = asking.agent(call, or_group=True)
+    agent = query_params.agent(call, or_group=True)
     if agent is not None:
         name = identifier_of(agent)
         if not name:
-            raise Wrong(("query", "agent"), "must be an agent or an identified group, not an anonymous group")
-        keys.append(key(Role.ANY_AGENT if asking.flag(call, "related_agents") else Role.AGENT, name))
-    verb = asking.iri(call, "verb")
+            raise InvalidValue(
+                ("query", "agent"), "must be an agent or an identified group, not an anonymous group"
+            )
+        keys.append(key(Role.ANY_AGENT if query_params.flag(call, "related_agents") else Role.AGENT, name))
+    verb = query_params.iri(call, "verb")
     if verb is not None:
         keys.append(key(Role.VERB, verb))
-    activity = asking.iri(call, "activity")
+    activity = query_params.iri(call, "activity")
     if activity is not None:
-        is_any = asking.flag(call, "related_activities")
+        is_any = query_params.flag(call, "related_activities")
         keys.append(key(Role.ANY_ACTIVITY if is_any else Role.ACTIVITY, activity))
-    registration = asking.identity(call, "registration")
+    registration = query_params.identity(call, "registration")
     if registration is not None:
         keys.append(key(Role.REGISTRATION, str(registration)))
-    asking.flag(call, "related_agents")
-    asking.flag(call, "related_activities")
+    query_params.flag(call, "related_agents")
+    query_params.flag(call, "related_activities")
     return Filter(
         keys=tuple(keys),
-        since=asking.moment(call, "since"),
-        until=asking.moment(call, "until"),
-        limit=min(asking.whole_number(call, "limit") or query.PAGE_MAX, query.PAGE_MAX),
-        is_ascending=asking.flag(call, "ascending"),
-        after=asking.place(call),
+        since=query_params.moment(call, "since"),
+        until=query_params.moment(call, "until"),
+        limit=min(query_params.whole_number(call, "limit") or query.PAGE_MAX, query.PAGE_MAX),
+        is_ascending=query_params.flag(call, "ascending"),
+        after=query_params.place(call),
     )
 
 
@@ -177,7 +179,7 @@ def _shaped(found: Sequence[Found], call: Call) -> list[bytes]:
     """Encode the statements in the requested format. `exact` returns the stored JSON without decoding it."""
     form = call.parameters.get("format", "exact")
     if form not in shapes.FORMATS:
-        raise Wrong(("query", "format"), f"must be one of {', '.join(shapes.FORMATS)}")
+        raise InvalidValue(("query", "format"), f"must be one of {', '.join(shapes.FORMATS)}")
     if form == "exact":
         return [one.body for one in found]
     decoded = [one.decoded() for one in found]
@@ -206,7 +208,7 @@ def _canonical(decoded: Sequence[dict[str, Any]], call: Call) -> list[bytes]:
 
 def _answer(body: bytes, found: Sequence[Found], call: Call, headers: dict[str, str]) -> HttpResponse:
     """Build the response, as multipart with the attachments after the JSON if they were requested."""
-    if not asking.flag(call, "attachments"):
+    if not query_params.flag(call, "attachments"):
         return HttpResponse(body, content_type="application/json", headers=headers)
     digests = list(dict.fromkeys(sha2 for one in found for sha2 in one.attachments))
     contents = query.contents(call.app_name, digests)
@@ -224,7 +226,7 @@ def _answer(body: bytes, found: Sequence[Found], call: Call, headers: dict[str, 
         for sha2 in digests
         if sha2 in contents
     ]
-    content_type, whole = multipart.put_together(parts)
+    content_type, whole = multipart.build_body(parts)
     return HttpResponse(whole, content_type=content_type, headers=headers)
 
 
@@ -233,6 +235,6 @@ def _types(found: Sequence[Found]) -> dict[str, str]:
     told: dict[str, Any] = {}
     for one in found:
         if one.attachments:
-            for attachment in taking.attachments_of(one.decoded()):
+            for attachment in processing.attachments_of(one.decoded()):
                 told.setdefault(attachment["sha2"].lower(), attachment["contentType"])
     return told

@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponse
 from usability import services
 
 
-class OfLearner(admin.ModelAdmin):
+class AccessLoggedAdmin(admin.ModelAdmin):
     """An admin that logs access to a student's row, or to a list that is about one student only.
 
     `look` is the action under which the access log records it.
@@ -44,5 +44,5 @@ class OfLearner(admin.ModelAdmin):
         return answer
 
     def _note(self, request: HttpRequest, learners: set[str | None]) -> None:
-        if len(learners) == 1 and (learner := learners.pop()):
-            services.record_look(request.user, student_id=learner, action=self.look)
+        if len(learners) == 1 and (access_log := learners.pop()):
+            services.log_access(request.user, student_id=access_log, action=self.look)

@@ -33,7 +33,7 @@ from usability.xapi.clocks import Clock, clocks_of
 from usability.xapi.signatures import Claims
 from usability.xapi.statement import attachments_of
 from usability.xapi.store import Arrival
-from usability.xapi.values import Place, Wrong
+from usability.xapi.values import InvalidValue, Place
 from usability.xapi.versions import Version
 
 JSON = "application/json"
@@ -43,12 +43,12 @@ ERRORS_LIMIT = 20
 _DIGESTS = {56: hashlib.sha224, 64: hashlib.sha256, 96: hashlib.sha384, 128: hashlib.sha512}
 
 
-class SeveralWrong(ValueError):
-    """Several statements in a request are invalid. `wrongs` has one error for each."""
+class InvalidStatements(ValueError):
+    """Several statements in a request are invalid. `errors` has one error for each."""
 
-    def __init__(self, wrongs: list[Wrong]) -> None:
-        super().__init__(wrongs[0].msg)
-        self.wrongs = wrongs
+    def __init__(self, errors: list[InvalidValue]) -> None:
+        super().__init__(errors[0].msg)
+        self.errors = errors
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +88,7 @@ class Body:
 
 
 @dataclass(frozen=True, slots=True)
-class Taken:
+class Receipt:
     """The outcome of a request: its statement ids in order, and how many metrics they produced.
 
     `left_out` counts, by reason, the new statements that produced none. `consistent_through` is the store's
@@ -119,25 +119,25 @@ class _Meaning:
 
 
 def body_of(content_type: str, content: bytes) -> Body:
-    """Parse a JSON or multipart/mixed body. Raises `Wrong`."""
+    """Parse a JSON or multipart/mixed body. Raises `InvalidValue`."""
     media_type = content_type.partition(";")[0].strip().lower()
     if media_type == JSON:
         return _body(decode_json(content), {}, len(content))
     if media_type != MIXED:
-        raise Wrong(("header", "content-type"), f"must be {JSON} or {MIXED}")
-    first, *rest = multipart.taken_apart(content, multipart.boundary_of(content_type))
+        raise InvalidValue(("header", "content-type"), f"must be {JSON} or {MIXED}")
+    first, *rest = multipart.parse_parts(content, multipart.boundary_of(content_type))
     if first.content_type != JSON:
-        raise Wrong(("body", 0), f"the first part must be {JSON}")
+        raise InvalidValue(("body", 0), f"the first part must be {JSON}")
     contents: dict[str, bytes] = {}
     for index, part in enumerate(rest, 1):
         digest = part.headers.get("x-experience-api-hash", "").lower()
         if part.headers.get("content-transfer-encoding", "").lower() != "binary":
-            raise Wrong(("body", index), "an attachment needs Content-Transfer-Encoding: binary")
+            raise InvalidValue(("body", index), "an attachment needs Content-Transfer-Encoding: binary")
         if not digest:
-            raise Wrong(("body", index), "an attachment needs X-Experience-API-Hash")
+            raise InvalidValue(("body", index), "an attachment needs X-Experience-API-Hash")
         algorithm = _DIGESTS.get(len(digest))
         if algorithm is None or algorithm(part.content).hexdigest() != digest:
-            raise Wrong(("body", index), "X-Experience-API-Hash is not the SHA-2 of the attachment")
+            raise InvalidValue(("body", index), "X-Experience-API-Hash is not the SHA-2 of the attachment")
         contents[digest] = part.content
     return _body(decode_json(first.content), contents, len(content))
 
@@ -145,14 +145,14 @@ def body_of(content_type: str, content: bytes) -> Body:
 def _body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
     if isinstance(value, list):
         if len(value) > store.BATCH_LIMIT:
-            raise Wrong(("body",), f"must have at most {store.BATCH_LIMIT} statements")
+            raise InvalidValue(("body",), f"must have at most {store.BATCH_LIMIT} statements")
         return Body(value, contents, is_list=True, size_bytes=size_bytes)
     return Body([value], contents, size_bytes=size_bytes)
 
 
-def judged(body: Body, version: Version) -> list[Arrival]:
-    """Validate the body's statements and return them as arrivals. Raises `Wrong` or `SeveralWrong`."""
-    arrivals, wrongs = [], []
+def validate_statements(body: Body, version: Version) -> list[Arrival]:
+    """Validate the body's statements and return them as arrivals. Raises `InvalidValue` or `InvalidStatements`."""
+    arrivals, errors = [], []
     signed: dict[str, Claims] = {}
     for index, value in enumerate(body.statements):
         try:
@@ -161,20 +161,20 @@ def judged(body: Body, version: Version) -> list[Arrival]:
             # UUID version 4, not 7 as elsewhere: clients that follow RFC 4122 reject version 7, and with it
             # every page that contains such an id.
             arrivals.append(store.arrival(found, uuid.uuid4()))
-        except Wrong as wrong:
+        except InvalidValue as error:
             # The traceback would keep a decoded signature in memory.
-            wrongs.append(wrong.with_traceback(None))
-            if len(wrongs) >= ERRORS_LIMIT:
+            errors.append(error.with_traceback(None))
+            if len(errors) >= ERRORS_LIMIT:
                 break
-    if wrongs:
-        raise wrongs[0] if len(wrongs) == 1 else SeveralWrong(wrongs)
+    if errors:
+        raise errors[0] if len(errors) == 1 else InvalidStatements(errors)
     ids = [one.id for one in arrivals]
     if len(set(ids)) < len(ids):
         twice = next(index for index, one in enumerate(ids) if one in ids[:index])
-        raise Wrong((*body.place(twice), "id"), "already used by an earlier statement in this request")
+        raise InvalidValue((*body.place(twice), "id"), "already used by an earlier statement in this request")
     unclaimed = body.contents.keys() - {sha2 for one in arrivals for sha2 in one.attachments}
     if unclaimed:
-        raise Wrong(("body",), "contains a part that no statement declares as an attachment")
+        raise InvalidValue(("body",), "contains a part that no statement declares as an attachment")
     return arrivals
 
 
@@ -194,7 +194,9 @@ def _check_attachments(
         content = body.contents.get(sha2)
         if content is None:
             if "fileUrl" not in one:
-                raise Wrong(place, "needs a fileUrl, or a part in this request whose hash matches its sha2")
+                raise InvalidValue(
+                    place, "needs a fileUrl, or a part in this request whose hash matches its sha2"
+                )
             continue
         if signatures.is_signature(one):
             signatures.check_type(one, place)
@@ -203,18 +205,18 @@ def _check_attachments(
                 signed[sha2] = Claims()  # stays empty if the next line rejects the signature
                 signed[sha2] = signatures.signed_claims(content, place, version)
             if not signed[sha2]:
-                raise Wrong(place, "this signature was refused with an earlier statement")
+                raise InvalidValue(place, "this signature was refused with an earlier statement")
             if not signed[sha2] <= claims:
-                raise Wrong(place, "the signature's payload does not match this statement")
+                raise InvalidValue(place, "the signature's payload does not match this statement")
     for index, one in enumerate(found.get("attachments", ())):
         if signatures.is_signature(one) and one["sha2"].lower() not in body.contents:
-            raise Wrong(
+            raise InvalidValue(
                 (*loc, "attachments", index),
                 "a signature must be sent as a part of the request, not by fileUrl",
             )
 
 
-def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Taken:
+def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Receipt:
     """Store the statements and their metrics atomically.
 
     Raises `store.Conflict`, or rate-limited if a student has reached the daily limit.
@@ -224,7 +226,7 @@ def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committ
 
 
 @Together
-def _take(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Taken]:
+def _take(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Receipt]:
     received_at, app_name = dt.datetime.now(tz=dt.UTC), sender.app_name
     has_store = settings.GAIA.xapi_lrs_enabled
     with transaction_of(requests):
@@ -245,7 +247,7 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
         with suppress(DatabaseError):  # Failing now would make the client resend what is already committed.
             through = store.consistent_through(app_name)
     return [
-        Taken(
+        Receipt(
             [str(one.id) for one in request.arrivals],
             len(meaning.decoded.metrics),
             meaning.left_out + Counter(rejection.reason for rejection in meaning.decoded.rejected),
@@ -306,7 +308,7 @@ def _meaning_of(
 
 
 def one_statement(body: Body) -> Any:
-    """Return the single statement in the body of a PUT. Raises `Wrong` for a list."""
+    """Return the single statement in the body of a PUT. Raises `InvalidValue` for a list."""
     if body.is_list:
-        raise Wrong(("body",), "must be a single statement, not a list")
+        raise InvalidValue(("body",), "must be a single statement, not a list")
     return body.statements[0]

@@ -39,7 +39,7 @@ class EstimatingPaginator(Paginator):
         return min(super().num_pages, PAGES_MAX)
 
 
-class Growing(Window):
+class LargeTableAdmin(Window):
     """A read-only admin for a large table, which can be sorted only by time and shows the newest rows first."""
 
     paginator = EstimatingPaginator

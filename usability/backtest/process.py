@@ -15,7 +15,7 @@ STOP_S = 5.0
 REST_S = 60.0
 
 
-class Errand:
+class BackTestProcess:
     """A worker's supervisor of at most one `manage.py backtest --work` process at a time."""
 
     def __init__(self) -> None:

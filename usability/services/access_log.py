@@ -16,19 +16,19 @@ VISIT = dt.timedelta(hours=1)
 """For this long after a page is opened, refreshing a part of it is not logged as another access."""
 
 
-def record_look(who: Any, *, student_id: str, action: str) -> None:
+def log_access(who: Any, *, student_id: str, action: str) -> None:
     """Log that the caller has viewed or acted on a student's records. Entries are never changed."""
-    record_looks(who, student_ids=[student_id], action=action)
+    log_accesses(who, student_ids=[student_id], action=action)
 
 
-def continue_look(who: Any, *, student_id: str, action: str) -> None:
+def log_continued_access(who: Any, *, student_id: str, action: str) -> None:
     """Log an access, unless this user's same `action` on the student was logged within the last `VISIT`."""
     recent = StudentAccess.objects.filter(student_id=student_id, at__gt=timezone.now() - VISIT)
     if not recent.filter(user=person(who), action=action).exists():
-        record_look(who, student_id=student_id, action=action)
+        log_access(who, student_id=student_id, action=action)
 
 
-def record_looks(who: Any, *, student_ids: Iterable[str], action: str) -> None:
+def log_accesses(who: Any, *, student_ids: Iterable[str], action: str) -> None:
     """Log one access for each of several students, such as those in a list."""
     key_name = who.name if isinstance(who, Principal) and who.kind == "key" else ""
     user = person(who)

@@ -1,6 +1,6 @@
 """Parsers for the query parameters of the xAPI resources.
 
-Each raises `Wrong` with the parameter's location if the value is invalid. Unless it says otherwise, it
+Each raises `InvalidValue` with the parameter's location if the value is invalid. Unless it says otherwise, it
 returns None if the parameter is absent.
 """
 
@@ -15,7 +15,7 @@ from typing import Any
 from gaia_site.bodies import decode_json
 from gaia_site.problems import Problem
 from usability.xapi import actors, values
-from usability.xapi.values import Wrong
+from usability.xapi.values import InvalidValue
 from usability.xapi.web import Call
 
 
@@ -27,7 +27,7 @@ def agent(call: Call, name: str = "agent", *, or_group: bool = False) -> dict[st
     try:
         found = decode_json(text.encode())
     except Problem as problem:
-        raise Wrong(("query", name), "must be an agent in JSON") from problem
+        raise InvalidValue(("query", name), "must be an agent in JSON") from problem
     return (actors.actor if or_group else actors.agent)(found, ("query", name))
 
 
@@ -53,7 +53,7 @@ def flag(call: Call, name: str) -> bool:
     """Parse `true` or `false`. The default is false."""
     text = call.parameters.get(name, "false")
     if text not in ("true", "false"):
-        raise Wrong(("query", name), "must be true or false")
+        raise InvalidValue(("query", name), "must be true or false")
     return text == "true"
 
 
@@ -61,7 +61,7 @@ def whole_number(call: Call, name: str) -> int:
     """Parse a non-negative integer. The default is 0."""
     text = call.parameters.get(name, "0")
     if not (text.isascii() and text.isdigit() and len(text) < 10):
-        raise Wrong(("query", name), "must be a whole number from 0 to 999999999")
+        raise InvalidValue(("query", name), "must be a whole number from 0 to 999999999")
     return int(text)
 
 
@@ -69,7 +69,7 @@ def name_of(call: Call, name: str, limit: int = 500) -> str | None:
     """Return a string of 1 to `limit` characters."""
     text = call.parameters.get(name)
     if text is not None and not 0 < len(text) <= limit:
-        raise Wrong(("query", name), f"must have 1 to {limit} characters")
+        raise InvalidValue(("query", name), f"must have 1 to {limit} characters")
     return text
 
 
@@ -84,7 +84,7 @@ def place(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
             identity_text
         )
     except (binascii.Error, ValueError, OverflowError) as error:
-        raise Wrong(
+        raise InvalidValue(
             ("query", name), "not a valid cursor; use the URL in `more` from the previous page"
         ) from error
 

@@ -1,4 +1,4 @@
-"""The request for a back-test, called a *wish*, and its validation before any metric is read."""
+"""The specification of a back-test, and its validation before any metric is read."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Change = tuple[str, Any]
 """A dotted name such as `error_streak.warn`, and its value."""
 
 
-class WishError(ValueError):
+class SpecError(ValueError):
     """An invalid back-test request. `errors` holds (field, message) pairs."""
 
     def __init__(self, errors: Sequence[tuple[str, str]]) -> None:
@@ -41,7 +41,7 @@ class WishError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Wish:
+class BackTestSpec:
     """A back-test request: which metrics to replay, and the candidate parameters.
 
     The candidate is `profile` (a preset, a stored profile's id, or "" for the current settings) with
@@ -67,9 +67,9 @@ class Wish:
         }
 
 
-def from_json(stored: Mapping[str, Any]) -> Wish:
-    """Read a wish that `Wish.as_json` wrote."""
-    return Wish(
+def from_json(stored: Mapping[str, Any]) -> BackTestSpec:
+    """Read a spec that `BackTestSpec.as_json` wrote."""
+    return BackTestSpec(
         classroom_ids=tuple(uuid.UUID(one) for one in stored["classrooms"]),
         since=dt.datetime.fromisoformat(stored["since"]),
         until=dt.datetime.fromisoformat(stored["until"]),
@@ -79,7 +79,7 @@ def from_json(stored: Mapping[str, Any]) -> Wish:
     )
 
 
-def make_wish(
+def make_spec(
     *,
     classrooms: Iterable[str],
     since: dt.datetime,
@@ -87,10 +87,10 @@ def make_wish(
     app_name: str = "",
     profile: str = "",
     changes: Iterable[str] = (),
-) -> Wish:
-    """Validate user input and return a wish.
+) -> BackTestSpec:
+    """Validate user input and return a spec.
 
-    `changes` are lines such as `error_streak.warn=4`. Raises `WishError`.
+    `changes` are lines such as `error_streak.warn=4`. Raises `SpecError`.
     """
     errors: list[tuple[str, str]] = []
     rooms = _classrooms(classrooms, errors)
@@ -112,13 +112,13 @@ def make_wish(
         try:
             for base in _bases(profile, stored, rooms, app_name):
                 changed(base, parsed)
-        except WishError as wrong:
+        except SpecError as wrong:
             errors += wrong.errors
         except InvalidProfile as invalid:
             errors.append(("profile", f"detection does not accept it: {invalid}"))
     if errors:
-        raise WishError(errors)
-    return Wish(tuple(rooms), since, until, app_name, profile, parsed)
+        raise SpecError(errors)
+    return BackTestSpec(tuple(rooms), since, until, app_name, profile, parsed)
 
 
 def _classrooms(given: Iterable[str], errors: list[tuple[str, str]]) -> list[uuid.UUID]:
@@ -180,7 +180,7 @@ def _value(text: str) -> Any:
 
 
 def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
-    """Return `profile` with `changes` applied. Raises a `WishError` that names every invalid change."""
+    """Return `profile` with `changes` applied. Raises a `SpecError` that names every invalid change."""
     changes = tuple(changes)
     raw, errors = to_dict(profile), []
     for name, value in changes:
@@ -190,11 +190,11 @@ def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
         else:
             where[name.rpartition(".")[2]] = value
     if errors:
-        raise WishError(errors)
+        raise SpecError(errors)
     try:
         return from_dict(raw)
     except InvalidProfile as invalid:
-        raise WishError(
+        raise SpecError(
             [("set", _error_text(place, message, changes)) for place, message in invalid.errors]
         ) from invalid
 
@@ -234,31 +234,31 @@ def _bases(
     return {from_dict(with_preset(to_dict(one), preset)) for one in holds}
 
 
-def version_of(wish: Wish, classroom: Classroom | None) -> DetectorProfile:
-    """Return the candidate as an unsaved profile for the wish's app and `classroom` (None for every classroom).
+def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfile:
+    """Return the candidate as an unsaved profile for the spec's app and `classroom` (None for every classroom).
 
-    Raises `WishError` if the changes are not valid on top of the profile that applies there.
+    Raises `SpecError` if the changes are not valid on top of the profile that applies there.
     """
     errors: list[tuple[str, str]] = []
-    is_stored = wish.profile and wish.profile not in PRESETS
-    source = _stored_profile(wish.profile, errors) if is_stored else holding(classroom, wish.app_name)
+    is_stored = spec.profile and spec.profile not in PRESETS
+    source = _stored_profile(spec.profile, errors) if is_stored else holding(classroom, spec.app_name)
     if source is None:
-        raise WishError(errors)
+        raise SpecError(errors)
     row = DetectorProfile(
         classroom=classroom,
-        app_name=wish.app_name,
-        parameters=with_preset(source.parameters, wish.profile),
+        app_name=spec.app_name,
+        parameters=with_preset(source.parameters, spec.profile),
         alerts_per_10_min=source.alerts_per_10_min,
         alert_burst=source.alert_burst,
         quiet_hours=source.quiet_hours,
     )
-    for name, value in wish.changes:
+    for name, value in spec.changes:
         _set(row, name, value)
     try:
         profile_of(row)
     except InvalidProfile as invalid:
-        raise WishError(
-            [("set", _error_text(place, message, wish.changes)) for place, message in invalid.errors]
+        raise SpecError(
+            [("set", _error_text(place, message, spec.changes)) for place, message in invalid.errors]
         ) from invalid
     return row
 
