@@ -7,13 +7,13 @@ import sys
 
 from django.core.management import execute_from_command_line
 
-from gaia_site.env import WrongSetting
+from gaia_site.env import SettingError
 
 if __name__ == "__main__":
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
     try:
         execute_from_command_line(sys.argv)
-    except WrongSetting as error:
+    except SettingError as error:
         sys.exit(str(error))
     except KeyboardInterrupt:  # the normal way to stop a replay or a back-test, so no traceback
         sys.exit(128 + signal.SIGINT)

@@ -45,7 +45,7 @@ from bench.idle import stolen_s, used_s
 from bench.ingest import METRICS
 from bench.school import PUPILS_A_CLASS, marked_wrong, new_classes
 from bench.system import running_system
-from gaia_site.runtime import allow_all_files, spare_the_collector
+from gaia_site.runtime import raise_open_file_limit, tune_gc
 from tests.running import Up
 from usability.simulator import ClassSimulator
 
@@ -345,7 +345,7 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
             await city.sign_in(demo["logins"]["teacher"])
         async with city.watched():
             lessons = await asyncio.to_thread(city.lessons)
-            spare_the_collector()  # The client's GC pauses would otherwise count as latency of the system.
+            tune_gc()  # The client's GC pauses would otherwise count as latency of the system.
             before = used_and_stolen_s(system)
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)
@@ -384,7 +384,7 @@ def main() -> None:
     parser.add_argument("--all-wrong", type=int, default=0)
     parser.add_argument("--returning", type=int, default=0)
     options = parser.parse_args()
-    allow_all_files()
+    raise_open_file_limit()
     with running_system() as (system, demo):
         asyncio.run(measure(system, demo, options))
 

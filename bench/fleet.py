@@ -41,7 +41,7 @@ from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.system import running_system
 from coordination.agent.gaia_agent import LATER, LONG_POLL_S, REPEATABLE
-from gaia_site.runtime import allow_all_files
+from gaia_site.runtime import raise_open_file_limit
 from tests.running import Up
 
 BENCH = "fleet"
@@ -236,7 +236,7 @@ def main() -> None:
     options = parser.parse_args()
     with running_system(NODES=str(options.nodes)) as (system, demo):
         # Raise the open-file limit only now, so that the system does not inherit it and has to raise its own.
-        allow_all_files()
+        raise_open_file_limit()
         uvloop.run(measure(system, demo["keys"]["agent"], options))
 
 

@@ -38,7 +38,7 @@ from bench.figures import report
 from bench.ingest import METRICS
 from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
-from gaia_site.runtime import spare_the_collector
+from gaia_site.runtime import tune_gc
 from usability.simulator import ClassSimulator
 
 if TYPE_CHECKING:
@@ -166,7 +166,7 @@ def measure(options: argparse.Namespace) -> None:
 
     with ThreadPoolExecutor(1) as sweeper:
         worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
-        spare_the_collector()
+        tune_gc()
         work(worker, WARM_UP_S)
         looks = [look(worker) for _ in range(math.ceil(options.seconds / LOOK_S))]
         if options.stall:

@@ -19,7 +19,7 @@ from django.urls import path
 
 from coordination import access, push, selectors
 from coordination.api.events import batch_after
-from gaia_site.background import Folded
+from gaia_site.background import Batcher
 from gaia_site.problems import Problem
 from gaia_site.sockets import NOT_ALLOWED, NOT_AUTHENTICATED, TRY_AGAIN_LATER, Socket, close_code
 
@@ -32,7 +32,7 @@ def _greetings(sockets: list[None]) -> list[tuple[int, dict[str, Any]]]:
     return [(selectors.projected_revision(), asdict(selectors.fleet()))] * len(sockets)
 
 
-_greeting = Folded(_greetings)
+_greeting = Batcher(_greetings)
 """The watermark and fleet counts for the `hello` message.
 
 Concurrent callers share one set of queries, because after a restart all sockets reconnect at once.

@@ -30,7 +30,7 @@ from coordination.models import (
     SessionAffinity,
     TaskAttempt,
 )
-from gaia_site.background import Folded, hand_back_connection
+from gaia_site.background import Batcher, release_connection
 from gaia_site.statements import Statement
 
 WRITE_SHOWN_S = 1.0
@@ -59,7 +59,7 @@ def wait_until_projected(revision: int, timeout_s: float = PROJECTION_WAIT_S) ->
             return projected
         if time.monotonic() >= ends_s:
             raise NotAvailable(f"the database is at revision {projected} and has not reached {revision} yet")
-        hand_back_connection()
+        release_connection()
         time.sleep(pause_s)
         pause_s = min(0.05, pause_s * 1.5)
 
@@ -67,7 +67,7 @@ def wait_until_projected(revision: int, timeout_s: float = PROJECTION_WAIT_S) ->
 async def wait_until_projected_async(revision: int, timeout_s: float) -> None:
     """Wait like `wait_until_projected`, on an event loop. Concurrent waiters share their queries."""
     ends_s = time.monotonic() + timeout_s
-    while (projected := await _watermark_together(None)) < revision:
+    while (projected := await _watermark_batched(None)) < revision:
         if time.monotonic() >= ends_s:
             raise NotAvailable(f"the database is at revision {projected} and has not reached {revision} yet")
         await asyncio.sleep(0.02)
@@ -77,7 +77,7 @@ def _watermarks(askers: list[None]) -> list[int]:
     return [projected_revision()] * len(askers)
 
 
-_watermark_together = Folded(_watermarks)
+_watermark_batched = Batcher(_watermarks)
 
 
 def linearizable_revision() -> int:
@@ -274,5 +274,5 @@ async def _are_lessons(lesson_ids: list[uuid.UUID]) -> list[bool]:
     return [(str(lesson_id),) in found for lesson_id in lesson_ids]
 
 
-is_lesson = Folded(_are_lessons)
+is_lesson = Batcher(_are_lessons)
 """An async check of whether a lesson id exists. Concurrent calls share one query."""

@@ -8,13 +8,13 @@ from django.core.management.base import DjangoHelpFormatter
 HELP_COLUMNS = 78
 
 
-class _KeepsLines(DjangoHelpFormatter, RawDescriptionHelpFormatter):
+class _RawHelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
     """Django's help formatter, but preserving line breaks in the description and epilog."""
 
 
 def add_notes(parser: ArgumentParser, notes: str) -> None:
     """Append `notes` to the help with its line breaks intact. argparse would reflow a list into one paragraph."""
-    parser.formatter_class = _KeepsLines
+    parser.formatter_class = _RawHelpFormatter
     parser.description = fill(parser.description or "", HELP_COLUMNS, break_on_hyphens=False)
     parser.epilog = notes
 

@@ -34,7 +34,7 @@ from gaia_site.api.routes import hot_routes
 from gaia_site.database.watched import WatchedConnection
 from gaia_site.drain import Drain
 from gaia_site.handler import Handler
-from gaia_site.runtime import spare_the_collector
+from gaia_site.runtime import tune_gc
 from usability import consumers as usability_consumers
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
@@ -123,4 +123,4 @@ application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:
     application = ProxyHeadersMiddleware(application, _in_both_families(settings.GAIA.trusted_proxies))
 web_server.arrange()
-spare_the_collector()
+tune_gc()

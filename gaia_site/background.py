@@ -2,7 +2,7 @@
 
 In that setting `database_sync_to_async` uses a single thread for the whole process, so one slow query would
 stall every socket. This module uses a few shared threads instead. They release their connection after each
-call, since holding on to it would starve the pool. `Readings` refreshes caches ahead of time, and `Folded`
+call, since holding on to it would starve the pool. `RefreshAhead` refreshes caches ahead of time, and `Batcher`
 batches concurrent calls.
 """
 
@@ -25,7 +25,7 @@ from weakref import WeakKeyDictionary
 from django.db import connection, connections
 from psycopg_pool import ConnectionPool, PoolTimeout
 
-from gaia_site.database.watched import Silence
+from gaia_site.database.watched import DatabaseUnresponsive
 
 THREADS = 4
 HOLD_S = 0.5
@@ -38,14 +38,14 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _POOL = ThreadPoolExecutor(max_workers=THREADS, thread_name_prefix="gaia-database")
-_AHEAD = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-ahead")
-_ASIDE = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-aside")
+_URGENT_POOL = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-ahead")
+_SLOW_POOL = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-aside")
 
 BEFORE_WAITING: ContextVar[Callable[[], object]] = ContextVar("before_waiting", default=lambda: None)
 """The callback with which the current request gives up its seat (see `admission`)."""
 
 
-def hand_back_connection() -> None:
+def release_connection() -> None:
     """Release this request's database connection and admission seat, before waiting for something else.
 
     Django holds the connection until the response is ready, so ten waiting requests would exhaust the pool.
@@ -56,7 +56,7 @@ def hand_back_connection() -> None:
         BEFORE_WAITING.get()()
 
 
-def returning_connection(work: Callable[[], R]) -> R:
+def run_and_release_connection(work: Callable[[], R]) -> R:
     """Call `work` in an executor's thread, then release the thread's connection to the pool."""
     try:
         return work()
@@ -65,7 +65,7 @@ def returning_connection(work: Callable[[], R]) -> R:
 
 
 async def _in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
-    return await asyncio.get_running_loop().run_in_executor(pool, returning_connection, work)
+    return await asyncio.get_running_loop().run_in_executor(pool, run_and_release_connection, work)
 
 
 async def in_database(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
@@ -73,21 +73,21 @@ async def in_database(function: Callable[P, R], *args: P.args, **kwargs: P.kwarg
     return await _in_thread_of(_POOL, lambda: function(*args, **kwargs))
 
 
-async def in_database_ahead(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def in_database_urgent(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Like :func:`in_database`, for short queries that many fast-path calls wait for.
 
     They use separate threads, so they are not delayed when all of a school's teachers open their pages at
     once.
     """
-    return await _in_thread_of(_AHEAD, lambda: function(*args, **kwargs))
+    return await _in_thread_of(_URGENT_POOL, lambda: function(*args, **kwargs))
 
 
-async def in_database_aside(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def in_database_slow(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Like :func:`in_database`, for writes that may be slow or wait for a lock and must not delay sockets."""
-    return await _in_thread_of(_ASIDE, lambda: function(*args, **kwargs))
+    return await _in_thread_of(_SLOW_POOL, lambda: function(*args, **kwargs))
 
 
-class Readings:
+class RefreshAhead:
     """Refresh-ahead for values that the caller caches from the database.
 
     A value may be up to `max_s` old. From half that age on, a caller starts a background refresh and
@@ -100,7 +100,7 @@ class Readings:
             WeakKeyDictionary()
         )
 
-    async def fresher(
+    async def refresh_if_due(
         self, what: Hashable, age_s: float, max_s: float, read: Callable[[], Coroutine[Any, Any, R]]
     ) -> R | None:
         """Refresh `what` if due. Return the result of `read` if the cached value was too old to use, else None.
@@ -171,26 +171,26 @@ class _HoldingThread:
             else:
                 job()
                 wait_s = HOLD_S
-                share_connection()
+                release_connection_if_needed()
 
 
-def share_connection() -> None:
+def release_connection_if_needed() -> None:
     """Release this thread's connection if it may be broken, or if another thread is waiting for the pool.
 
     Threads that keep a connection call this between jobs, because they may outnumber the pool's connections.
     """
-    if connection.connection is not None and (connection.errors_occurred or is_wanted(connection.pool)):
+    if connection.connection is not None and (connection.errors_occurred or has_waiters(connection.pool)):
         connections.close_all()
 
 
-def is_wanted(pool: ConnectionPool) -> bool:
+def has_waiters(pool: ConnectionPool) -> bool:
     """Return whether a thread is waiting for one of the pool's connections."""
     return bool(pool.get_stats()["requests_waiting"])
 
 
-def is_away(error: Exception) -> bool:
+def is_database_timeout(error: Exception) -> bool:
     """Return whether `error` means that the database did not respond in time, so a retry would wait in vain too."""
-    return isinstance(error.__cause__, PoolTimeout | Silence | TimeoutError)
+    return isinstance(error.__cause__, PoolTimeout | DatabaseUnresponsive | TimeoutError)
 
 
 def _settle_open(promise: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:
@@ -202,7 +202,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-class Folded(Generic[Item, Result]):
+class Batcher(Generic[Item, Result]):
     """Group commit for the event loop: items submitted while one call of `function` runs form the next batch.
 
     `function` takes a list of items and returns one result per item, in order. If it raises for a batch, each
@@ -221,29 +221,31 @@ class Folded(Generic[Item, Result]):
         )
         self.name: str = getattr(function, "func", function).__name__.lstrip("_")  # a partial has no name
         self._limit = limit
-        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _Gathering[Item, Result]] = (
+        self._loops: WeakKeyDictionary[asyncio.AbstractEventLoop, _BatchQueue[Item, Result]] = (
             WeakKeyDictionary()
         )
 
     def __call__(self, item: Item) -> asyncio.Future[Result]:
         """Submit `item`, and return a future for its result. Cancelling it before its batch runs drops the item."""
         loop = asyncio.get_running_loop()
-        gathering = self._loops.get(loop)
-        if gathering is None:
-            gathering = self._loops[loop] = _Gathering()
+        batch_queue = self._loops.get(loop)
+        if batch_queue is None:
+            batch_queue = self._loops[loop] = _BatchQueue()
         promise: asyncio.Future[Result] = loop.create_future()
-        gathering.waiting.append((item, promise))
-        if gathering.running is None:
-            gathering.running = loop.create_task(self._work(gathering))
+        batch_queue.waiting.append((item, promise))
+        if batch_queue.running is None:
+            batch_queue.running = loop.create_task(self._work(batch_queue))
         return promise
 
-    async def _work(self, gathering: _Gathering[Item, Result]) -> None:
+    async def _work(self, batch_queue: _BatchQueue[Item, Result]) -> None:
         try:
-            while gathering.waiting:
-                group = [gathering.waiting.popleft() for _ in range(min(self._limit, len(gathering.waiting)))]
+            while batch_queue.waiting:
+                group = [
+                    batch_queue.waiting.popleft() for _ in range(min(self._limit, len(batch_queue.waiting)))
+                ]
                 await self._settle(group)
         finally:
-            gathering.running = None
+            batch_queue.running = None
 
     async def _settle(self, group: list[tuple[Item, asyncio.Future[Result]]]) -> None:
         parts = deque([group])
@@ -253,8 +255,8 @@ class Folded(Generic[Item, Result]):
                 results = await self._call([item for item, _ in part]) if part else []
             except Exception as error:  # noqa: BLE001  passed on to the waiting callers
                 # In an outage fail the whole group, since each single retry would wait for its own timeout.
-                if is_away(error) or len(part) == 1:
-                    for _, promise in group if is_away(error) else part:
+                if is_database_timeout(error) or len(part) == 1:
+                    for _, promise in group if is_database_timeout(error) else part:
                         _settle_open(promise, promise.set_exception, error)
                 else:
                     parts.extend([one] for one in part)
@@ -264,7 +266,7 @@ class Folded(Generic[Item, Result]):
 
 
 @dataclass(slots=True)
-class _Gathering(Generic[Item, Result]):
+class _BatchQueue(Generic[Item, Result]):
     """One event loop's queued items, and the task that processes them."""
 
     waiting: deque[tuple[Item, asyncio.Future[Result]]] = field(default_factory=deque)

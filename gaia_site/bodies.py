@@ -106,7 +106,7 @@ def inflate(raw: bytes, content_encoding: str, limit_bytes: int = LIMIT_BYTES) -
     return body
 
 
-def check_pupils(body: bytes) -> None:
+def check_student_body_size(body: bytes) -> None:
     """Raise `payload-too-large` if the body is over the limit for a student's browser."""
     if len(body) > PUPIL_LIMIT_BYTES:
         raise too_large(limit=f"{PUPIL_LIMIT_BYTES // 1024} KiB")
@@ -228,11 +228,11 @@ def unreadable(raw: bytes, error: Exception) -> Problem:
 
 def check_text(raw: bytes, value: Any) -> None:
     """Reject NUL characters and deep nesting. `value` is walked only if `raw` may contain either."""
-    if needs_a_look(raw):
+    if needs_text_check(raw):
         _walk(value)
 
 
-def needs_a_look(raw: bytes) -> bool:
+def needs_text_check(raw: bytes) -> bool:
     """Return whether this JSON may contain something that `check_text` rejects."""
     return b"\\u0000" in raw or (raw.count(b"[") + raw.count(b"{") > DEPTH_LIMIT and _is_too_deep(raw))
 

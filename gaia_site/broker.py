@@ -43,7 +43,7 @@ class ListeningParser(DefaultParser):  # type: ignore[misc, valid-type]
         return response
 
 
-def must_take_writes(client: Redis) -> None:
+def check_writable(client: Redis) -> None:
     """Raise RedisError unless Redis accepts writes. PING also succeeds on a replica or a full server."""
     client.set("gaia:ready", "", ex=1)
 

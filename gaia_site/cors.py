@@ -12,7 +12,7 @@ from itertools import chain
 
 from django.db import Error as DatabaseError
 
-from gaia_site.background import Readings, in_database_ahead
+from gaia_site.background import RefreshAhead, in_database_urgent
 from gaia_site.keys import Principal
 from gaia_site.models import ApiKey
 from gaia_site.problems import Problem
@@ -23,7 +23,7 @@ MAX_AGE_S = 600
 KNOWN_FOR_S = 1.0
 
 _known: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
-_readings = Readings()
+_refresh_ahead = RefreshAhead()
 
 
 def check(principal: Principal, origin: str | None) -> None:
@@ -99,12 +99,12 @@ def _origins() -> frozenset[str]:
 
 
 async def _origins_async() -> frozenset[str]:
-    await _readings.fresher("origins", time.monotonic() - _known[0], KNOWN_FOR_S, _read_anew)
+    await _refresh_ahead.refresh_if_due("origins", time.monotonic() - _known[0], KNOWN_FOR_S, _read_anew)
     return _known[1]
 
 
 async def _read_anew() -> None:
-    _remember(await in_database_ahead(_read_origins))
+    _remember(await in_database_urgent(_read_origins))
 
 
 def _is_fresh() -> bool:

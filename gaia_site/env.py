@@ -2,7 +2,7 @@
 
 `load()` takes each value from the first of: the process environment, `.env` next to manage.py, the files that
 a running `manage.py up` keeps in its data folder (`run.json`, `secrets.json`), and the default. An invalid
-value raises `WrongSetting`, naming the variable, the value and what is allowed. This module imports nothing
+value raises `SettingError`, naming the variable, the value and what is allowed. This module imports nothing
 else from the project.
 """
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
 
-class WrongSetting(Exception):
+class SettingError(Exception):
     """A variable is missing or has a value that is not allowed. The message is for the operator."""
 
 
@@ -486,12 +486,12 @@ class Environment:
     )
 
     def require(self, *names: str) -> None:
-        """Raise WrongSetting if one of the named variables is not set. Servers call this at startup."""
+        """Raise SettingError if one of the named variables is not set. Servers call this at startup."""
         for declared in fields(self):
             variable = declared.metadata["variable"]
             if variable.name in names and getattr(self, declared.name) is None:
                 message = f"{variable.name} is not set. {variable.purpose} Allowed: {variable.kind.allowed}."
-                raise WrongSetting(message)
+                raise SettingError(message)
 
 
 def variables() -> tuple[Variable, ...]:
@@ -503,7 +503,7 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     """Load this process's settings. `folder` contains manage.py and is the base for relative paths.
 
     `after_up=False` ignores the files written by `up`. `up` itself uses this to avoid the stale addresses of
-    an earlier run. Raises WrongSetting.
+    an earlier run. Raises SettingError.
     """
     _load_file(folder / ".env")
     data_dir = folder / (os.environ.get("GAIA_DATA_DIR") or ".gaia")
@@ -516,7 +516,7 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     return _completed(Environment(**values), folder)
 
 
-def forget_other_postgres() -> None:
+def clear_libpq_variables() -> None:
     """Remove PGPORT, PGSERVICE and similar variables from the environment, unless DATABASE_URL is set.
 
     They are meant for another server, and libpq would use them for whatever the embedded server's URL leaves
@@ -534,14 +534,14 @@ def _load_file(path: Path) -> None:
     try:
         text = path.read_text(encoding="utf-8-sig")
     except UnicodeDecodeError:
-        raise WrongSetting(f"{path} is not UTF-8.") from None  # the cause contains the file's secrets
+        raise SettingError(f"{path} is not UTF-8.") from None  # the cause contains the file's secrets
     except OSError as error:
-        raise WrongSetting(f"{path} cannot be read ({error.strerror}).") from error
+        raise SettingError(f"{path} cannot be read ({error.strerror}).") from error
     for said in parse_stream(io.StringIO(text)):
         if said.error or (said.key and said.value is None):
             written = said.original.string
             line = said.original.line + written[: -len(written.lstrip())].count("\n")
-            raise WrongSetting(f"{path}, line {line}: expected NAME=value, with its quotes closed.")
+            raise SettingError(f"{path}, line {line}: expected NAME=value, with its quotes closed.")
     load_dotenv(stream=io.StringIO(text))
 
 
@@ -551,7 +551,7 @@ def _parsed(variable: Variable, text: str) -> Any:
     except (ValueError, KeyError):
         shown = f"a secret of {len(text)} characters" if variable.secret else repr(text)
         message = f"{variable.name} is {shown}. Allowed: {variable.kind.allowed}."
-        raise WrongSetting(message) from None  # the cause quotes the value
+        raise SettingError(message) from None  # the cause quotes the value
 
 
 def _completed(environment: Environment, folder: Path) -> Environment:
@@ -563,13 +563,13 @@ def _completed(environment: Environment, folder: Path) -> Environment:
             f"RAFT_ELECTION_TIMEOUT is {environment.raft_election_timeout_ms}ms. Allowed: at least twice "
             f"RAFT_HEARTBEAT_TIMEOUT ({environment.raft_heartbeat_timeout_ms}ms)."
         )
-        raise WrongSetting(message)
+        raise SettingError(message)
     if environment.session_lease_timeout_ms < 2 * environment.session_heartbeat_interval_ms:
         message = (
             f"SESSION_LEASE_TIMEOUT is {environment.session_lease_timeout_ms}ms. Allowed: at least twice "
             f"SESSION_HEARTBEAT_INTERVAL ({environment.session_heartbeat_interval_ms}ms)."
         )
-        raise WrongSetting(message)
+        raise SettingError(message)
     return replace(
         environment,
         data_dir=data_dir,
@@ -608,10 +608,10 @@ def _json_object(path: Path) -> dict[str, Any]:
         message = (
             f"GAIA_DATA_DIR is {path.parent}, where nothing can be read ({error.strerror}: {path.name})."
         )
-        raise WrongSetting(message) from error
+        raise SettingError(message) from error
     try:
         found = json.loads(content)
     except ValueError as error:
         message = f"{path} does not hold JSON ({error}). Remove it and start `manage.py up` again."
-        raise WrongSetting(message) from error
+        raise SettingError(message) from error
     return found if isinstance(found, dict) else {}

@@ -13,7 +13,7 @@ from django.views.decorators.http import require_safe
 from redis import Redis, RedisError
 
 from gaia_site import broker, telemetry
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 
 PROBE_TIMEOUT_S = 2.0
 
@@ -59,7 +59,7 @@ def database_takes_writes() -> bool:
     except DatabaseError:
         return False
     finally:
-        hand_back_connection()  # a later probe may wait for a hung node, and this endpoint is public
+        release_connection()  # a later probe may wait for a hung node, and this endpoint is public
     return True
 
 
@@ -69,7 +69,7 @@ def _broker_answers() -> bool:
         return True
     client = _client_of(settings.GAIA.redis_url)
     try:
-        broker.must_take_writes(client)
+        broker.check_writable(client)
         client.publish("gaia:ready", "")  # since Redis 7, a new user has no channel permissions
     except RedisError:
         # The address may point to another server by now.

@@ -26,16 +26,16 @@ from django.urls.converters import UUIDConverter
 from rest_framework.serializers import Serializer
 
 from gaia_site import cors, idempotency, throttling
-from gaia_site.api.endpoint import the_one
+from gaia_site.api.endpoint import shared_serializer
 from gaia_site.bodies import (
     LIMIT_BYTES,
     any_json,
     check_declared_size,
-    check_pupils,
+    check_student_body_size,
     check_values,
     decode_json,
     inflate,
-    needs_a_look,
+    needs_text_check,
     too_large,
     unreadable,
 )
@@ -105,7 +105,7 @@ class HotRequest(msgspec.Struct, frozen=True):
 
     def validated(self, serializer: type[Serializer]) -> Any:
         """Validate the body with the serializer of the equivalent Django view. Raises DRF's ValidationError."""
-        return the_one(serializer).run_validation(decode_json(self.body))  # type: ignore[arg-type]  # a class is hashable
+        return shared_serializer(serializer).run_validation(decode_json(self.body))  # type: ignore[arg-type]  # a class is hashable
 
     @property
     def command_id(self) -> bytes:
@@ -251,7 +251,7 @@ class Hot:
                 principal.demand_no_pupil()
             body = body or await read_body(scope, receive, headers)
             if principal.is_pupil:
-                check_pupils(body)
+                check_student_body_size(body)
             method, path = scope["method"], scope["path"].rstrip("/")
             attempt = _attempt(principal, method, path, headers, body) if route.keeps_answers else None
             request = HotRequest(method, path, query, headers, body, principal, self, values, attempt)
@@ -443,7 +443,7 @@ def decode(body: bytes, decoder: msgspec.json.Decoder) -> Any:
         raise validation([_located(str(error), decoder.type)]) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise unreadable(body, error) from error
-    if needs_a_look(body):
+    if needs_text_check(body):
         decode_json(body)
     return value
 

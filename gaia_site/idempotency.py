@@ -35,7 +35,7 @@ from django.http import HttpResponse
 from django.utils import timezone
 from uuid_utils import uuid4
 
-from gaia_site.background import Folded, hand_back_connection, in_database_aside
+from gaia_site.background import Batcher, in_database_slow, release_connection
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, invalid, render
 from gaia_site.statements import Row, Statement
@@ -144,10 +144,10 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
     """
     if _is_tidying_due():
         _tidy()
-    waiting = _Patience()
+    waiting = _WaitState()
     begun = _start(attempt)
     while begun is None and (begun := _look(attempt, waiting)) is None:
-        hand_back_connection()
+        release_connection()
         time.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
 
@@ -155,9 +155,9 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
 async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     """Like `begin`, for the event loop. Concurrent requests share a commit."""
     if _is_tidying_due():
-        await in_database_aside(_tidy)
-    waiting = _Patience()
-    begun = await _released_if_cancelled(_start_together(attempt))
+        await in_database_slow(_tidy)
+    waiting = _WaitState()
+    begun = await _released_if_cancelled(_start_batched(attempt))
     while begun is None:
         if (begun := await _look_async(attempt, waiting)) is None:
             await asyncio.sleep(waiting.next_pause_s())
@@ -175,7 +175,7 @@ async def _released_if_cancelled(trying: asyncio.Future[Started | None]) -> Star
         raise
 
 
-class _Patience:
+class _WaitState:
     """The state of waiting for another request with the same key: backoff, deadline and last seen pulse."""
 
     def __init__(self) -> None:
@@ -199,7 +199,7 @@ class _Patience:
         return now_s - self._heard_at_s >= SILENT_S
 
 
-def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
+def _look(attempt: Attempt, waiting: _WaitState) -> Started | HttpResponse | None:
     """Poll an existing record: return its response, acquire the key if it is free, or return None to keep waiting."""
     (record,) = _records([attempt])
     if record is None:
@@ -211,17 +211,17 @@ def _look(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None
     return None if record.answered_at is None else _replay(record)
 
 
-async def _look_async(attempt: Attempt, waiting: _Patience) -> Started | HttpResponse | None:
+async def _look_async(attempt: Attempt, waiting: _WaitState) -> Started | HttpResponse | None:
     """Like `_look`, but batched: when a process dies, all the long polls that it held retry at once."""
-    record = await _records_together(attempt)
+    record = await _records_batched(attempt)
     if record is None:
-        return await _released_if_cancelled(_start_together(attempt))
+        return await _released_if_cancelled(_start_batched(attempt))
     if _is_free(record, attempt, waiting):
-        return await _released_if_cancelled(_take_over_together((record, attempt)))
+        return await _released_if_cancelled(_take_over_batched((record, attempt)))
     return None if record.answered_at is None else _replay(record)
 
 
-def _is_free(record: IdempotencyRecord, attempt: Attempt, waiting: _Patience) -> bool:
+def _is_free(record: IdempotencyRecord, attempt: Attempt, waiting: _WaitState) -> bool:
     """Return whether the record has expired, or its request has failed or died. Raises `idempotency-mismatch`."""
     if record.started_at < timezone.now() - KEPT:
         return True
@@ -388,10 +388,10 @@ def _settle(outcome: _Outcome) -> None:
 
 def _write_soon(outcome: _Outcome) -> asyncio.Future[None] | asyncio.Future[bool]:
     if outcome.status is None:
-        return _free_together(outcome)
+        return _free_batched(outcome)
     if len(outcome.body) <= SHARED_BYTES_MAX:
-        return _keep_together(outcome)
-    return asyncio.create_task(in_database_aside(_write, outcome))
+        return _keep_batched(outcome)
+    return asyncio.create_task(in_database_slow(_write, outcome))
 
 
 def _note_written(outcome: _Outcome, writing: asyncio.Future[None] | asyncio.Future[bool]) -> None:
@@ -434,8 +434,8 @@ async def _write_all(statement: Statement, outcomes: list[_Outcome]) -> list[Non
     return [None] * len(outcomes)
 
 
-_keep_together = Folded(partial(_write_all, _ANSWER))
-_free_together = Folded(partial(_write_all, _FREE))
+_keep_batched = Batcher(partial(_write_all, _ANSWER))
+_free_batched = Batcher(partial(_write_all, _FREE))
 
 
 def delete_old(now: datetime) -> int:
@@ -497,7 +497,7 @@ async def _start_all(attempts: list[Attempt]) -> list[Started | None]:
     return [new.pop(name, None) for name in names]
 
 
-_start_together = Folded(_start_all)
+_start_batched = Batcher(_start_all)
 
 
 def _records(attempts: list[Attempt]) -> list[IdempotencyRecord | None]:
@@ -512,7 +512,7 @@ def _records(attempts: list[Attempt]) -> list[IdempotencyRecord | None]:
     return [found.get(name) for name in names]
 
 
-_records_together = Folded(_records)
+_records_batched = Batcher(_records)
 
 _TAKE_OVER = Statement(
     "UPDATE gaia_site_idempotencyrecord SET started_at = (one->>4)::timestamptz, answered_at = NULL, status = NULL,"
@@ -541,7 +541,7 @@ async def _take_over_all(overdue: list[_Overdue]) -> list[Started | None]:
     ]
 
 
-_take_over_together = Folded(_take_over_all)
+_take_over_batched = Batcher(_take_over_all)
 
 
 def _replay(record: IdempotencyRecord) -> HttpResponse:

@@ -44,7 +44,7 @@ from rest_framework import authentication
 from rest_framework.request import Request
 
 from gaia_site.account.required import is_confined
-from gaia_site.background import Folded, Readings, in_database, in_database_ahead
+from gaia_site.background import Batcher, RefreshAhead, in_database, in_database_urgent
 from gaia_site.models import ApiKey, Scope
 from gaia_site.problems import Problem
 
@@ -134,7 +134,7 @@ class _Known:
 _cache: OrderedDict[str, _Known] = OrderedDict()
 _refused: OrderedDict[str, _Known] = OrderedDict()
 """The negative cache. It is separate so that invented prefixes cannot evict real keys."""
-_readings = Readings()
+_refresh_ahead = RefreshAhead()
 
 
 def forget_keys() -> None:
@@ -226,9 +226,9 @@ async def principal_of_async(secret: str) -> Principal:
     prefix = _prefix(secret)
     known = _recall(prefix)
     age_s = math.inf if known is None else time.monotonic() - known.read_at_s
-    found = await _readings.fresher(prefix, age_s, CACHE_S, lambda: _read_in_time(prefix))
+    found = await _refresh_ahead.refresh_if_due(prefix, age_s, CACHE_S, lambda: _read_in_time(prefix))
     known = found or known
-    assert known is not None  # without a cache entry, `fresher` waits for the read
+    assert known is not None  # without a cache entry, `refresh_if_due` waits for the read
     return _verify(secret, known)
 
 
@@ -261,7 +261,7 @@ async def _read_in_time(prefix: str) -> _Known:
     """Refresh the cache entry for `prefix`, treating a timeout like a database outage."""
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            known = await _read_together(prefix)
+            known = await _read_batched(prefix)
     except (DatabaseError, TimeoutError) as error:
         known = _stale(prefix, error)
     return _remember(prefix, known)
@@ -312,7 +312,7 @@ def _read_all(prefixes: Sequence[str]) -> list[_Known]:
     return [_known_of(keys.get(prefix), read_at_s) for prefix in prefixes]
 
 
-_read_together = Folded(_read_all)
+_read_batched = Batcher(_read_all)
 """Batched key lookup for the event loop. It has its own thread, because every fast-path call waits for it."""
 
 
@@ -407,7 +407,7 @@ async def _watch() -> None:
     try:
         while ends:
             with suppress(DatabaseError):  # keys stay valid while the database is down
-                over = await in_database_ahead(_over_among, set(ends.values()))
+                over = await in_database_urgent(_over_among, set(ends.values()))
                 for end, key_id in ends.items():
                     if key_id in over and not end.done():
                         end.set_result(None)

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from prometheus_client import Gauge
 
 from gaia_site import telemetry
-from gaia_site.env import WrongSetting, split_address
+from gaia_site.env import SettingError, split_address
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -31,7 +31,7 @@ CLIENT_TIMEOUT_S = 5.0
 HANGS = Gauge("gaia_loop_hangs", "1 while a loop of this process has not turned for too long", ["loop"])
 
 
-class Pulse:
+class Watchdog:
     """A watchdog for one loop, which calls `beat` on every iteration."""
 
     def __init__(
@@ -56,18 +56,18 @@ class Pulse:
         return self._monotonic_s() - self._beaten_s > self._hangs_after_s
 
 
-def serve(address: str | None, *pulses: Pulse) -> ThreadingTCPServer | None:
+def serve(address: str | None, *watchdogs: Watchdog) -> ThreadingTCPServer | None:
     """Serve `/metrics` and `/healthz` on HOST:PORT for the life of the process. Do nothing if `address` is None.
 
-    `/healthz` returns 200, or 503 with the names of the hanging loops. Raises WrongSetting if the address
+    `/healthz` returns 200, or 503 with the names of the hanging loops. Raises SettingError if the address
     cannot be bound.
     """
     if address is None:
         return None
     try:
-        server = _Server(*split_address(address), pulses)
+        server = _Server(*split_address(address), watchdogs)
     except OSError as error:
-        raise WrongSetting(
+        raise SettingError(
             f"METRICS_ADDR is {address}, where this process cannot listen ({error.strerror}). "
             "Give each process an address of its own."
         ) from error
@@ -79,9 +79,9 @@ class _Server(ThreadingTCPServer):
     allow_reuse_address = True
     daemon_threads = True
 
-    def __init__(self, host: str, port: int, pulses: Sequence[Pulse]) -> None:
+    def __init__(self, host: str, port: int, watchdogs: Sequence[Watchdog]) -> None:
         self.address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
-        self.pulses = pulses
+        self.watchdogs = watchdogs
         super().__init__((host, port), _Request)
 
 
@@ -98,7 +98,7 @@ class _Request(BaseHTTPRequestHandler):
             case "/metrics":
                 self._answer(200, *telemetry.exposition())
             case "/healthz":
-                hanging = [pulse.loop for pulse in self.server.pulses if pulse.has_stopped()]
+                hanging = [watchdog.loop for watchdog in self.server.watchdogs if watchdog.has_stopped()]
                 said = {"status": "hanging", "hanging": hanging} if hanging else {"status": "ok"}
                 self._answer(503 if hanging else 200, json.dumps(said).encode(), "application/json")
             case _:

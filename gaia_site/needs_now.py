@@ -37,7 +37,7 @@ class Need:
     is_bad: bool
 
 
-def picture(user: Any) -> dict[str, Any]:
+def summary_context(user: Any) -> dict[str, Any]:
     """Return the template context: a sentence about the cluster, and the counters that `user` may see."""
     cluster = None
     with suppress(NotAvailable):  # the sentence then says that no node responds
@@ -53,7 +53,7 @@ def picture(user: Any) -> dict[str, Any]:
 
 def fragment(request: HttpRequest) -> HttpResponse:
     """Render the summary alone, so that the page can refresh it."""
-    return TemplateResponse(request, "admin/_needs_now.html", picture(request.user))
+    return TemplateResponse(request, "admin/_needs_now.html", summary_context(request.user))
 
 
 def _coordination(user: Any) -> list[Need]:

@@ -23,14 +23,14 @@ from django.contrib.auth.hashers import (
 from django.contrib.auth.models import User
 from django.http import HttpRequest
 
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 
 _turns = threading.Semaphore(os.cpu_count() or 1)
 
 
 @contextmanager
 def _in_turn() -> Iterator[None]:
-    hand_back_connection()
+    release_connection()
     with _turns:
         yield
 

@@ -24,7 +24,7 @@ from django.views import csrf, defaults
 from psycopg_pool import PoolTimeout
 from rest_framework import exceptions as drf
 
-from gaia_site.database.watched import Silence
+from gaia_site.database.watched import DatabaseUnresponsive
 
 log = logging.getLogger("gaia.api")
 
@@ -233,7 +233,9 @@ def from_exception(error: Exception) -> Problem:
             # A pool timeout hits every waiting request alike, so its traceback is not worth logging.
             if isinstance(error.__cause__, PoolTimeout):
                 log.error("database_unavailable", extra={"reason": str(error)})
-            elif not isinstance(error.__cause__, Silence):  # Silence is logged where it is detected
+            elif not isinstance(
+                error.__cause__, DatabaseUnresponsive
+            ):  # DatabaseUnresponsive is logged where it is detected
                 log.error("database_unavailable", exc_info=error)
             return _no_database()
         case _:

@@ -28,7 +28,7 @@ class Verb:
 
 
 @dataclass(frozen=True, slots=True)
-class Way:
+class RelatedLink:
     """A link shown next to the buttons."""
 
     words: str
@@ -47,7 +47,7 @@ class RowPage(admin.ModelAdmin):
         """Return the actions to offer for `row`. The service behind an action decides whether it is allowed."""
         return list(self.actions or ())
 
-    def ways_from(self, request: HttpRequest, row: Any) -> list[Way]:
+    def related_links(self, request: HttpRequest, row: Any) -> list[RelatedLink]:
         """Return links to the pages related to `row` that this user may open."""
         return []
 
@@ -73,7 +73,7 @@ class RowPage(admin.ModelAdmin):
                 for _, action, description in self.get_actions(request).values()
                 if action in fitting
             ]
-            context["ways"] = self.ways_from(request, row)
+            context["related_links"] = self.related_links(request, row)
         return super().render_change_form(request, context, *args, **kwargs)
 
     def response_action(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:

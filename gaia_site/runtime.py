@@ -4,7 +4,7 @@ import gc
 import resource
 
 
-def allow_all_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the limit on open files to the hard limit.
 
     The usual soft limit is 1,024. That is too few for a socket per teacher, or for a long poll per agent,
@@ -14,7 +14,7 @@ def allow_all_files() -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
 
 
-def spare_the_collector() -> None:
+def tune_gc() -> None:
     """Make garbage collection cheaper. Call this once everything is loaded.
 
     Freezing the loaded objects saves each full collection tens of milliseconds. The threshold is raised

@@ -37,7 +37,7 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
 from gaia_site.account import halfway
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 from gaia_site.problems import LOAD_ANEW
 
 BROWSER_COOKIE = "known-browser"
@@ -117,7 +117,7 @@ class SignInForm(AuthenticationForm):
     def clean(self) -> dict[str, Any]:
         """Authenticate the user, or raise ValidationError."""
         known = _known_place(self.request)
-        hand_back_connection()
+        release_connection()
         turn = _turn_of(self.cleaned_data.get("username", ""), known or _network_of(self.request))
         if known:
             with turn:

@@ -24,14 +24,14 @@ from psycopg.pq.abc import PGresult
 from psycopg.waiting import wait_async
 from psycopg_pool import ConnectionPool
 
-from gaia_site.background import HOLD_S, is_wanted
+from gaia_site.background import HOLD_S, has_waiters
 from gaia_site.database.watched import WatchedConnection
 
 TIMEOUT_S = 30.0
 """Timeout for a statement that PostgreSQL is working on. A stalled server is detected sooner."""
 WAKE_EVERY_S = 0.5
 LOOK_EVERY_S = 0.025
-"""How often an idle loan checks whether someone else is waiting for its connection."""
+"""How often an idle lease checks whether someone else is waiting for its connection."""
 USES_MAX = 1_000
 """Maximum executions of one prepared plan, which may have been made when the table had only a few rows."""
 _NAME = b"gaia_statement"
@@ -51,7 +51,7 @@ class Statement:
 
     def __init__(self, sql: str) -> None:
         self._sql = sql
-        self._loan: _Loan | None = None
+        self._lease: _ConnectionLease | None = None
 
     def run(self, given: Sequence[Any]) -> list[Row]:
         """Run the statement on this thread's connection, in its current transaction. Raises django.db.Error."""
@@ -62,12 +62,12 @@ class Statement:
     async def run_async(self, given: Sequence[Any]) -> list[Row]:
         """Like `run`, but in its own transaction. Calls less than HOLD_S apart reuse the same connection."""
         parameter = msgspec.json.encode(given)
-        loan = self._loan
-        if loan is None or not loan.take():
-            loan = self._loan = _Loan((_GIVEN.format("$1") + self._sql).encode())
+        lease = self._lease
+        if lease is None or not lease.take():
+            lease = self._lease = _ConnectionLease((_GIVEN.format("$1") + self._sql).encode())
         try:
             async with asyncio.timeout(TIMEOUT_S):
-                result = await loan.execute(parameter)
+                result = await lease.execute(parameter)
         except TimeoutError as error:
             raise OperationalError(f"no answer within {TIMEOUT_S:.0f} s") from error
         except psycopg.Error:
@@ -80,8 +80,8 @@ class Statement:
         ]
 
 
-class _Loan:
-    """A pooled connection on loan to the event loop for one `Statement`. It starts out taken by its creator.
+class _ConnectionLease:
+    """A pooled connection leased to the event loop for one `Statement`. It starts out taken by its creator.
 
     A helper thread borrows and releases the connection, because both may block.
     """
@@ -99,11 +99,11 @@ class _Loan:
         threading.Thread(target=self._lend, name="gaia-loan", daemon=True).start()
 
     def take(self) -> bool:
-        """Try to reserve the loan for one `execute`. Return False if it is in use or has ended."""
+        """Try to reserve the lease for one `execute`. Return False if it is in use or has ended."""
         return self._taken.acquire(blocking=False)
 
     async def execute(self, parameter: bytes) -> PGresult:
-        """Run the statement. The loan ends on any failure, after USES_MAX uses, or if someone waits for the pool."""
+        """Run the statement. The lease ends on any failure, after USES_MAX uses, or if someone waits for the pool."""
         try:
             lent, pool = self._lent.result() if self._uses else await asyncio.wrap_future(self._lent)
             if self._uses == lent.prepare_threshold:
@@ -119,7 +119,7 @@ class _Loan:
             self._over.set()
             raise
         self._uses, self._used_s = self._uses + 1, time.monotonic()
-        if self._uses >= USES_MAX or is_wanted(pool):
+        if self._uses >= USES_MAX or has_waiters(pool):
             self._over.set()
         else:
             self._taken.release()
@@ -135,7 +135,7 @@ class _Loan:
         lent, pool = connection.connection, connection.pool
         self._lent.set_result((lent, pool))
         while not self._over.wait(LOOK_EVERY_S):
-            if (time.monotonic() - self._used_s >= HOLD_S or is_wanted(pool)) and self.take():
+            if (time.monotonic() - self._used_s >= HOLD_S or has_waiters(pool)) and self.take():
                 break
         if lent.pgconn.transaction_status != TransactionStatus.IDLE:
             lent.close()  # abandoned mid-statement; the pool replaces it
@@ -153,6 +153,6 @@ async def _result_of(lent: WatchedConnection) -> PGresult:
     results = await wait_async(lent.watched(execute(lent.pgconn)), lent.pgconn.socket, interval=WAKE_EVERY_S)
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
-            with lent.left_if_unfit():
+            with lent.closing_if_unusable():
                 raise error_from_result(result)
     return results[0]

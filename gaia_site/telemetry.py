@@ -13,7 +13,7 @@ import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, Counter, Gauge, Histogram, generate_latest
 from redis import RedisError
 
-from gaia_site.database.watched import Silence
+from gaia_site.database.watched import DatabaseUnresponsive
 from gaia_site.env import LogFormat
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ _SHARED: list[structlog.typing.Processor] = [
 _CSRF_REASONS = ("Origin checking failed", "Referer checking failed", "CSRF cookie", "CSRF token")
 
 
-class WithoutAddress(logging.Filter):
+class RedactRequestFilter(logging.Filter):
     """A filter that removes client-supplied text (path, query, host, origin) from Django's own log records.
 
     A URL may contain a pseudonym, a beacon's API key or worse. The route tells an operator just as much.
@@ -90,13 +90,15 @@ class WithoutAddress(logging.Filter):
             match = getattr(getattr(record, "request", None), "resolver_match", None)
             said = responses.get(getattr(record, "status_code", 0), "request")
             record.msg, record.args = "%s: %s", (said, match.route if match else "no such address")
-            if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, Silence)):
+            if record.levelno < logging.ERROR or (
+                error and isinstance(error.__cause__, DatabaseUnresponsive)
+            ):
                 record.exc_info = None  # not a bug of ours, so the traceback would not help
         record.__dict__.pop("request", None)
         return True
 
 
-class BrokerAway(logging.Filter):
+class BrokerOutageFilter(logging.Filter):
     """A filter that reduces channels_redis's traceback per second during a Redis outage to a warning per minute."""
 
     _quiet_until_s = float("-inf")
@@ -134,7 +136,10 @@ def logging_config(*, level: str, log_format: LogFormat) -> dict[str, Any]:
                 "processors": [structlog.stdlib.ProcessorFormatter.remove_processors_meta, *rendering],
             }
         },
-        "filters": {"without_address": {"()": WithoutAddress}, "broker_away": {"()": BrokerAway}},
+        "filters": {
+            "without_address": {"()": RedactRequestFilter},
+            "broker_away": {"()": BrokerOutageFilter},
+        },
         "handlers": {
             "stderr": {
                 "class": "logging.StreamHandler",

@@ -26,7 +26,7 @@ import redis.asyncio
 from django.conf import settings
 
 from gaia_site import broker
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 from gaia_site.problems import Problem
 
 log = logging.getLogger("gaia.api")
@@ -41,7 +41,7 @@ The request that reserves a block waits for Redis. On the fast path that is one 
 p99 latency.
 """
 ITEMS_A_REQUEST = 50
-"""The size of gaia.js's largest batch, so that pages which use it never exhaust a `Portion`."""
+"""The size of gaia.js's largest batch, so that pages which use it never exhaust a `StudentBudget`."""
 VALUES_AN_ITEM = 20
 """How many JSON values count as one item. The largest metric that gaia.js sends has fewer."""
 TURN_WAIT_S = 20.0
@@ -181,7 +181,7 @@ async def take_async(name: str, subject: str) -> Allowance:
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
 
 
-class Portion:
+class StudentBudget:
     """A student's per-process budget of metrics and JSON values for one window at the entry point `door`.
 
     Creating it raises `rate-limited` if the budget is spent. Counting requests is not enough: 64 KiB can hold
@@ -214,7 +214,7 @@ def turn_of(subject: str) -> Iterator[None]:
     with _finding_a_turn:
         turn = _turns.setdefault(subject, threading.Lock())
     if not turn.acquire(blocking=False):
-        hand_back_connection()
+        release_connection()
         if not turn.acquire(timeout=TURN_WAIT_S):
             raise Problem("overloaded", "This pupil's earlier requests are still running. Try again.")
     try:

@@ -47,7 +47,7 @@ def _provide_servers() -> tuple[Servers, Path] | None:
     """Start the servers unless the environment names both. Return them and their folder for cleanup, or None."""
     for name, value in _SETTINGS.items():
         os.environ.setdefault(name, value)
-    env.forget_other_postgres()
+    env.clear_libpq_variables()
     if os.environ.get("DATABASE_URL") and os.environ.get("REDIS_URL"):
         if worker := os.environ.get("PYTEST_XDIST_WORKER"):
             server, _, _ = os.environ["REDIS_URL"].partition("?")

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from django.db import connection, connections
 
-from gaia_site import together
+from gaia_site import group_commit
 from tests.polling import eventually
 
 
@@ -63,9 +63,9 @@ def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
 def in_one_group(call: Callable[[Any], Any], items: Iterable[Any]) -> list[Future[Any]]:
     """Run `call` for each item concurrently, and return the finished futures.
 
-    The write of the `Together` is delayed until all items have joined its batch, in the given order.
+    The write of the `GroupCommit` is delayed until all items have joined its batch, in the given order.
     """
-    arrived, all_there, lead = threading.Semaphore(0), threading.Event(), together.Together._lead
+    arrived, all_there, lead = threading.Semaphore(0), threading.Event(), group_commit.GroupCommit._lead
 
     def lead_later(*told: Any) -> None:
         arrived.release()
@@ -74,8 +74,8 @@ def in_one_group(call: Callable[[Any], Any], items: Iterable[Any]) -> list[Futur
 
     called = []
     with (
-        patch.object(together.Together, "_lead", lead_later),
-        patch.object(together, "hand_back_connection", lambda: (connection.close(), arrived.release())),
+        patch.object(group_commit.GroupCommit, "_lead", lead_later),
+        patch.object(group_commit, "release_connection", lambda: (connection.close(), arrived.release())),
     ):
         for item in items:
             called.append(beside(call, item))

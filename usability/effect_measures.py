@@ -14,7 +14,7 @@ from typing import Any
 
 from django.db import connection
 
-from gaia_site.database.plans import along_btrees, planned_anew
+from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 from usability.detection.detector import ACTIVITY
 from usability.detection.lull import LESSON_SHARE
 from usability.hours import IS_RIGHT
@@ -186,6 +186,6 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
     }
     # On TimescaleDB, a cached plan may scan the whole day, and a bitmap scan reads a whole bin where one row
     # would do.
-    with planned_anew(), along_btrees(), connection.cursor() as cursor:
+    with without_prepared_statements(), prefer_index_scans(), connection.cursor() as cursor:
         cursor.execute(query, asked)
         return cursor.fetchall()

@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from django.db.models import Exists, OuterRef, Q
 
-from gaia_site.database.plans import planned_anew
+from gaia_site.database.plans import without_prepared_statements
 from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
 from usability.kinds import AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
@@ -267,7 +267,7 @@ def measure_unhelped(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid
     Pass some of the ids from `unhelped_due` as `among` to avoid repeating that search.
     """
     due = unhelped_due(now=now, limit=limit) if among is None else among
-    with planned_anew():  # a cached plan would still run the full search
+    with without_prepared_statements():  # a cached plan would still run the full search
         events = list(_unhelped_events(now).filter(pk__in=due))
     stretches = [
         Stretch(

@@ -24,7 +24,7 @@ import redis
 from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
-from gaia_site.background import returning_connection
+from gaia_site.background import run_and_release_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
 from usability.ingest.stream import (
@@ -357,7 +357,7 @@ class StoredStream:
         if is_due:
             assert self._sweeper is not None  # without one, `_from_rows` does the sweep itself
             self._swept_at_s, since = at_s, self._unsettled_since(now)
-            found = self._sweeper.submit(returning_connection, self._search(classroom_ids, since, now))
+            found = self._sweeper.submit(run_and_release_connection, self._search(classroom_ids, since, now))
             self._under_way = _Sweep(found, since, now)
         return []
 

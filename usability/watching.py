@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Protocol
 from django.db import Error as DatabaseError
 from prometheus_client import Gauge
 
-from gaia_site.background import Folded, in_database
+from gaia_site.background import Batcher, in_database
 from usability import push, selectors
 from usability.selectors.watch import Baseline, PollResult, poll_alerts, poll_seats
 
@@ -41,8 +41,8 @@ FAILURES_LIMIT = 5
 
 SOCKETS = Gauge("gaia_usability_sockets", "Open classroom sockets of this process")
 
-_read_alerts = Folded(poll_alerts)
-_read_seats = Folded(poll_seats)
+_read_alerts = Batcher(poll_alerts)
+_read_seats = Batcher(poll_seats)
 
 
 class Viewer(Protocol):

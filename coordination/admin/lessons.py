@@ -9,9 +9,9 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import services
-from coordination.admin.window import Window, badge, way_to, way_to_history
+from coordination.admin.window import Window, badge, related_link_to, related_link_to_history
 from coordination.models import DistributedTask, Lesson, Project, SessionAffinity
-from gaia_site.row_page import Way
+from gaia_site.row_page import RelatedLink
 
 
 @admin.register(Lesson)
@@ -31,11 +31,13 @@ class LessonAdmin(Window):
         """Offer to archive the lesson, or to reopen it if it is archived."""
         return ["open_again" if lesson.status == "archived" else "archive"]
 
-    def ways_from(self, request: HttpRequest, lesson: Lesson) -> list[Way]:
+    def related_links(self, request: HttpRequest, lesson: Lesson) -> list[RelatedLink]:
         """Link to the lesson's tasks and history."""
         return [
-            *way_to(request, DistributedTask, "Its tasks", "distributedtask_changelist", lesson=lesson.pk),
-            *way_to_history(request, lesson.pk),
+            *related_link_to(
+                request, DistributedTask, "Its tasks", "distributedtask_changelist", lesson=lesson.pk
+            ),
+            *related_link_to_history(request, lesson.pk),
         ]
 
     @admin.display(description="status", ordering="status")

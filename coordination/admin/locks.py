@@ -9,9 +9,9 @@ from django.utils import timezone
 
 from coordination import services
 from coordination.admin.sessions import left
-from coordination.admin.window import Window, as_seen, way_to_history
+from coordination.admin.window import Window, as_seen, related_link_to_history
 from coordination.models import DistributedLock
-from gaia_site.row_page import Way
+from gaia_site.row_page import RelatedLink
 
 
 @admin.register(DistributedLock)
@@ -26,9 +26,9 @@ class LockAdmin(Window):
     ordering = ("expires_at",)
     actions = ("force_release",)
 
-    def ways_from(self, request: HttpRequest, lock: DistributedLock) -> list[Way]:
+    def related_links(self, request: HttpRequest, lock: DistributedLock) -> list[RelatedLink]:
         """Link to the lock's history."""
-        return way_to_history(request, lock.lock_key)
+        return related_link_to_history(request, lock.lock_key)
 
     @admin.display(description="ends", ordering="expires_at")
     def ends(self, lock: DistributedLock) -> str:

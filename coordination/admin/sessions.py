@@ -18,11 +18,11 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
-from coordination.admin.window import Window, as_seen, badge, way_to_history
+from coordination.admin.window import Window, as_seen, badge, related_link_to_history
 from coordination.api.fields import TimeWindowSerializer
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
-from gaia_site.row_page import Way
+from gaia_site.row_page import RelatedLink
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
 ATTEMPTS_SHOWN = 50
@@ -182,9 +182,9 @@ class SessionAdmin(Window):
         """Offer the actions that apply to the session's status."""
         return FITTING[session.status]
 
-    def ways_from(self, request: HttpRequest, session: ClaudeSession) -> list[Way]:
+    def related_links(self, request: HttpRequest, session: ClaudeSession) -> list[RelatedLink]:
         """Link to the session's history."""
-        return way_to_history(request, session.session_name)
+        return related_link_to_history(request, session.session_name)
 
     def get_urls(self) -> list[URLPattern]:
         """Add the URL from which the page refreshes its counters."""

@@ -15,11 +15,11 @@ from django.utils.text import Truncator
 
 from coordination import selectors, services
 from coordination.access import Caller
-from coordination.admin.window import ROWS_MAX, Window, badge, way_to_history
+from coordination.admin.window import ROWS_MAX, Window, badge, related_link_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
-from gaia_site.row_page import Way
+from gaia_site.row_page import RelatedLink
 from gaia_site.window import StepFilter, as_text
 
 KEY_SHOWN = 28
@@ -185,12 +185,12 @@ class TaskAdmin(Window):
             return ["cancel"]
         return [] if task.status == "completed" else ["requeue"]
 
-    def ways_from(self, request: HttpRequest, task: DistributedTask) -> list[Way]:
+    def related_links(self, request: HttpRequest, task: DistributedTask) -> list[RelatedLink]:
         """Link to the task's history and, unless it is finished, to the explanation of its status."""
-        why = Way(
+        why = RelatedLink(
             f"Why {task.get_status_display()}?", reverse("admin:coordination_task_explain", args=[task.pk])
         )
-        return [*([] if task.is_final() else [why]), *way_to_history(request, task.pk)]
+        return [*([] if task.is_final() else [why]), *related_link_to_history(request, task.pk)]
 
     @admin.display(description="type and key")
     def name(self, task: DistributedTask) -> SafeString:

@@ -26,7 +26,7 @@ from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown,
 from coordination.models import ProjectionState
 from gaia_site import window
 from gaia_site.icons import icon
-from gaia_site.row_page import Way
+from gaia_site.row_page import RelatedLink
 
 REASON_MAX = 500
 REFUSALS_TOLD = 5
@@ -106,19 +106,21 @@ def as_seen(request: HttpRequest, verb: InParts, *, granted: str, news: Callable
     return guarded if seen else verb
 
 
-def way_to(request: HttpRequest, model: type[Model], words: str, page: str, **query: object) -> list[Way]:
-    """Return a link for `ways_from` to an admin page of `model`, such as "lesson_changelist".
+def related_link_to(
+    request: HttpRequest, model: type[Model], words: str, page: str, **query: object
+) -> list[RelatedLink]:
+    """Return a link for `related_links` to an admin page of `model`, such as "lesson_changelist".
 
     The list is empty if the user may not view that model.
     """
     if not admin.site.get_model_admin(model).has_view_permission(request):
         return []
-    return [Way(words, f"{reverse(f'admin:coordination_{page}')}?{urlencode(query)}")]
+    return [RelatedLink(words, f"{reverse(f'admin:coordination_{page}')}?{urlencode(query)}")]
 
 
-def way_to_history(request: HttpRequest, subject: object) -> list[Way]:
+def related_link_to_history(request: HttpRequest, subject: object) -> list[RelatedLink]:
     """Return a link to the audit log, filtered by `subject`."""
-    return way_to(request, ProjectionState, "Its history", "events", subject=subject)
+    return related_link_to(request, ProjectionState, "Its history", "events", subject=subject)
 
 
 class Window(window.Window):

@@ -17,7 +17,7 @@ from rest_framework.response import Response
 from coordination import access, selectors
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import NotAvailable, OutcomeUnknown
-from gaia_site.api.endpoint import Endpoint, the_one
+from gaia_site.api.endpoint import Endpoint, shared_serializer
 from gaia_site.pagination import READ_PARAMETERS, filtered, page, whole_number
 from gaia_site.problems import Problem, field_errors, invalid, validation
 
@@ -107,7 +107,7 @@ class CoordinationEndpoint(Endpoint):
                 bad[place] = item(invalid((*loc, place), "Must be a JSON object."))
                 continue
             try:
-                good[place] = the_one(serializer).run_validation(one)  # type: ignore[arg-type]  # a class is hashable
+                good[place] = shared_serializer(serializer).run_validation(one)  # type: ignore[arg-type]  # a class is hashable
             except serializers.ValidationError as error:
                 bad[place] = item(validation(list(field_errors(error.detail, (*loc, place)))))
         return good, bad

@@ -21,7 +21,7 @@ from rest_framework.request import Request
 from coordination import access, push, selectors
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.models import CoordinationEvent
-from gaia_site.background import Folded
+from gaia_site.background import Batcher
 from gaia_site.keys import Principal, bearer, principal_now
 from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MAX, whole_number
 from gaia_site.problems import Problem, invalid
@@ -173,7 +173,7 @@ def _after_each(indexes: Sequence[int]) -> list[EventBatch]:
     return [found[index] for index in indexes]
 
 
-batch_after = Folded(_after_each)
+batch_after = Batcher(_after_each)
 """An async function that returns the `EventBatch` after an index.
 
 Concurrent listeners less than a page apart share one query, and have the same cursor from then on.

@@ -28,7 +28,7 @@ from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site import cors
-from gaia_site.api.endpoint import the_one
+from gaia_site.api.endpoint import shared_serializer
 from gaia_site.background import in_database
 from gaia_site.bodies import any_json, check_batch, decoder_of
 from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
@@ -178,7 +178,7 @@ async def enqueue(request: HotRequest) -> HotResponse:
         done = await services.enqueue_async(tasks.new_task(wish), by=_caller(request))
     except NotFound as error:
         raise tasks.missing(error, ("body",)) from error
-    shown = the_one(tasks.TaskSerializer).to_representation(done.task)
+    shown = shared_serializer(tasks.TaskSerializer).to_representation(done.task)
     return await _answer(shown, done.revision, 201 if done.is_new else 200)
 
 

@@ -30,7 +30,7 @@ from coordination.api.refusals import item
 from coordination.errors import RejectedError
 from coordination.models import ClaudeSession, Health, Lesson, Provider, SessionStatus, Tier
 from coordination.services.sessions import METADATA_BYTES_MAX
-from gaia_site.api.endpoint import StrictSerializer, the_one
+from gaia_site.api.endpoint import StrictSerializer, shared_serializer
 from gaia_site.api.fields import Flag, StrictCharField, StrictIntegerField, choices_filter
 from gaia_site.api.rows import RowSerializer
 from gaia_site.bodies import check_batch
@@ -888,7 +888,7 @@ def _written(wish: Mapping[str, Any]) -> dict[str, Any]:
         shown["lesson_id"] = wish["lesson_id"] or None
     if "time_windows" in wish:
         shown["time_windows"] = list(
-            map(the_one(TimeWindowSerializer).to_representation, wish["time_windows"])
+            map(shared_serializer(TimeWindowSerializer).to_representation, wish["time_windows"])
         )
     if "capabilities" in wish:
         shown["capabilities"] = list(wish["capabilities"])

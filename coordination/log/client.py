@@ -652,9 +652,9 @@ def node_client() -> NodeClient:
     """
     from django.conf import settings  # noqa: PLC0415  the rest of this module needs no Django
 
-    from gaia_site.background import hand_back_connection  # noqa: PLC0415
+    from gaia_site.background import release_connection  # noqa: PLC0415
 
-    hand_back_connection()
+    release_connection()
     settings.GAIA.require("CLUSTER_SECRET")
     with _guard:
         return _client_of(tuple(settings.GAIA.cluster_node_urls), settings.GAIA.cluster_secret)

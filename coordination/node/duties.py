@@ -75,7 +75,7 @@ from coordination.projection import (
     uncounted_ms,
 )
 from gaia_site.clock import is_believed
-from gaia_site.database.plans import planned_anew
+from gaia_site.database.plans import without_prepared_statements
 
 log = logging.getLogger("gaia.node")
 
@@ -394,7 +394,7 @@ class FeedDuty:
         unknown = DistributedTask.objects.unknown_to_machine(FEED_ROWS_MAX, after=self._last)
         # A cached generic plan cannot use the index dedicated to these rows, and would scan all pending
         # tasks.
-        with planned_anew():
+        with without_prepared_statements():
             rows = list(
                 unknown.select_related("target_session").defer("task_data", "target_session__metadata")
             )

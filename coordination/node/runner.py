@@ -44,7 +44,7 @@ from coordination.node.membership import members_of
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Listener, Replica
 from coordination.node.waiters import WaitingClaims, WaitingLocks, freed_by
-from gaia_site.background import share_connection
+from gaia_site.background import release_connection_if_needed
 from gaia_site.env import Environment
 
 log = logging.getLogger("gaia.node")
@@ -76,7 +76,7 @@ class NodeSettings:
 
 
 def settings_of(environment: Environment) -> NodeSettings:
-    """Build this node's settings from the environment. Raises WrongSetting or NotAMember."""
+    """Build this node's settings from the environment. Raises SettingError or NotAMember."""
     environment.require("CLUSTER_SECRET")
     assert environment.cluster_secret is not None
     members = members_of(environment)
@@ -249,7 +249,7 @@ class Node:
             while not self._stopping.is_set():
                 try:
                     has_more = step()
-                    share_connection()
+                    release_connection_if_needed()
                     if not has_more:
                         pause()
                     back_off_s = 0.05

@@ -56,7 +56,7 @@ from coordination.services.submitting import (
     submit,
     submit_async,
 )
-from gaia_site.background import Folded, in_database_aside
+from gaia_site.background import Batcher, in_database_slow
 from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
@@ -173,7 +173,7 @@ def enqueue(task: NewTask, *, by: Caller) -> Enqueued:
 async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
     """Run `enqueue` on an event loop. Concurrent calls share one commit."""
     row, is_new = _row(task, by.actor), True
-    dependencies = await _insert_together((row, task))
+    dependencies = await _insert_batched((row, task))
     if dependencies is None:
         row, is_new, dependencies = await _store_alone(task, by.actor)
     if not _waits_for_offer(row):
@@ -184,7 +184,7 @@ async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
     except (NotAvailable, OutcomeUnknown) as failure:
         raise Stored(failure, [row.pk]) from failure
     if isinstance(outcome, Rejected) and outcome.code not in LATER:
-        raise await in_database_aside(_take_back, row, outcome)
+        raise await in_database_slow(_take_back, row, outcome)
     _note_failure(row, outcome)
     return Enqueued(row, is_new, outcome.revision)
 
@@ -394,7 +394,7 @@ async def _insert_all(wishes: list[_Wish]) -> list[_Dependencies | None]:
     ]
 
 
-_insert_together = Folded(_insert_all)
+_insert_batched = Batcher(_insert_all)
 
 
 def _as_stored(row: DistributedTask, task: NewTask, session_id: str, statuses: str) -> _Dependencies:
@@ -423,12 +423,12 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
         return row, is_new, dependencies
 
     try:
-        return await in_database_aside(store)
+        return await in_database_slow(store)
     except NotFound as missing:
         if missing.kind != "session":
             raise
     await wait_until_projected_async((await async_node_client().status())["revision"], CATCH_UP_S)
-    return await in_database_aside(store)
+    return await in_database_slow(store)
 
 
 def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[DistributedTask, bool] | RejectedError:

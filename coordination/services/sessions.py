@@ -32,9 +32,9 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
-from gaia_site.background import Folded
+from gaia_site.background import Batcher
 from gaia_site.bodies import stored_bytes
-from gaia_site.database.plans import planned_anew
+from gaia_site.database.plans import without_prepared_statements
 from gaia_site.statements import Statement
 
 METADATA_BYTES_MAX = 16 * 1024
@@ -141,7 +141,7 @@ def register_session(session: NewSession, *, by: Caller) -> SessionGrant:
 
 async def register_session_async(session: NewSession, *, by: Caller) -> SessionGrant:
     """Run `register_session` on an event loop."""
-    known = await _known_ids_together(session.session_name)
+    known = await _known_ids_batched(session.session_name)
     (outcome,) = await submit_async(
         [_register_command(session, known, by.actor, id_or_fresh(by.request_id))], by
     )
@@ -169,7 +169,7 @@ It avoids a join, for which PostgreSQL scans all sessions if its statistics say 
 
 
 def _known_ids(sessions: Sequence[NewSession]) -> dict[str, str]:
-    with planned_anew():  # a plan cached while the table was small would scan all of it
+    with without_prepared_statements():  # a plan cached while the table was small would scan all of it
         return dict(_KNOWN_IDS.run([session.session_name for session in sessions]))
 
 
@@ -177,7 +177,7 @@ async def _known_ids_of_many(names: list[str]) -> list[dict[str, str]]:
     return [dict(await _KNOWN_IDS.run_async(names))] * len(names)
 
 
-_known_ids_together = Folded(_known_ids_of_many)
+_known_ids_batched = Batcher(_known_ids_of_many)
 
 
 def _register_command(

@@ -50,7 +50,7 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
-from gaia_site.background import Folded, in_database_aside, is_away
+from gaia_site.background import Batcher, in_database_slow, is_database_timeout
 from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
@@ -390,10 +390,10 @@ async def claim_async(
     answer, revision = accepted(outcome, ClaimAnswer)
     if not answer.grants:
         return ClaimedTasks((), answer.reason, revision)
-    payloads = await _payloads_together([grant.task_id for grant in answer.grants])
+    payloads = await _payloads_batched([grant.task_id for grant in answer.grants])
     lost = _cancellations_of_lost(answer, payloads)
     if lost:
-        await in_database_aside(_cancel_lost, lost, by)
+        await in_database_slow(_cancel_lost, lost, by)
     return _claimed_tasks(answer, payloads, revision)
 
 
@@ -457,7 +457,7 @@ def _payloads(task_ids: Sequence[str]) -> Payloads:
             return dict(_READ_PAYLOADS.run(task_ids)) if task_ids else {}
         except DatabaseError as error:
             connection.close()
-            if is_away(error):
+            if is_database_timeout(error):
                 break
     return None
 
@@ -469,12 +469,12 @@ async def _payloads_of_many(claims: list[list[str]]) -> list[Payloads]:
         try:
             return [dict(await _READ_PAYLOADS.run_async(task_ids))] * len(claims)
         except DatabaseError as error:
-            if is_away(error):
+            if is_database_timeout(error):
                 break
     return [None] * len(claims)
 
 
-_payloads_together = Folded(_payloads_of_many)
+_payloads_batched = Batcher(_payloads_of_many)
 
 
 def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
@@ -650,13 +650,13 @@ async def _store_results_of_many(groups: list[list[_ResultRow]]) -> list[None]:
     return [None] * len(groups)
 
 
-_results_together = Folded(_store_results_of_many)
+_results_batched = Batcher(_store_results_of_many)
 
 
 async def _store_results_async(completions: Sequence[Completion], owner: str) -> None:
     try:
         if rows := _result_rows(completions, owner):
-            await _results_together(rows)
+            await _results_batched(rows)
     except DatabaseError as error:
         raise _not_stored(error) from error
 

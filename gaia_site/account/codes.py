@@ -61,7 +61,7 @@ def as_text(secret: bytes) -> str:
     return " ".join(_fours(base64.b32encode(secret).decode()))
 
 
-def as_picture(secret: bytes, *, name: str) -> str:
+def as_qr_code(secret: bytes, *, name: str) -> str:
     """Return the QR code as a `data:` URL.
 
     It is black on white in every theme, because some apps cannot scan the inverse.

@@ -29,7 +29,7 @@ def code_field(hint: str, **attributes: Any) -> forms.CharField:
     )
 
 
-def words_for(refused: factors.Refused) -> str:
+def error_message(refused: factors.Refused) -> str:
     """Return the error message for a rejected code."""
     if not refused.wait_s:
         return _("This code is wrong, or was used before. Try the next one.")
@@ -57,7 +57,7 @@ class FirstCodeForm(forms.Form):
     code = code_field(gettext_lazy("The six digits that the app shows now."), inputmode="numeric")
 
 
-class PasswordAgainForm(SignInForm):
+class PasswordReauthForm(SignInForm):
     """Re-authentication by password. Failures count as at sign-in, so an unattended browser allows no more guesses."""
 
     error_messages: ClassVar = {
@@ -74,7 +74,7 @@ class PasswordAgainForm(SignInForm):
         self.fields["password"].widget.attrs["autofocus"] = True
 
 
-class BothAgainForm(PasswordAgainForm):
+class PasswordAndCodeReauthForm(PasswordReauthForm):
     """Re-authentication by password, plus a code if the user has a second factor."""
 
     def __init__(self, request: HttpRequest) -> None:
@@ -91,14 +91,14 @@ class BothAgainForm(PasswordAgainForm):
                 if refused is None:
                     self.with_code_spent()
                 else:
-                    self.add_error("code", words_for(refused))
+                    self.add_error("code", error_message(refused))
         return given
 
     def with_code_spent(self) -> None:
         """Do nothing. Subclasses override this to act in the transaction that consumes the code."""
 
 
-class NewCodesForm(BothAgainForm):
+class NewCodesForm(PasswordAndCodeReauthForm):
     """Re-authentication that renews the recovery codes. Once it is valid, they are in `recovery`."""
 
     def with_code_spent(self) -> None:
@@ -124,10 +124,10 @@ class NewPasswordFields(SetPasswordMixin, forms.Form):
         return super().clean()
 
 
-class NewPasswordForm(NewPasswordFields, PasswordAgainForm):
+class NewPasswordForm(NewPasswordFields, PasswordReauthForm):
     """The current password, and a new one with its confirmation."""
 
-    error_messages: ClassVar = PasswordAgainForm.error_messages | SetPasswordMixin.error_messages
+    error_messages: ClassVar = PasswordReauthForm.error_messages | SetPasswordMixin.error_messages
 
     def __init__(self, request: HttpRequest) -> None:
         super().__init__(request)

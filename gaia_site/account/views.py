@@ -22,15 +22,15 @@ from django.views.decorators.debug import sensitive_post_parameters
 from gaia_site.account import codes, factors, halfway, invitations
 from gaia_site.account.forms import (
     INVITATION_IS_OVER,
-    BothAgainForm,
     CodeForm,
     FirstCodeForm,
     InvitationForm,
     InvitedPasswordForm,
     NewCodesForm,
     NewPasswordForm,
+    PasswordAndCodeReauthForm,
+    error_message,
     posted,
-    words_for,
 )
 from gaia_site.account.required import CODE_SHOWN, is_confined, is_required_of
 from gaia_site.sign_in import remember_browser
@@ -62,7 +62,7 @@ def code(request: HttpRequest) -> HttpResponse:
             answer = HttpResponseRedirect(_onward(request) or _home(request))
             remember_browser(answer, request, user)
             return answer
-        form.add_error("code", words_for(refused))
+        form.add_error("code", error_message(refused))
     return _page(request, "code", form=form, name=user.get_username(), sign_in_url=settings.LOGIN_URL)
 
 
@@ -75,7 +75,7 @@ def overview(request: HttpRequest) -> HttpResponse:
 @own_page
 def set_up(request: HttpRequest) -> HttpResponse:
     """Re-authenticate, then offer a new secret. An existing factor stays valid until the new one is confirmed."""
-    form = BothAgainForm(request)
+    form = PasswordAndCodeReauthForm(request)
     if not form.is_valid():
         return _page(request, "set_up", form=form)
     with factors.still_signed_in(request):
@@ -104,7 +104,7 @@ def scan(request: HttpRequest) -> HttpResponse:
                 request.session.cycle_key()
             return _page(request, "recovery_codes", recovery=recovery, is_new=True)
         form.add_error("code", _("This code is wrong. Is the clock of your device right?"))
-    picture = codes.as_picture(secret, name=f"{request.user.get_username()}@{_host(request)}")
+    picture = codes.as_qr_code(secret, name=f"{request.user.get_username()}@{_host(request)}")
     return _page(request, "scan", form=form, picture=picture, secret=codes.as_text(secret))
 
 
@@ -122,7 +122,7 @@ def new_codes(request: HttpRequest) -> HttpResponse:
 @own_page
 def turn_off(request: HttpRequest) -> HttpResponse:
     """Remove the user's second factor, unless they are required to have one."""
-    form = BothAgainForm(request)
+    form = PasswordAndCodeReauthForm(request)
     if "code" not in form.fields or is_required_of(request.user):
         return redirect("account:second-factor")
     if not form.is_valid():

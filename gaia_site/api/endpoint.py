@@ -121,7 +121,7 @@ class Endpoint(APIView):
 
     def body(self, serializer: type[serializers.Serializer]) -> Any:
         """Return the validated body, which must be an object. A missing body counts as an empty object."""
-        return the_one(serializer).run_validation(_object(self.request.data))  # type: ignore[arg-type]  # a class is hashable
+        return shared_serializer(serializer).run_validation(_object(self.request.data))  # type: ignore[arg-type]  # a class is hashable
 
     def items(self) -> list[Any] | None:
         """Return the body if it is a batch (a list), else None. Raises `payload-too-large`."""
@@ -267,7 +267,7 @@ def _object(data: Any) -> Any:
 
 
 @cache
-def the_one(serializer: type[serializers.Serializer]) -> serializers.Serializer:
+def shared_serializer(serializer: type[serializers.Serializer]) -> serializers.Serializer:
     """Return one shared instance of `serializer`, since building its fields costs several times more than using them.
 
     The instance therefore has no request context, and its messages stay in the first request's language.

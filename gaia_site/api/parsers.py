@@ -12,9 +12,16 @@ from rest_framework.parsers import BaseParser
 from rest_framework.renderers import BaseRenderer
 from rest_framework.request import Request
 
-from gaia_site.bodies import LIMIT_BYTES, check_declared_size, check_pupils, decode_json, inflate, values_in
+from gaia_site.bodies import (
+    LIMIT_BYTES,
+    check_declared_size,
+    check_student_body_size,
+    decode_json,
+    inflate,
+    values_in,
+)
 from gaia_site.keys import Principal
-from gaia_site.throttling import Portion
+from gaia_site.throttling import StudentBudget
 
 
 class StrictJSONParser(BaseParser):
@@ -28,11 +35,13 @@ class StrictJSONParser(BaseParser):
     def parse(
         self, stream: IO[bytes], media_type: str | None, parser_context: Mapping[str, Any] | None
     ) -> Any:
-        """Read and decode the body, charging it to a student's `Portion` if one sent it."""
+        """Read and decode the body, charging it to a student's `StudentBudget` if one sent it."""
         request = (parser_context or {})["request"]
         body = read(stream, request)
         if pupil := _pupil_of(request):
-            Portion("api", app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
+            StudentBudget("api", app_name=pupil.app_name, student_id=pupil.student_id).spend(
+                values=values_in(body)
+            )
         request.json_bytes = body
         return decode_json(body)
 
@@ -43,7 +52,7 @@ def read(stream: IO[bytes], request: Request) -> bytes:
     raw = stream.read(LIMIT_BYTES + 1)
     body = inflate(raw, request.META.get("HTTP_CONTENT_ENCODING", ""))
     if _pupil_of(request):
-        check_pupils(body)
+        check_student_body_size(body)
     return body
 
 

@@ -12,7 +12,7 @@ from psycopg.postgres import types
 from psycopg.types.array import BaseListDumper, ListBinaryDumper, ListDumper
 
 
-class MomentLoader(BaseTzLoader):
+class TimestamptzLoader(BaseTzLoader):
     """A `timestamptz` loader that uses Python's C parser. Most of our rows have several such columns."""
 
     timezone = dt.UTC
@@ -42,5 +42,5 @@ class ArrayDumper(ListDumper):
 
 def register(adapters: AdaptersMap) -> None:
     """Register both adapters with a connection."""
-    adapters.register_loader("timestamptz", MomentLoader)
+    adapters.register_loader("timestamptz", TimestamptzLoader)
     adapters.register_dumper(list, ArrayDumper)

@@ -10,10 +10,10 @@ from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
 from gaia_site.database import adapters
-from gaia_site.database.lookout import lookout_of
+from gaia_site.database.probe import prober_of
 from gaia_site.database.session import SET_UP
-from gaia_site.database.watched import Silence
-from gaia_site.env import WrongSetting
+from gaia_site.database.watched import DatabaseUnresponsive
+from gaia_site.env import SettingError
 
 PARAMETERS_MAX = 65_535
 """Maximum parameters per statement. PostgreSQL's protocol counts them in 16 bits."""
@@ -42,14 +42,14 @@ class DatabaseWrapper(base.DatabaseWrapper):
 
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Borrow a connection from the pool. Raises psycopg.OperationalError."""
-        lookout = lookout_of(conn_params)
-        if lookout.sight.away_since_s is not None:
-            lookout.look()  # it is already probing, unless its thread has died
-            raise Silence("PostgreSQL does not answer")
+        prober = prober_of(conn_params)
+        if prober.last_result.away_since_s is not None:
+            prober.start_probing()  # it is already probing, unless its thread has died
+            raise DatabaseUnresponsive("PostgreSQL does not answer")
         try:
             return self._working(conn_params) if self.pool else super().get_new_connection(conn_params)
         except PoolTimeout:
-            lookout.look()
+            prober.start_probing()
             raise
 
     def _working(self, conn_params: dict[str, Any]) -> Any:
@@ -70,11 +70,11 @@ class DatabaseWrapper(base.DatabaseWrapper):
                 return connection
 
     def prepare_database(self) -> None:
-        """Raise WrongSetting unless the database's encoding is UTF-8. `migrate` calls this first."""
+        """Raise SettingError unless the database's encoding is UTF-8. `migrate` calls this first."""
         self.ensure_connection()
         encoding = self.connection.info.parameter_status("server_encoding")
         if encoding != "UTF8":
-            raise WrongSetting(
+            raise SettingError(
                 f"DATABASE_URL names a database in the encoding {encoding}. "
                 "Allowed: UTF8 (CREATE DATABASE … ENCODING 'UTF8' TEMPLATE template0)."
             )

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 
 
 @contextmanager
-def planned_anew() -> Iterator[None]:
+def without_prepared_statements() -> Iterator[None]:
     """Disable prepared statements on this thread's connection, so each statement is planned for its values."""
     connection.ensure_connection()
     own = connection.connection
@@ -19,7 +19,7 @@ def planned_anew() -> Iterator[None]:
 
 
 @contextmanager
-def along_btrees() -> Iterator[None]:
+def prefer_index_scans() -> Iterator[None]:
     """Open a transaction with sequential and bitmap scans disabled, so rows are read in index order if possible."""
     allow = "SELECT set_config('enable_seqscan', %(so)s, true), set_config('enable_bitmapscan', %(so)s, true)"
     goes_on = connection.in_atomic_block

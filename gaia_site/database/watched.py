@@ -2,7 +2,7 @@
 
 No fixed timeout can tell a long migration from a stalled server. `statement_timeout` is enforced by that same
 server, and TCP keepalives are answered by its host or a proxy. So a connection that receives nothing has the
-`Lookout` probe the server.
+`Prober` check the server.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ import psycopg
 from prometheus_client import Counter
 from psycopg.abc import RV, PQGen
 
-from gaia_site.database.lookout import Lookout, lookout_of
+from gaia_site.database.probe import Prober, prober_of
 
 log = logging.getLogger("gaia.database")
 
@@ -29,7 +29,7 @@ LOST_S = 5.0
 """If the backend is not busy after this much silence, the statement or its reply is presumed lost."""
 
 
-class Silence(psycopg.OperationalError):
+class DatabaseUnresponsive(psycopg.OperationalError):
     """PostgreSQL is not responding. What was sent may have been executed, or may still be."""
 
 
@@ -40,26 +40,26 @@ class WatchedConnection(psycopg.Connection):
     """How long the server may be down before a statement is abandoned. Equal to our TCP timeout for a vanished host.
     """
 
-    _lookout: Lookout
+    _prober: Prober
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
-        """Connect, and attach the server's lookout."""
+        """Connect, and attach the server's prober."""
         connection = super().connect(conninfo, **parameters)
-        connection._lookout = lookout_of(parameters)  # noqa: SLF001  our own class
+        connection._prober = prober_of(parameters)  # noqa: SLF001  our own class
         return connection
 
     def wait(self, gen: PQGen[RV], *args: Any, **kwargs: Any) -> RV:
-        """Run any blocking psycopg operation under watch. Raises Silence, which leaves the connection closed."""
+        """Run any blocking psycopg operation under watch. Raises DatabaseUnresponsive, which leaves the connection closed."""
         try:
-            with self.left_if_unfit():
+            with self.closing_if_unusable():
                 return super().wait(self.watched(gen), *args, **kwargs)
-        except Silence:
+        except DatabaseUnresponsive:
             self.pgconn.finish()
             raise
 
     @contextmanager
-    def left_if_unfit(self) -> Iterator[None]:
+    def closing_if_unusable(self) -> Iterator[None]:
         """Close the connection and report an outage for errors that only a new connection can get past.
 
         After a failover, a new connection may reach a writable server. After a migration, it prepares its
@@ -83,7 +83,7 @@ class WatchedConnection(psycopg.Connection):
             raise psycopg.OperationalError("the type of a column has changed") from error
 
     def watched(self, exchange: PQGen[RV]) -> PQGen[RV]:
-        """Wrap `exchange` to raise Silence. The caller must resume it periodically, even when nothing is ready."""
+        """Wrap `exchange` to raise DatabaseUnresponsive. The caller must resume it periodically, even when nothing is ready."""
         try:
             wanted = next(exchange)
             heard_s = time.monotonic()
@@ -98,17 +98,20 @@ class WatchedConnection(psycopg.Connection):
             return end.value
 
     def _check_silence(self, heard_s: float, now_s: float) -> None:
-        sight = self._lookout.sight
+        last_result = self._prober.last_result
         if now_s - heard_s < SILENT_S:
             return
-        if sight.away_since_s is not None and now_s - max(heard_s, sight.away_since_s) >= self.patience_s:
-            raise Silence("PostgreSQL does not answer")
         if (
-            sight.at_work is not None
-            and sight.began_s - heard_s >= LOST_S
-            and self.pgconn.backend_pid not in sight.at_work
+            last_result.away_since_s is not None
+            and now_s - max(heard_s, last_result.away_since_s) >= self.patience_s
+        ):
+            raise DatabaseUnresponsive("PostgreSQL does not answer")
+        if (
+            last_result.at_work is not None
+            and last_result.began_s - heard_s >= LOST_S
+            and self.pgconn.backend_pid not in last_result.at_work
         ):
             log.error("database_connection_lost")
-            raise Silence("PostgreSQL is up, but this connection to it was lost")
-        if now_s - sight.began_s >= SILENT_S:
-            self._lookout.look()
+            raise DatabaseUnresponsive("PostgreSQL is up, but this connection to it was lost")
+        if now_s - last_result.began_s >= SILENT_S:
+            self._prober.start_probing()

@@ -1,4 +1,4 @@
-"""The demo's traffic, all through the public API: agents running errands, and a simulated class."""
+"""The demo's traffic, all through the public API: agents running tasks, and a simulated class."""
 
 from __future__ import annotations
 
@@ -14,18 +14,18 @@ from typing import Any
 import structlog
 import urllib3
 
-from gaia_site.demo.errand import ROOT, TASK_TYPES
-from gaia_site.demo.errands import Errands, round_of
+from gaia_site.demo.run_task import ROOT, TASK_TYPES
 from gaia_site.demo.setting import APP_NAME
+from gaia_site.demo.workload import LessonPlan, lesson_plans
 from gaia_site.embedded.supervisor import Part, Supervisor
 from usability.simulator import ClassSimulator
 
 AGENTS = 8
 AGENT = ROOT / "coordination" / "agent" / "gaia_agent.py"
-ERRAND = ROOT / "gaia_site" / "demo" / "errand.py"
+TASK_SCRIPT = ROOT / "gaia_site" / "demo" / "run_task.py"
 
 LESSON_EVERY_S = 20.0
-"""A lesson has at most 17 errands, so this gives about 50 a minute."""
+"""A lesson has at most 17 tasks, so this gives about 50 a minute."""
 METRICS_EVERY_S = 2.0
 METRICS_A_BATCH = 2_000
 BATCHES_WAITING = 300
@@ -35,7 +35,7 @@ ALREADY_AT_WORK_MS = 360_000
 """How far into its lesson the class starts, so that the first struggle is old enough to raise an alert."""
 REQUEST_TIMEOUT_S = 10.0
 DRAIN_S = 3
-"""How long an agent may take to finish its errand when the demo stops. No errand takes longer."""
+"""How long an agent may take to finish its task when the demo stops. No task takes longer."""
 
 log = structlog.get_logger("gaia.demo")
 
@@ -90,23 +90,25 @@ class Repeating:
         return True
 
 
-class ErrandGiver:
+class TaskProducer:
     """An endless source of lessons for the agents."""
 
     def __init__(self, api: Api) -> None:
         self._api = api
-        self._lessons: Iterator[Errands] = itertools.chain.from_iterable(iter(lambda: list(round_of()), []))
+        self._lessons: Iterator[LessonPlan] = itertools.chain.from_iterable(
+            iter(lambda: list(lesson_plans()), [])
+        )
 
-    def give(self) -> None:
+    def enqueue_lesson(self) -> None:
         """Enqueue the next lesson and its tasks. Raises Refused and urllib3's HTTPError."""
-        errands, key = next(self._lessons), f"demo-{uuid.uuid4()}"
-        lesson_id = self._api.post("lessons", errands.lesson, idempotency_key=key)["id"]
-        lines = self._api.post("tasks", errands.tasks(lesson_id), idempotency_key=f"{key}-tasks")
+        plan, key = next(self._lessons), f"demo-{uuid.uuid4()}"
+        lesson_id = self._api.post("lessons", plan.lesson, idempotency_key=key)["id"]
+        lines = self._api.post("tasks", plan.tasks(lesson_id), idempotency_key=f"{key}-tasks")
         task_ids = [line["id"] for line in lines if "id" in line]
-        self._api.post("tasks", errands.survey(lesson_id, task_ids), idempotency_key=f"{key}-survey")
+        self._api.post("tasks", plan.survey(lesson_id, task_ids), idempotency_key=f"{key}-survey")
 
 
-class ClassAtWork:
+class SimulatedClass:
     """The simulated students' apps, which send a batch every two seconds and retry until it is acknowledged.
 
     The time before `ended_ms`, when the last run ended, is not simulated again, or students would have done
@@ -150,16 +152,16 @@ class ClassAtWork:
 
 
 def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Part:
-    """Return the process of one agent: the standard client, running `errand.py` for each task.
+    """Return the process of one agent: the standard client, running `run_task.py` for each task.
 
-    It claims only errands, to leave alone the tasks of anyone trying out the system. It gets only
+    It claims only demo tasks, to leave alone the tasks of anyone trying out the system. It gets only
     `environment`, the URL and its key, and none of the servers' secrets.
     """
     name = f"agent-{number}"
     command = (
         *(sys.executable, str(AGENT), "run", "--name", f"demo/{name}", "--drain-s", str(DRAIN_S)),
         *(word for task_type in TASK_TYPES for word in ("--task-type", task_type)),
-        *("--", sys.executable, str(ERRAND)),
+        *("--", sys.executable, str(TASK_SCRIPT)),
     )
     return Part(name, "agent", command, environment | {"GAIA_URL": url, "GAIA_KEY": key}, cwd=str(ROOT))
 
@@ -175,13 +177,13 @@ def run(
     url, keys = content["url"], content["keys"]
     for number in range(1, AGENTS + 1):
         supervisor.start(agent(number, url=url, key=keys["agent"], environment=environment))
-    errands = ErrandGiver(Api(url, keys["agent"]))
-    lesson = ClassAtWork(
+    producer = TaskProducer(Api(url, keys["agent"]))
+    lesson = SimulatedClass(
         Api(url, keys["metrics"]), content["student_ids"], now_ms=wall_clock_ms(), ended_ms=ended_ms
     )
     activities = (
         Repeating("class", METRICS_EVERY_S, lesson.send),
-        Repeating("errands", LESSON_EVERY_S, errands.give),
+        Repeating("errands", LESSON_EVERY_S, producer.enqueue_lesson),
     )
     while not supervisor.must_stop:
         for activity in activities:

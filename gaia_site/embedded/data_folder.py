@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from gaia_site.embedded import processes
-from gaia_site.env import WrongSetting, is_copied, split_address
+from gaia_site.env import SettingError, is_copied, split_address
 
 START_TIME_TOLERANCE_S = 1.0
 NODE_PORTS = range(20_000, 30_000)
@@ -59,7 +59,7 @@ class DataFolder:
         self._lock: IO[str] | None = None
 
     def make(self) -> None:
-        """Create the folder. Raises WrongSetting if it cannot be created or written to."""
+        """Create the folder. Raises SettingError if it cannot be created or written to."""
         try:
             self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if os.geteuid() == 0:
@@ -68,7 +68,7 @@ class DataFolder:
                 self.path.chmod(stat.S_IMODE(self.path.stat().st_mode) | 0o011)
             (self.path / "lock").touch()
         except OSError as error:
-            raise WrongSetting(
+            raise SettingError(
                 f"GAIA_DATA_DIR is {self.path}, which cannot be written to ({error.strerror}). "
                 "Choose a folder that this user can write to."
             ) from error

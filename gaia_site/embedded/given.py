@@ -6,13 +6,13 @@ import psycopg
 import redis
 
 from gaia_site import broker
-from gaia_site.env import WrongSetting
+from gaia_site.env import SettingError
 
 PROBE_TIMEOUT_S = 5
 
 
-def must_answer(database_url: str | None, redis_url: str | None) -> None:
-    """Connect to each URL that is set. Raises WrongSetting if its server is unreachable or rejects us."""
+def check_reachable(database_url: str | None, redis_url: str | None) -> None:
+    """Connect to each URL that is set. Raises SettingError if its server is unreachable or rejects us."""
     if database_url:
         try:
             psycopg.connect(database_url, connect_timeout=PROBE_TIMEOUT_S).close()
@@ -23,14 +23,14 @@ def must_answer(database_url: str | None, redis_url: str | None) -> None:
             with redis.Redis.from_url(
                 redis_url, socket_timeout=PROBE_TIMEOUT_S, socket_connect_timeout=PROBE_TIMEOUT_S
             ) as client:
-                broker.must_take_writes(client)
+                broker.check_writable(client)
         except (redis.RedisError, ValueError) as error:  # a bad URL parameter raises ValueError
             raise _not_reached("REDIS_URL", "Redis", error) from error
 
 
-def _not_reached(name: str, server: str, error: Exception) -> WrongSetting:
+def _not_reached(name: str, server: str, error: Exception) -> SettingError:
     reason = str(error).strip().partition("\n")[0].rstrip(".")
-    return WrongSetting(
+    return SettingError(
         f"{name} names a {server} that cannot be used ({reason}). "
         f"Start the server or correct the address, or unset {name} to have `up` start its own."
     )

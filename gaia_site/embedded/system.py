@@ -19,7 +19,7 @@ from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.data_folder import AlreadyRunning, DataFolder, NodeAddresses
 from gaia_site.embedded.processes import started_at
 from gaia_site.embedded.supervisor import Part, PartFailed, Stopped, Supervisor
-from gaia_site.env import Demo, Environment, WrongSetting
+from gaia_site.env import Demo, Environment, SettingError
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -92,7 +92,7 @@ class System:
     def run(self) -> None:
         """Start everything, supervise it until a signal arrives, and stop everything.
 
-        Raises WrongSetting before anything is started. Raises CannotRun if the system fails to start or a
+        Raises SettingError before anything is started. Raises CannotRun if the system fails to start or a
         part keeps dying, after stopping the other parts.
         """
         began = time.monotonic()
@@ -102,7 +102,7 @@ class System:
             self._data.lock()
             self._end_left_behind()  # a leftover web process may still hold the port
             self._listener = self._listen()
-            given.must_answer(self._settings.database_url, self._settings.redis_url)
+            given.check_reachable(self._settings.database_url, self._settings.redis_url)
             self._start(began)
             self._supervisor.run()
         except Stopped:
@@ -152,7 +152,7 @@ class System:
         except OSError as error:
             listener.close()
             if error.errno not in {errno.EADDRINUSE, errno.EACCES}:
-                raise WrongSetting(
+                raise SettingError(
                     f"HOST is {host}, where this machine cannot listen ({error.strerror}). "
                     "HOST=127.0.0.1 serves only this machine; HOST=0.0.0.0 serves all of its networks, "
                     "under the names in ALLOWED_HOSTS."

@@ -6,7 +6,7 @@ from typing import Any
 
 from django import template
 
-from gaia_site.needs_now import picture
+from gaia_site.needs_now import summary_context
 
 register = template.Library()
 
@@ -14,4 +14,4 @@ register = template.Library()
 @register.inclusion_tag("admin/_needs_now.html", takes_context=True)
 def needs_now(context: dict[str, Any]) -> dict[str, Any]:
     """Render the current cluster summary and counters."""
-    return picture(context["request"].user)
+    return summary_context(context["request"].user)

@@ -6,16 +6,16 @@ caller's text, or an exception's message, which might quote it.
 
 from __future__ import annotations
 
-from gaia_site.env import WrongSetting
+from gaia_site.env import SettingError
 from gaia_site.hot import Application
 
 
 def traced(application: Application) -> Application:
-    """Wrap an HTTP application to trace its requests. Raises WrongSetting if the packages are not installed."""
+    """Wrap an HTTP application to trace its requests. Raises SettingError if the packages are not installed."""
     try:
         from gaia_site.tracing import export, server, waits  # noqa: PLC0415
     except ModuleNotFoundError as error:
-        raise WrongSetting(
+        raise SettingError(
             f"OTEL_EXPORTER_OTLP_ENDPOINT is set, but {error.name} is not installed. "
             "Install requirements-tracing.txt, or leave the variable out."
         ) from error

@@ -1,4 +1,4 @@
-"""Child spans for what a request waits for: SQL statements, batched (`Folded`) work, and Raft nodes.
+"""Child spans for what a request waits for: SQL statements, batched (`Batcher`) work, and Raft nodes.
 
 They are patched in from outside, like OpenTelemetry's own instrumentation, so the traced code needs no
 changes. Work that several requests share gets a span in each, lasting as long as that request waited.
@@ -18,7 +18,7 @@ from django.db.backends.utils import CursorWrapper
 from opentelemetry.trace import INVALID_SPAN, Span
 
 from coordination.log.client import AsyncNodeClient, NodeClient, Outcomes
-from gaia_site.background import Folded
+from gaia_site.background import Batcher
 from gaia_site.tracing.server import begin_child, end
 
 VERBS = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "SET", "SAVEPOINT", "RELEASE", "ROLLBACK"})
@@ -29,7 +29,7 @@ def instrument() -> None:
     """Patch the traced methods. Call this once per process."""
     CursorWrapper.execute = _statement(CursorWrapper.execute)
     CursorWrapper.executemany = _statement(CursorWrapper.executemany)
-    Folded.__call__ = _folded(Folded.__call__)  # type: ignore[method-assign]
+    Batcher.__call__ = _batched(Batcher.__call__)  # type: ignore[method-assign]
     NodeClient.submit = _submit(NodeClient.submit)  # type: ignore[method-assign]
     AsyncNodeClient.submit = _submit_async(AsyncNodeClient.submit)  # type: ignore[method-assign]
 
@@ -71,11 +71,11 @@ def _tables() -> frozenset[str]:
     return frozenset(model._meta.db_table for model in apps.get_models(include_auto_created=True))  # noqa: SLF001  Django's public API
 
 
-def _folded(call: Callable[..., asyncio.Future[Any]]) -> Callable[..., asyncio.Future[Any]]:
+def _batched(call: Callable[..., asyncio.Future[Any]]) -> Callable[..., asyncio.Future[Any]]:
     @functools.wraps(call)
-    def traced(folded: Folded[Any, Any], item: Any) -> asyncio.Future[Any]:
-        promise = call(folded, item)
-        if (span := begin_child(f"database {folded.name}")) is not None:
+    def traced(batcher: Batcher[Any, Any], item: Any) -> asyncio.Future[Any]:
+        promise = call(batcher, item)
+        if (span := begin_child(f"database {batcher.name}")) is not None:
             span.set_attribute("db.system.name", "postgresql")
             promise.add_done_callback(lambda done: end(span, None if done.cancelled() else done.exception()))
         return promise

@@ -35,7 +35,7 @@ from coordination.models import (
 from coordination.services.cluster import ClusterMember
 from gaia_site.keys import issue_key, principal_of, revoke_key
 from gaia_site.models import ApiKey
-from gaia_site.needs_now import picture
+from gaia_site.needs_now import summary_context
 from gaia_site.problems import Problem
 from tests.cluster import empty_tables
 from tests.losing import lost_at
@@ -106,7 +106,7 @@ def fleet(db):
 
 
 def way(answer, words):
-    return next(one.address for one in answer.context["ways"] if one.words == words)
+    return next(one.address for one in answer.context["related_links"] if one.words == words)
 
 
 def page(client, name, *args, **query):
@@ -679,7 +679,7 @@ def test_the_index_counts_the_keys_that_run_out_until_they_are_revoked(client, o
         return issue_key(name=name, owner=operator, scopes=["agent"], expires_at=expires_at)[0]
 
     def counters():
-        return [need for need in picture(operator)["needs"] if "keys" in need.word]
+        return [need for need in summary_context(operator)["needs"] if "keys" in need.word]
 
     key("for good", None)
     key("next year", 365)

@@ -23,7 +23,7 @@ from gaia_site.bodies import (
     decode_json,
     decoder_of,
     inflate,
-    needs_a_look,
+    needs_text_check,
     stored_bytes,
 )
 from gaia_site.problems import Problem
@@ -99,7 +99,7 @@ def test_looking_through_many_values_takes_no_room_for_each():
 def test_telling_the_depth_takes_no_more_room_than_two_copies_of_the_body():
     raw = b"[" + b"[]," * 50_000 + b"1]"
 
-    assert taken_by(lambda: needs_a_look(raw)).most_bytes < 2 * len(raw)
+    assert taken_by(lambda: needs_text_check(raw)).most_bytes < 2 * len(raw)
 
 
 MISLEADING = st.text('[]{}"\\a', max_size=6)
@@ -114,7 +114,7 @@ def test_json_is_walked_for_its_depth_only_where_it_is_too_deep_whatever_its_tex
     for is_list, before, after in islice(cycle(levels), depth - 1):
         value = [before, {}, value, after] if is_list else {before: value, f"{after}.": [after]}
 
-    assert needs_a_look(msgspec.json.encode(value)) == (depth > DEPTH_LIMIT)
+    assert needs_text_check(msgspec.json.encode(value)) == (depth > DEPTH_LIMIT)
 
 
 class Told(msgspec.Struct, forbid_unknown_fields=True):

@@ -396,7 +396,7 @@ def test_the_successor_of_a_dead_process_must_bring_the_same_body(silence):
 @pytest.mark.django_db
 def test_a_pulse_that_goes_on_is_no_silence(silence):
     started = begin(attempt())
-    watching = idempotency._Patience()
+    watching = idempotency._WaitState()
     ends_s = time.monotonic() + 3 * idempotency.SILENT_S
     while time.monotonic() < ends_s:
         idempotency._PULSE.run([started])
@@ -409,7 +409,7 @@ def test_who_was_held_up_between_two_looks_begins_to_listen_anew(monkeypatch):
     clock.monotonic = lambda: clock.now_s
     monkeypatch.setattr(idempotency, "time", clock)
     monkeypatch.setattr(idempotency, "SILENT_S", 4.0)
-    record, watching = IdempotencyRecord(started_at=timezone.now()), idempotency._Patience()
+    record, watching = IdempotencyRecord(started_at=timezone.now()), idempotency._WaitState()
     found = []
     for gap_s in (0.0, 0.5, 0.5, idempotency.SILENT_S, *[0.5] * 8):
         clock.now_s += gap_s
@@ -590,7 +590,7 @@ async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
     await asyncio.wait([beginning])
 
     assert beginning.cancelled()
-    assert isinstance(await idempotency._look_async(asked, idempotency._Patience()), Started)
+    assert isinstance(await idempotency._look_async(asked, idempotency._WaitState()), Started)
 
 
 @pytest.mark.django_db(transaction=True)
@@ -600,7 +600,9 @@ async def test_all_whose_process_died_take_their_keys_over_together_and_each_key
     dead = await idempotency._start_all(attempts)
     # Not by the clock: with a short SILENT_S a slow commit would look like a second death.
     monkeypatch.setattr(
-        idempotency._Patience, "finds_silent", lambda _, record: Started(record.pk, record.started_at) in dead
+        idempotency._WaitState,
+        "finds_silent",
+        lambda _, record: Started(record.pk, record.started_at) in dead,
     )
 
     async def worked(one: Attempt) -> Started | None:

@@ -13,8 +13,8 @@ import psycopg
 import pytest
 from psycopg.conninfo import conninfo_to_dict
 
-from gaia_site.database import lookout, watched
-from gaia_site.database.watched import Silence, WatchedConnection
+from gaia_site.database import probe, watched
+from gaia_site.database.watched import DatabaseUnresponsive, WatchedConnection
 from tests.api.live import Caller, Web
 from tests.polling import eventually
 from tests.relay import Relay
@@ -34,13 +34,13 @@ def connect(relay, monkeypatch):
     """Makes a connection through the relay, with little patience."""
     monkeypatch.setattr(watched, "SILENT_S", 0.1)
     monkeypatch.setattr(watched, "LOST_S", 0.1)
-    monkeypatch.setattr(lookout, "LOOK_TIMEOUT_S", 2)  # the least that psycopg takes
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 2)  # the least that psycopg takes
     monkeypatch.setattr(WatchedConnection, "patience_s", 0.0)
     return lambda: closing(WatchedConnection.connect(autocommit=True, **conninfo_to_dict(relay.url)))
 
 
-def sight_of(relay):
-    return lookout.lookout_of(conninfo_to_dict(relay.url)).sight
+def last_result_of(relay):
+    return probe.prober_of(conninfo_to_dict(relay.url)).last_result
 
 
 @pytest.mark.parametrize("is_pooler", [False, True])
@@ -50,27 +50,27 @@ def test_a_long_statement_is_not_cut(relay, connect, is_pooler):
     with connect() as connection:
         connection.execute("SELECT pg_sleep(0.8)")
 
-    assert (sight_of(relay).at_work is None) is is_pooler
+    assert (last_result_of(relay).at_work is None) is is_pooler
 
 
 def test_a_server_that_takes_no_more_connections_is_not_away(relay):
-    refused = lookout.Lookout(conninfo_to_dict(relay.url, dbname="there_is_none"))
+    refused = probe.Prober(conninfo_to_dict(relay.url, dbname="there_is_none"))
 
-    refused.look()
+    refused.start_probing()
 
-    eventually(lambda: refused.sight.began_s > 0)
-    assert refused.sight.away_since_s is None
+    eventually(lambda: refused.last_result.began_s > 0)
+    assert refused.last_result.away_since_s is None
 
 
 def test_nor_is_one_that_lets_the_question_wait_as_a_full_pooler_does(relay, monkeypatch):
-    monkeypatch.setattr(lookout, "_AT_WORK", "SELECT pg_sleep(1.5)")
-    monkeypatch.setattr(lookout, "LOOK_TIMEOUT_S", 1)
-    waiting = lookout.Lookout(conninfo_to_dict(relay.url))
+    monkeypatch.setattr(probe, "_AT_WORK", "SELECT pg_sleep(1.5)")
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 1)
+    waiting = probe.Prober(conninfo_to_dict(relay.url))
 
-    waiting.look()
+    waiting.start_probing()
 
-    eventually(lambda: waiting.sight.began_s > 0)
-    assert waiting.sight.away_since_s is None
+    eventually(lambda: waiting.last_result.began_s > 0)
+    assert waiting.last_result.away_since_s is None
 
 
 @pytest.mark.parametrize(
@@ -81,20 +81,20 @@ def test_nor_is_one_that_lets_the_question_wait_as_a_full_pooler_does(relay, mon
     ],
 )
 def test_nor_is_one_that_this_process_cannot_ask(monkeypatch, what, failure):
-    unable = lookout.Lookout({"host": "localhost", "port": "1"})
+    unable = probe.Prober({"host": "localhost", "port": "1"})
     monkeypatch.setattr(what, Mock(side_effect=failure))
 
-    unable.look()
+    unable.start_probing()
 
-    eventually(lambda: unable.sight.began_s > 0)
-    assert unable.sight.away_since_s is None
+    eventually(lambda: unable.last_result.began_s > 0)
+    assert unable.last_result.away_since_s is None
 
 
 def test_a_connection_that_leads_nowhere_is_given_up_though_new_ones_work(relay, connect):
     with connect() as connection:
         relay.lose_connections()
 
-        with pytest.raises(Silence, match="this connection to it was lost"):
+        with pytest.raises(DatabaseUnresponsive, match="this connection to it was lost"):
             connection.execute("SELECT 1")
 
         assert connection.broken

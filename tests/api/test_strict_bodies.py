@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from rest_framework.serializers import CharField, Serializer, ValidationError
 
-from gaia_site.api.endpoint import StrictSerializer, the_one
+from gaia_site.api.endpoint import StrictSerializer, shared_serializer
 from gaia_site.api.fields import StrictCharField
 
 VALUES = st.sampled_from(
@@ -57,7 +57,7 @@ def verdict(judge: Callable[[Any], Any], data: Any) -> tuple[bool, Any]:
 @pytest.mark.parametrize("serializer", serializers())
 @given(chance=st.data())
 def test_known_fields_come_to_the_same_values_and_errors(serializer, chance):
-    one = the_one(serializer)
+    one = shared_serializer(serializer)
     body = chance.draw(st.fixed_dictionaries({}, optional=dict.fromkeys(one.fields, VALUES)))
 
     assert verdict(one.to_internal_value, body) == verdict(

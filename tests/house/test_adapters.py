@@ -13,7 +13,7 @@ from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import Format
 from psycopg.types.json import Jsonb
 
-from gaia_site.database.adapters import MomentLoader
+from gaia_site.database.adapters import TimestamptzLoader
 
 pytestmark = pytest.mark.django_db
 
@@ -57,4 +57,4 @@ def test_the_cursors_of_django_take_those_ways():
 
         assert transformer.get_dumper([Jsonb({})], PyFormat.AUTO).format == Format.BINARY
         assert transformer.get_dumper(["text"], PyFormat.AUTO).format == Format.TEXT
-        assert isinstance(transformer.get_loader(oid, Format.TEXT), MomentLoader)
+        assert isinstance(transformer.get_loader(oid, Format.TEXT), TimestamptzLoader)

@@ -1,4 +1,4 @@
-"""The demo: its users and keys, the tasks its agents run ("errands") and its simulated class traffic."""
+"""The demo: its users and keys, the tasks its agents run and its simulated class traffic."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ import urllib3
 from django.contrib.auth.models import User
 from django.core.management import call_command
 
-from gaia_site.demo import errand, errands, load, setting
-from gaia_site.demo.errand import ROOT, WrongErrand
-from gaia_site.env import WrongSetting
+from gaia_site.demo import load, run_task, setting, workload
+from gaia_site.demo.run_task import ROOT, WrongErrand
+from gaia_site.env import SettingError
 from gaia_site.keys import principal_of
 from gaia_site.models import ApiKey
 from gaia_site.problems import Problem
@@ -140,9 +140,9 @@ def test_the_command_writes_files_that_nobody_else_may_read(settings: Any, tmp_p
     assert json.loads((tmp_path / "data" / "demo.json").read_text())["url"] == URL
 
 
-def run_errand(task: Any) -> subprocess.CompletedProcess[str]:
+def run_script(task: Any) -> subprocess.CompletedProcess[str]:
     return subprocess.run(
-        [sys.executable, errand.__file__],
+        [sys.executable, run_task.__file__],
         input=json.dumps(task),
         capture_output=True,
         text=True,
@@ -152,14 +152,14 @@ def run_errand(task: Any) -> subprocess.CompletedProcess[str]:
 
 
 def test_an_errand_takes_its_task_from_stdin_and_leaves_its_result_on_stdout() -> None:
-    done = run_errand({"task_type": "checksum", "task_data": {"path": "LICENSE"}})
+    done = run_script({"task_type": "checksum", "task_data": {"path": "LICENSE"}})
 
     expected = hashlib.sha256((ROOT / "LICENSE").read_bytes()).hexdigest()
     assert (done.returncode, json.loads(done.stdout)["sha256"]) == (0, expected)
 
 
 def test_an_errand_that_cannot_be_done_fails_with_its_reason() -> None:
-    done = run_errand({"task_type": "checksum", "task_data": {"path": "../../etc/passwd"}})
+    done = run_script({"task_type": "checksum", "task_data": {"path": "../../etc/passwd"}})
 
     assert done.returncode == 1
     assert "not a small file of the checkout" in done.stderr
@@ -168,7 +168,7 @@ def test_an_errand_that_cannot_be_done_fails_with_its_reason() -> None:
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A checkout with one module."""
-    monkeypatch.setattr(errand, "ROOT", tmp_path)
+    monkeypatch.setattr(run_task, "ROOT", tmp_path)
     (tmp_path / "module.py").write_text("# why\n\ndef f():\n    return 1\n\n\nclass C:\n    pass\n")
     return tmp_path / "module.py"
 
@@ -182,18 +182,18 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     ],
 )
 def test_errands_are_real_work(module: Path, task_type: str, result: dict[str, Any]) -> None:
-    assert errand.run({"task_type": task_type, "task_data": {"path": module.name}}) == result
+    assert run_task.run({"task_type": task_type, "task_data": {"path": module.name}}) == result
 
 
 def test_a_survey_looks_at_a_whole_folder(module: Path) -> None:
-    assert errand.run({"task_type": "survey", "task_data": {"folder": "."}}) == {"files": 1, "lines": 8}
+    assert run_task.run({"task_type": "survey", "task_data": {"folder": "."}}) == {"files": 1, "lines": 8}
 
 
 def test_a_module_that_does_not_parse_fails_its_errand(module: Path) -> None:
     module.write_text("def f(:\n")
 
     with pytest.raises(SyntaxError):
-        errand.run({"task_type": "check_syntax", "task_data": {"path": module.name}})
+        run_task.run({"task_type": "check_syntax", "task_data": {"path": module.name}})
 
 
 @pytest.mark.parametrize(
@@ -207,18 +207,18 @@ def test_a_module_that_does_not_parse_fails_its_errand(module: Path) -> None:
 )
 def test_what_is_no_errand_here_is_refused(module: Path, task: dict[str, Any]) -> None:
     with pytest.raises(WrongErrand):
-        errand.run(task)
+        run_task.run(task)
 
 
 def test_one_round_goes_over_every_file_once() -> None:
-    paths = [path for one in errands.round_of() for path in one.paths]
+    paths = [path for one in workload.lesson_plans() for path in one.paths]
 
     assert len(paths) == len(set(paths)) > 50
     assert all((ROOT / path).is_file() for path in paths)
 
 
 def test_a_lesson_ends_with_a_survey_that_waits_for_all_the_rest() -> None:
-    first = next(errands.round_of())
+    first = next(workload.lesson_plans())
     tasks = first.tasks("lesson-1")
 
     survey = first.survey("lesson-1", ["a", "b"])
@@ -226,14 +226,14 @@ def test_a_lesson_ends_with_a_survey_that_waits_for_all_the_rest() -> None:
     assert (
         len({task["idempotency_key"] for task in tasks})
         == len(tasks)
-        == len(first.paths) * len(errand.ERRANDS)
+        == len(first.paths) * len(run_task.FILE_TASKS)
     )
     assert survey["depends_on"] == ["a", "b"]
     assert {task["lesson_id"] for task in [*tasks, survey]} == {"lesson-1"}
 
 
 def test_the_agents_take_every_errand_and_nothing_else() -> None:
-    first = next(errands.round_of())
+    first = next(workload.lesson_plans())
     given = {task["task_type"] for task in [*first.tasks("lesson-1"), first.survey("lesson-1", [])]}
 
     command = load.agent(1, url=URL, key="key", environment={}).command
@@ -262,7 +262,7 @@ class Answers:
 
 def test_what_the_class_did_while_the_site_was_away_is_sent_later() -> None:
     answers = Answers()
-    lesson = load.ClassAtWork(answers, ["demo-01", "demo-02"], now_ms=load.wall_clock_ms())
+    lesson = load.SimulatedClass(answers, ["demo-01", "demo-02"], now_ms=load.wall_clock_ms())
 
     answers.refusing = True
     with pytest.raises(urllib3.exceptions.HTTPError):
@@ -279,7 +279,7 @@ def test_what_the_class_did_before_comes_pupil_by_pupil_and_looks_like_no_pause(
     answers = Answers()
     pupils = [f"demo-{number:02}" for number in range(28)]
 
-    load.ClassAtWork(answers, pupils, now_ms=load.wall_clock_ms()).send()
+    load.SimulatedClass(answers, pupils, now_ms=load.wall_clock_ms()).send()
 
     sent = [metric["student_id"] for _, body in answers.posted for metric in body["metrics"]]
     assert len(answers.posted) > 1
@@ -290,7 +290,7 @@ def test_a_class_that_was_at_work_a_minute_ago_goes_on_from_there() -> None:
     answers, now_ms = Answers(), load.wall_clock_ms()
     pupils = [f"demo-{number:02}" for number in range(28)]
 
-    load.ClassAtWork(answers, pupils, now_ms=now_ms, ended_ms=now_ms - 60_000).send()
+    load.SimulatedClass(answers, pupils, now_ms=now_ms, ended_ms=now_ms - 60_000).send()
 
     first = min(metric["timestamp"] for _, body in answers.posted for metric in body["metrics"])
     assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < 61_000
@@ -299,7 +299,7 @@ def test_a_class_that_was_at_work_a_minute_ago_goes_on_from_there() -> None:
 def test_the_hours_in_which_a_laptop_slept_are_not_played() -> None:
     answers, now_ms = Answers(), load.wall_clock_ms()
 
-    load.ClassAtWork(answers, ["demo-01", "demo-02"], now_ms=now_ms - 3 * 3_600_000).send()
+    load.SimulatedClass(answers, ["demo-01", "demo-02"], now_ms=now_ms - 3 * 3_600_000).send()
 
     first = min(metric["timestamp"] for _, body in answers.posted for metric in body["metrics"])
     assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < load.ALREADY_AT_WORK_MS + 1000
@@ -308,10 +308,10 @@ def test_the_hours_in_which_a_laptop_slept_are_not_played() -> None:
 def test_each_errand_of_a_lesson_is_given_before_its_survey() -> None:
     answers = Answers()
 
-    load.ErrandGiver(answers).give()
+    load.TaskProducer(answers).enqueue_lesson()
 
     (_, lesson), (_, tasks), (_, survey) = answers.posted
-    assert lesson["project"] == errands.PROJECT
+    assert lesson["project"] == workload.PROJECT
     assert survey["depends_on"] == [f"task-{index}" for index in range(len(tasks))]
 
 
@@ -342,5 +342,5 @@ def test_a_data_folder_that_is_a_file_is_named(settings: Any, tmp_path: Path) ->
     (tmp_path / "file").touch()
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path / "file")
 
-    with pytest.raises(WrongSetting, match="GAIA_DATA_DIR is"):
+    with pytest.raises(SettingError, match="GAIA_DATA_DIR is"):
         call_command("demo")

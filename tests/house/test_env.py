@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gaia_site import env
-from gaia_site.env import WrongSetting, load, split_address, variables
+from gaia_site.env import SettingError, load, split_address, variables
 
 SPECIFIED = (
     *(
@@ -125,7 +125,7 @@ def test_a_wrong_value_is_refused_with_name_value_and_what_is_allowed(
 ) -> None:
     monkeypatch.setenv(name, value)
 
-    with pytest.raises(WrongSetting) as refusal:
+    with pytest.raises(SettingError) as refusal:
         load(folder)
 
     declared = next(variable for variable in variables() if variable.name == name)
@@ -189,7 +189,7 @@ def test_a_setting_takes_no_address_that_a_member_could_not_have(
 ) -> None:
     monkeypatch.setenv("CLUSTER_BIND_ADDR", address)
 
-    with pytest.raises(WrongSetting, match="HOST:PORT"):
+    with pytest.raises(SettingError, match="HOST:PORT"):
         load(folder)
 
 
@@ -198,14 +198,14 @@ def test_an_election_must_be_slower_than_two_heartbeats(
 ) -> None:
     monkeypatch.setenv("RAFT_ELECTION_TIMEOUT", "299ms")
 
-    with pytest.raises(WrongSetting, match=r"RAFT_ELECTION_TIMEOUT is 299ms.*RAFT_HEARTBEAT_TIMEOUT"):
+    with pytest.raises(SettingError, match=r"RAFT_ELECTION_TIMEOUT is 299ms.*RAFT_HEARTBEAT_TIMEOUT"):
         load(folder)
 
 
 def test_a_lease_must_outlast_two_heartbeats(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SESSION_LEASE_TIMEOUT", "19s")
 
-    with pytest.raises(WrongSetting, match=r"SESSION_LEASE_TIMEOUT is 19000ms.*SESSION_HEARTBEAT_INTERVAL"):
+    with pytest.raises(SettingError, match=r"SESSION_LEASE_TIMEOUT is 19000ms.*SESSION_HEARTBEAT_INTERVAL"):
         load(folder)
 
 
@@ -236,7 +236,7 @@ def test_a_file_beside_manage_py_is_read_and_the_environment_wins(
 def test_a_line_of_that_file_that_sets_nothing_stops_the_start(folder: Path, line: str) -> None:
     (folder / ".env").write_text(f"# ours\nPORT=8123\n\n\n{line}\n")
 
-    with pytest.raises(WrongSetting, match=r"\.env, line 5: expected NAME=value") as refused:
+    with pytest.raises(SettingError, match=r"\.env, line 5: expected NAME=value") as refused:
         load(folder)
 
     assert "hush" not in str(refused.value)
@@ -253,7 +253,7 @@ def test_what_has_that_name_and_is_no_file_is_passed_over(folder: Path) -> None:
 
 def test_that_file_is_utf_8(folder: Path) -> None:
     (folder / ".env").write_text("PORT=8123\n", encoding="utf-16")
-    with pytest.raises(WrongSetting, match="is not UTF-8"):
+    with pytest.raises(SettingError, match="is not UTF-8"):
         load(folder)
 
     (folder / ".env").write_text("PORT=8123\r\n", encoding="utf-8-sig")
@@ -298,7 +298,7 @@ def test_the_variables_of_libpq_are_for_a_given_database_alone(
 ) -> None:
     monkeypatch.setattr(os, "environ", {"PG": "16", "PGPASSWORD": "a-password", **given})
 
-    env.forget_other_postgres()
+    env.clear_libpq_variables()
 
     assert set(os.environ) == left
 
@@ -307,14 +307,14 @@ def test_a_damaged_run_file_is_named(folder: Path) -> None:
     (folder / ".gaia").mkdir()
     (folder / ".gaia" / "run.json").write_text("{")
 
-    with pytest.raises(WrongSetting, match=r"run\.json does not hold JSON"):
+    with pytest.raises(SettingError, match=r"run\.json does not hold JSON"):
         load(folder)
 
 
 def test_a_data_folder_that_leads_nowhere_is_named(folder: Path) -> None:
     (folder / ".gaia").symlink_to(".gaia")
 
-    with pytest.raises(WrongSetting, match=r"GAIA_DATA_DIR is .*\.gaia, where nothing can be read"):
+    with pytest.raises(SettingError, match=r"GAIA_DATA_DIR is .*\.gaia, where nothing can be read"):
         load(folder)
 
 
@@ -322,14 +322,14 @@ def test_a_file_of_settings_that_cannot_be_read_is_named(folder: Path) -> None:
     # Nobody can open a socket. Root, whom the tests may run as, can open a file of any mode.
     os.mknod(folder / ".env", stat.S_IFSOCK | 0o600)
 
-    with pytest.raises(WrongSetting, match=r"\.env cannot be read"):
+    with pytest.raises(SettingError, match=r"\.env cannot be read"):
         load(folder)
 
 
 def test_a_server_that_needs_a_variable_says_which(folder: Path) -> None:
     found = load(folder)
 
-    with pytest.raises(WrongSetting, match="DATABASE_URL is not set"):
+    with pytest.raises(SettingError, match="DATABASE_URL is not set"):
         found.require("PORT", "DATABASE_URL")
     found.require("PORT")
 

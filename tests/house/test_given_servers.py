@@ -22,7 +22,7 @@ from django.db.utils import ConnectionHandler
 from prometheus_client import REGISTRY
 
 from gaia_site import env, health, throttling
-from gaia_site.env import WrongSetting
+from gaia_site.env import SettingError
 from gaia_site.statements import Statement
 from tests.broker import OwnRedis
 from tests.polling import eventually
@@ -152,7 +152,7 @@ def test_a_statement_for_which_there_is_no_room_is_counted() -> None:
 def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch: pytest.MonkeyPatch) -> None:
     with database_with() as own:
         monkeypatch.setattr(health, "connection", own)
-        monkeypatch.setattr(health, "hand_back_connection", own.close)
+        monkeypatch.setattr(health, "release_connection", own.close)
         asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
 
         assert [health.database_takes_writes(), health.database_takes_writes()] == [False, True]
@@ -192,7 +192,7 @@ def test_no_tables_are_made_in_a_database_that_cannot_hold_every_name(
     connection.prepare_database()
     monkeypatch.setattr(psycopg.ConnectionInfo, "parameter_status", lambda info, name: encoding)
 
-    with pytest.raises(WrongSetting, match=f"DATABASE_URL .* {encoding}"):
+    with pytest.raises(SettingError, match=f"DATABASE_URL .* {encoding}"):
         connection.prepare_database()
 
 
@@ -296,7 +296,7 @@ def test_a_password_that_is_not_percent_encoded_is_refused_and_not_quoted(
 ) -> None:
     monkeypatch.setenv(name, url)
 
-    with pytest.raises(WrongSetting, match=f"{name} .* percent-encoded") as refusal:
+    with pytest.raises(SettingError, match=f"{name} .* percent-encoded") as refusal:
         env.load(tmp_path)
 
     assert "hush" not in "".join(traceback.format_exception(refusal.value))

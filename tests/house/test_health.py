@@ -18,7 +18,7 @@ from django.db import OperationalError, connection
 from django.test import Client
 
 from gaia_site import health, telemetry
-from gaia_site.database.watched import Silence
+from gaia_site.database.watched import DatabaseUnresponsive
 from gaia_site.env import LogFormat
 
 NOBODY_LISTENS = "http://127.0.0.1:9"
@@ -187,18 +187,18 @@ def test_a_refused_request_is_one_line_and_a_failed_one_has_its_traceback(
     found = (type(error), error, None)
     record = logging.LogRecord("django.request", level, __file__, 1, "%s", ("Forbidden",), found)
 
-    assert telemetry.WithoutAddress().filter(record)
+    assert telemetry.RedactRequestFilter().filter(record)
 
     assert (record.exc_info is not None) == has_traceback
 
 
 def test_a_page_that_fails_while_postgresql_is_known_to_be_away_is_one_line() -> None:
     error = OperationalError()
-    error.__cause__ = Silence()
+    error.__cause__ = DatabaseUnresponsive()
     found = (type(error), error, None)
     record = logging.LogRecord("django.request", logging.ERROR, __file__, 1, "%s", ("Unavailable",), found)
 
-    assert telemetry.WithoutAddress().filter(record)
+    assert telemetry.RedactRequestFilter().filter(record)
 
     assert record.exc_info is None
 

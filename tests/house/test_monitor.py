@@ -14,7 +14,7 @@ from django.db import OperationalError
 
 from gaia_site import monitor
 from gaia_site.embedded.data_folder import DataFolder, NodeAddresses
-from gaia_site.env import WrongSetting
+from gaia_site.env import SettingError
 from tests.running import free_port
 from usability.management.commands import usability_worker
 
@@ -27,7 +27,7 @@ class Watched:
     now_s: float = 0.0
 
     def __post_init__(self) -> None:
-        self.pulse = monitor.Pulse("watched", hangs_after_s=60, monotonic_s=lambda: self.now_s)
+        self.watchdog = monitor.Watchdog("watched", hangs_after_s=60, monotonic_s=lambda: self.now_s)
 
     def get(self, path: str) -> urllib3.BaseHTTPResponse:
         return urllib3.request("GET", f"http://{self.address}{path}", timeout=20.0, retries=False)
@@ -36,7 +36,7 @@ class Watched:
 @pytest.fixture(scope="module")
 def watched() -> Iterator[Watched]:
     one = Watched(f"127.0.0.1:{free_port()}")
-    server = monitor.serve(one.address, one.pulse)
+    server = monitor.serve(one.address, one.watchdog)
     assert server is not None
     yield one
     server.shutdown()
@@ -45,7 +45,7 @@ def watched() -> Iterator[Watched]:
 
 
 def test_a_loop_that_hangs_fails_the_probe_until_it_turns_again(watched: Watched) -> None:
-    watched.pulse.beat()
+    watched.watchdog.beat()
     watched.now_s += 60
     assert watched.get("/healthz").status == 200
 
@@ -54,7 +54,7 @@ def test_a_loop_that_hangs_fails_the_probe_until_it_turns_again(watched: Watched
     answer = watched.get("/healthz")
     assert (answer.status, answer.json()["hanging"]) == (503, ["watched"])
     assert b'gaia_loop_hangs{loop="watched"} 1.0' in watched.get("/metrics").data
-    watched.pulse.beat()
+    watched.watchdog.beat()
     assert watched.get("/healthz").status == 200
 
 
@@ -65,13 +65,13 @@ def test_a_worker_that_waits_for_its_database_does_not_hang(
     monkeypatch.setattr(usability_worker, "RETRY_S", 0)
 
     def step() -> bool:
-        seen.append(watched.pulse.has_stopped())
+        seen.append(watched.watchdog.has_stopped())
         watched.now_s += 45
         if len(seen) == 4:
             stopping.set()
         raise OperationalError
 
-    usability_worker._repeat(step, "worker", watched.pulse, stopping, rest_s=0)
+    usability_worker._repeat(step, "worker", watched.watchdog, stopping, rest_s=0)
 
     assert seen == [False] * 4
 
@@ -85,7 +85,7 @@ def test_without_an_address_nothing_listens() -> None:
 
 
 def test_an_address_that_is_taken_stops_the_start_and_is_named(watched: Watched) -> None:
-    with pytest.raises(WrongSetting, match=f"METRICS_ADDR is {watched.address}"):
+    with pytest.raises(SettingError, match=f"METRICS_ADDR is {watched.address}"):
         monitor.serve(watched.address)
 
 

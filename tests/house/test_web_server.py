@@ -20,7 +20,7 @@ import pytest
 import urllib3
 from websockets.frames import Frame, Opcode
 
-from gaia_site.runtime import allow_all_files
+from gaia_site.runtime import raise_open_file_limit
 from tests.polling import eventually
 from tests.running import free_port, status_of
 
@@ -648,7 +648,7 @@ def test_the_web_process_takes_all_the_files_it_may_have() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, hard - 1), hard))
 
-    allow_all_files()
+    raise_open_file_limit()
 
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
 

@@ -20,7 +20,7 @@ from django.test import Client
 from django.utils import timezone
 
 from gaia_site import broker
-from gaia_site.background import Folded
+from gaia_site.background import Batcher
 from tests.cluster import test_database_url
 from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching
@@ -268,7 +268,7 @@ async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
         return poll_alerts(*args)
 
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
-    monkeypatch.setattr(watching, "_read_alerts", Folded(sometimes))
+    monkeypatch.setattr(watching, "_read_alerts", Batcher(sometimes))
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         alert = await in_thread(raised)

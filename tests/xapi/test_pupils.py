@@ -362,7 +362,9 @@ def test_bodies_of_very_many_values_use_up_the_window_in_the_store_alone(ada: St
     assert ada("POST", "statements", statement()).status_code == 429
     assert ada("PUT", STATE, {}, **state(name="next")).status_code == 429
     assert ada("GET", STATE, **state()).status_code == 200
-    throttling.Portion("metrics", app_name="maths", student_id="ada")  # a request for help would be taken
+    throttling.StudentBudget(
+        "metrics", app_name="maths", student_id="ada"
+    )  # a request for help would be taken
 
 
 def test_suspend_data_that_nobody_reads_has_no_values_however_often_it_is_saved(ada: Store) -> None:

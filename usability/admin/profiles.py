@@ -24,7 +24,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
 from gaia_site.keys import principal_in_admin
-from gaia_site.row_page import Way
+from gaia_site.row_page import RelatedLink
 from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.admin.quiet_hours import DAYS, QuietHoursField
@@ -240,16 +240,16 @@ class DetectorProfileAdmin(Window):
         }
         return [action for action, state in leads_to.items() if state != row.state]
 
-    def ways_from(self, request: HttpRequest, row: DetectorProfile) -> list[Way]:
+    def related_links(self, request: HttpRequest, row: DetectorProfile) -> list[RelatedLink]:
         """Link to the forms for a new version and for a back-test, prefilled from this version."""
         tried = urlencode({"profile": row.pk, "classrooms": row.classroom_id or "", "app_name": row.app_name})
-        ways = {
-            "detectorprofile": Way(
+        links = {
+            "detectorprofile": RelatedLink(
                 "New version from this one", f"{reverse('admin:usability_detectorprofile_add')}?from={row.pk}"
             ),
-            "backtest": Way("Back-test it", f"{reverse('admin:usability_backtest_add')}?{tried}"),
+            "backtest": RelatedLink("Back-test it", f"{reverse('admin:usability_backtest_add')}?{tried}"),
         }
-        return [way for model, way in ways.items() if request.user.has_perm(f"usability.add_{model}")]
+        return [link for model, link in links.items() if request.user.has_perm(f"usability.add_{model}")]
 
     @admin.action(description="Put in shadow: count what it would raise", permissions=["add"])
     def put_in_shadow(self, request: HttpRequest, queryset: QuerySet) -> None:

@@ -25,13 +25,13 @@ from psycopg.conninfo import make_conninfo
 from psycopg.errors import LockNotAvailable
 from psycopg.pq import Conninfo
 
-from gaia_site.background import Folded, Readings, in_database_ahead
+from gaia_site.background import Batcher, RefreshAhead, in_database_urgent
 from gaia_site.bodies import values_in
 from gaia_site.hot import HotRequest, HotResponse
 from gaia_site.idempotency import read_key
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
-from gaia_site.throttling import ITEMS_A_REQUEST, Portion
+from gaia_site.throttling import ITEMS_A_REQUEST, StudentBudget
 from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, BatchKey, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
 from usability.ingest.copy import Encoded, Encoder, ids_from
@@ -86,7 +86,7 @@ def _make_rows_unless_locked(apps: Mapping[str, str]) -> None:
             raise
 
 
-_look_up = Folded(_look_up_together)
+_look_up = Batcher(_look_up_together)
 
 
 class Ingest:
@@ -98,7 +98,7 @@ class Ingest:
         self._pupils = Ticker(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
         self._buffer = GroupCommit(conninfo, self._streamer.hand_over)
-        self._readings = Readings()
+        self._refresh_ahead = RefreshAhead()
         self._own_types: dict[str, frozenset[str]] = {}
         self._own_types_read_s = -math.inf
         self._roster = roster.Roster()
@@ -157,14 +157,14 @@ class Ingest:
         The key is recorded after the rows are durable. If the process dies in between, the key is still
         unused and the batch id stops the retry from storing the rows again, so nothing is lost or duplicated.
         """
-        first = await in_database_ahead(_first_answer, call, verdict.outcome)
+        first = await in_database_urgent(_first_answer, call, verdict.outcome)
         if first is not None:
             return first
         is_duplicate, outcome = await self._keep(request, decoded, verdict, None)
         ours = _answer(202, outcome, is_duplicate=is_duplicate)
         if await self._note(call, outcome, is_duplicate=is_duplicate):
             return ours
-        return await in_database_ahead(_first_answer, call, verdict.outcome) or ours
+        return await in_database_urgent(_first_answer, call, verdict.outcome) or ours
 
     async def _note(self, call: Call, outcome: Outcome, *, is_duplicate: bool) -> bool:
         """Record the Idempotency-Key with its outcome. Return False if a concurrent request did so first."""
@@ -194,7 +194,7 @@ class Ingest:
         if not outcome.accepted:
             key = _own_key(request, decoded)
             if key is not None and may_have_passed(outcome.rejected):
-                first = await in_database_ahead(first_outcome, key, outcome)
+                first = await in_database_urgent(first_outcome, key, outcome)
                 if first is not None:
                     return True, first
             self._count(verdict)
@@ -204,7 +204,7 @@ class Ingest:
         decoded.clear()
         if await self._store(batch):
             assert batch.batch_key is not None  # only a batch with a key can be a duplicate
-            return True, await in_database_ahead(first_outcome, batch.batch_key, outcome) or outcome
+            return True, await in_database_urgent(first_outcome, batch.batch_key, outcome) or outcome
         self._count(verdict)
         if calls := batch.encoded.help_calls:
             outcome = replace(outcome, help_ids=[str(asked.uuid) for asked in calls])
@@ -214,7 +214,7 @@ class Ingest:
 
     async def _decoded(self, request: HotRequest, arrived_at: dt.datetime) -> Decoded:
         age_s = time.monotonic() - self._own_types_read_s
-        await self._readings.fresher("types", age_s, OWN_TYPES_MAX_S, self._read_own_types)
+        await self._refresh_ahead.refresh_if_due("types", age_s, OWN_TYPES_MAX_S, self._read_own_types)
         if len(request.body) > SHORT_BYTES:
             await self._turns.next()
         principal = request.principal
@@ -227,7 +227,7 @@ class Ingest:
     async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Look up the classrooms of students who are not cached, and of those in `asking` for help."""
         age_s = time.monotonic() - self._roster_read_s
-        await self._readings.fresher("roster", age_s, ROSTER_MAX_S, self._read_roster)
+        await self._refresh_ahead.refresh_if_due("roster", age_s, ROSTER_MAX_S, self._read_roster)
         if asking:
             # Bypass the cache: a help request sent to a class that the student has just left would reach
             # nobody.
@@ -250,7 +250,7 @@ class Ingest:
 
     async def _read_own_types(self) -> None:
         began_s = time.monotonic()
-        self._own_types = await in_database_ahead(roster.types_by_app)
+        self._own_types = await in_database_urgent(roster.types_by_app)
         self._own_types_read_s = began_s
 
     async def _read_roster(self) -> None:
@@ -261,7 +261,7 @@ class Ingest:
         began_s = time.monotonic()
         sent, self._sent = self._sent, set()
         try:
-            self._roster = roster.Roster(await in_database_ahead(roster.places_of, sent))
+            self._roster = roster.Roster(await in_database_urgent(roster.places_of, sent))
         except BaseException:
             self._sent |= sent
             raise
@@ -319,18 +319,18 @@ def decode_body(content_type: str, body: bytes, *, received_at: dt.datetime, rul
     """
     if not rules.student_id:
         return _read(content_type, body, received_at, rules)
-    portion = Portion("metrics", app_name=rules.app_name, student_id=rules.student_id)
+    student_budget = StudentBudget("metrics", app_name=rules.app_name, student_id=rules.student_id)
     values = values_in(body)
     try:
         decoded = _read(content_type, body, received_at, rules)
     except Problem:
         # Each value or line may have been parsed as a metric.
-        portion.spend(values=values, items=values + body.count(b"\n"))
+        student_budget.spend(values=values, items=values + body.count(b"\n"))
         raise
     # A help request counts as a full batch. gaia.js sends it as one, and it costs as much: an extra row, and
     # a decision to write.
     items = sum(ITEMS_A_REQUEST if one.metric_type == "help_request" else 1 for one in decoded.metrics)
-    portion.spend(values=values, items=items + len(decoded.rejected))
+    student_budget.spend(values=values, items=items + len(decoded.rejected))
     return decoded
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 from django.db import connection
 
-from gaia_site.database.plans import along_btrees
+from gaia_site.database.plans import prefer_index_scans
 from usability.ingest.stream import StreamRow
 from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT, moment_of
 
@@ -121,7 +121,7 @@ def next_rows_of_class(
         "of_pupil": PUPIL_ROWS_MAX,
         "limit": limit,
     }
-    with along_btrees(), connection.cursor() as cursor:
+    with prefer_index_scans(), connection.cursor() as cursor:
         cursor.execute(_NEXT_ROWS.format(order="" if any_of_them else "ORDER BY id"), asked)
         return [_stream_row(row) for row in cursor.fetchall()]
 

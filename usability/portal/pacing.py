@@ -20,7 +20,7 @@ from asgiref.sync import async_to_sync
 from django.http import HttpRequest, HttpResponse
 from prometheus_client import Counter
 
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 from usability.portal.doors import View
 
 # After this long the next rendering starts anyway, so that one slow class does not hold up the others.
@@ -85,7 +85,7 @@ def paced(view: View) -> View:
             return HttpResponse(status=204, headers={"Cache-Control": "no-store"})
         if not request.user.is_authenticated:
             return view(request, *args, **kwargs)
-        hand_back_connection()
+        release_connection()
         done = line.turn()
         if done is None:
             PICTURES.labels("refused").inc()

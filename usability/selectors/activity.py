@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from django.db import connection
 from django.db.models import Count, Q, Sum
 
-from gaia_site.database.plans import planned_anew
+from gaia_site.database.plans import without_prepared_statements
 from usability import hours
 from usability.buckets import ORIGIN, bucket_start
 from usability.models import MetricHour, UsabilityMetric
@@ -89,7 +89,7 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
     asked = {"students": list(student_ids), "since": since, "until": until + dt.timedelta(minutes=5)}
     # A prepared statement's generic plan has to serve all daily partitions. When students send little, it
     # expects one row per partition and sorts all the rows it finds.
-    with planned_anew():
+    with without_prepared_statements():
         rows = _rows(_PRESENCE, asked)
     return {student_id: Presence(*found) for student_id, *found in rows}
 

@@ -20,7 +20,7 @@ from django.db import OperationalError, connection, transaction
 from django.db.models import Q
 from django.utils import timezone
 
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 from usability import access, partitions
 from usability.detection import classroom as fold
 from usability.detection.budget import is_quiet
@@ -152,7 +152,7 @@ def student_why(
     rooms = access.visible_classrooms(who).filter(pk__in=sat_in).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
-    hand_back_connection()
+    release_connection()
     if not _turns.acquire(timeout=TURN_WAIT_S):
         raise UsabilityError("overloaded", "Too many explanations are being computed; try again.")
     try:

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from django.db.models.expressions import RawSQL
 from django.utils.dateparse import parse_datetime
 
-from gaia_site.database.plans import along_btrees
+from gaia_site.database.plans import prefer_index_scans
 from usability import access
 from usability.errors import NotFound
 from usability.models import Classroom, Enrollment, TeacherDashboardAlert
@@ -222,7 +222,7 @@ def alerts_after_each(cursors: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, list[
     if not cursors:
         return {}
     changed = RawSQL(_CHANGED, [list(cursors), list(cursors.values())])  # noqa: S611  a constant
-    with along_btrees():
+    with prefer_index_scans():
         return _changes_of(with_people(TeacherDashboardAlert.objects.filter(pk__in=changed).order_by("seq")))
 
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from django.utils import timezone
 
-from gaia_site.together import Together, transaction_of
+from gaia_site.group_commit import GroupCommit, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import caliper as adapter
 from usability.ingest.adapters.caliper import Rating
@@ -61,7 +61,7 @@ def record_envelope(
     return _record(read, app_name, owner, committed, size_bytes=len(events))
 
 
-@Together
+@GroupCommit
 def _record(
     envelopes: list[_Envelope], app_name: str, owner: str, committed: direct.Committed | None
 ) -> list[Recorded]:

@@ -10,8 +10,8 @@ from django.db import transaction
 from django.utils import timezone
 
 from gaia_site import keys
+from gaia_site.group_commit import GroupCommit, transaction_of
 from gaia_site.models import Scope
-from gaia_site.together import Together, transaction_of
 from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted
 from usability.ingest import direct, roster
@@ -57,7 +57,7 @@ def record_rating(
     return _record_now(told, app_name, now, committed, size_bytes=len(feedback_text))
 
 
-@Together
+@GroupCommit
 def _record_now(
     told: list[SatisfactionRating],
     _app_name: str,

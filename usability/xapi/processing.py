@@ -5,7 +5,7 @@ the statement is sent. It goes through the same validation, encoding and COPY as
 (`usability.ingest.direct`).
 
 Learning content typically sends one statement per request, so small concurrent requests from one key, or from
-its tokens, share a transaction (`Together`).
+its tokens, share a transaction (`GroupCommit`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from django.conf import settings
 from django.db import Error as DatabaseError
 
 from gaia_site.bodies import decode_json
-from gaia_site.together import Together, transaction_of
+from gaia_site.group_commit import GroupCommit, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import xapi as adapter
 from usability.ingest.decode import Decoded, Rules, judge_values
@@ -225,7 +225,7 @@ def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committ
     return _take(request, replace(sender, student_id=""), committed, size_bytes=body.size_bytes)
 
 
-@Together
+@GroupCommit
 def _take(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Receipt]:
     received_at, app_name = dt.datetime.now(tz=dt.UTC), sender.app_name
     has_store = settings.GAIA.xapi_lrs_enabled

@@ -24,7 +24,7 @@ from gaia_site.bodies import too_large, values_in
 from gaia_site.keys import Principal
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem
-from gaia_site.throttling import Portion
+from gaia_site.throttling import StudentBudget
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.documents import JSON, Owner
 from usability.xapi.values import Place
@@ -74,7 +74,9 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
     # Other document types are stored without being parsed.
     if body and (resource == "statements" or content_type == JSON):
-        Portion("store", app_name=pupil.app_name, student_id=pupil.student_id).spend(values=values_in(body))
+        StudentBudget("store", app_name=pupil.app_name, student_id=pupil.student_id).spend(
+            values=values_in(body)
+        )
 
 
 # ---------------------------------------------------------------- statements

@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 from django.db import connection
 
-from gaia_site.database.plans import planned_anew
+from gaia_site.database.plans import without_prepared_statements
 from usability.xapi.references import Role, key
 
 PAGE_MAX = 500
@@ -97,7 +97,7 @@ def page(app_name: str, asked: Filter) -> Page:
         conditions.append(f"s.stored {beyond}= %s AND (s.stored {beyond} %s OR s.id {beyond} %s)")
         values += [asked.after[0], *asked.after]
     # A cached generic plan assumes that every key is rare, and would sort all statements that have it.
-    with planned_anew(), connection.cursor() as cursor:
+    with without_prepared_statements(), connection.cursor() as cursor:
         cursor.execute(
             "SELECT id, stored, CASE WHEN is_within THEN body::text END, attachments, is_within FROM ("  # noqa: S608 - constants
             " SELECT p.id, p.stored, p.body, p.attachments, p.place,"

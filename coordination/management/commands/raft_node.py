@@ -11,7 +11,7 @@ from coordination.log.identity import WrongIdentity
 from coordination.log.journal import JournalDamaged
 from coordination.node.membership import NotAMember
 from coordination.node.runner import run_node
-from gaia_site.runtime import allow_all_files, spare_the_collector
+from gaia_site.runtime import raise_open_file_limit, tune_gc
 
 SWITCH_S = 0.0005
 """The GIL switch interval: how long the event loop and the member's thread can keep each other waiting.
@@ -33,8 +33,8 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the node."""
         sys.setswitchinterval(SWITCH_S)
-        allow_all_files()
-        spare_the_collector()
+        raise_open_file_limit()
+        tune_gc()
         try:
             code = run_node(settings.GAIA)
         except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse) as error:

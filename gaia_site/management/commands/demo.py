@@ -35,7 +35,7 @@ class _WithoutRoutine(Console):
 
 
 class Command(BaseCommand):
-    """Runs eight agents on errands in this checkout, and a simulated class, through the public API."""
+    """Runs eight agents on small tasks in this checkout, and a simulated class, through the public API."""
 
     help = (
         "Run the demo's agents and simulated class against the running site, until Ctrl-C. Run `manage.py demo_setup`"

@@ -41,5 +41,5 @@ class Command(BaseCommand):
         try:
             environment = env.load(settings.BASE_DIR, after_up=False)
             System(environment, folder=settings.BASE_DIR, console=Console()).run()
-        except (CannotRun, env.WrongSetting) as error:
+        except (CannotRun, env.SettingError) as error:
             raise CommandError(str(error)) from error

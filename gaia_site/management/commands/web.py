@@ -14,7 +14,7 @@ from twisted.internet import asyncioreactor, task
 
 from gaia_site import monitor
 from gaia_site.arguments import not_empty
-from gaia_site.runtime import allow_all_files
+from gaia_site.runtime import raise_open_file_limit
 
 SWITCH_S = 0.0005
 """The interpreter's thread switch interval: how long the event loop waits for the GIL after each poll.
@@ -55,16 +55,16 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Start the server and run until it is stopped."""
         sys.setswitchinterval(SWITCH_S)
-        allow_all_files()
+        raise_open_file_limit()
         # Install the reactor first: the imports below would otherwise make Twisted choose its own.
         asyncioreactor.install(uvloop.new_event_loop())
         from gaia_site.asgi import application, ending  # noqa: PLC0415
         from gaia_site.web_server import WebServer  # noqa: PLC0415
 
         listener = _listener(options["host"], options["port"], options["fd"])
-        pulse = monitor.Pulse("web")
-        task.LoopingCall(pulse.beat).start(BEAT_S)
-        monitor.serve(settings.GAIA.metrics_addr, pulse)
+        watchdog = monitor.Watchdog("web")
+        task.LoopingCall(watchdog.beat).start(BEAT_S)
+        monitor.serve(settings.GAIA.metrics_addr, watchdog)
         WebServer(application, listener, ending).run()
 
 

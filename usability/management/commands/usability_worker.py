@@ -21,7 +21,7 @@ from django.db import connections
 from django.utils import timezone
 
 from gaia_site import monitor
-from gaia_site.runtime import spare_the_collector
+from gaia_site.runtime import tune_gc
 from usability.duties import SNAPSHOTS_FOR_S, UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
 from usability.services.alerts import expire_alerts
 from usability.worker import Worker
@@ -60,9 +60,9 @@ class Command(BaseCommand):
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         sweeper = ThreadPoolExecutor(1, "sweep")
         worker = Worker(name, redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
-        spare_the_collector()
-        detection = monitor.Pulse("detection")
-        duties = monitor.Pulse("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
+        tune_gc()
+        detection = monitor.Watchdog("detection")
+        duties = monitor.Watchdog("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
         monitor.serve(settings.GAIA.metrics_addr, detection, duties)
         asyncio.run(_side_by_side(partial(_detect, worker, detection), partial(_do_duties, worker, duties)))
 
@@ -113,9 +113,9 @@ def _keep_up_days(stopping: threading.Event) -> None:
         stopping.wait(rest_s)
 
 
-def _detect(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> None:
+def _detect(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
     log.info("worker_started", extra={"worker": worker.name})
-    _repeat(worker.step, worker.name, pulse, stopping, rest_s=REST_S)
+    _repeat(worker.step, worker.name, watchdog, stopping, rest_s=REST_S)
     try:
         worker.stop()
     except DatabaseError as error:
@@ -123,7 +123,7 @@ def _detect(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> 
         log.warning("worker_ended_without_saving", extra={"error": type(error).__name__})
 
 
-def _do_duties(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) -> None:
+def _do_duties(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
     """Run the duties in their own thread, so that detection never waits for their queries."""
     duties = Duties(timezone.now())
 
@@ -134,17 +134,22 @@ def _do_duties(worker: Worker, pulse: monitor.Pulse, stopping: threading.Event) 
         )
 
     try:
-        _repeat(step, worker.name, pulse, stopping, rest_s=DUTIES_REST_S)
+        _repeat(step, worker.name, watchdog, stopping, rest_s=DUTIES_REST_S)
     finally:
         duties.stop()
 
 
 def _repeat(
-    step: Callable[[], bool], name: str, pulse: monitor.Pulse, stopping: threading.Event, *, rest_s: float
+    step: Callable[[], bool],
+    name: str,
+    watchdog: monitor.Watchdog,
+    stopping: threading.Event,
+    *,
+    rest_s: float,
 ) -> None:
     """Call `step` until stopped, resting `rest_s` after a step without work and retrying on database errors."""
     while not stopping.is_set():
-        pulse.beat()
+        watchdog.beat()
         try:
             if not step():
                 stopping.wait(rest_s)

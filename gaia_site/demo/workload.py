@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from gaia_site.demo.errand import ERRANDS, ROOT
+from gaia_site.demo.run_task import FILE_TASKS, ROOT
 
 PROJECT = "This checkout"
 FOLDERS = ("coordination", "usability", "gaia_site", "tests")
@@ -15,8 +15,8 @@ PRIORITIES = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Errands:
-    """One lesson: errands on a few files of a folder, then a survey of the folder that depends on them."""
+class LessonPlan:
+    """One lesson: tasks on a few files of a folder, then a survey of the folder that depends on them."""
 
     folder: str
     paths: tuple[str, ...]
@@ -42,7 +42,7 @@ class Errands:
                 "timeout_s": 60,
             }
             for path in self.paths
-            for index, task_type in enumerate(ERRANDS)
+            for index, task_type in enumerate(FILE_TASKS)
         ]
 
     def survey(self, lesson_id: str, depends_on: list[str]) -> dict[str, Any]:
@@ -57,11 +57,11 @@ class Errands:
         }
 
 
-def round_of() -> Iterator[Errands]:
+def lesson_plans() -> Iterator[LessonPlan]:
     """Yield lessons that together cover every non-empty Python file in FOLDERS once."""
     for top in FOLDERS:
         folders = sorted({path.parent for path in (ROOT / top).rglob("*.py")})
         for folder in folders:
             paths = sorted(str(path.relative_to(ROOT)) for path in folder.glob("*.py") if path.stat().st_size)
             for start in range(0, len(paths), FILES_A_LESSON):
-                yield Errands(str(folder.relative_to(ROOT)), tuple(paths[start : start + FILES_A_LESSON]))
+                yield LessonPlan(str(folder.relative_to(ROOT)), tuple(paths[start : start + FILES_A_LESSON]))

@@ -21,7 +21,7 @@ from psycopg.abc import RV, PQGen
 
 log = logging.getLogger("gaia.database")
 
-LOOK_TIMEOUT_S = 5
+PROBE_TIMEOUT_S = 5
 """The timeout for connecting, and again for the query."""
 PAUSE_S = 0.1
 """The pause between probes of a server that is down, and so the delay in noticing that it is back."""
@@ -34,7 +34,7 @@ _AT_WORK = (
 
 
 @dataclass(frozen=True, slots=True)
-class Sight:
+class ProbeResult:
     """The result of one probe. Times are monotonic.
 
     `away_since_s` is None if the server responded. `at_work` holds the pids of the backends that are running
@@ -46,51 +46,53 @@ class Sight:
     at_work: frozenset[int] | None = None
 
 
-class Lookout:
-    """The prober of one server. It probes on request, then until the server responds. `sight` is the last result."""
+class Prober:
+    """The prober of one server. It probes on request, then until the server responds."""
 
     def __init__(self, parameters: Mapping[str, Any]) -> None:
-        self.sight = Sight(-math.inf)
+        self.last_result = ProbeResult(-math.inf)
         self._parameters = parameters
-        self._looking = threading.Lock()
+        self._probing = threading.Lock()
 
-    def look(self) -> None:
+    def start_probing(self) -> None:
         """Start probing, unless that is under way. It never blocks, because the event loop calls it too."""
-        if not self._looking.locked():
-            threading.Thread(target=self._look_until_answered, name="gaia-lookout", daemon=True).start()
+        if not self._probing.locked():
+            threading.Thread(target=self._probe_until_answered, name="gaia-lookout", daemon=True).start()
 
-    def _look_until_answered(self) -> None:
-        with self._looking:
-            self.sight = self._seen()
-            if self.sight.away_since_s is None:
+    def _probe_until_answered(self) -> None:
+        with self._probing:
+            self.last_result = self._probe()
+            if self.last_result.away_since_s is None:
                 return
             log.error("database_away")
-            while self.sight.away_since_s is not None:
+            while self.last_result.away_since_s is not None:
                 time.sleep(PAUSE_S)
-                self.sight = self._seen()
+                self.last_result = self._probe()
             log.info("database_back")
 
-    def _seen(self) -> Sight:
+    def _probe(self) -> ProbeResult:
         began_s = time.monotonic()
-        parameters = {**self._parameters, "connect_timeout": LOOK_TIMEOUT_S}
+        parameters = {**self._parameters, "connect_timeout": PROBE_TIMEOUT_S}
         try:
             # Detects running out of file descriptors, which libpq would not report as such.
             socket.socket().close()
-            connection = _Brief.connect(autocommit=True, **parameters)
+            connection = _ProbeConnection.connect(autocommit=True, **parameters)
         except (psycopg.Error, OSError) as error:
             if _is_local_failure(error):
-                return Sight(began_s, self.sight.away_since_s)
-            return Sight(began_s, None if _is_refusal(error) else self.sight.away_since_s or began_s)
+                return ProbeResult(began_s, self.last_result.away_since_s)
+            return ProbeResult(
+                began_s, None if _is_refusal(error) else self.last_result.away_since_s or began_s
+            )
         with closing(connection):
-            return Sight(began_s, at_work=_at_work(connection))
+            return ProbeResult(began_s, at_work=_at_work(connection))
 
 
-class _Brief(psycopg.Connection):
+class _ProbeConnection(psycopg.Connection):
     def wait(self, gen: PQGen[RV], *args: Any, **kwargs: Any) -> RV:
-        return super().wait(gen, timeout=LOOK_TIMEOUT_S)
+        return super().wait(gen, timeout=PROBE_TIMEOUT_S)
 
 
-def _at_work(connection: _Brief) -> frozenset[int] | None:
+def _at_work(connection: _ProbeConnection) -> frozenset[int] | None:
     try:
         ((own_pid, pids),) = connection.execute(_AT_WORK)
     except psycopg.Error:
@@ -117,11 +119,11 @@ def _is_refusal(error: Exception) -> bool:
     return ":  " in str(error)
 
 
-def lookout_of(parameters: Mapping[str, Any]) -> Lookout:
-    """Return this process's lookout for a server. Of Django's `parameters`, only the strings are libpq's."""
-    return _lookout_of(frozenset(one for one in parameters.items() if isinstance(one[1], str)))
+def prober_of(parameters: Mapping[str, Any]) -> Prober:
+    """Return this process's prober for a server. Of Django's `parameters`, only the strings are libpq's."""
+    return _prober_of(frozenset(one for one in parameters.items() if isinstance(one[1], str)))
 
 
 @cache
-def _lookout_of(parameters: frozenset[tuple[str, str]]) -> Lookout:
-    return Lookout(dict(parameters))
+def _prober_of(parameters: frozenset[tuple[str, str]]) -> Prober:
+    return Prober(dict(parameters))

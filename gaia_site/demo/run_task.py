@@ -1,7 +1,7 @@
-"""The command that the demo's agents run for each task, or "errand".
+"""The command that the demo's agents run for each task.
 
-An errand is a small piece of real work on this checkout's files, such as counting lines. The task arrives as
-JSON on standard input, and the result goes to standard output. Each errand is a new process, so this script
+A task is a small piece of real work on this checkout's files, such as counting lines. The task arrives as
+JSON on standard input, and the result goes to standard output. Each run is a new process, so this script
 uses only the standard library.
 """
 
@@ -65,7 +65,7 @@ def find_long_functions(path: Path) -> dict[str, Any]:
     }
 
 
-ERRANDS: dict[str, Callable[[Path], dict[str, Any]]] = {
+FILE_TASKS: dict[str, Callable[[Path], dict[str, Any]]] = {
     "count_lines": count_lines,
     "check_syntax": check_syntax,
     "checksum": checksum,
@@ -83,7 +83,7 @@ def survey(task_data: dict[str, Any]) -> dict[str, Any]:
 
 
 SURVEY = "survey"
-TASK_TYPES = (*ERRANDS, SURVEY)
+TASK_TYPES = (*FILE_TASKS, SURVEY)
 
 
 def run(task: dict[str, Any]) -> dict[str, Any]:
@@ -91,9 +91,9 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
     task_type, task_data = task.get("task_type"), task.get("task_data") or {}
     if task_type == SURVEY:
         return survey(task_data)
-    if task_type not in ERRANDS:
+    if task_type not in FILE_TASKS:
         raise WrongErrand(f"no such errand: {task_type!r}")
-    return ERRANDS[task_type](file_of(task_data))
+    return FILE_TASKS[task_type](file_of(task_data))
 
 
 def main() -> int:

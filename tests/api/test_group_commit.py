@@ -1,4 +1,4 @@
-"""`Together`, which batches writes from concurrent threads without one bad item failing the others."""
+"""`GroupCommit`, which batches writes from concurrent threads without one bad item failing the others."""
 
 from __future__ import annotations
 
@@ -9,8 +9,8 @@ from django.db import OperationalError, transaction
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gaia_site import together
-from gaia_site.together import SHORT_BYTES, Together, transaction_of
+from gaia_site import group_commit
+from gaia_site.group_commit import SHORT_BYTES, GroupCommit, transaction_of
 from tests.locks import beside, in_one_group
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -22,10 +22,10 @@ class Doubler:
     def __init__(self) -> None:
         self.calls: list[list[int]] = []
         self.written: list[int] = []
-        self._together = Together(self._write)
+        self._group_commit = GroupCommit(self._write)
 
     def __call__(self, number: int, app_name: str = "maths", size_bytes: int = 1) -> int:
-        return self._together(number, app_name, size_bytes=size_bytes)
+        return self._group_commit(number, app_name, size_bytes=size_bytes)
 
     def _write(self, numbers: list[int], app_name: str) -> list[int]:
         self.calls.append(numbers)
@@ -64,7 +64,7 @@ def test_what_may_be_committed_is_not_written_again(number: int, error: type[Exc
 
 
 def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(together, "GROUP_MAX", 2)
+    monkeypatch.setattr(group_commit, "GROUP_MAX", 2)
     double = Doubler()
 
     in_one_group(lambda number: double(number, "piano" if number == 2 else "maths"), [1, 2, 3, 4])
@@ -75,7 +75,7 @@ def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> 
 def test_nobody_waits_long_behind_a_write_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
     hangs, may_end = threading.Event(), threading.Event()
 
-    @Together
+    @GroupCommit
     def write(names: list[str]) -> list[bool]:
         if names == ["hanging"]:
             hangs.set()
@@ -83,13 +83,13 @@ def test_nobody_waits_long_behind_a_write_that_hangs(monkeypatch: pytest.MonkeyP
             may_end.set()
         return [may_end.is_set()]
 
-    monkeypatch.setattr(together, "PATIENCE_S", 60)
+    monkeypatch.setattr(group_commit, "PATIENCE_S", 60)
     beside(write, "hanging", size_bytes=1)
     assert hangs.wait(20)
     waited = [write("long", size_bytes=SHORT_BYTES + 1)]
     with transaction.atomic():
         waited.append(write("in a transaction", size_bytes=1))
-    monkeypatch.setattr(together, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(group_commit, "PATIENCE_S", 0.01)
     waited.append(write("impatient", size_bytes=1))
     may_end.set()
 

@@ -1,4 +1,4 @@
-"""Group commit for request threads. `background.Folded` is the equivalent for the event loop.
+"""Group commit for request threads. `background.Batcher` is the equivalent for the event loop.
 
 A transaction costs about as much for one row as for thirty. So requests that arrive during a write wait for
 it to end, and the first of them then writes for the whole group, as in LevelDB's writer queue. A lone request
@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 from django.db import InterfaceError, OperationalError, connection, transaction
 from psycopg.errors import DeadlockDetected, LockNotAvailable
 
-from gaia_site.background import hand_back_connection
+from gaia_site.background import release_connection
 
 GROUP_MAX = 100
 SHORT_BYTES = 32 * 1024
@@ -42,7 +42,7 @@ class _Blocked(Exception):
 
 @contextmanager
 def transaction_of(items: Sized) -> Iterator[None]:
-    """Open the transaction in which the `write` function of a `Together` must store `items`.
+    """Open the transaction in which the `write` function of a `GroupCommit` must store `items`.
 
     For several items, a rollback is reported as `_Blocked` or `_Refused`, so that the group can be split.
     """
@@ -79,7 +79,7 @@ class _Group(Generic[Item, Result]):
     ended: threading.Event = field(default_factory=threading.Event)
 
 
-class Together(Generic[Item, Result]):
+class GroupCommit(Generic[Item, Result]):
     """A callable that batches concurrent items with equal extra arguments into one call of `write`.
 
     `write` takes a list of items and the extra arguments, stores the items inside `transaction_of`, and
@@ -113,7 +113,7 @@ class Together(Generic[Item, Result]):
             place = len(group.items)
             group.items.append(item)
         if group is before:
-            hand_back_connection()
+            release_connection()
             group.ended.wait()
         else:
             self._lead(group, before)
@@ -122,7 +122,7 @@ class Together(Generic[Item, Result]):
     def _lead(self, group: _Group[Item, Result], before: _Group[Item, Result] | None) -> None:
         try:
             if before is not None and not before.ended.is_set():
-                hand_back_connection()
+                release_connection()
                 before.ended.wait(PATIENCE_S)
             with self._guard:
                 group.is_open = False
