@@ -496,7 +496,7 @@ def test_a_refusal_is_said_where_the_card_has_gone_before_it(teacher: Page, demo
 
     page.unroute("**/on-my-way/")
 
-    expect(page.locator("#toasts")).to_contain_text("The alert is dismissed")
+    expect(page.locator("#toasts")).to_contain_text("The alert was already dismissed")
 
 
 def test_a_tap_that_worked_is_not_called_failed_where_only_the_new_picture_is_missing(
