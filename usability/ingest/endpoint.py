@@ -199,7 +199,7 @@ class Ingest:
                     return True, first
             self._count(verdict)
             return False, outcome
-        await self._learn(decoded, dict(verdict.asking))
+        await self._learn(decoded, dict(_help_requesters(decoded)))
         batch = self._batch(request, decoded, call)
         decoded.clear()
         if await self._store(batch):
@@ -350,14 +350,13 @@ class Verdict:
     """What is kept of a batch once it is encoded: the data for the response and the app's health counts."""
 
     outcome: Outcome
-    asking: list[tuple[str, str]]
     counts: Mapping[health.CountKey, int]
 
     @classmethod
     def of(cls, decoded: Decoded, principal: Principal, received_at: dt.datetime) -> Verdict:
         """Summarise a validated batch."""
         counts = health.counts_of(decoded, principal.app_name, received_at)
-        return cls(Outcome.of(decoded), help_requesters(decoded), counts)
+        return cls(Outcome.of(decoded), counts)
 
 
 @dataclass(frozen=True, slots=True)
@@ -419,7 +418,7 @@ def _mismatch() -> Problem:
     return Problem("idempotency-mismatch", "This Idempotency-Key was already used with a different body.")
 
 
-def help_requesters(decoded: Decoded) -> list[tuple[str, str]]:
+def _help_requesters(decoded: Decoded) -> list[tuple[str, str]]:
     """Return the (student id, app name) of each help request in the batch."""
     return [
         (metric.student_id, metric.app_name)
