@@ -212,27 +212,39 @@ def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
     lanes[task_type] = Lane()
 
 
-def in_order(lanes: list[Lane], bonus_ms: dict[str, int]) -> Iterator[tuple[str, int]]:
+class Bonuses(msgspec.Struct, frozen=True, gc=False):
+    """By how many milliseconds the tasks of some lessons move up in one session's view of the queue.
+
+    A bonus takes time to compute, and most cannot change which task is first. So `of` is only called for a
+    lesson whose first task could win with `max_ms`.
+    """
+
+    lesson_ids: list[str]
+    max_ms: int
+    of: Callable[[str], int]  # 0 to `max_ms`
+
+
+def in_order(lanes: list[Lane], bonuses: Bonuses | None) -> Iterator[tuple[str, int]]:
     """Yield (task id, bonus) for the tasks of these lanes, ordered by position minus their lesson's bonus.
 
     Discard each task before asking for the next: only the lane it came from is examined again.
     """
-    if len(lanes) == 1 and not bonus_ms:  # the common case needs no comparisons
+    if len(lanes) == 1 and bonuses is None:  # the common case needs no comparisons
         (lane,) = lanes
         while lane.first is not None:
             yield lane.first.task_id, 0
         return
-    heads = [head for number, lane in enumerate(lanes) if (head := _head(lane, number, bonus_ms))]
+    heads = [head for number, lane in enumerate(lanes) if (head := _head(lane, number, bonuses))]
     heapify(heads)
     while heads:
         order_ms, place, number = heappop(heads)
         if place.is_current:  # a type may have been named twice
             yield place.task_id, place.order_ms - order_ms
-        if head := _head(lanes[number], number, bonus_ms):
+        if head := _head(lanes[number], number, bonuses):
             heappush(heads, head)
 
 
-def _head(lane: Lane, number: int, bonus_ms: dict[str, int]) -> tuple[int, _Place, int] | None:
+def _head(lane: Lane, number: int, bonuses: Bonuses | None) -> tuple[int, _Place, int] | None:
     """Return the lane's best task as a heap entry: (position minus bonus, place, lane number).
 
     Bonuses are never negative, so the best is the lane's first task or the first task of a lesson with a
@@ -242,11 +254,12 @@ def _head(lane: Lane, number: int, bonus_ms: dict[str, int]) -> tuple[int, _Plac
     if best is None:
         return None
     best_ms = best.order_ms
-    lessons = lane.lessons
-    for lesson_id, bonus in bonus_ms.items():
-        if lesson_id in lessons:
-            first = lessons[lesson_id][0]
-            order_ms = first.order_ms - bonus
-            if order_ms <= best_ms and (order_ms < best_ms or first < best):
-                best, best_ms = first, order_ms
+    if bonuses is not None:
+        lessons = lane.lessons
+        reach_ms = best_ms + bonuses.max_ms
+        for lesson_id in bonuses.lesson_ids:
+            if lesson_id in lessons and (first := lessons[lesson_id][0]).order_ms <= reach_ms:
+                order_ms = first.order_ms - bonuses.of(lesson_id)
+                if order_ms <= best_ms and (order_ms < best_ms or first < best):
+                    best, best_ms, reach_ms = first, order_ms, order_ms + bonuses.max_ms
     return best_ms, best, number

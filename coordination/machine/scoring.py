@@ -10,7 +10,7 @@ import msgspec
 from .commands import TimeWindow
 from .kinds import WORKING, Health
 from .policy import Policy
-from .queue import in_order
+from .queue import Bonuses, in_order
 from .state import Affinity, Session, State, Task
 
 DAY_MS = 86_400_000
@@ -184,24 +184,30 @@ def weighed(session: Session, lesson_id: str, affinity: int) -> Score:
 # Choices
 
 
-def bonuses(state: State, session: Session) -> dict[str, int]:
-    """Return the session's bonus per lesson: milliseconds by which that lesson's tasks move up its queue.
+def bonuses(state: State, session: Session) -> Bonuses | None:
+    """Return the session's bonuses for the lessons that have claimable tasks; None if it has none.
 
-    Only lessons with claimable tasks matter. The affinity for any work is left out, since it would favour
-    every task equally.
+    The affinity for any work is left out, since it would favour every task equally.
     """
-    policy, lessons = state.policy, state.queue.lessons
-    found = {}
-    if lessons and (rows := state.affinities.get(session.session_id)):
-        clock_ms, full_ms = state.clock_ms, policy.affinity_bonus_ms
-        for lesson_id in filter(lessons.__contains__, rows):
-            row = rows[lesson_id]
-            # Few affinities have a window, and skipping the call for the others is measurably faster.
-            if not (row.window_start_ms or row.window_end_ms) or _is_in_window(row, state.stamp_ms):
-                found[lesson_id] = affinity_now(row, clock_ms, policy) * full_ms // 1000
-    if session.lesson_id:
-        found[session.lesson_id] = found.get(session.lesson_id, 0) + policy.lesson_bonus_ms
-    return found
+    queued = state.queue.lessons
+    if not queued:
+        return None
+    policy, own = state.policy, session.lesson_id
+    rows = state.affinities.get(session.session_id, {})
+    lesson_ids, max_ms = list(filter(queued.__contains__, rows)), policy.affinity_bonus_ms
+    if own in queued:
+        max_ms += policy.lesson_bonus_ms
+        if own not in rows:
+            lesson_ids.append(own)
+
+    def bonus_ms(lesson_id: str) -> int:
+        found = policy.lesson_bonus_ms if lesson_id == own else 0
+        row = rows.get(lesson_id)
+        if row is not None and _is_in_window(row, state.stamp_ms):
+            found += affinity_now(row, state.clock_ms, policy) * policy.affinity_bonus_ms // 1000
+        return found
+
+    return Bonuses(lesson_ids, max_ms, bonus_ms) if lesson_ids else None
 
 
 def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) -> Iterator[tuple[str, int]]:

@@ -13,7 +13,7 @@ from coordination.machine.commands import AffinitySet, SessionTransition, TaskAs
 from coordination.machine.kinds import RejectionCode, SessionStatus
 from coordination.machine.planning import plan_assignments
 from coordination.machine.policy import Policy
-from coordination.machine.queue import Queue, in_order
+from coordination.machine.queue import Bonuses, Queue, in_order
 from coordination.machine.state import Affinity
 from tests.machine.wishes import STAMP_MS, Wishes
 
@@ -416,7 +416,8 @@ def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_type
             del expected[task_id]
 
     given, lanes = [], queue.lanes_for("ann", "", (), task_types)
-    for best in in_order(lanes, bonus_ms):
+    bonuses = Bonuses(list(bonus_ms), max(bonus_ms.values()), bonus_ms.__getitem__) if bonus_ms else None
+    for best in in_order(lanes, bonuses):
         given.append(best[0])
         queue.discard(best[0])
 
@@ -490,3 +491,25 @@ def test_short_plans_come_to_every_session_in_turn():
         {name: name} for name in "abca"
     ]
     assert list(plan_assignments(wishes.machine.state, 3, 2)) == list("cab")
+
+
+@given(st.randoms(use_true_random=True))
+def test_skipping_bonuses_that_cannot_win_does_not_change_the_claim_order(chance):
+    wishes, lessons = Wishes(), ["", *"KLMNOP"]
+    own = chance.choice(lessons)
+    token = wishes.register("ann", lesson_id=own, max_concurrent_tasks=40)
+    scores = {lesson: chance.choice([0, 499, 500, 1000]) for lesson in chance.sample(lessons[1:], 4)}
+    for lesson, score in scores.items():
+        wishes.ask(AffinitySet(affinity_id=lesson, session_name="ann", lesson_id=lesson, score_milli=score))
+    policy, expected = wishes.machine.state.policy, {}
+    for number in range(40):
+        lesson, priority = chance.choice(lessons), chance.randrange(6)
+        wishes.enqueue(f"t{number}", lesson_id=lesson, priority=priority)
+        bonus_ms = scores.get(lesson, 0) * policy.affinity_bonus_ms // 1000
+        if lesson and lesson == own:
+            bonus_ms += policy.lesson_bonus_ms
+        expected[f"t{number}"] = (-priority * policy.priority_step_ms - bonus_ms, -priority, number)
+
+    grants = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=40)).value.grants
+
+    assert [grant.task_id for grant in grants] == sorted(expected, key=expected.get)
