@@ -24,7 +24,7 @@ NEW = "another-long-password"
 
 @pytest.fixture
 def ben(django_user_model):
-    """As a roster makes him."""
+    """Create a user without a password, as a roster import does."""
     return django_user_model.objects.create_user("ben", first_name="Ben")
 
 
@@ -52,7 +52,7 @@ def signs_in(name, password):
     return is_signed_in(client)
 
 
-def test_a_link_sets_a_password_once(as_ada, ben):
+def test_invitation_link_sets_a_password_only_once(as_ada, ben):
     link = link_for(as_ada, ben)
     assert link.startswith(f"http://testserver{PAGE}#")
     assert opens(link)
@@ -69,7 +69,7 @@ def test_a_link_sets_a_password_once(as_ada, ben):
     ]
 
 
-def test_no_cache_keeps_a_link(as_ada, ben):
+def test_responses_with_an_invitation_link_are_not_cacheable(as_ada, ben):
     answers = [invite(as_ada, ben), invite(as_ada, ben, User.objects.get(username="ada"))]
     answers.append(Client().post(PAGE, {"code": link_for(as_ada, ben)}))
 
@@ -77,7 +77,7 @@ def test_no_cache_keeps_a_link(as_ada, ben):
 
 
 @pytest.mark.parametrize(("password", "again"), [(NEW, "typo"), ("short", None), ("1qaz2wsx3edc", None)])
-def test_a_password_that_is_refused_does_not_use_the_link_up(as_ada, ben, password, again):
+def test_rejected_password_does_not_consume_the_invitation(as_ada, ben, password, again):
     link = link_for(as_ada, ben)
 
     page = choose(link, password, again).text
@@ -101,7 +101,7 @@ ENDINGS = {
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_link_ends_when(ada, as_ada, ben, ending):
+def test_invitation_is_invalidated_by_a_change_to_the_invitee_or_inviter(ada, as_ada, ben, ending):
     link = link_for(as_ada, ben)
 
     ENDINGS[ending](ada, ben)
@@ -110,7 +110,7 @@ def test_a_link_ends_when(ada, as_ada, ben, ending):
 
 
 @pytest.mark.parametrize(("hours", "is_open"), [(7 * 24 - 2, True), (7 * 24 + 2, False)])
-def test_a_link_lasts_a_week(as_ada, ben, monkeypatch, hours, is_open):
+def test_invitation_expires_after_a_week(as_ada, ben, monkeypatch, hours, is_open):
     link = link_for(as_ada, ben)
 
     then = PasswordResetTokenGenerator()._now() + dt.timedelta(hours=hours)
@@ -119,7 +119,7 @@ def test_a_link_lasts_a_week(as_ada, ben, monkeypatch, hours, is_open):
     assert opens(link) is is_open
 
 
-def test_a_link_opens_no_other_account_and_nothing_else_is_one(ada, as_ada, ben):
+def test_forged_or_malformed_invitation_is_rejected(ada, as_ada, ben):
     other = User.objects.create_superuser("eve")
     User.objects.filter(pk=other.pk).update(password=ben.password)
     token = link_for(as_ada, ben).partition("#")[2].split("-", 2)[2]
@@ -134,7 +134,7 @@ def test_a_link_opens_no_other_account_and_nothing_else_is_one(ada, as_ada, ben)
     assert not any(map(opens, forged + broken))
 
 
-def test_who_forgot_theirs_keeps_it_until_then_and_is_not_shut_out_for_having_tried(as_ada, ben):
+def test_old_password_lasts_until_acceptance_which_also_clears_the_attempt_limit(as_ada, ben):
     factors.change_password(ben, PASSWORD)
     elsewhere = Client()
     elsewhere.force_login(ben)
@@ -148,7 +148,7 @@ def test_who_forgot_theirs_keeps_it_until_then_and_is_not_shut_out_for_having_tr
     assert (signs_in("ben", NEW), signs_in("ben", PASSWORD), is_signed_in(elsewhere)) == (True, False, False)
 
 
-def test_who_was_signed_in_at_that_browser_is_no_longer_once_the_password_is_set(as_ada, ben):
+def test_accepting_an_invitation_signs_out_the_browsers_current_user(as_ada, ben):
     shown = {"code": link_for(as_ada, ben)}
     as_ada.post(PAGE, shown)
     assert is_signed_in(as_ada)
@@ -159,11 +159,11 @@ def test_who_was_signed_in_at_that_browser_is_no_longer_once_the_password_is_set
 
 
 @pytest.mark.parametrize("written", ["{}.", "({})", "<{}>,", "“{}”", "{}%3E"])
-def test_a_link_opens_with_what_stood_around_it_in_a_letter(as_ada, ben, written):
+def test_invitation_link_is_accepted_with_surrounding_punctuation(as_ada, ben, written):
     assert opens(written.format(link_for(as_ada, ben)))
 
 
-def test_a_link_is_no_way_round_a_second_factor(ada, phone):
+def test_invitation_does_not_bypass_the_second_factor(ada, phone):
     (code,) = invitations.invite([ada], by=User.objects.create_superuser("eve"))
 
     answer = choose(code)
@@ -173,7 +173,9 @@ def test_a_link_is_no_way_round_a_second_factor(ada, phone):
     assert not is_signed_in(halfway(NEW))
 
 
-def test_of_many_those_without_a_password_get_a_table(as_ada, ben, django_assert_max_num_queries):
+def test_bulk_invitation_gives_a_csv_of_active_users_without_a_password(
+    as_ada, ben, django_assert_max_num_queries
+):
     User.objects.create_user("has-one", password=PASSWORD)
     User.objects.create_user("left", is_active=False)
     for number in range(30):
@@ -189,7 +191,7 @@ def test_of_many_those_without_a_password_get_a_table(as_ada, ben, django_assert
 
 
 @pytest.mark.parametrize("rank", ["is_staff", "is_superuser"])
-def test_no_table_opens_an_admins_account(ada, as_ada, ben, rank):
+def test_bulk_invitation_skips_staff_and_superusers(ada, as_ada, ben, rank):
     eve = User.objects.create_user("eve", password=PASSWORD, **{rank: True})
     factors.lock_out(eve, by=ada)
 
@@ -200,7 +202,7 @@ def test_no_table_opens_an_admins_account(ada, as_ada, ben, rank):
 
 
 @pytest.mark.parametrize("name", ["Ben\n=1+1;", "Ben\r=1+1;", "\r=1+1;", 'Ben;"=1+1;', "Ben;\t;=1+1;"])
-def test_no_name_becomes_a_formula_where_cells_end_at_semicolons(ada, as_ada, ben, name):
+def test_invitation_csv_prevents_formula_injection_with_semicolon_delimiters(ada, as_ada, ben, name):
     User.objects.filter(pk=ben.pk).update(first_name=name)
 
     table = io.StringIO(invite(as_ada, ben, ada).text, newline="")
@@ -208,7 +210,7 @@ def test_no_name_becomes_a_formula_where_cells_end_at_semicolons(ada, as_ada, be
     assert not [cell for row in csv.reader(table, delimiter=";") for cell in row if cell.startswith("=")]
 
 
-def test_nobody_invites_themselves_nor_who_may_only_look(ada, as_ada, ben):
+def test_self_invitation_and_invitation_by_view_only_staff_are_refused(ada, as_ada, ben):
     looker = User.objects.create_user("eve", is_staff=True)
     looker.user_permissions.add(Permission.objects.get(codename="view_user"))
     as_looker = Client()
@@ -219,7 +221,7 @@ def test_nobody_invites_themselves_nor_who_may_only_look(ada, as_ada, ben):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_of_two_who_use_a_link_at_once_one_sets_the_password(ada, ben):
+def test_only_one_of_two_concurrent_acceptances_sets_the_password(ada, ben):
     (code,) = invitations.invite([ben], by=ada)
 
     def accept(password):

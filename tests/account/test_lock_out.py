@@ -25,7 +25,7 @@ def lock_out(client, user, **more):
     return client.post(USERS, {"action": "lock_out", "_selected_action": user.pk, **more})
 
 
-def test_the_question_names_the_keys_that_would_end_and_ends_nothing(ada, as_ada, admin_client):
+def test_lock_out_confirmation_lists_the_keys_and_revokes_nothing(ada, as_ada, admin_client):
     _, secret = issue_key(name="the maths app", owner=ada, scopes=["agent"])
 
     assert "the maths app" in lock_out(admin_client, ada).text
@@ -33,7 +33,7 @@ def test_the_question_names_the_keys_that_would_end_and_ends_nothing(ada, as_ada
     assert principal_of(secret).user == ada
 
 
-def test_she_is_locked_out_on_her_own_page_too(ada, as_ada, admin_client):
+def test_lock_out_works_from_the_users_change_page(ada, as_ada, admin_client):
     page = f"{USERS}{ada.pk}/change/"
 
     assert "Lock out?" in admin_client.post(page, {"action": "lock_out", "select_across": 1}).text
@@ -44,16 +44,16 @@ def test_she_is_locked_out_on_her_own_page_too(ada, as_ada, admin_client):
     assert not is_signed_in(as_ada)
 
 
-def test_neither_password_nor_login_opens_any_more(ada, as_ada, admin_client):
+def test_lock_out_ends_the_password_and_existing_sessions(ada, as_ada, admin_client):
     lock_out(admin_client, ada, confirmed=1)
 
     with pytest.raises(Problem):
-        principal_of_login(as_ada.session.session_key)  # what an open socket asks
+        principal_of_login(as_ada.session.session_key)  # The check that an open socket repeats.
     assert not is_signed_in(halfway())
     assert LogEntry.objects.latest("pk").change_message == "Locked out."
 
 
-def test_a_new_password_lets_her_in_and_nothing_of_the_thief(ada, phone, admin_client, admin_user):
+def test_new_password_after_lock_out_restores_no_old_session_or_key(ada, phone, admin_client, admin_user):
     thief = signed_in_with(phone.code())
     stolen, others = (issue_key(name="k", owner=one, scopes=["admin"])[1] for one in (ada, admin_user))
     lock_out(admin_client, ada, confirmed=1)
@@ -69,8 +69,8 @@ def test_a_new_password_lets_her_in_and_nothing_of_the_thief(ada, phone, admin_c
     assert principal_of(others).user == admin_user
 
 
-def test_the_thiefs_browser_has_no_tries_of_its_own_at_her_new_password(ada, admin_client):
-    """Each sign-in gave them another such cookie, with ten guesses every ten minutes for a year."""
+def test_lock_out_revokes_the_known_browser_cookies_own_attempt_limit(ada, admin_client):
+    """Each sign-in gives a thief another such cookie, worth ten guesses every ten minutes for a year."""
     thief = halfway()
     lock_out(admin_client, ada, confirmed=1)
     factors.change_password(ada, NEW)
@@ -80,7 +80,7 @@ def test_the_thiefs_browser_has_no_tries_of_its_own_at_her_new_password(ada, adm
     assert thief.post("/sign-in/", {"username": ada.username, "password": NEW}).status_code == 429
 
 
-def test_who_was_ticked_is_locked_out_also_where_they_have_left_the_lists_filter(ada, as_ada, admin_client):
+def test_selected_user_is_locked_out_even_if_the_list_filter_no_longer_matches(ada, as_ada, admin_client):
     admin_client.post(
         f"{USERS}?q=her-name-before", {"action": "lock_out", "_selected_action": ada.pk, "confirmed": 1}
     )
@@ -88,13 +88,13 @@ def test_who_was_ticked_is_locked_out_also_where_they_have_left_the_lists_filter
     assert not is_signed_in(as_ada)
 
 
-def test_nobody_locks_themselves_out(ada, as_ada):
+def test_admin_cannot_lock_out_their_own_account(ada, as_ada):
     lock_out(as_ada, ada, confirmed=1)
 
     assert is_signed_in(as_ada)
 
 
-def test_who_may_only_look_locks_nobody_out(ada, as_ada, client, django_user_model):
+def test_view_only_staff_cannot_lock_out_a_user(ada, as_ada, client, django_user_model):
     looker = django_user_model.objects.create_user("looker", is_staff=True)
     looker.user_permissions.add(Permission.objects.get(codename="view_user"))
     client.force_login(looker)
@@ -122,7 +122,7 @@ def a_key(_client, user):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("wanted", [a_password, a_password_in_the_admin, a_factor, a_key])
-def test_what_the_thief_asks_for_in_that_moment_is_refused(ada, as_ada, admin_user, wanted):
+def test_new_credentials_requested_during_a_lock_out_are_refused(ada, as_ada, admin_user, wanted):
     url, given = wanted(as_ada, ada)
 
     with transaction.atomic():
@@ -136,7 +136,7 @@ def test_what_the_thief_asks_for_in_that_moment_is_refused(ada, as_ada, admin_us
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_sign_in_that_hashes_anew_in_that_moment_brings_no_password_back(ada, admin_user, settings):
+def test_password_rehash_during_a_lock_out_does_not_restore_the_password(ada, admin_user, settings):
     settings.PASSWORD_HASHERS = PASSWORD_HASHERS
     ada.password = PBKDF2PasswordHasher().encode(PASSWORD, "some-salt", iterations=1)
     ada.save()
@@ -152,7 +152,7 @@ def test_a_sign_in_that_hashes_anew_in_that_moment_brings_no_password_back(ada, 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_form_that_is_saved_in_that_moment_brings_no_password_back(ada, admin_client, admin_user):
+def test_user_form_saved_during_a_lock_out_does_not_restore_the_password(ada, admin_client, admin_user):
     given = {"username": "lovelace", "date_joined_0": "2026-01-01", "date_joined_1": "08:00"}
 
     with transaction.atomic():
@@ -166,7 +166,7 @@ def test_a_form_that_is_saved_in_that_moment_brings_no_password_back(ada, admin_
 
 
 @pytest.mark.parametrize("taken", ["is_active", "is_superuser", "user_permissions", None])
-def test_a_form_that_was_opened_before_gives_back_nothing_that_was_taken(ada, admin_client, taken):
+def test_stale_user_form_does_not_restore_revoked_access(ada, admin_client, taken):
     page, row = f"{USERS}{ada.pk}/change/", type(ada).objects.filter(pk=ada.pk)
     operate = Permission.objects.get(codename="operate")
     row.update(is_superuser=True)
@@ -192,7 +192,7 @@ def test_a_form_that_was_opened_before_gives_back_nothing_that_was_taken(ada, ad
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_password_that_is_set_in_the_admin_makes_nobody_active_again(ada, admin_client):
+def test_setting_a_password_in_the_admin_does_not_undo_a_concurrent_deactivation(ada, admin_client):
     ending = []
 
     def meeting(execute, sql, *rest):
@@ -210,7 +210,7 @@ def test_a_password_that_is_set_in_the_admin_makes_nobody_active_again(ada, admi
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_person_who_is_deleted_twice_in_one_moment_is_told_as_gone(ada, admin_client):
+def test_deleting_a_concurrently_deleted_user_reports_them_as_gone(ada, admin_client):
     url = f"{USERS}{ada.pk}/delete/"
 
     with transaction.atomic():

@@ -15,7 +15,7 @@ NEW = "another-long-password"
 CHANGE = {"password": PASSWORD, "new_password1": NEW, "new_password2": NEW}
 
 
-def test_a_teacher_changes_hers_and_stays_signed_in_there_alone(ada, as_ada):
+def test_password_change_ends_every_session_but_the_current_one(ada, as_ada):
     type(ada).objects.update(is_staff=False, is_superuser=False)
     other = halfway()
 
@@ -38,20 +38,20 @@ def test_a_teacher_changes_hers_and_stays_signed_in_there_alone(ada, as_ada):
     ],
     ids=str,
 )
-def test_it_takes_the_old_one_and_a_good_new_one_twice(as_ada, wrong):
+def test_password_change_needs_the_old_password_and_a_valid_confirmed_new_one(as_ada, wrong):
     assert 'role="alert"' in as_ada.post(PAGE, CHANGE | wrong).text
     assert is_signed_in(halfway())
 
 
-def test_guesses_at_the_old_one_are_counted_and_the_new_one_is_not_kept_beside_them(as_ada):
+def test_wrong_old_passwords_are_rate_limited_and_the_new_one_is_not_logged(as_ada):
     answers = [as_ada.post(PAGE, CHANGE | {"password": "guess"}).status_code for _ in range(10)]
 
     assert answers[-1] == 429
     assert NEW not in AccessAttempt.objects.get().post_data
 
 
-def test_a_browser_that_is_known_for_another_name_gives_no_more_guesses(as_ada, django_user_model):
-    """A colleague gets another such cookie at each sign-in of their own."""
+def test_another_users_known_browser_cookie_gives_no_extra_guesses(as_ada, django_user_model):
+    """A colleague gets a new cookie of this kind at each of their own sign-ins."""
     django_user_model.objects.create_user("ben", password=PASSWORD)
     for _ in range(10):
         as_ada.post(PAGE, CHANGE | {"password": "guess"})
@@ -61,7 +61,7 @@ def test_a_browser_that_is_known_for_another_name_gives_no_more_guesses(as_ada, 
     assert as_ada.post(PAGE, CHANGE | {"username": "ben"}).status_code == 429
 
 
-def test_of_the_browsers_that_were_known_the_one_in_which_it_is_changed_stays_so(ada):
+def test_password_change_keeps_only_the_current_browser_known(ada):
     hers, other = halfway(), halfway()
     hers.post(PAGE, CHANGE)
     hers.post("/sign-out/")
@@ -73,12 +73,12 @@ def test_of_the_browsers_that_were_known_the_one_in_which_it_is_changed_stays_so
     assert [answer.status_code for answer in answers] == [429, 302]
 
 
-def test_the_admins_own_page_which_counts_none_leads_here(as_ada):
+def test_admin_password_change_redirects_to_the_rate_limited_page(as_ada):
     assert as_ada.post("/admin/password_change/", {"old_password": "guess"})["Location"] == PAGE
 
 
 @pytest.mark.usefixtures("required")
-def test_the_second_factor_stays(phone):
+def test_password_change_keeps_the_second_factor(phone):
     client = signed_in_with(phone.code())
 
     client.post(PAGE, CHANGE)
@@ -88,7 +88,7 @@ def test_the_second_factor_stays(phone):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_change_that_is_made_is_not_told_as_refused_where_the_login_cannot_be_saved(ada, as_ada):
+def test_session_save_failure_after_a_password_change_returns_503(ada, as_ada):
     as_ada.raise_request_exception = False
 
     with lost_at('UPDATE "django_session"'):

@@ -19,14 +19,14 @@ SOME_ID = "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"
 
 
 @pytest.mark.parametrize("path", ["/", "/admin/", "/admin/gaia_site/apikey/add/", "/admin/password_change/"])
-def test_every_page_leads_to_setting_one_up(as_ada, path):
+def test_staff_without_a_second_factor_are_redirected_to_the_setup_page(as_ada, path):
     assert as_ada.get(path)["Location"] == f"{FACTOR}set-up/?next={path}"
     assert as_ada.post(path)["Location"] == f"{FACTOR}set-up/?next="
     assert as_ada.get(path, headers={"HX-Request": "true"})["HX-Refresh"] == "true"
 
 
 @pytest.mark.parametrize("path", ["tasks", "events", "usability/classrooms"])
-def test_the_api_refuses_the_login_and_says_why(as_ada, path):
+def test_api_returns_401_for_a_staff_session_without_a_second_factor(as_ada, path):
     answer = as_ada.get(f"/api/v1/{path}")
 
     assert answer.status_code == 401
@@ -35,7 +35,7 @@ def test_the_api_refuses_the_login_and_says_why(as_ada, path):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("path", ["/ws/coordination/", f"/ws/classrooms/{SOME_ID}/"])
-def test_sockets_close_with_4401(as_ada, path):
+def test_sockets_close_with_4401_for_a_staff_session_without_a_second_factor(as_ada, path):
     from gaia_site.asgi import application
 
     headers = [(b"host", b"localhost"), (b"cookie", f"sessionid={as_ada.session.session_key}".encode())]
@@ -50,19 +50,19 @@ def test_sockets_close_with_4401(as_ada, path):
     assert async_to_sync(first_answer)()["code"] == 4401
 
 
-def test_their_keys_go_on(ada, as_ada):
+def test_api_keys_of_staff_without_a_second_factor_still_work(ada, as_ada):
     _, secret = issue_key(name="ops", owner=ada, scopes=["admin"])
 
     assert as_ada.get("/api/v1/tasks", headers={"Authorization": f"Bearer {secret}"}).status_code == 200
 
 
-def test_they_may_sign_out(as_ada):
+def test_staff_without_a_second_factor_can_sign_out(as_ada):
     as_ada.post("/admin/logout/")
 
     assert as_ada.get("/")["Location"].startswith("/sign-in/")
 
 
-def test_setting_one_up_opens_everything(as_ada):
+def test_setting_up_a_second_factor_lifts_the_confinement(as_ada):
     phone = scan(as_ada)
     assert not is_signed_in(as_ada)
 
@@ -72,7 +72,7 @@ def test_setting_one_up_opens_everything(as_ada):
     assert [as_ada.get(path).status_code for path in ("/", "/admin/", "/api/v1/tasks")] == [200, 200, 200]
 
 
-def test_they_cannot_turn_it_off(as_ada):
+def test_staff_cannot_turn_off_a_required_second_factor(as_ada):
     phone = set_up(as_ada)
 
     as_ada.post(f"{FACTOR}turn-off/", {"password": PASSWORD, "code": phone.recovery[0]})
@@ -80,7 +80,7 @@ def test_they_cannot_turn_it_off(as_ada):
     assert SecondFactor.objects.exists()
 
 
-def test_a_teacher_needs_none_until_she_joins_the_staff(ada):
+def test_teacher_needs_a_second_factor_only_once_promoted_to_staff(ada):
     type(ada).objects.update(is_staff=False)
     client = halfway()
     assert is_signed_in(client)
@@ -90,7 +90,7 @@ def test_a_teacher_needs_none_until_she_joins_the_staff(ada):
     assert not is_signed_in(client)
 
 
-def test_nor_does_one_count_that_she_had_before(ada, phone):
+def test_second_factor_removed_before_promotion_to_staff_does_not_count(ada, phone):
     type(ada).objects.update(is_staff=False)
     client = signed_in_with(phone.code())
     client.post(f"{FACTOR}turn-off/", {"password": PASSWORD, "code": phone.recovery[0]})
@@ -100,7 +100,7 @@ def test_nor_does_one_count_that_she_had_before(ada, phone):
     assert not is_signed_in(client)
 
 
-def test_it_costs_a_page_no_query(phone, settings, django_assert_num_queries):
+def test_second_factor_requirement_adds_no_query_to_a_page(phone, settings, django_assert_num_queries):
     client = signed_in_with(phone.code())
     with CaptureQueriesContext(connection) as asked:
         assert is_signed_in(client)
@@ -112,7 +112,7 @@ def test_it_costs_a_page_no_query(phone, settings, django_assert_num_queries):
         client.get("/")
 
 
-def test_the_check_of_a_deployment_warns_without_it(settings):
+def test_deployment_check_warns_if_staff_need_no_second_factor(settings):
     assert check_second_factor(None) == []
 
     settings.GAIA = dataclasses.replace(settings.GAIA, staff_second_factor=False)

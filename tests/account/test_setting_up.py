@@ -31,7 +31,7 @@ pytestmark = pytest.mark.django_db
 USERS = "/admin/auth/user/"
 
 
-def test_a_teacher_sets_one_up_and_needs_it_from_then_on(ada, as_ada):
+def test_second_factor_is_required_at_sign_in_once_set_up(ada, as_ada):
     type(ada).objects.update(is_staff=False, is_superuser=False)
 
     phone = set_up(as_ada)
@@ -42,32 +42,32 @@ def test_a_teacher_sets_one_up_and_needs_it_from_then_on(ada, as_ada):
     assert is_signed_in(signed_in_with(phone.code(ahead_s=30)))
 
 
-def test_the_code_that_confirmed_it_signs_nobody_in(as_ada):
+def test_setup_confirmation_code_cannot_be_reused_to_sign_in(as_ada):
     code = scan(as_ada).code()
     as_ada.post(f"{FACTOR}scan/", {"code": code})
 
     assert not is_signed_in(signed_in_with(code))
 
 
-def test_no_secret_is_offered_without_the_password(as_ada):
+def test_setup_offers_no_secret_after_a_wrong_password(as_ada):
     assert "password is wrong" in as_ada.post(f"{FACTOR}set-up/", {"password": "guess"}).text
     assert as_ada.get(f"{FACTOR}scan/")["Location"] == FACTOR
 
 
-def test_nor_for_the_password_of_somebody_else(as_ada, admin_user):
+def test_setup_offers_no_secret_for_another_users_credentials(as_ada, admin_user):
     as_ada.post(f"{FACTOR}set-up/", {"username": "admin", "password": "password"})
 
     assert as_ada.get(f"{FACTOR}scan/")["Location"] == FACTOR
 
 
-def test_wrong_passwords_count_as_at_the_sign_in(as_ada):
+def test_wrong_passwords_at_setup_are_rate_limited(as_ada):
     for _ in range(10):
         as_ada.post(f"{FACTOR}set-up/", {"password": "guess"})
 
     assert as_ada.post(f"{FACTOR}set-up/", {"password": PASSWORD}).status_code == 429
 
 
-def test_a_secret_that_no_code_confirmed_is_no_factor(as_ada):
+def test_unconfirmed_secret_is_not_enrolled(as_ada):
     phone = scan(as_ada)
 
     answer = as_ada.post(f"{FACTOR}scan/", {"code": phone.code(ahead_s=300)})
@@ -76,14 +76,14 @@ def test_a_secret_that_no_code_confirmed_is_no_factor(as_ada):
     assert is_signed_in(halfway())
 
 
-def test_an_offer_ends(as_ada, monkeypatch):
+def test_offered_secret_expires(as_ada, monkeypatch):
     monkeypatch.setattr(views, "OFFERED_FOR_S", -1)
     as_ada.post(f"{FACTOR}set-up/", {"password": PASSWORD})
 
     assert as_ada.get(f"{FACTOR}scan/")["Location"] == FACTOR
 
 
-def test_it_ends_the_other_logins_and_copies_of_this_one_and_nobody_elses(as_ada, admin_client):
+def test_setup_ends_the_users_other_sessions_and_cookie_copies_only(as_ada, admin_client):
     other, copy = halfway(), copy_of(as_ada)
 
     set_up(as_ada)
@@ -92,7 +92,7 @@ def test_it_ends_the_other_logins_and_copies_of_this_one_and_nobody_elses(as_ada
 
 
 @pytest.mark.parametrize("page", [f"{FACTOR}set-up/", "/account/password/"])
-def test_also_one_whose_password_is_being_looked_at_just_then(ada, as_ada, monkeypatch, page):
+def test_enrolment_ends_a_session_that_is_in_the_middle_of_reauthentication(ada, as_ada, monkeypatch, page):
     def enrolled_meanwhile(*_given):
         factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
         return True
@@ -112,7 +112,7 @@ def copy_of(client):
     return copy
 
 
-def test_a_copy_of_the_cookie_is_not_shown_the_secret(as_ada):
+def test_cookie_copied_before_setup_cannot_see_the_secret(as_ada):
     copy = copy_of(as_ada)
 
     scan(as_ada)
@@ -120,7 +120,7 @@ def test_a_copy_of_the_cookie_is_not_shown_the_secret(as_ada):
     assert not is_signed_in(copy)
 
 
-def test_a_copy_that_was_made_while_it_was_shown_ends_with_the_first_code(as_ada):
+def test_cookie_copied_during_setup_is_invalidated_by_the_confirmation(as_ada):
     phone = scan(as_ada)
     copy = copy_of(as_ada)
 
@@ -129,7 +129,7 @@ def test_a_copy_that_was_made_while_it_was_shown_ends_with_the_first_code(as_ada
     assert not is_signed_in(copy)
 
 
-def test_no_row_holds_the_secret_or_a_recovery_code(as_ada):
+def test_secret_and_recovery_codes_are_never_stored_in_plain_text(as_ada):
     phone = scan(as_ada)
     kept = str([row.get_decoded() for row in Session.objects.all()])
     page = as_ada.post(f"{FACTOR}scan/", {"code": phone.code()})
@@ -145,7 +145,7 @@ def test_no_row_holds_the_secret_or_a_recovery_code(as_ada):
 
 @pytest.mark.parametrize("step", ["set-up", "new-codes", "turn-off"])
 @pytest.mark.parametrize("wrong", [{"password": "guess"}, {"code": "wrong"}, {"code": ""}], ids=str)
-def test_a_change_takes_the_password_and_a_code(phone, as_ada, step, wrong):
+def test_changing_the_second_factor_needs_the_password_and_a_code(phone, as_ada, step, wrong):
     before = SecondFactor.objects.values_list("recovery_digests").get()
 
     answer = as_ada.post(f"{FACTOR}{step}/", {"password": PASSWORD, "code": phone.recovery[0]} | wrong)
@@ -154,21 +154,21 @@ def test_a_change_takes_the_password_and_a_code(phone, as_ada, step, wrong):
     assert SecondFactor.objects.values_list("recovery_digests").get() == before
 
 
-def test_without_the_password_no_code_is_looked_at(phone, as_ada):
-    """Else whoever finds the browser open could use codes up, or keep its owner waiting by wrong ones."""
+def test_code_is_not_consumed_without_the_password(phone, as_ada):
+    """Otherwise anybody at an unattended browser could use up codes, or throttle the owner with wrong ones."""
     as_ada.post(f"{FACTOR}new-codes/", {"password": "", "code": phone.recovery[0]})
 
     assert is_signed_in(signed_in_with(phone.recovery[0]))
 
 
-def test_a_new_device_takes_the_place_of_the_old(phone, as_ada):
+def test_new_device_replaces_the_old_second_factor(phone, as_ada):
     new = set_up(as_ada, code=phone.recovery[0])
 
     assert is_signed_in(signed_in_with(new.code(ahead_s=30)))
     assert not is_signed_in(signed_in_with(phone.recovery[1]))
 
 
-def test_new_recovery_codes_take_the_place_of_the_old(phone, as_ada):
+def test_new_recovery_codes_replace_the_old_ones(phone, as_ada):
     page = as_ada.post(f"{FACTOR}new-codes/", {"password": PASSWORD, "code": phone.code()})
 
     assert is_signed_in(signed_in_with(recovery_codes_on(page)[0]))
@@ -176,10 +176,10 @@ def test_new_recovery_codes_take_the_place_of_the_old(phone, as_ada):
     assert "9 recovery codes are left" in as_ada.get(FACTOR).text
 
 
-def test_new_recovery_codes_that_cannot_be_stored_cost_none_of_the_old(phone, as_ada):
+def test_failed_recovery_code_renewal_does_not_consume_an_old_code(phone, as_ada):
     given = {"password": PASSWORD, "code": phone.recovery[0]}
     with connection.cursor() as cursor:
-        cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # no table is altered while its checks wait
+        cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # ALTER TABLE fails while checks are deferred.
         salt = SecondFactor.objects.get().recovery_salt
         cursor.execute(f"ALTER TABLE gaia_site_secondfactor ADD CHECK (recovery_salt = '{salt}')")
 
@@ -189,7 +189,7 @@ def test_new_recovery_codes_that_cannot_be_stored_cost_none_of_the_old(phone, as
     assert is_signed_in(signed_in_with(phone.recovery[0]))
 
 
-def test_turned_off_the_password_is_enough_again(phone, as_ada):
+def test_password_alone_signs_in_after_the_second_factor_is_turned_off(phone, as_ada):
     copy = copy_of(as_ada)
 
     as_ada.post(f"{FACTOR}turn-off/", {"password": PASSWORD, "code": phone.code()})
@@ -200,7 +200,7 @@ def test_turned_off_the_password_is_enough_again(phone, as_ada):
 
 
 @pytest.mark.parametrize("page", ["set-up", "scan", "turn-off"])
-def test_a_login_that_ends_while_its_code_is_looked_at_does_not_come_back(phone, as_ada, monkeypatch, page):
+def test_session_ended_during_a_code_check_is_not_restored(phone, as_ada, monkeypatch, page):
     def ended_meanwhile(*_given, **_named):
         Session.objects.all().delete()
         return 1
@@ -217,7 +217,7 @@ def removal(user, **more):
     return {"action": "remove_second_factor", "_selected_action": user.pk, **more}
 
 
-def test_an_admin_removes_anothers_after_being_asked(ada, phone, as_ada, admin_client):
+def test_admin_removes_another_users_second_factor_after_confirmation(ada, phone, as_ada, admin_client):
     assert "Make sure" in admin_client.post(USERS, removal(ada)).text
     assert is_signed_in(as_ada)
 
@@ -233,13 +233,13 @@ def test_an_admin_removes_anothers_after_being_asked(ada, phone, as_ada, admin_c
     )
 
 
-def test_but_not_their_own(ada, phone, as_ada):
+def test_admin_cannot_remove_their_own_second_factor(ada, phone, as_ada):
     as_ada.post(USERS, removal(ada, confirmed=1))
 
     assert SecondFactor.objects.exists()
 
 
-def test_nor_does_somebody_who_may_only_look(client, ada, phone, django_user_model):
+def test_view_only_staff_cannot_remove_a_second_factor(client, ada, phone, django_user_model):
     bob = django_user_model.objects.create_user("bob", is_staff=True)
     bob.user_permissions.add(Permission.objects.get(codename="view_user"))
     client.force_login(bob)
@@ -249,19 +249,21 @@ def test_nor_does_somebody_who_may_only_look(client, ada, phone, django_user_mod
     assert SecondFactor.objects.exists()
 
 
-def test_the_admin_tells_who_has_one_and_nothing_of_it(ada, phone, admin_client):
+def test_admin_shows_who_has_a_second_factor_but_not_its_secret(ada, phone, admin_client):
     assert 'field-second_factor_state">on' in admin_client.get(USERS).text
     assert admin_client.get("/admin/gaia_site/secondfactor/").status_code == 404
     assert admin_client.get(USERS, {"second_factor__sealed_secret__startswith": "g"}).status_code == 400
 
 
-def test_who_has_one_can_be_deleted(ada, phone, admin_client):
+def test_user_with_a_second_factor_can_be_deleted(ada, phone, admin_client):
     admin_client.post(f"{USERS}{ada.pk}/delete/", {"post": "yes"})
 
     assert not SecondFactor.objects.exists()
 
 
-def test_a_command_removes_it_and_the_log_says_so(ada, phone, caplog, django_capture_on_commit_callbacks):
+def test_remove_second_factor_command_removes_and_logs_it(
+    ada, phone, caplog, django_capture_on_commit_callbacks
+):
     with caplog.at_level(logging.INFO), django_capture_on_commit_callbacks(execute=True):
         call_command("remove_second_factor", "ada")
 
@@ -271,6 +273,6 @@ def test_a_command_removes_it_and_the_log_says_so(ada, phone, caplog, django_cap
 
 
 @pytest.mark.parametrize(("name", "words"), [("ada", "has no second factor"), ("nobody", "no user")])
-def test_the_command_says_where_there_is_nothing_to_remove(ada, name, words):
+def test_remove_second_factor_command_fails_without_a_user_or_factor(ada, name, words):
     with pytest.raises(CommandError, match=words):
         call_command("remove_second_factor", name)

@@ -29,7 +29,7 @@ def let_pass(seconds):
 
 
 @both_pages
-def test_the_password_alone_opens_nothing(client, phone, page):
+def test_password_without_the_code_grants_no_access(client, phone, page):
     answer = client.post(page, RIGHT)
 
     assert answer["Location"].startswith(CODE)
@@ -41,7 +41,7 @@ def test_the_password_alone_opens_nothing(client, phone, page):
 
 
 @both_pages
-def test_the_code_signs_in_for_eight_hours_and_leads_where_one_wanted_to_go(client, phone, page):
+def test_valid_code_starts_an_eight_hour_session_and_redirects_to_next(client, phone, page):
     asked = client.post(page, RIGHT | {"next": "/admin/auth/user/?q=a&o=1"})
     before = client.session.session_key
 
@@ -55,45 +55,45 @@ def test_the_code_signs_in_for_eight_hours_and_leads_where_one_wanted_to_go(clie
 
 
 @pytest.mark.parametrize("elsewhere", ["https://evil.example/", "//evil.example", "javascript:alert(1)"])
-def test_it_leads_to_no_other_site(phone, elsewhere):
+def test_code_step_does_not_redirect_to_another_site(phone, elsewhere):
     answer = halfway().post(f"{CODE}?next={elsewhere}", {"code": phone.code()})
 
     assert answer["Location"] == "/admin/"
 
 
-def test_the_code_alone_opens_nothing(client, phone):
+def test_code_without_the_password_does_not_sign_in(client, phone):
     client.post(CODE, {"username": "ada", "code": phone.code()})
 
     assert not is_signed_in(client)
 
 
 @pytest.mark.parametrize("wrong", ["", "12345", "١٢٣٤٥٦", "aaaa-aaaa-aaaa-aaaa", "\0"])
-def test_a_wrong_code_opens_nothing(phone, wrong):
+def test_wrong_code_does_not_sign_in(phone, wrong):
     assert not is_signed_in(signed_in_with(wrong))
 
 
 @pytest.mark.parametrize(("now_s", "step"), [(29, 1), (59, 1), (89, 1), (90, None)])
-def test_a_code_holds_one_step_before_and_after_its_own(now_s, step):
-    """The first example of RFC 6238."""
+def test_totp_code_is_valid_one_step_before_and_after_its_own(now_s, step):
+    """The secret and code are the first test vector of RFC 6238."""
     sealed = codes._seal().encrypt(b"12345678901234567890").decode()
 
     assert codes.step_of("287 082", sealed=sealed, now_s=now_s) == step
 
 
-def test_a_code_opens_once(phone):
+def test_totp_code_cannot_be_reused(phone):
     code = phone.code()
 
     assert is_signed_in(signed_in_with(code))
     assert not is_signed_in(signed_in_with(code))
 
 
-def test_a_recovery_code_opens_once_however_it_is_typed(phone):
+def test_recovery_code_works_once_and_ignores_case_and_separators(phone):
     assert is_signed_in(signed_in_with(phone.recovery[0].upper().replace("-", " ")))
     assert is_signed_in(signed_in_with(phone.recovery[1]))
     assert not is_signed_in(signed_in_with(phone.recovery[0]))
 
 
-def test_the_use_of_a_recovery_code_stands_in_her_history(ada, phone):
+def test_recovery_code_use_is_recorded_in_the_users_history(ada, phone):
     signed_in_with(phone.recovery[0])
 
     line = LogEntry.objects.latest("pk")
@@ -102,7 +102,7 @@ def test_the_use_of_a_recovery_code_stands_in_her_history(ada, phone):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("is_right", [True, False])
-def test_codes_that_come_together_are_judged_one_after_the_other(ada, phone, is_right):
+def test_concurrent_code_attempts_are_serialised(ada, phone, is_right):
     code = phone.code() if is_right else "wrong"
 
     def spend(_):
@@ -130,14 +130,14 @@ def test_each_wrong_code_doubles_the_wait_in_every_browser(phone):
     assert client.post(CODE, {"code": phone.code()}).status_code == 302
 
 
-def test_a_code_that_was_refused_under_a_clock_a_year_ahead_shuts_nobody_out_for_that_year(phone):
+def test_code_failure_dated_in_the_future_does_not_throttle_the_user(phone):
     signed_in_with("wrong")
     let_pass(-365 * 86_400)
 
     assert is_signed_in(signed_in_with(phone.code()))
 
 
-def test_the_code_is_awaited_for_five_minutes(phone):
+def test_pending_sign_in_expires_after_five_minutes(phone):
     client = halfway()
     client.post(CODE, {"code": ""})
     assert Session.objects.get().expire_date <= timezone.now() + dt.timedelta(minutes=5)
@@ -150,21 +150,21 @@ def test_the_code_is_awaited_for_five_minutes(phone):
 
 
 @pytest.mark.parametrize("change", [{"password": "another"}, {"is_active": False}])
-def test_the_code_is_no_longer_awaited_of_who_was_locked_or_has_another_password(ada, phone, change):
+def test_pending_sign_in_ends_on_deactivation_or_password_change(ada, phone, change):
     client = halfway()
     type(ada).objects.update(**change)
 
     assert "This sign-in is over" in client.post(CODE, {"code": phone.code()}).text
 
 
-def test_nor_of_who_has_another_factor(ada, phone):
+def test_pending_sign_in_ends_when_the_second_factor_is_replaced(ada, phone):
     client = halfway()
     recovery = factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
 
     assert "This sign-in is over" in client.post(CODE, {"code": recovery[0]}).text
 
 
-def test_a_sign_in_whose_answer_is_not_written_yet_is_ended_by_a_new_factor(ada, monkeypatch):
+def test_enrolment_ends_a_sign_in_whose_response_is_not_yet_sent(ada, monkeypatch):
     recovery = []
 
     def enrolled_meanwhile(*_call):
@@ -177,7 +177,7 @@ def test_a_sign_in_whose_answer_is_not_written_yet_is_ended_by_a_new_factor(ada,
     assert not is_signed_in(signed_in_with(recovery[0]))
 
 
-def test_a_cookie_that_was_planted_before_the_password_awaits_no_code(client, phone):
+def test_session_fixation_does_not_reach_the_code_step(client, phone):
     planted = Client()
     planted.cookies["sessionid"] = client.session.session_key
     client.post("/sign-in/", RIGHT)
@@ -185,13 +185,13 @@ def test_a_cookie_that_was_planted_before_the_password_awaits_no_code(client, ph
     assert "This sign-in is over" in planted.get(CODE).text
 
 
-def test_a_cookie_that_no_database_could_hold_is_no_login(client):
+def test_session_cookie_with_a_nul_byte_is_treated_as_anonymous(client):
     answer = client.get("/admin/", headers={"Cookie": r'sessionid="12345678\000"'})
 
     assert answer["Location"].startswith("/admin/login/")
 
 
-def test_who_signs_in_where_another_gave_up_stays_for_eight_hours(phone, django_user_model):
+def test_sign_in_after_an_abandoned_code_step_lasts_eight_hours(phone, django_user_model):
     django_user_model.objects.create_user("bob", password=RIGHT["password"])
     client = halfway()
 
@@ -200,14 +200,14 @@ def test_who_signs_in_where_another_gave_up_stays_for_eight_hours(phone, django_
     assert client.session.get_expiry_age() == 8 * 3600
 
 
-def test_a_new_password_from_an_admin_does_not_replace_the_code(admin_client, ada, phone):
+def test_password_set_by_an_admin_still_requires_the_code(admin_client, ada, phone):
     new = "another-long-password"
     admin_client.post(f"/admin/auth/user/{ada.pk}/password/", {"password1": new, "password2": new})
 
     assert Client().post("/sign-in/", RIGHT | {"password": new})["Location"].startswith(CODE)
 
 
-def test_under_another_secret_key_the_recovery_codes_alone_open(phone, settings):
+def test_only_recovery_codes_work_after_the_secret_key_changes(phone, settings):
     settings.SECRET_KEY = "another-key-for-tests-0123456789abcdef"
 
     assert is_signed_in(signed_in_with(phone.recovery[0]))

@@ -16,7 +16,7 @@ urlpatterns = [
 
 @pytest.mark.django_db
 @pytest.mark.urls(__name__)
-def test_the_second_factor_needs_no_portal(client, phone):
+def test_second_factor_sign_in_works_without_the_portal(client, phone):
     asked = client.post("/admin/login/", RIGHT | {"next": FACTOR})["Location"]
 
     assert client.get(asked).status_code == 200
@@ -25,7 +25,7 @@ def test_the_second_factor_needs_no_portal(client, phone):
 
 @pytest.mark.django_db
 @pytest.mark.urls(__name__)
-def test_nor_does_the_page_for_too_many_tries(client, ada):
+def test_too_many_attempts_page_works_without_the_portal(client, ada):
     answers = [client.post("/admin/login/", RIGHT | {"password": "guess"}) for _ in range(10)]
 
     assert answers[-1].status_code == 429

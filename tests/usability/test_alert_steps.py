@@ -37,7 +37,7 @@ def test_on_my_way_is_shared_with_the_co_teacher(room, alice, bob, raised, now):
     assert (picture.tally.being_helped, picture.tally.needs_now) == (1, 0)
 
 
-def test_the_first_on_the_way_stays_the_helper(alice, bob, raised, now):
+def test_first_teacher_on_the_way_stays_the_helper(alice, bob, raised, now):
     alert = raised()
     services.on_my_way(alert.pk, who=alice, now=now)
     services.on_my_way(alert.pk, who=bob, now=now + SECOND)
@@ -45,7 +45,7 @@ def test_the_first_on_the_way_stays_the_helper(alice, bob, raised, now):
     assert stored(alert).helping_by == alice
 
 
-def test_the_note_of_who_acknowledges_second_is_kept(alice, bob, raised):
+def test_second_acknowledgement_stores_its_note_but_keeps_the_first_teacher(alice, bob, raised):
     alert = raised()
     services.acknowledge_alert(alert.pk, who=alice)
     services.acknowledge_alert(alert.pk, who=bob, note="needs the number line")
@@ -54,7 +54,7 @@ def test_the_note_of_who_acknowledges_second_is_kept(alice, bob, raised):
 
 
 @pytest.mark.parametrize("close", [services.resolve_alert, services.dismiss_alert])
-def test_who_closes_second_is_told_that_the_note_was_not_kept(alice, bob, raised, close):
+def test_closing_an_already_closed_alert_with_a_note_is_a_conflict(alice, bob, raised, close):
     alert = raised()
     close(alert.pk, who=alice)
 
@@ -62,7 +62,7 @@ def test_who_closes_second_is_told_that_the_note_was_not_kept(alice, bob, raised
         close(alert.pk, who=bob, note="needs the number line")
 
 
-def test_two_teachers_who_helped_are_two_visits(alice, bob, raised, now):
+def test_help_from_two_teachers_records_one_intervention_each(alice, bob, raised, now):
     alert = raised()
     services.helped(alert.pk, who=alice, category="hinted", now=now)
 
@@ -75,7 +75,7 @@ def test_two_teachers_who_helped_are_two_visits(alice, bob, raised, now):
     ]
 
 
-def test_helped_resolves_and_keeps_the_help(alice, raised, now):
+def test_helped_resolves_the_alert_and_records_an_intervention(alice, raised, now):
     alert = services.helped(raised().pk, who=alice, category="explained", note="with a drawing", now=now)
 
     kept = Intervention.objects.get()
@@ -83,7 +83,7 @@ def test_helped_resolves_and_keeps_the_help(alice, raised, now):
     assert (kept.kind, kept.note, kept.teacher) == ("explained", "with a drawing", alice)
 
 
-def test_help_after_the_pupil_recovered_is_kept_and_the_alert_stays_closed(alice, raised, now):
+def test_help_on_a_closed_alert_is_recorded_without_changing_closed_at(alice, raised, now):
     alert = raised()
     TeacherDashboardAlert.objects.filter(pk=alert.pk).update(state="resolved", closed_at=now)
 
@@ -93,14 +93,14 @@ def test_help_after_the_pupil_recovered_is_kept_and_the_alert_stays_closed(alice
     assert Intervention.objects.count() == 1
 
 
-def test_not_a_problem_is_a_label(alice, raised):
+def test_dismissing_an_alert_records_a_dismiss_step(alice, raised):
     alert = services.dismiss_alert(raised().pk, who=alice)
 
     assert alert.state == "dismissed"
     assert AlertStep.objects.get(alert=alert).verb == "dismiss"
 
 
-def test_a_click_never_ends_the_episode(alice, room, raised):
+def test_helped_acknowledges_the_event_but_does_not_end_the_episode(alice, room, raised):
     event = services.record_event(
         student_id="p1",
         app_name="fractions-lab",
@@ -116,7 +116,7 @@ def test_a_click_never_ends_the_episode(alice, room, raised):
     assert event.acknowledged_by == alice
 
 
-def test_a_snoozed_pupil_rests_and_the_alert_stays_open(room, alice, raised, now):
+def test_snoozed_alert_stays_open_and_returns_to_the_list_after_the_snooze(room, alice, raised, now):
     alert = services.snooze_alert(raised().pk, who=alice, minutes=10, now=now)
 
     picture = selectors.live_class(room.pk, who=alice, now=now + SECOND)
@@ -129,7 +129,7 @@ def test_a_snoozed_pupil_rests_and_the_alert_stays_open(room, alice, raised, now
 
 
 @pytest.mark.parametrize("minutes", [0, -5, 24 * 60 + 1])
-def test_a_snooze_of_no_sensible_length_is_refused(alice, raised, minutes):
+def test_snooze_length_out_of_range_is_rejected(alice, raised, minutes):
     with pytest.raises(Invalid):
         services.snooze_alert(raised().pk, who=alice, minutes=minutes)
 
@@ -159,14 +159,14 @@ def test_every_step_can_be_undone_within_ten_seconds(alice, raised, now, verb):
 
 
 @pytest.mark.parametrize("verb", sorted(set(STEPS) - {"on_my_way"}))
-def test_after_that_it_is_too_late(alice, raised, now, verb):
+def test_undo_after_the_time_limit_is_a_conflict(alice, raised, now, verb):
     alert = raised()
     STEPS[verb](alert.pk, alice, now)
     with pytest.raises(Conflict):
         services.undo(alert.pk, who=alice, now=now + 60 * SECOND)
 
 
-def test_being_on_the_way_can_be_taken_back_at_any_time(alice, raised, now):
+def test_on_my_way_can_be_undone_after_the_time_limit(alice, raised, now):
     alert = raised()
     services.on_my_way(alert.pk, who=alice, now=now)
 
@@ -175,14 +175,14 @@ def test_being_on_the_way_can_be_taken_back_at_any_time(alice, raised, now):
     assert stored(alert).state == "new"
 
 
-def test_nobody_undoes_another_persons_step(alice, bob, raised, now):
+def test_undoing_another_teachers_step_is_a_conflict(alice, bob, raised, now):
     alert = raised()
     services.dismiss_alert(alert.pk, who=alice, now=now)
     with pytest.raises(Conflict):
         services.undo(alert.pk, who=bob, now=now)
 
 
-def test_undo_goes_back_step_by_step(alice, raised, now):
+def test_repeated_undo_reverts_steps_in_reverse_order(alice, raised, now):
     alert = raised()
     services.on_my_way(alert.pk, who=alice, now=now)
     services.helped(alert.pk, who=alice, category="explained", now=now + SECOND)
@@ -193,7 +193,7 @@ def test_undo_goes_back_step_by_step(alice, raised, now):
 
 
 @pytest.mark.parametrize("verb", sorted(set(STEPS) - {"snooze"}))
-def test_a_tap_that_was_sent_twice_changes_nothing_the_second_time(alice, raised, now, verb):
+def test_repeating_a_step_is_idempotent(alice, raised, now, verb):
     alert = raised()
     first = STEPS[verb](alert.pk, alice, now)
     STEPS[verb](alert.pk, alice, now + SECOND)
@@ -204,14 +204,14 @@ def test_a_tap_that_was_sent_twice_changes_nothing_the_second_time(alice, raised
 
 
 @pytest.mark.parametrize("verb", STEPS)
-def test_somebody_elses_alert_is_not_found(other_room, charlie, raised, now, verb):
+def test_step_on_an_alert_of_another_teachers_class_is_not_found(other_room, charlie, raised, now, verb):
     alert = raised()
     with pytest.raises(NotFound):
         STEPS[verb](alert.pk, charlie, now)
     assert stored(alert).state == "new"
 
 
-def test_alerts_that_nothing_touched_for_an_hour_expire(alice, raised, now):
+def test_alert_expires_after_an_hour_without_updates(alice, raised, now):
     stale, fresh = raised(), raised("p2")
     TeacherDashboardAlert.objects.filter(pk=stale.pk).update(updated_at=now - dt.timedelta(minutes=61))
 
@@ -219,7 +219,7 @@ def test_alerts_that_nothing_touched_for_an_hour_expire(alice, raised, now):
     assert (stored(stale).state, stored(fresh).state) == ("expired", "new")
 
 
-def test_an_alert_that_was_raised_under_a_clock_a_year_ahead_does_not_stay_for_that_year(raised, now):
+def test_alert_and_episode_dated_a_year_in_the_future_expire(raised, now):
     ahead = now + dt.timedelta(days=365)
     event = FrustrationEvent.objects.create(
         student_id="p1", app_name="maths", event_type="help", severity="high", detected_at=ahead, revision=1
@@ -232,7 +232,7 @@ def test_an_alert_that_was_raised_under_a_clock_a_year_ahead_does_not_stay_for_t
     assert not FrustrationEvent.objects.open().exists()
 
 
-def test_an_alert_that_expires_under_a_clock_that_is_years_behind_is_not_taken_for_that_old(raised, now):
+def test_expiry_on_a_clock_years_behind_does_not_backdate_closed_at(raised, now):
     alert = raised()
 
     services.expire_alerts(now=now.replace(year=2000))
@@ -240,7 +240,7 @@ def test_an_alert_that_expires_under_a_clock_that_is_years_behind_is_not_taken_f
     assert stored(alert).closed_at >= alert.created_at
 
 
-def test_an_alert_of_an_episode_that_goes_on_does_not_expire(raised, room, now):
+def test_alert_does_not_expire_while_its_episode_is_open(raised, room, now):
     event = services.record_event(
         student_id="p1",
         app_name="fractions-lab",
@@ -258,7 +258,7 @@ def test_an_alert_of_an_episode_that_goes_on_does_not_expire(raised, room, now):
 # ---------------------------------------------------------------- class settings
 
 
-def test_a_pause_and_its_end(room, alice, now):
+def test_class_can_be_paused_and_resumed(room, alice, now):
     services.pause_class(room.pk, who=alice, minutes=15, now=now)
     paused = selectors.live_class(room.pk, who=alice, now=now).pause
     services.resume_class(room.pk, who=alice)
@@ -267,7 +267,7 @@ def test_a_pause_and_its_end(room, alice, now):
     assert selectors.live_class(room.pk, who=alice, now=now).pause is None
 
 
-def test_a_budget_is_a_new_version_and_the_old_one_stays(room, alice):
+def test_changing_the_budget_creates_a_new_profile_version_and_keeps_the_old_one(room, alice):
     from usability.models import DetectorProfile
     from usability.policies import room_policies
 
@@ -280,7 +280,7 @@ def test_a_budget_is_a_new_version_and_the_old_one_stays(room, alice):
     assert (budget.interval_s, budget.burst) == (300, 5)
 
 
-def test_quiet_hours_are_the_schools_own(room, alice):
+def test_quiet_hours_use_the_schools_time_zone(room, alice):
     room.school.time_zone = "Asia/Tokyo"
     room.school.save()
     settle(room.pk, alice, quiet_hours=quiet("12:00", "13:00"))
@@ -293,7 +293,7 @@ def test_quiet_hours_are_the_schools_own(room, alice):
     assert outside is None
 
 
-def test_quiet_hours_over_midnight_belong_to_the_day_they_begin_on(room, alice):
+def test_overnight_quiet_hours_belong_to_the_day_they_start_on(room, alice):
     settle(room.pk, alice, quiet_hours=quiet("22:00", "06:00", 1))
     tuesday_early = dt.datetime(2026, 6, 2, 3, tzinfo=dt.UTC)
 
@@ -301,7 +301,7 @@ def test_quiet_hours_over_midnight_belong_to_the_day_they_begin_on(room, alice):
     assert selectors.live_class(room.pk, who=alice, now=tuesday_early + dt.timedelta(days=1)).pause is None
 
 
-def test_what_a_teacher_has_not_changed_stays_as_an_admin_tuned_it_for_the_app(room, alice):
+def test_class_settings_keep_the_app_tuning_that_the_teacher_did_not_override(room, alice):
     from usability.detection.registry import BY_NAME
     from usability.policies import holding, profile_of, room_policies
     from usability.services.profiles import save_version
@@ -321,7 +321,7 @@ def test_what_a_teacher_has_not_changed_stays_as_an_admin_tuned_it_for_the_app(r
     assert profile_of(holding(room, "slides")) == profile
 
 
-def test_what_is_set_for_everybody_later_does_not_end_the_tuning_of_an_app_in_a_class(room, alice):
+def test_later_global_change_does_not_override_app_tuning_in_a_class(room, alice):
     from usability.policies import holding
     from usability.services.profiles import save_version
 
@@ -330,7 +330,8 @@ def test_what_is_set_for_everybody_later_does_not_end_the_tuning_of_an_app_in_a_
 
     tune("", away={"enabled": False})
     tune("slides", away={"enabled": False}, idle={"enabled": False})
-    save_version(who=alice, classroom=room, changes={"parameters": {}})  # the class has turned away on
+    # The class has enabled the `away` detector.
+    save_version(who=alice, classroom=room, changes={"parameters": {}})
 
     tune("", away={"enabled": False}, idle={"warn_s": 200})
 
@@ -338,14 +339,15 @@ def test_what_is_set_for_everybody_later_does_not_end_the_tuning_of_an_app_in_a_
 
 
 @pytest.mark.parametrize("later", [{"error_streak": {"warn": 3}}, {}], ids=["changed", "taken out"])
-def test_what_a_class_has_copied_from_everybody_never_ends_the_tuning_of_an_app(room, alice, later):
+def test_global_values_copied_into_a_class_profile_never_override_app_tuning(room, alice, later):
     from usability.policies import holding, profile_of, room_policies
     from usability.services.profiles import save_version
 
     def tune(app_name, **parameters):
         save_version(who=alice, classroom=None, app_name=app_name, changes={"parameters": parameters})
 
-    tune("", away={"enabled": False})  # over before the class copies: the teacher's switch is her own
+    # Superseded before the class copies, so `away` off below is the teacher's own.
+    tune("", away={"enabled": False})
     tune("", error_streak={"warn": 4})
     tune("slides", error_streak={"warn": 2}, away={"away_s": 90})
     settle(room.pk, alice, burst=5)
@@ -358,7 +360,7 @@ def test_what_a_class_has_copied_from_everybody_never_ends_the_tuning_of_an_app(
     assert room_policies([room.pk], timezone.now())[room.pk].app_profiles["slides"] == profile_of(row)
 
 
-def test_a_profile_turns_detectors_off(room, alice):
+def test_class_settings_apply_a_preset_and_disable_detectors(room, alice):
     from usability.detection.registry import DETECTORS
     from usability.policies import room_policies
 
@@ -383,7 +385,7 @@ def test_a_profile_turns_detectors_off(room, alice):
         lambda room, who: services.set_seats(room, who=who, seats={"p1": "A1"}),
     ],
 )
-def test_a_setting_that_makes_no_sense_is_refused_and_changes_nothing(room, alice, change):
+def test_invalid_class_setting_is_rejected_and_changes_nothing(room, alice, change):
     from usability.models import DetectorProfile
 
     with pytest.raises(Invalid):
@@ -392,14 +394,14 @@ def test_a_setting_that_makes_no_sense_is_refused_and_changes_nothing(room, alic
     assert Enrollment.objects.get(student_id="p1").seat == "B1"
 
 
-def test_two_pupils_change_places(room, alice):
+def test_two_students_can_swap_seats(room, alice):
     plan = services.set_seats(room.pk, who=alice, seats={"p0": "B1", "p1": "A1"})
 
     assert (plan["p0"], plan["p1"]) == ("B1", "A1")
     assert Enrollment.objects.get(student_id="p0").seat == "B1"
 
 
-def test_undo_leaves_closed_what_evidence_has_closed_since(alice, raised, now):
+def test_undo_does_not_reopen_an_alert_that_detection_has_since_closed(alice, raised, now):
     alert = raised()
     services.acknowledge_alert(alert.pk, who=alice, now=now)
     TeacherDashboardAlert.objects.filter(pk=alert.pk).update(state="resolved", closed_at=now + SECOND)
@@ -410,7 +412,7 @@ def test_undo_leaves_closed_what_evidence_has_closed_since(alice, raised, now):
     assert stored(alert).acknowledged_at is None
 
 
-def test_undoing_a_snooze_leaves_the_pupil_that_of_another_alert(alice, bob, raised, now):
+def test_undoing_a_snooze_restores_the_students_snooze_from_another_alert(alice, bob, raised, now):
     first, second = raised(), raised()
     services.snooze_alert(first.pk, who=bob, now=now)
     services.snooze_alert(second.pk, who=alice, now=now + SECOND)
@@ -420,11 +422,12 @@ def test_undoing_a_snooze_leaves_the_pupil_that_of_another_alert(alice, bob, rai
     assert Enrollment.objects.get(student_id="p1").snoozed_until == now + dt.timedelta(minutes=10)
 
 
-def test_undo_does_not_close_an_alert_that_has_come_back(alice, bob, raised, now):
+def test_undo_does_not_close_an_alert_that_detection_has_reopened(alice, bob, raised, now):
     alert = raised()
     services.helped(alert.pk, who=alice, category="hinted", now=now)
     services.helped(alert.pk, who=bob, category="hinted", now=now + SECOND)
-    TeacherDashboardAlert.objects.update(state="new", closed_at=None, closed_by=None)  # the pupil asks again
+    # The student asks again.
+    TeacherDashboardAlert.objects.update(state="new", closed_at=None, closed_by=None)
 
     services.undo(alert.pk, who=bob, now=now + 2 * SECOND)
 

@@ -55,7 +55,7 @@ def begin() -> dt.datetime:
 
 @pytest.fixture
 def lesson(room, begin) -> Lesson:
-    """p0 answers wrong four times in a row and then right, p1 nine times; the others are right."""
+    """Store a lesson in which p0 gets four answers wrong in a row, p1 nine, and p2 and p3 none."""
     written = Lesson(room, begin)
     written.answers("p0", "+----++++++", item="item-1", every_s=20)
     written.answers("p1", "+---------+", item="item-2", every_s=20)
@@ -78,8 +78,8 @@ def spec_for(room, lesson, *changes: str, **more) -> BackTestSpec:
 # ---------------------------------------------------------------- the same as the worker
 
 
-def test_the_server_is_told_to_wait_for_a_fold_however_long_it_reads_nothing(room, lesson):
-    # By the statements: on a Unix socket the setting does nothing, and reads 0 whatever it is.
+def test_streaming_metrics_disables_the_servers_tcp_user_timeout(room, lesson):
+    # Check the SQL, because on a Unix socket the setting has no effect and always reads 0.
     with CaptureQueriesContext(connection) as asked:
         list(rows.observations(room.pk, lesson.begin, lesson.begin + MINUTE))
 
@@ -87,9 +87,7 @@ def test_the_server_is_told_to_wait_for_a_fold_however_long_it_reads_nothing(roo
 
 
 @pytest.mark.django_db(transaction=True)
-def test_it_is_told_so_within_the_copys_transaction_for_a_pooler_gives_the_next_another_connection(
-    room, lesson, monkeypatch
-):
+def test_streaming_metrics_disables_the_idle_timeout_only_in_the_copy_transaction(room, lesson, monkeypatch):
     limit = "current_setting('idle_in_transaction_session_timeout')"
     monkeypatch.setattr(rows, "_SELECT", rows._SELECT.replace("coalesce(session_id, '')", limit))
     with connection.cursor() as cursor:
@@ -102,7 +100,7 @@ def test_it_is_told_so_within_the_copys_transaction_for_a_pooler_gives_the_next_
             cursor.execute("RESET idle_in_transaction_session_timeout")
 
 
-def test_the_rows_are_those_the_worker_folds(room, lesson):
+def test_backtest_reads_the_same_observations_as_the_worker(room, lesson):
     read = [
         one
         for chunk in rows.observations(room.pk, lesson.begin - MINUTE, lesson.begin + 30 * MINUTE)
@@ -121,7 +119,7 @@ def test_the_rows_are_those_the_worker_folds(room, lesson):
     assert rows.count_of(room.pk, lesson.begin - MINUTE, lesson.begin + 30 * MINUTE) == len(read) == 44
 
 
-def test_the_present_profile_raises_what_the_worker_raised(room, lesson):
+def test_backtest_of_the_present_profile_matches_the_workers_alerts(room, lesson):
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
     run_until(worker, clock, lesson.begin + 10 * MINUTE)
@@ -142,7 +140,7 @@ def test_the_present_profile_raises_what_the_worker_raised(room, lesson):
     }
 
 
-def test_the_preview_of_the_budget_that_held_counts_what_interrupted(room, alice, begin):
+def test_preview_of_the_current_budget_matches_the_actual_interruptions(room, alice, begin):
     settle(room.pk, alice, alerts=20, burst=20)
     written = Lesson(room, begin)
     for number in range(6):
@@ -159,8 +157,8 @@ def test_the_preview_of_the_budget_that_held_counts_what_interrupted(room, alice
     assert preview.interrupting == room.alerts.filter(is_interrupting=True).count()
 
 
-def test_a_lesson_is_judged_with_the_class_of_then(room, begin):
-    """With the two who are left today, its bell would be no lull."""
+def test_backtest_uses_the_roster_at_the_time_of_the_lesson(room, begin):
+    """With only the two students who are still enrolled, the end of the lesson would not count as a lull."""
     written = Lesson(room, begin)
     for number in range(6):
         written.does(5 + number, f"p{number}", "click")
@@ -170,7 +168,7 @@ def test_a_lesson_is_judged_with_the_class_of_then(room, begin):
     assert run(spec_for(room, written))[PRESENT]["alerts"] == 0
 
 
-def test_nothing_is_written_and_nobody_is_alerted(room, lesson):
+def test_backtest_stores_no_events_or_alerts(room, lesson):
     run(spec_for(room, lesson, "error_streak.warn=2", "error_streak.strong=3"))
 
     assert not FrustrationEvent.objects.exists()
@@ -180,7 +178,7 @@ def test_nothing_is_written_and_nobody_is_alerted(room, lesson):
 # ---------------------------------------------------------------- what differs
 
 
-def test_a_longer_hold_moves_what_lasts_and_loses_what_does_not(room, lesson):
+def test_longer_hold_loses_short_episodes_and_adds_no_alerts(room, lesson):
     found = run(spec_for(room, lesson, "episodes.hold_s=120"))
 
     lost = {(one["student_id"], one["family"]) for one in found["examples"]["lost"]}
@@ -189,7 +187,7 @@ def test_a_longer_hold_moves_what_lasts_and_loses_what_does_not(room, lesson):
     assert found[CANDIDATE]["alerts"] < found[PRESENT]["alerts"]
 
 
-def test_a_lower_threshold_raises_more_and_shows_where(room, lesson):
+def test_disabling_detectors_reports_lost_alerts_with_examples(room, lesson):
     less = run(spec_for(room, lesson, "error_streak.enabled=false", "low_recent_success.enabled=false"))
 
     assert less["difference"]["lost"] >= 2
@@ -199,7 +197,7 @@ def test_a_lower_threshold_raises_more_and_shows_where(room, lesson):
     assert lesson.begin.isoformat() <= example["at"] <= (lesson.begin + 10 * MINUTE).isoformat()
 
 
-def test_the_classes_take_turns_in_the_examples(room, other_room, lesson, monkeypatch):
+def test_examples_are_taken_from_the_classes_round_robin(room, other_room, lesson, monkeypatch):
     monkeypatch.setattr("usability.backtest.run.EXAMPLES", 2)
     Lesson(other_room, lesson.begin).answers("q0", "+----++++++", every_s=20).store()
     off = ["error_streak.enabled=false", "low_recent_success.enabled=false"]
@@ -210,14 +208,14 @@ def test_the_classes_take_turns_in_the_examples(room, other_room, lesson, monkey
     assert [one["student_id"] for one in found["examples"]["lost"]] == ["p1", "q0"]
 
 
-def test_a_class_hour_is_counted_where_there_was_work(room, lesson):
+def test_class_hours_count_only_time_with_activity(room, lesson):
     found = run(spec_for(room, lesson))
 
     assert found["class_hours"] in {round(1 / 12, 2), round(2 / 12, 2)}
     assert found["metrics"] == 44
 
 
-def test_an_app_alone_can_be_replayed(room, lesson):
+def test_backtest_can_be_limited_to_one_app(room, lesson):
     lesson.answers("p4", "---------", app_name="other-app", every_s=20).store()
 
     of_app = run(spec_for(room, lesson, app_name="other-app"))
@@ -225,7 +223,7 @@ def test_an_app_alone_can_be_replayed(room, lesson):
     assert of_app["metrics"] == 9
 
 
-def test_only_dismissals_and_help_count_as_labels(room, lesson, alice):
+def test_precision_against_teacher_labels_is_reported_for_both_profiles(room, lesson, alice):
     clock = Clock(lesson.begin)
     run_until(worker_at(clock), clock, lesson.begin + 10 * MINUTE)
     first = TeacherDashboardAlert.objects.get(student_id="p0", alert_type="accuracy")
@@ -257,7 +255,7 @@ def raised(student_id: str, opened_s: float, *, closed_s: float = 0, key: str = 
     )
 
 
-def test_an_alert_within_a_hold_is_kept_and_one_beyond_it_has_moved():
+def test_alert_shifted_within_the_hold_is_kept_and_beyond_it_is_moved():
     before = [raised("a", 1000), raised("b", 1000)]
     after = [raised("a", 1025), raised("b", 1026)]
 
@@ -268,7 +266,7 @@ def test_an_alert_within_a_hold_is_kept_and_one_beyond_it_has_moved():
     assert found.new == found.lost == []
 
 
-def test_a_card_about_the_class_that_comes_much_later_has_moved_while_the_first_is_open():
+def test_much_later_class_alert_counts_as_moved_while_the_first_is_open():
     pupils = [Pupil(f"pupil-{n}").answers("-" * 40, from_s=100 * n, every_s=30, item="7") for n in range(8)]
     observations = [one for pupil in pupils for one in pupil.observations]
 
@@ -283,7 +281,7 @@ def test_a_card_about_the_class_that_comes_much_later_has_moved_while_the_first_
 
 
 @pytest.mark.parametrize("in_one_chunk", [True, False])
-def test_quiet_hours_follow_the_clock_of_the_school_when_it_is_changed(in_one_chunk):
+def test_replayed_quiet_hours_follow_a_daylight_saving_change(in_one_chunk):
     """Noon in Berlin, on the Friday before summer time ends and on the Monday after."""
     noons = [dt.datetime(2025, 10, day, hour, tzinfo=dt.UTC) for day, hour in ((24, 10), (27, 11))]
     days = [
@@ -304,7 +302,7 @@ def test_quiet_hours_follow_the_clock_of_the_school_when_it_is_changed(in_one_ch
     ]
 
 
-def test_alerts_of_other_pupils_families_or_times_are_new_and_lost():
+def test_alerts_differing_in_student_family_or_time_are_new_or_lost():
     before = [raised("a", 1000)]
     after = [raised("b", 1000), raised("a", 1000, family="pause"), raised("a", 5000)]
 
@@ -314,7 +312,7 @@ def test_alerts_of_other_pupils_families_or_times_are_new_and_lost():
     assert found.lost == before
 
 
-def test_an_alert_that_both_sides_raise_is_kept_whatever_came_shortly_before():
+def test_identical_alert_is_paired_in_preference_to_an_earlier_one():
     brief, lasting = raised("a", 1000, closed_s=1020), raised("a", 1250)
 
     found = difference([brief, lasting], [lasting], hold_ms=25_000)
@@ -322,13 +320,13 @@ def test_an_alert_that_both_sides_raise_is_kept_whatever_came_shortly_before():
     assert (len(found.kept), found.moved, found.lost) == (1, [], [brief])
 
 
-def test_each_alert_is_paired_once():
+def test_difference_pairs_each_alert_at_most_once():
     found = difference([raised("a", 1000)], [raised("a", 1000), raised("a", 1100)], hold_ms=25_000)
 
     assert (len(found.kept), len(found.new)) == (1, 1)
 
 
-def test_a_label_nobody_gave_counts_for_nothing():
+def test_unlabelled_alerts_and_unmatched_labels_are_not_counted():
     labels = [
         Label("a", APP, "accuracy", 990_000, is_problem=True),
         Label("c", APP, "accuracy", 0, is_problem=False),
@@ -340,7 +338,7 @@ def test_a_label_nobody_gave_counts_for_nothing():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_several_processes_come_to_the_same_result(committed, room, lesson, monkeypatch):
+def test_parallel_backtest_gives_the_same_result_as_a_serial_one(committed, room, lesson, monkeypatch):
     spec = spec_for(room, lesson, "episodes.hold_s=120")
     in_turn = run(spec, processes=1)
     monkeypatch.setattr("usability.backtest.run.SMALL", 0)
@@ -363,8 +361,8 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 
-def test_the_processes_of_a_run_end_with_it(settings):
-    """A worker that was stopped during a large one left them behind for ever. Their output ends with the last."""
+def test_pool_processes_exit_when_their_parent_is_terminated(settings):
+    """`communicate` returns only once the last process that inherited stderr has exited."""
     command = [sys.executable, "-c", STOPPED_WITH_A_POOL]
     with subprocess.Popen(
         command, cwd=settings.BASE_DIR, stderr=subprocess.PIPE, start_new_session=True
@@ -395,7 +393,7 @@ def test_the_processes_of_a_run_end_with_it(settings):
         ("budget.burst=21", "budget.burst"),
     ],
 )
-def test_a_wrong_change_is_refused_by_its_name(room, lesson, change, said):
+def test_invalid_change_is_rejected_with_an_error_that_names_it(room, lesson, change, said):
     with pytest.raises(SpecError) as refused:
         spec_for(room, lesson, change)
 
@@ -403,26 +401,26 @@ def test_a_wrong_change_is_refused_by_its_name(room, lesson, change, said):
     assert said in str(refused.value)
 
 
-def test_a_budget_is_not_tried_for_one_app_as_it_is_the_classs(room, lesson):
+def test_budget_change_for_a_single_app_is_rejected(room, lesson):
     with pytest.raises(SpecError, match=r"budget\.burst: applies to a whole class"):
         spec_for(room, lesson, "budget.burst=1", app_name=APP)
 
 
-def test_all_classes_are_not_cut_short_without_a_word(room, other_room, begin, monkeypatch):
+def test_backtest_of_all_classes_is_rejected_above_the_class_limit(room, other_room, begin, monkeypatch):
     monkeypatch.setattr("usability.backtest.spec.CLASSES_MAX", 1)
 
     with pytest.raises(SpecError, match="there are more than 1 classes"):
         make_spec(classrooms=["all"], since=begin, until=begin + MINUTE)
 
 
-def test_every_wrong_field_is_told_at_once(begin):
+def test_spec_error_lists_every_invalid_field(begin):
     with pytest.raises(SpecError) as refused:
         make_spec(classrooms=["7B"], since=begin, until=begin, profile="boldest", changes=["x"])
 
     assert [field for field, _ in refused.value.errors] == ["classroom", "until", "profile", "set"]
 
 
-def test_every_parameter_named_for_people_can_be_changed(room, lesson):
+def test_every_listed_parameter_is_accepted_as_a_change(room, lesson):
     named = parameters()
     lines = [f"{one.name}={json.dumps(one.default)}" for one in named]
 
@@ -431,13 +429,13 @@ def test_every_parameter_named_for_people_can_be_changed(room, lesson):
         spec_for(room, lesson, *lines[start : start + 90])
 
 
-def test_a_wish_is_read_again_as_it_was_written(room, lesson):
+def test_spec_survives_a_json_round_trip(room, lesson):
     spec = spec_for(room, lesson, "error_streak.warn=4", profile="later", app_name=APP)
 
     assert from_json(json.loads(json.dumps(spec.as_json()))) == spec
 
 
-def test_a_run_that_takes_too_long_ends(room, lesson):
+def test_backtest_over_its_time_limit_raises_too_long_error(room, lesson):
     with pytest.raises(TooLongError):
         run(spec_for(room, lesson), limit_s=-1)
 
@@ -451,7 +449,7 @@ def command(*arguments: str) -> str:
     return out.getvalue()
 
 
-def test_the_command_prints_one_json_object(room, lesson):
+def test_command_prints_one_json_object_with_the_json_flag(room, lesson):
     found = json.loads(
         command(
             *("--classroom", str(room.pk), "--since", lesson.begin.isoformat()),
@@ -463,7 +461,7 @@ def test_the_command_prints_one_json_object(room, lesson):
     assert found["difference"]["lost"] >= 1
 
 
-def test_the_command_tells_a_person(room, lesson):
+def test_command_prints_a_readable_summary_by_default(room, lesson):
     said = command("--classroom", "all", "--since", lesson.begin.isoformat(), "--profile", "later")
 
     assert "alerts a class-hour" in said
@@ -471,7 +469,7 @@ def test_the_command_tells_a_person(room, lesson):
     assert "pauses and snoozes are not replayed" in said
 
 
-def test_the_command_names_an_app_whose_own_profile_the_candidate_does_not_reach(room, alice, lesson):
+def test_command_warns_of_apps_whose_own_profile_overrides_the_candidate(room, alice, lesson):
     save_version(who=alice, classroom=room, app_name=APP, changes={})
     asked = ("--classroom", "all", "--since", lesson.begin.isoformat(), "--set", "episodes.hold_s=120")
 
@@ -479,14 +477,14 @@ def test_the_command_names_an_app_whose_own_profile_the_candidate_does_not_reach
     assert "does not apply" not in command(*asked, "--app", APP)
 
 
-def test_the_command_names_the_option_that_is_wrong(room):
+def test_command_error_names_each_invalid_option(room):
     with pytest.raises(CommandError, match=r"--since: expected a time such as") as refused:
         command("--classroom", str(room.pk), "--since", "yesterday", "--set", "nothing.here=1")
 
     assert "--set: nothing.here" in str(refused.value)
 
 
-def test_the_command_saves_what_it_tried(room, lesson):
+def test_command_saves_the_candidate_as_a_profile(room, lesson):
     command(
         *("--classroom", str(room.pk), "--since", lesson.begin.isoformat()),
         *("--set", "episodes.hold_s=120", "--set", "budget.burst=1", "--save", "shadow"),
@@ -497,7 +495,7 @@ def test_the_command_saves_what_it_tried(room, lesson):
     assert row.parameters["episodes"]["hold_s"] == 120
 
 
-def test_nothing_is_saved_for_an_app_of_which_nothing_was_tried(room, lesson):
+def test_command_refuses_to_save_a_profile_for_an_app_without_metrics(room, lesson):
     asked = ("--classroom", "all", "--set", "episodes.hold_s=120", "--save", "active")
 
     with pytest.raises(CommandError, match="--app: no metrics from 'fraction-lab'"):
@@ -507,7 +505,7 @@ def test_nothing_is_saved_for_an_app_of_which_nothing_was_tried(room, lesson):
     assert DetectorProfile.objects.get().app_name == APP
 
 
-def test_what_was_tried_in_some_classes_is_saved_for_these_alone(room, other_room):
+def test_command_saves_one_profile_for_each_selected_class(room, other_room):
     command(
         *("--classroom", str(room.pk), "--classroom", str(other_room.pk)),
         *("--set", "error_streak.enabled=false", "--save", "active"),
@@ -516,7 +514,7 @@ def test_what_was_tried_in_some_classes_is_saved_for_these_alone(room, other_roo
     assert {row.classroom for row in DetectorProfile.objects.all()} == {room, other_room}
 
 
-def test_what_was_tried_in_all_classes_is_saved_once_for_everybody(room, other_room):
+def test_command_saves_one_global_profile_for_all_classes(room, other_room):
     command("--classroom", "all", "--set", "error_streak.enabled=false", "--save", "active")
 
     assert DetectorProfile.objects.get().classroom is None
@@ -525,7 +523,7 @@ def test_what_was_tried_in_all_classes_is_saved_once_for_everybody(room, other_r
 # ---------------------------------------------------------------- in the admin's queue
 
 
-def test_what_is_asked_for_is_run_and_its_result_kept(room, lesson, operator):
+def test_queued_backtest_runs_and_stores_its_result(room, lesson, operator):
     row = queue.ask(spec_for(room, lesson), who=operator)
 
     assert queue.is_waiting(lesson.begin)
@@ -538,8 +536,8 @@ def test_what_is_asked_for_is_run_and_its_result_kept(room, lesson, operator):
     assert not queue.run_next(processes=1)
 
 
-def test_the_connection_is_free_to_note_progress_and_failure_of_several_chunks(room, lesson, monkeypatch):
-    """The queue's process waited for it for ever. By its lock: a statement would hang here too."""
+def test_connection_is_free_for_progress_updates_and_after_a_failure(room, lesson, monkeypatch):
+    """The test checks the connection's lock, because a query on a busy connection would hang forever."""
     monkeypatch.setattr(rows, "CHUNK", 10)
     is_held = connection.connection.lock.locked
     told = []
@@ -553,7 +551,7 @@ def test_the_connection_is_free_to_note_progress_and_failure_of_several_chunks(r
     assert rows.count_of(room.pk, lesson.begin - MINUTE, lesson.begin + 30 * MINUTE) == 44
 
 
-def test_a_run_whose_process_has_gone_has_failed_and_the_next_begins(room, lesson, operator):
+def test_abandoned_backtest_is_marked_failed_and_the_next_one_runs(room, lesson, operator):
     gone = queue.ask(spec_for(room, lesson), who=operator)
     waiting = queue.ask(spec_for(room, lesson), who=operator)
     now = dt.datetime.now(tz=dt.UTC)
@@ -583,7 +581,7 @@ def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, 
     assert limits == [0.000001]
 
 
-def test_two_are_not_run_at_once(room, lesson, operator):
+def test_queued_backtest_does_not_start_while_another_is_running(room, lesson, operator):
     running = queue.ask(spec_for(room, lesson), who=operator)
     queue.ask(spec_for(room, lesson), who=operator)
     BackTest.objects.filter(pk=running.pk).update(state="running")
@@ -593,7 +591,7 @@ def test_two_are_not_run_at_once(room, lesson, operator):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_nor_are_two_taken_in_one_moment(committed, room, lesson, operator):
+def test_concurrent_runners_do_not_both_claim_a_backtest(committed, room, lesson, operator):
     for _ in range(2):
         queue.ask(spec_for(room, lesson), who=operator)
 
@@ -605,7 +603,7 @@ def test_nor_are_two_taken_in_one_moment(committed, room, lesson, operator):
     assert not second.result(20)
 
 
-def test_more_than_ten_may_not_wait(room, lesson, operator):
+def test_queueing_an_eleventh_backtest_is_a_conflict(room, lesson, operator):
     for _ in range(10):
         queue.ask(spec_for(room, lesson), who=operator)
 
@@ -613,7 +611,7 @@ def test_more_than_ten_may_not_wait(room, lesson, operator):
         queue.ask(spec_for(room, lesson), who=operator)
 
 
-def test_a_run_of_a_profile_that_has_gone_says_so(room, lesson, operator):
+def test_backtest_of_a_deleted_profile_fails_with_an_error(room, lesson, operator):
     profile = save_version(who=operator, classroom=room, state="draft", changes={})
     row = queue.ask(spec_for(room, lesson, profile=str(profile.pk)), who=operator)
     profile.delete()
@@ -628,7 +626,7 @@ def test_a_run_of_a_profile_that_has_gone_says_so(room, lesson, operator):
 # ---------------------------------------------------------------- versions of profiles
 
 
-def test_a_new_version_takes_the_place_of_the_active_one(room, alice):
+def test_activating_a_profile_version_retires_the_previous_one(room, alice):
     first = save_version(who=alice, classroom=room, changes={"alert_burst": 2})
     draft = save_version(who=alice, classroom=room, state="draft", changes={"alert_burst": 1})
     first.refresh_from_db()
@@ -641,14 +639,14 @@ def test_a_new_version_takes_the_place_of_the_active_one(room, alice):
     assert (first.state, draft.state, draft.state_by) == ("retired", "active", alice)
 
 
-def test_an_active_version_does_not_become_a_draft(room, alice):
+def test_active_profile_version_cannot_become_a_draft(room, alice):
     row = save_version(who=alice, classroom=room, changes={})
 
     with pytest.raises(Conflict):
         set_state(row.pk, ProfileState.DRAFT, who=alice)
 
 
-def test_a_version_that_these_detectors_no_longer_accept_can_be_retired_and_not_come_back(room, alice):
+def test_profile_with_obsolete_parameters_can_be_retired_but_not_reactivated(room, alice):
     row = save_version(who=alice, classroom=room, changes={})
     DetectorProfile.objects.filter(pk=row.pk).update(parameters={"error_streak": {"of_old": 1}})
 
@@ -657,14 +655,14 @@ def test_a_version_that_these_detectors_no_longer_accept_can_be_retired_and_not_
         set_state(row.pk, ProfileState.ACTIVE, who=alice)
 
 
-def test_a_version_that_detection_would_refuse_is_not_stored(room, alice):
+def test_profile_with_invalid_parameters_is_not_stored(room, alice):
     with pytest.raises(Invalid, match=r"detectors\.error_streak\.warn"):
         save_version(who=alice, classroom=room, changes={"parameters": {"error_streak": {"warn": -1}}})
 
     assert not DetectorProfile.objects.exists()
 
 
-def test_a_candidate_is_saved_with_the_changes_on_what_holds(room, alice, lesson):
+def test_saved_candidate_applies_its_changes_on_top_of_the_active_profile(room, alice, lesson):
     settle(room.pk, alice, preset="later")
     spec = spec_for(room, lesson, "error_streak.warn=4", "budget.interval_s=300")
 
@@ -694,7 +692,7 @@ def test_changes_to_a_preset_are_checked_against_tuned_detectors(room, alice, le
 
 
 def nameless(policy: RoomPolicy) -> tuple[dict, dict]:
-    """What detection is told, without what the profiles are called."""
+    """Return the class's profile and the app profiles as dicts, with their names and versions blanked."""
     raw = {app: to_dict(profile) for app, profile in {"": policy.profile, **policy.app_profiles}.items()}
     own = {app: {**one, "name": "", "version": 1} for app, one in raw.items()}
     return own.pop(""), own
@@ -703,7 +701,7 @@ def nameless(policy: RoomPolicy) -> tuple[dict, dict]:
 @pytest.mark.parametrize("app_name", ["", APP, "other-app"])
 @pytest.mark.parametrize("profile", ["", "later", "stored"])
 @pytest.mark.parametrize("changes", [(), ("error_streak.warn=4", "episodes.hold_s=30")])
-def test_what_a_back_test_tries_is_what_holds_once_it_is_saved(
+def test_saved_candidate_gives_the_same_policy_as_the_backtest_used(
     room, alice, lesson, app_name, profile, changes
 ):
     quiet = [{"days": [], "from": "00:00", "until": "23:59"}]
@@ -720,7 +718,7 @@ def test_what_a_back_test_tries_is_what_holds_once_it_is_saved(
     assert nameless(tried) == nameless(policies_of(spec, room.pk)[PRESENT])
 
 
-def test_what_is_tried_goes_with_what_holds_in_the_class(room, alice, lesson):
+def test_run_fails_with_a_picklable_error_if_the_class_profile_now_conflicts(room, alice, lesson):
     spec = spec_for(room, lesson, "hesitation.pause_s=90")
     save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
 
@@ -730,7 +728,7 @@ def test_what_is_tried_goes_with_what_holds_in_the_class(room, alice, lesson):
     assert str(pickle.loads(pickle.dumps(wrong.value))) == str(wrong.value)
 
 
-def test_a_change_that_goes_with_the_class_and_not_with_the_defaults_can_be_tried(room, alice, lesson):
+def test_change_is_validated_against_the_class_profile_not_the_defaults(room, alice, lesson):
     save_version(who=alice, classroom=room, changes={"parameters": {"error_streak": {"strong": 8}}})
 
     spec = spec_for(room, lesson, "error_streak.warn=6")
@@ -739,14 +737,14 @@ def test_a_change_that_goes_with_the_class_and_not_with_the_defaults_can_be_trie
     assert (tried["warn"], tried["strong"]) == (6, 8)
 
 
-def test_a_change_that_does_not_go_with_the_class_is_refused_before_it_waits(room, alice, lesson):
+def test_change_that_conflicts_with_the_class_profile_is_rejected_before_queueing(room, alice, lesson):
     save_version(who=alice, classroom=room, changes={"parameters": {"hesitation": {"long_s": 60}}})
 
     with pytest.raises(SpecError, match="long_s must be greater than pause_s"):
         spec_for(room, lesson, "hesitation.pause_s=90")
 
 
-def test_the_worker_takes_a_new_version_within_seconds_and_events_name_it(room, alice, begin):
+def test_worker_loads_a_new_profile_version_and_records_it_on_events(room, alice, begin):
     lesson = Lesson(room, begin)
     clock = Clock(begin)
     worker = worker_at(clock)
@@ -766,7 +764,7 @@ def test_the_worker_takes_a_new_version_within_seconds_and_events_name_it(room, 
 # ---------------------------------------------------------------- in shadow
 
 
-def test_a_profile_in_shadow_is_counted_and_alerts_nobody(room, alice, lesson):
+def test_shadow_profile_is_counted_without_raising_alerts(room, alice, lesson):
     bold = {
         "parameters": {
             "detectors": {"error_streak": {"enabled": False}, "low_recent_success": {"enabled": False}}
@@ -785,7 +783,7 @@ def test_a_profile_in_shadow_is_counted_and_alerts_nobody(room, alice, lesson):
     assert not TeacherDashboardAlert.objects.exists()
 
 
-def test_a_window_is_counted_once_and_silence_takes_one_row(room, alice, begin):
+def test_shadow_counting_stores_one_row_for_consecutive_empty_windows(room, alice, begin):
     profile = save_version(who=alice, classroom=None, state="shadow", changes={})
     DetectorProfile.objects.filter(pk=profile.pk).update(state_at=begin)
 
@@ -795,9 +793,9 @@ def test_a_window_is_counted_once_and_silence_takes_one_row(room, alice, begin):
     assert ShadowCount.objects.filter(profile=profile, classroom=room).count() == 1
 
 
-def test_what_is_raised_after_the_last_report_of_a_lesson_is_counted_in_shadow(room, alice, begin):
+def test_shadow_count_includes_alerts_raised_after_the_last_metric(room, alice, begin):
     quarter = begin.replace(minute=begin.minute // 15 * 15, second=0)
-    Lesson(room, quarter).answers("p0", "-", begin_s=14 * 60).store()  # idle two minutes later
+    Lesson(room, quarter).answers("p0", "-", begin_s=14 * 60).store()  # Idle two minutes later.
     profile = save_version(who=alice, classroom=room, state="shadow", changes={})
     DetectorProfile.objects.filter(pk=profile.pk).update(state_at=quarter)
 
@@ -807,21 +805,19 @@ def test_what_is_raised_after_the_last_report_of_a_lesson_is_counted_in_shadow(r
     assert sum(one.raised for one in profile.shadow_counts.all()) == 1
 
 
-def test_where_time_is_short_the_class_that_has_waited_longest_is_counted_first(
-    room, alice, begin, monkeypatch
-):
+def test_shadow_counting_starts_with_the_class_that_has_waited_longest(room, alice, begin, monkeypatch):
     Classroom.objects.create(school=room.school, name="7C")
     profile = save_version(who=alice, classroom=None, state="shadow", changes={})
     DetectorProfile.objects.filter(pk=profile.pk).update(state_at=begin)
     monkeypatch.setattr(shadow, "time", SimpleNamespace(monotonic=itertools.count().__next__))
 
     for minutes in (30, 45):
-        shadow.count_due(begin + minutes * MINUTE, limit_s=1)  # enough for one class
+        shadow.count_due(begin + minutes * MINUTE, limit_s=1)  # Enough time for one class.
 
     assert ShadowCount.objects.values("classroom").distinct().count() == 2
 
 
-def test_a_profile_for_every_class_is_no_shadow_of_a_class_with_its_own(room, alice, begin):
+def test_global_shadow_profile_skips_a_class_with_its_own_profile(room, alice, begin):
     save_version(who=alice, classroom=room, changes={})
     common = save_version(who=alice, classroom=None, state="shadow", changes={})
     DetectorProfile.objects.filter(pk=common.pk).update(state_at=begin)
@@ -829,7 +825,7 @@ def test_a_profile_for_every_class_is_no_shadow_of_a_class_with_its_own(room, al
     assert not shadow.is_due(begin + 60 * MINUTE)
 
 
-def test_times_in_examples_are_moments(room, lesson):
+def test_example_times_are_iso_timestamps_within_the_lesson(room, lesson):
     found = run(spec_for(room, lesson, "error_streak.enabled=false"))
 
     for example in found["examples"]["lost"]:

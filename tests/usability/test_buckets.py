@@ -19,14 +19,14 @@ def sql_of(expression) -> str:
     return str(UsabilityMetric.objects.annotate(at=expression).values("at").query)
 
 
-def test_a_hypertable_is_asked_with_the_functions_of_timescaledb():
+def test_bucket_start_uses_time_bucket_on_a_hypertable():
     asked = sql_of(bucket_start(60, hypertable=True))
 
     assert "time_bucket(60 seconds," in asked
     assert "date_bin" not in asked
 
 
-def test_a_plain_table_is_asked_with_the_functions_of_postgresql():
+def test_bucket_start_uses_date_bin_on_a_plain_table():
     asked = sql_of(bucket_start(60, hypertable=False))
 
     assert "date_bin(" in asked
@@ -34,7 +34,7 @@ def test_a_plain_table_is_asked_with_the_functions_of_postgresql():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_counts_fall_into_their_stretch_and_a_flag_overrides_the_value():
+def test_answers_are_counted_per_bucket_and_the_correct_flag_overrides_the_value():
     moments = [(0, 1, None), (59, 0, None), (60, 1, {"correct": False}), (61, 1, {"correct": True})]
     services.record_metrics(
         [
@@ -60,7 +60,7 @@ def test_counts_fall_into_their_stretch_and_a_flag_overrides_the_value():
 
 
 @pytest.mark.django_db
-def test_postgresql_aligns_to_the_origin_of_timescaledb():
+def test_weekly_date_bin_buckets_start_on_monday_as_in_timescaledb():
     with connection.cursor() as cursor:
         cursor.execute("SELECT date_bin('7 days', %s, %s)", [NOON, ORIGIN])
 

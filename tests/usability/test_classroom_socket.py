@@ -35,7 +35,7 @@ SOON_S = 5
 
 
 async def in_thread(function: Any, *args: Any, **named: Any) -> Any:
-    """Database work of a test, committed and seen by the socket."""
+    """Run `function` in a thread with its own connection, so that the socket sees what it commits."""
     from django.db import connections
 
     def run() -> Any:
@@ -48,7 +48,7 @@ async def in_thread(function: Any, *args: Any, **named: Any) -> Any:
 
 
 class Socket:
-    """A client of the socket. Ends by itself at the end of `async with`."""
+    """A client of the classroom socket that disconnects at the end of `async with`."""
 
     def __init__(self, classroom_id: Any, secret: str = "", query: str = "", headers: Any = ()) -> None:
         from gaia_site.asgi import application
@@ -69,7 +69,7 @@ class Socket:
         await self._link.disconnect(timeout=SOON_S)
 
     async def next(self, *types: str) -> dict[str, Any]:
-        """The next message of one of these types; others are passed over."""
+        """Return the next message of one of these types, skipping any others."""
         async with asyncio.timeout(SOON_S):
             while True:
                 message = await self._link.receive_json_from(timeout=SOON_S)
@@ -77,7 +77,7 @@ class Socket:
                     return message
 
     async def closed_with(self, *, after: str = "") -> int:
-        """The code; only messages of the type `after` may come before it."""
+        """Return the close code. Only messages of the type `after` may precede the close."""
         answer = await self._link.receive_output(timeout=SOON_S)
         while "text" in answer and json.loads(answer["text"])["type"] == after:
             answer = await self._link.receive_output(timeout=SOON_S)
@@ -85,7 +85,7 @@ class Socket:
         return answer["code"]
 
     async def is_quiet(self, *types: str) -> bool:
-        """Whether no message of these types comes within a poll's time."""
+        """Return whether no message of these types arrives within 0.6 seconds."""
         end = asyncio.get_running_loop().time() + 0.6
         while (left := end - asyncio.get_running_loop().time()) > 0:
             if await self._link.receive_nothing(timeout=left, interval=0.02):
@@ -100,7 +100,7 @@ def alices_key(alice, secret_of):
     return secret_of(alice, "teacher")
 
 
-async def test_it_greets_with_the_state_and_its_cursor(room, raised, alices_key):
+async def test_hello_carries_the_class_state_and_its_cursor(room, raised, alices_key):
     alert = await in_thread(raised)
 
     async with Socket(str(room.pk).upper(), alices_key) as socket:
@@ -111,7 +111,7 @@ async def test_it_greets_with_the_state_and_its_cursor(room, raised, alices_key)
     assert [one["id"] for one in hello["state"]["alerts"]] == [str(alert.pk)]
 
 
-async def test_it_tells_of_a_new_alert_and_of_its_change(room, alice, raised, alices_key):
+async def test_socket_sends_a_new_alert_and_then_its_update(room, alice, raised, alices_key):
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         alert = await in_thread(raised)
@@ -125,7 +125,7 @@ async def test_it_tells_of_a_new_alert_and_of_its_change(room, alice, raised, al
     assert changed["cursor"] > new["cursor"]
 
 
-async def test_it_tells_the_snapshot_of_each_app(room, alices_key):
+async def test_socket_sends_the_snapshot_of_each_app(room, alices_key):
     @transaction.atomic
     def take() -> None:
         for app_name in ("maths", "reading"):
@@ -155,7 +155,7 @@ async def test_a_reconnected_client_misses_nothing_and_sees_nothing_twice(room, 
     assert rest
 
 
-async def test_a_cursor_from_the_future_is_answered_with_the_present(room, raised, alices_key):
+async def test_cursor_from_the_future_is_reset_to_the_current_one(room, raised, alices_key):
     alert = await in_thread(raised)
 
     async with Socket(room.pk, alices_key, "?after=999999") as socket:
@@ -164,7 +164,7 @@ async def test_a_cursor_from_the_future_is_answered_with_the_present(room, raise
     assert hello["cursor"] == alert.seq
 
 
-async def test_after_a_failover_that_lost_alerts_the_next_ones_are_told(room, raised, alices_key):
+async def test_socket_closes_and_resumes_after_a_failover_that_lost_alerts(room, raised, alices_key):
     def lose_the_last_seconds():
         with transaction.atomic():
             TeacherDashboardAlert.objects.all().delete()
@@ -178,9 +178,9 @@ async def test_after_a_failover_that_lost_alerts_the_next_ones_are_told(room, ra
         await in_thread(lose_the_last_seconds)
         assert await socket.closed_with(after="student") == 1013
 
-        async with Socket(room.pk, alices_key, f"?after={cursor}") as again:  # the watch is still the same
+        async with Socket(room.pk, alices_key, f"?after={cursor}") as again:  # It shares the old watch.
             await again.next("hello")
-            for pupil in ("p3", "p4"):  # twice: news of a seat must not bring the old cursor back
+            for pupil in ("p3", "p4"):  # Twice, because a seat update must not restore the old cursor.
                 await in_thread(raised, pupil)
                 awaited = {"alert", "student"}
                 while awaited:
@@ -189,7 +189,7 @@ async def test_after_a_failover_that_lost_alerts_the_next_ones_are_told(room, ra
                         awaited.remove(message["type"])
 
 
-async def test_many_alerts_at_once_all_arrive_in_order(room, raised, alices_key):
+async def test_concurrent_alerts_all_arrive_in_cursor_order(room, raised, alices_key):
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         raising = [asyncio.create_task(in_thread(raised, f"p{number % 6}")) for number in range(12)]
@@ -201,10 +201,8 @@ async def test_many_alerts_at_once_all_arrive_in_order(room, raised, alices_key)
     assert cursors == sorted(set(cursors))
 
 
-async def test_an_alert_is_new_however_many_changed_between_its_raising_and_its_change(
-    room, alice, raised, alices_key
-):
-    """On the second page of a poll it came as `alert.updated`, to a socket that had never heard of it."""
+async def test_unseen_alert_on_the_second_page_of_a_poll_is_sent_as_new(room, alice, raised, alices_key):
+    """A socket that has never received the alert must not get it as `alert.updated`."""
 
     @transaction.atomic
     def much_at_once():
@@ -223,7 +221,7 @@ async def test_an_alert_is_new_however_many_changed_between_its_raising_and_its_
     ]
 
 
-async def test_without_any_hint_the_poll_finds_what_is_new(room, raised, alices_key, monkeypatch):
+async def test_polling_delivers_a_new_alert_when_no_hint_arrives(room, raised, alices_key, monkeypatch):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
     monkeypatch.setattr("usability.push.send_hint", lambda *_, **__: None)
     async with Socket(room.pk, alices_key) as socket:
@@ -234,7 +232,7 @@ async def test_without_any_hint_the_poll_finds_what_is_new(room, raised, alices_
     assert message["alert"]["id"] == str(alert.pk)
 
 
-async def test_alerts_do_not_wait_for_the_metrics_that_seats_are_read_from(room, raised, alices_key):
+async def test_alerts_are_delivered_while_the_metrics_table_is_locked(room, raised, alices_key):
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
         async with await psycopg.AsyncConnection.connect(test_database_url()) as operator:
@@ -244,9 +242,7 @@ async def test_alerts_do_not_wait_for_the_metrics_that_seats_are_read_from(room,
                 assert (await socket.next("alert"))["alert"]["student_id"] == student_id
 
 
-async def test_after_a_hint_the_seat_follows_its_alert_from_the_first_on(
-    room, raised, alices_key, monkeypatch
-):
+async def test_first_hint_delivers_the_alert_and_then_its_seat_update(room, raised, alices_key, monkeypatch):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 1e9)
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
@@ -256,9 +252,7 @@ async def test_after_a_hint_the_seat_follows_its_alert_from_the_first_on(
     assert alert["alert"]["student_id"] == seat["student"]["student_id"] == "p1"
 
 
-async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
-    room, raised, alices_key, monkeypatch
-):
+async def test_watch_keeps_polling_after_an_unexpected_exception(room, raised, alices_key, monkeypatch):
     failing = iter([RuntimeError("not a matter of the database"), ValueError("nor this")])
 
     def sometimes(*args):
@@ -278,7 +272,7 @@ async def test_a_poll_that_fails_for_whatever_reason_does_not_end_the_watch(
     assert next(failing, None) is None
 
 
-async def test_a_socket_that_could_not_be_told_is_closed_and_comes_again(
+async def test_database_error_while_rendering_a_card_closes_with_1013(
     room, raised, alices_key, monkeypatch, caplog
 ):
     def away(*_args):
@@ -288,12 +282,12 @@ async def test_a_socket_that_could_not_be_told_is_closed_and_comes_again(
     async with Socket(room.pk, alices_key, "?html=1") as socket:
         await socket.next("hello")
         await in_thread(raised)
-        assert await socket.closed_with(after="student") == 1013  # seats are polled apart from alerts
+        assert await socket.closed_with(after="student") == 1013  # Seats are polled separately from alerts.
 
     assert not any(record.exc_info for record in caplog.records)
 
 
-async def test_more_than_one_page_missed_is_told_in_full(room, raised, alices_key, monkeypatch):
+async def test_catch_up_sends_every_page_of_missed_alerts(room, raised, alices_key, monkeypatch):
     monkeypatch.setattr("usability.consumers.CHANGES_LIMIT", 2)
     monkeypatch.setattr("usability.selectors.alerts_after", lambda *args: alerts_after(*args, limit=2))
     alerts = [await in_thread(raised, f"p{number % 6}") for number in range(7)]
@@ -304,7 +298,9 @@ async def test_more_than_one_page_missed_is_told_in_full(room, raised, alices_ke
     assert [message["alert"]["id"] for message in messages] == [str(alert.pk) for alert in alerts]
 
 
-async def test_who_catches_up_slowly_is_waited_for_and_holds_up_nobody(room, raised, alices_key, monkeypatch):
+async def test_slow_catch_up_applies_backpressure_without_blocking_other_sockets(
+    room, raised, alices_key, monkeypatch
+):
     asked = []
 
     def page(classroom_id, cursor):
@@ -338,8 +334,8 @@ async def test_sockets_of_one_class_share_one_watch(room, alices_key, bob, secre
         assert [len(watch.viewers) for watch in watches] == [2]
 
 
-async def test_nothing_watches_on_for_who_left_before_the_greeting(room, alices_key, monkeypatch):
-    """The server cancels what is still busy a while after its client has gone."""
+async def test_socket_cancelled_before_hello_leaves_no_watch_behind(room, alices_key, monkeypatch):
+    """The server cancels a consumer that is still busy some time after its client has gone."""
     is_reading, may_end = threading.Event(), threading.Event()
 
     def busy(*_args: object, **_named: object) -> None:
@@ -358,8 +354,8 @@ async def test_nothing_watches_on_for_who_left_before_the_greeting(room, alices_
     assert not any(key == room.pk for _, key in watching._watches)
 
 
-async def test_nothing_watches_on_for_a_socket_that_is_cancelled_after_the_greeting(room, alices_key):
-    """As after an outage of the database, before it has come to hear that its client left."""
+async def test_socket_cancelled_after_hello_leaves_no_watch_behind(room, alices_key):
+    """This happens after a database outage, before the consumer has processed its client's disconnect."""
     link = Socket(room.pk, alices_key)._link
     await link.connect(timeout=SOON_S)
     await link.receive_json_from(timeout=SOON_S)
@@ -388,23 +384,23 @@ async def test_a_key_without_the_scope_closes_with_4403(room, alice, secret_of):
         assert await socket.closed_with() == 4403
 
 
-async def test_so_does_a_key_that_reads_metrics_and_may_know_no_name(room, alice, secret_of):
+async def test_metrics_read_key_closes_with_4403(room, alice, secret_of):
     async with Socket(room.pk, await in_thread(secret_of, alice, "metrics:read")) as socket:
         assert await socket.closed_with() == 4403
 
 
-async def test_nobody_closes_with_4401(room):
+async def test_unauthenticated_socket_closes_with_4401(room):
     async with Socket(room.pk) as socket:
         assert await socket.closed_with() == 4401
 
 
-async def test_a_key_that_cannot_be_looked_up_now_closes_with_1013(room, alices_key, monkeypatch):
+async def test_key_lookup_timeout_closes_with_1013(room, alices_key, monkeypatch):
     monkeypatch.setattr("gaia_site.keys.READ_TIMEOUT_S", 0)
     async with Socket(room.pk, alices_key) as socket:
         assert await socket.closed_with() == 1013
 
 
-async def test_a_login_that_cannot_be_looked_up_now_closes_with_1013(room, monkeypatch):
+async def test_database_error_during_session_lookup_closes_with_1013(room, monkeypatch):
     def away(*_args):
         raise DatabaseError
 
@@ -418,7 +414,7 @@ async def test_a_malformed_cursor_closes_with_4400(room, alices_key):
         assert await socket.closed_with() == 4400
 
 
-async def test_a_signed_in_browser_is_let_in_and_another_sites_page_is_not(room, alice):
+async def test_session_cookie_is_accepted_only_from_the_same_origin(room, alice):
     client = Client()
     await in_thread(client.force_login, alice)
     cookie = (b"cookie", f"sessionid={client.cookies['sessionid'].value}".encode())
@@ -435,7 +431,7 @@ async def test_a_signed_in_browser_is_let_in_and_another_sites_page_is_not(room,
 @pytest.mark.parametrize(
     ("origin", "is_let_in"), [(b"https://localhost", True), (b"http://localhost", False)]
 )
-async def test_with_https_only_a_page_that_came_without_it_is_another_sites(settings, origin, is_let_in):
+async def test_https_only_rejects_an_http_origin(settings, origin, is_let_in):
     from gaia_site import asgi
 
     async def accept(scope, receive, send):
@@ -457,8 +453,8 @@ async def test_with_https_only_a_page_that_came_without_it_is_another_sites(sett
         (b"https://school.example:x", False),
     ],
 )
-async def test_an_origin_is_judged_without_the_broker(settings, origin, is_let_in):
-    """For each stranger it subscribed, on the one connection that brings the teachers' hints."""
+async def test_origin_check_does_not_use_the_broker(settings, origin, is_let_in):
+    """Otherwise each rejected origin would subscribe on the one connection that carries the teachers' hints."""
     from gaia_site import asgi
 
     async def accept(scope, receive, send):
@@ -474,7 +470,9 @@ async def test_an_origin_is_judged_without_the_broker(settings, origin, is_let_i
     await link.disconnect(timeout=SOON_S)
 
 
-async def test_a_teacher_who_leaves_the_class_is_shown_out(room, alice, raised, alices_key, monkeypatch):
+async def test_teacher_removed_from_the_class_is_disconnected_at_the_next_alert(
+    room, alice, raised, alices_key, monkeypatch
+):
     monkeypatch.setattr("usability.consumers.CHECK_EVERY_S", 0.0)
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
@@ -483,7 +481,7 @@ async def test_a_teacher_who_leaves_the_class_is_shown_out(room, alice, raised, 
         assert await socket.closed_with() == 4403
 
 
-async def test_who_may_look_no_longer_is_shown_out_of_a_quiet_class_too(room, alice, alices_key, monkeypatch):
+async def test_teacher_removed_from_a_quiet_class_is_disconnected_too(room, alice, alices_key, monkeypatch):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.2)
     monkeypatch.setattr("usability.consumers.CHECK_QUIET_EVERY_S", 0.5)
     async with Socket(room.pk, alices_key) as socket:
@@ -492,7 +490,7 @@ async def test_who_may_look_no_longer_is_shown_out_of_a_quiet_class_too(room, al
         assert await socket.closed_with() == 4403
 
 
-async def test_a_revoked_key_is_shown_out(room, alice, raised, monkeypatch):
+async def test_revoked_key_is_disconnected_at_the_next_alert(room, alice, raised, monkeypatch):
     from gaia_site.keys import issue_key, revoke_key
 
     monkeypatch.setattr("usability.consumers.CHECK_EVERY_S", 0.0)
@@ -504,7 +502,7 @@ async def test_a_revoked_key_is_shown_out(room, alice, raised, monkeypatch):
         assert await socket.closed_with() == 4403
 
 
-async def test_an_alert_for_one_teacher_alone_is_not_told_to_another(room, bob, raised, alices_key):
+async def test_alert_addressed_to_one_teacher_is_not_sent_to_another(room, bob, raised, alices_key):
     async with Socket(room.pk, alices_key) as socket:
         await socket.next("hello")
 
@@ -521,7 +519,7 @@ async def test_an_alert_for_one_teacher_alone_is_not_told_to_another(room, bob, 
         assert (await socket.next("alert"))["alert"]["id"] == str(shared.pk)
 
 
-async def test_the_card_of_an_alert_comes_where_it_is_asked_for_until_somebody_attends_to_it(
+async def test_html_socket_includes_the_card_only_while_the_alert_is_unattended(
     room, raised, alice, alices_key
 ):
     async with Socket(room.pk, alices_key, "?html=1") as socket:
@@ -552,7 +550,7 @@ def change(alert: TeacherDashboardAlert, *, is_interrupting: bool = False, **det
         ({"asked_again_at": "2026-03-02T09:00:00Z"}, "html"),
     ],
 )
-async def test_a_card_is_drawn_anew_only_where_more_than_its_words_has_changed(
+async def test_card_is_rendered_again_only_if_more_than_its_wording_changed(
     room, raised, alices_key, changed, besides
 ):
     alert = await in_thread(raised)
@@ -566,7 +564,7 @@ async def test_a_card_is_drawn_anew_only_where_more_than_its_words_has_changed(
     assert message["alert"]["reason"] == "6 wrong answers in a row"
 
 
-async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_back(
+async def test_socket_opens_while_the_broker_is_down_and_gets_hints_once_it_is_back(
     room, raised, alices_key, settings, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
@@ -586,7 +584,7 @@ async def test_it_opens_while_the_broker_is_away_and_takes_hints_when_that_is_ba
         assert (await socket.next("alert"))["cursor"] == alert.seq
 
 
-async def test_a_page_hears_that_its_socket_lives_though_nothing_happens(room, alices_key, monkeypatch):
+async def test_html_socket_sends_heartbeats_while_idle(room, alices_key, monkeypatch):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
     monkeypatch.setattr(consumers, "BEAT_EVERY_S", 0.2)
 
@@ -596,7 +594,7 @@ async def test_a_page_hears_that_its_socket_lives_though_nothing_happens(room, a
     assert beats == [{"type": "delivery", "cursor": 0, "polling": False}] * 2
 
 
-async def test_a_page_is_told_when_the_broker_has_gone_and_when_it_is_back(
+async def test_html_socket_reports_broker_outage_and_recovery(
     room, alices_key, settings, monkeypatch, tmp_path
 ):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)

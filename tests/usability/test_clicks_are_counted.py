@@ -33,7 +33,7 @@ def counted() -> dict[str, int]:
     return dict(rows.values_list("measure", "count"))
 
 
-def test_every_kind_of_click_that_detection_hears_is_counted():
+def test_app_health_counts_every_click_type_that_detectors_listen_to():
     heard = {
         str(kind)
         for detector in DETECTORS
@@ -44,7 +44,7 @@ def test_every_kind_of_click_that_detection_hears_is_counted():
     assert heard == CLICK_TYPES
 
 
-def test_clicks_of_a_request_without_an_event_loop_are_counted_once(room, alice, secret_of):
+def test_synchronous_ingest_counts_clicks_once_despite_retry_and_validate_only(room, alice, secret_of):
     forget_keys()
     headers = {"Authorization": f"Bearer {secret_of(alice, 'metrics:write')}"}
     batch = json.dumps({"batch_id": "b-1", "metrics": [clicks(kind) for kind in CLICK_TYPES]})

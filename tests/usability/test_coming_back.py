@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("days")
 
 @pytest.fixture
 def came_back(room, alice):
-    """Alice went to p1 and resolved the alert; five minutes later it is back."""
+    """Return an alert about p1 that Alice attended and resolved, and that reopened five minutes later."""
     lesson = Lesson(room, dt.datetime.now(tz=dt.UTC).replace(microsecond=0) - dt.timedelta(minutes=30))
     lesson.answers("p1", "-" * 26, every_s=20, item="8")
     clock = Clock(lesson.begin)
@@ -29,7 +29,7 @@ def came_back(room, alice):
     return alert
 
 
-def test_who_asks_for_what_nobody_has_seen_gets_it(came_back, alice, client, secret_of):
+def test_reopened_alert_is_listed_as_unacknowledged(came_back, alice, client, secret_of):
     def listed(flag):
         answer = client.get(
             "/api/v1/usability/alerts",
@@ -44,7 +44,7 @@ def test_who_asks_for_what_nobody_has_seen_gets_it(came_back, alice, client, sec
     assert (listed("true"), listed("false")) == (0, 1)
 
 
-def test_not_a_problem_any_more_makes_no_false_alarm_of_what_was_helped(room, came_back, alice):
+def test_dismissing_a_reopened_alert_after_help_still_labels_it_a_problem(room, came_back, alice):
     services.record_intervention(came_back.pk, who=alice, kind="explained")
     services.dismiss_alert(came_back.pk, who=alice)
 
@@ -53,7 +53,7 @@ def test_not_a_problem_any_more_makes_no_false_alarm_of_what_was_helped(room, ca
     assert label.is_problem
 
 
-def test_its_first_visit_makes_it_no_episode_without_help(came_back):
+def test_episode_visited_before_its_alert_reopened_is_not_measured_as_unhelped(came_back):
     event = came_back.event
     event.ended_at = event.resolved_at = event.detected_at + dt.timedelta(minutes=10)
     event.save()
@@ -61,7 +61,7 @@ def test_its_first_visit_makes_it_no_episode_without_help(came_back):
     assert effects.measure_unhelped(now=event.ended_at + dt.timedelta(minutes=30)) == 0
 
 
-def test_a_hand_that_goes_up_again_was_detected_once_and_waits_anew(room, alice, lesson):
+def test_repeated_help_request_keeps_detected_at_and_restarts_the_wait(room, alice, lesson):
     lesson.does(0, "p1", "help_request"), lesson.does(120, "p1", "help_request")
     clock = Clock(lesson.begin)
     worker, store = worker_at(clock), arriving(lesson.rows)

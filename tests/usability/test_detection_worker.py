@@ -34,12 +34,12 @@ pytestmark = pytest.mark.usefixtures("days")
 
 
 def begin_of_lesson(minutes: float = 15) -> dt.datetime:
-    """A quarter of an hour ago, at a whole second."""
+    """Return the time `minutes` ago, truncated to a whole second."""
     return (timezone.now() - dt.timedelta(minutes=minutes)).replace(microsecond=0)
 
 
 def outcome() -> list[tuple]:
-    """Everything detection wrote, without what may differ between two runs (numbers, row stamps)."""
+    """Return all events and alerts, without the sequence numbers and row timestamps that vary between runs."""
     events = FrustrationEvent.objects.order_by("id").values_list(
         "id", "student_id", "event_type", "severity", "detected_at", "ended_at", "revision"
     )
@@ -66,8 +66,8 @@ def test_wrong_answers_in_a_row_become_one_event_and_one_alert(room):
     assert all(one["since"].endswith("Z") for one in alert.details["findings"])
 
 
-def test_a_worker_that_was_started_before_migrate_keeps_no_class(room, monkeypatch):
-    """It renewed its leases at each try: no other worker took the class, and the page did not say that none detects."""
+def test_worker_started_before_migrate_releases_its_classes(room, monkeypatch):
+    """If it kept renewing its leases, no other worker could take over and the page would not show the halt."""
     monkeypatch.setattr(
         "usability.worker.room_policies", Mock(side_effect=ProgrammingError("no such column"))
     )
@@ -79,8 +79,8 @@ def test_a_worker_that_was_started_before_migrate_keeps_no_class(room, monkeypat
     assert not DetectionWorker.objects.exists()
 
 
-def test_a_worker_that_cannot_read_the_tables_stays_away_for_a_while(room, monkeypatch):
-    """It asked for its share again at once: the others lost those classes every two seconds, before any was saved."""
+def test_worker_backs_off_after_a_schema_error(room, monkeypatch):
+    """If it rejoined at once, the other workers would keep losing classes before they could checkpoint them."""
     clock = Clock(begin_of_lesson())
     worker = worker_at(clock)
     with monkeypatch.context() as before_migrate:
@@ -95,7 +95,7 @@ def test_a_worker_that_cannot_read_the_tables_stays_away_for_a_while(room, monke
     assert room.pk in worker.rooms
 
 
-def test_right_answers_raise_nothing(room):
+def test_right_answers_raise_no_event(room):
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "+++++++++")
     clock = Clock(lesson.begin)
@@ -105,8 +105,8 @@ def test_right_answers_raise_nothing(room):
     assert not FrustrationEvent.objects.exists()
 
 
-def test_an_alert_ends_with_its_episode_also_where_another_class_has_ended_the_event(room):
-    """A pupil has one open event of a kind: that of the class the pupil went to ends this one's."""
+def test_alert_closes_with_its_episode_even_if_another_class_ended_the_event(room):
+    """A student has one open event per type, so an event in the student's new class ends the one in this class."""
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "++------++++", item="8")
     clock = Clock(lesson.begin)
@@ -124,7 +124,9 @@ def test_an_alert_ends_with_its_episode_also_where_another_class_has_ended_the_e
     ("works_from_s", "state", "words"),
     [(20, "expired", "Taken back: what the pupil did"), (190, "resolved", "Nothing typed or tapped")],
 )
-def test_a_silence_that_was_the_networks_is_taken_back_in_the_history_too(room, works_from_s, state, words):
+def test_idle_episode_is_retracted_only_if_late_metrics_show_activity_during_it(
+    room, works_from_s, state, words
+):
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(10, "p1", "answer", 0)
     lesson.does(works_from_s, "p1", "completion", delay_s=200 - works_from_s)
@@ -136,11 +138,11 @@ def test_a_silence_that_was_the_networks_is_taken_back_in_the_history_too(room, 
     assert alert.state == state
     assert alert.details["reason"].startswith(words)
     assert alert.event.details["reason"].startswith(words)
-    assert (alert.event.severity == "low") == (state == "expired")  # and so makes no trend
+    assert (alert.event.severity == "low") == (state == "expired")  # So it is left out of trends.
 
 
 def classwork(room) -> Lesson:
-    """A lesson with several struggles, some that overlap, a request for help and a recovery."""
+    """Return a lesson with several overlapping struggles, a help request and a recovery."""
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p0", "++++++++++++", every_s=15, item="1", skill="adding")
     lesson.answers("p1", "+-------+++++++", every_s=9, item="8", skill="halves")
@@ -156,7 +158,7 @@ def classwork(room) -> Lesson:
 
 
 def undisturbed(lesson: Lesson) -> list[tuple]:
-    """What one worker makes of the lesson; the database is as before afterwards."""
+    """Return the outcome of one uninterrupted worker on the lesson, and roll the database back."""
     from django.db import transaction
 
     clock = Clock(lesson.begin)
@@ -171,7 +173,7 @@ def undisturbed(lesson: Lesson) -> list[tuple]:
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("dies_at_s", [31, 118, 163])
-def test_a_worker_that_dies_leaves_no_trace_in_what_is_written(room, dies_at_s):
+def test_worker_crash_and_takeover_give_the_same_events_and_alerts(room, dies_at_s):
     lesson = classwork(room)
     expected = undisturbed(lesson)
     clock = Clock(lesson.begin)
@@ -179,7 +181,7 @@ def test_a_worker_that_dies_leaves_no_trace_in_what_is_written(room, dies_at_s):
     first = worker_at(clock, "first")
     run_until(first, clock, lesson.at(dies_at_s), step_s=2, before_step=store)
 
-    # It is gone without a word; for four seconds rows come and nobody reads them.
+    # The worker dies without releasing its leases, and metrics go unread for four seconds.
     let_leases_pass()
     clock.now += dt.timedelta(seconds=4)
     store(clock.now)
@@ -192,7 +194,7 @@ def test_a_worker_that_dies_leaves_no_trace_in_what_is_written(room, dies_at_s):
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("dies_at_s", [74])
-def test_without_checkpoints_the_rows_alone_give_the_same(room, dies_at_s):
+def test_takeover_without_checkpoints_gives_the_same_events_and_alerts(room, dies_at_s):
     lesson = classwork(room)
     expected = undisturbed(lesson)
     clock = Clock(lesson.begin)
@@ -207,7 +209,7 @@ def test_without_checkpoints_the_rows_alone_give_the_same(room, dies_at_s):
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("has_checkpoint", [True, False])
-def test_a_successor_writes_what_follows_from_answers_that_came_late_while_nobody_read(room, has_checkpoint):
+def test_successor_processes_late_answers_that_arrived_during_the_takeover(room, has_checkpoint):
     lesson = Lesson(room, begin_of_lesson()).answers("p1", "---")
     lesson.does(40, "p1", "answer", 1, delay_s=82)
     expected = undisturbed(lesson)
@@ -225,13 +227,13 @@ def test_a_successor_writes_what_follows_from_answers_that_came_late_while_nobod
 
 
 def let_leases_pass() -> None:
-    """As if the lease's time had gone by, of partitions and of workers alike."""
+    """Expire the leases of all partitions and workers."""
     long_ago = timezone.now() - dt.timedelta(minutes=1)
     StreamPartition.objects.update(until=long_ago)
     DetectionWorker.objects.update(until=long_ago)
 
 
-def test_a_worker_that_was_stopped_and_wakes_up_writes_nothing(room):
+def test_stalled_worker_is_fenced_when_it_resumes_after_a_takeover(room):
     lesson = classwork(room)
     clock = Clock(lesson.begin)
     store = arriving(lesson.rows)
@@ -241,7 +243,7 @@ def test_a_worker_that_was_stopped_and_wakes_up_writes_nothing(room):
     run_until(worker_at(clock, "successor"), clock, lesson.at(120), before_step=store)
     before = outcome()
 
-    # It believes that its lease was renewed a moment ago.
+    # The stalled worker believes that it has just renewed its lease.
     stopped._renewed_s = clock.monotonic_s() + 60
     clock.now += dt.timedelta(seconds=1)
     stopped.step()
@@ -250,8 +252,8 @@ def test_a_worker_that_was_stopped_and_wakes_up_writes_nothing(room):
     assert outcome() == before
 
 
-def test_nor_what_its_successor_has_not_come_to_yet_nor_a_checkpoint_at_its_end(room):
-    """What both would write is written once anyway."""
+def test_fenced_worker_writes_neither_new_decisions_nor_a_checkpoint(room):
+    """The successor writes nothing here, because writes are idempotent and a duplicate would go unnoticed."""
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "++------")
     clock, store = Clock(lesson.begin), arriving(lesson.rows)
@@ -274,7 +276,7 @@ def test_nor_what_its_successor_has_not_come_to_yet_nor_a_checkpoint_at_its_end(
     assert (outcome(), RoomCheckpoint.objects.count()) == ([], 0)
 
 
-def test_a_worker_tells_what_it_holds_and_that_it_holds_nothing_once_it_forgot(room):
+def test_worker_gauges_show_held_partitions_and_rooms_and_reset_on_forget(room):
     def told() -> list[float | None]:
         return [REGISTRY.get_sample_value(f"gaia_detection_{what}") for what in ("partitions", "rooms")]
 
@@ -288,7 +290,7 @@ def test_a_worker_tells_what_it_holds_and_that_it_holds_nothing_once_it_forgot(r
     assert told() == [0, 0]
 
 
-def test_a_class_that_is_deleted_in_its_lesson_ends_no_worker(room, other_room):
+def test_worker_survives_a_class_being_deleted_during_its_lesson(room, other_room):
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(10.1, "p1", "help_request", item="9")
     clock = Clock(lesson.begin)
@@ -303,7 +305,7 @@ def test_a_class_that_is_deleted_in_its_lesson_ends_no_worker(room, other_room):
 
 
 @pytest.mark.parametrize("how", ["moved", "erased, and reported again"])
-def test_what_a_worker_remembers_of_a_pupil_who_is_gone_raises_nothing_in_the_class(room, operator, how):
+def test_moved_or_erased_student_raises_no_event_from_the_workers_memory(room, operator, how):
     lesson = Lesson(room, begin_of_lesson())
     for pupil in ("p1", "p2"):
         lesson.answers(pupil, "+-", item="8")
@@ -321,7 +323,7 @@ def test_what_a_worker_remembers_of_a_pupil_who_is_gone_raises_nothing_in_the_cl
     assert set(FrustrationEvent.objects.values_list("student_id", flat=True)) == {"p2"}
 
 
-def test_an_archived_class_leaves_the_worker_once_its_lesson_is_over(room, other_room):
+def test_worker_drops_an_archived_class_once_its_lesson_is_over(room, other_room):
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(1, "p1", "keypress", 5)
     clock = Clock(lesson.begin)
@@ -336,7 +338,7 @@ def test_an_archived_class_leaves_the_worker_once_its_lesson_is_over(room, other
     assert (in_the_lesson, set(worker.rooms)) == ({room.pk, other_room.pk}, {other_room.pk})
 
 
-def test_a_worker_that_lost_a_partition_saves_the_others_as_it_ends(room, other_room):
+def test_stopping_worker_checkpoints_only_the_partitions_it_still_owns(room, other_room):
     clock = Clock(begin_of_lesson())
     for classroom, student_id in ((room, "p1"), (other_room, "q0")):
         lesson = Lesson(classroom, clock.now)
@@ -354,7 +356,7 @@ def test_a_worker_that_lost_a_partition_saves_the_others_as_it_ends(room, other_
     assert [one.partition for one in StreamPartition.objects.exclude(owner="")] == [lost]
 
 
-def test_weeks_without_a_worker_lose_no_metric_and_the_next_one_detects(room):
+def test_ingest_and_detection_work_after_a_month_without_a_worker(room):
     clock = Clock(timezone.now())
     before = worker_at(clock, "before")
     before.step()
@@ -372,7 +374,10 @@ def test_weeks_without_a_worker_lose_no_metric_and_the_next_one_detects(room):
 
 
 def worked_a_day_ahead(room, begin: dt.datetime) -> tuple:
-    """A worker and its clock, put right at `begin`, after p1 has worked for a minute under a clock a day ahead."""
+    """Run a worker on a minute of p1's answers with the clock a day ahead, then set the clock back to `begin`.
+
+    Return the worker and its clock.
+    """
     ahead = Lesson(room, begin + dt.timedelta(days=1)).answers("p1", "+++")
     clock, ticks = Clock(ahead.begin), itertools.count()
     worker = Worker("w1", redis_url=None, clock=clock, monotonic_s=lambda: next(ticks) / 4, block_ms=1)
@@ -381,7 +386,7 @@ def worked_a_day_ahead(room, begin: dt.datetime) -> tuple:
     return worker, clock
 
 
-def test_who_worked_while_the_clock_was_ahead_is_judged_when_it_is_put_right(room):
+def test_detection_resumes_after_a_clock_that_was_a_day_ahead_is_corrected(room):
     lesson = Lesson(room, begin_of_lesson()).answers("p1", "------", item="8")
     worker, clock = worked_a_day_ahead(room, lesson.begin)
 
@@ -391,14 +396,14 @@ def test_who_worked_while_the_clock_was_ahead_is_judged_when_it_is_put_right(roo
     assert StreamPartition.objects.filter(cursor_received_at__gt=timezone.now()).count() == 0
 
 
-def test_a_web_process_that_stays_ahead_does_not_have_the_class_begin_anew_all_the_time(room):
+def test_detection_works_while_one_web_process_has_a_clock_ten_minutes_ahead(room):
     lesson = Lesson(room, begin_of_lesson())
     clock, leads_s = Clock(lesson.begin), itertools.cycle([0, 600])
     worker = worker_at(clock)
     worker.step()
 
     def answer_wrong(now: dt.datetime) -> None:
-        """Through each of the two in turn. Only the stream brings what is received in the future."""
+        """Answer through the two web processes in turn. Only the stream delivers rows received in the future."""
         row = Lesson(room, now).does(next(leads_s) - 1, "p1", "answer", 0, item="8")
         row.save()
         worker.rooms[room.pk].waiting += rows_with_ids([row.id], at_oldest=lesson.begin)
@@ -408,7 +413,7 @@ def test_a_web_process_that_stays_ahead_does_not_have_the_class_begin_anew_all_t
     assert TeacherDashboardAlert.objects.filter(student="p1", alert_type="accuracy").exists()
 
 
-def test_a_successor_does_not_take_for_judged_what_a_clock_that_was_ahead_had_passed(room):
+def test_successor_ignores_a_cursor_left_by_a_clock_that_was_ahead(room):
     lesson = Lesson(room, begin_of_lesson())
     worker, _ = worked_a_day_ahead(room, lesson.begin)
     worker.stop()
@@ -421,18 +426,18 @@ def test_a_successor_does_not_take_for_judged_what_a_clock_that_was_ahead_had_pa
     assert TeacherDashboardAlert.objects.filter(student="p2", alert_type="help").exists()
 
 
-def test_the_cursor_does_not_go_back_because_the_databases_clock_is_seconds_behind(room):
+def test_cursor_slightly_ahead_of_the_database_clock_never_moves_back(room):
     clock = Clock(timezone.now())
     run_until(worker_at(clock), clock, clock.now + dt.timedelta(seconds=1))
     judged = timezone.now() + dt.timedelta(seconds=30)
     ownership.note_judged({0: judged})
 
-    ownership.note_judged({0: judged - dt.timedelta(hours=2)})  # a room is built anew
+    ownership.note_judged({0: judged - dt.timedelta(hours=2)})  # As when a room is rebuilt.
 
     assert StreamPartition.objects.get(partition=0).cursor_received_at == judged
 
 
-def test_rows_that_come_late_are_stored_and_alert_nobody(room):
+def test_metrics_that_arrive_very_late_raise_no_event(room):
     lesson = Lesson(room, begin_of_lesson())
     for number in range(8):
         lesson.does(number * 8, "p1", "answer", 0.0, delay_s=700)
@@ -443,7 +448,7 @@ def test_rows_that_come_late_are_stored_and_alert_nobody(room):
     assert not FrustrationEvent.objects.exists()
 
 
-def test_a_row_that_was_committed_late_is_found_by_the_sweep(room):
+def test_sweep_finds_a_metric_that_was_committed_late(room):
     lesson = Lesson(room, begin_of_lesson())
     asked = lesson.does(10, "p1", "help_request", item="9")
     clock = Clock(lesson.begin)
@@ -456,7 +461,7 @@ def test_a_row_that_was_committed_late_is_found_by_the_sweep(room):
     assert TeacherDashboardAlert.objects.get().alert_type == "help"
 
 
-def test_a_request_for_help_is_told_at_once_and_tied_to_the_pupils_request(room, alice):
+def test_help_request_interrupts_at_once_and_its_state_follows_the_alert(room, alice):
     from usability.models import HelpRequest
 
     lesson = Lesson(room, begin_of_lesson())
@@ -479,7 +484,7 @@ def test_a_request_for_help_is_told_at_once_and_tied_to_the_pupils_request(room,
 
 
 @pytest.mark.parametrize("step", [None, services.on_my_way, services.resolve_alert])
-def test_a_request_that_runs_out_is_unanswered_where_no_teacher_answered(room, alice, step):
+def test_expired_help_request_is_unanswered_only_if_no_teacher_responded(room, alice, step):
     from usability.models import HelpRequest
 
     lesson = Lesson(room, begin_of_lesson())
@@ -498,7 +503,7 @@ def test_a_request_that_runs_out_is_unanswered_where_no_teacher_answered(room, a
     assert (told["state"], "unanswered" in told) == ("done", step is None)
 
 
-def test_a_pupil_who_asks_again_after_help_is_told_again(room, alice):
+def test_second_help_request_after_help_reopens_the_alert(room, alice):
     from usability.models import HelpRequest
 
     lesson = Lesson(room, begin_of_lesson())
@@ -522,7 +527,7 @@ def test_a_pupil_who_asks_again_after_help_is_told_again(room, alice):
     assert [HelpRequest.objects.get(pk=one.pk).state for one in asked] == ["done", "done"]
 
 
-def test_who_asks_again_after_help_waits_behind_who_has_not_had_any(room, alice):
+def test_student_who_asks_again_after_help_queues_behind_those_still_waiting(room, alice):
     lesson = Lesson(room, begin_of_lesson())
     for second, student_id in ((10, "p1"), (30, "p2"), (40, "p1")):
         lesson.does(second, student_id, "help_request")
@@ -540,7 +545,7 @@ def test_who_asks_again_after_help_waits_behind_who_has_not_had_any(room, alice)
     ]
 
 
-def test_what_a_teacher_dismissed_stays_dismissed_while_the_episode_grows(room, alice):
+def test_dismissed_alert_stays_dismissed_while_its_episode_continues(room, alice):
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "-" * 40, every_s=9, item="8", skill="halves")
     clock = Clock(lesson.begin)
@@ -559,7 +564,7 @@ def test_what_a_teacher_dismissed_stays_dismissed_while_the_episode_grows(room, 
     assert any(alert.event.revision > 1 for alert in again.select_related("event"))
 
 
-def test_a_pupil_who_struggles_on_after_help_is_shown_again_five_minutes_later(room, alice):
+def test_alert_reopens_five_minutes_after_help_if_the_struggle_continues(room, alice):
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "-" * 36, every_s=20, item="8")
     clock = Clock(lesson.begin)
@@ -579,7 +584,7 @@ def test_a_pupil_who_struggles_on_after_help_is_shown_again_five_minutes_later(r
     assert [effects.began_at(one) for one in visits] == [lesson.at(340), lesson.at(700)]
 
 
-def test_a_worker_that_catches_up_brings_nothing_back_for_what_was_before_the_help(room, alice):
+def test_catching_up_on_metrics_from_before_the_help_does_not_reopen_the_alert(room, alice):
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "-" * 10, every_s=20, item="8")
     clock = Clock(lesson.begin)
@@ -597,7 +602,7 @@ def test_a_worker_that_catches_up_brings_nothing_back_for_what_was_before_the_he
     assert (after.state, after.closed_by) == ("resolved", alice)
 
 
-def test_what_is_beyond_the_budget_waits_in_the_list(room, alice):
+def test_alert_over_budget_is_listed_without_interrupting(room, alice):
     settle(room.pk, alice, alerts=0)
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "++------", item="8")

@@ -55,7 +55,7 @@ pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
 
 class UntilItRests(threading.Event):
-    """Ends a loop at its first wait."""
+    """A stop event that ends a loop at its first wait."""
 
     def wait(self, timeout: float | None = None) -> bool:
         self.set()
@@ -66,7 +66,7 @@ def all_turns(duties, room, now, *, held):
     return [duties.step(held=held, classroom_ids=[room.pk], now=now) for _ in range(11)]
 
 
-def test_each_duty_that_is_due_is_done_once(room, alice, raised):
+def test_each_due_duty_runs_once(room, alice, raised):
     now = timezone.now()
     lesson = Lesson(room, window_before(now)[0])
     lesson.does(5, "p1", "keypress", 10, app_name=APP)
@@ -81,7 +81,7 @@ def test_each_duty_that_is_due_is_done_once(room, alice, raised):
     assert duties.step(held=[0], classroom_ids=[room.pk], now=now) is False
 
 
-def test_snapshots_are_taken_of_some_classes_at_a_time_for_other_duties_wait_meanwhile(monkeypatch):
+def test_snapshots_are_taken_for_a_limited_number_of_classes_per_step(monkeypatch):
     taken = []
     monkeypatch.setattr("usability.snapshots.take_due", lambda some, **_: taken.append(some) or len(some))
     classes = [uuid.uuid4() for _ in range(2 * CLASSES_A_STEP + 1)]
@@ -96,7 +96,7 @@ def test_snapshots_are_taken_of_some_classes_at_a_time_for_other_duties_wait_mea
 
 
 def missed_lesson(room, now):
-    """Three windows of an hour ago, in the second of which p1 struggles."""
+    """Store a lesson that spans three windows an hour ago. p1 struggles in the second."""
     lesson = Lesson(room, window_before(now - dt.timedelta(hours=1))[0])
     lesson.answers("p0", "+" * 44, every_s=20).answers("p1", "++------", begin_s=310, item="8").store()
     return lesson
@@ -107,7 +107,7 @@ def detect_until(now):
     run_until(worker_at(clock), clock, now + dt.timedelta(seconds=10))
 
 
-def test_windows_that_ended_while_no_worker_ran_are_taken_once_detection_has_caught_up(room, now):
+def test_missed_snapshots_are_taken_once_detection_has_caught_up(room, now):
     missed_lesson(room, now)
     duties = Duties(now)
     all_turns(duties, room, now, held=[3])
@@ -120,7 +120,7 @@ def test_windows_that_ended_while_no_worker_ran_are_taken_once_detection_has_cau
     assert (first.struggling_student_count, second.struggling_student_count) == (0, 1)
 
 
-def test_no_window_is_taken_for_good_before_detection_is_past_it(room, now):
+def test_final_snapshot_waits_until_detection_has_passed_its_window(room, now):
     lesson = Lesson(room, window_before(now - AGAIN_AFTER)[0])
     lesson.answers("p1", "++------").store()
 
@@ -134,7 +134,9 @@ def test_no_window_is_taken_for_good_before_detection_is_past_it(room, now):
     [([3], 1, 0), ([3, 4], 1, 3), ([3], 20, 3), ([3], 180, 0)],
     ids=["not while it goes on", "after a take-over", "after it stood still", "not beyond two hours"],
 )
-def test_a_worker_looks_for_missed_windows_again(room, now, held, after_minutes, windows):
+def test_missed_snapshots_are_sought_again_only_after_a_takeover_or_a_stall(
+    room, now, held, after_minutes, windows
+):
     later = now + dt.timedelta(minutes=after_minutes)
     detect_until(later)
     duties = Duties(now)
@@ -146,7 +148,7 @@ def test_a_worker_looks_for_missed_windows_again(room, now, held, after_minutes,
     assert room.snapshots.count() == windows
 
 
-def test_catching_up_leaves_what_was_imported_or_taken_for_good(room, now):
+def test_snapshot_catch_up_keeps_imported_and_final_snapshots(room, now):
     lesson = missed_lesson(room, now)
     take_imported([Window(room.pk, APP, lesson.begin)])
     for begin_s, taken_s in ((300, 1_230), (600, 930)):
@@ -162,7 +164,7 @@ def test_catching_up_leaves_what_was_imported_or_taken_for_good(room, now):
     assert (for_good.active_count, preliminary.active_count) == (0, 1)
 
 
-def test_all_episodes_that_are_due_are_measured_in_one_round_some_at_a_time(room):
+def test_all_due_episodes_are_measured_in_one_round_in_batches(room):
     now = timezone.now()
     over = now - dt.timedelta(minutes=20)
     alike = {"app_name": APP, "event_type": "accuracy", "severity": "high", "classroom": room}
@@ -181,7 +183,7 @@ def test_all_episodes_that_are_due_are_measured_in_one_round_some_at_a_time(room
 
 
 @pytest.mark.parametrize("held", [[0], [3]], ids=["it succeeds", "it is another's"])
-def test_a_duty_that_fails_is_named_until(room, monkeypatch, caplog, held):
+def test_duty_failing_gauge_clears_on_success_or_when_the_duty_moves_away(room, monkeypatch, caplog, held):
     def refused(*, now):
         raise DatabaseError
 
@@ -202,9 +204,7 @@ def test_a_duty_that_fails_is_named_until(room, monkeypatch, caplog, held):
     assert failing() == 0
 
 
-def test_a_defect_that_one_class_meets_ends_no_worker_and_is_named_though_later_classes_succeed(
-    monkeypatch, caplog
-):
+def test_snapshot_error_in_one_class_is_reported_and_other_batches_continue(monkeypatch, caplog):
     classes = [uuid.uuid4() for _ in range(3 * CLASSES_A_STEP)]
     poisoned, taken = {classes[CLASSES_A_STEP]}, []
 
@@ -231,8 +231,8 @@ def test_a_defect_that_one_class_meets_ends_no_worker_and_is_named_though_later_
     assert list(failing_after_each_step(now + dt.timedelta(minutes=2))) == [1, 1, 0]
 
 
-def test_counting_by_the_hour_fails_as_a_duty_once_no_shorter_stretch_is_left(room, monkeypatch):
-    """Its errors were only logged, so `GaiaDutyFails` could not fire for it."""
+def test_hourly_rollup_reports_a_duty_failure_only_at_its_shortest_step(room, monkeypatch):
+    """The error must reach the gauge, or the `GaiaDutyFails` alert could not fire for this duty."""
     if hours.is_aggregate():
         pytest.skip("TimescaleDB keeps the hours here, by itself")
     now = timezone.now()
@@ -248,7 +248,7 @@ def test_counting_by_the_hour_fails_as_a_duty_once_no_shorter_stretch_is_left(ro
     assert REGISTRY.get_sample_value("gaia_detection_duty_failing", {"duty": "hours"}) == 1
 
 
-def test_who_does_not_hold_the_first_partition_leaves_the_rest_to_its_holder(room, alice, raised):
+def test_global_duties_are_skipped_without_the_first_partition(room, alice, raised):
     now = timezone.now()
     services.record_intervention(raised().pk, who=alice, kind="explained", now=now - dt.timedelta(minutes=20))
 
@@ -257,7 +257,7 @@ def test_who_does_not_hold_the_first_partition_leaves_the_rest_to_its_holder(roo
     assert Intervention.objects.get().effect is None
 
 
-def test_a_clock_that_is_set_back_keeps_no_duty_waiting(room):
+def test_duties_still_run_after_the_clock_is_set_back(room):
     now = timezone.now()
     duties = Duties(now)
     all_turns(duties, room, now, held=[0])
@@ -270,7 +270,7 @@ def test_a_clock_that_is_set_back_keeps_no_duty_waiting(room):
     assert not IngestBatch.objects.exists()
 
 
-def test_a_clock_that_is_a_year_ahead_for_some_hours_deletes_nothing(room):
+def test_clock_a_year_ahead_for_some_hours_deletes_nothing(room):
     now = timezone.now()
     Lesson(room, now).answers("p1", "+").store()
     HelpRequest.objects.create(student_id="p1", app_name=APP, requested_at=now)
@@ -285,7 +285,7 @@ def test_a_clock_that_is_a_year_ahead_for_some_hours_deletes_nothing(room):
     assert Student.objects.count() == 6
 
 
-def test_a_clock_that_is_a_year_behind_has_no_hours_counted_anew(room):
+def test_clock_a_year_behind_does_not_rewind_the_hourly_rollup(room):
     now = timezone.now()
     duties = Duties(now)
     all_turns(duties, room, now, held=[0])
@@ -296,7 +296,7 @@ def test_a_clock_that_is_a_year_behind_has_no_hours_counted_anew(room):
     assert list(MetricHoursMark.objects.values_list("counted_until")) == counted
 
 
-def test_what_comes_on_the_day_after_the_clock_was_set_back_by_days_is_counted(room):
+def test_hourly_rollup_counts_new_metrics_after_the_clock_is_set_back_by_days(room):
     if hours.is_aggregate():
         pytest.skip("TimescaleDB counts by itself")
     now = timezone.now()
@@ -311,7 +311,7 @@ def test_what_comes_on_the_day_after_the_clock_was_set_back_by_days_is_counted(r
     assert [line.n for line in MetricHour.objects.all()] == [1]
 
 
-def test_after_a_year_without_a_worker_what_is_old_goes_on_the_second_day(room):
+def test_retention_resumes_on_the_second_day_after_a_year_without_a_worker(room):
     now = timezone.now()
     HelpRequest.objects.create(student_id="p1", app_name=APP, requested_at=now)
 
@@ -321,8 +321,8 @@ def test_after_a_year_without_a_worker_what_is_old_goes_on_the_second_day(room):
     assert not HelpRequest.objects.exists()
 
 
-def test_who_reads_metrics_for_long_holds_up_neither_detection_nor_ingest(committed):
-    """Everybody who comes after the drop of a day waits with it, and a worker loses its partitions."""
+def test_long_metrics_reader_does_not_block_upkeep_beyond_the_lease(committed):
+    """A waiting partition drop blocks all later queries, ingest included, and the worker would lose its lease."""
     if not partitions.is_native():
         pytest.skip("a hypertable drops its days by itself")
     now = timezone.now()
@@ -337,7 +337,7 @@ def test_who_reads_metrics_for_long_holds_up_neither_detection_nor_ingest(commit
     assert len(partitions.drop_expired(now.date())) == 8
 
 
-def test_old_batch_ids_are_forgotten_as_fast_as_they_came(db, monkeypatch):
+def test_expired_batch_ids_are_deleted_in_successive_batches(db, monkeypatch):
     now = timezone.now()
     for batch_id, age in (("old", 49), ("older", 50), ("oldest", 51), ("new", 1)):
         IngestBatch.objects.create(
@@ -353,8 +353,8 @@ def test_old_batch_ids_are_forgotten_as_fast_as_they_came(db, monkeypatch):
     assert [batch.batch_id for batch in IngestBatch.objects.all()] == ["new"]
 
 
-def test_without_detection_the_days_do_not_wait_until_no_batch_id_grows_old(db, monkeypatch):
-    """Each look found what had grown old since the one before: in a busy hour that never ended."""
+def test_upkeep_only_worker_does_not_chase_batch_ids_that_expire_meanwhile(db, monkeypatch):
+    """In a busy hour more ids expire during every pass, so the loop would never get to the partitions."""
     now = timezone.now()
     for seconds in (-1, 1, 2, 3):
         grows_old_at = now + dt.timedelta(seconds=seconds)
@@ -369,7 +369,7 @@ def test_without_detection_the_days_do_not_wait_until_no_batch_id_grows_old(db, 
     assert {batch.batch_id for batch in IngestBatch.objects.all()} == {"1", "2", "3"}
 
 
-def test_without_detection_a_card_that_was_left_open_expires(raised, monkeypatch):
+def test_upkeep_only_worker_expires_stale_alerts(raised, monkeypatch):
     alert = raised()
     tomorrow = timezone.now() + dt.timedelta(days=1)
     monkeypatch.setattr(timezone, "now", lambda: tomorrow)
@@ -380,7 +380,7 @@ def test_without_detection_a_card_that_was_left_open_expires(raised, monkeypatch
     assert alert.state == "expired"
 
 
-def test_old_rows_go_some_at_a_time_for_other_duties_wait_meanwhile(room, monkeypatch):
+def test_old_rows_are_deleted_in_limited_batches(room, monkeypatch):
     monkeypatch.setattr("usability.duties.OLD_ROWS_A_CALL", 2)
     now = timezone.now()
     for _ in range(5):
@@ -395,7 +395,7 @@ def test_old_rows_go_some_at_a_time_for_other_duties_wait_meanwhile(room, monkey
     assert left == [3, 1, 0]
 
 
-def test_each_kind_of_row_goes_when_its_time_is_over(db):
+def test_logs_health_counts_and_sessions_are_deleted_after_their_retention(db):
     now = timezone.now()
     admin = get_user_model().objects.create_user("rosa")
     for days in (729, 731):
@@ -420,7 +420,7 @@ def test_each_kind_of_row_goes_when_its_time_is_over(db):
     assert Session.objects.get().expire_date > now
 
 
-def test_after_holidays_the_days_are_there_before_the_site(days):
+def test_prepare_command_creates_a_missing_partition_for_today(days):
     if not partitions.is_native():
         pytest.skip("a hypertable makes its days by itself")
     today = timezone.now().date()
@@ -432,7 +432,7 @@ def test_after_holidays_the_days_are_there_before_the_site(days):
     assert today in existing_days()
 
 
-def test_what_was_concluded_about_a_class_or_said_by_or_about_a_pupil_goes_after_a_school_year(room):
+def test_events_snapshots_ratings_and_help_requests_are_deleted_after_a_year(room):
     now = timezone.now()
     shadow = DetectorProfile.objects.create(state="shadow")
     counts = {"raised": 1, "interrupting": 1, "present_raised": 1, "present_interrupting": 1}
@@ -446,7 +446,7 @@ def test_what_was_concluded_about_a_class_or_said_by_or_about_a_pupil_goes_after
         ClassroomMetricsSnapshot.objects.create(
             classroom=room, app_name=APP, window_start=at - dt.timedelta(minutes=5), window_end=at
         )
-        # Its worker's state was lost, so no evidence has resolved it.
+        # The worker's state was lost, so no evidence has resolved this event.
         FrustrationEvent.objects.create(
             student_id="p1", app_name=APP, event_type="pause", severity="low", detected_at=at, ended_at=at
         )
@@ -460,14 +460,14 @@ def test_what_was_concluded_about_a_class_or_said_by_or_about_a_pupil_goes_after
     assert (now - FrustrationEvent.objects.get().ended_at).days == 364
 
 
-def test_who_a_pupil_was_goes_a_school_year_after_the_last_class(room, raised):
+def test_student_is_deleted_a_year_after_leaving_their_last_class(room, raised):
     now = timezone.now()
     Student.objects.update(created_at=now - dt.timedelta(days=800))
     for student_id, days in (("p1", 364), ("p2", 367), ("p3", 367), ("p4", 367)):
         left_on = (now - dt.timedelta(days=days)).date()
         Enrollment.objects.filter(student_id=student_id).update(ended_on=left_on)
-    raised("p3")  # somebody may still ask who that was
-    Enrollment.objects.create(student_id="p4", classroom=room)  # and came back
+    raised("p3")  # A teacher may still need the name behind this alert.
+    Enrollment.objects.create(student_id="p4", classroom=room)  # p4 has enrolled again.
     changed = LogEntry.objects.create(
         user=room.teachers.first().user,
         content_type=ContentType.objects.get_for_model(Student),
@@ -483,7 +483,7 @@ def test_who_a_pupil_was_goes_a_school_year_after_the_last_class(room, raised):
     assert changed.object_repr == "p2"
 
 
-def test_the_pupils_of_an_archived_class_have_left_it(room):
+def test_students_of_an_archived_class_are_deleted_after_a_year(room):
     now = timezone.now()
     Student.objects.update(created_at=now - dt.timedelta(days=800))
     archived = Classroom.objects.filter(pk=room.pk)
@@ -498,7 +498,7 @@ def test_the_pupils_of_an_archived_class_have_left_it(room):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_a_worker_held_is_free_as_soon_as_its_connection_has_ended(monkeypatch):
+def test_partitions_are_free_as_soon_as_their_workers_connection_closes(monkeypatch):
     monkeypatch.setattr(ownership, "LEASE", dt.timedelta(hours=1))
     now = timezone.now()
     with ThreadPoolExecutor(1) as other:
@@ -514,7 +514,7 @@ def test_what_a_worker_held_is_free_as_soon_as_its_connection_has_ended(monkeypa
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_that_hangs_within_a_transaction_is_replaced_too(monkeypatch):
+def test_worker_that_hangs_in_a_transaction_is_replaced_and_cannot_commit(monkeypatch):
     now = timezone.now()
     with ThreadPoolExecutor(1) as other:
         held = other.submit(ownership.renew, "first", (), now=now).result()
@@ -531,7 +531,7 @@ def test_a_worker_that_hangs_within_a_transaction_is_replaced_too(monkeypatch):
     assert isinstance(commit.exception(), DatabaseError)
 
 
-def test_a_worker_of_a_version_that_names_no_connection_keeps_its_lease(db, monkeypatch):
+def test_worker_without_a_recorded_backend_pid_keeps_its_lease(db, monkeypatch):
     monkeypatch.setattr(ownership, "LEASE", dt.timedelta(hours=1))
     ownership.renew("earlier", (), now=timezone.now())
     DetectionWorker.objects.update(backend_pid=None)
@@ -539,7 +539,7 @@ def test_a_worker_of_a_version_that_names_no_connection_keeps_its_lease(db, monk
     assert ownership.renew("later", (), now=timezone.now()) == {}
 
 
-def test_a_lease_from_before_the_clock_was_set_back_is_over_and_does_not_come_back(db):
+def test_lease_dated_far_in_the_future_counts_as_expired(db):
     held = ownership.renew("dead", (), now=timezone.now())
     ahead = timezone.now() + dt.timedelta(hours=2)
     DetectionWorker.objects.update(until=ahead, backend_pid=None)
@@ -551,13 +551,13 @@ def test_a_lease_from_before_the_clock_was_set_back_is_over_and_does_not_come_ba
     assert DetectionWorker.objects.get().name == "alive"
 
 
-def test_a_worker_that_has_forgotten_what_it_held_does_not_wait_for_its_own_lease(db):
+def test_restarted_worker_retakes_its_own_partitions_with_a_new_epoch(db):
     before, after = (ownership.renew("one", (), now=timezone.now()) for _ in range(2))
 
     assert [after[number].epoch - held.epoch for number, held in before.items()] == [1] * len(before)
 
 
-def test_what_it_held_before_that_is_fenced_though_the_name_is_the_same(db):
+def test_old_epoch_is_fenced_even_under_the_same_worker_name(db):
     before, _ = (ownership.renew("one", (), now=timezone.now()) for _ in range(2))
 
     with pytest.raises(ownership.Fenced), ownership.fenced("one", [before[0]]):
@@ -565,7 +565,7 @@ def test_what_it_held_before_that_is_fenced_though_the_name_is_the_same(db):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_nobody_takes_a_partition_while_its_owner_writes_though_the_lease_is_over():
+def test_expired_partition_is_not_taken_while_its_owner_is_writing():
     held = ownership.renew("first", (), now=timezone.now())
     StreamPartition.objects.update(until=timezone.now() - dt.timedelta(minutes=1))
     DetectionWorker.objects.all().delete()

@@ -29,12 +29,12 @@ MINUTE = dt.timedelta(minutes=1)
 
 @pytest.fixture
 def noon() -> dt.datetime:
-    """A past moment whose metrics have a day to lie in."""
+    """Return a time 90 minutes ago, for which a metrics partition exists."""
     return dt.datetime.now(tz=dt.UTC).replace(second=0, microsecond=0) - 90 * MINUTE
 
 
 def episode(room, student_id: str, begin: dt.datetime, minutes: float = 5, **more) -> FrustrationEvent:
-    """An ended episode of wrong answers, as detection stores it."""
+    """Store an ended episode of wrong answers, as detection would."""
     end = begin + dt.timedelta(minutes=minutes)
     fields = {"event_type": "accuracy", "severity": "high", "app_name": APP, **more}
     return FrustrationEvent.objects.create(
@@ -69,7 +69,7 @@ def around(stretch: Stretch) -> BeforeAfter:
 # ---------------------------------------------------------------- what is measured
 
 
-def test_answers_are_counted_before_and_after_for_the_pupil_and_app_alone(room, noon):
+def test_answers_before_and_after_are_counted_only_for_the_student_and_app(room, noon):
     answers_around(room, "p1", noon, "----+", "++++-+")
     answers_around(room, "p2", noon, "++++", "++++")
     Lesson(room, noon).answers("p1", "----", app_name="other-app").store()
@@ -79,7 +79,7 @@ def test_answers_are_counted_before_and_after_for_the_pupil_and_app_alone(room, 
     assert (found.before, found.after) == (Share(1, 5), Share(5, 6))
 
 
-def test_work_is_counted_in_half_minutes_and_silence_of_the_app_is_nothing(room, noon):
+def test_work_is_counted_in_half_minutes_and_no_metrics_means_no_data(room, noon):
     lesson = Lesson(room, noon - 10 * MINUTE)
     for second in (0, 10, 40, 70):
         lesson.does(second, "p1", "keypress", 5)
@@ -101,7 +101,7 @@ def at_work(room, pupils, begin: dt.datetime, minutes: int, *, every_s: int = 10
 
 
 @pytest.mark.parametrize(("begins", "shares"), [(-10, [(20, 20), (6, 6)]), (-3, [(6, 6), (20, 20)])])
-def test_what_lies_before_a_lesson_or_after_it_is_no_silence_of_the_pupil(room, alice, noon, begins, shares):
+def test_time_outside_the_lesson_does_not_count_as_student_inactivity(room, alice, noon, begins, shares):
     at_work(room, ("p0", "p1", "p2"), noon + begins * MINUTE, 13)
     alert = alert_of(episode(room, "p0", noon, event_type="pause"))
     helped = services.record_intervention(alert.pk, who=alice, kind="explained", now=noon)
@@ -115,7 +115,7 @@ def test_what_lies_before_a_lesson_or_after_it_is_no_silence_of_the_pupil(room, 
     assert helped.effect["verdict"] == "unclear"
 
 
-def test_silence_counts_while_a_quarter_of_the_classmates_work(room, noon):
+def test_inactivity_counts_only_while_a_quarter_of_the_classmates_work(room, noon):
     at_work(room, ("p0",), noon - 2 * MINUTE, 3)
     at_work(room, ("p1",), noon - 10 * MINUTE, 20)
     at_work(room, ("p2",), noon - 5 * MINUTE, 9)
@@ -125,7 +125,7 @@ def test_silence_counts_while_a_quarter_of_the_classmates_work(room, noon):
     assert (found.before, found.after) == (Share(4, 10), Share(2, 8))
 
 
-def test_to_know_when_there_was_a_lesson_few_rows_of_classmates_are_read(room, noon):
+def test_finding_the_lesson_time_reads_few_rows_of_classmates(room, noon):
     at_work(room, ("p1", "p2", "p3", "p4", "p5"), noon - 10 * MINUTE, 20, every_s=1)
     at_work(room, ("p0",), noon, 1)
     execute("ANALYZE usability_metrics")
@@ -134,7 +134,7 @@ def test_to_know_when_there_was_a_lesson_few_rows_of_classmates_are_read(room, n
     assert most_read("usability_metrics", lambda: measured([stretch])) < 200
 
 
-def test_of_a_large_class_a_sample_tells_when_there_was_a_lesson(room, noon):
+def test_lesson_time_of_a_large_class_is_found_from_a_sample(room, noon):
     pupils = [f"many-{index}" for index in range(400)]
     Student.objects.ensure(dict.fromkeys(pupils, APP))
     Enrollment.objects.bulk_create(Enrollment(classroom=room, student_id=pupil) for pupil in pupils)
@@ -146,7 +146,7 @@ def test_of_a_large_class_a_sample_tells_when_there_was_a_lesson(room, noon):
     assert most_read("usability_metrics", lambda: measured([stretch])) < 50
 
 
-def test_corrections_are_a_mean_of_half_minutes_in_which_something_was_typed(room, noon):
+def test_corrections_are_averaged_over_half_minutes_with_typing(room, noon):
     lesson = Lesson(room, noon - 10 * MINUTE)
     for begin, strokes, backspaces in ((0, 10, 10), (31, 30, 0), (62, 3, 1)):
         lesson.does(begin, "p1", "keypress", strokes)
@@ -158,7 +158,7 @@ def test_corrections_are_a_mean_of_half_minutes_in_which_something_was_typed(roo
     assert (found.before.right, found.before.n) == (pytest.approx(1.5), 2)
 
 
-def test_many_stretches_are_measured_together_in_their_order(room, noon):
+def test_batch_measurement_returns_results_in_input_order(room, noon):
     answers_around(room, "p1", noon, "-----", "+++++")
     answers_around(room, "p2", noon, "+++++", "-----")
 
@@ -182,14 +182,14 @@ def test_many_stretches_are_measured_together_in_their_order(room, noon):
         ("typing", "uncorrected_typing"),
     ],
 )
-def test_a_family_has_its_measure(family, measure):
+def test_each_signal_family_maps_to_its_effect_measure(family, measure):
     assert measure_of(family) == measure
 
 
 # ---------------------------------------------------------------- moments without help
 
 
-def test_an_episode_nobody_came_to_is_measured_at_each_landmark_it_reached(room, noon):
+def test_unhelped_episode_is_measured_once_at_each_landmark_it_reached(room, noon):
     episode(room, "p1", noon, minutes=4)
     answers_around(room, "p1", noon, "-----", "--+++")
 
@@ -206,7 +206,7 @@ def test_an_episode_nobody_came_to_is_measured_at_each_landmark_it_reached(room,
     assert effects.measure_unhelped(now=noon + 30 * MINUTE) == 0
 
 
-def test_a_count_of_keys_next_to_nothing_holds_up_no_effect(room, alice, noon):
+def test_subnormal_keypress_count_does_not_break_effect_measurement(room, alice, noon):
     lesson = Lesson(room, noon)
     lesson.does(5, "p1", "keypress", 5e-324)
     lesson.does(6, "p1", "backspace", 10)
@@ -217,14 +217,14 @@ def test_a_count_of_keys_next_to_nothing_holds_up_no_effect(room, alice, noon):
     assert effects.measure_due(now=noon + 30 * MINUTE) == 1
 
 
-def test_an_episode_is_not_measured_before_its_time_has_passed(room, noon):
+def test_unhelped_episode_is_not_measured_until_its_after_window_has_passed(room, noon):
     episode(room, "p1", noon, minutes=4)
 
     assert effects.measure_unhelped(now=noon + 14 * MINUTE) == 0
     assert effects.measure_unhelped(now=noon + 15 * MINUTE) > 0
 
 
-def test_a_silence_that_was_taken_back_is_no_moment_without_help(room, noon):
+def test_retracted_idle_episode_is_not_an_unhelped_moment(room, noon):
     episode(room, "p0", noon, 0, event_type="pause", severity="low", details={"closed_by": "late"})
     real = episode(room, "p1", noon, 0, event_type="pause", details={"closed_by": "evidence"})
 
@@ -233,13 +233,13 @@ def test_a_silence_that_was_taken_back_is_no_moment_without_help(room, noon):
     assert UnhelpedMoment.objects.get().event == real
 
 
-def test_nor_is_an_episode_whose_alert_was_dealt_with_without_saying_how(room, alice, noon):
+def test_episode_resolved_by_a_teacher_is_not_an_unhelped_moment(room, alice, noon):
     services.resolve_alert(alert_of(episode(room, "p0", noon)).pk, who=alice, now=noon + MINUTE)
 
     assert effects.measure_unhelped(now=noon + 60 * MINUTE) == 0
 
 
-def test_help_for_the_pupil_for_the_class_and_a_visit_are_no_moments_without_help(room, alice, noon):
+def test_episodes_with_individual_help_class_help_or_a_visit_are_not_unhelped(room, alice, noon):
     events = [episode(room, f"p{number}", noon + number * 40 * MINUTE) for number in (0,)]
     helped = alert_of(events[0])
     services.record_intervention(helped.pk, who=alice, kind="explained", now=noon + 2 * MINUTE)
@@ -266,7 +266,10 @@ def test_help_for_the_pupil_for_the_class_and_a_visit_are_no_moments_without_hel
 
 
 def helped_and_unhelped(room, alice, noon, *, without: str, others: int = 6) -> Intervention:
-    """p0 is helped two minutes into an episode and gets it right; `others` are left alone and answer `without`."""
+    """Return a measured intervention for p0, who is helped two minutes into an episode and then answers right.
+
+    There are also `others` unhelped episodes, whose students go on to answer `without`.
+    """
     event = episode(room, "p0", noon)
     intervention = services.record_intervention(
         alert_of(event).pk, who=alice, kind="explained", now=noon + 2 * MINUTE
@@ -283,14 +286,14 @@ def helped_and_unhelped(room, alice, noon, *, without: str, others: int = 6) -> 
 
 
 def unhelped(room, begin: dt.datetime, *, after_s: int = 0, after_good: int = 0) -> None:
-    """A measured moment without help: none of twenty answers right before it, so many after."""
+    """Store an unhelped moment with 0 of 20 answers right before it and `after_good` of 20 after it."""
     counts = {"before_good": 0, "before_n": 20, "after_good": after_good, "after_n": 20}
     kind = {"family": "accuracy", "severity": "high", "measure": "right_answers"}
     event = episode(room, "p1", begin)
     UnhelpedMoment.objects.create(event=event, classroom=room, after_s=after_s, at=begin, **kind, **counts)
 
 
-def test_an_effect_is_told_beside_moments_without_help(room, alice, noon):
+def test_effect_is_reported_with_a_comparison_to_unhelped_moments(room, alice, noon):
     effect = helped_and_unhelped(room, alice, noon, without="-" * 16 + "++++").effect
 
     assert effect["verdict"] == "better"
@@ -303,16 +306,14 @@ def test_an_effect_is_told_beside_moments_without_help(room, alice, noon):
     assert "not proof" in effect["note"]
 
 
-def test_what_gets_better_by_itself_is_no_more_than_without_help(room, alice, noon):
+def test_improvement_that_also_occurs_unhelped_is_like_without_help(room, alice, noon):
     effect = helped_and_unhelped(room, alice, noon, without="+" * 20).effect
 
     assert effect["verdict"] == "better"
     assert effect["compared"] == "like_without_help"
 
 
-def test_one_moment_is_no_more_than_without_help_where_those_differ_as_much_among_themselves(
-    room, alice, noon
-):
+def test_effect_within_the_spread_of_unhelped_moments_is_like_without_help(room, alice, noon):
     helped = services.record_intervention(
         alert_of(episode(room, "p0", noon)).pk, who=alice, kind="hinted", now=noon
     )
@@ -327,7 +328,7 @@ def test_one_moment_is_no_more_than_without_help_where_those_differ_as_much_amon
     assert helped.effect["compared"] == "like_without_help"
 
 
-def test_help_is_measured_from_on_my_way_and_not_from_when_it_was_noted(room, alice, noon):
+def test_effect_is_measured_from_on_my_way_not_from_when_help_was_recorded(room, alice, noon):
     alert = alert_of(episode(room, "p0", noon))
     services.on_my_way(alert.pk, who=alice, now=noon)
     helped = services.record_intervention(alert.pk, who=alice, kind="explained", now=noon + 4 * MINUTE)
@@ -339,7 +340,7 @@ def test_help_is_measured_from_on_my_way_and_not_from_when_it_was_noted(room, al
     assert (helped.effect["before"]["share"], helped.effect["after"]["share"]) == (0, 1)
 
 
-def test_help_noted_when_its_episode_was_over_is_not_held_against_episodes_that_went_on(room, alice, noon):
+def test_help_after_an_episode_ended_is_not_compared_with_ongoing_episodes(room, alice, noon):
     alert = alert_of(episode(room, "p0", noon, minutes=1))
     helped = services.record_intervention(alert.pk, who=alice, kind="hinted", now=noon + 2 * MINUTE)
     answers_around(room, "p0", noon + 2 * MINUTE, "-" * 20, "+" * 20)
@@ -352,8 +353,8 @@ def test_help_noted_when_its_episode_was_over_is_not_held_against_episodes_that_
     assert (helped.effect["verdict"], helped.effect["compared"]) == ("better", "insufficient_data")
 
 
-def test_a_kind_of_help_is_held_against_the_same_mixture_of_moments(room, alice, noon):
-    """Early in an episode nothing gets better, late everything does, and moments without help are mostly early ones."""
+def test_help_kind_is_compared_with_unhelped_moments_of_the_same_landmark_mix(room, alice, noon):
+    """Nothing improves early in an episode and everything does late, and most unhelped moments are early ones."""
     for number, (after_s, good) in enumerate([(0, 0)] * 11 + [(240, 20)] * 10):
         begin = noon - number * MINUTE
         alert = alert_of(episode(room, "p0", begin))
@@ -373,14 +374,14 @@ def test_a_kind_of_help_is_held_against_the_same_mixture_of_moments(room, alice,
     assert [one.episodes for one in found.unhelped] == [21]
 
 
-def test_too_few_moments_without_help_compare_with_nothing(room, alice, noon):
+def test_too_few_unhelped_moments_give_no_comparison(room, alice, noon):
     effect = helped_and_unhelped(room, alice, noon, without="+" * 20, others=3).effect
 
     assert effect["unhelped"] is None
     assert effect["compared"] == "insufficient_data"
 
 
-def test_the_page_and_the_api_have_the_same_effect(room, alice, noon):
+def test_student_page_shows_the_stored_effect(room, alice, noon):
     intervention = helped_and_unhelped(room, alice, noon, without="+" * 20)
 
     page = selectors.student_page("p0", who=alice, since=noon - 60 * MINUTE, until=noon + 60 * MINUTE)
@@ -392,7 +393,7 @@ def test_the_page_and_the_api_have_the_same_effect(room, alice, noon):
     assert {"before", "after", "verdict"} <= intervention.effect.keys()
 
 
-def test_a_help_without_data_is_called_insufficient(room, alice, noon):
+def test_effect_of_help_without_metrics_is_insufficient_data(room, alice, noon):
     intervention = services.record_intervention(
         alert_of(episode(room, "p0", noon)).pk, who=alice, kind="hinted", now=noon
     )
@@ -405,7 +406,7 @@ def test_a_help_without_data_is_called_insufficient(room, alice, noon):
     assert intervention.effect["change"] is None
 
 
-def test_an_effect_measured_by_an_earlier_version_is_read(room, alice, noon):
+def test_effect_stored_in_the_legacy_format_is_still_readable(room, alice, noon):
     intervention = services.record_intervention(
         alert_of(episode(room, "p0", noon)).pk, who=alice, kind="hinted", now=noon
     )
@@ -421,11 +422,11 @@ def test_an_effect_measured_by_an_earlier_version_is_read(room, alice, noon):
 
 
 @pytest.mark.parametrize(("lasted_s", "landmark"), [(-5, 0), (59, 60), (170, 180), (350, 300), (4000, 600)])
-def test_help_is_compared_from_the_landmark_nearest_to_it(lasted_s, landmark):
+def test_episode_duration_maps_to_the_nearest_landmark(lasted_s, landmark):
     assert landmark_of(lasted_s) == landmark
 
 
-def test_severities_are_similar_to_their_neighbours():
+def test_similar_severities_are_the_adjacent_ones():
     assert similar_severities("high") == ("medium", "high", "critical")
     assert similar_severities("low") == ("low", "medium")
 
@@ -437,7 +438,7 @@ counts = st.tuples(st.integers(1, 60), st.integers(0, 60)).map(lambda pair: Shar
 
 
 @given(counts, counts)
-def test_a_gap_lies_in_its_interval_and_turns_round(one, other):
+def test_gap_lies_within_its_interval_and_is_antisymmetric(one, other):
     there, back = gap(one, other), gap(other, one)
 
     assert -1 <= there.low <= there.value + 1e-12
@@ -446,7 +447,7 @@ def test_a_gap_lies_in_its_interval_and_turns_round(one, other):
 
 
 @given(counts, counts, counts, counts)
-def test_a_gap_of_gaps_is_wider_than_each(a, b, c, d):
+def test_gap_of_gaps_has_an_interval_at_least_as_wide_as_either_gap(a, b, c, d):
     one, other = gap(a, b), gap(c, d)
     between = gap_of_gaps(one, other)
 
@@ -455,7 +456,7 @@ def test_a_gap_of_gaps_is_wider_than_each(a, b, c, d):
 
 
 @given(st.lists(counts, min_size=1, max_size=20))
-def test_pooling_keeps_the_share_and_never_claims_more_than_was_counted(parts):
+def test_pooling_keeps_the_share_and_bounds_the_effective_sample_size(parts):
     found = pooled(parts)
     total = sum(part.n for part in parts)
 
@@ -463,7 +464,7 @@ def test_pooling_keeps_the_share_and_never_claims_more_than_was_counted(parts):
     assert len(parts) <= found.n <= total
 
 
-def test_moments_that_are_all_alike_inside_count_as_moments():
+def test_pooling_all_or_nothing_moments_counts_each_as_one_sample():
     parts = [Share(20, 20)] * 5 + [Share(0, 20)] * 5
 
     assert pooled(parts).n == 10
@@ -476,6 +477,6 @@ def test_a_comparison_needs_five_episodes():
     assert comparison_of(one, one, 5) == "like_without_help"
 
 
-def test_nothing_has_no_gap():
+def test_gap_with_an_empty_share_is_none():
     assert gap(Share(0, 0), Share(1, 2)) is None
     assert Gap(0.1, 0.0, 0.2).as_json() == {"value": 0.1, "low": 0.0, "high": 0.2}

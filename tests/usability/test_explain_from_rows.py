@@ -30,7 +30,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("days")]
 
 @pytest.fixture
 def lesson(room) -> Lesson:
-    """Begins a quarter of an hour ago, at a whole second."""
+    """Return a lesson that began a quarter of an hour ago, at a whole second."""
     return Lesson(room, (timezone.now() - dt.timedelta(minutes=15)).replace(microsecond=0))
 
 
@@ -45,7 +45,7 @@ def in_class(lesson: Lesson, seconds: float, *, who, student_id: str = "p1", now
 
 
 def accuracy(found):
-    """Where the wrong answers stood."""
+    """Return the one accuracy explanation that is not below its threshold."""
     (one,) = [each for each in found.explanations if each.family == "accuracy" and each.status != "below"]
     return one
 
@@ -63,7 +63,7 @@ def worked(lesson: Lesson, seconds: float) -> None:
 # ---------------------------------------------------------------- the reasons
 
 
-def test_of_a_pupil_who_sent_nothing_nothing_is_known(lesson, alice):
+def test_student_without_metrics_is_explained_as_unknown(lesson, alice):
     streak(lesson, "p0")
 
     found = in_class(lesson, 60, who=alice)
@@ -72,7 +72,7 @@ def test_of_a_pupil_who_sent_nothing_nothing_is_known(lesson, alice):
     assert found.rows == 5
 
 
-def test_what_is_below_its_threshold_is_told_with_both_numbers(lesson, alice):
+def test_below_threshold_explanation_gives_the_value_and_the_threshold(lesson, alice):
     streak(lesson, marks="--")
 
     one = below(in_class(lesson, 30, who=alice), "error_streak")
@@ -80,7 +80,7 @@ def test_what_is_below_its_threshold_is_told_with_both_numbers(lesson, alice):
     assert (one.numbers, one.thresholds) == ({"errors_in_a_row": 2.0}, {"warn": 3.0})
 
 
-def test_what_was_received_after_the_moment_is_not_used(lesson, alice):
+def test_explanation_ignores_metrics_received_after_the_requested_time(lesson, alice):
     streak(lesson)
 
     one = below(in_class(lesson, 15, who=alice), "error_streak")
@@ -88,7 +88,7 @@ def test_what_was_received_after_the_moment_is_not_used(lesson, alice):
     assert one.numbers == {"errors_in_a_row": 2.0}
 
 
-def test_held_before_it_counts(lesson, alice):
+def test_signal_within_its_hold_time_is_explained_as_held(lesson, alice):
     streak(lesson, marks="---")
 
     one = accuracy(in_class(lesson, 26, who=alice))
@@ -97,7 +97,7 @@ def test_held_before_it_counts(lesson, alice):
     assert "3 wrong answers" in one.reason
 
 
-def test_cooldown_after_an_episode(lesson, alice):
+def test_signal_soon_after_an_episode_is_explained_as_cooldown(lesson, alice):
     lesson.answers("p1", "---", begin_s=10, every_s=10).does(60, "p1", "answer", 1.0)
     lesson.answers("p1", "---", begin_s=90, every_s=5).store()
 
@@ -107,7 +107,7 @@ def test_cooldown_after_an_episode(lesson, alice):
     assert one.until > lesson.at(130)
 
 
-def test_it_interrupted(lesson, alice):
+def test_interrupting_signal_is_explained_with_its_stored_alert(lesson, alice):
     streak(lesson)
     worked(lesson, 90)
 
@@ -118,7 +118,7 @@ def test_it_interrupted(lesson, alice):
     assert one.recorded.alert_id == TeacherDashboardAlert.objects.get(alert_type="accuracy").pk
 
 
-def test_nothing_stored_of_an_interruption_is_told_by_its_absence(lesson, alice):
+def test_interrupting_signal_without_a_stored_alert_has_no_record(lesson, alice):
     streak(lesson)
 
     one = accuracy(in_class(lesson, 80, who=alice))
@@ -126,7 +126,7 @@ def test_nothing_stored_of_an_interruption_is_told_by_its_absence(lesson, alice)
     assert (one.status, one.recorded) == ("interrupted", None)
 
 
-def test_the_budget_was_spent(lesson, alice, room):
+def test_signal_over_budget_is_explained_as_held_back_by_the_budget(lesson, alice, room):
     save_version(who=alice, classroom=room, changes={"alerts_per_10_min": 1.0, "alert_burst": 1})
     DetectorProfile.objects.update(state_at=lesson.begin)
     streak(lesson, "p0")
@@ -140,7 +140,7 @@ def test_the_budget_was_spent(lesson, alice, room):
     assert in_class(lesson, 110, who=alice).not_known == ("pauses",)
 
 
-def test_quiet_hours_held(lesson, alice, room):
+def test_signal_in_quiet_hours_is_explained_as_held_back_by_them(lesson, alice, room):
     hours = [{"days": [1, 2, 3, 4, 5, 6, 7], "from": "00:00", "until": "23:59"}]
     save_version(who=alice, classroom=room, changes={"quiet_hours": hours})
     DetectorProfile.objects.update(state_at=lesson.begin)
@@ -152,7 +152,7 @@ def test_quiet_hours_held(lesson, alice, room):
     assert found.resting == ("quiet_hours",)
 
 
-def test_the_class_is_paused_now(lesson, alice, room):
+def test_signal_in_a_paused_class_is_explained_as_held_back_by_the_pause(lesson, alice, room):
     Classroom.objects.filter(pk=room.pk).update(paused_until=lesson.at(600))
     streak(lesson)
 
@@ -162,7 +162,7 @@ def test_the_class_is_paused_now(lesson, alice, room):
     assert (found.resting, found.not_known) == (("paused",), ())
 
 
-def test_a_pause_of_the_past_is_told_where_an_alert_remembers_it(lesson, alice, room):
+def test_past_pause_is_explained_from_the_stored_alert(lesson, alice, room):
     Classroom.objects.filter(pk=room.pk).update(paused_until=lesson.at(600))
     streak(lesson)
     worked(lesson, 90)
@@ -174,7 +174,7 @@ def test_a_pause_of_the_past_is_told_where_an_alert_remembers_it(lesson, alice, 
     assert found.not_known == ("pauses",)
 
 
-def test_a_pause_that_holds_now_is_not_taken_for_one_of_then(lesson, alice, room):
+def test_current_pause_is_not_applied_to_a_past_time(lesson, alice, room):
     Classroom.objects.filter(pk=room.pk).update(paused_until=lesson.at(2000))
     streak(lesson)
 
@@ -184,7 +184,7 @@ def test_a_pause_that_holds_now_is_not_taken_for_one_of_then(lesson, alice, room
     assert (found.resting, found.not_known) == ((), ("pauses",))
 
 
-def test_a_snooze_of_the_past_is_known_by_the_steps_taken(lesson, alice, raised):
+def test_past_snooze_is_reconstructed_from_alert_steps(lesson, alice, raised):
     first = raised("p1", alert_type="progress")
     services.snooze_alert(first.pk, who=alice, minutes=5, now=lesson.at(10))
     streak(lesson)
@@ -198,7 +198,7 @@ def test_a_snooze_of_the_past_is_known_by_the_steps_taken(lesson, alice, raised)
     assert (before.resting, after.resting) == ((), ())
 
 
-def test_a_longer_snooze_later_does_not_lengthen_the_one_before(lesson, alice, raised):
+def test_later_snooze_does_not_extend_an_earlier_one(lesson, alice, raised):
     first = raised("p1", alert_type="progress")
     services.snooze_alert(first.pk, who=alice, minutes=2, now=lesson.at(10))
     services.snooze_alert(first.pk, who=alice, minutes=30, now=lesson.at(300))
@@ -208,7 +208,7 @@ def test_a_longer_snooze_later_does_not_lengthen_the_one_before(lesson, alice, r
     assert in_class(lesson, 400, who=alice).resting == ("snoozed",)
 
 
-def test_a_snooze_that_was_undone_ended_then(lesson, alice, raised):
+def test_undone_snooze_ends_at_the_time_of_the_undo(lesson, alice, raised):
     first = raised("p1", alert_type="progress")
     services.snooze_alert(first.pk, who=alice, minutes=30, now=lesson.at(10))
     services.undo(first.pk, who=alice, now=lesson.at(15))
@@ -217,7 +217,7 @@ def test_a_snooze_that_was_undone_ended_then(lesson, alice, raised):
     assert in_class(lesson, 20, who=alice).resting == ()
 
 
-def test_an_episode_that_a_teacher_closed_says_so(lesson, alice):
+def test_explanation_shows_a_dismissal_only_from_when_it_happened(lesson, alice):
     streak(lesson)
     worked(lesson, 80)
     alert = TeacherDashboardAlert.objects.get(alert_type="accuracy")
@@ -227,7 +227,7 @@ def test_an_episode_that_a_teacher_closed_says_so(lesson, alice):
     assert accuracy(in_class(lesson, 83, who=alice)).recorded.closed_as == ""
 
 
-def test_a_signal_recorded_by_hand_is_told_too(lesson, alice, raised):
+def test_manually_recorded_event_is_explained_too(lesson, alice, raised):
     event = services.record_event(
         student_id="p1",
         app_name=APP,
@@ -249,14 +249,14 @@ def test_a_signal_recorded_by_hand_is_told_too(lesson, alice, raised):
 # ---------------------------------------------------------------- limits, and what is said of them
 
 
-def test_rules_changed_since_are_told(lesson, alice, room):
+def test_profile_changed_since_the_requested_time_is_reported_as_not_known(lesson, alice, room):
     save_version(who=alice, classroom=room, changes={"alert_burst": 1})
     streak(lesson)
 
     assert in_class(lesson, 60, who=alice).not_known == ("pauses", "profile")
 
 
-def test_the_newest_rows_are_read_and_it_is_told_that_there_were_more(lesson, alice, monkeypatch):
+def test_row_limit_keeps_the_newest_rows_and_reports_the_truncation(lesson, alice, monkeypatch):
     monkeypatch.setattr(explaining, "ROWS_LIMIT", 4)
     monkeypatch.setattr(explaining, "SLICE_ROWS", 3)
     streak(lesson)
@@ -267,7 +267,7 @@ def test_the_newest_rows_are_read_and_it_is_told_that_there_were_more(lesson, al
     assert found.rows_since > lesson.at(10)
 
 
-def test_slices_change_nothing(lesson, alice, monkeypatch):
+def test_explanation_does_not_depend_on_the_slice_size(lesson, alice, monkeypatch):
     for pupil in ("p0", "p1", "p2"):
         streak(lesson, pupil, marks="--+---+--")
     whole = in_class(lesson, 90, who=alice)
@@ -276,7 +276,7 @@ def test_slices_change_nothing(lesson, alice, monkeypatch):
     assert in_class(lesson, 90, who=alice) == whole
 
 
-def test_a_class_that_takes_too_long_is_refused_for_now(lesson, alice, monkeypatch):
+def test_explanation_over_its_time_limit_is_refused_as_overloaded(lesson, alice, monkeypatch):
     monkeypatch.setattr(explaining, "FOLD_LIMIT_S", -1.0)
     streak(lesson)
 
@@ -285,7 +285,7 @@ def test_a_class_that_takes_too_long_is_refused_for_now(lesson, alice, monkeypat
     assert refused.value.slug == "overloaded"
 
 
-def test_who_asks_while_enough_are_judged_is_refused_for_now(lesson, alice, monkeypatch):
+def test_explanation_over_the_concurrency_limit_is_refused_as_overloaded(lesson, alice, monkeypatch):
     streak(lesson)
     asked = []
 
@@ -302,7 +302,7 @@ def test_who_asks_while_enough_are_judged_is_refused_for_now(lesson, alice, monk
     assert in_class(lesson, 60, who=alice).explanations
 
 
-def test_it_comes_to_what_the_worker_wrote(lesson, alice):
+def test_explanations_match_the_events_that_the_worker_stored(lesson, alice):
     for number, marks in enumerate(("-----", "+---+--", "--+----", "++++")):
         streak(lesson, f"p{number}", begin_s=5 + number, marks=marks)
     worked(lesson, 100)
@@ -318,7 +318,7 @@ def test_it_comes_to_what_the_worker_wrote(lesson, alice):
         assert told == stored
 
 
-def test_an_app_that_is_asked_for_is_answered_alone(lesson, alice):
+def test_explanation_can_be_limited_to_one_app(lesson, alice):
     streak(lesson)
     lesson.does(20, "p1", "keypress", 3, app_name="typing")
     lesson.store()
@@ -328,12 +328,12 @@ def test_an_app_that_is_asked_for_is_answered_alone(lesson, alice):
     assert {one.app_name for one in found.explanations} == {"typing"}
 
 
-def test_a_moment_to_come_is_refused(lesson, alice):
+def test_explaining_a_future_time_is_rejected(lesson, alice):
     with pytest.raises(Invalid, match="at: must not be after now"):
         selectors.student_why("p1", who=alice, at=lesson.at(60), now=lesson.at(50))
 
 
-def test_it_asks_the_database_a_fixed_number_of_times(lesson, alice, django_assert_max_num_queries):
+def test_explanation_uses_a_bounded_number_of_queries(lesson, alice, django_assert_max_num_queries):
     for pupil in ("p0", "p1", "p2", "p3"):
         streak(lesson, pupil)
 
@@ -341,12 +341,12 @@ def test_it_asks_the_database_a_fixed_number_of_times(lesson, alice, django_asse
         in_class(lesson, 60, who=alice)
 
 
-def test_nobody_elses_pupil(lesson, charlie, other_room):
+def test_explaining_another_teachers_student_is_not_found(lesson, charlie, other_room):
     with pytest.raises(NotFound):
         in_class(lesson, 60, who=charlie)
 
 
-def test_a_class_of_somebody_else_is_left_out(lesson, alice, charlie, other_room):
+def test_explanation_omits_classes_of_other_teachers(lesson, alice, charlie, other_room):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
     streak(lesson)
 
@@ -356,7 +356,7 @@ def test_a_class_of_somebody_else_is_left_out(lesson, alice, charlie, other_room
     assert [one.status for one in found.classes[0].explanations] == ["unknown"]
 
 
-def test_the_minute_of_a_pupil_who_has_moved_is_answered_by_the_class_of_then(lesson, operator, other_room):
+def test_explanation_for_a_moved_student_includes_the_class_at_that_time(lesson, operator, other_room):
     streak(lesson)
     worked(lesson, 100)
     Enrollment.objects.filter(student_id="p1").update(ended_on=lesson.at(60).date())
@@ -370,7 +370,7 @@ def test_the_minute_of_a_pupil_who_has_moved_is_answered_by_the_class_of_then(le
     }
 
 
-def test_a_class_that_was_left_before_has_no_answer(lesson, operator, other_room):
+def test_explanation_omits_a_class_that_the_student_had_already_left(lesson, operator, other_room):
     Enrollment.objects.create(
         student_id="p1", classroom=other_room, ended_on=lesson.begin.date() - dt.timedelta(days=1)
     )
@@ -380,7 +380,7 @@ def test_a_class_that_was_left_before_has_no_answer(lesson, operator, other_room
     assert [one.classroom_id for one in found.classes] == [lesson.classroom.pk]
 
 
-def test_archived_classes_do_not_crowd_out_the_present_one(room, operator):
+def test_archived_classes_do_not_crowd_the_current_one_out_of_the_explanation(room, operator):
     for number in range(explaining.CLASSES_LIMIT):
         past = Classroom.objects.create(school=room.school, name=f"Past {number}", is_archived=True)
         Enrollment.objects.create(student_id="p1", classroom=past)
@@ -395,7 +395,7 @@ def test_archived_classes_do_not_crowd_out_the_present_one(room, operator):
     ("zone", "at", "classes"),
     [("America/Los_Angeles", "2026-07-01T00:30Z", 1), ("Pacific/Auckland", "2026-06-30T21:00Z", 0)],
 )
-def test_the_day_on_which_a_pupil_left_is_the_schools(room, operator, zone, at, classes):
+def test_enrollment_end_date_uses_the_schools_time_zone(room, operator, zone, at, classes):
     School.objects.update(time_zone=zone)
     Enrollment.objects.update(ended_on=dt.date(2026, 6, 30))
 
@@ -404,7 +404,7 @@ def test_the_day_on_which_a_pupil_left_is_the_schools(room, operator, zone, at, 
     assert len(found.classes) == classes
 
 
-def test_two_hours_are_looked_back_also_when_the_clocks_have_changed(room, alice):
+def test_lookback_is_two_real_hours_across_a_daylight_saving_change(room, alice):
     at = dt.datetime(2026, 3, 29, 4, tzinfo=ZoneInfo("Europe/Berlin"))
 
     (found,) = selectors.student_why("p1", who=alice, at=at).classes
@@ -413,7 +413,7 @@ def test_two_hours_are_looked_back_also_when_the_clocks_have_changed(room, alice
 
 
 @pytest.mark.parametrize(("days", "is_told"), [(89, False), (92, True)])
-def test_that_the_metrics_of_then_are_deleted_is_told(room, alice, days, is_told):
+def test_time_beyond_metric_retention_is_reported_as_deleted_rows(room, alice, days, is_told):
     now = timezone.now()
 
     (found,) = selectors.student_why("p1", who=alice, at=now - dt.timedelta(days=days), now=now).classes
@@ -435,7 +435,9 @@ def ask(secret_of):
     return asked
 
 
-def test_who_may_ask(lesson, ask, alice, bob, charlie, operator, other_room):
+def test_explain_endpoint_requires_a_teacher_of_the_student_or_an_admin(
+    lesson, ask, alice, bob, charlie, operator, other_room
+):
     assert ask(alice, "teacher").status_code == 200
     assert ask(bob, "teacher").status_code == 200
     assert ask(operator, "admin").status_code == 200
@@ -447,7 +449,7 @@ def test_who_may_ask(lesson, ask, alice, bob, charlie, operator, other_room):
     assert ask(None).status_code == 401
 
 
-def test_the_answer_of_a_moment(lesson, ask, alice, room):
+def test_explain_endpoint_returns_the_explanations_for_the_requested_time(lesson, ask, alice, room):
     streak(lesson, marks="--")
 
     answer = ask(alice, "teacher", at=lesson.at(30).isoformat(), app_name=APP).json()
@@ -464,14 +466,14 @@ def test_the_answer_of_a_moment(lesson, ask, alice, room):
 @pytest.mark.parametrize(
     "query", [{"at": "10:42"}, {"at": "2999-01-01T00:00:00Z"}, {"colour": "red"}, {"app_name": ""}]
 )
-def test_what_cannot_be_asked_is_refused(ask, alice, room, query):
+def test_explain_endpoint_returns_400_for_an_invalid_query(ask, alice, room, query):
     answer = ask(alice, "teacher", **query)
 
     assert answer.status_code == 400
     assert answer.json()["errors"][0]["loc"][0] == "query"
 
 
-def test_each_look_is_recorded(ask, alice, charlie, other_room):
+def test_explain_endpoint_logs_only_successful_access(ask, alice, charlie, other_room):
     ask(alice, "teacher")
     ask(charlie, "teacher")
 

@@ -19,11 +19,11 @@ from usability import push, watching
 from usability.selectors.watch import Baseline
 
 
-def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
+def test_hanging_broker_delays_a_worker_once_not_for_each_hint(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
-    with socket.create_server(("127.0.0.1", 0)) as silent:  # the kernel takes connections; nobody answers
+    with socket.create_server(("127.0.0.1", 0)) as silent:  # It accepts connections but never answers.
         url = f"redis://127.0.0.1:{silent.getsockname()[1]}/0"
         layer = {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [url]}}
         settings.CHANNEL_LAYERS = {"default": layer}
@@ -35,7 +35,7 @@ def test_a_broker_that_hangs_holds_up_a_worker_once_and_not_for_each_class(
     assert push.SEND_TIMEOUT_S <= time.monotonic() - began_s < 5 * push.SEND_TIMEOUT_S
 
 
-async def test_waiting_for_the_broker_costs_no_memory_and_one_line(
+async def test_retrying_the_broker_leaks_no_queues_and_logs_once(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.001)
@@ -47,7 +47,7 @@ async def test_waiting_for_the_broker_costs_no_memory_and_one_line(
 
 @pytest.fixture
 def at_own_redis(settings: Any, own_redis: OwnRedis) -> OwnRedis:
-    """The channel layer's."""
+    """Point the channel layer at this test's own Redis, and return that Redis."""
     layer = settings.CHANNEL_LAYERS["default"]
     (host,) = layer["CONFIG"]["hosts"]
     config = layer["CONFIG"] | {"hosts": [host | {"address": own_redis.url}]}
@@ -56,12 +56,12 @@ def at_own_redis(settings: Any, own_redis: OwnRedis) -> OwnRedis:
 
 
 async def until_subscribed(redis: OwnRedis) -> None:
-    """One listener is: to its channel, and to its group."""
+    """Wait until one listener has subscribed to both its channel and its group."""
     await until(lambda: len(redis.client.pubsub_channels()) == 2)
 
 
-async def test_watches_that_come_and_go_ask_nothing_of_the_broker(at_own_redis: OwnRedis) -> None:
-    """Each subscribed, and one that was stopped in the middle of that left a queue which grew for ever."""
+async def test_starting_and_stopping_watches_adds_no_broker_subscriptions(at_own_redis: OwnRedis) -> None:
+    """A watch that was stopped while subscribing would leave behind a queue that grows forever."""
     for turns in range(40):
         watch = watching.Watch(Baseline(uuid.uuid4(), 0))
         for _ in range(turns):
@@ -74,8 +74,8 @@ async def test_watches_that_come_and_go_ask_nothing_of_the_broker(at_own_redis: 
     assert at_own_redis.client.info("commandstats")["cmdstat_subscribe"]["calls"] == 2
 
 
-async def test_an_ear_joins_whatever_goes_wrong_at_first(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As where the layer's reader connects anew in the same moment."""
+async def test_subscriber_retries_joining_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    """This error occurs if the channel layer's reader reconnects at the same moment."""
     layer = get_channel_layer()._get_layer()
 
     def fail_once(*_: object) -> None:
@@ -91,7 +91,7 @@ async def test_an_ear_joins_whatever_goes_wrong_at_first(monkeypatch: pytest.Mon
     assert len(layer.channels) == 1
 
 
-async def test_an_ear_that_may_send_but_hears_nothing_knows_it(
+async def test_subscriber_detects_that_it_can_publish_but_not_receive(
     at_own_redis: OwnRedis, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(push, "PROBE_EVERY_S", 0.02)
@@ -104,7 +104,7 @@ async def test_an_ear_that_may_send_but_hears_nothing_knows_it(
     await until(lambda: not subscriber.is_deaf)
 
 
-async def test_without_redis_an_ear_that_was_forgotten_hears_again(
+async def test_subscriber_rejoins_its_expired_group_on_the_in_memory_layer(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     settings.CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
@@ -112,15 +112,15 @@ async def test_without_redis_an_ear_that_was_forgotten_hears_again(
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
     await push.HintSubscriber(heard.append).wait_for_broker()
 
-    get_channel_layer().groups.clear()  # as after a day
+    get_channel_layer().groups.clear()  # Membership expires after a day.
     await until(lambda: get_channel_layer().groups)
     await push._send({"classroom": str(classroom_id)})
 
     await until(lambda: heard == [classroom_id])
 
 
-async def test_an_ear_hears_as_a_user_of_redis_who_has_only_our_channels(at_own_redis: OwnRedis) -> None:
-    """As docs/deploying.md advises."""
+async def test_subscriber_works_with_a_redis_acl_limited_to_gaia_channels(at_own_redis: OwnRedis) -> None:
+    """This is the ACL that docs/deploying.md recommends."""
     at_own_redis.client.execute_command("ACL SETUSER default resetchannels &gaia*")
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
     push.HintSubscriber(heard.append)
@@ -132,13 +132,13 @@ async def test_an_ear_hears_as_a_user_of_redis_who_has_only_our_channels(at_own_
 
 
 def say_nonsense(redis: OwnRedis, group: str) -> None:
-    """As somebody who tries out the broker by hand, or another program."""
+    """Publish malformed messages to `group`, as a person trying out the broker or another program might."""
     packed: tuple[object, ...] = (1, {}, {"classroom": 5}, {"classroom": "x"})
     for message in (b"hello", b"", *map(get_channel_layer().serialize, packed)):
         assert redis.client.publish(f"gaia__group__{group}", message) == 1
 
 
-async def test_an_ear_passes_over_what_is_no_hint(at_own_redis: OwnRedis) -> None:
+async def test_subscriber_ignores_malformed_messages(at_own_redis: OwnRedis) -> None:
     classroom_id, heard = uuid.uuid4(), list[uuid.UUID]()
     push.HintSubscriber(heard.append)
     await until_subscribed(at_own_redis)
@@ -149,10 +149,10 @@ async def test_an_ear_passes_over_what_is_no_hint(at_own_redis: OwnRedis) -> Non
     await until(lambda: heard == [classroom_id])
 
 
-async def test_who_listens_for_calls_that_are_given_up_passes_over_what_is_none(
+async def test_cancellation_listener_ignores_malformed_messages(
     at_own_redis: OwnRedis,
 ) -> None:
-    """The MCP server of the process would end with it."""
+    """An exception in the listener would stop the process's MCP server."""
     call = asyncio.ensure_future(anext(cancellations()))
     await until_subscribed(at_own_redis)
 

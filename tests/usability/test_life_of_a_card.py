@@ -30,7 +30,7 @@ class Watch:
         return self
 
 
-def test_a_low_rating_is_no_new_request_for_help(room, alice, lesson):
+def test_low_rating_does_not_reopen_a_resolved_help_alert(room, alice, lesson):
     lesson.does(10, "p1", "help_request"), lesson.does(50, "p1", "rating", 2)
     watch = Watch(lesson).until(40)
     services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(40))
@@ -47,7 +47,7 @@ def asks(lesson, seconds):
     )
 
 
-def test_a_request_that_runs_out_is_unanswered_though_an_earlier_one_was_helped(room, alice, lesson):
+def test_expired_help_request_is_unanswered_even_if_an_earlier_one_was_helped(room, alice, lesson):
     requests = asks(lesson, 10), asks(lesson, 60)
     watch = Watch(lesson).until(40)
     services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(40))
@@ -57,7 +57,7 @@ def test_a_request_that_runs_out_is_unanswered_though_an_earlier_one_was_helped(
     assert [HelpRequest.objects.get(pk=one.pk).is_unanswered for one in requests] == [False, True]
 
 
-def test_a_second_visit_is_kept_once_where_the_card_came_back_and_has_ended_meanwhile(room, alice, lesson):
+def test_second_visit_is_recorded_once_after_the_card_reopened_and_closed(room, alice, lesson):
     asks(lesson, 10), asks(lesson, 60), lesson.does(90, "p1", "completion")
     watch, card = Watch(lesson).until(40), room.alerts.get()
     services.helped(card.pk, who=alice, category="explained", now=lesson.at(40))
@@ -70,7 +70,7 @@ def test_a_second_visit_is_kept_once_where_the_card_came_back_and_has_ended_mean
 
 
 @pytest.mark.parametrize(("again_s", "state"), [(50, "resolved"), (70, "new")], ids=["before", "after"])
-def test_a_worker_that_catches_up_raises_a_hand_again_only_for_a_request_after_the_help(
+def test_catching_up_reopens_a_help_alert_only_for_a_request_after_the_help(
     room, alice, lesson, again_s, state
 ):
     asks(lesson, 10), asks(lesson, again_s)
@@ -86,7 +86,7 @@ def test_a_worker_that_catches_up_raises_a_hand_again_only_for_a_request_after_t
 @pytest.mark.parametrize(
     ("marks", "state"), [("-----+", "resolved"), ("------", "new")], ids=["ended", "lasts"]
 )
-def test_undo_opens_a_card_only_while_its_signal_lasts(room, alice, lesson, alert_type, marks, state):
+def test_undo_reopens_a_card_only_while_its_signal_lasts(room, alice, lesson, alert_type, marks, state):
     for number in range(4):
         lesson.answers(f"p{number}", marks, begin_s=30, every_s=10, item="8")
     watch = Watch(lesson).until(84, step_s=28)
@@ -98,14 +98,14 @@ def test_undo_opens_a_card_only_while_its_signal_lasts(room, alice, lesson, aler
 
 
 def rebuilt(watch):
-    """As after an upgrade: the next worker finds no checkpoint that it can read."""
+    """Replace the worker with one that has no checkpoint and must rebuild the class, as after an upgrade."""
     watch.worker.stop()
     RoomCheckpoint.objects.all().delete()
     watch.worker = worker_at(watch.clock, "w2")
     return watch
 
 
-def test_a_class_that_is_built_anew_ends_the_signals_that_it_no_longer_has(room, operator, lesson, raised):
+def test_rebuild_expires_signals_that_the_new_profile_does_not_detect(room, operator, lesson, raised):
     lesson.answers("p1", "+-----", item="8").does(10, "p2", "help_request")
     watch = Watch(lesson).until(120)
     by_hand = raised(None, alert_type="class_stuck", now=lesson.at(100))
@@ -123,7 +123,7 @@ def test_a_class_that_is_built_anew_ends_the_signals_that_it_no_longer_has(room,
 
 
 @pytest.mark.parametrize(("preset", "states"), [("balanced", ["new"]), ("later", ["expired", "new"])])
-def test_a_class_that_is_built_anew_and_still_stuck_has_one_open_card(room, alice, lesson, preset, states):
+def test_rebuild_leaves_one_open_card_for_a_class_that_is_still_stuck(room, alice, lesson, preset, states):
     for number in range(4):
         lesson.answers(f"p{number}", "-----", item="8")
     watch = Watch(lesson).until(140)
@@ -135,7 +135,7 @@ def test_a_class_that_is_built_anew_and_still_stuck_has_one_open_card(room, alic
 
 
 @pytest.mark.parametrize("answers", [10, 20], ids=["silent since", "answering on"])
-def test_what_was_dismissed_stays_away_where_it_is_found_anew(room, alice, lesson, answers):
+def test_dismissed_signal_stays_dismissed_when_a_rebuild_detects_it_again(room, alice, lesson, answers):
     lesson.answers("p1", "+++--+" + "-" * answers, begin_s=10, every_s=20, item="8")
     watch = Watch(lesson).until(300, step_s=60)
     services.dismiss_alert(room.alerts.get().pk, who=alice, now=lesson.at(300))
@@ -148,7 +148,7 @@ def test_what_was_dismissed_stays_away_where_it_is_found_anew(room, alice, lesso
 
 
 @pytest.mark.parametrize("state", ["new", "helping"])
-def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room, alice, lesson, state):
+def test_card_expired_by_a_longer_hold_reopens_once_that_hold_has_passed(room, alice, lesson, state):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     if state == "helping":
         services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
@@ -160,7 +160,7 @@ def test_a_signal_that_is_held_longer_by_the_new_profile_has_its_card_again(room
     assert (room.alerts.get().state, room.alerts.get().event.is_open) == (state, True)
 
 
-def test_a_card_follows_its_signal_where_the_new_profile_counts_fewer_changes_of_it(room, alice, lesson):
+def test_card_keeps_updating_after_a_rebuild_with_fewer_episode_revisions(room, alice, lesson):
     lesson.answers("p1", "-" * 24, every_s=4, item="8").does(150, "p1", "answer", 0, item="8")
     watch = Watch(lesson).until(110, step_s=55)
     settle(room.pk, alice, preset="later")
@@ -174,8 +174,8 @@ def test_a_card_follows_its_signal_where_the_new_profile_counts_fewer_changes_of
 @pytest.mark.parametrize(
     ("dismissed", "state"), [(None, "new"), ("first", "dismissed"), ("second", "dismissed")]
 )
-def test_two_signals_that_are_one_by_the_new_profile_have_one_card(room, alice, lesson, dismissed, state):
-    """Nothing holds for 15 s, which ends an episode under `balanced` and none under `later`."""
+def test_two_signals_merged_by_a_rebuild_share_one_card(room, alice, lesson, dismissed, state):
+    """The signal lapses for 15 s, which ends an episode under `balanced` but not under `later`."""
     settle(room.pk, alice, off={"low_recent_success"})
     lesson.answers("p1", "-" * 16 + "+" + "-" * 80, every_s=5, item="8")
     watch = Watch(lesson).until(60, step_s=60)
@@ -196,14 +196,14 @@ def test_two_signals_that_are_one_by_the_new_profile_have_one_card(room, alice, 
 
 
 def two_signals(room, alice, lesson):
-    """As above: the watch, and the second card."""
+    """Run a lesson with two signals that `later` would merge, and return the watch and the second card."""
     settle(room.pk, alice, off={"low_recent_success"})
     lesson.answers("p1", "-" * 16 + "+" + "-" * 150, every_s=5, item="8")
     watch = Watch(lesson).until(420, step_s=60)
     return watch, room.alerts.open().get()
 
 
-def test_help_with_the_second_of_them_holds_for_its_five_minutes(room, alice, lesson):
+def test_help_on_the_second_of_two_merged_signals_lasts_five_minutes(room, alice, lesson):
     watch, second = two_signals(room, alice, lesson)
     services.helped(second.pk, who=alice, category="explained", now=lesson.at(420))
     settle(room.pk, alice, preset="later", off={"low_recent_success"})
@@ -214,7 +214,7 @@ def test_help_with_the_second_of_them_holds_for_its_five_minutes(room, alice, le
     assert room.alerts.open().count() == 1
 
 
-def test_the_second_of_them_has_its_card_again_where_the_profile_is_put_back(room, alice, lesson):
+def test_second_merged_signal_regains_its_card_when_the_profile_is_reverted(room, alice, lesson):
     watch, second = two_signals(room, alice, lesson)
     settle(room.pk, alice, preset="later", off={"low_recent_success"})
     rebuilt(watch).until(460)
@@ -225,13 +225,13 @@ def test_the_second_of_them_has_its_card_again_where_the_profile_is_put_back(roo
     assert list(room.alerts.open()) == [second]
 
 
-def test_neither_goes_on_where_the_signal_is_that_of_another_class_by_now(
+def test_rebuild_does_not_reopen_an_event_that_is_now_open_in_another_class(
     room, other_room, alice, lesson, caplog
 ):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
     lesson.rows += Lesson(other_room, lesson.at(420)).answers("p1", "-" * 12, item="8").rows
     watch, _ = two_signals(room, alice, lesson)
-    watch.until(480, step_s=60)  # in a step of its own: within one the classes take turns by their ids
+    watch.until(480, step_s=60)  # A separate step, because within a step classes are processed in id order.
     settle(room.pk, alice, preset="later", off={"low_recent_success"})
     assert FrustrationEvent.objects.open().get().classroom == other_room
 
@@ -241,7 +241,7 @@ def test_neither_goes_on_where_the_signal_is_that_of_another_class_by_now(
     assert "decision_refused" not in caplog.text
 
 
-def test_nobody_is_on_the_way_to_such_a_card_who_has_helped_meanwhile(room, alice, lesson):
+def test_card_reopened_after_a_rebuild_drops_a_helper_who_has_already_helped(room, alice, lesson):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
     settle(room.pk, alice, preset="later")
@@ -257,7 +257,7 @@ def test_nobody_is_on_the_way_to_such_a_card_who_has_helped_meanwhile(room, alic
     ("idle_ones", "interrupting"),
     [("shown", {"p0", "p1", "p2"}), ("dismissed", {"p3"}), ("helped", {"p3"}), ("moved", {"p3"})],
 )
-def test_only_cards_that_somebody_sees_spend_the_budget(room, alice, lesson, idle_ones, interrupting):
+def test_only_cards_that_a_teacher_still_sees_spend_the_budget(room, alice, lesson, idle_ones, interrupting):
     idle = ("p0", "p1", "p2")
     for pupil in idle:
         lesson.does(10, pupil, "keypress", 3, item=pupil)
@@ -278,7 +278,7 @@ def test_only_cards_that_somebody_sees_spend_the_budget(room, alice, lesson, idl
     assert {one.student_id for one in room.alerts.filter(is_interrupting=True)} == interrupting
 
 
-def test_a_card_that_had_only_waited_interrupts_when_it_is_back_after_help(room, alice, lesson):
+def test_listed_card_interrupts_when_it_reopens_after_help(room, alice, lesson):
     services.pause_class(room.pk, who=alice, minutes=2, now=lesson.begin)
     watch = Watch(lesson.answers("p1", "-" * 24, every_s=20, item="8")).until(100, step_s=50)
     services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(100))
@@ -291,7 +291,10 @@ def test_a_card_that_had_only_waited_interrupts_when_it_is_back_after_help(room,
 
 @pytest.fixture
 def class_helped(room, alice, lesson):
-    """Six were stuck. p0 got on before Alice came, p1 to p3 while she explained, p4 and p5 never."""
+    """Return the card of six stuck students after Alice has helped the class.
+
+    p0 recovered before she came, p1 to p3 while she explained, and p4 and p5 never did.
+    """
     for number, wrong in enumerate((4, 6, 6, 6, 10, 10)):
         lesson.answers(f"p{number}", ("-" * wrong).ljust(10, "+"), every_s=10, item="8")
     watch = Watch(lesson).until(60)
@@ -301,14 +304,14 @@ def class_helped(room, alice, lesson):
     return services.helped(card.pk, who=alice, category="explained", now=lesson.at(80))
 
 
-def test_help_for_the_class_is_measured_on_all_who_were_stuck_when_it_began(class_helped):
+def test_class_help_is_measured_on_the_students_stuck_when_it_began(class_helped):
     effects.measure_helped(now=timezone.now())
 
     after = class_helped.interventions.get().effect["after"]
     assert (after["n"], after["share"]) == (5 * 2, pytest.approx(3 / 5))
 
 
-def test_who_is_erased_is_not_remembered_by_a_card_that_they_had_left(class_helped):
+def test_erased_student_is_removed_from_a_class_cards_former_students(class_helped):
     list(services.erase_pupil("p1", who=None))
 
     class_helped.refresh_from_db()
@@ -316,7 +319,7 @@ def test_who_is_erased_is_not_remembered_by_a_card_that_they_had_left(class_help
 
 
 @pytest.mark.parametrize("after", ["log_name", "enrollment", "mention"])
-def test_nor_by_one_that_changes_during_the_erasure(room, lesson, after):
+def test_erased_student_is_removed_from_a_class_card_updated_during_erasure(room, lesson, after):
     for number in range(5):
         lesson.answers(f"p{number}", "-" * 40, begin_s=10 + number, every_s=5, item="8")
     watch = Watch(lesson).until(60)
@@ -330,13 +333,13 @@ def test_nor_by_one_that_changes_during_the_erasure(room, lesson, after):
 
 
 def stuck_one_by_one(lesson):
-    """The first three spend the burst before there is a card about the class."""
+    """Run a lesson in which three students spend the burst before the fourth triggers a class card."""
     for number in range(4):
         lesson.answers(f"p{number}", "-" * 36, begin_s=10 + number, every_s=20, item="8")
     return Watch(lesson).until(100, step_s=50)
 
 
-def test_a_card_about_the_class_interrupts_once_the_budget_allows(room, lesson):
+def test_class_card_interrupts_once_the_budget_allows(room, lesson):
     watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
 
     watch.until(600, step_s=100)
@@ -345,7 +348,7 @@ def test_a_card_about_the_class_interrupts_once_the_budget_allows(room, lesson):
     assert card.get().is_interrupting
 
 
-def test_a_card_about_the_class_that_was_dismissed_stays_away_and_spends_nothing(room, alice, lesson):
+def test_dismissed_class_card_stays_dismissed_and_spends_no_budget(room, alice, lesson):
     watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
     services.dismiss_alert(card.get().pk, who=alice, now=lesson.at(100))
 
@@ -355,7 +358,7 @@ def test_a_card_about_the_class_that_was_dismissed_stays_away_and_spends_nothing
     assert str(card.get().pk) not in watch.worker.rooms[room.pk].state.told
 
 
-def test_a_card_about_the_class_leaves_the_budget_to_others_while_it_is_seen_to(room, alice, lesson):
+def test_class_card_leaves_the_budget_to_other_cards_after_help(room, alice, lesson):
     lesson.answers("p4", "+" * 30 + "------", every_s=20, item="9")
     watch, card = (
         stuck_one_by_one(lesson).until(500, step_s=100),
@@ -369,7 +372,7 @@ def test_a_card_about_the_class_leaves_the_budget_to_others_while_it_is_seen_to(
     assert room.alerts.get(student_id="p4").is_interrupting
 
 
-def test_a_card_about_the_class_does_not_interrupt_while_it_is_snoozed(room, alice, lesson):
+def test_class_card_does_not_interrupt_while_snoozed(room, alice, lesson):
     watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
     services.snooze_alert(card.get().pk, who=alice, minutes=10, now=lesson.at(100))
 
@@ -379,7 +382,7 @@ def test_a_card_about_the_class_does_not_interrupt_while_it_is_snoozed(room, ali
     assert card.get().is_interrupting
 
 
-def test_a_class_that_stays_stuck_after_help_has_its_card_again(room, alice, lesson):
+def test_class_card_reopens_if_the_class_stays_stuck_after_help(room, alice, lesson):
     watch, card = stuck_one_by_one(lesson), room.alerts.filter(alert_type="class_stuck")
     services.helped(card.get().pk, who=alice, category="explained", now=lesson.at(100))
 
@@ -395,7 +398,7 @@ def why_status(lesson, who, *, at_s, now_s):
 
 
 @pytest.mark.parametrize(("rest", "now_s"), [("snooze", 80), ("snooze", 900), ("pause", 80)])
-def test_why_knows_that_it_interrupted_before_alerts_were_put_to_rest(room, alice, lesson, rest, now_s):
+def test_explanation_keeps_an_interruption_that_preceded_a_snooze_or_pause(room, alice, lesson, rest, now_s):
     Watch(lesson.answers("p1", "++----", item="8")).until(60)
     if rest == "snooze":
         services.snooze_alert(room.alerts.get().pk, who=alice, now=lesson.at(70))
@@ -405,7 +408,7 @@ def test_why_knows_that_it_interrupted_before_alerts_were_put_to_rest(room, alic
     assert why_status(lesson, alice, at_s=80, now_s=now_s) == "interrupted"
 
 
-def test_why_does_not_date_an_interruption_back(room, alice, lesson):
+def test_explanation_does_not_backdate_a_delayed_interruption(room, alice, lesson):
     services.pause_class(room.pk, who=alice, minutes=1, now=lesson.begin)
     Watch(lesson.answers("p1", "-" * 12, item="8")).until(100)
 

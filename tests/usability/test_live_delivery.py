@@ -30,14 +30,14 @@ if TYPE_CHECKING:
 
 ROOT = Path(__file__).resolve().parents[2]
 START_S = 60
-# Far above what is promised: the machine may be busy. The promise is measured by the benchmark.
+# Far above the promised latency, because the machine may be busy. The benchmark measures the promise.
 ARRIVES_S = 20
 HOLD_S = 25
 APP = "fractions-lab"
 
 
 class Processes:
-    """Daphne and workers on the test database; all end with the test."""
+    """Web and worker processes on the test database, all of which are killed at the end of the test."""
 
     def __init__(self, folder: Path) -> None:
         from django.conf import settings
@@ -133,7 +133,7 @@ def socket_of(url: str, room: Any, key: str, after: int | None = None) -> Any:
 
 
 def next_alert(socket: Any, student_id: str) -> dict[str, Any]:
-    """The next message about this pupil's alert."""
+    """Return the next alert message about this student."""
     deadline = time.monotonic() + ARRIVES_S
     while True:
         message = json.loads(socket.recv(timeout=max(0.0, deadline - time.monotonic())))
@@ -142,7 +142,7 @@ def next_alert(socket: Any, student_id: str) -> dict[str, Any]:
 
 
 def holders() -> dict[str, int]:
-    """How many partitions each worker holds now."""
+    """Return the number of partitions that each worker holds."""
     from django.utils import timezone
 
     from usability.models import StreamPartition
@@ -187,7 +187,11 @@ def test_a_worker_killed_mid_traffic_is_replaced_and_nothing_is_lost_or_doubled(
 
 
 def fails_in_the_end(marks: list[bool]) -> bool:
-    """By the definitions: the last three wrong; or three or fewer of the last ten right, until five are again."""
+    """Return whether the answers end in an accuracy signal, computed independently of the detectors.
+
+    That is so if the last three are wrong, or from when at most three of the last ten are right until five
+    are.
+    """
     known, is_low = [True] * 10 + marks, False
     for end in range(11, len(known) + 1):
         right = sum(known[end - 10 : end])
@@ -196,14 +200,14 @@ def fails_in_the_end(marks: list[bool]) -> bool:
 
 
 def spins_in_the_end(skills: list[str], marks: list[bool]) -> bool:
-    """By the definition: ten tries or more at the skill of the last answer, and never three right in a row."""
+    """Return whether the last answer's skill has ten or more tries and never three right in a row."""
     own = "".join(
         "+" if mark else "-" for skill, mark in zip(skills, marks, strict=True) if skill == skills[-1]
     )
     return len(own) >= 10 and "+++" not in own
 
 
-def test_recorded_sequences_give_the_rows_signals_and_alerts_of_a_plain_count(
+def test_replayed_recording_gives_the_metrics_and_alerts_of_a_reference_model(
     processes, room, keys, tmp_path
 ):
     from usability.models import FrustrationEvent, TeacherDashboardAlert, UsabilityMetric

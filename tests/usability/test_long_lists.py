@@ -24,9 +24,10 @@ pytestmark = pytest.mark.django_db
 
 
 def plan_of(rows) -> str:
-    """Of a new table, in which the planner expects some pages: where vacuum found none, any index costs the same.
+    """Return the query plan on a freshly truncated table.
 
-    The statistics of other tests' rows stay, so filters name a value that none of them has.
+    The planner assumes that a new table has some pages, whereas all indexes cost the same on one that vacuum
+    found empty. Statistics from other tests remain, so filters must use a value that no other test stores.
     """
     execute(f"TRUNCATE {rows.model._meta.db_table} CASCADE")
     execute("SET LOCAL enable_seqscan = off")
@@ -54,15 +55,15 @@ def plan_of(rows) -> str:
         (StudentAccess.objects.filter(action="rare").order_by("-at"), "access_of_action"),
     ],
 )
-def test_each_order_of_a_long_list_comes_from_its_index(rows_in_order, index):
+def test_each_list_ordering_uses_its_index_without_a_sort(rows_in_order, index):
     plan = plan_of(rows_in_order)
 
     assert index in plan
     assert "Sort" not in plan
 
 
-def test_a_later_page_begins_in_the_index_where_the_one_before_ended(raised):
-    """Else each page reads all that came before it, and a list to its end takes hours."""
+def test_next_page_seeks_in_the_index_to_where_the_previous_one_ended(raised):
+    """Otherwise each page would read all earlier rows, and paging to the end would take hours."""
     for pupil in ("p1", "p2"):
         raised(pupil)
     alerts = TeacherDashboardAlert.objects.all()
@@ -81,7 +82,7 @@ def test_a_later_page_begins_in_the_index_where_the_one_before_ended(raised):
 
 
 @pytest.mark.parametrize("state", ["new", "acknowledged", "helping"])
-def test_open_alerts_are_looked_for_among_the_few_that_are_open(state):
+def test_filtering_by_an_open_state_can_use_the_open_alerts_index(state):
     rows = filtered(AlertFilter, QueryDict(f"state={state}"), TeacherDashboardAlert.objects.all())
 
     assert "alert_open" in plan_of(TeacherDashboardAlert.objects.open())

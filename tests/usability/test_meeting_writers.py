@@ -29,7 +29,10 @@ pytestmark = pytest.mark.usefixtures("committed")
 
 @contextmanager
 def met_by(other, *, after_locking):
-    """`other` begins when this connection has first locked rows of that table, has to wait, and ends well."""
+    """Start `other` once this connection has locked rows of the table `after_locking`.
+
+    `other` must block on a lock and then succeed.
+    """
     begun = []
 
     def meeting(execute, sql, *rest):
@@ -48,7 +51,7 @@ def erase():
     list(services.erase_pupil("p1", who=None))
 
 
-def test_a_pupil_is_erased_while_a_worker_brings_the_alert_back(room, alice):
+def test_erasure_succeeds_while_a_worker_reopens_the_students_alert(room, alice):
     lesson = Lesson(room, timezone.now() - dt.timedelta(minutes=15))
     asked = lesson.does(1, "p1", "help_request")
     HelpRequest.objects.create(id=asked.id, student_id="p1", app_name=APP)
@@ -67,7 +70,7 @@ def test_a_pupil_is_erased_while_a_worker_brings_the_alert_back(room, alice):
     assert not pupil_data.is_known("p1")
 
 
-def test_a_pupil_is_erased_while_a_teacher_taps(raised, alice):
+def test_erasure_succeeds_while_a_teacher_acknowledges_the_students_alert(raised, alice):
     alert = raised()
 
     with met_by(erase, after_locking="teacher_dashboard_alerts"):
@@ -76,13 +79,13 @@ def test_a_pupil_is_erased_while_a_teacher_taps(raised, alice):
     assert not pupil_data.is_known("p1")
 
 
-def test_an_alert_that_is_committed_during_the_last_step_is_erased_too(raised):
+def test_alert_committed_during_the_last_erasure_step_is_erased_too(raised):
     steps = services.erase_pupil("p1", who=None)
     next(kind for kind, _ in steps if kind == "enrollment")
 
     with transaction.atomic():
         raised()
-        connection.check_constraints()  # as the commit begins
+        connection.check_constraints()  # As at the start of the commit.
         erasing = beside(list, steps)
         until_waited_for()
 
@@ -95,12 +98,12 @@ def recorded():
     return services.record_event(**about, details={}, detected_at=timezone.now())
 
 
-def test_a_moment_that_is_measured_while_its_event_is_erased_goes_with_it(room):
+def test_unhelped_moment_committed_during_erasure_is_erased_too(room):
     event, counts = recorded(), {"before_good": 0, "before_n": 1, "after_good": 1, "after_n": 1}
 
     with transaction.atomic():
         event.unhelped_moments.create(classroom=room, after_s=0, at=event.detected_at, **counts)
-        connection.check_constraints()  # as the commit begins
+        connection.check_constraints()  # As at the start of the commit.
         erasing = beside(erase)
         until_waited_for()
 
@@ -108,7 +111,7 @@ def test_a_moment_that_is_measured_while_its_event_is_erased_goes_with_it(room):
     assert not pupil_data.is_known("p1")
 
 
-def test_the_name_in_the_record_of_an_admin_who_saves_during_an_erasure_goes_too(room, operator):
+def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):
     steps = services.erase_pupil("p1", who=None)
     next(kind for kind, _ in steps if kind == "enrollment")
 
@@ -118,7 +121,7 @@ def test_the_name_in_the_record_of_an_admin_who_saves_during_an_erasure_goes_too
     assert LogEntry.objects.get().object_repr == "p1"
 
 
-def test_a_back_test_shows_nobody_who_was_erased_while_it_ran(room, lesson):
+def test_backtest_examples_omit_a_student_erased_while_it_ran(room, lesson):
     lesson.answers("p1", "+---------+", every_s=20).answers("p2", "+---------+", every_s=20).store()
     stretch = {"since": lesson.at(-60), "until": lesson.at(500)}
     test = queue.ask(
@@ -132,25 +135,25 @@ def test_a_back_test_shows_nobody_who_was_erased_while_it_ran(room, lesson):
     assert {one["student_id"] for shown in test.result["examples"].values() for one in shown} == {"p2"}
 
 
-def test_who_is_put_into_a_class_while_the_long_gone_are_erased_stays(room):
+def test_student_enrolled_during_the_retention_sweep_is_not_deleted(room):
     Student.objects.create(student_id="back")
 
     with transaction.atomic():
         Enrollment.objects.create(classroom=room, student_id="back")
-        connection.check_constraints()  # as the commit begins
+        connection.check_constraints()  # As at the start of the commit.
         erased = beside(pupil_data.erase_gone, since=timezone.now()).result(20)
 
     assert erased == 0
 
 
-def test_an_event_that_is_erased_while_it_is_resolved_is_not_found(room, alice):
+def test_event_erased_while_being_resolved_is_not_found(room, alice):
     event = recorded()
 
     with overtaken(erase, after='UPDATE "frustration_events"'), pytest.raises(NotFound):
         services.resolve_event(event.pk, who=alice)
 
 
-def test_an_event_is_recorded_while_the_open_one_of_its_kind_is_resolved(room, alice):
+def test_recording_an_event_succeeds_while_the_open_one_is_being_resolved(room, alice):
     first = recorded()
 
     with overtaken(partial(services.resolve_event, first.pk, who=alice), after='INTO "frustration_events"'):
@@ -162,7 +165,7 @@ def test_an_event_is_recorded_while_the_open_one_of_its_kind_is_resolved(room, a
 @pytest.mark.parametrize(
     "tap", [services.resolve_alert, services.undo, partial(services.record_intervention, kind="hinted")]
 )
-def test_a_tap_that_waited_for_an_erasure_finds_no_alert(raised, alice, tap):
+def test_alert_step_that_waited_for_an_erasure_is_not_found(raised, alice, tap):
     alert = raised()
 
     with transaction.atomic():
@@ -176,13 +179,13 @@ def test_a_tap_that_waited_for_an_erasure_finds_no_alert(raised, alice, tap):
 
 @pytest.fixture
 def other_room(other_room):
-    """8C, which p1 and p2 are in as well."""
+    """Return 8C with p1 and p2 enrolled in it too."""
     Enrollment.objects.bulk_create(Enrollment(classroom=other_room, student_id=one) for one in ("p1", "p2"))
     return other_room
 
 
 def opened(classroom, student_id, app_name=APP, *, ago_s=0):
-    """What detection decides about a request for help."""
+    """Return detection's decision to open an episode for a help request."""
     at_ms = to_ms(timezone.now()) - ago_s * 1000
     asked = Observation(
         id=str(uuid.uuid4()),
@@ -202,7 +205,7 @@ def write(classroom, *decided):
     assert decisions.write({classroom.pk: decided}, now=timezone.now())
 
 
-def test_two_workers_take_the_place_of_each_others_events(room, other_room):
+def test_two_workers_superseding_each_others_events_do_not_deadlock(room, other_room):
     here, there = opened(room, "p1", ago_s=60), opened(other_room, "p2", ago_s=60)
     write(room, here)
     write(other_room, there)
@@ -217,7 +220,7 @@ def test_two_workers_take_the_place_of_each_others_events(room, other_room):
     }
 
 
-def test_two_workers_open_events_of_the_same_kinds(room, other_room, monkeypatch):
+def test_two_workers_opening_the_same_events_in_opposite_order_do_not_deadlock(room, other_room, monkeypatch):
     monkeypatch.setattr("usability.decided_rows.ROWS_A_STATEMENT", 1)
     apps = [f"app-{number}" for number in range(20)]
     other = partial(write, other_room, *(opened(other_room, "p1", app) for app in reversed(apps)))
@@ -228,7 +231,7 @@ def test_two_workers_open_events_of_the_same_kinds(room, other_room, monkeypatch
     assert room.alerts.count() == other_room.alerts.count() == FrustrationEvent.objects.open().count() == 20
 
 
-def test_a_tap_about_two_alerts_meets_the_worker_of_the_pupils_other_class(room, other_room, alice):
+def test_tap_on_two_alerts_does_not_deadlock_with_the_worker_of_another_class(room, other_room, alice):
     apps = (APP, "reading")
     write(room, *(opened(room, "p1", app, ago_s=60) for app in apps))
     other = partial(write, other_room, *(opened(other_room, "p1", app) for app in apps))

@@ -22,7 +22,7 @@ from usability.selectors import activity
 
 pytestmark = pytest.mark.usefixtures("days")
 
-# A morning some days ago, whose partitions exist on either side; receipts go on for hours from there.
+# A morning a few days ago, so that partitions exist on both sides. The tests' receipt times start here.
 MORNING = dt.datetime.combine(timezone.now().date() - dt.timedelta(days=3), dt.time(8), tzinfo=dt.UTC)
 WEEK = {
     "since": MORNING - dt.timedelta(days=4, minutes=17),
@@ -67,7 +67,7 @@ def store(*rows):
 
 
 def answers(app_name=None, **stretch):
-    """What an operator and a teacher are told: totals and stretches of an hour, of half a day, and of ten minutes."""
+    """Return the totals, buckets and last receipt times that an operator and a teacher would be shown."""
     told = []
     for within in [None] if app_name else [None, [OURS]]:
         asked = {**(stretch or WEEK), "within": within}
@@ -88,7 +88,7 @@ def rows_alone(monkeypatch):
 
 
 def counted_until_the_end(now):
-    """Steps until none is due any more; they end, because each moves the mark."""
+    """Run rollup steps until the mark stops advancing."""
     for _ in range(2_000):
         before = MetricHoursMark.objects.values_list("counted_until", flat=True).first()
         hours.count_step(now=now)
@@ -111,7 +111,7 @@ some_rows = st.lists(
     st.builds(
         row,
         moments,
-        # Mostly at once; late by hours or days; early by a clock that goes ahead.
+        # Metrics are on time, hours or days late, or early because the client's clock is ahead.
         age_s=st.one_of(st.sampled_from([0.0, 1.0, -240.0]), st.integers(0, 4 * 86_400).map(float)),
         who=st.sampled_from(PUPILS),
         kind=st.sampled_from(TYPES),
@@ -125,7 +125,7 @@ some_rows = st.lists(
 
 
 class Crash(Exception):
-    """The end of a process before its commit."""
+    """A simulated crash before the commit."""
 
 
 def count_and_crash(now):
@@ -143,14 +143,12 @@ def count_and_crash(now):
     max_examples=30,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
-def test_any_interleaving_of_late_rows_crashes_and_imports_gives_the_numbers_of_the_rows(
-    table, monkeypatch, batches, behind
-):
+def test_rollup_matches_raw_rows_under_late_rows_crashes_and_imports(table, monkeypatch, batches, behind):
     now = MORNING
     with transaction.atomic():
         MetricHoursMark.objects.create(counted_until=MORNING - minutes(10))
         for number, (rows, then) in enumerate(batches):
-            # What is received only now cannot lie behind what was settled before.
+            # A row that is received now cannot have a receipt time behind the mark.
             now = MORNING + minutes(60 * number)
             for one in rows:
                 late = one.received_at - one.timestamp
@@ -182,7 +180,7 @@ def imported(rows):
             hours.count_imported([one.id for one in rows], first=min(times), last=max(times))
 
 
-def test_hours_behind_the_mark_are_really_read_from_the_table(table):
+def test_hours_behind_the_mark_are_read_from_the_rollup_table(table):
     store(row(MORNING + minutes(5)), row(MORNING + minutes(65)), row(MORNING + minutes(125)))
     counted_until_the_end(MORNING + minutes(122) + hours.SETTLED_AFTER)
     MetricHour.objects.update(n=100)
@@ -194,7 +192,7 @@ def test_hours_behind_the_mark_are_really_read_from_the_table(table):
     assert activity.totals_of(["ada"], since=MORNING, until=MORNING + minutes(180), within=[OURS]) == told
 
 
-def test_the_hours_of_a_pupil_are_erased_with_the_pupil(table):
+def test_erasing_a_student_deletes_their_hourly_rollups(table):
     store(row(MORNING, who="ada"), row(MORNING, who="ben"))
     counted_until_the_end(MORNING + minutes(62) + hours.SETTLED_AFTER)
 
@@ -203,14 +201,14 @@ def test_the_hours_of_a_pupil_are_erased_with_the_pupil(table):
     assert list(MetricHour.objects.values_list("student_id", flat=True)) == ["ben"]
 
 
-def test_the_open_edge_is_read_from_the_rows_at_once(table):
+def test_metrics_ahead_of_the_mark_are_read_from_the_raw_rows(table):
     counted_until_the_end(MORNING + minutes(90))
     store(row(MORNING + minutes(95)))
 
     assert activity.totals_of(["ada"], since=MORNING, until=MORNING + minutes(180)).attempts == 1
 
 
-def test_a_row_that_came_late_counts_with_the_next_step(table):
+def test_late_metric_is_counted_by_the_next_rollup_step(table):
     counted_until_the_end(MORNING + minutes(90))
     store(row(MORNING + minutes(95), age_s=3600 * 2))
     asked = {"since": MORNING - minutes(60), "until": MORNING}
@@ -221,7 +219,7 @@ def test_a_row_that_came_late_counts_with_the_next_step(table):
     assert (before, activity.totals_of(["ada"], **asked).attempts) == (0, 1)
 
 
-def test_what_comes_after_the_clock_was_set_back_is_counted_and_nothing_twice(table):
+def test_rollup_counts_each_metric_once_after_the_clock_is_set_back(table):
     counted_until_the_end(MORNING)
     store(row(MORNING + minutes(5)), row(MORNING + minutes(65)))
     store(row(MORNING + minutes(200)), row(MORNING + minutes(200), age_s=195 * 60))
@@ -235,7 +233,7 @@ def test_what_comes_after_the_clock_was_set_back_is_counted_and_nothing_twice(ta
     assert list(counted) == [(MORNING, 2), (MORNING + minutes(60), 2), (MORNING + minutes(180), 1)]
 
 
-def test_a_clock_set_back_counts_the_same_hour_in_another_class_once(table):
+def test_rollup_keeps_classes_apart_after_the_clock_is_set_back(table):
     counted_until_the_end(MORNING)
     store(row(MORNING + minutes(5), classroom_id=ANOTHERS))
     store(row(MORNING + minutes(200), age_s=195 * 60, classroom_id=OURS))
@@ -247,12 +245,12 @@ def test_a_clock_set_back_counts_the_same_hour_in_another_class_once(table):
     assert dict(MetricHour.objects.values_list("classroom_id", "n")) == {OURS: 1, ANOTHERS: 1}
 
 
-def test_nothing_is_read_from_hours_before_counting_has_begun(table):
+def test_rollup_is_not_read_before_its_first_step(table):
     assert hours.whole_hours(**WEEK) is None
     assert hours.stretches(**WEEK) == ([(WEEK["since"], WEEK["until"])], None)
 
 
-def test_a_store_that_is_empty_begins_to_count_now_and_another_with_its_oldest_day(table):
+def test_first_rollup_starts_now_if_there_are_no_metrics_else_at_the_oldest_day(table):
     hours.count_step(now=MORNING)
     assert MetricHoursMark.objects.get().counted_until == MORNING - hours.SETTLED_AFTER
     MetricHoursMark.objects.all().delete()
@@ -260,12 +258,12 @@ def test_a_store_that_is_empty_begins_to_count_now_and_another_with_its_oldest_d
     store(row(MORNING))
     hours.count_step(now=MORNING)
 
-    # A hypertable has no days without rows.
+    # A hypertable has no chunks for days without rows.
     oldest = MORNING - dt.timedelta(days=4) if partitions.is_native() else MORNING - hours.HOUR
     assert MetricHoursMark.objects.get().counted_until < oldest
 
 
-def test_an_odd_row_holds_nobody_up(table):
+def test_rollup_tolerates_malformed_metadata(table):
     odd = [{"correct": "perhaps", "late": [1]}, {"correct": None}, {"correct": {"a": 1}}]
     store(*(row(MORNING + minutes(5), metadata=metadata) for metadata in odd))
 
@@ -275,7 +273,7 @@ def test_an_odd_row_holds_nobody_up(table):
     assert (kept.n, kept.right_answers, kept.late) == (3, 1, 0)
 
 
-def test_a_step_that_fails_leaves_everything_and_the_next_takes_less(table, monkeypatch):
+def test_rollup_step_that_times_out_changes_nothing_and_shortens_the_next(table, monkeypatch):
     store(row(MORNING + minutes(5)))
     MetricHoursMark.objects.create(counted_until=MORNING, step_s=1600.0)
     monkeypatch.setattr(hours, "_ADD_RECEIVED", "SELECT pg_sleep(60), %s, %s, %s, %s")
@@ -289,7 +287,7 @@ def test_a_step_that_fails_leaves_everything_and_the_next_takes_less(table, monk
     assert not MetricHour.objects.exists()
 
 
-def test_a_stretch_that_cannot_be_shorter_is_given_its_time(table, monkeypatch):
+def test_shortest_rollup_step_is_exempt_from_the_step_timeout(table, monkeypatch):
     MetricHoursMark.objects.create(counted_until=MORNING, step_s=hours.SHORTEST_S)
     monkeypatch.setattr(hours, "STEP_TIMEOUT", "1ms")
     monkeypatch.setattr(hours, "_ADD_RECEIVED", "SELECT 7, pg_sleep(0.05), %s, %s, %s, %s")
@@ -308,12 +306,12 @@ def test_a_stretch_that_cannot_be_shorter_is_given_its_time(table, monkeypatch):
         (1.0, 90_000, True, 1.0),
     ],
 )
-def test_steps_are_of_about_as_many_rows_whatever_the_load(length_s, rows, was_whole, then_s):
+def test_rollup_step_length_adapts_to_the_row_count(length_s, rows, was_whole, then_s):
     assert hours.next_length_s(length_s, rows, was_whole=was_whole) == then_s
 
 
 @pytest.mark.django_db(transaction=True)
-def test_while_one_process_counts_another_does_nothing():
+def test_rollup_step_does_nothing_while_another_process_holds_the_lock():
     if hours.is_aggregate():
         pytest.skip("TimescaleDB keeps the hours here, by itself")
     MetricHoursMark.objects.create(counted_until=MORNING, step_s=1800.0)
@@ -330,7 +328,7 @@ def test_while_one_process_counts_another_does_nothing():
     assert hours.count_step(now=MORNING + minutes(90)) == 1
 
 
-def test_an_import_behind_the_mark_is_counted_with_its_rows(table, monkeypatch):
+def test_import_behind_the_mark_updates_the_rollup(table, monkeypatch):
     hours.count_step(now=timezone.now())
     at_ms = int(MORNING.timestamp() * 1000)
     metric = {"student_id": "ada", "app_name": "maths", "metric_type": "answer", "metric_value": 1}
@@ -343,7 +341,7 @@ def test_an_import_behind_the_mark_is_counted_with_its_rows(table, monkeypatch):
         assert told == answers()
 
 
-def test_hours_go_with_the_days_they_were_counted_from(table):
+def test_rollup_hours_expire_with_their_metric_partitions(table):
     oldest = min(partitions.existing_days(), default=partitions.oldest_kept(timezone.now().date()))
     begin = dt.datetime.combine(oldest, dt.time(), tzinfo=dt.UTC)
     for hour in (begin - hours.HOUR, begin):
@@ -367,7 +365,7 @@ def test_hours_go_with_the_days_they_were_counted_from(table):
 # ---------------------------------------------------------------- TimescaleDB
 
 
-def test_a_continuous_aggregate_is_made_where_the_licence_has_them_and_a_table_elsewhere():
+def test_continuous_aggregate_is_used_only_under_the_timescale_licence():
     aggregate = hours.create_statements(timescale=True, licence="timescale")
 
     assert aggregate[0].startswith(
@@ -381,7 +379,7 @@ def test_a_continuous_aggregate_is_made_where_the_licence_has_them_and_a_table_e
 
 @pytest.fixture
 def hours_emptied_afterwards(transactional_db):
-    """The flush between tests knows tables, and no continuous aggregate."""
+    """Truncate the rollup afterwards, because the flush between tests skips a continuous aggregate."""
     yield
     with connection.cursor() as cursor:
         cursor.execute(f"TRUNCATE {hours.TABLE}")
@@ -391,8 +389,8 @@ def hours_emptied_afterwards(transactional_db):
 @pytest.mark.usefixtures("hours_emptied_afterwards")
 @pytest.mark.no_cover
 @pytest.mark.parametrize("seed", range(3))
-def test_on_either_store_hours_say_what_rows_say_after_each_refresh(monkeypatch, seed):
-    """On TimescaleDB the refresh is what its policy calls."""
+def test_rollup_matches_raw_rows_after_each_refresh_on_either_store(monkeypatch, seed):
+    """On TimescaleDB the test calls the same refresh procedure as the aggregate's policy."""
     partitions.ensure_partitions(timezone.now().date())
     chance = random.Random(seed)
     for round_number in range(3):
@@ -425,7 +423,7 @@ def test_on_either_store_hours_say_what_rows_say_after_each_refresh(monkeypatch,
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_aggregate_is_refreshed_and_dropped_by_policies():
+def test_continuous_aggregate_has_refresh_and_retention_policies():
     if not hours.is_aggregate():
         pytest.skip("this server has no continuous aggregates; DATABASE_URL may name one that has")
     with connection.cursor() as cursor:
@@ -442,7 +440,7 @@ def test_an_aggregate_is_refreshed_and_dropped_by_policies():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("hours_emptied_afterwards")
-def test_an_aggregate_says_what_rows_say_while_its_policy_has_counted_a_part(monkeypatch):
+def test_partly_refreshed_continuous_aggregate_matches_raw_rows(monkeypatch):
     if not hours.is_aggregate():
         pytest.skip("a worker keeps the hours here")
     with connection.cursor() as cursor:

@@ -21,7 +21,7 @@ ASKS = {"student_id": "p1", "app_name": APP, "metric_type": "help_request", "met
 
 @pytest.fixture
 def judge(room, other_room):
-    """Has a worker judge what is stored."""
+    """Return a function that runs a worker over the metrics stored so far."""
     clock = Clock(timezone.now())
     worker = worker_at(clock)
     return lambda: run_until(
@@ -31,7 +31,7 @@ def judge(room, other_room):
 
 @pytest.fixture
 def hand(judge):
-    """p1's request, which has its card in 7B."""
+    """Return a help request by p1 that has a card in 7B."""
     services.record_metrics([ASKS])
     judge()
     return HelpRequest.objects.get(alert__isnull=False)
@@ -61,7 +61,9 @@ def state_once_coming(request, classroom, who):
     return HelpRequest.objects.get(pk=request.pk).state
 
 
-def test_the_hand_is_on_the_page_of_the_new_class_once(room, other_room, alice, charlie, hand, judge):
+def test_help_request_appears_once_in_the_new_class_and_leaves_the_old_one(
+    room, other_room, alice, charlie, hand, judge
+):
     move(to=other_room)
     do_duties()
     judge()
@@ -72,7 +74,7 @@ def test_the_hand_is_on_the_page_of_the_new_class_once(room, other_room, alice, 
     assert state_once_coming(hand, other_room, charlie) == "coming"
 
 
-def test_a_hand_that_was_only_seen_goes_along(other_room, alice, charlie, hand, judge):
+def test_acknowledged_help_request_follows_the_student(other_room, alice, charlie, hand, judge):
     services.acknowledge_alert(hand.alert_id, who=alice)
 
     move(to=other_room)
@@ -81,7 +83,7 @@ def test_a_hand_that_was_only_seen_goes_along(other_room, alice, charlie, hand, 
     assert state_once_coming(hand, other_room, charlie) == "coming"
 
 
-def test_a_hand_that_had_no_card_yet_goes_along(other_room, charlie, judge):
+def test_help_request_without_a_card_yet_follows_the_student(other_room, charlie, judge):
     services.record_metrics([ASKS])
 
     move(to=other_room)
@@ -90,10 +92,8 @@ def test_a_hand_that_had_no_card_yet_goes_along(other_room, charlie, judge):
     assert cards(other_room, charlie) == [("help", "Asked for help")]
 
 
-def test_a_hand_goes_along_that_has_overtaken_the_taking_back_of_an_earlier_one(
-    other_room, charlie, hand, judge
-):
-    """In the queue of gaia.js a request goes before all that waits."""
+def test_help_request_follows_the_student_despite_a_late_earlier_withdrawal(other_room, charlie, hand, judge):
+    """gaia.js sends a help request ahead of everything else in its queue."""
     services.record_metrics([ASKS | {"metric_value": 0, "metadata": {"age_ms": 60_000}}])
     judge()
 
@@ -103,7 +103,7 @@ def test_a_hand_goes_along_that_has_overtaken_the_taking_back_of_an_earlier_one(
     assert state_once_coming(hand, other_room, charlie) == "coming"
 
 
-def test_a_hand_waits_while_its_pupil_is_between_two_classes(other_room, charlie, hand, judge):
+def test_help_request_waits_while_the_student_is_between_classes(other_room, charlie, hand, judge):
     move(to=None)
     judge()
 
@@ -113,7 +113,7 @@ def test_a_hand_waits_while_its_pupil_is_between_two_classes(other_room, charlie
     assert state_once_coming(hand, other_room, charlie) == "coming"
 
 
-def test_a_hand_leaves_a_class_that_is_archived(room, other_room, charlie, hand, judge):
+def test_help_request_moves_out_of_an_archived_class(room, other_room, charlie, hand, judge):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
     Classroom.objects.filter(pk=room.pk).update(is_archived=True)
 
@@ -123,7 +123,7 @@ def test_a_hand_leaves_a_class_that_is_archived(room, other_room, charlie, hand,
     assert state_once_coming(hand, other_room, charlie) == "coming"
 
 
-def test_a_hand_follows_through_two_moves(room, other_room, charlie, hand, judge):
+def test_help_request_follows_the_student_through_two_moves(room, other_room, charlie, hand, judge):
     third = Classroom.objects.create(school=room.school, name="7C")
     move(to=third)
     judge()
@@ -134,7 +134,7 @@ def test_a_hand_follows_through_two_moves(room, other_room, charlie, hand, judge
     assert state_once_coming(hand, other_room, charlie) == "coming"
 
 
-def test_a_hand_that_is_moved_back_went_up_once(room, other_room, alice, hand, judge):
+def test_help_request_moved_back_to_its_first_class_is_not_duplicated(room, other_room, alice, hand, judge):
     move(to=other_room)
     judge()
 
@@ -146,7 +146,9 @@ def test_a_hand_that_is_moved_back_went_up_once(room, other_room, alice, hand, j
 
 
 @pytest.mark.parametrize("it_is", ["run out", "being helped", "resolved", "taken back", "made again there"])
-def test_other_requests_are_not_made_again(other_room, alice, hand, judge, it_is):
+def test_help_request_that_is_no_longer_waiting_is_not_raised_in_the_new_class(
+    other_room, alice, hand, judge, it_is
+):
     if it_is == "run out":
         HelpRequest.objects.update(requested_at=timezone.now() - dt.timedelta(minutes=16))
     elif it_is == "being helped":
@@ -165,7 +167,7 @@ def test_other_requests_are_not_made_again(other_room, alice, hand, judge, it_is
 
 
 @pytest.mark.parametrize("has_statistics", [False, True])
-def test_the_search_reads_no_metrics_but_those_of_requests(other_room, hand, has_statistics):
+def test_search_for_requests_to_move_does_not_scan_the_metrics(other_room, hand, has_statistics):
     services.record_metrics([ASKS | {"metric_type": "keypress"}] * 2000 + [ASKS | {"metric_value": 0}])
     Enrollment.objects.filter(student="p1").update(classroom=other_room, seat="")
     if has_statistics:
@@ -174,7 +176,7 @@ def test_the_search_reads_no_metrics_but_those_of_requests(other_room, hand, has
     assert most_read("usability_metrics", lambda: pass_on_hands(now=timezone.now())) < 10
 
 
-def test_the_search_does_not_compare_each_request_of_a_button_in_a_loop_with_each(other_room, hand):
+def test_search_for_requests_to_move_is_not_quadratic_in_repeated_requests(other_room, hand):
     presses = 300
     services.record_metrics([ASKS] * presses + [ASKS | {"metric_value": 0}])
     Enrollment.objects.filter(student="p1").update(classroom=other_room, seat="")
@@ -184,7 +186,7 @@ def test_the_search_does_not_compare_each_request_of_a_button_in_a_loop_with_eac
     assert read < 10 * presses
 
 
-def test_a_hand_stays_where_its_pupil_only_joins_one_more_class(other_room, hand):
+def test_help_request_stays_when_the_student_only_joins_another_class(other_room, hand):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
 
     do_duties()

@@ -25,9 +25,7 @@ def judge(lesson: Lesson, until_s: float) -> None:
     run_until(worker_at(clock), clock, lesson.at(until_s), before_step=arriving(lesson.rows))
 
 
-def test_a_count_of_backspaces_next_to_nothing_leaves_the_live_page_standing(
-    room, alice, raised, now, client
-):
+def test_live_page_renders_with_a_subnormal_backspace_count(room, alice, raised, now, client):
     lesson = Lesson(room, now - MINUTE)
     lesson.does(5, "p1", "keypress", 10)
     lesson.does(5, "p1", "backspace", 5e-324)
@@ -38,7 +36,7 @@ def test_a_count_of_backspaces_next_to_nothing_leaves_the_live_page_standing(
     assert client.get(reverse("portal:live", args=[room.pk])).status_code == 200
 
 
-def test_no_number_of_older_signals_hides_a_raised_hand_or_the_card_of_the_class(room, alice, raised, now):
+def test_many_older_signals_do_not_hide_a_help_request_or_class_card(room, alice, raised, now):
     for number in range(200):
         raised("p0", alert_type=f"kind-{number}", detected_at=now - MINUTE)
     raised(None, alert_type="class_stuck")
@@ -50,7 +48,7 @@ def test_no_number_of_older_signals_hides_a_raised_hand_or_the_card_of_the_class
     assert picture.tally.asked_for_help == 1
 
 
-def test_the_card_of_the_class_names_its_app(room, alice, lesson, client):
+def test_class_card_names_its_app(room, alice, lesson, client):
     for number in range(4):
         lesson.answers(f"p{number}", "---", item="1")
     judge(lesson, 60)
@@ -59,7 +57,7 @@ def test_the_card_of_the_class_names_its_app(room, alice, lesson, client):
     assert f"In {APP}" in client.get(f"/classes/{room.pk}/").text
 
 
-def test_the_stored_card_counts_pupils_who_join_late(room, lesson):
+def test_class_card_counts_students_who_join_late(room, lesson):
     for number in range(4):
         lesson.answers(f"p{number}", "---", item="1")
     lesson.answers("p4", "+", begin_s=70).answers("p0", "-", begin_s=80, item="1")
@@ -83,7 +81,7 @@ def test_the_stored_card_counts_pupils_who_join_late(room, lesson):
         (WORDS, f"item {WORDS}", WORDS),
     ],
 )
-def test_an_id_is_said_so_that_it_can_be_read_and_is_exported_whole(
+def test_long_ids_are_shortened_in_the_reason_and_exported_in_full(
     room, alice, lesson, client, name, item, skill
 ):
     lesson.answers("p0", "---", item=name).answers("p1", "+-" * 5, every_s=6, skill=name)
@@ -97,7 +95,7 @@ def test_an_id_is_said_so_that_it_can_be_read_and_is_exported_whole(
     assert (f"10 tries at {skill}, never three right in a row", "", name) in said
 
 
-def test_errors_are_on_the_page_of_a_pupil_whose_app_sends_no_answers(alice, lesson, now):
+def test_timeline_shows_errors_from_an_app_that_sends_no_answers(alice, lesson, now):
     lesson.does(0, "p0", "error", 4)
     lesson.store()
 
@@ -107,7 +105,7 @@ def test_errors_are_on_the_page_of_a_pupil_whose_app_sends_no_answers(alice, les
     assert len(timeline.chart_of(page).wrong) == 1
 
 
-def test_the_line_of_corrections_leaves_out_the_time_in_which_nothing_came(alice, lesson, now):
+def test_corrections_line_has_gaps_where_no_metrics_arrived(alice, lesson, now):
     for at_s in (0, 60, 300):
         lesson.does(at_s, "p0", "keypress", 18)
         lesson.does(at_s, "p0", "backspace", 2)
@@ -120,7 +118,7 @@ def test_the_line_of_corrections_leaves_out_the_time_in_which_nothing_came(alice
     assert alone.endswith("h6"), "a point would not be drawn"
 
 
-def test_a_rating_at_either_end_of_the_timeline_is_written_whole(alice, lesson, now):
+def test_rating_at_either_end_of_the_timeline_is_not_clipped(alice, lesson, now):
     page = selectors.student_page("p0", who=alice, since=now - 60 * MINUTE, until=now)
     ratings = tuple(Rating(APP, 4, "s", "", at) for at in (page.since, page.until))
 
@@ -129,7 +127,7 @@ def test_a_rating_at_either_end_of_the_timeline_is_written_whole(alice, lesson, 
     assert min(first.x - charts.TIMELINE_LEFT, charts.TIMELINE_WIDTH - last.x) >= 24
 
 
-def test_backspaces_without_keys_are_a_number_and_no_share(room, alice, raised, lesson, now):
+def test_backspaces_without_keypresses_are_shown_as_a_count_not_a_rate(room, alice, raised, lesson, now):
     lesson.does(60, "p0", "backspace", 12)
     lesson.store()
     raised("p0")
@@ -141,7 +139,7 @@ def test_backspaces_without_keys_are_a_number_and_no_share(room, alice, raised, 
     assert snapshots.take_snapshot(room, APP, lesson.begin, now).correction_rate is None
 
 
-def test_the_strip_of_a_writer_marks_the_corrections_that_are_above_the_usual(room, alice, lesson):
+def test_typing_strip_marks_corrections_above_the_students_usual_rate(room, alice, lesson):
     for step in range(36):
         lesson.does(10 * step, "p0", "keypress", 30)
         lesson.does(10 * step, "p0", "backspace", 2 if step < 24 else 25)
@@ -155,7 +153,7 @@ def test_the_strip_of_a_writer_marks_the_corrections_that_are_above_the_usual(ro
 
 
 @pytest.mark.parametrize("has_keys", [True, False])
-def test_answers_that_come_minutes_late_are_in_the_snapshot_of_their_time(room, now, has_keys):
+def test_snapshot_is_retaken_to_include_late_answers(room, now, has_keys):
     begin, end = snapshots.window_before(now - 10 * MINUTE)
     lesson = Lesson(room, begin)
     if has_keys:
@@ -170,7 +168,7 @@ def test_answers_that_come_minutes_late_are_in_the_snapshot_of_their_time(room, 
     assert (taken, room.snapshots.get().error_rate) == ([1, 0], 0.75)
 
 
-def test_the_mean_severity_stays_on_its_scale_where_pupils_with_a_signal_send_nothing(room, lesson, now):
+def test_mean_severity_stays_in_range_when_struggling_students_send_nothing(room, lesson, now):
     lesson.answers("p0", "+").store()
     for pupil in ("p1", "p2", "p3"):
         services.record_event(
@@ -187,7 +185,7 @@ def test_the_mean_severity_stays_on_its_scale_where_pupils_with_a_signal_send_no
     assert snapshot.average_frustration_level == 3
 
 
-def test_the_wrong_answers_of_a_day_are_a_share_of_its_answers_whenever_they_came(room, alice, now):
+def test_daily_error_rate_is_weighted_by_answers_not_by_windows(room, alice, now):
     lesson = Lesson(room, now.replace(hour=0, minute=0, second=0))
     lesson.answers("p0", "+" * 19, every_s=0).answers("p1", "-", begin_s=305).store()
     for begin_s in (0, 300, 600):
@@ -198,7 +196,7 @@ def test_the_wrong_answers_of_a_day_are_a_share_of_its_answers_whenever_they_cam
     assert day.error_rate == pytest.approx(1 / 20)
 
 
-def test_a_window_that_failed_between_two_apps_is_taken_of_both_in_the_next_round(committed, room, now):
+def test_snapshot_that_failed_between_two_apps_is_retaken_for_both(committed, room, now):
     lesson = Lesson(room, snapshots.window_before(now)[0])
     lesson.answers("p0", "+").answers("p1", "+", app_name="piano").store()
     with lost_at('INSERT INTO "classroom_metrics_snapshots"', after=1), pytest.raises(OperationalError):

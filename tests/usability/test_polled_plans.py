@@ -34,7 +34,7 @@ def send(student_ids: list[str], each: int, *, until: dt.datetime, metric_type: 
     )
 
 
-def test_who_is_there_is_read_from_the_newest_rows_where_pupils_send_little(noon):
+def test_presence_reads_only_the_newest_rows_of_each_student(noon):
     pupils = [f"p{number}" for number in range(200)]
     send(pupils, 50, until=noon)
     execute("ANALYZE usability_metrics")
@@ -46,7 +46,7 @@ def test_who_is_there_is_read_from_the_newest_rows_where_pupils_send_little(noon
 
 
 @pytest.mark.parametrize("metric_type", ["keypress", "pause", "blur"])
-def test_a_day_that_is_all_one_pupils_is_not_read_to_see_who_else_is_there(noon, metric_type):
+def test_presence_does_not_scan_another_students_flood_of_metrics(noon, metric_type):
     send(["p0"], 5_000, until=noon, metric_type=metric_type)
     execute("ANALYZE usability_metrics")
     send(["q0"], 3, until=noon)
@@ -58,7 +58,7 @@ def test_a_day_that_is_all_one_pupils_is_not_read_to_see_who_else_is_there(noon,
 
 
 @pytest.mark.parametrize("metric_type", ["pause", "blur"])
-def test_a_pupils_flood_is_not_read_to_its_end_for_their_seat(noon, metric_type):
+def test_presence_reads_a_bounded_part_of_a_students_own_flood(noon, metric_type):
     send(["p0"], 10 * ROWS_A_PUPIL, until=noon, metric_type=metric_type)
     execute("ANALYZE usability_metrics")
 
@@ -69,7 +69,7 @@ def test_a_pupils_flood_is_not_read_to_its_end_for_their_seat(noon, metric_type)
     assert most_read("usability_metrics", ask) < 3 * ROWS_A_PUPIL
 
 
-def test_a_strip_counts_the_latest_of_a_flood_and_all_of_a_classmate(noon):
+def test_strip_caps_a_flooding_student_without_cutting_off_a_classmate(noon):
     send(["p0"], 2 * ROWS_A_PUPIL, until=noon, metric_type="answer")
     send(["p1"], 3, until=noon - dt.timedelta(minutes=5), metric_type="answer")
 
@@ -80,7 +80,7 @@ def test_a_strip_counts_the_latest_of_a_flood_and_all_of_a_classmate(noon):
     assert strips["p1"].words == "Last 10 minutes: 3 right"
 
 
-def test_a_day_that_is_all_one_pupils_is_not_read_for_the_snapshot_of_another_class(other_room, noon):
+def test_snapshot_does_not_scan_a_flood_of_metrics_in_another_class(other_room, noon):
     send(["p0"], 5_000, until=noon)
     execute("ANALYZE usability_metrics")
     send(["q0"], 3, until=noon)
@@ -93,7 +93,7 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_the_snapshot_of_another_cl
     assert other_room.snapshots.count() == 1
 
 
-def test_a_poll_reads_no_old_snapshots_of_the_only_class_that_has_any(room, noon):
+def test_seat_poll_does_not_scan_old_snapshots(room, noon):
     execute(
         "INSERT INTO classroom_metrics_snapshots (id, updated_at, classroom_id, app_name, window_start, window_end,"
         " student_count, active_count, struggling_student_count, snapshot_data)"
@@ -107,7 +107,7 @@ def test_a_poll_reads_no_old_snapshots_of_the_only_class_that_has_any(room, noon
     assert most_read("classroom_metrics_snapshots", lambda: poll_seats([Baseline(room.pk)], now=noon)) < 100
 
 
-def test_the_policy_of_a_class_reads_no_profiles_of_other_classes(room, noon):
+def test_policy_lookup_does_not_scan_the_profiles_of_other_classes(room, noon):
     others = Classroom.objects.bulk_create(Classroom(school=room.school, name=str(n)) for n in range(1_000))
     DetectorProfile.objects.bulk_create(DetectorProfile(classroom=one) for one in (room, *others))
     execute("ANALYZE usability_detectorprofile")
@@ -115,7 +115,7 @@ def test_the_policy_of_a_class_reads_no_profiles_of_other_classes(room, noon):
     assert most_read("usability_detectorprofile", lambda: room_policies([room.pk], noon)) < 100
 
 
-def test_the_policy_of_a_class_reads_no_alerts_but_those_that_were_dismissed(room, alice, raised, noon):
+def test_policy_lookup_reads_only_recently_dismissed_alerts(room, alice, raised, noon):
     alerts = TeacherDashboardAlert.objects.bulk_create(
         TeacherDashboardAlert(classroom=room, severity="info", seq=-n) for n in range(1, 2_001)
     )
@@ -129,7 +129,7 @@ def test_the_policy_of_a_class_reads_no_alerts_but_those_that_were_dismissed(roo
 
 
 @pytest.mark.parametrize("classes", [1, 50])
-def test_a_poll_reads_no_alerts_but_those_that_have_changed(room, classes):
+def test_alert_poll_reads_only_changed_alerts(room, classes):
     each = 5_000 // classes
     rooms = Classroom.objects.bulk_create(
         Classroom(school=room.school, name=str(n), alert_seq=each) for n in range(classes)

@@ -13,7 +13,7 @@ from usability.models import TeacherDashboardAlert
 pytestmark = pytest.mark.usefixtures("days")
 
 
-def test_a_card_wakes_the_sockets_when_it_opens_grows_graver_and_closes(
+def test_hint_is_sent_only_when_a_card_opens_escalates_or_closes(
     room, monkeypatch, django_capture_on_commit_callbacks
 ):
     hinted = []

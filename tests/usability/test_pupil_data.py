@@ -59,7 +59,7 @@ def _alert(room, student_id, **details):
 
 @pytest.fixture
 def kept(room, alice, days):
-    """Something of every kind about p0 and p1, and a card about the class that names both."""
+    """Store rows of every kind about p0 and p1, and return a class card that names both."""
     now = timezone.now()
     for number, student_id in enumerate(("p0", "p1")):
         UsabilityMetric.objects.bulk_create(
@@ -119,7 +119,7 @@ def counted(lines):
     }
 
 
-def test_the_export_has_every_row_about_that_pupil_and_none_about_another(kept):
+def test_export_has_every_row_of_the_student_and_none_of_another(kept):
     lines = exported("p0")
 
     assert counted(lines) == dict(sorted(ABOUT_P0.items()))
@@ -129,9 +129,7 @@ def test_the_export_has_every_row_about_that_pupil_and_none_about_another(kept):
 
 
 @pytest.mark.parametrize(("student_id", "left_at"), [("p0", None), ("p2", "2026-03-02T09:05:00Z")])
-def test_the_export_has_the_cards_about_the_class_that_name_the_pupil_and_no_classmate(
-    kept, student_id, left_at
-):
+def test_export_has_class_cards_that_name_the_student_but_omits_classmates(kept, student_id, left_at):
     former = {"p2": "2026-03-02T09:05:00Z", "p3": "2026-03-02T09:06:00Z"}
     kept.details |= {"item": "8", "former_students": former}
     kept.note = "p1 explained it to p3"
@@ -144,9 +142,9 @@ def test_the_export_has_the_cards_about_the_class_that_name_the_pupil_and_no_cla
     assert "p3" not in str(line)
 
 
-def test_the_export_is_the_same_in_however_small_parts_it_is_read(kept, monkeypatch):
+def test_export_does_not_depend_on_the_read_batch_size(kept, monkeypatch):
     rows = list(UsabilityMetric.objects.all())
-    UsabilityMetric.objects.all().delete()  # a hypertable moves no row to another day
+    UsabilityMetric.objects.all().delete()  # A hypertable cannot move a row to another day.
     for row in rows:
         row.timestamp = max(one.timestamp for one in rows)
     UsabilityMetric.objects.bulk_create(rows)
@@ -156,7 +154,7 @@ def test_the_export_is_the_same_in_however_small_parts_it_is_read(kept, monkeypa
     assert [line for line in exported("p0") if line["record"] != "look"] == whole
 
 
-def test_the_export_goes_into_a_new_file_that_only_its_owner_reads(kept, tmp_path):
+def test_export_file_is_owner_only_and_never_overwritten(kept, tmp_path):
     path = tmp_path / "p0.jsonl"
 
     call_command("pupil", "export", "p0", "--output", str(path))
@@ -167,7 +165,7 @@ def test_the_export_goes_into_a_new_file_that_only_its_owner_reads(kept, tmp_pat
         call_command("pupil", "export", "p0", "--output", str(path))
 
 
-def test_an_export_ends_without_a_traceback_when_its_reader_has_gone(kept):
+def test_export_to_a_closed_pipe_exits_without_a_traceback(kept):
     reader, writer = os.pipe()
     os.close(reader)
 
@@ -175,7 +173,7 @@ def test_an_export_ends_without_a_traceback_when_its_reader_has_gone(kept):
         call_command("pupil", "export", "p0", stdout=pipe)
 
 
-def test_an_export_that_failed_leaves_no_file_that_could_pass_for_it(committed, kept, tmp_path):
+def test_failed_export_leaves_no_partial_file(committed, kept, tmp_path):
     path = tmp_path / "p0.jsonl"
 
     with lost_at('SELECT "satisfaction_ratings"'), pytest.raises(OperationalError):
@@ -184,7 +182,7 @@ def test_an_export_that_failed_leaves_no_file_that_could_pass_for_it(committed, 
     assert not path.exists()
 
 
-def test_erased_is_all_of_that_pupil_and_nothing_of_another(kept, room):
+def test_erasure_removes_all_data_of_the_student_and_none_of_another(kept, room):
     before = counted(exported("p1"))
 
     call_command("pupil", "erase", "p0", "--yes", stdout=io.StringIO())
@@ -197,7 +195,7 @@ def test_erased_is_all_of_that_pupil_and_nothing_of_another(kept, room):
     assert list(StudentAccess.objects.filter(student_id="p0").values_list("action", flat=True)) == ["erase"]
 
 
-def test_erased_are_a_back_tests_examples_of_that_pupil_and_no_others(kept):
+def test_erasure_removes_only_that_students_backtest_examples(kept):
     def examples(*student_ids):
         return [{"student_id": student_id, "family": "error_streak"} for student_id in student_ids]
 
@@ -214,7 +212,7 @@ def test_erased_are_a_back_tests_examples_of_that_pupil_and_no_others(kept):
     assert "p0" not in str(list(BackTest.objects.values_list("result")))
 
 
-def test_a_back_tests_example_is_exported_also_where_it_is_all_that_is_kept(db):
+def test_export_works_for_a_student_who_appears_only_in_a_backtest_example(db):
     mine, other = ({"student_id": student_id, "family": "error_streak"} for student_id in ("p0", "p1"))
     test = BackTest.objects.create(wish={}, result={"examples": {"new": [other], "lost": [other, mine]}})
 
@@ -224,7 +222,7 @@ def test_a_back_tests_example_is_exported_also_where_it_is_all_that_is_kept(db):
 
 
 @pytest.mark.parametrize("words", [["export", ""], ["erase", "", "--yes"]])
-def test_an_empty_pseudonym_is_no_pupil(db, words):
+def test_export_and_erasure_reject_an_empty_student_id(db, words):
     XapiDocument.objects.create(
         kind="activity_profile", owner_key="0" * 32, document_id="d", content=b"", updated_at=timezone.now()
     )
@@ -235,7 +233,7 @@ def test_an_empty_pseudonym_is_no_pupil(db, words):
     assert XapiDocument.objects.exists()
 
 
-def test_erased_is_the_checkpoint_of_a_class_that_the_pupil_was_taken_out_of(kept):
+def test_erasure_deletes_the_checkpoint_of_a_class_the_student_was_removed_from(kept):
     Enrollment.objects.filter(student_id="p0").delete()
 
     list(services.erase_pupil("p0", who=None))
@@ -243,7 +241,7 @@ def test_erased_is_the_checkpoint_of_a_class_that_the_pupil_was_taken_out_of(kep
     assert not RoomCheckpoint.objects.exists()
 
 
-def test_the_admins_record_of_changes_to_the_row_goes_on_by_the_pseudonym(kept, operator):
+def test_erasure_replaces_the_name_in_the_admin_log_with_the_pseudonym(kept, operator):
     pupils = Student.objects.filter(student_id__in=("p0", "p1"))
     LogEntry.objects.log_actions(operator.pk, pupils, CHANGE, "seat")
     names = set(LogEntry.objects.values_list("object_repr", flat=True))
@@ -254,7 +252,7 @@ def test_the_admins_record_of_changes_to_the_row_goes_on_by_the_pseudonym(kept, 
     assert set(LogEntry.objects.values_list("object_repr", flat=True)) == names - {"Amara Obi"} | {"p0"}
 
 
-def test_a_card_that_detection_named_the_pupil_in_again_is_found_and_cleared(kept):
+def test_second_erasure_clears_a_class_card_that_names_the_student_again(kept):
     list(services.erase_pupil("p0", who=None))
     kept.details["students"] = ["p0", "p1"]
     kept.save()
@@ -265,7 +263,7 @@ def test_a_card_that_detection_named_the_pupil_in_again_is_found_and_cleared(kep
     assert kept.details["students"] == ["p1"]
 
 
-def test_what_a_worker_saved_again_of_the_pupil_does_not_stay_with_an_archived_class(room, days):
+def test_checkpoint_saved_after_erasure_is_deleted_for_an_archived_class(room, days):
     lesson = Lesson(room, timezone.now() - dt.timedelta(minutes=15))
     lesson.answers("p0", "+-------").store()
     clock = Clock(lesson.at(100))
@@ -285,7 +283,7 @@ def test_what_a_worker_saved_again_of_the_pupil_does_not_stay_with_an_archived_c
 
 
 @pytest.mark.parametrize("steps", range(1, 15))
-def test_an_erasure_that_was_stopped_anywhere_goes_on_from_there(kept, monkeypatch, steps):
+def test_erasure_interrupted_at_any_step_can_be_resumed(kept, monkeypatch, steps):
     monkeypatch.setattr(pupil_data, "ROWS_A_STEP", 1)
     list(itertools.islice(services.erase_pupil("p0", who=None), steps))
 
@@ -294,11 +292,11 @@ def test_an_erasure_that_was_stopped_anywhere_goes_on_from_there(kept, monkeypat
 
     assert not pupil_data.is_known("p0")
     for model in (AlertStep, Intervention):
-        assert model.objects.count() == 1  # that of the other pupil
+        assert model.objects.count() == 1  # The other student's row.
     assert (TeacherDashboardAlert.objects.count(), Student.objects.filter(student_id="p1").count()) == (3, 1)
 
 
-def test_one_who_was_never_there_is_named_and_an_erasure_wants_to_be_meant(kept):
+def test_command_rejects_an_unknown_student_and_erasure_without_yes(kept):
     with pytest.raises(CommandError, match="nobody"):
         exported("nobody")
     with pytest.raises(CommandError, match="--yes"):
@@ -306,7 +304,7 @@ def test_one_who_was_never_there_is_named_and_an_erasure_wants_to_be_meant(kept)
     assert Enrollment.objects.filter(student_id="p0").exists()
 
 
-# In the admin
+# ---------------------------------------------------------------- in the admin
 
 
 def act(client, action, *student_ids, **more):
@@ -324,12 +322,12 @@ def as_operator(operator):
 
 
 async def whole(answer):
-    """As the server reads it: part by part, and not to its end before the first leaves."""
+    """Return the body of a streaming response. It must be async, or the server would buffer all of it first."""
     assert answer.is_async
     return b"".join([part async for part in answer.streaming_content])
 
 
-def test_an_operator_takes_one_pupils_data_out_of_the_admin(kept, as_operator, operator):
+def test_admin_exports_the_data_of_exactly_one_student(kept, as_operator, operator):
     answer = act(as_operator, "export_data", "p0")
     lines = [json.loads(line) for line in async_to_sync(whole)(answer).splitlines()]
 
@@ -339,7 +337,7 @@ def test_an_operator_takes_one_pupils_data_out_of_the_admin(kept, as_operator, o
     assert act(as_operator, "export_data", "p0", "p1").status_code == 302
 
 
-def test_an_operator_erases_pupils_after_being_asked(kept, as_operator):
+def test_admin_erases_students_after_confirmation(kept, as_operator):
     asked = act(as_operator, "erase_data", "p0", "p1")
     assert b"Erase for good" in asked.content
     assert Student.objects.filter(student_id="p0").exists()
@@ -351,7 +349,7 @@ def test_an_operator_erases_pupils_after_being_asked(kept, as_operator):
     assert pupil_data.is_known("p2")
 
 
-def test_the_page_of_a_pupil_names_the_class_and_erases_that_pupil_alone(kept, as_operator):
+def test_student_admin_page_names_the_class_and_erases_only_that_student(kept, as_operator):
     pupil, other = (Student.objects.get(student_id=student_id) for student_id in ("p0", "p1"))
     address = reverse("admin:usability_student_change", args=[pupil.pk])
 
@@ -365,14 +363,16 @@ def test_the_page_of_a_pupil_names_the_class_and_erases_that_pupil_alone(kept, a
     assert (pupil_data.is_known("p0"), pupil_data.is_known("p1")) == (False, True)
 
 
-def test_who_chooses_more_than_are_erased_at_once_is_told(kept, as_operator, monkeypatch):
+def test_erasing_too_many_students_at_once_warns_that_only_the_first_are_erased(
+    kept, as_operator, monkeypatch
+):
     monkeypatch.setattr("usability.admin.roster.PUPILS_AT_ONCE", 2)
 
     assert b"the first" not in act(as_operator, "erase_data", "p0", "p1").content
     assert b"the first 2 of the 3 chosen" in act(as_operator, "erase_data", "p0", "p1", "p2").content
 
 
-def test_the_row_alone_cannot_be_deleted_there(kept, as_operator):
+def test_admin_cannot_delete_a_student_row_without_erasure(kept, as_operator):
     pk = Student.objects.get(student_id="p0").pk
 
     assert as_operator.get(reverse("admin:usability_student_delete", args=[pk])).status_code == 403
