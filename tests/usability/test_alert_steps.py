@@ -200,7 +200,7 @@ def test_repeating_a_step_is_idempotent(alice, raised, now, verb):
 
     assert stored(alert).seq == first.seq
     assert AlertStep.objects.count() == 1
-    assert Intervention.objects.count() <= 1
+    assert Intervention.objects.count() == (1 if verb == "helped" else 0)
 
 
 @pytest.mark.parametrize("verb", STEPS)

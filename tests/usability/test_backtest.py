@@ -828,5 +828,6 @@ def test_global_shadow_profile_skips_a_class_with_its_own_profile(room, alice, b
 def test_example_times_are_iso_timestamps_within_the_lesson(room, lesson):
     found = run(spec_for(room, lesson, "error_streak.enabled=false"))
 
-    for example in found["examples"]["lost"]:
-        assert dt.datetime.fromisoformat(example["at"]) > from_ms(0)
+    times = [dt.datetime.fromisoformat(one["at"]) for one in found["examples"]["lost"]]
+    assert times
+    assert all(lesson.begin <= at <= lesson.begin + 10 * MINUTE for at in times)

@@ -612,7 +612,7 @@ def test_alert_over_budget_is_listed_without_interrupting(room, alice):
 
     alert = TeacherDashboardAlert.objects.filter(student_id="p1").first()
     assert not alert.is_interrupting
-    assert alert.details["held_back"] in ("budget", "info")
+    assert alert.details["held_back"] == "budget"
 
 
 def test_two_workers_share_the_partitions_and_take_over_from_each_other(room):

@@ -141,7 +141,9 @@ def test_signal_over_budget_is_explained_as_held_back_by_the_budget(lesson, alic
 
 
 def test_signal_in_quiet_hours_is_explained_as_held_back_by_them(lesson, alice, room):
-    hours = [{"days": [1, 2, 3, 4, 5, 6, 7], "from": "00:00", "until": "23:59"}]
+    hours = [
+        {"days": [*range(1, 8)], "from": f"{lesson.at(-3600):%H:%M}", "until": f"{lesson.at(3600):%H:%M}"}
+    ]
     save_version(who=alice, classroom=room, changes={"quiet_hours": hours})
     DetectorProfile.objects.update(state_at=lesson.begin)
     streak(lesson)

@@ -10,11 +10,12 @@ from collections import Counter
 from contextlib import contextmanager
 
 import pytest
-from django.db import connection, connections, transaction
+from django.db import connection, transaction
 from django.utils import timezone
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from tests.locks import beside
 from usability import hours, importing, partitions, services
 from usability.models import MetricHour, MetricHoursMark, UsabilityMetric
 from usability.ownership import LEASE
@@ -316,15 +317,12 @@ def test_rollup_step_does_nothing_while_another_process_holds_the_lock():
         pytest.skip("TimescaleDB keeps the hours here, by itself")
     MetricHoursMark.objects.create(counted_until=MORNING, step_s=1800.0)
     store(row(MORNING + minutes(5)))
-    other = connections.create_connection("default")
-    try:
-        with transaction.atomic(), connection.cursor() as ours, other.cursor() as theirs:
-            ours.execute("SELECT pg_advisory_xact_lock(hashtext(%s))", [hours.TABLE])
-            theirs.execute("SELECT pg_try_advisory_xact_lock(hashtext(%s))", [hours.TABLE])
-            assert theirs.fetchone() == (False,)
-    finally:
-        other.close()
 
+    with transaction.atomic():
+        assert hours._lock(wait=True)
+        assert beside(hours.count_step, now=MORNING + minutes(90)).result(20) == 0
+
+    assert MetricHoursMark.objects.values_list("counted_until", "step_s").get() == (MORNING, 1800.0)
     assert hours.count_step(now=MORNING + minutes(90)) == 1
 
 
