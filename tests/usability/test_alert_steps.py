@@ -116,6 +116,23 @@ def test_helped_acknowledges_the_event_but_does_not_end_the_episode(alice, room,
     assert event.acknowledged_by == alice
 
 
+@pytest.mark.parametrize("was_acknowledged", [False, True])
+def test_undo_takes_back_only_its_own_acknowledgement_of_the_event(alice, bob, raised, now, was_acknowledged):
+    event = services.record_event(
+        student_id="p1", app_name="maths", event_type="accuracy", severity="high", details={}, detected_at=now
+    )
+    if was_acknowledged:
+        services.acknowledge_event(event.pk, who=bob, now=now)
+    alert = services.dismiss_alert(raised(event=event).pk, who=alice, now=now + SECOND)
+
+    services.undo(alert.pk, who=alice, now=now + 2 * SECOND)
+
+    event.refresh_from_db()
+    assert (event.acknowledged_at, event.acknowledged_by) == (
+        (now, bob) if was_acknowledged else (None, None)
+    )
+
+
 def test_snoozed_alert_stays_open_and_returns_to_the_list_after_the_snooze(room, alice, raised, now):
     alert = services.snooze_alert(raised().pk, who=alice, minutes=10, now=now)
 

@@ -507,6 +507,11 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
         alert.state, alert.closed_at, alert.closed_by = alert.how_it_ended, step.at, None
     alert.seq = seq
     alert.save()
+    if alert.acknowledged_at is None:
+        # The step may have acknowledged the event too. Somebody who has resolved the event has seen it anyway.
+        FrustrationEvent.objects.filter(pk=alert.event_id, acknowledged_at=step.at, resolved_by=None).update(
+            acknowledged_at=None, acknowledged_by=None, updated_at=alert.updated_at
+        )
     if step.verb == AlertVerb.SNOOZE:
         # The student may still be snoozed through an earlier snooze of another alert.
         others = AlertStep.objects.filter(
