@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime as dt
-import json
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -172,10 +171,10 @@ def _changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Chang
 
 
 def _value(text: str) -> Any:
-    """Parse a value as JSON, such as a number or a boolean, and fall back to the plain text."""
+    """Parse a JSON number, boolean or null. Anything else stays text, for the profile's validation to judge."""
     try:
-        return json.loads(text)
-    except ValueError:
+        return msgspec.json.decode(text, type=bool | int | float | None)
+    except msgspec.DecodeError:
         return text
 
 
