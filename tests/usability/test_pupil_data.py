@@ -349,6 +349,20 @@ def test_admin_erases_students_after_confirmation(kept, as_operator):
     assert pupil_data.is_known("p2")
 
 
+def test_admin_erasure_continues_past_a_student_erased_concurrently(kept, as_operator, monkeypatch):
+    erase_pupil = services.erase_pupil
+
+    def erased_by_another_request_first(student_id, *, who):
+        list(erase_pupil(student_id, who=None))
+        return erase_pupil(student_id, who=who)
+
+    monkeypatch.setattr(services, "erase_pupil", erased_by_another_request_first)
+
+    answer = act(as_operator, "erase_data", "p0", "p1", confirmed="1")
+
+    assert (answer.status_code, pupil_data.is_known("p0"), pupil_data.is_known("p1")) == (302, False, False)
+
+
 def test_student_admin_page_names_the_class_and_erases_only_that_student(kept, as_operator):
     pupil, other = (Student.objects.get(student_id=student_id) for student_id in ("p0", "p1"))
     address = reverse("admin:usability_student_change", args=[pupil.pk])

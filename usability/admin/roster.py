@@ -27,6 +27,7 @@ from gaia_site.row_page import RowPage
 from usability import services
 from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.chosen import ChosenForm, ChosenInline, save_changed
+from usability.errors import NotFound
 from usability.ingest.decode import LINK_RULE, can_be_linked
 from usability.models import (
     Classroom,
@@ -324,7 +325,11 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
             return self.question(request, "admin/usability/erase.html", title, pupils)
         ends_s = time.monotonic() + ERASE_S
         for number, pupil in enumerate(pupils):
-            for _ in services.erase_pupil(pupil.student_id, who=principal_in_admin(request.user)):
+            try:
+                steps = services.erase_pupil(pupil.student_id, who=principal_in_admin(request.user))
+            except NotFound:  # another request has erased this student since the list was read
+                continue
+            for _ in steps:
                 if time.monotonic() > ends_s:
                     messages.warning(
                         request,
