@@ -36,11 +36,11 @@ def verdicts(at_s: list[float], **kwargs) -> list[str]:
     return found
 
 
-def test_three_interrupt_at_once_and_the_fourth_waits():
+def test_three_alerts_interrupt_at_once_and_the_fourth_is_held_back():
     assert verdicts([0, 1, 2, 3]) == ["interrupts"] * 3 + ["budget"]
 
 
-def test_one_more_interrupts_every_ten_minutes():
+def test_budget_refills_by_one_interruption_every_ten_minutes():
     assert verdicts([0, 0, 0, 599, 600, 601, 1200]) == [
         *["interrupts"] * 3,
         "budget",
@@ -50,12 +50,12 @@ def test_one_more_interrupts_every_ten_minutes():
     ]
 
 
-def test_saved_up_time_is_no_more_than_the_burst():
+def test_unused_budget_is_capped_at_the_burst():
     assert verdicts([0, 100_000, 100_000, 100_000, 100_000]) == ["interrupts"] * 4 + ["budget"]
 
 
 @given(st.lists(st.integers(0, 7200), max_size=60))
-def test_never_more_than_the_burst_and_one_in_ten_minutes(seconds):
+def test_interruptions_never_exceed_the_burst_plus_one_per_ten_minutes(seconds):
     told = verdicts(sorted(seconds))
     at = [each for each, verdict in zip(sorted(seconds), told, strict=True) if verdict == "interrupts"]
 
@@ -64,7 +64,7 @@ def test_never_more_than_the_burst_and_one_in_ten_minutes(seconds):
             assert last - index + 1 <= 3 + (at[last] - begin) / 600
 
 
-def test_information_never_interrupts_and_costs_nothing():
+def test_info_alert_never_interrupts():
     assert verdicts([0] * 9, severity=AlertSeverity.INFO) == ["info"] * 9
 
 
@@ -72,7 +72,7 @@ def test_information_never_interrupts_and_costs_nothing():
     ("severity", "family"),
     [(AlertSeverity.WARNING, SignalFamily.HELP), (AlertSeverity.CRITICAL, SignalFamily.PROGRESS)],
 )
-def test_help_and_critical_pass_the_budget_and_cost_nothing(severity, family):
+def test_help_requests_and_critical_alerts_bypass_the_budget_and_spend_none(severity, family):
     budget = full(POLICY)
     for _ in range(20):
         budget, verdict = ask(budget, severity=severity, family=family)
@@ -80,11 +80,11 @@ def test_help_and_critical_pass_the_budget_and_cost_nothing(severity, family):
     assert budget == full(POLICY)
 
 
-def test_comparison_signals_never_interrupt():
+def test_reference_signals_never_interrupt():
     assert verdicts([0], severity=AlertSeverity.CRITICAL, family=SignalFamily.REFERENCE) == ["comparison"]
 
 
-def test_a_snoozed_pupil_waits_and_others_do_not():
+def test_snooze_holds_back_only_that_students_non_urgent_alerts():
     controls = Controls(snoozed_until_ms={"pupil-1": MONDAY_NOON + 1000})
 
     assert verdicts([0], controls=controls) == ["snoozed"]
@@ -110,7 +110,7 @@ def test_nothing_interrupts_in_quiet_hours():
     assert verdicts([3600], quiet_hours=quiet) == ["interrupts"]
 
 
-def test_one_in_a_class_card_waits():
+def test_alert_covered_by_a_class_card_is_held_back():
     assert verdicts([0], is_in_class_card=True) == ["class_card"]
 
 
@@ -120,31 +120,31 @@ def test_one_in_a_class_card_waits():
         (20, 59, 1, False),
         (21, 0, 1, True),
         (23, 59, 1, True),
-        (6, 59, 2, True),  # Monday's night ends on Tuesday
+        (6, 59, 2, True),  # Monday's quiet hours end on Tuesday
         (7, 0, 2, False),
         (21, 0, 2, False),  # Tuesday has no quiet hours of its own
-        (6, 0, 1, False),  # nor has Sunday
+        (6, 0, 1, False),  # Sunday has no quiet hours either
     ],
 )
-def test_quiet_hours_over_midnight_belong_to_the_day_they_begin_on(hour, minute, day, expected):
+def test_quiet_hours_across_midnight_belong_to_the_day_they_begin_on(hour, minute, day, expected):
     at_ms = int(datetime(2025, 9, day, hour, minute, tzinfo=UTC).timestamp() * 1000)
 
     assert is_quiet(at_ms, (QuietHours(start="21:00", end="07:00", days=(0,)),), 0) is expected
 
 
 @pytest.mark.parametrize(("day", "expected"), [(5, False), (6, True), (7, True), (8, False)])
-def test_quiet_hours_from_midnight_to_midnight_are_the_whole_day(day, expected):
+def test_quiet_hours_from_midnight_to_midnight_cover_the_whole_day(day, expected):
     at_ms = int(datetime(2025, 9, day, 10, tzinfo=UTC).timestamp() * 1000)
 
     assert is_quiet(at_ms, (QuietHours(start="00:00", end="00:00", days=(5, 6)),), 0) is expected
 
 
 @pytest.mark.parametrize(("minutes", "expected"), [(14, False), (15, True), (44, True), (45, False)])
-def test_quiet_hours_begin_and_end_on_their_minute(minutes, expected):
+def test_quiet_hours_include_their_start_minute_and_exclude_their_end(minutes, expected):
     assert is_quiet(MONDAY_NOON + minutes * 60_000, (QuietHours(start="12:15", end="12:45"),), 0) is expected
 
 
-def test_quiet_hours_are_local():
+def test_quiet_hours_use_the_schools_utc_offset():
     hours = (QuietHours(start="14:00", end="15:00", days=(0,)),)
 
     assert not is_quiet(MONDAY_NOON, hours, 0)
@@ -152,11 +152,11 @@ def test_quiet_hours_are_local():
     assert not is_quiet(MONDAY_NOON + 86_400_000, hours, 120), "Tuesday has none"
 
 
-def test_a_budget_of_which_nothing_was_spent_is_full_also_after_its_interval_is_lengthened():
+def test_unspent_budget_stays_full_after_its_interval_is_lengthened():
     assert ask(full(POLICY), policy=BudgetPolicy(interval_s=3600))[1].interrupts
 
 
-def test_no_burst_means_that_only_help_and_critical_interrupt():
+def test_zero_burst_holds_back_warnings_but_not_critical_alerts():
     none = BudgetPolicy(burst=0)
     budget, verdict = ask(full(none), policy=none)
 
@@ -167,7 +167,7 @@ def test_no_burst_means_that_only_help_and_critical_interrupt():
 # In a lesson
 
 
-def test_the_fourth_pupil_of_a_lesson_waits_in_the_list():
+def test_fourth_struggling_student_of_a_lesson_is_held_back_by_the_budget():
     pupils = [
         Pupil(f"pupil-{index}").answers("---", from_s=10 + index * 20, item=f"{index}") for index in range(4)
     ]
@@ -178,7 +178,7 @@ def test_the_fourth_pupil_of_a_lesson_waits_in_the_list():
     assert [(each.interrupts, each.held_back) for each in opened] == [(True, "")] * 3 + [(False, "budget")]
 
 
-def test_an_episode_interrupts_once_and_again_when_it_gets_critical():
+def test_episode_interrupts_once_and_again_when_it_becomes_critical():
     _, decisions = run(Pupil().answers("-" * 6, item="8", every_s=20), until_s=600)
 
     loud = [
@@ -189,7 +189,7 @@ def test_an_episode_interrupts_once_and_again_when_it_gets_critical():
 
 
 @pytest.mark.parametrize("thinks_s", [31, 64, 110])
-def test_a_pupil_who_thinks_once_and_writes_on_is_in_the_list_alone(thinks_s):
+def test_single_thinking_pause_while_writing_is_only_an_info_alert(thinks_s):
     writer = Pupil()
     for at_s in (*range(60), *range(60 + thinks_s, 200 + thinks_s)):
         writer.does(at_s, "keypress", 1)
@@ -199,7 +199,7 @@ def test_a_pupil_who_thinks_once_and_writes_on_is_in_the_list_alone(thinks_s):
     assert {each.alert for each in decisions if hasattr(each, "alert")} == {AlertSeverity.INFO}
 
 
-def test_a_pupil_who_writes_a_text_and_stops_to_think_again_and_again_interrupts_nobody():
+def test_repeated_thinking_pauses_in_an_essay_are_only_info_alerts():
     writer = Pupil(app_name="essay")
     for part in range(12):
         for second in range(60):
@@ -210,7 +210,7 @@ def test_a_pupil_who_writes_a_text_and_stops_to_think_again_and_again_interrupts
     assert {each.alert for each in decisions if hasattr(each, "alert")} == {AlertSeverity.INFO}
 
 
-def test_a_request_for_help_in_an_empty_budget_interrupts_on_receipt():
+def test_help_request_interrupts_on_receipt_despite_an_empty_budget():
     none = from_dict({"budget": {"burst": 0}})
     pupil = Pupil().answers("----").does(60, "help_request", delay_s=0.2)
 
@@ -225,7 +225,7 @@ def test_a_request_for_help_in_an_empty_budget_interrupts_on_receipt():
 
 
 @pytest.mark.parametrize(("until_ms", "why"), [(NEVER, "dismissed"), (START_MS + 400_000, "already_told")])
-def test_a_teachers_answer_holds_back_what_follows_it_and_nothing_before(until_ms, why):
+def test_teacher_response_holds_back_only_later_interruptions_of_the_episode(until_ms, why):
     pupil = Pupil().answers("-" * 40)
     _, undisturbed = run(pupil, until_s=400)
     answered = Controls(answered={undisturbed[0].episode.id: Stretch(START_MS + 60_000, until_ms)})
@@ -237,7 +237,7 @@ def test_a_teachers_answer_holds_back_what_follows_it_and_nothing_before(until_m
     assert {each.held_back for each in decisions if each.alert == "critical"} == {why}
 
 
-def test_of_who_is_not_on_the_roster_only_a_request_for_help_interrupts():
+def test_student_off_the_roster_interrupts_only_with_a_help_request():
     pupil = Pupil().answers("---").does(40, "help_request")
 
     _, decisions = run(pupil, until_s=45, roster=frozenset({"another"}))

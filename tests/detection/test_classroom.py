@@ -36,7 +36,7 @@ ACCURACY = SignalFamily.ACCURACY
 
 
 def words(decisions):
-    """Decisions as plain data with event times relative to the start and without ids made from times."""
+    """Return decisions as plain data, with times relative to the start and without the time-derived ids."""
     return [_relative(decision, START_MS) for decision in decisions]
 
 
@@ -59,20 +59,20 @@ def _relative(value, start_ms):
 # Order and lateness
 
 
-def test_an_observation_up_to_a_second_late_takes_its_place():
+def test_observation_up_to_a_second_late_is_folded_in_event_order():
     pupil = Pupil().does(10, "answer", 0).does(20, "answer", 0)
     pupil.does(29.5, "answer", 1, delay_s=0.7).does(30, "answer", 0)
 
     assert story(run(pupil, until_s=100)[1], ACCURACY) == []
 
 
-def test_a_right_answer_that_is_a_second_late_comes_before_the_wrong_one_that_would_be_told_at_once():
+def test_slightly_late_right_answer_prevents_an_episode_that_would_open_at_once():
     pupil = Pupil().answers("--", from_s=0).does(29.5, "answer", 1, delay_s=0.7).does(30, "answer", 0)
 
     assert run(pupil, until_s=100)[1] == []
 
 
-def test_an_observation_behind_one_already_folded_signals_nothing():
+def test_observation_older_than_one_already_folded_is_skipped_as_late():
     pupil = Pupil().answers("---")
     late = Pupil("pupil-1").does(35, "answer", 1, delay_s=9)
     pupil.does(40, "answer", 0)
@@ -84,7 +84,7 @@ def test_an_observation_behind_one_already_folded_signals_nothing():
     assert state.late == 1
 
 
-def test_a_batch_of_past_minutes_is_judged_by_its_own_times():
+def test_delayed_batch_is_evaluated_in_event_time():
     pupil = Pupil()
     for index in range(5):
         pupil.does(10 + index * 10, "answer", 0, delay_s=60 - 10 - index * 10, item="8")
@@ -96,7 +96,7 @@ def test_a_batch_of_past_minutes_is_judged_by_its_own_times():
 
 
 @pytest.mark.parametrize("delay_s", [601, 86_400])
-def test_what_is_older_than_ten_minutes_on_receipt_signals_nothing(delay_s):
+def test_observation_over_ten_minutes_old_on_receipt_raises_no_signal(delay_s):
     pupil = Pupil()
     for index in range(8):
         pupil.does(10 + index, "answer", 0, delay_s=delay_s)
@@ -109,19 +109,19 @@ def test_what_is_older_than_ten_minutes_on_receipt_signals_nothing(delay_s):
     assert state.desks == {}
 
 
-def test_what_the_client_marks_as_late_signals_nothing():
+def test_observation_marked_late_by_the_client_raises_no_signal():
     pupil = Pupil().answers("-----", late=True).does(60, "help_request", late=True)
 
     assert run(pupil, until_s=500)[1] == []
 
 
-def test_a_stamp_in_the_future_is_cut_back_to_its_receipt():
+def test_future_timestamp_is_capped_at_the_receipt_time():
     pupil = Pupil().does(310, "answer", 0, delay_s=-300)
 
     assert pupil.observations[0].at_ms == START_MS + 10_000
 
 
-def test_a_help_request_is_told_on_receipt_even_when_newer_things_were_folded():
+def test_help_request_is_reported_on_receipt_even_after_newer_observations():
     pupil = Pupil().answers("+++").does(12, "help_request", delay_s=30)
 
     _, decisions = run(pupil, until_s=42)
@@ -129,7 +129,7 @@ def test_a_help_request_is_told_on_receipt_even_when_newer_things_were_folded():
     assert [(type(each), each.episode.onset_ms) for each in decisions] == [(EpisodeOpened, START_MS + 12_000)]
 
 
-def test_a_help_request_delivered_twice_is_told_once():
+def test_duplicate_help_request_is_reported_once():
     pupil = Pupil().does(12, "help_request")
 
     _, decisions = classroom.rebuild("room-1", pupil.observations * 3, now_ms=START_MS + 90_000)
@@ -138,11 +138,11 @@ def test_a_help_request_delivered_twice_is_told_once():
 
 
 @pytest.mark.parametrize("metric_type", ["help_request", "keypress"])
-def test_a_pupil_whose_first_metric_is_a_zero_is_no_news(metric_type):
+def test_first_metric_with_value_zero_causes_no_decision(metric_type):
     assert run(Pupil().does(10, metric_type, 0), until_s=60)[1] == []
 
 
-def test_a_help_request_that_its_detector_fails_on_is_left_out_alone(monkeypatch):
+def test_detector_error_on_a_help_request_skips_only_that_observation(monkeypatch):
     monkeypatch.setattr(AskedForHelp, "_asked", Mock(side_effect=ZeroDivisionError))
     pupil = Pupil().does(5, "help_request").answers("---")
 
@@ -152,7 +152,7 @@ def test_a_help_request_that_its_detector_fails_on_is_left_out_alone(monkeypatch
     assert story(others) == [(35.0, "EpisodeOpened", "medium")]
 
 
-def test_a_pupil_who_sends_more_than_may_wait_is_folded_early(monkeypatch):
+def test_reorder_buffer_overflow_is_folded_early(monkeypatch):
     monkeypatch.setattr(classroom, "PENDING_LIMIT", 5)
     pupil = Pupil()
     for index in range(40):
@@ -163,7 +163,7 @@ def test_a_pupil_who_sends_more_than_may_wait_is_folded_early(monkeypatch):
     assert len(state.desks["pupil-1", "maths"].unpacked().pending) == 5
 
 
-def test_an_observation_waits_for_its_batch():
+def test_out_of_order_batch_is_gathered_before_it_is_folded():
     pupil = Pupil().does(20, "answer", 0, delay_s=5).does(10, "answer", 0, delay_s=15)
     first, second = pupil.observations
 
@@ -176,7 +176,7 @@ def test_an_observation_waits_for_its_batch():
 # Whole sequences
 
 
-def test_a_wrong_right_wrong_lesson_is_told_from_beginning_to_end():
+def test_error_streak_opens_updates_escalates_and_closes_one_episode():
     pupil = Pupil().answers("+++-----", item="8", skill="s1")
     pupil.answers("+" * 9, from_s=130, item="9", skill="s2")
 
@@ -190,7 +190,7 @@ def test_a_wrong_right_wrong_lesson_is_told_from_beginning_to_end():
     ]
 
 
-def test_a_calm_class_is_left_alone():
+def test_calm_class_causes_no_decisions():
     pupils = [Pupil(f"pupil-{index}") for index in range(20)]
     for index, pupil in enumerate(pupils):
         for minute in range(15):
@@ -204,7 +204,7 @@ def test_a_calm_class_is_left_alone():
     assert run(*pupils, until_s=900)[1] == []
 
 
-def test_recovery_is_told_only_after_an_episode_and_never_as_one():
+def test_recovery_is_reported_only_for_a_student_who_had_an_episode():
     struggled = Pupil("one").answers("-" * 6).answers("+" * 12, from_s=100)
     slipped = Pupil("two").answers("-+--+-" + "+" * 12)
 
@@ -217,13 +217,13 @@ def test_recovery_is_told_only_after_an_episode_and_never_as_one():
 
 
 @pytest.mark.parametrize(("from_s", "is_told"), [(800, True), (1000, False)])
-def test_recovery_is_news_for_a_quarter_of_an_hour(from_s, is_told):
+def test_recovery_is_reported_only_within_15_minutes_of_an_episode(from_s, is_told):
     pupil = Pupil().answers("-----+").does(500, "completion").answers("+" * 8, from_s=from_s)
 
     assert any(isinstance(each, Recovered) for each in run(pupil, until_s=1200)[1]) is is_told
 
 
-def test_nobody_recovers_from_what_the_reference_thresholds_say():
+def test_reference_episode_does_not_lead_to_a_recovery_card():
     slipped = Pupil().answers("-+" * 5 + "+" * 12).does(1, "backspace", 25)
 
     _, decisions = run(
@@ -234,7 +234,7 @@ def test_nobody_recovers_from_what_the_reference_thresholds_say():
     assert not [each for each in decisions if isinstance(each, Recovered)]
 
 
-def test_two_apps_of_one_pupil_are_two_states_and_a_profile_may_differ_by_app():
+def test_each_app_of_a_student_has_its_own_state_and_profile():
     maths, music = Pupil().answers("--"), Pupil(app_name="music").answers("--")
     strict = from_dict({"detectors": {"error_streak": {"warn": 2, "strong": 3}}})
 
@@ -245,7 +245,7 @@ def test_two_apps_of_one_pupil_are_two_states_and_a_profile_may_differ_by_app():
 
 
 def folded_on(state, pupil: Pupil, until_s: float, profile):
-    """The state after what the pupil did from its clock on, and the decisions."""
+    """Fold the student's observations from the state's clock to `until_s`. Return the new state and decisions."""
     now_ms = START_MS + round(until_s * 1000)
     between = [one for one in pupil.observations if state.clock_ms < one.received_ms <= now_ms]
     return classroom.step(state, between, now_ms=now_ms, profile=profile)
@@ -254,8 +254,8 @@ def folded_on(state, pupil: Pupil, until_s: float, profile):
 @pytest.mark.parametrize(
     ("name", "pupil"), [("error_streak", Pupil().answers("++++-----")), ("idle", Pupil().answers("-"))]
 )
-def test_a_signal_that_is_turned_off_while_it_is_raised_ends_its_episode(name, pupil):
-    """It stayed for the rest of the sitting, grew to critical, and hid the others of its family."""
+def test_disabling_a_detector_closes_the_episode_of_its_raised_signal(name, pupil):
+    """Otherwise it would stay for the rest of the session, become critical and hide others of its family."""
     off = from_dict({"detectors": {name: {"enabled": False}, "low_recent_success": {"enabled": False}}})
     state, _ = folded_on(classroom.start("room-1"), pupil, 200, DEFAULT)
     (episode,) = [one for one in classroom.open_episodes(state) if name in [f.detector for f in one.findings]]
@@ -273,7 +273,7 @@ def test_a_signal_that_is_turned_off_while_it_is_raised_ends_its_episode(name, p
     ("name", "raised"),
     [("error_streak", {"warn": 10, "strong": 20}), ("hint_avoid", {"wrong": 10})],
 )
-def test_a_signal_whose_threshold_is_raised_meanwhile_still_ends_with_a_right_answer(name, raised):
+def test_right_answer_clears_a_signal_whose_threshold_was_raised_meanwhile(name, raised):
     pupil = Pupil().does(1, "hint").answers("------+", item="8")
     state, _ = folded_on(classroom.start("room-1"), pupil, 55, DEFAULT)
     assert name in [finding.detector for one in classroom.open_episodes(state) for finding in one.findings]
@@ -283,8 +283,8 @@ def test_a_signal_whose_threshold_is_raised_meanwhile_still_ends_with_a_right_an
     assert classroom.open_episodes(state) == []
 
 
-def test_a_detector_that_is_turned_on_again_knows_nothing_of_before():
-    """The last it saw of a pupil who has worked ever since would be the beginning of a silence."""
+def test_re_enabled_detector_starts_from_a_fresh_state():
+    """Otherwise its last observation of a student who has worked ever since would start an idle period."""
     off, pupil = from_dict({"detectors": {"idle": {"enabled": False}}}), Pupil().answers("-")
     for second in range(30, 600, 20):
         pupil.does(second, "keypress", 3)
@@ -296,7 +296,7 @@ def test_a_detector_that_is_turned_on_again_knows_nothing_of_before():
     assert story(decisions, SignalFamily.PAUSE) == []
 
 
-def test_a_silent_pupil_is_forgotten_after_two_hours():
+def test_silent_student_is_forgotten_after_two_hours():
     state, _ = run(Pupil().answers("+"), until_s=7100)
     assert len(state.desks) == 1
 
@@ -311,20 +311,20 @@ def test_a_silent_pupil_is_forgotten_after_two_hours():
         ("help_request", {"detectors": {"asked_for_help": {"expire_s": 7200}}}),
     ],
 )
-def test_what_is_still_open_when_a_pupil_is_forgotten_ends_then(metric_type, patient):
+def test_open_episode_closes_when_its_student_is_forgotten(metric_type, patient):
     state, decisions = run(Pupil().does(1, metric_type), until_s=7300, profile=from_dict(patient))
 
     assert story(decisions)[-1][:2] == (7200.0, "EpisodeClosed")
     assert (state.desks, state.told) == ({}, {})
 
 
-def test_a_pupil_who_was_forgotten_is_no_classmate_any_more():
+def test_forgotten_student_no_longer_counts_as_a_classmate():
     yesterday, today = Pupil("one").does(10, "blur"), Pupil("two").does(86_400, "blur")
 
     assert story(run(yesterday, today, until_s=86_470)[1])[-1] == (86_460.0, "EpisodeOpened", "low")
 
 
-def test_a_pupil_who_comes_back_the_next_day_is_known_anew_in_one_step():
+def test_student_returning_next_day_within_one_step_starts_with_fresh_practice():
     two_days = Pupil().answers("-----").answers("+", from_s=86_400)
 
     state, _ = run(two_days, until_s=86_500)
@@ -344,7 +344,7 @@ def test_metrics_of_unknown_types_change_no_decision():
 
 
 @pytest.mark.parametrize("leaves", ["blur", "keypress"], ids=["app hidden", "app left open"])
-def test_a_pupil_who_works_in_another_app_is_not_missing_in_the_first(leaves):
+def test_work_in_another_app_ends_idle_and_away_in_the_first(leaves):
     first = Pupil().answers("-", item="1").does(20, leaves)
     second = Pupil(app_name="reading")
     for at_s in range(200, 900, 10):
@@ -367,7 +367,7 @@ def test_a_pupil_who_works_in_another_app_is_not_missing_in_the_first(leaves):
     ],
     ids=["work", "a count of nothing", "no work", "work from before"],
 )
-def test_only_work_that_is_done_meanwhile_ends_an_absence_in_another_app(there, closed_s):
+def test_only_newer_real_activity_in_another_app_ends_an_absence(there, closed_s):
     _, decisions = run(Pupil().does(20, "blur"), there, until_s=112)
 
     assert story(decisions) == [
@@ -376,7 +376,7 @@ def test_only_work_that_is_done_meanwhile_ends_an_absence_in_another_app(there, 
     ]
 
 
-def test_so_it_is_where_the_room_was_saved_while_the_pupil_was_missing():
+def test_work_in_another_app_ends_an_absence_restored_from_a_snapshot():
     missing, _ = run(Pupil().answers("-", item="1").does(20, "blur"), until_s=400)
     second = Pupil(app_name="reading").does(401, "keypress", 3)
     saved = classroom.decode(classroom.encode(missing))
@@ -402,7 +402,7 @@ def working(count: int) -> list[Pupil]:
     return [Pupil(f"busy-{index}").answers("+" * 8, every_s=20, item=f"{index}") for index in range(count)]
 
 
-def test_four_pupils_on_one_item_make_one_card_and_no_single_interruptions():
+def test_four_students_stuck_on_an_item_open_a_card_instead_of_interrupting_singly():
     state, decisions = run(*stuck(4), *working(4), until_s=150)
 
     cards = [each for each in decisions if isinstance(each, ClassStuckOpened)]
@@ -419,7 +419,7 @@ def test_four_pupils_on_one_item_make_one_card_and_no_single_interruptions():
 @pytest.mark.parametrize(
     ("metric_type", "at_s", "cards"), [("pause", [50], 0), ("pause", [50, 100], 1), ("click", [0], 1)]
 )
-def test_a_single_pause_makes_no_card_where_two_or_a_silence_do(metric_type, at_s, cards):
+def test_single_pause_does_not_count_for_a_card_but_two_pauses_or_idling_do(metric_type, at_s, cards):
     pupils = [Pupil(f"pupil-{index}") for index in range(4)]
     for pupil, each in product(pupils, at_s):
         pupil.does(each, metric_type, 40, item="7")
@@ -428,7 +428,7 @@ def test_a_single_pause_makes_no_card_where_two_or_a_silence_do(metric_type, at_
     assert len(run(*pupils, until_s=130)[0].cards) == cards
 
 
-def test_pupils_whose_episodes_are_open_make_a_card_when_they_come_to_one_item():
+def test_card_opens_when_students_with_open_episodes_move_to_the_same_item():
     pupils = [
         Pupil(f"stuck-{index}").answers("---+", item=f"{index}").does(45, "error", 3, item="7")
         for index in range(4)
@@ -440,7 +440,7 @@ def test_pupils_whose_episodes_are_open_make_a_card_when_they_come_to_one_item()
     assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
 
 
-def test_a_skill_makes_a_card_where_the_items_differ():
+def test_card_opens_for_a_skill_when_the_items_differ():
     pupils = [
         Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=3, item=f"{index}", skill="fractions")
         for index in range(4)
@@ -461,14 +461,14 @@ def test_a_skill_makes_a_card_where_the_items_differ():
     ],
     ids=["three pupils", "four of twenty-four", "four items"],
 )
-def test_too_few_pupils_on_one_item_make_no_card(pupils):
+def test_too_few_students_on_one_item_open_no_card(pupils):
     _, decisions = run(*pupils, until_s=150)
 
     assert not [each for each in decisions if isinstance(each, ClassStuckOpened)]
 
 
 @pytest.mark.parametrize(("in_each", "cards"), [(2, []), (4, [("french", 4), ("maths", 4)])])
-def test_items_of_two_apps_are_two_items_though_they_have_one_name(in_each, cards):
+def test_same_item_name_in_two_apps_is_two_card_topics(in_each, cards):
     pupils = [
         Pupil(f"{app_name}-{index}", app_name).answers("---", from_s=100, every_s=3, item="1", skill="1")
         for app_name in ("french", "maths")
@@ -482,15 +482,15 @@ def test_items_of_two_apps_are_two_items_though_they_have_one_name(in_each, card
 
 
 @pytest.mark.parametrize(("earlier_s", "cards"), [(250, 1), (400, 0)])
-def test_a_signal_of_more_than_five_minutes_ago_makes_no_card(earlier_s, cards):
+def test_signal_older_than_five_minutes_does_not_count_for_a_card(earlier_s, cards):
     lasting = from_dict({"detectors": {"error_streak": {"forget_s": 900}}})
     early = Pupil().answers("---", from_s=100 - earlier_s, item="7").does(125 - earlier_s, "blur")
 
     assert len(run(early, *stuck(3), until_s=150, profile=lasting)[0].cards) == cards
 
 
-def test_only_families_that_speak_of_the_work_count_towards_a_card():
-    """Asked directly: so far no detector of another family names an item."""
+def test_only_struggle_families_count_for_a_card():
+    """This calls `counts` directly, because no detector of the other families names an item yet."""
     (desk,) = run(*stuck(1), until_s=150)[0].desks.values()
     signal = engine.raised_signals(desk.unpacked().student)[0]
 
@@ -501,7 +501,7 @@ def test_only_families_that_speak_of_the_work_count_towards_a_card():
     assert left_out == {"away", "rating", "app_health", "recovery", "reference"}
 
 
-def test_only_enrolled_pupils_count_as_active_where_there_is_a_roster():
+def test_only_enrolled_students_count_as_active_for_a_card():
     pupils = [*stuck(4), *working(20)]
 
     _, decisions = run(*pupils, until_s=150, roster=frozenset(f"stuck-{index}" for index in range(4)))
@@ -509,11 +509,11 @@ def test_only_enrolled_pupils_count_as_active_where_there_is_a_roster():
     assert [each.card.active_pupils for each in decisions if isinstance(each, ClassStuckOpened)] == [4]
 
 
-def test_nor_does_anybody_else_count_as_stuck():
+def test_only_enrolled_students_count_as_stuck_for_a_card():
     assert run(*stuck(4), until_s=150, roster=frozenset({"stuck-0", "stuck-1", "stuck-2"}))[0].cards == {}
 
 
-def test_a_request_for_help_interrupts_beside_a_class_card():
+def test_help_request_interrupts_despite_a_class_card():
     pupils = stuck(4)
     pupils[0].does(140, "help_request", item="7")
 
@@ -523,7 +523,7 @@ def test_a_request_for_help_interrupts_beside_a_class_card():
     assert [each.episode.family for each in opened if each.interrupts] == [SignalFamily.HELP]
 
 
-def test_a_card_follows_its_pupils_and_closes_when_too_few_are_left():
+def test_card_updates_as_students_recover_and_closes_when_too_few_remain():
     pupils = stuck(4)
     for index in range(3):
         pupils[index].does(150 + index * 10, "answer", 1, item="7")
@@ -538,7 +538,7 @@ def test_a_card_follows_its_pupils_and_closes_when_too_few_are_left():
     assert len(state.cards_closed_ms) == 1
 
 
-def test_a_card_closes_also_where_its_last_pupils_have_no_episode():
+def test_card_closes_even_if_its_last_students_have_no_open_episode():
     first, *cooling = stuck(4)
     for pupil in cooling:
         pupil.answers("---+", item="6").does(200, "completion")
@@ -548,7 +548,7 @@ def test_a_card_closes_also_where_its_last_pupils_have_no_episode():
     assert [each.at_ms - START_MS for each in decisions if isinstance(each, ClassStuckClosed)] == [201_000]
 
 
-def test_a_card_counts_pupils_who_join_after_it_has_opened():
+def test_card_counts_students_who_become_active_after_it_opened():
     pupils = stuck(4)
     pupils[0].does(170, "answer", 0, item="7")
     latecomers = [Pupil(f"late-{index}").does(160, "answer", 1) for index in range(8)]
@@ -560,7 +560,7 @@ def test_a_card_counts_pupils_who_join_after_it_has_opened():
     ]
 
 
-def test_pupils_who_are_stuck_without_doing_anything_count_among_the_class():
+def test_card_counts_stuck_but_inactive_students_in_the_class_size():
     pupils = stuck(5)
     pupils[4].does(480, "answer", 1, item="7")
 
@@ -571,7 +571,7 @@ def test_pupils_who_are_stuck_without_doing_anything_count_among_the_class():
 
 
 @pytest.mark.parametrize(("is_dismissed", "times"), [(False, 1), (True, 0)])
-def test_a_card_that_was_held_back_interrupts_once_unless_it_is_dismissed(is_dismissed, times):
+def test_held_back_card_interrupts_once_later_unless_dismissed(is_dismissed, times):
     pupils = [pupil.answers("---", from_s=200, item="7") for pupil in stuck(4)]
     paused = Controls(paused_until_ms=START_MS + 150_000)
     (card,) = run(*pupils, until_s=300, controls=paused)[0].cards.values()
@@ -582,7 +582,7 @@ def test_a_card_that_was_held_back_interrupts_once_unless_it_is_dismissed(is_dis
     assert sum(each.interrupts for each in decisions if isinstance(each, ClassStuckUpdated)) == times
 
 
-def test_a_card_does_not_come_back_within_its_cooldown():
+def test_card_does_not_reopen_within_its_cooldown():
     first, second = stuck(4), []
     for index, pupil in enumerate(first):
         pupil.does(150, "answer", 1, item="7")
@@ -594,22 +594,22 @@ def test_a_card_does_not_come_back_within_its_cooldown():
 
 
 def stuck_twice(again_s: float) -> list[Pupil]:
-    """Four are stuck until second 150, and four others later on."""
+    """Return four students who are stuck until second 150, and four more who are stuck from `again_s`."""
     more = [Pupil(f"more-{index}").answers("---", from_s=again_s, every_s=3, item="7") for index in range(4)]
     return [*(pupil.does(150, "answer", 1, item="7") for pupil in stuck(4)), *more]
 
 
-def test_after_its_cooldown_a_card_comes_back_and_the_one_before_is_forgotten():
+def test_card_reopens_after_its_cooldown_and_the_closed_one_is_forgotten():
     state, _ = run(*stuck_twice(500), until_s=530)
 
     assert [card.students for card in state.cards.values()] == [("more-0", "more-1", "more-2", "more-3")]
     assert state.cards_closed_ms == {}
 
 
-# Signals that make no episode
+# Signals that open no episode
 
 
-def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch):
+def test_app_health_signal_is_passed_on_and_rating_only_joins_an_open_episode(monkeypatch):
     def heard(family, at_s):
         return Signal(
             "extra", 1, family, raised=True, at_ms=START_MS + at_s * 1000, since_ms=START_MS + at_s * 1000
@@ -638,7 +638,7 @@ def test_app_health_is_told_as_such_and_a_rating_joins_what_is_open(monkeypatch)
 
 
 def kept(state):
-    """The state without the times of timers, which are found again from the rest."""
+    """Return the state without its timers, which are recomputed from the rest."""
     desks = {key: desk.unpacked() for key, desk in state.desks.items()}
     for desk in desks.values():
         desk.student.take_out()
@@ -646,7 +646,7 @@ def kept(state):
     return msgspec.structs.replace(state, desks=desks)
 
 
-def test_the_state_given_to_a_step_is_left_alone():
+def test_step_does_not_mutate_its_input_state():
     before, _ = run(Pupil().answers("--"), until_s=25)
     copy = classroom.encode(before)
 
@@ -655,7 +655,7 @@ def test_the_state_given_to_a_step_is_left_alone():
     assert classroom.encode(before) == copy
 
 
-def test_so_it_is_by_a_step_that_forgets_a_pupil():
+def test_step_that_forgets_a_student_does_not_mutate_its_input_state():
     before, _ = run(Pupil().answers("+"), until_s=25)
 
     classroom.step(before, [], now_ms=START_MS + 8_000_000)
@@ -663,7 +663,7 @@ def test_so_it_is_by_a_step_that_forgets_a_pupil():
     assert before.apps_of == {"pupil-1": ("maths",)}
 
 
-def test_a_snapshot_gives_the_same_state_and_the_same_future():
+def test_restored_snapshot_has_the_same_state_and_later_decisions():
     pupils = [*stuck(5), *working(3), Pupil("typist").does(5, "keypress", 40).does(6, "blur")]
     state, _ = run(*pupils, until_s=135)
 
@@ -687,7 +687,7 @@ def test_a_snapshot_gives_the_same_state_and_the_same_future():
     ],
     ids=["the budget", "the cooldown of a card", "a lull"],
 )
-def test_what_holds_for_a_class_outlasts_steps_and_snapshots_but_not_the_day(pupils):
+def test_budget_cooldown_and_lull_survive_snapshots_and_expire_after_the_day(pupils):
     state, decisions = classroom.start("room-1"), []
 
     for until_s in (*range(0, 300, 5), 8000):
@@ -707,7 +707,7 @@ def test_a_snapshot_of_another_format_is_refused(monkeypatch):
     assert classroom.decode(payload) is None
 
 
-def test_what_a_class_finds_hard_is_learned_when_a_pupils_day_is_over():
+def test_class_norms_are_learned_when_a_students_day_ends():
     pupil = Pupil().answers("-" * 11, skill="ratios").answers("+++", from_s=200, skill="sums")
     pupil.answers("-+", from_s=300, skill="both")
     during, _ = run(pupil, until_s=400)
@@ -726,7 +726,7 @@ def test_what_a_class_finds_hard_is_learned_when_a_pupils_day_is_over():
     assert classroom.decode(classroom.encode(after)).norms == after.norms
 
 
-def test_a_class_keeps_norms_for_the_apps_it_used_last(monkeypatch):
+def test_class_keeps_norms_only_for_its_most_recent_apps(monkeypatch):
     monkeypatch.setattr(classroom, "APPS_WITH_NORMS", 2)
     pupils = [
         Pupil(f"pupil-{number}", app).answers("+", from_s=number, skill="sums")
@@ -738,7 +738,7 @@ def test_a_class_keeps_norms_for_the_apps_it_used_last(monkeypatch):
     assert list(classroom.decode(classroom.encode(state)).norms) == ["c", "a"]
 
 
-def test_what_right_answers_to_an_item_take_is_remembered_without_their_pupils():
+def test_item_times_keep_the_latest_right_answers_without_student_ids():
     pupils = [
         Pupil(f"pupil-{number}")
         .does(10 + number, "answer", 1, item="8", duration_ms=1000 * number)
@@ -753,13 +753,13 @@ def test_what_right_answers_to_an_item_take_is_remembered_without_their_pupils()
     assert classroom.decode(classroom.encode(state)).item_times == state.item_times
 
 
-def test_a_pupil_who_answered_nothing_teaches_nothing():
+def test_student_without_answers_adds_no_norms():
     state, _ = run(Pupil().does(10, "keypress"), until_s=7_600)
 
     assert (state.desks, state.norms) == ({}, {})
 
 
-def test_a_snapshot_of_other_detectors_is_refused(monkeypatch):
+def test_snapshot_with_other_detector_versions_is_refused(monkeypatch):
     state, _ = run(Pupil().answers("---"), until_s=60)
     payload = classroom.encode(state)
     monkeypatch.setattr(type(classroom.DETECTORS[0]), "version", 99)
@@ -768,11 +768,11 @@ def test_a_snapshot_of_other_detectors_is_refused(monkeypatch):
 
 
 @pytest.mark.parametrize("payload", [b"", b"\x00", msgspec.msgpack.encode({"detectors": [], "room": 1})])
-def test_a_snapshot_that_cannot_be_read_is_refused(payload):
+def test_unreadable_snapshot_is_refused(payload):
     assert classroom.decode(payload) is None
 
 
-def test_open_episodes_are_listed_longest_first():
+def test_open_episodes_are_listed_oldest_first():
     first_seen = Pupil("b").does(1, "click").answers("---", from_s=20)
 
     state, _ = run(first_seen, Pupil("a").answers("---"), until_s=100)
@@ -804,7 +804,7 @@ KINDS = st.sampled_from(
 
 @st.composite
 def lessons(draw, kinds=KINDS, most=60):
-    """A lesson of up to three pupils, one of them in two apps, with pauses between 0.1 s and some minutes."""
+    """Draw a lesson of up to three students, one of them in two apps, with gaps from 0.1 s to minutes."""
     pupils = [Pupil(f"pupil-{index}", session_id="s") for index in range(3)]
     pupils.append(Pupil("pupil-0", "reading", "s"))
     at_s = 10.0
@@ -824,7 +824,7 @@ TWO_MAKE_A_LULL = from_dict({"episodes": {"lull_minimum": 2}})
 @pytest.mark.no_cover
 @settings(max_examples=40)
 @given(lessons(), SEEDS, st.sampled_from([DEFAULT, TWO_MAKE_A_LULL]))
-def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_steps(lesson, seed, profile):
+def test_rebuild_matches_the_fold_for_any_division_into_steps(lesson, seed, profile):
     rng = random.Random(seed)
     whole_state, whole = classroom.rebuild("room-1", lesson, now_ms=END_MS, profile=profile)
     state, decisions = classroom.start("room-1"), []
@@ -850,7 +850,7 @@ def test_rebuilding_gives_the_undisturbed_state_however_the_lesson_was_cut_into_
 @pytest.mark.no_cover
 @settings(max_examples=40)
 @given(lessons(), st.integers(-10_000_000_000, 10_000_000_000))
-def test_a_shift_of_all_times_changes_nothing_but_the_times(lesson, shift_ms):
+def test_shifting_all_times_changes_only_the_times_in_decisions(lesson, shift_ms):
     shifted = [
         msgspec.structs.replace(each, at_ms=each.at_ms + shift_ms, received_ms=each.received_ms + shift_ms)
         for each in lesson
@@ -865,7 +865,7 @@ def test_a_shift_of_all_times_changes_nothing_but_the_times(lesson, shift_ms):
 @pytest.mark.no_cover
 @settings(max_examples=40)
 @given(lessons(), SEEDS)
-def test_duplicates_change_nothing(lesson, seed):
+def test_duplicate_observations_do_not_change_decisions_or_state(lesson, seed):
     rng = random.Random(seed)
     repeated = [each for each in lesson for _ in range(rng.choice([1, 1, 2, 3]))]
 
@@ -880,7 +880,7 @@ def test_duplicates_change_nothing(lesson, seed):
 @pytest.mark.no_cover
 @settings(max_examples=40)
 @given(lessons(), SEEDS)
-def test_delays_within_the_bound_change_nothing(lesson, seed):
+def test_delays_within_the_reorder_window_do_not_change_decisions(lesson, seed):
     rng = random.Random(seed)
     delayed = [
         msgspec.structs.replace(
@@ -909,7 +909,7 @@ POLICIES = st.fixed_dictionaries(
 
 
 def coming_and_going(rng):
-    """Three pupils in two apps each, who often look away, and now and then reload."""
+    """Return a lesson of three students in two apps each, who often leave the app and sometimes reload it."""
     pupils = [Pupil(f"pupil-{index}", app_name) for index in range(3) for app_name in ("maths", "reading")]
     at_s = 10.0
     for _ in range(30):
@@ -924,7 +924,7 @@ def coming_and_going(rng):
 @pytest.mark.no_cover
 @settings(max_examples=12)
 @given(SEEDS, st.lists(POLICIES, max_size=2))
-def test_saving_the_room_before_each_step_changes_nothing(seed, later):
+def test_snapshot_round_trip_before_each_step_does_not_change_the_fold(seed, later):
     policies = [{}, *later]
     steps = [*(([each], each.received_ms) for each in coming_and_going(random.Random(seed))), ([], END_MS)]
     state = saved = classroom.start("room-1")
@@ -966,7 +966,7 @@ def test_more_evidence_of_errors_never_lowers_severity(data):
 
 
 @pytest.mark.no_cover
-def test_a_random_class_hour_keeps_its_bounds():
+def test_random_hour_keeps_the_state_bounded_and_episode_ids_consistent():
     rng = random.Random(4)
     pupil = Pupil()
     for index in range(3000):
@@ -990,7 +990,7 @@ def test_a_random_class_hour_keeps_its_bounds():
     assert state.told.keys() <= set(opened) - closed
 
 
-# A sender that takes each activity for an app
+# A sender that uses a new app name for each activity
 
 
 def _in_many_apps(metric_type: str) -> Pupil:
@@ -1001,8 +1001,8 @@ def _in_many_apps(metric_type: str) -> Pupil:
     return pupil
 
 
-def test_a_pupil_is_followed_in_some_apps_at_a_time_and_an_open_episode_keeps_its_own():
-    """One batch with 2,000 names of apps held up every class of the worker for seconds."""
+def test_desks_per_student_are_capped_and_those_with_open_episodes_are_kept():
+    """Without the cap, one batch with 2,000 app names would delay every class of the worker for seconds."""
     pupil = _in_many_apps("click")
     pupil.app_name = "maths"
     pupil.does(0, "help_request")
@@ -1015,14 +1015,14 @@ def test_a_pupil_is_followed_in_some_apps_at_a_time_and_an_open_episode_keeps_it
     assert [episode.app_name for episode in classroom.open_episodes(state)] == ["maths", "reading"]
 
 
-def test_the_app_that_was_heard_longest_ago_gives_up_its_place(monkeypatch):
+def test_least_recently_used_app_of_a_student_is_evicted(monkeypatch):
     monkeypatch.setattr(classroom, "APPS_A_PUPIL", 2)
     apps = [Pupil(app_name=name).does(at_s, "click") for at_s, name in enumerate("abac")]
 
     assert run(*apps, until_s=10)[0].apps_of == {"pupil-1": ("a", "c")}
 
 
-def test_no_more_apps_are_taken_on_while_each_has_an_open_episode():
+def test_new_app_is_ignored_while_every_desk_has_an_open_episode():
     state, decisions = run(_in_many_apps("help_request"), until_s=40)
 
     opened = [one for one in decisions if isinstance(one, EpisodeOpened)]
@@ -1043,5 +1043,5 @@ def _calls_to_fold(apps: int) -> int:
     return len(events)
 
 
-def test_an_app_that_has_given_up_its_place_costs_nothing_for_the_rest_of_the_step():
+def test_evicted_apps_keep_the_cost_of_a_step_linear():
     assert _calls_to_fold(800) < 2.2 * _calls_to_fold(400)

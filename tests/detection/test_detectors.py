@@ -26,7 +26,7 @@ WARN, STRONG = Strength.WARN, Strength.STRONG
 # error_streak
 
 
-def test_error_streak_speaks_at_three_wrong_answers_and_stops_at_a_right_one():
+def test_error_streak_raises_at_three_wrong_answers_and_clears_on_a_right_one():
     pupil = Pupil().answers("---+", item="8")
 
     assert told(signals_of(ERROR_STREAK, pupil)) == [
@@ -63,17 +63,17 @@ def test_error_streak_takes_the_value_of_an_error_as_its_count():
 
 
 @pytest.mark.parametrize("value", [0, -3])
-def test_error_streak_ignores_an_error_that_counts_nothing(value):
+def test_error_streak_ignores_an_error_with_a_non_positive_value(value):
     assert signals_of(ERROR_STREAK, Pupil().does(10, "error", value), warn=1, strong=2) == []
 
 
-def test_error_streak_over_several_items_names_none():
+def test_error_streak_across_several_items_names_no_item():
     pupil = Pupil().answers("--", item="7").answers("-", from_s=30, item="8")
 
     assert told(signals_of(ERROR_STREAK, pupil)) == [(30.0, "3 wrong answers in a row")]
 
 
-def test_error_streak_ends_with_a_completion():
+def test_error_streak_clears_on_a_completion():
     pupil = Pupil().answers("---").does(35, "completion").answers("--", from_s=40)
 
     assert [signal.raised for signal in signals_of(ERROR_STREAK, pupil)] == [True, False]
@@ -81,18 +81,18 @@ def test_error_streak_ends_with_a_completion():
 
 @pytest.mark.parametrize("name", ["error_streak", "hint_avoid", "asked_for_help"])
 @pytest.mark.parametrize("correct", [True, False])
-def test_a_completion_that_was_not_right_ends_no_struggle(name, correct):
+def test_only_a_successful_completion_clears_a_struggle_signal(name, correct):
     pupil = Pupil().does(1, "hint").does(2, "help_request").answers("-----", item="8")
     pupil.does(55, "completion", correct=correct)
 
     assert signals_of(BY_NAME[name], pupil)[-1].raised is not correct
 
 
-def test_error_streak_is_forgotten_after_five_minutes_without_an_error():
+def test_error_streak_clears_after_five_minutes_without_an_error():
     assert told(signals_of(ERROR_STREAK, Pupil().answers("---"), until_s=1000))[-1] == (330.0, "cleared")
 
 
-def test_error_streak_below_its_threshold_is_forgotten_without_a_word():
+def test_error_streak_below_its_threshold_expires_silently():
     pupil = Pupil().answers("--").answers("-", from_s=400)
 
     assert signals_of(ERROR_STREAK, pupil, until_s=1000) == []
@@ -102,7 +102,7 @@ def test_error_streak_below_its_threshold_is_forgotten_without_a_word():
 
 
 def typing(pupil: Pupil, *, bins: int, corrections: int, from_s: float = 0.0, strokes: int = 40) -> Pupil:
-    """`bins` half minutes of typing, one report of each kind in each."""
+    """Add `bins` half minutes of typing, each with one keypress and one backspace metric."""
     for index in range(bins):
         pupil.does(from_s + index * 30, "keypress", strokes - corrections)
         pupil.does(from_s + index * 30 + 5, "backspace", corrections)
@@ -116,7 +116,7 @@ def half_minutes(corrections: list[int]) -> Pupil:
     return pupil
 
 
-def test_correction_burst_speaks_after_two_bins_far_over_the_pupils_own_usual_share():
+def test_correction_burst_raises_after_two_bins_far_above_the_students_baseline():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=2, corrections=20, from_s=240)
 
@@ -129,11 +129,11 @@ def test_correction_burst_speaks_after_two_bins_far_over_the_pupils_own_usual_sh
 
 
 @pytest.mark.parametrize("usual", [4, 12, 20])
-def test_correction_burst_is_silent_while_a_pupil_types_as_usual_however_much_that_is(usual):
+def test_correction_burst_is_silent_at_any_steady_correction_rate(usual):
     assert signals_of(CORRECTION_BURST, typing(Pupil(), bins=30, corrections=usual), until_s=1000) == []
 
 
-def test_correction_burst_is_silent_after_one_high_bin_alone():
+def test_correction_burst_is_silent_after_a_single_high_bin():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=1, corrections=20, from_s=240)
     typing(pupil, bins=5, corrections=4, from_s=270)
@@ -141,7 +141,7 @@ def test_correction_burst_is_silent_after_one_high_bin_alone():
     assert signals_of(CORRECTION_BURST, pupil, until_s=1000) == []
 
 
-def test_correction_burst_knows_no_usual_share_before_six_bins():
+def test_correction_burst_has_no_baseline_before_six_bins():
     pupil = typing(Pupil(), bins=3, corrections=2)
     typing(pupil, bins=3, corrections=20, from_s=90)
 
@@ -153,35 +153,35 @@ def test_correction_burst_knows_no_usual_share_before_six_bins():
     [[2, 2, 30, 38], [2, 14] * 6 + [15, 15]],
     ids=["far too early", "one who varies a lot"],
 )
-def test_correction_burst_is_silent_on_what_is_not_known_to_be_unusual_for_this_pupil(corrections):
+def test_correction_burst_is_silent_with_a_short_or_noisy_baseline(corrections):
     assert signals_of(CORRECTION_BURST, half_minutes(corrections), until_s=3000) == []
 
 
-def test_correction_burst_judges_by_the_share_that_was_usual_lately():
+def test_correction_burst_baseline_follows_recent_typing():
     pupil = half_minutes([20] * 60 + [4] * 50 + [20, 20])
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=4000)
 
 
-def test_correction_burst_does_not_join_two_high_bins_over_one_that_is_only_somewhat_high():
+def test_correction_burst_needs_its_two_high_bins_to_be_consecutive():
     assert signals_of(CORRECTION_BURST, half_minutes([4] * 8 + [20, 9, 20]), until_s=1000) == []
 
 
-def test_correction_burst_does_not_judge_a_few_strokes():
+def test_correction_burst_ignores_bins_with_few_keystrokes():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=4, corrections=10, from_s=240, strokes=14)
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=1000) == []
 
 
-def test_correction_burst_needs_a_number_of_corrections_beside_the_share():
+def test_correction_burst_needs_a_minimum_number_of_corrections():
     pupil = typing(Pupil(), bins=20, corrections=0, strokes=20)
     typing(pupil, bins=3, corrections=4, from_s=600, strokes=20)
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=2000) == []
 
 
-def test_correction_burst_stops_with_a_usual_bin_and_gets_strong_with_four_high_ones():
+def test_correction_burst_is_strong_at_four_high_bins_and_clears_on_a_normal_one():
     pupil = typing(Pupil(), bins=20, corrections=4)
     typing(pupil, bins=4, corrections=24, from_s=600)
     typing(pupil, bins=1, corrections=4, from_s=720)
@@ -193,7 +193,7 @@ def test_correction_burst_stops_with_a_usual_bin_and_gets_strong_with_four_high_
     assert told(signals)[-1] == (750.0, "cleared")
 
 
-def test_correction_burst_holds_on_between_its_two_limits():
+def test_correction_burst_stays_raised_between_its_raise_and_clear_thresholds():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=2, corrections=20, from_s=240)
     typing(pupil, bins=1, corrections=9, from_s=300)
@@ -201,7 +201,7 @@ def test_correction_burst_holds_on_between_its_two_limits():
     assert [signal.raised for signal in signals_of(CORRECTION_BURST, pupil, until_s=340)] == [True]
 
 
-def test_correction_burst_is_forgotten_when_typing_stops():
+def test_correction_burst_clears_when_typing_stops():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=2, corrections=20, from_s=240)
 
@@ -216,13 +216,13 @@ def test_correction_burst_forgets_a_single_high_bin_when_typing_stops():
     assert signals_of(CORRECTION_BURST, pupil, until_s=640) == []
 
 
-def test_correction_burst_ignores_reports_of_nothing():
+def test_correction_burst_ignores_zero_counts():
     pupil = Pupil().does(1, "keypress", 0).does(2, "backspace", 0)
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=100) == []
 
 
-def test_correction_burst_keeps_the_usual_share_into_the_next_session():
+def test_correction_burst_keeps_its_baseline_in_the_next_session():
     state = CORRECTION_BURST.start()
     params = CORRECTION_BURST.Params()
     for observation in typing(Pupil(), bins=8, corrections=4).observations:
@@ -237,7 +237,7 @@ def test_correction_burst_keeps_the_usual_share_into_the_next_session():
 # hesitation
 
 
-def test_hesitation_speaks_of_a_reported_long_pause_that_has_ended():
+def test_hesitation_raises_on_a_reported_long_pause():
     signals = signals_of(HESITATION, Pupil().does(100, "hesitation", 45, item="3"))
 
     assert told(signals) == [(100.0, "Paused for 45 s on item 3, then went on")]
@@ -246,43 +246,43 @@ def test_hesitation_speaks_of_a_reported_long_pause_that_has_ended():
 
 
 @pytest.mark.parametrize("seconds", [0, 5, 29.9, -40])
-def test_hesitation_is_silent_on_a_usual_pause(seconds):
+def test_hesitation_is_silent_on_a_short_pause(seconds):
     assert signals_of(HESITATION, Pupil().does(100, "pause", seconds), until_s=1000) == []
 
 
-def test_hesitation_finds_the_pause_itself_where_the_app_reports_none():
+def test_hesitation_infers_pauses_if_the_app_reports_none():
     pupil = Pupil().does(10, "keypress", 5, item="3").does(50, "keypress", 2, item="3")
 
     assert told(signals_of(HESITATION, pupil)) == [(50.0, "Paused for 40 s on item 3, then went on")]
 
 
-def test_hesitation_leaves_pauses_to_an_app_that_reports_them():
+def test_hesitation_infers_no_pauses_if_the_app_reports_them():
     pupil = Pupil().does(5, "hesitation", 1).does(10, "keypress", 5).does(50, "keypress", 2)
 
     assert signals_of(HESITATION, pupil) == []
 
 
 @pytest.mark.parametrize("ending", ["completion", "blur"])
-def test_hesitation_does_not_count_a_pause_without_an_open_item_in_front(ending):
+def test_hesitation_ignores_a_pause_after_a_completion_or_blur(ending):
     pupil = Pupil().does(10, "keypress").does(11, ending).does(60, "keypress")
 
     assert signals_of(HESITATION, pupil) == []
 
 
-def test_hesitation_does_not_count_the_thinking_before_a_right_answer():
+def test_hesitation_ignores_the_pause_before_a_right_answer():
     pupil = Pupil().does(10, "keypress").does(60, "answer", 1)
 
     assert signals_of(HESITATION, pupil) == []
 
 
-def test_hesitation_does_not_count_the_reading_before_a_page_is_turned():
+def test_hesitation_ignores_the_pause_before_a_navigation():
     pupil = Pupil().does(10, "navigation").does(60, "navigation").does(110, "navigation")
 
     assert signals_of(HESITATION, pupil) == []
 
 
 @pytest.mark.parametrize(("correct", "pauses"), [(False, 2), (True, 1)])
-def test_hesitation_adds_pauses_up_across_a_completion_that_has_failed(correct, pauses):
+def test_hesitation_accumulates_pauses_across_a_failed_completion(correct, pauses):
     pupil = Pupil()
     for at_s in (10, 60):
         pupil.does(at_s, "click").does(at_s + 40, "answer", 0).does(at_s + 41, "completion", correct=correct)
@@ -292,17 +292,17 @@ def test_hesitation_adds_pauses_up_across_a_completion_that_has_failed(correct, 
     assert raised[-1].evidence.numbers["pauses"] == pauses
 
 
-def test_hesitation_ignores_reports_of_nothing_as_activity():
+def test_hesitation_does_not_treat_a_zero_count_as_activity():
     pupil = Pupil().does(10, "keypress").does(30, "mouse_movement", 0).does(50, "keypress")
 
     assert len(signals_of(HESITATION, pupil)) == 1
 
 
-def test_hesitation_does_not_take_an_absence_of_hours_for_a_pause():
+def test_hesitation_ignores_an_absence_of_hours():
     assert signals_of(HESITATION, Pupil().does(10, "keypress").does(7300, "keypress")) == []
 
 
-def test_hesitation_grows_with_repetition_and_length():
+def test_hesitation_strength_grows_with_repetition_and_length():
     twice = Pupil().does(100, "hesitation", 40).does(200, "hesitation", 40)
     long = Pupil().does(400, "hesitation", 310)
     very_long = Pupil().does(700, "hesitation", 620)
@@ -325,7 +325,7 @@ def test_hesitation_is_strong_from_the_fourth_pause():
     assert strengths == [Strength.WEAK, Strength.WARN, Strength.WARN, Strength.STRONG]
 
 
-def test_hesitation_holds_since_the_pause_it_began_with_and_not_since_one_that_was_over():
+def test_hesitation_onset_is_not_taken_from_a_pause_that_already_cleared():
     at_once = Pupil().does(100, "hesitation", 40).does(150, "hesitation", 40)
     after_work = Pupil().does(100, "hesitation", 40).does(250, "hesitation", 40)
 
@@ -336,11 +336,11 @@ def test_hesitation_holds_since_the_pause_it_began_with_and_not_since_one_that_w
 
 
 def written(strokes: int) -> Pupil:
-    """Somebody who has pressed so many keys, up to second 100."""
+    """Return a student who has typed `strokes` keys since a wrong answer, ending at second 100."""
     return Pupil().does(95, "answer", 0).does(100, "keypress", strokes)
 
 
-def test_hesitation_is_silent_while_a_text_is_written():
+def test_hesitation_is_silent_while_a_long_text_is_being_written():
     reported = written(100).does(200, "hesitation", 45)
     found = written(100).does(150, "keypress", 5)
     scrolled = written(100).does(105, "scrolling").does(150, "keypress", 5)
@@ -349,26 +349,26 @@ def test_hesitation_is_silent_while_a_text_is_written():
     assert signals_of(HESITATION, scrolled) == []
 
 
-def test_hesitation_speaks_where_little_was_written_and_again_after_an_answer():
+def test_hesitation_raises_after_little_typing_or_once_the_text_is_answered():
     little = written(99).does(200, "hesitation", 45)
     answered = written(100).does(110, "answer", 0).does(200, "hesitation", 45)
 
     assert [len(signals_of(HESITATION, each)) for each in (little, answered)] == [1, 1]
 
 
-def test_hesitation_stops_once_a_text_is_under_way():
+def test_hesitation_clears_once_a_long_text_is_being_written():
     pupil = Pupil().does(100, "hesitation", 45).does(110, "keypress", 60).does(120, "backspace", 40)
 
     assert told(signals_of(HESITATION, pupil))[-1] == (120.0, "cleared")
 
 
-def test_hesitation_forgets_pauses_that_are_long_ago():
+def test_hesitation_forgets_old_pauses():
     pupil = Pupil().does(100, "hesitation", 40).does(500, "hesitation", 40)
 
     assert signals_of(HESITATION, pupil)[-1].strength == Strength.WEAK
 
 
-def test_hesitation_stops_with_a_right_answer_or_a_minute_of_work():
+def test_hesitation_clears_on_a_right_answer_or_after_a_minute():
     by_answer = Pupil().does(100, "hesitation", 40).does(110, "answer", 1)
     by_time = Pupil().does(100, "hesitation", 40)
 
@@ -379,7 +379,7 @@ def test_hesitation_stops_with_a_right_answer_or_a_minute_of_work():
 # idle
 
 
-def test_idle_speaks_after_two_minutes_on_an_open_item_and_says_the_minutes():
+def test_idle_raises_after_two_minutes_on_an_open_item_and_updates_each_minute():
     assert told(signals_of(IDLE, Pupil().does(10, "keypress"), until_s=200)) == [
         (130.0, "Nothing typed or tapped for 2 min"),
         (190.0, "Nothing typed or tapped for 3 min"),
@@ -399,11 +399,11 @@ def test_idle_is_strong_at_once_after_a_wrong_answer_and_otherwise_after_five_mi
     ("metric_type", "value"),
     [("completion", 1), ("answer", 1), ("blur", 1)],
 )
-def test_idle_is_silent_when_no_item_is_open_in_front(metric_type, value):
+def test_idle_is_silent_after_a_completion_right_answer_or_blur(metric_type, value):
     assert signals_of(IDLE, Pupil().does(5, "keypress").does(10, metric_type, value), until_s=1000) == []
 
 
-def test_idle_is_silent_while_a_pupil_reads_and_scrolls():
+def test_idle_is_silent_while_a_student_scrolls():
     pupil = Pupil()
     for at_s in range(10, 900, 100):
         pupil.does(at_s, "scrolling", 3)
@@ -411,14 +411,14 @@ def test_idle_is_silent_while_a_pupil_reads_and_scrolls():
     assert signals_of(IDLE, pupil, until_s=900) == []
 
 
-def test_idle_does_not_take_an_empty_report_for_activity():
+def test_idle_does_not_treat_a_zero_count_as_activity():
     pupil = Pupil().does(10, "keypress").does(60, "mouse_movement", 0)
 
     assert told(signals_of(IDLE, pupil, until_s=131)) == [(130.0, "Nothing typed or tapped for 2 min")]
 
 
 @pytest.mark.parametrize("metric_type", ["keypress", "blur", "hint", "completion"])
-def test_idle_stops_with_anything_the_pupil_does(metric_type):
+def test_idle_clears_on_any_student_action(metric_type):
     pupil = Pupil().does(10, "keypress").does(150, metric_type)
 
     assert told(signals_of(IDLE, pupil))[-1] == (150.0, "cleared")
@@ -427,7 +427,7 @@ def test_idle_stops_with_anything_the_pupil_does(metric_type):
 # away
 
 
-def test_away_speaks_when_the_app_has_been_hidden_for_a_minute():
+def test_away_raises_when_the_app_has_been_hidden_for_a_minute():
     signals = signals_of(AWAY, Pupil().does(10, "blur"), until_s=320)
 
     assert told(signals)[0] == (70.0, "The app has not been in front for 60 s")
@@ -435,15 +435,15 @@ def test_away_speaks_when_the_app_has_been_hidden_for_a_minute():
 
 
 @pytest.mark.parametrize("back", ["focus", "keypress", "answer"])
-def test_away_is_silent_when_the_pupil_is_back_in_time(back):
+def test_away_is_silent_if_the_student_returns_in_time(back):
     assert signals_of(AWAY, Pupil().does(10, "blur").does(60, back), until_s=1000) == []
 
 
-def test_away_is_silent_without_blur_however_long_nothing_happens():
+def test_away_is_silent_without_a_blur():
     assert signals_of(AWAY, Pupil().does(10, "keypress"), until_s=10_000) == []
 
 
-def test_away_counts_from_the_first_of_several_blurs_and_stops_on_return():
+def test_away_counts_from_the_first_blur_and_clears_on_return():
     pupil = Pupil().does(10, "blur").does(50, "blur").does(80, "focus")
 
     assert told(signals_of(AWAY, pupil)) == [
@@ -452,14 +452,14 @@ def test_away_counts_from_the_first_of_several_blurs_and_stops_on_return():
     ]
 
 
-def test_away_does_not_take_an_empty_report_for_a_return():
+def test_away_does_not_treat_a_zero_count_as_a_return():
     assert len(signals_of(AWAY, Pupil().does(10, "blur").does(20, "click", 0), until_s=75)) == 1
 
 
 # low_recent_success
 
 
-def test_low_recent_success_speaks_at_seven_wrong_of_ten():
+def test_low_recent_success_raises_at_seven_wrong_of_ten():
     pupil = Pupil().answers("-+-+-+----", skill="fractions")
 
     assert told(signals_of(LOW_RECENT_SUCCESS, pupil)) == [
@@ -468,7 +468,7 @@ def test_low_recent_success_speaks_at_seven_wrong_of_ten():
 
 
 @pytest.mark.parametrize("marks", ["-+-+-+-+-+-+", "------", "++++++++++------", ""])
-def test_low_recent_success_is_silent_at_half_or_early_on(marks):
+def test_low_recent_success_is_silent_below_seven_wrong_of_ten(marks):
     assert signals_of(LOW_RECENT_SUCCESS, Pupil().answers(marks)) == []
 
 
@@ -481,14 +481,14 @@ def test_low_recent_success_clears_only_at_five_right():
     assert signals[-1].at_ms == START_MS + 120_000
 
 
-def test_low_recent_success_is_strong_when_nearly_all_is_wrong():
+def test_low_recent_success_is_strong_when_nearly_all_answers_are_wrong():
     assert signals_of(LOW_RECENT_SUCCESS, Pupil().answers("-" * 9))[-1].strength == Strength.STRONG
 
 
 # wheel_spinning and its risk
 
 
-def test_wheel_spinning_speaks_at_ten_tries_without_three_right_in_a_row():
+def test_wheel_spinning_raises_at_ten_attempts_without_three_right_in_a_row():
     pupil = Pupil().answers("++-++-++-+", skill="common-denominator")
 
     assert told(signals_of(WHEEL_SPINNING, pupil)) == [
@@ -502,11 +502,11 @@ def test_wheel_spinning_is_silent_early_and_after_mastery(marks):
 
 
 @pytest.mark.parametrize("detector", [WHEEL_SPINNING, WHEEL_SPIN_RISK])
-def test_wheel_spinning_says_nothing_without_a_skill(detector):
+def test_wheel_spinning_and_its_risk_are_silent_without_a_skill(detector):
     assert signals_of(detector, Pupil().answers("-" * 20, item="1")) == []
 
 
-def test_wheel_spinning_counts_each_skill_by_itself():
+def test_wheel_spinning_counts_each_skill_separately():
     pupil = Pupil()
     for index in range(9):
         pupil.does(10 + index * 20, "answer", 0, skill="a").does(20 + index * 20, "answer", 0, skill="b")
@@ -514,7 +514,7 @@ def test_wheel_spinning_counts_each_skill_by_itself():
     assert signals_of(WHEEL_SPINNING, pupil) == []
 
 
-def test_wheel_spinning_stops_with_mastery_or_another_skill():
+def test_wheel_spinning_clears_on_mastery_or_another_skill():
     mastered = Pupil().answers("-" * 10 + "+++", skill="a")
     elsewhere = Pupil().answers("-" * 10, skill="a").answers("+", from_s=110, skill="b")
 
@@ -522,7 +522,7 @@ def test_wheel_spinning_stops_with_mastery_or_another_skill():
     assert [signal.raised for signal in signals_of(WHEEL_SPINNING, elsewhere)] == [True, False]
 
 
-def test_wheel_spinning_holds_since_and_rests_on_the_answers_at_its_present_skill():
+def test_wheel_spinning_onset_and_evidence_come_from_the_current_skill():
     pupil = Pupil().answers("-" * 9, skill="b").answers("-" * 10, from_s=100, skill="a")
     pupil.answers("--", from_s=200, skill="b")
 
@@ -532,7 +532,7 @@ def test_wheel_spinning_holds_since_and_rests_on_the_answers_at_its_present_skil
     assert signal.evidence.observations == tuple(each.id for each in pupil.observations[-2:])
 
 
-def test_wheel_spin_risk_speaks_of_five_wrong_tries_and_hands_over_at_the_tenth():
+def test_wheel_spin_risk_raises_at_five_wrong_attempts_and_clears_at_the_tenth():
     signals = signals_of(WHEEL_SPIN_RISK, Pupil().answers("-" * 10, skill="fractions"))
 
     assert told(signals)[0] == (50.0, "0 of 5 tries at fractions right so far, not three in a row")
@@ -540,11 +540,11 @@ def test_wheel_spin_risk_speaks_of_five_wrong_tries_and_hands_over_at_the_tenth(
 
 
 @pytest.mark.parametrize("marks", ["---", "+++------", "-+-+-+", "+-++-+"])
-def test_wheel_spin_risk_is_silent_early_when_mastered_and_when_answers_are_mixed(marks):
+def test_wheel_spin_risk_is_silent_early_after_mastery_or_on_mixed_answers(marks):
     assert signals_of(WHEEL_SPIN_RISK, Pupil().answers(marks, skill="fractions")) == []
 
 
-def test_wheel_spin_risk_clears_under_its_lower_limit_and_with_another_skill():
+def test_wheel_spin_risk_clears_below_its_clear_threshold_or_on_another_skill():
     better = signals_of(WHEEL_SPIN_RISK, Pupil().answers("-----++", skill="a"))
     elsewhere = signals_of(
         WHEEL_SPIN_RISK, Pupil().answers("-----", skill="a").answers("-", from_s=60, skill="b")
@@ -557,7 +557,7 @@ def test_wheel_spin_risk_clears_under_its_lower_limit_and_with_another_skill():
 # rapid_guess
 
 
-def test_rapid_guess_speaks_at_three_fast_wrong_answers_of_five():
+def test_rapid_guess_raises_at_three_fast_wrong_answers_of_five():
     pupil = Pupil().answers("----", every_s=3, item="4")
 
     signals = signals_of(RAPID_GUESS, pupil)
@@ -574,11 +574,11 @@ def test_rapid_guess_is_silent_on_slow_or_right_answers(marks, every_s):
 
 
 @pytest.mark.parametrize(("every_s", "is_told"), [(0, False), (0.001, False), (0.1, False), (0.3, True)])
-def test_rapid_guess_is_silent_on_answers_that_were_handed_in_together(every_s, is_told):
+def test_rapid_guess_is_silent_on_answers_submitted_together(every_s, is_told):
     assert bool(signals_of(RAPID_GUESS, Pupil().answers("+-+--", every_s=every_s))) is is_told
 
 
-def test_rapid_guess_trusts_the_apps_own_duration():
+def test_rapid_guess_prefers_the_duration_reported_by_the_app():
     fast = Pupil().answers("---", every_s=60, duration_ms=2000, similar=True)
     slow = Pupil().answers("-----", every_s=2, duration_ms=20_000)
 
@@ -586,7 +586,7 @@ def test_rapid_guess_trusts_the_apps_own_duration():
     assert signals_of(RAPID_GUESS, slow) == []
 
 
-def test_rapid_guess_gets_strong_and_clears_when_answers_take_their_time():
+def test_rapid_guess_becomes_strong_and_clears_when_answers_slow_down():
     pupil = Pupil().answers("------", every_s=2).answers("+++++", from_s=60, every_s=20)
 
     signals = signals_of(RAPID_GUESS, pupil)
@@ -599,7 +599,7 @@ def test_rapid_guess_gets_strong_and_clears_when_answers_take_their_time():
 # hint_rush
 
 
-def test_hint_rush_speaks_at_three_hints_clicked_through():
+def test_hint_rush_raises_at_three_hints_in_quick_succession():
     pupil = Pupil().does(10, "hint", 1, item="2").does(12, "hint", 2, item="2")
     pupil.does(14, "hint", 3, item="2", is_bottom=True)
 
@@ -619,7 +619,7 @@ def test_hint_rush_is_silent_on_hints_that_are_read():
     assert signals_of(HINT_RUSH, told_by_app) == []
 
 
-def test_hint_rush_stops_with_an_answer_or_a_minute_later():
+def test_hint_rush_clears_on_an_answer_or_after_a_minute():
     rush = [(10, 1), (11, 2), (12, 3)]
     by_answer, by_time, without = Pupil(), Pupil(), Pupil().does(10, "hint").does(11, "answer", 0)
     for at_s, level in rush:
@@ -633,7 +633,7 @@ def test_hint_rush_stops_with_an_answer_or_a_minute_later():
 
 
 @pytest.mark.parametrize(("at_s", "since_s"), [((10, 310, 610), []), ((10, 11, 610, 611, 612), [610])])
-def test_hint_rush_forgets_hints_of_minutes_ago_however_briefly_they_were_read(at_s, since_s):
+def test_hint_rush_forgets_brief_hints_from_minutes_ago(at_s, since_s):
     pupil = Pupil()
     for each in at_s:
         pupil.does(each, "hint", duration_ms=1000)
@@ -660,7 +660,7 @@ def test_hint_rush_is_strong_at_five():
     ],
     ids=lambda value: getattr(value, "name", ""),
 )
-def test_what_answers_have_raised_is_forgotten_five_minutes_after_the_last(detector, pupil):
+def test_answer_based_signal_clears_five_minutes_after_the_last_answer(detector, pupil):
     last_s = (pupil.observations[-1].at_ms - START_MS) / 1000
 
     signals = signals_of(detector, pupil, until_s=3000)
@@ -674,7 +674,7 @@ def test_what_answers_have_raised_is_forgotten_five_minutes_after_the_last(detec
     [(LOW_RECENT_SUCCESS, Pupil().answers("-" * 8)), (RAPID_GUESS, Pupil().answers("-----", every_s=2))],
     ids=lambda value: getattr(value, "name", ""),
 )
-def test_a_right_answer_does_not_bring_back_what_was_forgotten_and_a_wrong_one_does(detector, pupil):
+def test_expired_signal_is_raised_again_by_a_wrong_answer_but_not_a_right_one(detector, pupil):
     pupil.does(1000, "answer", 1).does(1001, "answer", 0)
 
     signals = [signal for signal in signals_of(detector, pupil) if signal.at_ms >= START_MS + 1_000_000]
@@ -690,9 +690,7 @@ def test_a_right_answer_does_not_bring_back_what_was_forgotten_and_a_wrong_one_d
     ],
     ids=["low_recent_success", "rapid_guess"],
 )
-def test_a_window_of_answers_gives_the_strength_and_moves_on_without_the_onset(
-    detector, pupil, strengths, since_s
-):
+def test_sliding_answer_window_sets_the_strength_but_keeps_the_onset(detector, pupil, strengths, since_s):
     signals = signals_of(detector, pupil)
 
     assert [signal.strength if signal.raised else None for signal in signals] == strengths
@@ -702,7 +700,7 @@ def test_a_window_of_answers_gives_the_strength_and_moves_on_without_the_onset(
 # asked_for_help
 
 
-def test_asked_for_help_speaks_at_once_and_counts_repeats():
+def test_asked_for_help_raises_at_once_and_counts_repeats():
     pupil = Pupil().does(10, "help_request", item="5").does(60, "help_request", item="5")
 
     assert told(signals_of(ASKED_FOR_HELP, pupil)) == [
@@ -712,13 +710,13 @@ def test_asked_for_help_speaks_at_once_and_counts_repeats():
 
 
 @pytest.mark.parametrize("marks", ["-----", "+++++", "-+-+"])
-def test_asked_for_help_is_silent_while_nobody_asks(marks):
+def test_asked_for_help_is_silent_without_a_request(marks):
     pupil = Pupil().answers(marks).does(100, "completion").does(110, "help_request", 0)
 
     assert signals_of(ASKED_FOR_HELP, pupil, until_s=5000) == []
 
 
-def test_asked_for_help_stops_when_taken_back_completed_mastered_or_long_ago():
+def test_asked_for_help_clears_on_withdrawal_completion_mastery_or_expiry():
     taken_back = Pupil().does(10, "help_request").does(20, "help_request", 0)
     completed = Pupil().does(10, "help_request").does(30, "completion")
     mastered = Pupil().does(10, "help_request").answers("+-+++", from_s=20)
@@ -730,7 +728,7 @@ def test_asked_for_help_stops_when_taken_back_completed_mastered_or_long_ago():
     assert told(signals_of(ASKED_FOR_HELP, long_ago, until_s=2000))[-1] == (910.0, "cleared")
 
 
-def test_asked_for_help_holds_since_the_first_request_and_expires_after_the_last_in_whatever_order():
+def test_asked_for_help_spans_first_to_last_request_in_any_arrival_order():
     for first_s, second_s in ((10, 60), (60, 10)):
         pupil = Pupil().does(first_s, "help_request").does(second_s, "help_request")
 
@@ -739,7 +737,7 @@ def test_asked_for_help_holds_since_the_first_request_and_expires_after_the_last
         assert (again.since_ms - START_MS, over.at_ms - START_MS) == (10_000, 960_000)
 
 
-def test_asked_for_help_is_not_answered_by_what_was_done_before_it():
+def test_asked_for_help_is_not_cleared_by_an_earlier_completion():
     state, params = ASKED_FOR_HELP.start(), ASKED_FOR_HELP.Params()
     request = Pupil().does(10, "help_request").observations[0]
     earlier = Pupil().does(9, "completion").observations[0]
@@ -754,7 +752,7 @@ def test_asked_for_help_is_not_answered_by_what_was_done_before_it():
 # recovered
 
 
-def test_recovered_speaks_once_when_answers_go_well_again():
+def test_recovered_raises_once_when_answers_go_well_again():
     pupil = Pupil().answers("-----" + "+" * 12)
 
     assert told(signals_of(RECOVERED, pupil)) == [(130.0, "8 of the last 10 answers right again")]
@@ -768,13 +766,13 @@ def test_recovered_is_silent_without_a_dip_or_without_success(marks):
 # reference
 
 
-def test_what_would_speak_too_often_is_off_unless_a_profile_turns_it_on():
+def test_reference_doing_well_and_shift_are_disabled_by_default():
     off = {detector.name for detector in DETECTORS if not detector.Params().enabled}
 
     assert off == {"reference", "doing_well", "shift"}
 
 
-def test_reference_speaks_at_the_old_thresholds_and_stops_when_its_minute_is_over():
+def test_reference_raises_at_the_old_thresholds_and_clears_after_its_minute():
     pupil = Pupil()
     for at_s in (10, 20, 30):
         pupil.does(at_s, "error")
@@ -797,7 +795,7 @@ def test_reference_is_silent_below_the_old_thresholds(metric_type, value, times)
     assert signals_of(REFERENCE, pupil, until_s=500) == []
 
 
-def test_reference_keeps_its_conditions_apart():
+def test_reference_raises_a_separate_signal_for_each_condition():
     pupil = Pupil().does(10, "error", 5).does(10.2, "backspace", 12).does(10.4, "hesitation", 31)
 
     signals = signals_of(REFERENCE, pupil)
@@ -810,7 +808,7 @@ def test_reference_keeps_its_conditions_apart():
     assert last["reference.errors"].evidence.thresholds == {"warn": 3, "strong": 5}
 
 
-def test_reference_adds_up_what_one_second_holds():
+def test_reference_adds_up_counts_within_one_second():
     pupil = Pupil().does(10, "hesitation", 31).does(10.1, "error", 2).does(10.2, "error")
 
     assert told(signals_of(REFERENCE, pupil))[-2:] == [
@@ -825,7 +823,7 @@ def test_reference_clears_one_condition_while_another_holds():
     assert told(signals_of(REFERENCE, pupil, until_s=200))[-2:] == [(70.0, "cleared"), (110.0, "cleared")]
 
 
-# all of them
+# All detectors
 
 
 @pytest.mark.parametrize("detector", DETECTORS, ids=lambda detector: detector.name)
@@ -843,7 +841,7 @@ def test_each_detector_documents_its_rule_and_its_source(detector):
     [detector for detector in DETECTORS if detector.name != "doing_well"],
     ids=lambda detector: detector.name,
 )
-def test_no_detector_speaks_of_a_calm_pupil(detector):
+def test_no_detector_raises_for_a_calm_student(detector):
     pupil = Pupil()
     for minute in range(20):
         at_s = minute * 60
@@ -857,5 +855,5 @@ def test_no_detector_speaks_of_a_calm_pupil(detector):
 @pytest.mark.parametrize(
     ("item", "said"), [("8", " on item 8"), ("item-8", " on item-8"), ("Item 8", " on Item 8"), ("", "")]
 )
-def test_an_item_whose_id_says_so_is_not_called_an_item_twice(item, said):
+def test_on_item_does_not_repeat_the_word_item(item, said):
     assert on_item(item) == said

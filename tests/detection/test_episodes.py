@@ -33,7 +33,7 @@ def signal(
 
 
 def play(*signals: Signal, until_s: float, policy: EpisodePolicy = POLICY, subject: Subject = SUBJECT):
-    """What one family makes of signals: (second, change, severity)."""
+    """Feed `signals` to one family, and return its episode changes as (second, change, severity)."""
     state, told = FamilyState(), []
     moments = [(each.at_ms, each) for each in signals] + [(START_MS + round(until_s * 1000), None)]
     for at_ms, each in moments:
@@ -49,46 +49,46 @@ def play(*signals: Signal, until_s: float, policy: EpisodePolicy = POLICY, subje
     ]
 
 
-def test_a_condition_is_shown_after_it_has_held_for_25_seconds():
+def test_episode_opens_after_its_signal_has_held_for_25_seconds():
     assert play(signal(10), until_s=40) == [(35.0, "opened", "medium")]
 
 
-def test_a_condition_that_has_held_long_enough_already_is_shown_at_once():
+def test_episode_opens_at_once_if_its_onset_is_older_than_the_hold():
     assert play(signal(60, since_s=10), until_s=60) == [(60.0, "opened", "medium")]
 
 
 @pytest.mark.parametrize("cleared_s", [11, 20, 34.999])
-def test_a_condition_that_clears_within_the_hold_is_never_shown(cleared_s):
+def test_signal_that_clears_within_the_hold_opens_no_episode(cleared_s):
     assert play(signal(10), signal(cleared_s, raised=False), until_s=5000) == []
 
 
-def test_clearing_what_was_not_raised_changes_nothing():
+def test_clearing_a_signal_that_was_not_raised_changes_nothing():
     assert play(signal(10, raised=False), until_s=500) == []
 
 
-def test_the_clock_of_the_hold_starts_again_after_a_condition_has_cleared():
+def test_hold_restarts_after_the_signal_has_cleared():
     told = play(signal(10), signal(20, raised=False), signal(30), until_s=60)
 
     assert told == [(55.0, "opened", "medium")]
 
 
-def test_the_hold_goes_on_when_one_condition_takes_over_from_another():
+def test_hold_continues_when_one_signal_takes_over_from_another():
     told = play(signal(10), signal(20, name="other"), signal(21, raised=False), until_s=40)
 
     assert told == [(35.0, "opened", "medium")]
 
 
-def test_the_hold_counts_from_the_earliest_onset_also_where_that_is_found_later():
+def test_hold_counts_from_the_earliest_onset_even_if_reported_later():
     assert play(signal(30), signal(35, since_s=15, name="other"), until_s=45) == [(40.0, "opened", "medium")]
 
 
-def test_what_gets_worse_only_after_the_cooldown_does_not_wait_for_that():
+def test_episode_opens_at_the_end_of_the_cooldown_if_it_would_escalate_only_later():
     told = play(signal(0), signal(50, raised=False), signal(300), until_s=400)
 
     assert told[-1][:2] == (360.0, "opened")
 
 
-def test_severity_grows_at_the_persistence_steps_and_never_skips_a_notice():
+def test_severity_escalates_at_the_persistence_steps():
     assert play(signal(0, strength=Strength.STRONG), until_s=3600) == [
         (25.0, "opened", "high"),
         (300.0, "escalated", "critical"),
@@ -101,28 +101,28 @@ def test_severity_grows_at_the_persistence_steps_and_never_skips_a_notice():
     ]
 
 
-def test_an_open_episode_closes_ten_seconds_after_its_last_condition_cleared():
+def test_episode_closes_ten_seconds_after_its_last_signal_cleared():
     told = play(signal(0), signal(50, raised=False), until_s=500)
 
     assert told == [(25.0, "opened", "medium"), (60.0, "closed", "medium")]
 
 
-def test_an_episode_goes_on_when_a_condition_comes_back_at_once():
+def test_episode_stays_open_if_a_signal_returns_within_the_clear_delay():
     told = play(signal(0), signal(50, raised=False), signal(55), signal(80, raised=False), until_s=500)
 
     assert [change for _, change, _ in told] == ["opened", "updated", "closed"]
     assert told[-1][0] == 90.0
 
 
-def test_nothing_is_opened_within_five_minutes_of_a_close_and_what_still_holds_then_is():
+def test_signal_in_the_cooldown_opens_an_episode_only_once_it_is_more_severe():
     within = play(signal(0), signal(50, raised=False), signal(100), signal(200, raised=False), until_s=2000)
     beyond = play(signal(0), signal(50, raised=False), signal(100), until_s=361)
 
     assert [change for _, change, _ in within] == ["opened", "closed"]
-    assert beyond[-1] == (220.0, "opened", "high")  # after two minutes it is worse than the medium one was
+    assert beyond[-1] == (220.0, "opened", "high")  # after two minutes it exceeds the closed episode's medium
 
 
-def test_what_is_no_worse_waits_for_the_end_of_the_cooldown():
+def test_less_severe_signal_waits_for_the_end_of_the_cooldown():
     weak = {"strength": Strength.WEAK}
     told = play(
         signal(0, strength=Strength.STRONG), signal(50, raised=False), signal(100, **weak), until_s=400
@@ -131,7 +131,7 @@ def test_what_is_no_worse_waits_for_the_end_of_the_cooldown():
     assert told[-1] == (360.0, "opened", "medium")
 
 
-def test_a_short_mild_episode_does_not_hide_a_worse_one_after_it():
+def test_short_mild_episode_does_not_hide_a_worse_one_after_it():
     told = play(
         signal(0, strength=Strength.WEAK),
         signal(50, raised=False),
@@ -142,7 +142,7 @@ def test_a_short_mild_episode_does_not_hide_a_worse_one_after_it():
     assert told == [(25.0, "opened", "low"), (60.0, "closed", "low"), (95.0, "opened", "high")]
 
 
-def test_an_onset_before_the_last_close_belongs_to_the_last_episode():
+def test_onset_is_never_earlier_than_the_close_of_the_previous_episode():
     state = FamilyState(closed_ms=START_MS + 60_000)
 
     state, _ = episodes.hear(state, [signal(400, since_s=10)], POLICY, SUBJECT)
@@ -161,7 +161,7 @@ def test_severity_never_falls_while_an_episode_is_open():
     assert [severity for _, _, severity in told] == ["high", "high", "high"]
 
 
-def test_two_conditions_of_a_family_are_one_episode_with_both_findings():
+def test_two_signals_of_a_family_form_one_episode_with_both_findings():
     state = FamilyState()
     for each in (
         signal(0, name="error_streak", text="streak"),
@@ -184,20 +184,20 @@ def test_two_conditions_of_a_family_are_one_episode_with_both_findings():
     assert changes[0].episode.revision == 2
 
 
-def test_the_same_signal_again_changes_nothing():
+def test_repeated_signal_does_not_change_the_episode():
     state, _ = episodes.hear(FamilyState(), [signal(30, since_s=0)], POLICY, SUBJECT)
 
     assert episodes.hear(state, [signal(30, since_s=0)], POLICY, SUBJECT) == (state, ())
 
 
-def test_the_same_finding_later_is_no_news():
+def test_same_finding_at_a_later_time_causes_no_update():
     state, _ = episodes.hear(FamilyState(), [signal(30, since_s=0)], POLICY, SUBJECT)
     later = msgspec.structs.replace(signal(30, since_s=0), at_ms=START_MS + 40_000)
 
     assert episodes.hear(state, [later], POLICY, SUBJECT)[1] == ()
 
 
-def test_a_request_for_help_is_shown_at_once_also_in_the_cooldown_of_the_one_before():
+def test_help_request_opens_an_episode_at_once_even_in_the_cooldown():
     subject = msgspec.structs.replace(SUBJECT, family=SignalFamily.HELP)
     told = play(
         signal(0, strength=Strength.STRONG),
@@ -214,7 +214,7 @@ def test_a_request_for_help_is_shown_at_once_also_in_the_cooldown_of_the_one_bef
     ]
 
 
-def test_time_changes_nothing_before_it_is_due():
+def test_on_time_changes_nothing_before_a_timer_is_due():
     state, _ = episodes.hear(FamilyState(), [signal(0)], POLICY, SUBJECT)
 
     assert episodes.on_time(state, START_MS + 24_999, POLICY, SUBJECT) == (state, ())
@@ -236,7 +236,7 @@ def test_severity_is_monotone_in_persistence_and_strength(strength, weight):
     assert by_strength == sorted(by_strength)
 
 
-def test_an_episode_is_named_by_pupil_app_family_and_onset_without_collisions():
+def test_episode_id_is_deterministic_and_free_of_collisions():
     name = episodes.episode_id("a:b", "c", ACCURACY, 1)
 
     assert name == episodes.episode_id("a:b", "c", ACCURACY, 1)
@@ -260,7 +260,7 @@ def test_five_wrong_answers_open_one_high_episode_and_right_ones_close_it():
     ]
 
 
-def test_an_episode_carries_words_evidence_and_the_strip_of_what_was_done():
+def test_episode_carries_its_reason_item_skill_and_activity_strip():
     pupil = (
         Pupil().does(5, "keypress", 20).does(8, "backspace", 2).answers("-----", item="8", skill="fractions")
     )
@@ -279,7 +279,7 @@ def test_an_episode_carries_words_evidence_and_the_strip_of_what_was_done():
     assert episode.profile_version == 1
 
 
-def test_the_strip_is_bounded_in_time_and_length():
+def test_activity_strip_is_bounded_in_time_and_length():
     pupil = Pupil()
     for index in range(200):
         pupil.does(10 + index * 7, "error" if index % 3 else "answer", 1, item="1")
@@ -299,7 +299,7 @@ def test_the_strip_is_bounded_in_time_and_length():
     assert len([each.episode for each in decisions if isinstance(each, EpisodeOpened)][-1].strip) == 3
 
 
-def test_an_episode_ends_when_nothing_is_received_for_a_quarter_of_an_hour():
+def test_episode_closes_as_left_after_15_minutes_without_metrics():
     state, decisions = run(Pupil().does(5, "keypress").does(10, "blur"), until_s=3000)
 
     closed = [each.episode for each in decisions if isinstance(each, EpisodeClosed)]
@@ -309,7 +309,7 @@ def test_an_episode_ends_when_nothing_is_received_for_a_quarter_of_an_hour():
     assert state.desks["pupil-1", "maths"].unpacked().student.has_left
 
 
-def test_leaving_ends_what_was_open_but_not_a_request_for_help():
+def test_leaving_closes_open_episodes_except_a_help_request():
     soon = from_dict({"episodes": {"left_s": 300}, "detectors": {"error_streak": {"forget_s": 600}}})
     pupil = Pupil().answers("-----").does(55, "help_request").does(56, "navigation")
 
@@ -320,7 +320,7 @@ def test_leaving_ends_what_was_open_but_not_a_request_for_help():
     assert SignalFamily.HELP not in closed
 
 
-def test_who_has_left_is_not_missed_again_and_a_request_for_help_still_ends_in_its_time():
+def test_student_who_left_is_not_reported_again_and_the_help_request_still_expires():
     soon = from_dict({"episodes": {"left_s": 300}})
 
     _, decisions = run(Pupil().does(5, "help_request").does(10, "blur"), until_s=3000, profile=soon)
@@ -329,7 +329,7 @@ def test_who_has_left_is_not_missed_again_and_a_request_for_help_still_ends_in_i
     assert story(decisions, SignalFamily.HELP)[-1][:2] == (905.0, "EpisodeClosed")
 
 
-def test_who_comes_back_after_leaving_is_told_of_and_leaves_again():
+def test_student_who_returns_after_leaving_is_reported_and_can_leave_again():
     pupil = Pupil().does(10, "blur").does(2000, "click").does(2010, "blur")
 
     _, decisions = run(pupil, until_s=4000)
@@ -342,19 +342,19 @@ def test_who_comes_back_after_leaving_is_told_of_and_leaves_again():
 
 
 @pytest.mark.parametrize(("back_s", "is_told"), [(900, True), (1000, False)])
-def test_wrong_answers_from_before_a_pupil_left_count_no_more(back_s, is_told):
+def test_wrong_answers_from_before_a_student_left_no_longer_count(back_s, is_told):
     pupil = Pupil().answers("--+--+--").does(81, "completion").answers("-", from_s=back_s)
 
     assert bool(story(run(pupil, until_s=back_s + 30)[1], ACCURACY)) is is_told
 
 
-def test_each_change_of_an_episode_has_the_next_revision():
+def test_each_change_of_an_episode_increments_its_revision():
     _, decisions = run(Pupil().answers("-----+"), until_s=100)
 
     assert [each.episode.revision for each in decisions] == [1, 2, 3, 4]
 
 
-def test_the_strip_has_a_mark_for_each_half_minute_of_typing():
+def test_activity_strip_has_one_mark_per_half_minute_of_typing():
     pupil = Pupil()
     for at_s in range(0, 90, 10):
         pupil.does(at_s, "keypress", 5)
@@ -364,7 +364,7 @@ def test_the_strip_has_a_mark_for_each_half_minute_of_typing():
     assert [(point.kind, point.value) for point in opened.episode.strip] == [("typing", 15)] * 3
 
 
-def test_a_struggle_outlasts_work_in_another_app():
+def test_accuracy_episode_stays_open_during_work_in_another_app():
     pupil = Pupil().answers("-----")
 
     _, decisions = run(pupil, Pupil(app_name="reading").does(60, "click"), until_s=100)
@@ -372,7 +372,7 @@ def test_a_struggle_outlasts_work_in_another_app():
     assert story(decisions, ACCURACY)[-1][1] != "EpisodeClosed"
 
 
-def test_tries_at_a_skill_reach_an_episode_and_are_forgotten_in_time():
+def test_wheel_spinning_joins_an_episode_that_closes_when_it_expires():
     _, decisions = run(Pupil().answers("+-" * 5, skill="fractions"), until_s=800)
 
     (closed,) = [
@@ -384,7 +384,7 @@ def test_tries_at_a_skill_reach_an_episode_and_are_forgotten_in_time():
     assert (closed.closed_by, closed.closed_ms) == ("evidence", START_MS + 400_000)
 
 
-def test_a_profile_changes_the_hold_and_the_cooldown():
+def test_profile_can_shorten_the_hold():
     quick = from_dict({"episodes": {"hold_s": 5, "cooldown_s": 20, "clear_s": 0}})
     pupil = Pupil().answers("---+", every_s=1).answers("---", from_s=40, every_s=1)
 
@@ -395,7 +395,7 @@ def test_a_profile_changes_the_hold_and_the_cooldown():
     assert story(usual, ACCURACY) == []
 
 
-def test_a_family_without_weight_makes_no_more_than_low_episodes():
+def test_family_with_zero_weight_opens_only_low_episodes():
     mild = from_dict({"episodes": {"weights": {"accuracy": 0.0}}})
 
     _, decisions = run(Pupil().answers("-" * 8), until_s=500, profile=mild)

@@ -26,7 +26,7 @@ def first_lines(path: Path, count: int) -> list[str]:
 
 
 def plain_groups(path: Path, students: int):
-    """The file read the plain way, for comparison: (index, skills, marks)."""
+    """Parse the file independently of the product, and yield (student index, skills, marks)."""
     lines = first_lines(path, 4 * students)
     for at in range(0, len(lines), 4):
         head, _, skills, marks = lines[at : at + 4]
@@ -35,7 +35,7 @@ def plain_groups(path: Path, students: int):
 
 
 def plain_decisions(path: Path, students: int):
-    """By the definition: which rows there are, and 0 or 1 where it is decided (None: it is not)."""
+    """Yield the expected score rows by the definition, with 0 or 1 if the outcome is decided and else None."""
     for student, skills, marks in plain_groups(path, students):
         history = {}
         for skill, mark in zip(skills, marks, strict=True):
@@ -57,7 +57,7 @@ def plain_decisions(path: Path, students: int):
     ],
     ids=["ours", "shared"],
 )
-def test_a_row_is_written_for_each_attempt_and_says_what_is_decided(path, students, tmp_path):
+def test_scores_file_has_a_row_per_attempt_with_0_or_1_once_decided(path, students, tmp_path):
     slice_path = tmp_path / "slice.txt"
     slice_path.write_text("\n".join(first_lines(path, 4 * students)) + "\n")
     out = StringIO()
@@ -83,7 +83,7 @@ def test_a_gzipped_file_gives_the_same_scores(tmp_path):
     assert list(scores(read_sequences(packed))) == list(scores(read_sequences(OURS)))
 
 
-def test_a_score_depends_on_nothing_that_comes_later():
+def test_score_does_not_depend_on_later_attempts():
     whole = list(scores(read_sequences(OURS)))
     sequences = list(read_sequences(OURS))
     cut = [sequences[0], sequences[1].__class__(sequences[1].student, sequences[1].attempts[:9])]
@@ -91,19 +91,20 @@ def test_a_score_depends_on_nothing_that_comes_later():
     assert list(scores(cut)) == whole[: len(sequences[0].attempts) + 9]
 
 
-def test_figures_can_be_had_as_json(tmp_path):
+def test_json_option_prints_the_figures_for_each_attempt_count(tmp_path):
     out = StringIO()
 
     call_command("evaluate_detectors", OURS, scores=tmp_path / "s.csv", resamples=10, json=True, stdout=out)
 
     found = [json.loads(line) for line in out.getvalue().splitlines()]
     assert [each["k"] for each in found] == [4, 5, 6]
-    # By hand, as (student, skill): (1,2), (2,3) and (4,1) never had three right in a row; (0,2), (0,3), (1,1) and
-    # (2,1) had them at the 6th, 5th, 10th and 8th; the others were mastered before or had too few attempts.
+    # Counted by hand, as (student, skill): (1,2), (2,3) and (4,1) never had three right in a row. (0,2),
+    # (0,3), (1,1) and (2,1) had them at the 6th, 5th, 10th and 8th attempt. The others were mastered earlier
+    # or had too few attempts.
     assert (found[0]["pairs"], found[0]["spinning"]) == (7, 3)
 
 
-def test_a_figure_that_is_not_defined_is_said_to_be_so(tmp_path):
+def test_undefined_figure_is_printed_as_not_defined(tmp_path):
     (tmp_path / "empty.txt").write_text("")
     out = StringIO()
 
@@ -115,7 +116,7 @@ def test_a_figure_that_is_not_defined_is_said_to_be_so(tmp_path):
     assert "after 4 attempts: no pupil-skill pair to evaluate" in out.getvalue()
 
 
-def test_a_figure_that_is_not_defined_is_null_in_json(tmp_path):
+def test_undefined_figure_is_null_in_json(tmp_path):
     nobody = tmp_path / "empty.txt"
     nobody.write_text("")
     out = StringIO()
@@ -129,12 +130,12 @@ def test_a_figure_that_is_not_defined_is_null_in_json(tmp_path):
 
 
 @pytest.mark.parametrize("resamples", [-1, 100_001])
-def test_resamples_are_bounded(tmp_path, resamples):
+def test_resamples_out_of_range_is_a_command_error(tmp_path, resamples):
     with pytest.raises(CommandError, match="--resamples: must be from 0 to"):
         call_command("evaluate_detectors", OURS, scores=tmp_path / "s.csv", resamples=resamples)
 
 
-def test_only_decided_pairs_are_judged_and_only_until_they_are_mastered():
+def test_only_decided_pairs_are_evaluated_and_only_until_mastery():
     collector = Collector()
     for score in scores(read_sequences(OURS)):
         collector.add(score)
@@ -145,7 +146,7 @@ def test_only_decided_pairs_are_judged_and_only_until_they_are_mastered():
     assert len(collector.judged(6)) <= len(collector.judged(4))
 
 
-def test_two_sequences_with_one_index_are_judged_apart(tmp_path):
+def test_two_sequences_with_the_same_index_are_evaluated_separately(tmp_path):
     path = tmp_path / "joined.txt"
     spinning, mastered = "0\n\n" + "3," * 10 + "\n" + "0," * 10 + "\n", "0\n\n3,3,3,3,3\n0,0,1,1,1\n"
     path.write_text(spinning + mastered)
@@ -157,7 +158,7 @@ def test_two_sequences_with_one_index_are_judged_apart(tmp_path):
     assert [each.is_spinning for each in collector.judged(4)] == [True, False]
 
 
-def test_attempts_are_counted_on_at_a_skill_that_the_detector_has_forgotten(tmp_path):
+def test_attempt_count_continues_for_a_skill_that_the_detector_has_evicted(tmp_path):
     path = tmp_path / "many.txt"
     skills = ["first", *map(str, range(KEPT_SKILLS)), "first"]
     path.write_text(f"0\n\n{','.join(skills)}\n{'0,' * len(skills)}\n")
@@ -172,7 +173,7 @@ def naive_auc(judged):
     return wins / (len(spinning) * len(others))
 
 
-def test_the_auc_is_the_share_of_pairs_in_the_right_order():
+def test_auc_is_the_share_of_correctly_ordered_pairs():
     rng = random.Random(3)
     judged = [
         Sample(f"{index % 23}", round(rng.random(), 1) + 0.1 * (index % 3 == 0), index % 3 == 0)
@@ -187,14 +188,14 @@ def test_the_auc_is_the_share_of_pairs_in_the_right_order():
 
 
 @pytest.mark.parametrize("judged", [[], [Sample("1", 0.4, True)]])
-def test_without_both_outcomes_there_is_no_auc(judged):
+def test_auc_is_nan_without_both_outcomes(judged):
     found = quality(judged, k=4, resamples=5, seed=1)
 
     assert found.auc.value != found.auc.value
     assert found.auc.low != found.auc.low
 
 
-def test_resampling_is_by_student_and_repeatable():
+def test_bootstrap_is_repeatable_for_a_seed():
     judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0) for index in range(80)]
 
     assert quality(judged, k=4, resamples=30, seed=5) == quality(judged, k=4, resamples=30, seed=5)
@@ -210,7 +211,7 @@ def test_resampling_is_by_student_and_repeatable():
         ("\n1\n3\n1\n", "expected the index of a student"),
     ],
 )
-def test_a_malformed_sequence_is_named_with_its_line(text, words, tmp_path):
+def test_malformed_sequence_is_reported_with_its_line(text, words, tmp_path):
     path = tmp_path / "broken.txt"
     path.write_text(text)
 
@@ -220,7 +221,7 @@ def test_a_malformed_sequence_is_named_with_its_line(text, words, tmp_path):
         call_command("evaluate_detectors", path, scores=tmp_path / "s.csv")
 
 
-def test_paths_that_were_swapped_leave_the_sequences_as_they_are(tmp_path):
+def test_swapped_paths_do_not_overwrite_the_sequence_file(tmp_path):
     path = tmp_path / "sequences.txt"
     path.write_bytes(OURS.read_bytes())
 
@@ -230,7 +231,7 @@ def test_paths_that_were_swapped_leave_the_sequences_as_they_are(tmp_path):
     assert path.read_bytes() == OURS.read_bytes()
 
 
-def test_scores_are_not_written_over_their_sequences(tmp_path):
+def test_scores_path_must_differ_from_the_sequence_file(tmp_path):
     path = tmp_path / "sequences.txt"
     path.write_bytes(OURS.read_bytes())
 
@@ -240,7 +241,7 @@ def test_scores_are_not_written_over_their_sequences(tmp_path):
     assert path.read_bytes() == OURS.read_bytes()
 
 
-def test_sequences_may_begin_as_windows_saves_them_lack_problem_ids_and_end_with_blank_lines(tmp_path):
+def test_sequence_file_may_have_a_bom_no_problem_ids_and_trailing_blank_lines(tmp_path):
     path = tmp_path / "few.txt"
     path.write_text("7\n\n3,3,\n1,0,\n\n\n\n\n  \n", encoding="utf-8-sig")
 
@@ -253,14 +254,14 @@ def test_sequences_may_begin_as_windows_saves_them_lack_problem_ids_and_end_with
     ]
 
 
-def test_students_behind_a_blank_group_are_read(tmp_path):
+def test_students_after_a_blank_group_are_read(tmp_path):
     path = tmp_path / "gap.txt"
     path.write_text("7\n\n3\n1\n" + "\n" * 4 + "8\n\n3\n0\n")
 
     assert [each.student for each in read_sequences(path)] == ["7", "8"]
 
 
-def test_metrics_are_read_line_by_line_and_broken_lines_are_named(tmp_path):
+def test_read_metrics_parses_ndjson_and_reports_broken_lines_by_number(tmp_path):
     path = tmp_path / "metrics.ndjson"
     path.write_text('{"a": 1}\n\n{"a": 2}\n')
     assert list(read_metrics(path)) == [{"a": 1}, {"a": 2}]
@@ -279,7 +280,7 @@ def test_metrics_are_read_line_by_line_and_broken_lines_are_named(tmp_path):
             list(read_metrics(path))
 
 
-def test_a_json_list_is_not_taken_for_sequences(tmp_path):
+def test_json_list_is_not_mistaken_for_a_sequence_file(tmp_path):
     path = tmp_path / "metrics.json"
     path.write_text('[\n{"a": 1}\n]\n')
 
@@ -288,7 +289,7 @@ def test_a_json_list_is_not_taken_for_sequences(tmp_path):
         list(read_metrics(path))
 
 
-def test_precision_and_recall_are_those_at_the_operating_point():
+def test_precision_and_recall_are_measured_at_the_threshold():
     judged = [Sample(f"{index}", index / 10, index in {5, 8, 9}) for index in range(10)]
 
     found = quality(judged, k=4, resamples=50, seed=1, threshold=0.7)
@@ -299,7 +300,7 @@ def test_precision_and_recall_are_those_at_the_operating_point():
     assert found.precision.low <= found.precision.value <= found.precision.high
 
 
-def test_students_later_in_the_file_change_nothing_before_them():
+def test_scores_do_not_depend_on_students_later_in_the_file():
     sequences = list(read_sequences(OURS))
 
     backwards = list(scores(sequences[:3][::-1]))

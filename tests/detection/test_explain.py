@@ -30,13 +30,13 @@ def below(found, detector):
     return one.evidence
 
 
-def test_a_pupil_of_whom_nothing_came_is_unknown():
+def test_student_without_metrics_is_explained_as_unknown():
     state, _ = run(Pupil("other").does(1, "keypress"), until_s=10)
 
     assert [each.status for each in explain(state, "pupil-1", now_ms=START_MS)] == ["unknown"]
 
 
-def test_what_is_below_its_threshold_is_told_with_the_numbers():
+def test_detectors_below_threshold_are_explained_with_their_numbers():
     found = why(Pupil().answers("--", item="7", skill="ratios"), 60)
 
     assert {each.status for each in found} == {"below"}
@@ -51,14 +51,14 @@ def test_what_is_below_its_threshold_is_told_with_the_numbers():
         assert below(found, name).thresholds
 
 
-def test_clicks_that_led_nowhere_are_told_where_there_were_any():
+def test_click_detectors_are_explained_only_if_such_clicks_occurred():
     clicked = why(Pupil().does(10, "rage_click", 2, element="next"), 30)
 
     assert below(clicked, "rage_click") == Evidence({"count": 2}, {"repeated": 3})
     assert "dead_click" not in {each.detector for each in clicked}
 
 
-def test_without_answers_nothing_is_said_of_skills():
+def test_skill_detectors_are_not_explained_without_answers():
     found = why(Pupil().does(10, "keypress").does(12, "blur"), 30)
 
     assert not [each for each in found if each.detector.startswith("wheel")]
@@ -66,7 +66,7 @@ def test_without_answers_nothing_is_said_of_skills():
     assert below(found, "idle").numbers == {"idle_s": 0, "item_open": False}
 
 
-def test_what_is_raised_but_not_for_long_is_held():
+def test_signal_within_its_hold_is_explained_as_held():
     one = of_family(why(Pupil().answers("---", every_s=5), 30), SignalFamily.ACCURACY)
 
     assert (one.status, one.detector) == ("held", "error_streak")
@@ -74,7 +74,7 @@ def test_what_is_raised_but_not_for_long_is_held():
     assert one.reason.text.startswith("3 wrong answers")
 
 
-def test_what_comes_back_soon_after_an_episode_waits_for_the_cooldown():
+def test_signal_soon_after_an_episode_is_explained_as_cooldown():
     pupil = Pupil().answers("---").does(60, "answer", 1).answers("---", from_s=90, every_s=5)
 
     one = of_family(why(pupil, 130), SignalFamily.ACCURACY)
@@ -83,7 +83,7 @@ def test_what_comes_back_soon_after_an_episode_waits_for_the_cooldown():
     assert one.until_ms > START_MS + 130_000
 
 
-def test_what_has_interrupted_and_what_closes_is_told_as_such():
+def test_episode_is_explained_as_interrupted_and_then_as_closing():
     pupil = Pupil().answers("-----").does(100, "answer", 1)
 
     assert of_family(why(pupil, 90), SignalFamily.ACCURACY).status == "interrupted"
@@ -91,7 +91,7 @@ def test_what_has_interrupted_and_what_closes_is_told_as_such():
     assert (closing.status, closing.until_ms) == ("closing", START_MS + 110_000)
 
 
-def test_what_waits_in_the_list_says_what_holds_it_back():
+def test_listed_episode_is_explained_with_what_holds_it_back():
     pupil = Pupil().answers("-----")
     no_budget = from_dict({"budget": {"burst": 0}})
     quiet = from_dict({"quiet_hours": [{"start": "00:00", "end": "23:59"}]})
@@ -110,7 +110,7 @@ def test_what_waits_in_the_list_says_what_holds_it_back():
     assert (pause.status, pause.held_back) == ("listed", "info")
 
 
-def test_the_budget_that_classmates_have_spent_holds_back():
+def test_budget_spent_by_classmates_is_explained_as_the_reason():
     pupils = [Pupil(f"pupil-{index}").answers("---", from_s=index) for index in range(4)]
     state, _ = run(*pupils, until_s=60)
 
@@ -119,7 +119,7 @@ def test_the_budget_that_classmates_have_spent_holds_back():
     assert (one.status, one.held_back, one.until_ms) == ("listed", "budget", 0)
 
 
-def test_an_episode_is_told_by_the_rule_of_its_words_and_no_raised_rule_as_below():
+def test_episode_is_explained_by_its_headline_detector_and_none_raised_is_below():
     found = why(Pupil().answers("-+-+-+----", every_s=8), 90)
     one = of_family(found, SignalFamily.ACCURACY)
 
@@ -127,11 +127,11 @@ def test_an_episode_is_told_by_the_rule_of_its_words_and_no_raised_rule_as_below
     assert not {"error_streak", "low_recent_success"} & {each.detector for each in found if each != one}
 
 
-def test_a_pupil_who_has_gone_is_told_as_gone():
+def test_student_who_left_is_explained_as_gone():
     assert "gone" in {each.status for each in why(Pupil().does(10, "keypress"), 2000)}
 
 
-def test_an_app_may_have_its_own_profile():
+def test_explanation_uses_the_apps_own_profile():
     strict = from_dict({"detectors": {"error_streak": {"warn": 2, "strong": 3}}})
 
     found = why(Pupil().answers("--", every_s=5), 35, app_profiles={"maths": strict})

@@ -20,7 +20,7 @@ def works(pupil, from_s, until_s):
 
 
 def at_work(count, until_s=STOP_S, *, name="pupil"):
-    """They stop within twenty seconds of one another, with an item open."""
+    """Return students who stop within twenty seconds of each other, with an item open."""
     return [works(Pupil(f"{name}-{index}"), 0, until_s + index % 3 * 10) for index in range(count)]
 
 
@@ -33,17 +33,17 @@ def told_of(decisions):
 
 
 @pytest.mark.parametrize("leave", [looking_away, list], ids=["the app is closed", "nothing more comes"])
-def test_the_end_of_a_lesson_is_no_signal_of_anybody(leave):
+def test_whole_class_stopping_at_the_end_of_a_lesson_opens_no_episode(leave):
     assert run(*leave(at_work(24)), until_s=STOP_S + 3600)[1] == []
 
 
-def test_nor_is_a_teacher_who_explains_for_six_minutes_or_the_pause_that_ends_then():
+def test_whole_class_pausing_for_six_minutes_opens_no_episode():
     pupils = [works(pupil, STOP_S + 360 + index, STOP_S + 900) for index, pupil in enumerate(at_work(24))]
 
     assert run(*pupils, until_s=STOP_S + 900)[1] == []
 
 
-def test_a_stop_that_is_too_short_for_a_lull_interrupts_nobody():
+def test_class_pause_too_short_for_a_lull_is_listed_but_does_not_interrupt():
     pupils = [works(pupil, STOP_S + 70 + index, STOP_S + 400) for index, pupil in enumerate(at_work(24))]
 
     _, decisions = run(*pupils, until_s=STOP_S + 400)
@@ -52,7 +52,7 @@ def test_a_stop_that_is_too_short_for_a_lull_interrupts_nobody():
     assert not any(getattr(each, "interrupts", False) for each in decisions)
 
 
-def test_who_does_not_come_back_with_the_others_is_told_within_three_minutes_as_absent_since_the_lull():
+def test_student_who_stays_away_after_a_lull_is_reported_within_three_minutes():
     back_s = STOP_S + 360
     stays, *others = looking_away(at_work(24))
 
@@ -62,7 +62,7 @@ def test_who_does_not_come_back_with_the_others_is_told_within_three_minutes_as_
     assert decisions[0].episode.onset_ms >= START_MS + (back_s - 60) * 1000
 
 
-def test_an_absence_long_after_a_lull_counts_from_its_own_beginning():
+def test_absence_long_after_a_lull_has_its_own_onset():
     first, *others = looking_away(at_work(5, 30))
 
     _, decisions = run(
@@ -74,7 +74,7 @@ def test_an_absence_long_after_a_lull_counts_from_its_own_beginning():
     assert decisions[0].episode.onset_ms == START_MS + 510_000
 
 
-def test_who_was_absent_alone_is_told_and_that_ends_without_success_when_the_class_has_gone_too():
+def test_earlier_absence_of_one_student_is_closed_by_the_lull():
     (early,) = looking_away(at_work(1, STOP_S - 200, name="early"))
 
     _, decisions = run(early, *looking_away(at_work(23)), until_s=STOP_S + 300)
@@ -84,7 +84,7 @@ def test_who_was_absent_alone_is_told_and_that_ends_without_success_when_the_cla
 
 
 @pytest.mark.parametrize("then", [looking_away, list], ids=["closed the app", "sit still"])
-def test_the_last_ones_at_a_quiz_are_told_until_they_leave_whatever_those_do_who_have_finished(then):
+def test_last_students_in_a_quiz_are_reported_although_the_others_have_finished(then):
     finished = [pupil.does(STOP_S - 170, "completion") for pupil in at_work(18, STOP_S - 200, name="done")]
     last = at_work(6)
 
@@ -94,13 +94,13 @@ def test_the_last_ones_at_a_quiz_are_told_until_they_leave_whatever_those_do_who
     assert {each.episode.closed_by for each in decisions if isinstance(each, EpisodeClosed)} == {"left"}
 
 
-def test_who_has_closed_the_app_is_not_excused_by_those_who_are_done():
+def test_away_is_not_excused_by_classmates_who_have_finished():
     pupils = [*looking_away(at_work(1)), *answering(20, STOP_S, name="done")]
 
     assert told_of(run(*pupils, until_s=STOP_S + 300)[1]) == {"pupil-0"}
 
 
-def test_nor_by_those_who_are_done_and_have_a_signal_that_is_not_forgotten_yet():
+def test_away_is_not_excused_by_finished_classmates_with_a_raised_signal():
     done = [
         Pupil(f"done-{index}").does(5, "help_request").does(10, "completion", correct=False)
         for index in range(5)
@@ -111,7 +111,7 @@ def test_nor_by_those_who_are_done_and_have_a_signal_that_is_not_forgotten_yet()
     assert "pupil-0" in told_of(decisions)
 
 
-def test_a_class_that_stops_at_a_wrong_answer_is_stuck_and_gets_its_card():
+def test_class_that_stops_after_a_wrong_answer_gets_a_card_instead_of_a_lull():
     stuck = [pupil.does(STOP_S + 15, "answer", 0, item="7") for pupil in at_work(16)]
 
     _, decisions = run(*stuck, *at_work(8, STOP_S + 300, name="busy"), until_s=STOP_S + 300)
@@ -121,7 +121,7 @@ def test_a_class_that_stops_at_a_wrong_answer_is_stuck_and_gets_its_card():
 
 
 def answering(count, until_s, *, name="pupil"):
-    """In content that sends nothing but answers; they stop within half a minute of one another."""
+    """Return students who send only right answers, and stop within half a minute of each other."""
     return [
         Pupil(f"{name}-{index}").answers("+" * 10, from_s=until_s - 270 - index, every_s=30)
         for index in range(count)
@@ -129,7 +129,7 @@ def answering(count, until_s, *, name="pupil"):
 
 
 @pytest.mark.parametrize(("earlier_s", "told"), [(0, 0), (120, 4)], ids=["the bell", "they are done"])
-def test_who_stopped_at_a_right_answer_has_stopped_with_the_others_only_at_the_same_time(earlier_s, told):
+def test_students_who_stop_after_a_right_answer_form_a_lull_only_if_simultaneous(earlier_s, told):
     wrong = [pupil.does(STOP_S + 10, "answer", 0) for pupil in answering(4, STOP_S, name="wrong")]
 
     _, decisions = run(*wrong, *answering(20, STOP_S - earlier_s), until_s=STOP_S + 3600)
@@ -137,7 +137,7 @@ def test_who_stopped_at_a_right_answer_has_stopped_with_the_others_only_at_the_s
     assert len(told_of(decisions)) == told
 
 
-def test_who_works_on_alone_after_the_lesson_is_looked_after_as_before():
+def test_student_who_works_on_alone_after_a_lull_is_still_monitored():
     (alone,) = at_work(1, STOP_S + 400, name="alone")
 
     _, decisions = run(alone, *looking_away(at_work(23)), until_s=STOP_S + 600)
@@ -145,7 +145,7 @@ def test_who_works_on_alone_after_the_lesson_is_looked_after_as_before():
     assert told_of(decisions) == {alone.student_id}
 
 
-def test_wrong_answers_and_requests_for_help_are_told_in_a_lull():
+def test_wrong_answers_and_help_requests_are_reported_during_a_lull():
     wrong, asks, *others = looking_away(at_work(24))
     wrong.answers("---", from_s=STOP_S + 100)
     asks.does(STOP_S + 100, "help_request")
@@ -154,7 +154,7 @@ def test_wrong_answers_and_requests_for_help_are_told_in_a_lull():
 
 
 @pytest.mark.parametrize(("stop", "go_on", "told"), [(4, 0, 4), (5, 0, 0), (15, 9, 15), (16, 8, 0)])
-def test_it_takes_five_pupils_and_two_thirds(stop, go_on, told):
+def test_lull_needs_five_students_and_two_thirds_of_those_present(stop, go_on, told):
     pupils = [*looking_away(at_work(stop)), *at_work(go_on, STOP_S + 300, name="busy")]
 
     assert len(told_of(run(*pupils, until_s=STOP_S + 300)[1])) == told
@@ -165,7 +165,7 @@ def warned_of(decisions):
 
 
 @pytest.mark.parametrize(("stop", "minutes", "warned"), [(12, 9, 0), (8, 9, 0), (7, 9, 7), (12, 11, 12)])
-def test_a_third_that_falls_silent_at_once_is_listed_and_no_warning_for_ten_minutes(stop, minutes, warned):
+def test_third_of_a_class_going_idle_together_is_only_info_for_ten_minutes(stop, minutes, warned):
     until_s = STOP_S + minutes * 60
 
     _, decisions = run(*at_work(stop), *at_work(24 - stop, until_s, name="busy"), until_s=until_s)
@@ -173,7 +173,7 @@ def test_a_third_that_falls_silent_at_once_is_listed_and_no_warning_for_ten_minu
     assert (len(told_of(decisions)), len(warned_of(decisions))) == (stop, warned)
 
 
-def test_who_stopped_at_another_time_than_that_third_is_a_warning():
+def test_student_who_goes_idle_apart_from_an_idle_group_is_a_warning():
     others = [*at_work(1, STOP_S - 100, name="early"), *at_work(1, STOP_S + 100, name="late")]
 
     _, decisions = run(*at_work(10), *others, *at_work(12, STOP_S + 500, name="busy"), until_s=STOP_S + 500)
@@ -181,20 +181,20 @@ def test_who_stopped_at_another_time_than_that_third_is_a_warning():
     assert warned_of(decisions) == {"early-0", "late-0"}
 
 
-def test_a_third_that_is_done_at_once_takes_no_warning_away():
+def test_third_of_a_class_finishing_together_does_not_soften_an_idle_warning():
     pupils = [*answering(10, STOP_S, name="done"), *at_work(1), *at_work(13, STOP_S + 400, name="busy")]
 
     assert warned_of(run(*pupils, until_s=STOP_S + 400)[1]) == {"pupil-0"}
 
 
-def test_pupils_who_went_on_in_another_app_have_not_stopped():
+def test_students_who_moved_to_another_app_do_not_form_a_lull():
     alone, *others = looking_away(at_work(24))
     elsewhere = [works(Pupil(one.student_id, "reading"), STOP_S + 30, STOP_S + 300) for one in others]
 
     assert told_of(run(alone, *others, *elsewhere, until_s=STOP_S + 300)[1]) == {alone.student_id}
 
 
-def test_pupils_who_are_no_longer_on_the_roster_make_no_lull():
+def test_students_off_the_roster_do_not_form_a_lull():
     pupils = looking_away(at_work(24))
 
     _, decisions = run(*pupils, until_s=STOP_S + 300, roster=frozenset({"pupil-0", "pupil-1"}))
@@ -203,7 +203,7 @@ def test_pupils_who_are_no_longer_on_the_roster_make_no_lull():
 
 
 @pytest.mark.parametrize(("others", "gravest"), [(4, "low"), (5, "high")])
-def test_an_app_that_is_closed_outside_a_lesson_stays_information(others, gravest):
+def test_away_outside_a_lesson_stays_at_low_severity(others, gravest):
     roster = frozenset(f"{name}-{index}" for name in ("pupil", "busy") for index in range(12))
     pupils = [*looking_away(at_work(1)), *at_work(others, STOP_S + 900, name="busy")]
 
@@ -212,19 +212,19 @@ def test_an_app_that_is_closed_outside_a_lesson_stays_information(others, graves
     assert story(decisions)[-1][2] == gravest
 
 
-def test_who_sits_idle_outside_a_lesson_is_a_warning_all_the_same():
+def test_idle_outside_a_lesson_is_still_a_warning():
     roster = frozenset(f"pupil-{index}" for index in range(24))
 
     assert warned_of(run(*at_work(1), until_s=STOP_S + 400, roster=roster)[1]) == {"pupil-0"}
 
 
-def test_a_profile_can_have_every_absence_told():
+def test_profile_can_disable_lulls_with_a_high_minimum():
     profile = from_dict({"episodes": {"lull_minimum": 10_000}})
 
     assert len(told_of(run(*looking_away(at_work(24)), until_s=STOP_S + 300, profile=profile)[1])) == 24
 
 
-def test_why_nobody_was_told_has_the_lull_for_an_answer_and_no_rule_of_absence_below_its_threshold():
+def test_explanation_names_the_lull_and_omits_the_absence_detectors():
     state, _ = run(*looking_away(at_work(24)), until_s=STOP_S + 300)
 
     found = explain(state, "pupil-0", now_ms=state.clock_ms)
@@ -233,8 +233,8 @@ def test_why_nobody_was_told_has_the_lull_for_an_answer_and_no_rule_of_absence_b
     assert not {"away", "idle"} & {each.detector for each in found}
 
 
-def test_a_classmate_is_looked_at_anew_only_after_a_change(monkeypatch):
-    """Else the bell costs a class of a thousand fifty seconds, in which its worker does nothing else."""
+def test_classmate_summary_is_recomputed_only_after_a_change(monkeypatch):
+    """Otherwise the end of a lesson in a class of a thousand would block its worker for fifty seconds."""
     as_classmate = Mock(wraps=engine.as_classmate)
     monkeypatch.setattr(engine, "as_classmate", as_classmate)
 

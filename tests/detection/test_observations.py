@@ -22,15 +22,15 @@ def observation(metric_type="answer", metric_value=1.0, **metadata):
     ("value", "metadata", "correct"),
     [(1, {}, True), (0, {}, False), (0, {"correct": True}, True), (1, {"correct": False}, False)],
 )
-def test_an_answer_is_right_by_its_mark_or_its_value(value, metadata, correct):
+def test_answer_is_correct_by_its_metadata_or_else_by_its_value(value, metadata, correct):
     assert observation(metric_value=value, **metadata).correct is correct
 
 
-def test_only_an_answer_is_right_or_wrong_by_its_value():
+def test_value_sets_correct_only_for_an_answer():
     assert observation("keypress").correct is None
 
 
-def test_metadata_is_taken_over_by_name():
+def test_metadata_fields_are_copied_to_the_observation():
     found = observation(
         item="8",
         skill="s",
@@ -48,7 +48,7 @@ def test_metadata_is_taken_over_by_name():
     assert not found.late
 
 
-def test_metadata_of_another_shape_is_left_out():
+def test_metadata_of_the_wrong_type_is_ignored():
     found = observation(item=8, correct=1, hint_level="2", attempt=True, late="yes")
 
     assert (found.item, found.correct, found.hint_level, found.attempt, found.late) == (
@@ -60,7 +60,7 @@ def test_metadata_of_another_shape_is_left_out():
     )
 
 
-def test_no_metadata_is_fine():
+def test_metric_without_metadata_gets_default_fields():
     found = from_metric(
         id="1", student_id="p", app_name="a", metric_type="click", metric_value=2, at_ms=1, received_ms=1
     )
@@ -68,7 +68,7 @@ def test_no_metadata_is_fine():
     assert (found.value, found.item, found.session_id) == (2.0, "", "")
 
 
-def test_a_stamp_after_its_receipt_is_its_receipt():
+def test_event_time_is_capped_at_the_receipt_time():
     found = from_metric(
         id="1", student_id="p", app_name="a", metric_type="click", metric_value=2, at_ms=9, received_ms=5
     )

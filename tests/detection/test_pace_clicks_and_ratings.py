@@ -30,7 +30,7 @@ def with_hints() -> Pupil:
     return Pupil().does(1, "hint", item="0")
 
 
-def test_hint_avoid_speaks_at_three_wrong_on_an_item_with_few_right_and_no_hint():
+def test_hint_avoid_raises_at_three_wrong_on_an_item_with_low_success_and_no_hint():
     pupil = with_hints().answers("--", item="7").answers("---", from_s=100, item="8")
 
     assert told(signals_of(HINT_AVOID, pupil)) == [
@@ -39,20 +39,20 @@ def test_hint_avoid_speaks_at_three_wrong_on_an_item_with_few_right_and_no_hint(
 
 
 @pytest.mark.parametrize("marks", ["-----", "--+--+--+", "++++++++++---", "+++++", "--"])
-def test_hint_avoid_is_silent_without_hints_with_success_and_early(marks):
+def test_hint_avoid_is_silent_if_the_app_has_no_hints_on_success_or_early(marks):
     begun = Pupil() if marks == "-----" else with_hints()
 
     assert signals_of(HINT_AVOID, begun.answers(marks, item="8")) == []
 
 
 @pytest.mark.parametrize(("metric_type", "value"), [("hint", 1), ("answer", 1), ("completion", 1)])
-def test_hint_avoid_stops_with_a_hint_a_right_answer_and_a_completion(metric_type, value):
+def test_hint_avoid_clears_on_a_hint_right_answer_or_completion(metric_type, value):
     pupil = with_hints().answers("-----", item="8").does(70, metric_type, value, item="8")
 
     assert told(signals_of(HINT_AVOID, pupil))[-1] == (70.0, "cleared")
 
 
-def test_hint_avoid_stops_with_another_item_and_is_forgotten():
+def test_hint_avoid_clears_on_another_item_or_after_five_minutes():
     elsewhere = with_hints().answers("-----", item="8").does(70, "answer", 0, item="9")
     left = with_hints().answers("-----", item="8")
 
@@ -60,13 +60,13 @@ def test_hint_avoid_stops_with_another_item_and_is_forgotten():
     assert told(signals_of(HINT_AVOID, left, until_s=900))[-1] == (350.0, "cleared")
 
 
-def test_hint_avoid_is_not_dated_by_a_wrong_answer_from_before_a_break():
+def test_hint_avoid_onset_ignores_wrong_answers_from_before_a_break():
     pupil = with_hints().answers("---", item="8").answers("--", from_s=700, item="8")
 
     assert [signal.since_ms for signal in signals_of(HINT_AVOID, pupil)] == [START_MS + 700_000]
 
 
-def test_hint_avoid_knows_in_the_next_session_that_the_app_has_hints():
+def test_hint_avoid_remembers_across_sessions_that_the_app_has_hints():
     state, _ = HINT_AVOID.advance(HINT_AVOID.start(), with_hints().observations[0], HINT_AVOID.Params())
 
     assert HINT_AVOID.new_session(state).has_hints
@@ -85,7 +85,7 @@ def paced(seconds, *, mark: float = 1.0, item: str = "3") -> Pupil:
 USUAL = [20, 24, 18, 22, 26, 19, 21, 23, 20, 25]
 
 
-def test_pace_drop_speaks_at_two_very_slow_answers_in_a_row():
+def test_pace_drop_raises_at_two_very_slow_answers_in_a_row():
     signals = signals_of(PACE_DROP, paced([*USUAL, 90, 100]))
 
     assert told(signals) == [
@@ -98,7 +98,7 @@ def test_pace_drop_speaks_at_two_very_slow_answers_in_a_row():
 @pytest.mark.parametrize(
     ("took_s", "since_s"), [(100, 2700), (600, 2010)], ids=["a break", "at it all along"]
 )
-def test_pace_drop_is_not_dated_by_a_slow_answer_from_before_a_break(took_s, since_s):
+def test_pace_drop_onset_ignores_a_slow_answer_from_before_a_break(took_s, since_s):
     pupil = paced([*USUAL, 90]).does(2800, "answer", duration_ms=took_s * 1000)
 
     assert [signal.since_ms for signal in signals_of(PACE_DROP, pupil)] == [START_MS + since_s * 1000]
@@ -108,12 +108,12 @@ def test_pace_drop_is_not_dated_by_a_slow_answer_from_before_a_break(took_s, sin
     "seconds",
     [[20] * 7 + [90, 90], [*USUAL, 90, 20, 90, 20], [*USUAL, 40, 40, 40], USUAL * 3, [], [90, 90]],
 )
-def test_pace_drop_is_silent_early_at_single_slow_answers_and_at_somewhat_slow_ones(seconds):
+def test_pace_drop_is_silent_early_or_on_isolated_or_mildly_slow_answers(seconds):
     assert signals_of(PACE_DROP, paced(seconds), until_s=9000) == []
 
 
 @pytest.mark.parametrize(("item", "is_told"), [("easy", True), ("hard", False)])
-def test_pace_drop_is_silent_where_an_item_takes_the_class_as_long(item, is_told):
+def test_pace_drop_is_silent_if_the_item_is_as_slow_for_the_class(item, is_told):
     others = [
         Pupil(f"other-{number}")
         .does(50, "answer", 1, item="easy", duration_ms=20_000)
@@ -138,7 +138,7 @@ def test_pace_drop_is_silent_where_an_item_takes_the_class_as_long(item, is_told
     ],
     ids=["slow answers", "quick answers", "other items"],
 )
-def test_one_pupil_does_not_decide_what_an_item_takes_the_class(item, invented, is_told):
+def test_one_student_cannot_skew_the_class_time_of_an_item(item, invented, is_told):
     others = [
         Pupil(f"other-{number}")
         .does(50, "answer", 1, item="easy", duration_ms=20_000)
@@ -157,18 +157,18 @@ def test_one_pupil_does_not_decide_what_an_item_takes_the_class(item, invented, 
 
 
 @pytest.mark.parametrize(("value", "item"), [(0, "8"), (1, "")], ids=["wrong answers", "no item"])
-def test_only_right_answers_to_an_item_say_what_it_takes(value, item):
+def test_only_right_answers_with_an_item_add_to_item_times(value, item):
     pupil = Pupil().does(10, "answer", value, item=item, duration_ms=95_000)
 
     assert run(pupil, until_s=20)[0].item_times == {}
 
 
 @pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
-def test_an_answer_that_is_said_to_have_taken_no_time_is_a_quick_one(detector):
+def test_answer_with_zero_duration_raises_no_pace_signal(detector):
     assert signals_of(detector, paced([*USUAL, 0, *USUAL])) == []
 
 
-def test_which_items_a_pupil_has_timed_takes_little_state_however_long_their_names():
+def test_record_of_timed_items_stays_small_with_long_item_names():
     def size(**more):
         pupil = Pupil("quick")
         for number in range(200):
@@ -180,21 +180,21 @@ def test_which_items_a_pupil_has_timed_takes_little_state_however_long_their_nam
 
 
 @pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
-def test_slow_is_measured_by_how_much_a_pupils_times_vary(detector):
+def test_slowness_is_relative_to_the_variance_of_the_students_times(detector):
     def is_told(usual):
         return bool(signals_of(detector, paced([*usual * 7, *[60] * 6])))
 
     assert (is_told([18, 20, 22]), is_told([7, 20, 60])) == (True, False)
 
 
-def test_pace_drop_takes_no_pupil_for_slow_because_the_class_is_quicker():
+def test_pace_drop_is_not_raised_just_because_the_class_is_faster():
     pupil = paced(USUAL * 2)
     pupil.observations = [replace(each, item_usual_ms=3000.0) for each in pupil.observations]
 
     assert signals_of(PACE_DROP, pupil) == []
 
 
-def test_pace_drop_holds_between_its_limits_grows_and_stops():
+def test_pace_drop_holds_between_its_thresholds_strengthens_and_clears():
     going_on = signals_of(PACE_DROP, paced([*USUAL, 90, 100, 50, 110, 22]), forget_s=3600)
     left = signals_of(PACE_DROP, paced([*USUAL, 90, 100]), until_s=9000)
 
@@ -208,13 +208,13 @@ def test_pace_drop_holds_between_its_limits_grows_and_stops():
 
 @pytest.mark.parametrize("every_s", [0, 0.02])
 @pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
-def test_a_quiz_that_was_handed_in_whole_sets_no_usual_pace(detector, every_s):
+def test_quiz_submitted_all_at_once_sets_no_pace_baseline(detector, every_s):
     pupil = Pupil().answers("+" * 20, every_s=every_s).answers("+" * 12, from_s=30, every_s=20)
 
     assert signals_of(detector, pupil) == []
 
 
-def test_pace_is_taken_from_what_was_shown_where_the_app_sends_no_durations():
+def test_pace_is_measured_from_navigation_if_the_app_sends_no_durations():
     pupil = Pupil()
     for index in range(10):
         pupil.does(100 * index + 10, "navigation", item="3").does(100 * index + 30, "answer", 1, item="3")
@@ -225,7 +225,7 @@ def test_pace_is_taken_from_what_was_shown_where_the_app_sends_no_durations():
 
 
 @pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
-def test_time_out_of_sight_and_absences_do_not_count_as_slow(detector):
+def test_time_out_of_focus_and_long_absences_do_not_count_as_slow(detector):
     pupil = paced(USUAL * 2)
     for index in range(20):
         at_s = 6000 + index * 4000
@@ -236,7 +236,7 @@ def test_time_out_of_sight_and_absences_do_not_count_as_slow(detector):
 
 
 @pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
-def test_the_usual_pace_outlives_the_session(detector):
+def test_pace_baseline_carries_over_to_the_next_session(detector):
     state, params = detector.start(), detector.Params()
     for observation in paced(USUAL * 2).observations:
         state, _ = detector.advance(state, observation, params)
@@ -249,7 +249,7 @@ def test_the_usual_pace_outlives_the_session(detector):
     assert found
 
 
-def test_shift_speaks_of_many_somewhat_slow_answers_that_pace_drop_does_not_see():
+def test_shift_raises_on_many_mildly_slow_answers_that_pace_drop_misses():
     seconds = [*USUAL, *USUAL, *[42] * 8]
 
     assert signals_of(PACE_DROP, paced(seconds)) == []
@@ -259,7 +259,7 @@ def test_shift_speaks_of_many_somewhat_slow_answers_that_pace_drop_does_not_see(
     assert signals[0].since_ms == START_MS + 100_000 + 20 * 200_000 - 42_000
 
 
-def test_shift_takes_what_drifts_there_in_many_small_steps_for_chance():
+def test_shift_is_silent_on_a_small_sustained_slowdown():
     assert signals_of(SHIFT, paced([20] * 15 + [26] * 40)) == []
 
 
@@ -268,7 +268,7 @@ def test_shift_is_silent_at_the_usual_pace_early_and_after_one_slow_answer(secon
     assert signals_of(SHIFT, paced(seconds), until_s=20_000) == []
 
 
-def test_shift_stops_when_the_pace_is_back_and_when_work_ends():
+def test_shift_clears_when_the_pace_recovers_or_work_ends():
     back = signals_of(SHIFT, paced([*USUAL, *USUAL, *[60] * 6, *[18] * 12]), forget_s=3600)
     quick = signals_of(SHIFT, paced([*USUAL, *USUAL, *[60] * 6, 1]), forget_s=3600)
     left = signals_of(SHIFT, paced([*USUAL, *USUAL, *[60] * 6]), until_s=9000)
@@ -279,7 +279,7 @@ def test_shift_stops_when_the_pace_is_back_and_when_work_ends():
     assert told(left)[-1] == (5400.0, "cleared")
 
 
-def test_shift_raises_seldom_where_nothing_shifts():
+def test_shift_has_few_false_alarms_on_a_stationary_pace():
     rng = random.Random(4)
     pupil = paced([20 * rng.lognormvariate(0, 0.5) for _ in range(3000)])
 
@@ -292,7 +292,7 @@ def test_shift_raises_seldom_where_nothing_shifts():
 
 
 @pytest.mark.parametrize("detector", CLICKS, ids=lambda each: each.name)
-def test_a_click_that_leads_nowhere_speaks_once_of_its_element_and_of_the_app(detector):
+def test_ineffective_click_raises_one_app_health_signal_per_element(detector):
     pupil = Pupil().does(10, detector.name, element="go", item="4").does(400, detector.name, element="go")
 
     (signal,) = signals_of(detector, pupil)
@@ -302,7 +302,7 @@ def test_a_click_that_leads_nowhere_speaks_once_of_its_element_and_of_the_app(de
 
 
 @pytest.mark.parametrize("detector", CLICKS, ids=lambda each: each.name)
-def test_a_repeated_click_that_leads_nowhere_is_a_weak_signal_of_the_pupil_too(detector):
+def test_repeated_ineffective_click_also_raises_an_accuracy_signal(detector):
     pupil = Pupil()
     for at_s in (10, 20, 30):
         pupil.does(at_s, detector.name, element="go", item="4")
@@ -321,7 +321,7 @@ def test_a_repeated_click_that_leads_nowhere_is_a_weak_signal_of_the_pupil_too(d
 
 @pytest.mark.parametrize("detector", CLICKS, ids=lambda each: each.name)
 @pytest.mark.parametrize("times", [[], [10], [10, 20], [10, 200, 400, 600]])
-def test_a_few_clicks_that_lead_nowhere_are_no_signal_of_the_pupil(detector, times):
+def test_occasional_ineffective_clicks_raise_no_student_signal(detector, times):
     pupil = Pupil()
     for at_s in times:
         pupil.does(at_s, detector.name, element="go").does(at_s + 1, detector.name, 0, element="go")
@@ -331,7 +331,7 @@ def test_a_few_clicks_that_lead_nowhere_are_no_signal_of_the_pupil(detector, tim
     assert [each for each in signals if each.family != SignalFamily.APP_HEALTH] == []
 
 
-def test_clicks_that_go_on_leading_nowhere_hold_since_the_first():
+def test_continued_ineffective_clicks_keep_the_first_as_their_onset():
     pupil = Pupil()
     for at_s in range(10, 300, 30):
         pupil.does(at_s, "dead_click", element="go")
@@ -339,7 +339,7 @@ def test_clicks_that_go_on_leading_nowhere_hold_since_the_first():
     assert {each.since_ms for each in signals_of(BY_NAME["dead_click"], pupil)} == {START_MS + 10_000}
 
 
-def test_a_completion_ends_what_was_repeated_and_nothing_else():
+def test_completion_clears_the_repeated_click_signal():
     dead = BY_NAME["dead_click"]
     pupil = (
         Pupil().does(5, "completion").does(10, "dead_click", 3).does(20, "completion").does(30, "completion")
@@ -348,7 +348,7 @@ def test_a_completion_ends_what_was_repeated_and_nothing_else():
     assert told(signals_of(dead, pupil))[-1] == (20.0, "cleared")
 
 
-def test_clicks_reach_the_card_only_when_repeated():
+def test_ineffective_clicks_open_an_episode_only_when_repeated():
     once = Pupil().does(10, "rage_click", element="go")
     often = Pupil()
     for at_s in range(10, 100, 10):
@@ -380,7 +380,7 @@ def test_low_rating_joins_the_open_episode_and_does_not_keep_it_open():
     assert story(decisions, SignalFamily.ACCURACY)[-1] == (105.0, "EpisodeClosed", "high")
 
 
-def test_low_rating_does_not_outlast_what_it_has_joined_or_take_its_words():
+def test_low_rating_neither_extends_an_episode_nor_replaces_its_reason():
     pupil = Pupil().answers("-----", item="8").does(80, "rating", 1).does(82, "completion")
 
     ended = run(pupil, until_s=300)[1][-1].episode
@@ -390,13 +390,13 @@ def test_low_rating_does_not_outlast_what_it_has_joined_or_take_its_words():
     assert [finding.detector for finding in ended.findings] == ["error_streak", "low_rating"]
 
 
-def test_low_rating_joins_no_episode_that_opens_after_it():
+def test_low_rating_does_not_join_an_episode_that_opens_later():
     (opened,) = run(Pupil().answers("---").does(32, "rating", 1), until_s=40)[1]
 
     assert [finding.detector for finding in opened.episode.findings] == ["error_streak"]
 
 
-def test_low_rating_opens_nothing_by_itself():
+def test_low_rating_alone_opens_no_episode():
     assert run(Pupil().does(10, "rating", 1).does(20, "rating", 2), until_s=600)[1] == []
 
 
@@ -408,7 +408,7 @@ def test_low_rating_is_silent_on_other_ratings(value):
 # doing_well
 
 
-def test_doing_well_speaks_once_and_again_after_it_was_otherwise():
+def test_doing_well_raises_once_and_again_after_a_dip():
     pupil = Pupil().answers("+" * 12 + "-" * 6 + "+" * 12)
 
     assert [at_s for at_s, _ in told(signals_of(DOING_WELL, pupil))] == [100.0, 260.0]
@@ -419,7 +419,7 @@ def test_doing_well_is_silent_early_and_with_mixed_answers(marks):
     assert signals_of(DOING_WELL, Pupil().answers(marks)) == []
 
 
-def test_doing_well_is_told_only_where_it_is_turned_on_and_after_an_episode():
+def test_doing_well_is_reported_only_after_an_episode():
     pupil = Pupil().answers("-----").answers("+" * 12, from_s=80)
     profile = from_dict({"detectors": {"doing_well": {"enabled": True}, "recovered": {"enabled": False}}})
 
@@ -440,6 +440,6 @@ def test_doing_well_is_told_only_where_it_is_turned_on_and_after_an_episode():
         ("shift", {"h": 0}),
     ],
 )
-def test_parameters_that_contradict_each_other_are_refused(name, values):
+def test_inconsistent_or_out_of_range_parameters_are_refused(name, values):
     with pytest.raises(InvalidProfile, match=name):
         from_dict({"detectors": {name: values}})

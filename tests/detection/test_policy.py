@@ -23,7 +23,7 @@ def test_an_empty_mapping_is_the_default_profile():
     assert from_dict({"detectors": {}}) == DEFAULT
 
 
-def test_a_profile_survives_the_way_to_storage_and_back():
+def test_profile_survives_a_round_trip_through_a_dict():
     profile = from_dict(
         {
             "name": "year 5",
@@ -42,7 +42,7 @@ def test_a_profile_survives_the_way_to_storage_and_back():
     assert hash(profile) == hash(from_dict(to_dict(profile)))
 
 
-def test_some_parameters_can_be_changed_alone():
+def test_partial_profile_keeps_the_defaults_of_other_parameters():
     profile = from_dict({"detectors": {"idle": {"warn_s": 60}, "reference": {"enabled": True}}})
 
     changed = to_dict(profile)["detectors"]
@@ -69,7 +69,7 @@ def test_some_parameters_can_be_changed_alone():
         ({"episodes": {"weights": {"help": 11}}}, ("episodes", "weights", "help"), "<= 10"),
     ],
 )
-def test_what_is_wrong_is_named_with_its_place(raw, loc, words):
+def test_invalid_profile_value_is_reported_with_its_path(raw, loc, words):
     errors = errors_of(raw)
 
     assert [place for place, _ in errors] == [loc]
@@ -95,7 +95,7 @@ def test_parameters_that_contradict_each_other_are_refused(name, params, words):
     assert errors_of({"detectors": {name: params}}) == [(("detectors", name), words)]
 
 
-def test_all_errors_are_told_together():
+def test_all_profile_errors_are_reported_together():
     with pytest.raises(InvalidProfile) as refused:
         from_dict({"version": 0, "detectors": {"mood": {}, "idle": {"warn_s": 1}}, "budget": 3})
 
@@ -110,7 +110,7 @@ def test_every_detector_can_be_turned_off(detector):
     assert off["detectors"][detector.name]["enabled"] is False
 
 
-def test_the_reference_profile_has_the_old_thresholds_and_nothing_else():
+def test_reference_profile_enables_only_the_reference_detector():
     raw = to_dict(REFERENCE)
 
     assert [name for name, params in raw["detectors"].items() if params["enabled"]] == ["reference"]

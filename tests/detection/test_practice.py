@@ -44,7 +44,7 @@ def coded(marks: str) -> int:
 
 
 def by_every_path(marks: str, base: int) -> float:
-    """The same chance from its definition: every path of the hidden part, every future."""
+    """Compute `no_mastery` from its definition, by enumerating every hidden path and every future."""
     chances = [1 / (1 + exp(-(base / 20 + GRID_SD * point))) for point in POINTS]
     last = len(POINTS) - 1
     weight_of_end = [0.0] * len(POINTS)
@@ -66,17 +66,17 @@ def by_every_path(marks: str, base: int) -> float:
 
 @pytest.mark.parametrize("marks", ["-", "+", "-+", "++", "--", "-++", "+-+", "---"])
 @pytest.mark.parametrize("base", [-20, 13])
-def test_the_chance_is_that_of_its_definition(marks, base):
+def test_no_mastery_probability_matches_brute_force_enumeration(marks, base):
     assert no_mastery(coded(marks), base) == pytest.approx(by_every_path(marks, base))
 
 
 @given(MARKS)
-def test_three_in_a_row_are_found_wherever_they_are(marks):
+def test_has_run_finds_three_right_in_a_row_anywhere(marks):
     assert has_run(coded(marks)) == ("+++" in marks)
 
 
 @given(MARKS)
-def test_practice_counts_what_it_says(marks):
+def test_practice_tracks_attempts_right_answers_run_and_mastery(marks):
     done = practised(marks).of("a")
 
     assert (done.opportunities, done.right) == (len(marks), marks.count("+"))
@@ -87,7 +87,7 @@ def test_practice_counts_what_it_says(marks):
 
 
 @given(MARKS)
-def test_the_score_is_a_chance_and_certain_where_it_is_decided(marks):
+def test_score_is_a_probability_and_is_0_or_1_only_when_decided(marks):
     found = score(practised(marks), "a", NO_NORMS)
 
     assert 0.0 <= found <= 1.0
@@ -96,7 +96,7 @@ def test_the_score_is_a_chance_and_certain_where_it_is_decided(marks):
 
 
 @given(st.text("+-", min_size=0, max_size=7), st.text("+-", min_size=0, max_size=6))
-def test_a_wrong_answer_never_lowers_the_score_below_that_of_a_right_one(before, elsewhere):
+def test_wrong_answer_scores_higher_than_a_right_one_until_mastery(before, elsewhere):
     begun = practised(before, before=practised(elsewhere, "b"))
 
     wrong, right = (score(practised(mark, before=begun), "a", NO_NORMS) for mark in "-+")
@@ -114,13 +114,13 @@ def test_a_skill_that_others_found_hard_scores_higher():
     assert scores[2] - scores[0] > 0.2
 
 
-def test_a_pupil_who_does_well_elsewhere_scores_lower():
+def test_student_who_does_well_at_other_skills_scores_lower():
     well, badly = (practised("-+-+", before=practised(mark * 8, "b")) for mark in "+-")
 
     assert score(well, "a", NO_NORMS) < score(badly, "a", NO_NORMS)
 
 
-def test_what_is_new_is_expected_to_be_as_usual_and_what_is_known_as_it_is():
+def test_new_skill_gets_the_class_average_and_a_known_skill_its_own_rates():
     total = SkillNorm(1000, 700, 100, 60, 80, 8, 32)
     norms = Norms(total, {"known": SkillNorm(1000, 200, 100, 10, 80, 40, 60)})
 
@@ -132,7 +132,7 @@ def test_what_is_new_is_expected_to_be_as_usual_and_what_is_known_as_it_is():
     assert (new.stuck, known.stuck) == pytest.approx((0.25, 42 / 68))
 
 
-def test_only_the_latest_skills_are_remembered():
+def test_practice_keeps_only_the_latest_128_skills():
     day = NO_PRACTICE
     for index in range(136):
         day = practised("-", f"skill-{index}", before=day)
@@ -140,7 +140,7 @@ def test_only_the_latest_skills_are_remembered():
     assert list(day.skills) == [f"skill-{index}" for index in range(8, 136)]
 
 
-def test_a_class_remembers_a_bounded_number_of_skills(monkeypatch):
+def test_class_norms_keep_a_bounded_number_of_skills(monkeypatch):
     monkeypatch.setattr(practice, "KEPT_NORMS", 3)
     norms = NO_NORMS
     for skill in "abcad":
@@ -151,14 +151,14 @@ def test_a_class_remembers_a_bounded_number_of_skills(monkeypatch):
     assert norms.total.firsts == NO_NORMS.total.firsts + 5
 
 
-def test_the_features_are_those_that_the_weights_were_fitted_on():
-    """Who changes these runs `bench.fit_wheel_spin` again: the quality is measured only where the data is."""
+def test_features_match_those_that_the_weights_were_fitted_on():
+    """After changing the features, rerun `bench.fit_wheel_spin`. Quality is measured only where the data is."""
     day = practised("-+--+", "c", before=practised("--+", "b", before=practised("+-" + "+" * 10)))
 
     assert features(day, "c", NO_NORMS) == pytest.approx((1, 0.0991, 0, 0, 1, -0.1351, -0.0904, 0), abs=1e-4)
 
 
-def test_a_skill_that_is_taken_up_again_is_the_latest():
+def test_resumed_skill_becomes_the_most_recent():
     assert list(practised("+", "a", before=practised("+", "b", before=practised("+"))).skills) == ["b", "a"]
 
 
@@ -172,7 +172,7 @@ def test_each_feature_has_a_weight_and_a_name():
     assert sizes == {8}
 
 
-def test_a_skill_known_to_leave_those_stuck_who_are_not_quick_scores_higher_where_that_has_counted():
+def test_last_feature_reflects_how_often_slow_starters_stay_stuck_at_the_skill():
     norms = [Norms(skills={"a": SkillNorm(100, 60, 20, 12, 20, 2, still)}) for still in (18, 2)]
     seldom, often = (features(practised("-+-+", norms=each), "a", each) for each in norms)
 
@@ -181,7 +181,7 @@ def test_a_skill_known_to_leave_those_stuck_who_are_not_quick_scores_higher_wher
 
 
 @given(MARKS)
-def test_what_was_seen_after_four_to_six_tries_is_kept_while_the_skill_is_not_mastered(marks):
+def test_features_after_four_to_six_attempts_are_kept_until_mastery(marks):
     done = practised(marks).of("a")
 
     expected = [
@@ -192,7 +192,7 @@ def test_what_was_seen_after_four_to_six_tries_is_kept_while_the_skill_is_not_ma
     assert list(done.seen) == expected
 
 
-def test_only_pairs_whose_end_is_known_move_the_weights():
+def test_only_pairs_with_a_known_outcome_update_the_weights():
     open_, mastered, spun = (learned(NO_NORMS, practised(marks)) for marks in ("-+-+-", "-+-+++", "-+" * 5))
 
     assert open_.weighing == NO_NORMS.weighing
@@ -201,7 +201,7 @@ def test_only_pairs_whose_end_is_known_move_the_weights():
     assert learned(NO_NORMS, practised("+++-")).total.open == NO_NORMS.total.open
 
 
-def test_what_the_weights_leave_over_of_a_skill_is_added_to_the_logit_of_that_skill_alone():
+def test_residual_of_a_skill_shifts_the_logit_of_that_skill_only():
     known = SkillNorm(100, 60, 20, 12, 20, 2, 10)
     plain, leaning = (
         Norms(skills={"a": each, "b": known})
@@ -218,7 +218,7 @@ def test_what_the_weights_leave_over_of_a_skill_is_added_to_the_logit_of_that_sk
 
 
 @given(st.lists(MARKS, min_size=1, max_size=6))
-def test_a_skill_is_left_with_what_its_decided_pairs_did_beyond_their_chances(pupils):
+def test_skill_accumulates_the_residuals_of_its_decided_pairs(pupils):
     norms, surprise, information = NO_NORMS, 0.0, 0.0
     for marks in pupils:
         day = practised(marks, norms=norms)
@@ -237,7 +237,7 @@ def test_a_skill_is_left_with_what_its_decided_pairs_did_beyond_their_chances(pu
     assert abs(skill.leaning) <= len(pupils) * 1.5 / 96
 
 
-def test_norms_stored_before_skills_had_a_leaning_are_read_as_without_one():
+def test_stored_norms_without_residual_fields_load_with_zero_leaning():
     stored = msgspec.msgpack.encode([[10.0, 6.5, 10.0, 6.0, 8.0, 1.0, 4.0], {"a": [10, 4, 1, 0, 1, 1, 1]}])
 
     norms = msgspec.msgpack.decode(stored, type=Norms)
@@ -268,8 +268,8 @@ def test_each_example_makes_its_outcome_likelier_and_the_weights_more_certain(ro
         weighing = after
 
 
-def test_one_example_moves_the_weights_to_the_mode_of_prior_and_example():
-    """Beside the definition: a Newton step from the mean on the log posterior, by finite differences."""
+def test_one_example_moves_the_weights_by_a_newton_step():
+    """The expected step is computed from the definition: a Newton step from the mean on the log posterior."""
     x, before = (1.0, 0.5, -1.0, 0.2, 1.0, 0.3, -0.1, 0.4), Weighing()
     after = before.after(x, is_spinning=True)
 
@@ -285,7 +285,7 @@ def test_one_example_moves_the_weights_to_the_mode_of_prior_and_example():
         assert step[place] == pytest.approx(slope)
 
 
-def test_the_intercept_of_the_score_stays_though_all_are_found_to_spin():
+def test_score_intercept_stays_fixed_even_if_every_student_spins():
     norms = NO_NORMS
     for _ in range(30):
         norms = learned(norms, practised("-" * 10, norms=norms))
@@ -295,8 +295,8 @@ def test_the_intercept_of_the_score_stays_though_all_are_found_to_spin():
     assert norms.weighing.logit(usual) == NO_NORMS.weighing.logit(usual) == weights.WEIGHTS[0]
 
 
-def test_weights_learn_what_matters_elsewhere():
-    """Where a run of right answers is a bad sign, its weight, negative at first, comes to say so."""
+def test_learned_weight_can_reverse_the_sign_of_its_prior():
+    """In this data a run of right answers is a bad sign, so its weight turns from negative to positive."""
     weighing, run = Weighing(), weights.NAMES.index("run")
     for index in range(2000):
         x = [1.0, *(0.0,) * 7]

@@ -34,7 +34,7 @@ FEELINGS = re.compile(
 
 
 @pytest.mark.parametrize("source", SOURCES, ids=lambda path: path.name)
-def test_no_module_of_detection_imports_a_clock_chance_or_io(source):
+def test_detection_imports_no_clock_randomness_or_io(source):
     tree = ast.parse(source.read_text())
     imported = {
         name.split(".")[0]
@@ -54,7 +54,7 @@ def test_no_module_of_detection_imports_a_clock_chance_or_io(source):
 @pytest.mark.parametrize(
     "source", [path for path in SOURCES if path.parent.name == "detectors"], ids=lambda p: p.name
 )
-def test_no_sentence_names_a_feeling(source):
+def test_no_detector_text_names_a_feeling(source):
     literals = [
         node.value
         for node in ast.walk(ast.parse(source.read_text()))
@@ -64,21 +64,21 @@ def test_no_sentence_names_a_feeling(source):
     assert not [literal for literal in literals if FEELINGS.search(literal)]
 
 
-def test_every_detector_file_is_found():
+def test_every_detector_module_is_registered_under_its_name():
     files = {path.stem for path in SOURCES if path.parent.name == "detectors"} - {"__init__"}
 
     assert {detector.name for detector in DETECTORS} == files
     assert len({detector.name for detector in DETECTORS}) == len(DETECTORS)
 
 
-def test_every_severity_has_an_alert_severity_that_grows_with_it():
+def test_alert_severity_is_defined_and_monotone_for_every_severity():
     ranks = [list(AlertSeverity).index(ALERT_SEVERITY[severity]) for severity in Severity]
 
     assert ranks == sorted(ranks)
     assert set(ALERT_SEVERITY) == set(Severity)
 
 
-def test_every_family_of_a_detector_has_a_weight_or_makes_no_episode():
+def test_exactly_the_families_that_open_episodes_have_a_weight():
     without = {SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING}
 
     assert all(Weights().of(family) > 0 for family in set(SignalFamily) - without)
@@ -86,14 +86,14 @@ def test_every_family_of_a_detector_has_a_weight_or_makes_no_episode():
 
 
 @pytest.mark.parametrize("detector", DETECTORS, ids=lambda detector: detector.name)
-def test_time_alone_raises_nothing_before_anything_was_observed(detector):
+def test_detector_has_no_timer_before_its_first_observation(detector):
     params = detector.Params()
 
     assert detector.due_ms(detector.start(), params) is None
     assert detector.on_time(detector.start(), 1 << 50, params) == (detector.start(), ())
 
 
-def test_a_detector_without_timers_never_becomes_due():
+def test_base_detector_has_no_timers_and_requires_advance():
     class Silent(Detector[int, Params]):
         State = int
         Params = Params
@@ -108,7 +108,7 @@ def test_a_detector_without_timers_never_becomes_due():
         silent.advance(0, observation, Params())
 
 
-def test_a_detector_of_practice_must_say_what_it_finds():
+def test_skill_detector_must_implement_found_and_near_practice():
     class Silent(SkillDetector[SkillParams]):
         Params = SkillParams
 
@@ -120,7 +120,7 @@ def test_a_detector_of_practice_must_say_what_it_finds():
         Silent().near_practice(standing, SkillParams())
 
 
-def test_the_list_of_signals_is_complete():
+def test_registry_has_exactly_the_expected_detectors():
     assert {detector.name for detector in DETECTORS} == {
         "asked_for_help",
         "away",

@@ -61,7 +61,7 @@ def lesson():
     return simulated(struggles=0).until(START_MS + LESSON_MS)
 
 
-def test_the_same_seed_gives_the_same_lesson_however_often_it_is_asked_for():
+def test_same_seed_gives_the_same_lesson_at_any_polling_interval():
     whole = simulated().until(START_MS + 600_000)
     asked, pieces = simulated(), []
     for now_ms in range(START_MS, START_MS + 600_001, 700):
@@ -72,26 +72,26 @@ def test_the_same_seed_gives_the_same_lesson_however_often_it_is_asked_for():
     assert simulated(seed=2).until(START_MS + 600_000) != whole
 
 
-def test_metrics_come_in_order_of_time_and_each_once(lesson):
+def test_simulated_metrics_are_in_time_order_and_none_precede_the_start(lesson):
     times = [milliseconds(metric) for metric in lesson]
 
     assert times == sorted(times)
     assert simulated(struggles=0).until(START_MS - 1) == []
 
 
-def test_speed_packs_a_lesson_into_less_time():
+def test_speed_compresses_a_lesson_into_less_time():
     usual, fast = simulated(), simulated(speed=20)
 
     assert len(fast.until(START_MS + 30_000)) == len(usual.until(START_MS + 600_000))
 
 
-def test_a_class_goes_on_to_the_next_lesson():
+def test_simulation_continues_into_a_second_lesson():
     metrics = simulated().until(START_MS + 2 * LESSON_MS)
 
     assert len({metric["session_id"] for metric in metrics}) == 2
 
 
-def test_a_lesson_lies_within_the_measured_quantiles(lesson):
+def test_simulated_lesson_lies_within_the_measured_quantiles(lesson):
     strokes, corrections, answers = Counter(), Counter(), defaultdict(list)
     for metric in lesson:
         if metric["metric_type"] in {"keypress", "backspace"}:
@@ -108,7 +108,7 @@ def test_a_lesson_lies_within_the_measured_quantiles(lesson):
     assert 20 < sum(map(len, answers.values())) / len(PUPILS) < 150
 
 
-def test_every_metric_is_one_the_api_takes(lesson):
+def test_every_simulated_metric_passes_ingest_validation(lesson):
     struggling = simulated(struggles=len(KINDS)).until(START_MS + LESSON_MS)
     received_at = datetime.fromtimestamp((START_MS + LESSON_MS) / 1000, UTC)
 
@@ -119,12 +119,12 @@ def test_every_metric_is_one_the_api_takes(lesson):
     assert {metric["metric_type"] for metric in lesson + struggling} <= set(MetricType)
 
 
-def test_a_pupil_is_the_same_in_every_lesson_and_pupils_differ():
+def test_student_traits_are_deterministic_and_differ_between_students():
     assert traits_of(1, "a") == traits_of(1, "a")
     assert len({traits_of(1, pupil).corrections for pupil in PUPILS}) == len(PUPILS)
 
 
-def test_struggles_are_dealt_to_different_pupils_and_change_by_lesson():
+def test_struggles_go_to_different_students_and_change_each_lesson():
     class_ = simulated(struggles=9)
 
     first, second = class_.struggles(0), class_.struggles(1)
@@ -144,7 +144,7 @@ def test_a_calm_class_gives_few_alerts_above_info(lesson):
 
 
 @pytest.mark.no_cover
-def test_every_struggle_of_a_lesson_is_found():
+def test_every_simulated_struggle_is_detected():
     class_ = simulated(seed=4, struggles=len(KINDS))
     decisions = judged(class_.until(START_MS + LESSON_MS))
 

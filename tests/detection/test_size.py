@@ -40,14 +40,14 @@ def forbid_decompressing(monkeypatch):
 
 @pytest.fixture
 def crowded(monkeypatch):
-    """A pupil with an open episode, whose desk counts as one of the very largest."""
+    """Provide a state with one open episode, whose desk is packed as if it were among the very largest."""
     monkeypatch.setattr(classroom, "LARGE_BYTES", 0)
     return run(Pupil().answers("-----").does(100, "keypress"), until_s=110)[0]
 
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("name_chars", [None, 100])
-def test_no_pupil_of_a_lesson_ever_takes_more_than_four_kibibytes(lesson, name_chars):
+def test_no_student_state_exceeds_4_kib_during_a_lesson(lesson, name_chars):
     in_memory, encoded, one_desk = bench.largest_sizes(bench.as_stored(lesson, name_chars))
 
     assert one_desk <= PUPIL_BYTES
@@ -56,8 +56,8 @@ def test_no_pupil_of_a_lesson_ever_takes_more_than_four_kibibytes(lesson, name_c
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize(("seed", "name_chars"), [(1, None), (1, 100), (2, 100)])
-def test_four_kibibytes_also_hold_where_all_answers_are_wrong(seed, name_chars):
-    """The second lesson has the largest pupil of the first three."""
+def test_no_student_state_exceeds_4_kib_even_if_all_answers_are_wrong(seed, name_chars):
+    """Of the first three seeds, seed 2 gives the largest student state."""
     observations = all_wrong(bench.lesson(seed=seed, struggles=len(KINDS))[0])
 
     in_memory, encoded, one_desk = bench.largest_sizes(bench.as_stored(observations, name_chars))
@@ -67,7 +67,7 @@ def test_four_kibibytes_also_hold_where_all_answers_are_wrong(seed, name_chars):
 
 
 @pytest.mark.no_cover
-def test_the_process_holds_no_more_of_a_class_than_is_counted(lesson):
+def test_size_in_memory_accounts_for_what_the_process_allocates(lesson):
     before, _ = classroom.rebuild("room-1", lesson[:-1000], now_ms=lesson[-1001].received_ms)
 
     tracemalloc.start()
@@ -80,8 +80,8 @@ def test_the_process_holds_no_more_of_a_class_than_is_counted(lesson):
 
 
 @pytest.mark.no_cover
-def test_what_is_packed_between_steps_comes_back_as_it_was(lesson):
-    """As JSON, in which evidence is stored: to Python 3 and 3.0 are equal."""
+def test_packing_state_between_steps_does_not_change_decisions(lesson):
+    """Decisions are compared as JSON, in which evidence is stored, because Python treats 3 and 3.0 as equal."""
     steps = bench.by_step(lesson, 5000)
     state, decisions = classroom.start("room-1"), []
     for now_ms, received in steps:
@@ -93,7 +93,7 @@ def test_what_is_packed_between_steps_comes_back_as_it_was(lesson):
     assert msgspec.json.encode(decisions) == msgspec.json.encode(whole)
 
 
-def test_a_desk_that_is_compressed_for_its_size_comes_back_as_it_was(monkeypatch):
+def test_compressed_desk_unpacks_unchanged(monkeypatch):
     pupil = Pupil().answers("---").does(60, "keypress")
     (usual,) = run(pupil, until_s=60)[0].desks.values()
     monkeypatch.setattr(classroom, "LARGE_BYTES", 0)
@@ -104,7 +104,7 @@ def test_a_desk_that_is_compressed_for_its_size_comes_back_as_it_was(monkeypatch
     assert large.unpacked() == usual.unpacked()
 
 
-def test_a_desk_that_refers_to_its_record_comes_back_as_it_was(crowded, monkeypatch):
+def test_desk_compressed_against_its_record_unpacks_unchanged(crowded, monkeypatch):
     (large,) = crowded.desks.values()
     monkeypatch.undo()
 
@@ -114,7 +114,7 @@ def test_a_desk_that_refers_to_its_record_comes_back_as_it_was(crowded, monkeypa
     assert large.unpacked() == usual.unpacked()
 
 
-def test_a_snapshot_is_read_without_the_phrases_as_earlier_versions_do(crowded):
+def test_snapshot_can_be_decompressed_without_preset_dictionaries(crowded):
     (desk,) = crowded.desks.values()
 
     ((_, payload, _, record, _),) = msgspec.msgpack.decode(classroom.encode(crowded))["desks"]
@@ -127,7 +127,7 @@ def test_a_snapshot_is_read_without_the_phrases_as_earlier_versions_do(crowded):
     assert msgspec.msgpack.decode(zlib.decompress(record), type=Record) == desk.unpacked().student.record
 
 
-def test_a_desk_from_a_snapshot_is_as_small_as_it_was(crowded):
+def test_desk_restored_from_a_snapshot_is_no_larger_than_before(crowded):
     (desk,) = crowded.desks.values()
 
     (restored,) = classroom.decode(classroom.encode(crowded)).desks.values()
@@ -135,14 +135,14 @@ def test_a_desk_from_a_snapshot_is_as_small_as_it_was(crowded):
     assert len(restored.payload) + len(restored.record) <= len(desk.payload) + len(desk.record)
 
 
-def test_each_phrase_is_one_that_detection_uses():
+def test_every_preset_phrase_occurs_in_the_detection_source():
     files = Path(classroom.__file__).parent.rglob("*.py")
     source = "".join(file.read_text() for file in files if file.name != "phrases.py")
 
     assert [phrase for phrase in msgspec.msgpack.decode(PHRASES) if phrase not in source] == []
 
 
-def test_strokes_leave_the_record_compressed(monkeypatch):
+def test_keystrokes_are_folded_without_decompressing_the_record(monkeypatch):
     pupil = Pupil().answers("+-+")
     state, _ = run(pupil, until_s=100)
     strokes = pupil.does(101, "keypress", 3).does(102, "backspace").observations[-2:]
@@ -154,14 +154,14 @@ def test_strokes_leave_the_record_compressed(monkeypatch):
     assert after.desks["pupil-1", "maths"].unpacked().student.watermark_ms == START_MS + 102_000
 
 
-def test_open_episodes_are_looked_for_in_no_record_that_has_none(monkeypatch):
+def test_open_episodes_decompresses_no_record_without_an_episode(monkeypatch):
     state, _ = run(Pupil().answers("+-+"), until_s=100)
     forbid_decompressing(monkeypatch)
 
     assert classroom.open_episodes(state) == []
 
 
-def test_an_app_too_many_is_refused_without_opening_the_records_of_the_others(monkeypatch):
+def test_app_over_the_limit_is_refused_without_decompressing_records(monkeypatch):
     pupil = Pupil()
     for number in range(classroom.APPS_A_PUPIL):
         pupil.app_name = f"activity-{number}"
@@ -176,7 +176,7 @@ def test_an_app_too_many_is_refused_without_opening_the_records_of_the_others(mo
 
 
 @pytest.mark.parametrize("part", ["kept_notes", "kept_record"])
-def test_a_snapshot_with_a_part_that_cannot_be_read_is_refused(part):
+def test_snapshot_with_unreadable_notes_or_record_is_refused(part):
     state, _ = run(Pupil().answers("---"), until_s=60)
     ((key, packed),) = state.desks.items()
     desk = packed.unpacked()
@@ -185,7 +185,7 @@ def test_a_snapshot_with_a_part_that_cannot_be_read_is_refused(part):
     assert classroom.decode(classroom.encode(replace(state, desks={key: desk.packed(key)}))) is None
 
 
-def test_a_snapshot_whose_desks_are_not_packed_is_refused():
+def test_snapshot_with_unpacked_desks_is_refused():
     state, _ = run(Pupil().answers("---"), until_s=60)
     stored = msgspec.msgpack.decode(classroom.encode(state))
     desks = [msgspec.msgpack.decode(desk.payload) for desk in state.desks.values()]
@@ -193,7 +193,7 @@ def test_a_snapshot_whose_desks_are_not_packed_is_refused():
     assert classroom.decode(msgspec.msgpack.encode(stored | {"format": 7, "desks": desks})) is None
 
 
-def test_of_too_many_items_the_one_answered_longest_ago_loses_its_times():
+def test_item_times_evict_the_least_recently_answered_item():
     times = {}
     for item in (*range(ITEMS_KEPT), 0, ITEMS_KEPT):
         times = with_time(times, "maths", str(item), 1000)

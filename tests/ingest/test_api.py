@@ -124,7 +124,7 @@ def alerted(world: World, student_id: str = "ada") -> TeacherDashboardAlert:
     )
 
 
-# ---------------------------------------------------------------- who may ask
+# ---------------------------------------------------------------- authorization
 
 READS = (
     "students/ada/metrics",
@@ -155,7 +155,7 @@ def filled(path: str, world: World, alert: TeacherDashboardAlert) -> str:
 
 
 @pytest.mark.parametrize("path", READS)
-def test_the_own_teacher_sees_it_another_does_not_find_it_and_nobody_is_asked_who_they_are(
+def test_read_is_200_for_own_teacher_404_for_other_teacher_and_401_anonymously(
     world: World, path: str
 ) -> None:
     path = filled(path, world, alerted(world))
@@ -168,7 +168,7 @@ def test_the_own_teacher_sees_it_another_does_not_find_it_and_nobody_is_asked_wh
 
 
 @pytest.mark.parametrize("path", STEPS)
-def test_only_the_own_teacher_can_act(world: World, path: str) -> None:
+def test_only_the_students_own_teacher_can_act_on_an_alert_or_event(world: World, path: str) -> None:
     path = filled(path, world, alerted(world))
 
     assert world.otto("POST", path, {}).status_code == 404
@@ -197,7 +197,7 @@ OPENED_BY = {
 }
 
 
-def test_a_call_is_for_teachers_alone_unless_the_table_names_its_scopes(world: World) -> None:
+def test_each_endpoint_admits_exactly_its_listed_scopes_or_else_teachers_only(world: World) -> None:
     owner = get_user_model().objects.get(username="rosa")
     callers = {one: Caller(issue_key(name=one, owner=owner, scopes=[one])[1]) for one in Scope.values}
     callers["token"] = browser_of_ada(world)
@@ -215,11 +215,11 @@ def test_a_call_is_for_teachers_alone_unless_the_table_names_its_scopes(world: W
     assert {call: let_in(call) for call in calls} == dict.fromkeys(calls, TEACHERS) | OPENED_BY
 
 
-def test_another_teacher_finds_nothing_to_undo(world: World) -> None:
+def test_undo_by_another_teacher_is_404(world: World) -> None:
     assert world.otto("POST", f"alerts/{alerted(world).pk}/undo", {}).status_code == 404
 
 
-def test_lists_hold_the_callers_own_rows_alone(world: World) -> None:
+def test_teacher_lists_contain_only_rows_of_their_own_classes(world: World) -> None:
     alerted(world, "ada")
     alerted(world, "cleo")
 
@@ -231,7 +231,7 @@ def test_lists_hold_the_callers_own_rows_alone(world: World) -> None:
     assert world.rosa("GET", "classrooms?limit=1").json()["next"] is None
 
 
-def test_an_app_knows_pseudonyms_and_no_names(world: World) -> None:
+def test_timeline_shows_the_display_name_to_a_teacher_but_not_to_an_app(world: World) -> None:
     recorded()
 
     answer = world.app("GET", "students/ada/timeline")
@@ -241,7 +241,7 @@ def test_an_app_knows_pseudonyms_and_no_names(world: World) -> None:
     assert b"Ada Secret" in world.rosa("GET", "students/ada/timeline").content
 
 
-def test_an_app_does_not_learn_when_a_pupil_used_another(world: World) -> None:
+def test_last_seen_does_not_reveal_a_students_activity_in_another_app(world: World) -> None:
     recorded(app_name="piano", timestamp=(NOW - dt.timedelta(hours=1)).isoformat())
     Student.objects.filter(student_id="ada").update(first_seen_app="maths")
 
@@ -250,7 +250,7 @@ def test_an_app_does_not_learn_when_a_pupil_used_another(world: World) -> None:
     assert world.rosa("GET", "students/ada/timeline").json()["last_seen"] is not None
 
 
-def test_an_app_reads_what_it_sent_and_not_what_others_sent(world: World) -> None:
+def test_app_reads_its_own_metrics_and_gets_404_for_another_apps_student(world: World) -> None:
     recorded()
 
     (metric,) = world.app("GET", "students/ada/metrics").json()["results"]
@@ -258,7 +258,7 @@ def test_an_app_reads_what_it_sent_and_not_what_others_sent(world: World) -> Non
     assert world.piano("GET", "students/ada/metrics").status_code == 404
 
 
-def test_an_app_that_names_another_is_not_told_its_counts(world: World) -> None:
+def test_filtering_by_another_apps_name_does_not_reveal_its_counts(world: World) -> None:
     recorded(metric_type="error", metric_value=1)
     recorded(app_name="piano", metric_type="keypress", metric_value=7)
 
@@ -269,11 +269,11 @@ def test_an_app_that_names_another_is_not_told_its_counts(world: World) -> None:
     assert (keys_told_to(world.app), keys_told_to(world.piano)) == (0, 7)
 
 
-def test_no_cache_keeps_what_is_told_of_a_learner(world: World) -> None:
+def test_student_timeline_is_sent_with_cache_control_no_store(world: World) -> None:
     assert world.rosa("GET", "students/ada/timeline")["Cache-Control"] == "no-store"
 
 
-def test_every_look_at_one_learner_is_recorded(world: World) -> None:
+def test_each_permitted_view_of_a_student_is_written_to_the_access_log(world: World) -> None:
     for view in ("metrics", "frustration", "ratings", "timeline"):
         world.rosa("GET", f"students/ada/{view}")
         world.otto("GET", f"students/ada/{view}")
@@ -294,7 +294,9 @@ def test_every_look_at_one_learner_is_recorded(world: World) -> None:
         ("ratings", "list_ratings"),
     ],
 )
-def test_rows_about_learners_are_a_look_at_those_in_them(world: World, path: str, action: str) -> None:
+def test_reading_rows_about_students_is_written_to_the_access_log(
+    world: World, path: str, action: str
+) -> None:
     services.record_rating(**rating())
 
     world.rosa("GET", filled(path, world, alerted(world)))
@@ -302,10 +304,10 @@ def test_rows_about_learners_are_a_look_at_those_in_them(world: World, path: str
     assert list(StudentAccess.objects.values_list("student_id", "action")) == [("ada", action)]
 
 
-# ---------------------------------------------------------------- what comes back
+# ---------------------------------------------------------------- responses
 
 
-def test_the_four_views_of_a_learner_take_the_same_parameters(world: World) -> None:
+def test_four_student_views_accept_and_reject_the_same_query_parameters(world: World) -> None:
     asked = "app_name=typing&metric_type=answer&bucket_s=3600"
     for view in ("metrics", "frustration", "ratings", "timeline"):
         assert world.rosa("GET", f"students/ada/{view}?{asked}").status_code == 200, view
@@ -314,12 +316,12 @@ def test_the_four_views_of_a_learner_take_the_same_parameters(world: World) -> N
         assert world.rosa("GET", f"students/ada/{view}?colour=red").status_code == 400, view
 
 
-def test_an_unknown_student_is_not_found_rather_than_calm(world: World) -> None:
+def test_views_of_an_unknown_student_are_404(world: World) -> None:
     for view in ("metrics", "frustration", "ratings", "timeline"):
         assert world.rosa("GET", f"students/nobody-of-that-name/{view}").status_code == 404
 
 
-def test_metrics_of_a_student_come_oldest_first_and_by_pages(world: World) -> None:
+def test_student_metrics_are_paginated_oldest_first(world: World) -> None:
     for age_s in (30, 20, 10):
         recorded(timestamp=(NOW - dt.timedelta(seconds=age_s)).isoformat(), metric_value=age_s)
 
@@ -330,7 +332,7 @@ def test_metrics_of_a_student_come_oldest_first_and_by_pages(world: World) -> No
     assert second["next"] is None
 
 
-def test_metrics_can_be_counted_by_stretches_of_time(world: World) -> None:
+def test_student_metrics_can_be_aggregated_into_time_buckets(world: World) -> None:
     recorded(metric_type="keypress", metric_value=7)
     recorded(metric_type="backspace", metric_value=3)
 
@@ -340,7 +342,7 @@ def test_metrics_can_be_counted_by_stretches_of_time(world: World) -> None:
     assert sum(bucket["backspaces"] for bucket in answer["results"]) == 3
 
 
-def test_a_timeline_can_be_of_one_app_and_one_type(world: World) -> None:
+def test_timeline_can_be_filtered_by_app_and_metric_type(world: World) -> None:
     for app_name in ("maths", "piano"):
         recorded(app_name=app_name, metric_type="keypress", metric_value=7)
         recorded(app_name=app_name, metric_type="error", metric_value=1)
@@ -370,7 +372,7 @@ def test_a_timeline_can_be_of_one_app_and_one_type(world: World) -> None:
         "bucket_s=1",
     ],
 )
-def test_a_wrong_or_unknown_parameter_is_named(world: World, query: str) -> None:
+def test_invalid_or_unknown_query_parameter_of_student_metrics_is_400(world: World, query: str) -> None:
     answer = world.rosa("GET", f"students/ada/metrics?{query}")
 
     assert (answer.status_code, answer.json()["type"]) == (400, "validation-error")
@@ -378,14 +380,14 @@ def test_a_wrong_or_unknown_parameter_is_named(world: World, query: str) -> None
 
 
 @pytest.mark.parametrize("query", ["student_id=", "since=2026-01-01T00:00:00", "min_index=7"])
-def test_a_list_ignores_no_parameter(world: World, query: str) -> None:
+def test_event_list_rejects_an_invalid_or_unknown_parameter_by_name(world: World, query: str) -> None:
     answer = world.rosa("GET", f"frustration-events?{query}")
 
     assert answer.status_code == 400
     assert answer.json()["errors"][0]["loc"] == ["query", query.partition("=")[0]]
 
 
-def test_silence_does_not_look_like_calm(world: World) -> None:
+def test_frustration_view_has_no_last_metric_time_until_a_metric_arrives(world: World) -> None:
     assert world.rosa("GET", "students/ada/frustration").json()["last_metric_at"] is None
 
     recorded()
@@ -393,7 +395,7 @@ def test_silence_does_not_look_like_calm(world: World) -> None:
     assert world.rosa("GET", "students/ada/frustration").json()["last_metric_at"] is not None
 
 
-def test_events_are_filtered(world: World) -> None:
+def test_events_can_be_filtered_by_severity_student_app_and_resolution(world: World) -> None:
     alert = alerted(world)
 
     def found(query: str) -> int:
@@ -406,7 +408,7 @@ def test_events_are_filtered(world: World) -> None:
     assert (found("unresolved=1"), found("unresolved=0")) == (0, 1)
 
 
-def test_an_episode_that_was_lost_is_not_unresolved(world: World) -> None:
+def test_event_that_ended_without_resolution_is_not_listed_as_unresolved(world: World) -> None:
     event = alerted(world).event
     event.ended_at = event.detected_at
     event.save()
@@ -416,7 +418,7 @@ def test_an_episode_that_was_lost_is_not_unresolved(world: World) -> None:
     assert [len(one["results"]) for one in found] == [0, 1]
 
 
-def test_the_first_acknowledgement_stays(world: World) -> None:
+def test_second_acknowledgement_of_an_event_keeps_the_first_timestamp(world: World) -> None:
     alert = alerted(world)
 
     first = world.rosa("POST", f"frustration-events/{alert.event_id}/acknowledge").json()["acknowledged_at"]
@@ -425,7 +427,7 @@ def test_the_first_acknowledgement_stays(world: World) -> None:
     assert first == second is not None
 
 
-def test_a_teacher_takes_an_alert_through_its_states(world: World) -> None:
+def test_alert_moves_through_its_states_and_cannot_be_snoozed_once_resolved(world: World) -> None:
     path = f"alerts/{alerted(world).pk}"
 
     assert world.rosa("POST", f"{path}/acknowledge", {"note": "I see"}).json()["state"] == "acknowledged"
@@ -435,7 +437,7 @@ def test_a_teacher_takes_an_alert_through_its_states(world: World) -> None:
     assert world.rosa("POST", f"{path}/snooze").status_code == 409
 
 
-def test_an_intervention_is_stored_and_shown(world: World) -> None:
+def test_intervention_is_stored_with_its_teacher_and_listed(world: World) -> None:
     path = f"alerts/{alerted(world).pk}/interventions"
 
     made = world.rosa("POST", path, {"intervention_note": "we drew it", "kind": "explained"})
@@ -453,14 +455,14 @@ def test_an_intervention_is_stored_and_shown(world: World) -> None:
 @pytest.mark.parametrize(
     "body", [[], 0, "text", {"kind": 3}, {"kind": "two words"}, {"intervention_note": 3}]
 )
-def test_an_intervention_of_another_shape_is_refused(world: World, body: Any) -> None:
+def test_malformed_intervention_is_400_and_not_stored(world: World, body: Any) -> None:
     answer = world.rosa("POST", f"alerts/{alerted(world).pk}/interventions", body)
 
     assert (answer.status_code, answer.json()["type"]) == (400, "validation-error")
     assert not Intervention.objects.exists()
 
 
-def test_the_same_key_records_one_intervention(world: World) -> None:
+def test_retry_with_the_same_idempotency_key_records_one_intervention(world: World) -> None:
     path = f"alerts/{alerted(world).pk}/interventions"
     body = {"intervention_note": "we drew it", "kind": "explained"}
 
@@ -472,7 +474,7 @@ def test_the_same_key_records_one_intervention(world: World) -> None:
     assert Intervention.objects.count() == 1
 
 
-def test_a_call_that_was_not_permitted_takes_no_key(world: World) -> None:
+def test_forbidden_request_does_not_use_up_its_idempotency_key(world: World) -> None:
     answers = [
         world.app("POST", "ratings", rating(app_name=app_name), Idempotency_Key="tap-1")
         for app_name in ("piano", "maths")
@@ -481,10 +483,10 @@ def test_a_call_that_was_not_permitted_takes_no_key(world: World) -> None:
     assert [answer.status_code for answer in answers] == [403, 201]
 
 
-def test_no_intervention_stays_whose_answer_was_not_kept(
+def test_intervention_is_rolled_back_if_its_idempotent_response_is_not_saved(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client sends it again, and there would be two."""
+    """Otherwise the client's retry would create a second intervention."""
     path = f"alerts/{alerted(world).pk}/interventions"
     monkeypatch.setattr(idempotency, "_write", lambda outcome: False)
 
@@ -494,7 +496,7 @@ def test_no_intervention_stays_whose_answer_was_not_kept(
     assert not Intervention.objects.exists()
 
 
-def test_struggling_pupils_are_those_of_the_class_with_an_open_signal(world: World) -> None:
+def test_struggling_list_has_only_students_of_the_class_with_an_open_signal(world: World) -> None:
     alerted(world, "ada")
     alerted(world, "cleo")
 
@@ -504,7 +506,7 @@ def test_struggling_pupils_are_those_of_the_class_with_an_open_signal(world: Wor
     assert world.rosa("GET", f"classrooms/{world.room.pk}/struggling?app_name=piano").json()["results"] == []
 
 
-def test_my_classes_come_by_pages(world: World) -> None:
+def test_classroom_list_is_paginated_in_the_requested_order(world: World) -> None:
     first = world.admin("GET", "classrooms?limit=1&ordering=-name").json()
     second = Client().get(first["next"], headers={"Authorization": f"Bearer {world.admin._secret}"}).json()
 
@@ -512,7 +514,7 @@ def test_my_classes_come_by_pages(world: World) -> None:
     assert second["next"] is None
 
 
-def test_numbers_of_a_class_count_its_pupils_alone(world: World) -> None:
+def test_classroom_metrics_count_only_the_students_of_that_class(world: World) -> None:
     recorded("ada", metric_type="answer", metric_value=0)
     recorded("cleo", metric_type="answer", metric_value=0)
 
@@ -528,7 +530,7 @@ def rating(**fields: Any) -> dict[str, Any]:
     return {"student_id": "ada", "app_name": "maths", "session_id": "sitting-1", "rating": 4} | fields
 
 
-def test_a_second_rating_of_a_sitting_replaces_the_first(world: World) -> None:
+def test_second_rating_of_a_session_replaces_the_first(world: World) -> None:
     assert world.app("POST", "ratings", rating()).status_code == 201
     assert world.app("POST", "ratings", rating(rating=2, feedback_text="hard")).status_code == 201
 
@@ -550,7 +552,7 @@ def test_a_second_rating_of_a_sitting_replaces_the_first(world: World) -> None:
         {"colour": "red"},
     ],
 )
-def test_a_wrong_rating_is_refused_by_its_field(world: World, wrong: dict[str, Any]) -> None:
+def test_invalid_rating_is_400_and_names_the_field(world: World, wrong: dict[str, Any]) -> None:
     answer = world.app("POST", "ratings", rating(**wrong))
 
     assert answer.status_code == 400
@@ -558,12 +560,12 @@ def test_a_wrong_rating_is_refused_by_its_field(world: World, wrong: dict[str, A
     assert not SatisfactionRating.objects.exists()
 
 
-def test_an_app_rates_for_itself_alone(world: World) -> None:
+def test_only_the_apps_own_key_can_post_its_ratings(world: World) -> None:
     assert world.piano("POST", "ratings", rating()).status_code == 403
     assert world.rosa("POST", "ratings", rating()).status_code == 403
 
 
-def test_the_mean_of_no_rating_is_not_zero(world: World) -> None:
+def test_rating_summary_averages_visible_ratings_and_is_null_without_any(world: World) -> None:
     assert world.rosa("GET", "ratings/summary").json()["average"] is None
 
     world.app("POST", "ratings", rating(rating=4))
@@ -574,7 +576,7 @@ def test_the_mean_of_no_rating_is_not_zero(world: World) -> None:
     assert world.otto("GET", "ratings/summary").json()["count"] == 0
 
 
-def test_a_session_token_writes_for_its_learner_alone(world: World) -> None:
+def test_session_token_can_only_write_and_only_for_its_own_student(world: World) -> None:
     made = world.app("POST", "sessions", {"student_id": "ada", "app_name": "maths"})
     assert made.status_code == 201
     browser = Caller(made.json()["token"])
@@ -591,16 +593,16 @@ def browser_of_ada(world: World) -> Caller:
 
 
 @pytest.mark.parametrize("path", ["caliper", "xapi/statements"])
-def test_a_session_token_opens_no_call_that_is_for_an_apps_server(world: World, path: str) -> None:
-    """Its scope is theirs, and an envelope may be about any learner."""
+def test_session_token_is_forbidden_on_caliper_and_xapi_endpoints(world: World, path: str) -> None:
+    """The token has the scope that these endpoints require, but their bodies may be about any student."""
     assert browser_of_ada(world)("POST", path, {}).status_code == 403
 
 
-def test_a_session_token_has_a_pupils_rate(world: World) -> None:
+def test_session_token_gets_the_student_rate_limit(world: World) -> None:
     assert browser_of_ada(world)("POST", "ratings", rating())["RateLimit"].startswith('"pupil"')
 
 
-def test_the_slow_way_holds_a_token_to_its_learner_and_app(world: World) -> None:
+def test_django_view_rejects_a_tokens_metrics_for_another_student_or_app(world: World) -> None:
     batch = [metric(student_id="ada"), metric(student_id="ben"), metric(student_id="ada", app_name="piano")]
 
     answer = browser_of_ada(world)("POST", "metrics", batch)
@@ -608,7 +610,7 @@ def test_the_slow_way_holds_a_token_to_its_learner_and_app(world: World) -> None
     assert [one["index"] for one in answer.json()["rejected"]] == [1, 2]
 
 
-def test_a_token_is_made_by_the_apps_own_key(world: World) -> None:
+def test_session_token_requires_the_apps_own_key_and_a_valid_body(world: World) -> None:
     body = {"student_id": "ada", "app_name": "maths"}
 
     assert world.piano("POST", "sessions", body).status_code == 403
@@ -617,7 +619,7 @@ def test_a_token_is_made_by_the_apps_own_key(world: World) -> None:
         assert world.app("POST", "sessions", body | wrong).status_code == 400
 
 
-def test_the_learners_page_follows_its_request_for_help(world: World) -> None:
+def test_help_request_state_follows_its_alert_and_is_hidden_from_other_students(world: World) -> None:
     token = world.app("POST", "sessions", {"student_id": "ada", "app_name": "maths"}).json()["token"]
     other = world.app("POST", "sessions", {"student_id": "ben", "app_name": "maths"}).json()["token"]
     recorded("ada", metric_type="help_request", metric_value=1)
@@ -637,7 +639,7 @@ def test_the_learners_page_follows_its_request_for_help(world: World) -> None:
     ("step", "told"),
     [("acknowledge", {"state": "done", "unanswered": True}), ("on-my-way", {"state": "done"})],
 )
-def test_a_request_that_ran_out_is_unanswered_unless_somebody_came(
+def test_expired_help_request_is_unanswered_unless_a_teacher_was_on_the_way(
     world: World, step: str, told: dict
 ) -> None:
     alert = alerted(world)
@@ -649,7 +651,7 @@ def test_a_request_that_ran_out_is_unanswered_unless_somebody_came(
     assert world.app("GET", f"help-requests/{asked.pk}").json() == told
 
 
-def test_a_request_whose_help_was_noted_is_not_unanswered(world: World) -> None:
+def test_help_request_with_an_intervention_is_not_unanswered(world: World) -> None:
     alert = alerted(world)
     asked = HelpRequest.objects.create(student_id="ada", app_name="maths", alert=alert)
     alert.interventions.create(kind="explained")
@@ -660,7 +662,7 @@ def test_a_request_whose_help_was_noted_is_not_unanswered(world: World) -> None:
 
 
 @pytest.mark.parametrize(("student_id", "is_detecting"), [("stranger", True), ("ada", False)])
-def test_a_request_that_reaches_no_teacher_is_unanswered(
+def test_help_request_that_reaches_no_teacher_is_unanswered(
     world: World, settings: Any, student_id: str, *, is_detecting: bool
 ) -> None:
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=is_detecting)
@@ -672,7 +674,7 @@ def test_a_request_that_reaches_no_teacher_is_unanswered(
 
 
 @pytest.mark.parametrize(("minutes", "more"), [(12, {}), (16, {"unanswered": True})])
-def test_a_request_that_came_too_late_for_an_alert_runs_out_too(
+def test_help_request_too_late_for_an_alert_is_unanswered_after_15_minutes(
     world: World, minutes: int, more: dict
 ) -> None:
     asked_at = timezone.now() - dt.timedelta(minutes=minutes)
@@ -683,7 +685,7 @@ def test_a_request_that_came_too_late_for_an_alert_runs_out_too(
     assert told == {"state": "sent", **more}
 
 
-def test_taking_a_request_back_is_no_request_that_runs_out(world: World) -> None:
+def test_old_help_request_withdrawal_is_done_and_not_unanswered(world: World) -> None:
     long_ago = timezone.now() - dt.timedelta(minutes=16)
     recorded("ada", metric_type="help_request", metric_value=0, timestamp=long_ago.isoformat())
 
@@ -692,7 +694,7 @@ def test_taking_a_request_back_is_no_request_that_runs_out(world: World) -> None
     assert told == {"state": "done"}
 
 
-def test_an_app_sees_its_health(world: World) -> None:
+def test_app_reads_its_own_health_and_gets_404_for_another_apps(world: World) -> None:
     hour = NOW.replace(minute=0, second=0, microsecond=0)
     for measure, label, count in (
         ("accepted", "", 8),
@@ -710,7 +712,7 @@ def test_an_app_sees_its_health(world: World) -> None:
     assert world.piano("GET", "apps/maths/health").status_code == 404
 
 
-def test_a_teacher_sees_the_health_of_an_app_that_reports_about_the_class(world: World) -> None:
+def test_teacher_sees_an_apps_health_only_if_it_reports_on_their_class(world: World) -> None:
     AppHealthCount.objects.create(
         app_name="puzzles", hour=NOW.replace(minute=0, second=0, microsecond=0), measure="accepted", count=1
     )
@@ -721,10 +723,10 @@ def test_a_teacher_sees_the_health_of_an_app_that_reports_about_the_class(world:
     assert world.otto("GET", "apps/puzzles/health").status_code == 404
 
 
-# ---------------------------------------------------------------- metrics by way of Django
+# ---------------------------------------------------------------- metrics through the Django view
 
 
-def test_a_batch_id_is_known_to_the_slow_way_as_well(world: World) -> None:
+def test_django_view_deduplicates_batch_ids_per_app(world: World) -> None:
     batch = {"batch_id": "b-9", "metrics": [metric(), metric(metric_type="nonsense")]}
 
     first = world.app("POST", "metrics", batch)
@@ -737,7 +739,7 @@ def test_a_batch_id_is_known_to_the_slow_way_as_well(world: World) -> None:
     assert not of_another_app.json()["duplicate"]
 
 
-def test_a_pupil_cannot_use_up_the_batch_ids_of_the_app(world: World) -> None:
+def test_student_token_cannot_use_up_the_batch_ids_of_its_app(world: World) -> None:
     browser_of_ada(world)("POST", "metrics", {"batch_id": "b-1", "metrics": [metric(student_id="ada")]})
 
     world.app("POST", "metrics", {"batch_id": "b-1", "metrics": [metric(student_id="ben")]})
@@ -745,7 +747,7 @@ def test_a_pupil_cannot_use_up_the_batch_ids_of_the_app(world: World) -> None:
     assert set(UsabilityMetric.objects.values_list("student_id", flat=True)) == {"ada", "ben"}
 
 
-def test_the_slow_way_reads_lines_and_judges_without_storing(world: World) -> None:
+def test_django_view_validates_ndjson_without_storing_and_rejects_xml(world: World) -> None:
     lines = "\n".join(json.dumps(metric()) for _ in range(3)).encode()
 
     answer = world.app("POST", "metrics?validate_only=1", lines, Content_Type="application/x-ndjson")
@@ -755,7 +757,7 @@ def test_the_slow_way_reads_lines_and_judges_without_storing(world: World) -> No
     assert world.app("POST", "metrics", b"<a/>", Content_Type="text/xml").status_code == 415
 
 
-def test_a_call_for_help_is_named_also_to_another_key_of_the_app_that_repeats_its_batch(world):
+def test_retry_with_another_key_of_the_app_returns_the_same_help_request_id(world):
     other = Caller(
         issue_key(
             name="2",
@@ -775,7 +777,7 @@ def test_a_call_for_help_is_named_also_to_another_key_of_the_app_that_repeats_it
     assert again == first | {"duplicate": True}
 
 
-def test_a_repeated_batch_is_not_told_of_the_call_for_help_in_another_app(world: World) -> None:
+def test_retried_batch_does_not_return_a_help_request_of_another_app(world: World) -> None:
     batch = {"batch_id": "b-1", "metrics": [metric(metric_type="help_request", metric_value=1)]}
     first = world.app("POST", "metrics", batch)
     recorded("stu-0001", app_name="piano", metric_type="help_request", metric_value=1)
@@ -783,7 +785,7 @@ def test_a_repeated_batch_is_not_told_of_the_call_for_help_in_another_app(world:
     assert world.app("POST", "metrics", batch).json()["help_requests"] == first.json()["help_requests"]
 
 
-def test_a_repeated_batch_is_not_told_of_a_later_call_for_help(world: World) -> None:
+def test_retried_batch_does_not_return_a_later_help_request(world: World) -> None:
     batch = {"batch_id": "b-1", "metrics": [metric(metric_type="help_request", metric_value=1)] * 2}
     first = world.app("POST", "metrics", batch).json()
     own = [str(asked.pk) for asked in HelpRequest.objects.order_by("pk")]
@@ -792,7 +794,7 @@ def test_a_repeated_batch_is_not_told_of_a_later_call_for_help(world: World) -> 
     assert world.app("POST", "metrics", batch).json()["help_requests"] == first["help_requests"] == own
 
 
-def test_a_repeated_batch_keeps_its_first_verdict_when_a_type_is_registered(world: World) -> None:
+def test_retried_batch_keeps_its_rejections_after_the_type_is_registered(world: World) -> None:
     batch = {"batch_id": "b-1", "metrics": [metric(), metric(metric_type="drag")]}
     first = world.app("POST", "metrics", batch).json()
     App.objects.update_or_create(name="maths", defaults={"metric_types": ["drag"]})

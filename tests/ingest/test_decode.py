@@ -41,7 +41,7 @@ def at(decoded: Decoded, index: int = 0) -> dt.datetime:
     return dt.datetime.fromtimestamp(decoded.at_us[index] / 1e6, tz=dt.UTC)
 
 
-# ---------------------------------------------------------------- shapes of a body
+# ---------------------------------------------------------------- body formats
 
 
 @pytest.mark.parametrize(
@@ -58,7 +58,7 @@ def at(decoded: Decoded, index: int = 0) -> dt.datetime:
         (json.dumps(good()).encode("utf-8-sig") + b"\r\n", True),
     ],
 )
-def test_a_metric_alone_in_a_list_in_an_envelope_and_on_a_line_is_one_metric(body: Any, lines: bool) -> None:
+def test_metric_is_accepted_alone_in_a_list_in_an_envelope_or_as_ndjson(body: Any, lines: bool) -> None:
     decoded = judged(body, lines=lines)
 
     assert (len(decoded.metrics), decoded.rejected) == (1, [])
@@ -85,14 +85,14 @@ def test_a_metric_alone_in_a_list_in_an_envelope_and_on_a_line_is_one_metric(bod
         ({"metrics": [], "sent_at": "2026-11-24T12:00:00"}, ("body", "sent_at")),
     ],
 )
-def test_a_body_that_is_no_batch_is_refused_as_a_whole(body: Any, loc: tuple[str, ...]) -> None:
+def test_malformed_body_is_rejected_as_a_whole_with_its_location(body: Any, loc: tuple[str, ...]) -> None:
     with pytest.raises(Malformed) as refused:
         judged(body)
 
     assert refused.value.loc == loc
 
 
-def test_a_batch_has_at_most_five_thousand_metrics() -> None:
+def test_batch_of_more_than_5000_metrics_is_rejected() -> None:
     assert len(judged([good()] * BATCH_LIMIT).metrics) == BATCH_LIMIT
     for body, lines in (
         ([good()] * (BATCH_LIMIT + 1), False),
@@ -104,7 +104,7 @@ def test_a_batch_has_at_most_five_thousand_metrics() -> None:
             judged(body, lines=lines)
 
 
-def test_an_empty_list_is_an_empty_batch() -> None:
+def test_empty_list_is_an_empty_batch() -> None:
     assert judged([]).metrics == judged({"metrics": []}).metrics == []
 
 
@@ -161,7 +161,7 @@ def test_an_empty_list_is_an_empty_batch() -> None:
         ({"metadata": []}, ("metadata",)),
     ],
 )
-def test_a_metric_that_breaks_a_rule_is_refused_by_its_path_and_its_neighbours_are_kept(
+def test_invalid_metric_is_rejected_with_its_path_and_the_others_are_kept(
     fields: dict[str, Any], place: tuple[str, ...]
 ) -> None:
     decoded = judged([good(), good(**fields), good()])
@@ -171,13 +171,13 @@ def test_a_metric_that_breaks_a_rule_is_refused_by_its_path_and_its_neighbours_a
 
 
 @pytest.mark.parametrize("item", [None, 7, "text", [], True])
-def test_what_is_no_object_is_refused_in_its_place(item: Any) -> None:
+def test_list_item_that_is_not_an_object_is_rejected_with_its_index(item: Any) -> None:
     decoded = judged({"metrics": [good(), item]})
 
     assert [(r.index, r.loc) for r in decoded.rejected] == [(1, ("body", "metrics", 1))]
 
 
-def test_a_line_that_is_no_json_is_refused_in_its_place() -> None:
+def test_invalid_ndjson_line_is_rejected_with_its_index() -> None:
     body = b"\n".join([json.dumps(good()).encode(), b"{oops", b"", b'{"student_id": "\\ud800"}', b"\xff"])
 
     decoded = judged(body, lines=True)
@@ -185,18 +185,18 @@ def test_a_line_that_is_no_json_is_refused_in_its_place() -> None:
     assert (len(decoded.metrics), [r.index for r in decoded.rejected]) == (1, [1, 2, 3])
 
 
-def test_a_single_metric_is_refused_where_it_stands() -> None:
+def test_rejection_of_a_single_metric_body_has_no_index_in_its_path() -> None:
     assert judged(good(metric_type="feeling")).rejected[0].loc == ("body", "metric_type")
     assert judged(good(metadata={"text": 1})).rejected[0].loc == ("body", "metadata", "text")
 
 
-def test_who_sends_unknown_metadata_is_told_the_known() -> None:
+def test_unknown_metadata_key_is_rejected_with_the_list_of_known_keys() -> None:
     assert (
         judged(good(metadata={"question": 7})).rejected[0].msg.startswith("unknown key; known: item, skill, ")
     )
 
 
-def test_all_of_metadata_is_taken_when_it_is_well_formed() -> None:
+def test_every_well_formed_metadata_field_is_accepted() -> None:
     whole = {
         "item": "fractions/7",
         "skill": "add:fractions",
@@ -220,7 +220,7 @@ def test_all_of_metadata_is_taken_when_it_is_well_formed() -> None:
     assert {name: getattr(decoded.metrics[0].metadata, name) for name in whole} == whole
 
 
-def test_a_late_metric_counts_for_its_own_app() -> None:
+def test_late_metric_is_counted_for_the_app_it_names() -> None:
     late = good(app_name="piano", timestamp=(NOW - dt.timedelta(seconds=61)).isoformat())
 
     counts = counts_of(judged([good(app_name="maths"), late, late]), "", NOW)
@@ -228,13 +228,13 @@ def test_a_late_metric_counts_for_its_own_app() -> None:
     assert {key[0]: count for key, count in counts.items() if key[2] == "late"} == {"piano": 2}
 
 
-def test_null_stands_for_a_field_that_is_left_out() -> None:
+def test_null_is_accepted_for_optional_fields() -> None:
     body = dict.fromkeys(("timestamp", "session_id", "metadata"))
 
     assert judged([good() | body]).rejected == []
 
 
-def test_an_app_may_send_types_it_has_registered_and_they_may_be_negative() -> None:
+def test_custom_type_is_accepted_only_for_its_app_and_may_be_negative() -> None:
     rules = Rules(own_types=lambda app_name: {"tempo"} if app_name == "maths" else ())
 
     decoded = judged(
@@ -248,8 +248,8 @@ def test_an_app_may_send_types_it_has_registered_and_they_may_be_negative() -> N
     ("rules", "place"),
     [(Rules(app_name="piano"), "app_name"), (Rules(student_id="someone"), "student_id")],
 )
-def test_a_caller_bound_to_an_app_or_a_student_sends_for_it_alone(rules: Rules, place: str) -> None:
-    judged([good()])  # known ids must not open a shorter way round the rule
+def test_bound_caller_cannot_send_for_another_app_or_student(rules: Rules, place: str) -> None:
+    judged([good()])  # cached ids must not bypass the rule
 
     assert judged([good()], rules=rules).rejected[0].loc == ("body", 0, place)
 
@@ -269,7 +269,7 @@ def test_a_caller_bound_to_an_app_or_a_student_sends_for_it_alone(rules: Rules, 
         {"timestamp": (NOW + dt.timedelta(minutes=6)).isoformat()},
     ],
 )
-def test_among_many_like_those_before_a_wrong_one_is_found_wherever_it_stands(fields: dict[str, Any]) -> None:
+def test_invalid_metric_among_cached_ones_is_found_at_any_chunk_position(fields: dict[str, Any]) -> None:
     known = [good(metric_value=n, metadata={"item": "item-1"}) for n in range(250)]
     judged(known)
     wrong = [0, 99, 100, 249]
@@ -287,7 +287,7 @@ def test_among_many_like_those_before_a_wrong_one_is_found_wherever_it_stands(fi
 
 
 @pytest.mark.parametrize("offset_s", [-3 * 3600, -90, 0, 90, 3 * 3600])
-def test_a_clients_wrong_clock_is_corrected_by_the_moment_of_sending(offset_s: int) -> None:
+def test_client_clock_skew_is_corrected_using_sent_at(offset_s: int) -> None:
     clock = NOW + dt.timedelta(seconds=offset_s)
     happened = clock - dt.timedelta(seconds=12)
 
@@ -296,22 +296,22 @@ def test_a_clients_wrong_clock_is_corrected_by_the_moment_of_sending(offset_s: i
     assert at(decoded) == NOW - dt.timedelta(seconds=12)
 
 
-def test_a_metric_without_a_time_happened_its_age_before_the_receipt() -> None:
+def test_metric_without_timestamp_is_dated_by_receipt_minus_age_ms() -> None:
     assert at(judged(good(timestamp=None))) == NOW
     assert at(judged(good(timestamp=None, metadata={"age_ms": 1500}))) == NOW - dt.timedelta(seconds=1.5)
 
 
-def test_a_time_with_another_offset_is_the_same_moment() -> None:
+def test_timestamp_with_an_offset_is_converted_to_utc() -> None:
     assert at(judged(good(timestamp="2026-11-24T13:00:00+01:00"))) == NOW
 
 
-def test_the_bounds_of_time_are_part_of_what_is_taken() -> None:
+def test_timestamps_exactly_at_the_age_limits_are_accepted() -> None:
     edges = [NOW - dt.timedelta(days=7), NOW + dt.timedelta(minutes=5)]
 
     assert judged([good(timestamp=edge.isoformat()) for edge in edges]).rejected == []
 
 
-def test_late_metrics_are_counted() -> None:
+def test_metrics_older_than_a_minute_are_counted_as_late() -> None:
     ages = (0, 59, 61, 86_400)
 
     decoded = judged([good(timestamp=(NOW - dt.timedelta(seconds=age)).isoformat()) for age in ages])
@@ -319,7 +319,7 @@ def test_late_metrics_are_counted() -> None:
     assert [count for key, count in counts_of(decoded, "", NOW).items() if key[2] == "late"] == [2]
 
 
-# ---------------------------------------------------------------- whatever comes
+# ---------------------------------------------------------------- arbitrary input
 
 JSON = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text(),
@@ -338,7 +338,7 @@ FIELDS = st.dictionaries(
     | st.lists(FIELDS, max_size=4)
     | st.builds(lambda m: {"metrics": m}, st.lists(FIELDS, max_size=4))
 )
-def test_any_json_is_judged_or_refused_and_never_breaks_the_door(body: Any) -> None:
+def test_arbitrary_json_is_decoded_or_malformed_and_never_crashes_the_decoder(body: Any) -> None:
     try:
         decoded = judged(json.dumps(body).encode())
     except Malformed:
@@ -348,14 +348,16 @@ def test_any_json_is_judged_or_refused_and_never_breaks_the_door(body: Any) -> N
 
 @settings(max_examples=150)
 @given(st.binary(max_size=200), st.booleans())
-def test_any_bytes_are_judged_or_refused(body: bytes, lines: bool) -> None:
+def test_arbitrary_bytes_are_decoded_or_malformed_and_never_crash_the_decoder(
+    body: bytes, lines: bool
+) -> None:
     with contextlib.suppress(Malformed):
         judged(body, lines=lines)
 
 
 @settings(max_examples=100)
 @given(st.lists(st.sampled_from(["good", "bad"]), max_size=12))
-def test_the_item_by_item_way_and_the_quick_way_agree(kinds: list[str]) -> None:
+def test_any_mix_of_valid_and_mistyped_metrics_keeps_order_and_indexes(kinds: list[str]) -> None:
     items = [
         good(metric_value=n) if kind == "good" else good(metric_value="x") for n, kind in enumerate(kinds)
     ]
@@ -366,7 +368,7 @@ def test_the_item_by_item_way_and_the_quick_way_agree(kinds: list[str]) -> None:
     assert [r.index for r in decoded.rejected] == [n for n, kind in enumerate(kinds) if kind == "bad"]
 
 
-# ---------------------------------------------------------------- one bad item does not cost the others
+# ---------------------------------------------------------------- hostile items and bodies
 
 DEEP = b"[" * 100_000 + b"]" * 100_000
 GOOD = json.dumps(good()).encode()
@@ -387,14 +389,14 @@ GOOD = json.dumps(good()).encode()
     ],
     ids=["list", "object", "metadata", "digits", "negative digits", "NaN"],
 )
-def test_an_item_no_reader_can_take_in_is_refused_alone(bad: bytes, envelope: bytes) -> None:
+def test_unparsable_item_is_rejected_without_its_neighbours(bad: bytes, envelope: bytes) -> None:
     decoded = judged(envelope % b",".join((GOOD, bad, GOOD)))
 
     assert len(decoded.metrics) == 2
     assert [rejection.index for rejection in decoded.rejected] == [1]
 
 
-def test_a_line_no_reader_can_take_in_is_refused_alone() -> None:
+def test_unparsable_ndjson_line_is_rejected_without_its_neighbours() -> None:
     decoded = judged(b"\n".join((GOOD, DEEP, b"9" * 5_000, GOOD)), lines=True)
 
     assert len(decoded.metrics) == 2
@@ -406,7 +408,7 @@ def test_a_line_no_reader_can_take_in_is_refused_alone() -> None:
     [DEEP, b"[" * 100_000, b'{"a":' * 100_000 + b"1" + b"}" * 100_000],
     ids=["closed", "open", "objects"],
 )
-def test_a_body_of_brackets_alone_is_malformed(body: bytes) -> None:
+def test_body_of_deeply_nested_brackets_is_malformed(body: bytes) -> None:
     with pytest.raises(Malformed):
         judged(body)
 
@@ -428,17 +430,17 @@ def test_a_body_of_brackets_alone_is_malformed(body: bytes) -> None:
         "the largest numbers",
     ],
 )
-def test_a_body_takes_no_longer_than_its_size_says(body: bytes) -> None:
+def test_decoding_a_hostile_body_takes_linear_time(body: bytes) -> None:
     begun_s = time.process_time()
 
     with contextlib.suppress(Malformed):
         judged(body)
 
-    assert time.process_time() - begun_s < 2  # to the square of its size it would be half a minute
+    assert time.process_time() - begun_s < 2  # quadratic time would be half a minute
 
 
 @pytest.mark.parametrize("place", ["[²]", f"[{'9' * 5_000}]", ".metadata"])
-def test_a_key_that_looks_like_a_place_is_refused_like_any_unknown_one(place: str) -> None:
+def test_unknown_key_that_mimics_an_error_path_rejects_only_its_metric(place: str) -> None:
     decoded = judged([good(), good(**{f"x - at `${place}": 1})])
 
     assert len(decoded.metrics) == 1
@@ -446,7 +448,7 @@ def test_a_key_that_looks_like_a_place_is_refused_like_any_unknown_one(place: st
 
 
 @pytest.mark.parametrize("place", [".a" * 1_000, "." + "a" * 1_000], ids=["many parts", "a long part"])
-def test_a_long_key_that_looks_like_a_place_is_shown_cut_off(place: str) -> None:
+def test_long_key_that_mimics_an_error_path_is_truncated_in_the_rejection(place: str) -> None:
     key = f"x - at `${place}"
 
     (rejection,) = judged([good(**{key: 1})]).rejected
@@ -455,11 +457,11 @@ def test_a_long_key_that_looks_like_a_place_is_shown_cut_off(place: str) -> None
 
 
 @pytest.mark.parametrize("value", [1e16, -1e16, 1e308, float("inf"), float("nan")])
-def test_a_value_beyond_all_bounds_counts_as_a_bad_value(value: float) -> None:
+def test_huge_or_non_finite_value_is_rejected_as_bad_value(value: float) -> None:
     assert [rejection.reason for rejection in judged([good(metric_value=value)]).rejected] == ["bad_value"]
 
 
-def test_lines_of_millions_of_values_are_refused_though_each_ends_as_a_metric() -> None:
+def test_value_count_limit_applies_to_ndjson_lines_with_duplicate_keys() -> None:
     line = b'{"metadata":[' + b"[]," * 60_000 + b'1],"metadata":null,' + GOOD[1:] + b"\n"
 
     with pytest.raises(TooManyItems, match="more values"):
@@ -467,7 +469,7 @@ def test_lines_of_millions_of_values_are_refused_though_each_ends_as_a_metric() 
 
 
 @pytest.mark.parametrize("value", [0.5, 2, 1e-9, 0.999])
-def test_an_answer_is_right_or_wrong_and_nothing_between(value: float) -> None:
+def test_answer_value_must_be_0_or_1(value: float) -> None:
     decoded = judged(
         [good(metric_type="answer", metric_value=1)] * 2 + [good(metric_type="answer", metric_value=value)]
     )
@@ -482,16 +484,16 @@ def test_an_answer_is_right_or_wrong_and_nothing_between(value: float) -> None:
     [b"[" + b"[]," * 200_000 + b"1]", b"[1," + b"{" * 200_000, (b"[" * 1_000 + b"\n") * 200],
     ids=["lists", "open", "many deep lines"],
 )
-def test_a_body_of_millions_of_values_is_refused_before_they_are_read(body: bytes, *, lines: bool) -> None:
+def test_body_with_too_many_json_values_is_rejected_before_parsing(body: bytes, *, lines: bool) -> None:
     with pytest.raises(TooManyItems, match="more values"):
         judged(body, lines=lines)
 
 
-def test_an_id_that_was_found_right_for_a_sitting_is_still_too_long_for_a_pupil() -> None:
+def test_id_cached_as_a_valid_session_id_is_still_too_long_for_a_student_id() -> None:
     assert [is_id("x" * 77, limit) for limit in (100, 50)] == [True, False]
 
 
-def test_words_in_place_of_an_apps_name_do_not_become_a_name_in_the_health_of_apps() -> None:
+def test_invalid_app_name_is_not_passed_on_to_the_health_counts() -> None:
     body = (
         b'[{"student_id": "s", "app_name": "what a pupil typed", "metric_type": "click", "metric_value": 1}]'
     )

@@ -16,7 +16,7 @@ SITTINGS = st.tuples(
 
 
 @given(batches=st.lists(st.lists(SITTINGS)), limit=st.integers(0, 20))
-def test_the_encoder_asks_for_the_classes_of_the_unplaced_alone_however_full_its_memory(
+def test_encoder_looks_up_exactly_the_unplaced_students_at_any_cache_size(
     batches: list[list[Sitting]], limit: int
 ) -> None:
     asked: set[str] = set()

@@ -46,7 +46,7 @@ async def commits(stored: None) -> AsyncIterator[buffer.GroupCommit]:
 
 
 def batch(*values: float, student_id: str = "ada", key: str | None = None, body: bytes = b"") -> buffer.Batch:
-    """Rows as the encoder makes them, past the door."""
+    """Return a batch with one encoded row per value, bypassing validation."""
     now_us = time.time_ns() // 1000
     metrics = [Metric(student_id, "maths", "keypress", value) for value in values]
     decoded = Decoded(metrics, [one.sitting for one in metrics], [now_us] * len(metrics))
@@ -58,14 +58,14 @@ def batch(*values: float, student_id: str = "ada", key: str | None = None, body:
 
 @contextlib.contextmanager
 def locked_table() -> Iterator[None]:
-    """The table of metrics, held by somebody else: nothing can be stored meanwhile."""
+    """Lock the metrics table from another connection, so that nothing can be stored meanwhile."""
     with psycopg.connect(_conninfo()) as holder:
         holder.execute("LOCK TABLE usability_metrics IN ACCESS EXCLUSIVE MODE")
         yield
         holder.rollback()
 
 
-async def test_pupils_who_send_one_after_the_other_share_a_commit(
+async def test_consecutive_student_requests_share_one_commit(
     stored: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("usability.ingest.endpoint.PUPILS_EVERY_S", 3600)
@@ -77,7 +77,7 @@ async def test_pupils_who_send_one_after_the_other_share_a_commit(
     waiting = []
     for _ in range(3):
         waiting.append(asyncio.create_task(sent(ingest, metric(metric_value=7), principal=pupil)))
-        await sent(ingest, metric())  # an app's own server waits for no beat
+        await sent(ingest, metric())  # an app's server does not wait for the ticker
 
     ingest._pupils._tick(ingest._pupils._coming)
     await asyncio.gather(*waiting)
@@ -88,7 +88,7 @@ async def test_pupils_who_send_one_after_the_other_share_a_commit(
         assert asking.execute(by_commit).fetchall() == [(3,)]
 
 
-async def test_its_connections_are_made_with_all_that_the_database_url_says(
+async def test_buffer_connections_use_all_options_of_the_database_url(
     stored: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said = {"sslcert": "gaia.crt", "target_session_attrs": "read-write"}
@@ -102,7 +102,7 @@ async def test_its_connections_are_made_with_all_that_the_database_url_says(
         assert await (await made.execute("SHOW search_path")).fetchone() == ("gaia",)
 
 
-async def test_its_commits_are_durable_whatever_the_server_is_set_to(stored: None) -> None:
+async def test_buffer_forces_synchronous_commit_on(stored: None) -> None:
     commits = buffer.GroupCommit(f"{_conninfo()} options='-c synchronous_commit=off'", lambda batches: None)
 
     async with await commits._connect() as made:
@@ -110,7 +110,7 @@ async def test_its_commits_are_durable_whatever_the_server_is_set_to(stored: Non
 
 
 @pytest.mark.parametrize(("is_pooler", "limit"), [(False, "8s"), (True, "0")])
-async def test_a_pooler_is_sent_no_options_and_left_no_time_limit_for_its_other_clients(
+async def test_statement_timeout_is_set_only_on_a_direct_connection_and_not_on_a_pooler(
     stored: None, is_pooler: bool, limit: str
 ) -> None:
     with closing(Relay()) as relay:
@@ -122,13 +122,13 @@ async def test_a_pooler_is_sent_no_options_and_left_no_time_limit_for_its_other_
             assert await (await made.execute("SHOW statement_timeout")).fetchone() == (limit,)
 
 
-def test_other_connections_have_a_name_for_a_pooler_would_leave_them_ours_and_we_would_end_them() -> None:
+def test_django_connection_has_its_own_application_name_so_ingest_never_kills_it() -> None:
     connection.ensure_connection()
 
     assert connection.connection.info.parameter_status("application_name") not in ("", "gaia-ingest")
 
 
-async def test_nothing_is_acknowledged_before_it_is_committed(ingest: Ingest) -> None:
+async def test_batch_is_not_acknowledged_before_it_is_committed(ingest: Ingest) -> None:
     await sent(ingest, metric())
     with locked_table():
         waiting = asyncio.create_task(sent(ingest, metric()))
@@ -138,7 +138,7 @@ async def test_nothing_is_acknowledged_before_it_is_committed(ingest: Ingest) ->
     assert await count() == 2
 
 
-async def test_what_waits_for_its_commit_keeps_no_decoded_metrics(
+async def test_decoded_metrics_are_freed_while_the_batch_waits_for_its_commit(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     one = Metric("ada", "maths", "keypress", 1.0)
@@ -152,11 +152,13 @@ async def test_what_waits_for_its_commit_keeps_no_decoded_metrics(
     assert ((await waiting).body["accepted"], await count()) == (1, 1)
 
 
-async def test_a_batch_the_database_refuses_fails_alone(commits: buffer.GroupCommit) -> None:
+async def test_batch_refused_by_the_database_does_not_fail_the_rest_of_its_group(
+    commits: buffer.GroupCommit,
+) -> None:
     good = [batch(1, 2), batch(3)]
     bad = batch(4, float("nan"))
     with locked_table():
-        # One group: the first holds a connection, the others gather behind the lock.
+        # The first batches block on the lock, so the next three queue up as one group.
         first = [asyncio.create_task(commits.store(batch(0))) for _ in range(2)]
         await asyncio.sleep(0.1)
         tasks = [asyncio.create_task(commits.store(one)) for one in (good[0], bad, good[1])]
@@ -170,14 +172,14 @@ async def test_a_batch_the_database_refuses_fails_alone(commits: buffer.GroupCom
 
 @sync_to_async
 def forget_days() -> None:
-    """What a week without a detection worker leaves: no day for today's metrics."""
+    """Drop the partitions from today on, which is the state after a week without a detection worker."""
     for day in partitions.existing_days():
         if day >= dt.datetime.now(tz=dt.UTC).date():
             with connection.cursor() as cursor:
                 cursor.execute(f"DROP TABLE {partitions.partition_name(day)}")
 
 
-async def test_metrics_are_stored_when_no_worker_has_made_their_days(ingest: Ingest) -> None:
+async def test_missing_daily_partition_is_created_on_ingest(ingest: Ingest) -> None:
     if not await sync_to_async(partitions.is_native)():
         pytest.skip("a hypertable makes its days by itself")
     await forget_days()
@@ -190,7 +192,7 @@ async def test_metrics_are_stored_when_no_worker_has_made_their_days(ingest: Ing
     assert await count() == 3
 
 
-async def test_where_their_day_cannot_be_made_now_metrics_are_to_be_sent_again(
+async def test_ingest_is_503_while_the_missing_partition_cannot_be_created(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not await sync_to_async(partitions.is_native)():
@@ -207,7 +209,7 @@ async def test_where_their_day_cannot_be_made_now_metrics_are_to_be_sent_again(
     assert (await sent(ingest, metric())).status == 202
 
 
-async def test_two_copies_of_a_batch_in_one_group_are_one(commits: buffer.GroupCommit) -> None:
+async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.GroupCommit) -> None:
     with locked_table():
         first = [asyncio.create_task(commits.store(batch(0))) for _ in range(2)]
         await asyncio.sleep(0.1)
@@ -220,7 +222,7 @@ async def test_two_copies_of_a_batch_in_one_group_are_one(commits: buffer.GroupC
     assert await count() == 4
 
 
-async def test_a_commit_that_the_socket_does_not_take_at_once_is_stored_whole(
+async def test_commit_larger_than_the_socket_buffer_is_stored_completely(
     commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buffer, "SEND_BUFFER_BYTES", 4_096)
@@ -230,7 +232,7 @@ async def test_a_commit_that_the_socket_does_not_take_at_once_is_stored_whole(
     assert await count() == 5_000
 
 
-async def test_what_a_request_says_is_in_no_statement_that_the_server_may_log(
+async def test_batch_id_never_appears_in_sql_text_that_the_server_may_log(
     commits: buffer.GroupCommit,
 ) -> None:
     @sync_to_async
@@ -250,7 +252,7 @@ async def test_what_a_request_says_is_in_no_statement_that_the_server_may_log(
     assert await waiting is False
 
 
-async def test_a_key_with_another_body_is_refused_within_a_group_and_across(
+async def test_key_reused_with_another_body_is_a_mismatch_within_and_across_groups(
     commits: buffer.GroupCommit,
 ) -> None:
     same = [batch(1, key="k", body=b"one"), batch(1, key="k", body=b"two")]
@@ -264,7 +266,7 @@ async def test_a_key_with_another_body_is_refused_within_a_group_and_across(
     assert await count() == 1
 
 
-async def test_a_key_that_is_twice_in_a_group_is_compared_with_the_stored_body(
+async def test_key_repeated_within_a_group_is_compared_with_the_stored_body(
     commits: buffer.GroupCommit,
 ) -> None:
     await commits.store(batch(1, key="k", body=b"one"))
@@ -277,7 +279,7 @@ async def test_a_key_that_is_twice_in_a_group_is_compared_with_the_stored_body(
     assert await count() == 1
 
 
-async def test_a_full_buffer_refuses_with_503_and_loses_nothing(
+async def test_full_buffer_answers_503_and_loses_no_acknowledged_batch(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await sent(ingest, metric())
@@ -298,7 +300,7 @@ async def test_a_full_buffer_refuses_with_503_and_loses_nothing(
     assert await count() == 1 + 3 * accepted
 
 
-async def test_without_a_database_the_answer_is_503_within_bounded_time(stored: None) -> None:
+async def test_unreachable_database_fails_the_batch_within_5_seconds(stored: None) -> None:
     commits = buffer.GroupCommit("host=/nowhere/at/all dbname=gaia", lambda batches: None)
     begun = time.monotonic()
 
@@ -309,7 +311,7 @@ async def test_without_a_database_the_answer_is_503_within_bounded_time(stored: 
     await commits.close()
 
 
-async def test_a_database_that_does_not_answer_is_given_up(
+async def test_blocked_commit_times_out_and_the_next_batch_is_stored(
     commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await commits.store(batch(0))
@@ -323,7 +325,7 @@ async def test_a_database_that_does_not_answer_is_given_up(
 
 
 @pytest.mark.parametrize("is_copying", [False, True])
-async def test_a_web_that_hangs_within_a_transaction_does_not_keep_its_batch_ids(
+async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
     commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch, is_copying: bool
 ) -> None:
     hanging = await commits._connect()
@@ -351,7 +353,7 @@ async def test_a_web_that_hangs_within_a_transaction_does_not_keep_its_batch_ids
 
 
 @pytest.mark.parametrize("what", ["EXECUTE ON FUNCTION pg_terminate_backend", "SELECT ON pg_stat_activity"])
-async def test_a_role_that_may_not_end_other_connections_stores_all_the_same(stored: None, what: str) -> None:
+async def test_role_that_may_not_terminate_backends_can_still_store(stored: None, what: str) -> None:
     role = "pg_write_all_data"
     restricted = buffer.GroupCommit(make_conninfo(_conninfo(), options=f"-c role={role}"), lambda _: None)
     with psycopg.connect(_conninfo(), autocommit=True) as owner:
@@ -365,7 +367,7 @@ async def test_a_role_that_may_not_end_other_connections_stores_all_the_same(sto
     assert await count() == 1
 
 
-async def test_connections_that_broke_are_rebuilt(ingest: Ingest) -> None:
+async def test_buffer_reconnects_after_its_connections_are_terminated(ingest: Ingest) -> None:
     await asyncio.gather(*(sent(ingest, metric()) for _ in range(4)))
     await sync_to_async(end_connections)()
     await asyncio.sleep(0.1)
@@ -376,7 +378,7 @@ async def test_connections_that_broke_are_rebuilt(ingest: Ingest) -> None:
     assert await count() == 8
 
 
-async def test_what_a_standby_refuses_is_to_be_sent_again_by_another_connection(
+async def test_read_only_standby_fails_the_batch_as_unavailable_and_is_disconnected(
     commits: buffer.GroupCommit,
 ) -> None:
     made, refused = await commits._connect(), batch(1)
@@ -398,10 +400,10 @@ def role_with_one_connection(stored: None) -> Iterator[str]:
         admin.execute(f"DROP ROLE {role}")
 
 
-async def test_where_there_is_no_second_connection_the_first_stores_all(
+async def test_one_writer_stores_everything_if_a_second_connection_is_refused(
     role_with_one_connection: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(buffer, "ROWS_A_COMMIT", 1)  # so that something is left for the second
+    monkeypatch.setattr(buffer, "ROWS_A_COMMIT", 1)  # so that the second writer has work too
     commits = buffer.GroupCommit(role_with_one_connection, lambda batches: None)
     await commits.store(batch(0))
 
@@ -411,7 +413,7 @@ async def test_where_there_is_no_second_connection_the_first_stores_all(
     assert answers == [False] * 50
 
 
-async def test_the_log_says_why_no_connection_was_made(
+async def test_failed_connection_is_logged_with_its_reason(
     stored: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     commits = buffer.GroupCommit(f"{_conninfo()} dbname=nowhere", lambda batches: None)
@@ -436,7 +438,7 @@ async def answer_of(ingest: Ingest, body: Any, **more: Any) -> int:
         return problem.status
 
 
-async def test_a_batch_that_is_sent_until_it_is_acknowledged_is_stored_once_while_connections_die(
+async def test_retried_batches_are_stored_once_while_connections_are_killed(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buffer, "RECONNECT_PAUSE_S", 0.01)
@@ -462,7 +464,7 @@ async def test_a_batch_that_is_sent_until_it_is_acknowledged_is_stored_once_whil
     assert await count() == 3 * len(bodies)
 
 
-async def test_a_client_that_has_left_still_leaves_a_whole_batch_or_none(ingest: Ingest) -> None:
+async def test_cancelled_request_stores_all_of_its_batch_or_none(ingest: Ingest) -> None:
     await sent(ingest, metric())
     with locked_table():
         leaving = asyncio.create_task(sent(ingest, [metric()] * 5))
@@ -475,7 +477,7 @@ async def test_a_client_that_has_left_still_leaves_a_whole_batch_or_none(ingest:
     assert await count() in (2, 7)
 
 
-async def test_closing_stores_what_waits_and_takes_nothing_more(stored: None) -> None:
+async def test_close_flushes_the_queue_and_refuses_new_batches(stored: None) -> None:
     commits = buffer.GroupCommit(_conninfo(), lambda batches: None)
     waiting = [asyncio.create_task(commits.store(batch(n))) for n in range(5)]
     await asyncio.sleep(0)
@@ -488,7 +490,7 @@ async def test_closing_stores_what_waits_and_takes_nothing_more(stored: None) ->
     assert await count() == 5
 
 
-async def test_counts_that_are_refused_just_before_the_commit_cost_no_batch(
+async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
     commits: buffer.GroupCommit,
 ) -> None:
     commits.count(("maths", dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC), "dead_click", "x"), 2**63)
@@ -499,7 +501,7 @@ async def test_counts_that_are_refused_just_before_the_commit_cost_no_batch(
     assert (were_known, await count()) == ([False, False], 2)
 
 
-async def test_more_counts_than_a_commit_has_time_for_are_stored_in_parts(
+async def test_large_backlog_of_health_counts_is_stored_in_several_commits(
     commits: buffer.GroupCommit,
 ) -> None:
     hour = dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC)
@@ -513,11 +515,11 @@ async def test_more_counts_than_a_commit_has_time_for_are_stored_in_parts(
         assert asking.execute(by_commit).fetchall() == [(1,), (buffer.ROWS_A_COMMIT,)]
 
 
-def test_no_commit_ends_after_readers_take_its_rows_for_settled() -> None:
+def test_settle_time_exceeds_the_longest_queue_wait_plus_commit() -> None:
     assert SETTLE.total_seconds() > buffer.QUEUED_MAX_S + buffer.COMMIT_TIMEOUT_S
 
 
-async def test_a_batch_that_was_queued_too_long_is_not_stored(commits: buffer.GroupCommit) -> None:
+async def test_batch_queued_too_long_is_not_stored(commits: buffer.GroupCommit) -> None:
     stale, fresh = batch(1), batch(2)
     stale.made_s -= buffer.QUEUED_MAX_S + 1
 
@@ -528,7 +530,7 @@ async def test_a_batch_that_was_queued_too_long_is_not_stored(commits: buffer.Gr
     assert await count() == 1
 
 
-async def test_a_slow_roster_lookup_does_not_age_the_receipt(
+async def test_receipt_time_is_taken_after_the_roster_lookup(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     learn, learned_at = ingest._learn, []

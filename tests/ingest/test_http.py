@@ -24,7 +24,7 @@ ORIGIN = "https://maths.example"
 
 @pytest.fixture
 def key(transactional_db: None) -> Iterator[Any]:
-    """Makes keys; each is of the app maths and may be used from the pages of ORIGIN."""
+    """Provide a factory of keys for the app maths that may be used from ORIGIN."""
     forget_keys()
     owner = get_user_model().objects.create_user("apps")
 
@@ -50,7 +50,7 @@ def counted(student_id: str = "stu-0001") -> int:
     return UsabilityMetric.objects.filter(student_id=student_id).count()
 
 
-def test_every_shape_of_a_body_is_taken(app: Caller) -> None:
+def test_single_list_envelope_ndjson_and_gzip_bodies_are_accepted(app: Caller) -> None:
     one = metric()
     lines = "\n".join(json.dumps(metric()) for _ in range(3)).encode()
 
@@ -69,7 +69,7 @@ def test_every_shape_of_a_body_is_taken(app: Caller) -> None:
     assert counted() == 14
 
 
-def test_a_beacon_carries_its_key_in_the_address(site: Web, key: Any) -> None:
+def test_beacon_can_pass_its_key_in_the_query_string(site: Web, key: Any) -> None:
     secret = key("metrics:write")[1]
     nobody = Caller(site.url)
     body = json.dumps([metric()]).encode()
@@ -86,7 +86,7 @@ def test_a_beacon_carries_its_key_in_the_address(site: Web, key: Any) -> None:
     assert counted() == 1
 
 
-def test_a_page_of_another_origin_is_refused_and_a_preflight_is_answered(site: Web, key: Any) -> None:
+def test_foreign_origin_is_403_and_preflight_is_204(site: Web, key: Any) -> None:
     app = Caller(site.url, key("metrics:write")[1])
     asks = {"Access_Control_Request_Method": "POST", "Access_Control_Request_Headers": "authorization"}
 
@@ -102,7 +102,7 @@ def test_a_page_of_another_origin_is_refused_and_a_preflight_is_answered(site: W
     ("scopes", "status"),
     [(("metrics:read",), 403), (("teacher",), 403), (("agent",), 403), (("admin",), 403)],
 )
-def test_only_a_key_that_writes_metrics_writes_metrics(
+def test_key_without_metrics_write_scope_is_403(
     site: Web, key: Any, scopes: tuple[str, ...], status: int
 ) -> None:
     assert (
@@ -111,12 +111,12 @@ def test_only_a_key_that_writes_metrics_writes_metrics(
     )
 
 
-def test_nobody_and_a_key_that_is_none_are_not_known(site: Web, key: Any) -> None:
+def test_missing_or_unknown_key_is_401(site: Web, key: Any) -> None:
     assert Caller(site.url)("POST", "usability/metrics", [metric()]).status == 401
     assert Caller(site.url, "gaia_000000000000_x")("POST", "usability/metrics", [metric()]).status == 401
 
 
-def test_a_revoked_key_is_refused_within_a_second(site: Web, key: Any) -> None:
+def test_revoked_key_is_refused_within_a_second(site: Web, key: Any) -> None:
     row, secret = key("metrics:write")
     app = Caller(site.url, secret)
     assert app("POST", "usability/metrics", [metric()]).status == 202
@@ -126,14 +126,14 @@ def test_a_revoked_key_is_refused_within_a_second(site: Web, key: Any) -> None:
     assert is_refused_soon(lambda: app("POST", "usability/metrics", [metric()]), within_s=1.5)
 
 
-def test_a_key_sends_for_its_own_app_alone(app: Caller) -> None:
+def test_metric_for_another_app_than_the_keys_is_rejected(app: Caller) -> None:
     answer = app("POST", "usability/metrics", [metric(app_name="piano"), metric()])
 
     assert answer.json()["accepted"] == 1
     assert answer.json()["rejected"][0]["loc"] == ["body", 0, "app_name"]
 
 
-def test_a_session_token_sends_for_its_own_learner_alone(site: Web, app: Caller) -> None:
+def test_session_token_sends_metrics_and_ratings_only_for_its_student(site: Web, app: Caller) -> None:
     made = app("POST", "usability/sessions", {"student_id": "ada", "app_name": "maths", "ttl_s": 60})
     browser = Caller(site.url, made.json()["token"])
 
@@ -148,7 +148,7 @@ def test_a_session_token_sends_for_its_own_learner_alone(site: Web, app: Caller)
     assert SatisfactionRating.objects.get().student_id == "ada"
 
 
-def test_a_request_for_help_can_be_followed_by_its_learner(site: Web, app: Caller) -> None:
+def test_help_request_can_be_polled_by_its_student_but_not_by_another(site: Web, app: Caller) -> None:
     tokens = {
         name: app("POST", "usability/sessions", {"student_id": name, "app_name": "maths"}).json()["token"]
         for name in ("ada", "ben")
@@ -160,14 +160,14 @@ def test_a_request_for_help_can_be_followed_by_its_learner(site: Web, app: Calle
 
     assert Caller(site.url, tokens["ada"])("GET", f"usability/help-requests/{help_id}").json() == {
         "state": "sent",
-        "unanswered": True,  # she is in no class
+        "unanswered": True,  # Ada is in no class
     }
     assert Caller(site.url, tokens["ben"])("GET", f"usability/help-requests/{help_id}").status == 404
     endings = (f"{help_id}/", f"{help_id}/more", "no-id", f"{help_id}?wait=1")
     assert [app("GET", f"usability/help-requests/{one}").status for one in endings] == [200, 404, 404, 400]
 
 
-def test_what_is_too_large_is_413_whatever_its_form(app: Caller) -> None:
+def test_too_many_metrics_oversized_body_and_gzip_bomb_are_413(app: Caller) -> None:
     bomb = gzip.compress(b"[" + b" " * 20_000_000 + b"]")
 
     assert app("POST", "usability/metrics", [metric()] * 5_001).status == 413
@@ -177,18 +177,18 @@ def test_what_is_too_large_is_413_whatever_its_form(app: Caller) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{", b"\xff\xfe", b"[" * 60_000, b"7"])
-def test_a_body_that_is_no_batch_is_a_problem_with_its_place(app: Caller, body: bytes) -> None:
+def test_malformed_body_is_a_400_problem_with_its_location(app: Caller, body: bytes) -> None:
     answer = app("POST", "usability/metrics", body)
 
     assert (answer.status, answer.headers["Content-Type"]) == (400, "application/problem+json")
     assert answer.json()["errors"][0]["loc"][0] == "body"
 
 
-def test_another_media_type_is_415(app: Caller) -> None:
+def test_unsupported_media_type_is_415(app: Caller) -> None:
     assert app("POST", "usability/metrics", b"<a/>", Content_Type="text/xml").status == 415
 
 
-def test_a_repeated_idempotency_key_answers_the_first_answer(app: Caller) -> None:
+def test_repeated_idempotency_key_replays_the_response_or_is_422_on_a_new_body(app: Caller) -> None:
     first = app("POST", "usability/metrics", [metric(metric_value=1)] * 2, key="k-1")
     again = app("POST", "usability/metrics", json.loads(json.dumps([metric(metric_value=1)] * 2)), key="k-2")
     body = json.dumps([metric()]).encode()
@@ -201,7 +201,7 @@ def test_a_repeated_idempotency_key_answers_the_first_answer(app: Caller) -> Non
     assert counted() == 5
 
 
-def test_the_health_of_an_app_is_counted_from_what_it_sends(site: Web, key: Any) -> None:
+def test_app_health_reflects_accepted_and_rejected_metrics(site: Web, key: Any) -> None:
     app = Caller(site.url, key("metrics:write", "metrics:read", app_name="piano")[1])
     good = {"app_name": "piano"}
     clicks = metric(

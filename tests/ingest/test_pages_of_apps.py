@@ -45,7 +45,7 @@ def a_key(owner: Any, *scopes: str, **more: Any) -> Any:
 
 @pytest.fixture
 def server(site: Web, owner: Any) -> Caller:
-    """The app's own server."""
+    """Provide a caller that acts as the app's own server."""
     return Caller(site.url, a_key(owner)[1])
 
 
@@ -62,7 +62,7 @@ def of_ada(**more: Any) -> dict[str, Any]:
 # ---------------------------------------------------------------- tokens
 
 
-def test_a_token_says_when_it_ends_and_ends_then(site: Web, server: Caller) -> None:
+def test_session_token_is_401_after_its_ttl(site: Web, server: Caller) -> None:
     page = Caller(site.url, token_of(server, ttl_s=3))
     assert page("POST", "usability/metrics", [of_ada()]).status == 202
 
@@ -70,7 +70,7 @@ def test_a_token_says_when_it_ends_and_ends_then(site: Web, server: Caller) -> N
     assert page("POST", "usability/ratings", {}).status == 401
 
 
-def test_a_token_dies_with_its_key_within_a_second(site: Web, owner: Any) -> None:
+def test_session_token_is_refused_within_a_second_of_revoking_its_key(site: Web, owner: Any) -> None:
     row, secret = a_key(owner)
     page = Caller(site.url, token_of(Caller(site.url, secret)))
     assert page("POST", "usability/metrics", [of_ada()]).status == 202
@@ -80,7 +80,7 @@ def test_a_token_dies_with_its_key_within_a_second(site: Web, owner: Any) -> Non
     assert is_refused_soon(lambda: page("POST", "usability/metrics", [of_ada()]), within_s=1.5)
 
 
-def test_a_token_whose_words_were_changed_is_none(site: Web, server: Caller) -> None:
+def test_session_token_with_tampered_claims_is_401(site: Web, server: Caller) -> None:
     mark, prefix, rest = token_of(server).split("_", 2)
     claims, _, signature = rest.rpartition(".")
     said = json.loads(base64.urlsafe_b64decode(claims + "=="))
@@ -92,7 +92,7 @@ def test_a_token_whose_words_were_changed_is_none(site: Web, server: Caller) -> 
         assert page("POST", "usability/metrics", [of_ada()]).status == 401
 
 
-def test_a_token_reads_nothing_but_its_own_requests_for_help(site: Web, server: Caller) -> None:
+def test_session_token_cannot_read_data_or_issue_tokens(site: Web, server: Caller) -> None:
     page = Caller(site.url, token_of(server))
     page("POST", "usability/metrics", [of_ada()])
 
@@ -103,7 +103,7 @@ def test_a_token_reads_nothing_but_its_own_requests_for_help(site: Web, server: 
     assert page("GET", "sessions").status == 403
 
 
-def test_a_token_of_another_app_or_pupil_stores_nothing_elsewhere(site: Web, server: Caller) -> None:
+def test_session_token_cannot_store_data_for_another_app_or_student(site: Web, server: Caller) -> None:
     page = Caller(site.url, token_of(server))
     body = [of_ada(app_name="piano"), metric(student_id="ben"), of_ada()]
 
@@ -117,7 +117,7 @@ def test_a_token_of_another_app_or_pupil_stores_nothing_elsewhere(site: Web, ser
     assert not SatisfactionRating.objects.exists()
 
 
-def test_a_token_sends_no_more_than_a_browser_has_to_say(site: Web, server: Caller) -> None:
+def test_session_token_has_a_smaller_body_limit_and_the_student_rate_limit(site: Web, server: Caller) -> None:
     page = Caller(site.url, token_of(server))
     metrics = [of_ada()] * 1_000
     rating = {"student_id": "ada", "app_name": "maths", "session_id": "s", "rating": 3}
@@ -129,7 +129,7 @@ def test_a_token_sends_no_more_than_a_browser_has_to_say(site: Web, server: Call
     assert [one.headers["RateLimit-Policy"] for one in limits] == ['"pupil";q=100;w=10'] * 2
 
 
-def test_a_write_only_key_reads_nothing(site: Web, server: Caller) -> None:
+def test_write_only_key_cannot_read(site: Web, server: Caller) -> None:
     server("POST", "usability/metrics", [of_ada()])
 
     for path in ("students/ada/metrics", "ratings", "apps/maths/health", "alerts"):
@@ -154,7 +154,7 @@ OPEN = [("usability/metrics", "POST"), ("usability/ratings", "POST"),
 
 
 @pytest.mark.parametrize(("path", "method"), OPEN, ids=["metrics", "ratings", "help"])
-def test_what_a_page_calls_answers_its_question_first(
+def test_preflight_of_a_page_endpoint_allows_only_registered_origins(
     site: Web, server: Caller, path: str, method: str
 ) -> None:
     def allowed() -> str | None:
@@ -170,12 +170,12 @@ def test_what_a_page_calls_answers_its_question_first(
     assert "Access-Control-Allow-Origin" not in asked(site, path, method, ELSEWHERE).headers
 
 
-def test_a_question_about_what_no_page_calls_is_not_answered(site: Web, server: Caller) -> None:
+def test_preflight_of_other_endpoints_allows_no_origin(site: Web, server: Caller) -> None:
     for path, method in (("usability/sessions", "POST"), ("usability/alerts", "GET"), ("tasks", "POST")):
         assert "Access-Control-Allow-Origin" not in asked(site, path, method, ORIGIN).headers, path
 
 
-def test_a_token_is_good_in_the_pages_of_its_keys_origins_alone(site: Web, server: Caller) -> None:
+def test_session_token_works_only_from_the_origins_of_its_key(site: Web, server: Caller) -> None:
     page = Caller(site.url, token_of(server))
     rating = {"student_id": "ada", "app_name": "maths", "session_id": "s", "rating": 3}
 
@@ -187,7 +187,7 @@ def test_a_token_is_good_in_the_pages_of_its_keys_origins_alone(site: Web, serve
     assert answer.headers["Vary"] == "Origin"
 
 
-def test_a_page_can_read_that_its_credential_is_none(site: Web, server: Caller) -> None:
+def test_401_has_cors_headers_only_for_a_registered_origin(site: Web, server: Caller) -> None:
     page = Caller(site.url, "gaiat_000000000000_x.y")
     paths = (("POST", "usability/metrics", []), ("GET", OPEN[2][0], None), ("POST", "usability/ratings", {}))
     eventually(
@@ -202,7 +202,7 @@ def test_a_page_can_read_that_its_credential_is_none(site: Web, server: Caller) 
         assert (other.status, other.headers.get("Access-Control-Allow-Origin")) == (401, None), path
 
 
-def test_a_beacon_brings_a_token_in_its_address(site: Web, server: Caller) -> None:
+def test_beacon_can_pass_a_session_token_in_the_query_string(site: Web, server: Caller) -> None:
     token = token_of(server)
     body = json.dumps({"batch_id": "b-1", "metrics": [of_ada()]}).encode()
 
@@ -221,10 +221,10 @@ def test_a_beacon_brings_a_token_in_its_address(site: Web, server: Caller) -> No
     assert UsabilityMetric.objects.count() == 1
 
 
-# ---------------------------------------------------------------- judging alone
+# ---------------------------------------------------------------- validate_only
 
 
-def test_a_judgement_alone_stores_nothing_at_all(site: Web, server: Caller) -> None:
+def test_validate_only_stores_no_rows_counts_students_or_batch_id(site: Web, server: Caller) -> None:
     body = {
         "batch_id": "b-1",
         "metrics": [
@@ -254,11 +254,11 @@ def test_a_judgement_alone_stores_nothing_at_all(site: Web, server: Caller) -> N
 # ---------------------------------------------------------------- health
 
 
-def test_health_counts_what_an_app_sends_over_its_span(site: Web, owner: Any) -> None:
+def test_app_health_reports_clicks_rejections_lateness_and_sdk_for_a_period(site: Web, owner: Any) -> None:
     def of_drums(**more: Any) -> dict[str, Any]:
         return of_ada(app_name="drums", **more)
 
-    # An app of its own: counts of other tests may still wait in the process.
+    # This test uses its own app, because the web process may still hold counts from other tests.
     app = Caller(site.url, a_key(owner, "metrics:write", "metrics:read", app_name="drums")[1])
     clicks = [
         of_drums(metric_type=kind, metric_value=count, metadata={"item": item, "sdk": "1.0.0"})
@@ -286,14 +286,14 @@ def test_health_counts_what_an_app_sends_over_its_span(site: Web, owner: Any) ->
     assert app("GET", "usability/apps/piano/health").status == 404
 
 
-def test_a_trial_is_asked_for_in_words_that_mean_one_thing(server: Any) -> None:
+def test_ambiguous_validate_only_value_is_400(server: Any) -> None:
     answer = server("POST", "usability/metrics?validate_only=yes", {"metrics": []})
 
     assert answer.status == 400
 
 
-def test_an_app_of_which_everything_is_refused_does_not_look_well(site: Web, owner: Any) -> None:
-    # A key of no app, as the server of several has: only what is refused says which app it is.
+def test_rejections_count_for_the_app_they_name_when_the_key_has_no_app(site: Web, owner: Any) -> None:
+    # The key has no app, as on a server that hosts several, so only the rejected metrics name the app.
     anyone = Caller(site.url, a_key(owner, app_name="", allowed_origins=[])[1])
     reader = Caller(site.url, a_key(owner, "metrics:read", app_name="flutes")[1])
 

@@ -25,7 +25,7 @@ def two_webs() -> Iterator[tuple[Up, str]]:
         yield system, demo["keys"]["metrics"]
 
 
-def test_each_web_process_is_scraped_by_itself(two_webs: tuple[Up, str]) -> None:
+def test_each_web_process_exposes_its_own_prometheus_metrics(two_webs: tuple[Up, str]) -> None:
     system, _ = two_webs
 
     def urls() -> set[str]:
@@ -42,7 +42,7 @@ def test_each_web_process_is_scraped_by_itself(two_webs: tuple[Up, str]) -> None
     assert sorted(map(counted, urls())) == [False, True]
 
 
-def test_while_the_database_stands_memory_is_bounded_and_nothing_acknowledged_is_lost(
+def test_frozen_database_keeps_memory_bounded_and_loses_no_acknowledged_batch(
     two_webs: tuple[Up, str],
 ) -> None:
     system, key = two_webs
@@ -61,8 +61,8 @@ def test_while_the_database_stands_memory_is_bounded_and_nothing_acknowledged_is
     assert found["rows"] == pressure.BATCH * len(everything)
 
 
-def test_two_web_processes_store_a_batch_once_that_both_are_sent(two_webs: tuple[Up, str]) -> None:
-    """Four senders count their batches alike, so that each batch is sent four times at about the same moment."""
+def test_batch_sent_to_two_web_processes_is_stored_once(two_webs: tuple[Up, str]) -> None:
+    """Four senders use the same batch ids, so each batch is sent four times at about the same moment."""
     system, key = two_webs
     senders = [pressure.Clients(system.url, key, connections=8, name="both") for _ in range(4)]
     at_first = pressure.stored(system.run_file()["database_url"])
@@ -80,7 +80,7 @@ def test_two_web_processes_store_a_batch_once_that_both_are_sent(two_webs: tuple
 
 
 @pytest.mark.parametrize("role", ["web", "postgres"])
-def test_a_kill_in_the_middle_of_the_traffic_loses_and_doubles_nothing(
+def test_killing_web_or_postgres_under_traffic_loses_and_duplicates_nothing(
     two_webs: tuple[Up, str], role: str
 ) -> None:
     system, key = two_webs
@@ -107,7 +107,11 @@ def test_a_kill_in_the_middle_of_the_traffic_loses_and_doubles_nothing(
 
 
 def refuses_nothing(system: Up, key: str) -> bool:
-    """A connection to the database that was idle during a kill costs one more refusal: not the next test's."""
+    """Send traffic for a second and return whether all of it was accepted.
+
+    A database connection that was idle during a kill causes one more refusal, which must not hit the next
+    test.
+    """
     clients = pressure.Clients(system.url, key, connections=32, name=uuid.uuid4().hex)
     asyncio.run(clients.run(1.0))
     return not clients.seen.refused

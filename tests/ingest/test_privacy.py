@@ -41,7 +41,7 @@ METRICS = "/api/v1/usability/metrics"
 ORIGIN = "https://maths.example"
 XAPI_TABLES = re.compile(r"^xapi_")
 
-# ---------------------------------------------------------------- what is sent
+# ---------------------------------------------------------------- requests
 
 
 @dataclass(frozen=True)
@@ -59,7 +59,7 @@ def quoted(text: str) -> str:
 
 
 def visible(text: str) -> str:
-    """What of a text an HTTP header can carry."""
+    """Return the characters of `text` that an HTTP header can carry."""
     return "".join(char for char in text if " " < char < "\x7f" or char == " ").strip() or "-"
 
 
@@ -79,7 +79,7 @@ Place = Callable[[str], Call]
 
 
 def places() -> dict[str, Place]:
-    """Every place of a request into the usability half, by a name."""
+    """Return a request builder for each place where a client can put text, keyed by the place's name."""
     found: dict[str, Place] = {}
     for name in STRINGS:
         found[f"metric.{name}"] = lambda text, name=name: Call([metric(**{name: text}), metric()])
@@ -147,11 +147,11 @@ def places() -> dict[str, Place]:
 PLACES = places()
 
 
-# ---------------------------------------------------------------- where it is looked for
+# ---------------------------------------------------------------- storage and logs to search
 
 
 class Watched:
-    """A running web process, and all that it and its servers keep."""
+    """A running web process, with access to everything that it, PostgreSQL and Redis store or log."""
 
     def __init__(self, site: Web, secret: str, redis_url: str) -> None:
         self.site = site
@@ -160,7 +160,7 @@ class Watched:
         self._redis = redis.Redis.from_url(redis_url)
 
     def send(self, call: Call) -> int:
-        """The status; 0 where the server hung up on what is no HTTP."""
+        """Send `call` and return the status, or 0 if the server hung up on invalid HTTP."""
         headers = {
             "Authorization": f"Bearer {self.secret}",
             "Content-Type": "application/json",
@@ -181,7 +181,7 @@ class Watched:
         return 0
 
     def kept(self, skipped: re.Pattern[str] | None = None) -> str:
-        """All rows of all tables, all stream entries, all log lines, all labels; bytes are shown as hex too."""
+        """Return all table rows, stream entries, log lines and metric labels as one text."""
         labels = self._pool.request("GET", f"{self.site.url}/metrics", timeout=20.0).data.decode()
         return "\n".join([self.rows(skipped), self.entries(), self.logged(), labels])
 
@@ -208,7 +208,7 @@ class Watched:
         return b"\n".join([*found, *self._redis.keys("*")]).decode("latin-1")
 
     def logged(self) -> str:
-        """What the web process said, and what PostgreSQL and Redis did."""
+        """Return the logs of the web process, PostgreSQL and Redis."""
         servers = _log_folder()
         own = self.site.log_path.read_text(errors="replace")
         return "\n".join([own, *(path.read_text(errors="replace") for path in servers.glob("*.log"))])
@@ -248,13 +248,13 @@ def watched(site: Web, transactional_db: None, settings: Any) -> Iterator[Watche
     forget_keys()
 
 
-# Fourteen letters that occur nowhere else, in something that is no id: a sentence, a blank, a letter from elsewhere.
+# A mark is 14 letters that occur nowhere else. A text wraps it with a character that no id may contain.
 marks = st.text("bcdfghjklmnpqrstvwxyz", min_size=14, max_size=14)
 around = st.text(st.characters(exclude_characters="\0"), max_size=30)
 texts = st.tuples(around, marks, st.sampled_from((" ", "@", "!", "ä", "\n", "'", "😀", "\ud800")), around)
 
 
-def test_text_in_any_place_of_a_request_is_kept_nowhere(watched: Watched) -> None:
+def test_free_text_anywhere_in_a_request_is_never_stored_or_logged(watched: Watched) -> None:
     sent: list[str] = []
 
     @hypothesis_settings(
@@ -269,7 +269,7 @@ def test_text_in_any_place_of_a_request_is_kept_nowhere(watched: Watched) -> Non
         assert marks_in(watched.rows() + watched.logged(), [parts[1]]) == [], where
 
     for where in PLACES:
-        # Not the mark that another test sends as an id, which the stream may still hold.
+        # This must differ from the mark that another test sends as an id, which the stream may still hold.
         mark = _mark(f"text in {where}")
         anywhere = example(where=where, parts=("my secret is", mark, " ", "and näive"))(anywhere)
     anywhere()
@@ -283,19 +283,19 @@ def test_text_in_any_place_of_a_request_is_kept_nowhere(watched: Watched) -> Non
 
 
 def _mark(where: str) -> str:
-    """Fourteen letters of its own for each place."""
+    """Return a mark of 14 letters that is unique to `where`."""
     digest = hashlib.sha256(where.encode()).digest()
     return "".join("bcdfghjklmnpqrstvwxz"[byte % 20] for byte in digest[:14])
 
 
 def _until_counted(watched: Watched) -> None:
-    """Until the counts of refusals, which are written every few seconds, are there."""
+    """Wait until the rejection counts, which are written every few seconds, have been stored."""
     eventually(lambda: "bad_id" in watched.rows(), "the counts", 20, pause_s=0.1)
 
 
-# ---------------------------------------------------------------- what has the shape of an id
+# ---------------------------------------------------------------- id-shaped values
 
-# Where an id is kept. Everything else that has the shape of one is refused or ignored.
+# The places whose ids are stored. An id-shaped value anywhere else is rejected or ignored.
 KEPT = {
     "metric.student_id": "student_id",
     "metric.session_id": "session_id",
@@ -309,7 +309,7 @@ KEPT = {
 }
 
 
-def test_an_id_is_kept_where_it_belongs_and_nowhere_else(watched: Watched) -> None:
+def test_id_shaped_value_is_stored_only_from_id_fields_and_never_logged(watched: Watched) -> None:
     ids = {where: f"x{_mark(where)}" for where in PLACES}
 
     for where, text in ids.items():
@@ -324,7 +324,7 @@ def test_an_id_is_kept_where_it_belongs_and_nowhere_else(watched: Watched) -> No
 
 
 @given(text=st.text(max_size=110))
-def test_an_id_is_letters_digits_and_six_signs_and_short(text: str) -> None:
+def test_is_id_accepts_only_short_strings_of_the_id_alphabet(text: str) -> None:
     assert is_id(text, 100) == bool(re.fullmatch(r"[A-Za-z0-9._:/-]{1,100}", text, re.ASCII))
 
 
@@ -332,7 +332,9 @@ def test_an_id_is_letters_digits_and_six_signs_and_short(text: str) -> None:
     ("name", "limit"),
     [("student_id", 50), ("session_id", 100), ("item", 100), ("skill", 100), ("element", 100)],
 )
-def test_the_length_of_an_id_is_bounded(watched: Watched, name: str, limit: int) -> None:
+def test_id_is_stored_at_its_length_limit_and_rejected_beyond_it(
+    watched: Watched, name: str, limit: int
+) -> None:
     def with_id(text: str) -> Call:
         inner = {name: text} if name.endswith("_id") else {"metadata": {name: text}}
         return Call([metric(**inner)])
@@ -345,17 +347,17 @@ def test_the_length_of_an_id_is_bounded(watched: Watched, name: str, limit: int)
     assert "m" * limit not in rows
 
 
-def test_a_version_may_hold_a_short_word_of_letters_and_digits(watched: Watched) -> None:
+def test_sdk_version_is_stored_only_with_a_short_alphanumeric_suffix(watched: Watched) -> None:
     for version in ("1.0.0-bcdfghjklm", "1.0.0-bcdf ghjklmnp", "zxwvtsrqpnm", "1.0-" + "y" * 40):
         watched.send(Call([metric(metadata={"sdk": version})]))
 
     assert marks_in(watched.rows(), ["bcdfghjklm", "ghjklmnp", "zxwvtsrqpnm", "y" * 40]) == ["bcdfghjklm"]
 
 
-# ---------------------------------------------------------------- the two places for text
+# ---------------------------------------------------------------- fields that are meant to hold text
 
 
-def test_feedback_is_kept_in_its_column_alone(watched: Watched) -> None:
+def test_feedback_text_is_stored_only_in_its_own_column(watched: Watched) -> None:
     mark = _mark("feedback")
 
     assert (
@@ -366,7 +368,7 @@ def test_feedback_is_kept_in_its_column_alone(watched: Watched) -> None:
     assert marks_in(watched.entries() + watched.logged(), [mark]) == []
 
 
-def test_what_a_statement_says_is_in_the_record_store_and_nowhere_else(watched: Watched) -> None:
+def test_xapi_statement_text_is_stored_only_in_the_record_store(watched: Watched) -> None:
     mark = _mark("statement")
     statement = {
         "actor": {"account": {"homePage": "https://school.example", "name": "stu-0001"}},

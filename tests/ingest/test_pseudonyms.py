@@ -18,7 +18,7 @@ pytestmark = pytest.mark.parametrize(
 )
 
 
-def test_a_metric_needs_a_pseudonym_that_can_be_linked(student_id: str, is_taken: bool) -> None:
+def test_metric_requires_a_url_safe_student_id(student_id: str, is_taken: bool) -> None:
     decoded = judge_values(
         [metric(student_id=student_id)], received_at=dt.datetime.now(dt.UTC), rules=Rules()
     )
@@ -28,12 +28,12 @@ def test_a_metric_needs_a_pseudonym_that_can_be_linked(student_id: str, is_taken
     )
 
 
-def test_a_token_and_a_rating_need_one_that_can_be_linked(student_id: str, is_taken: bool) -> None:
+def test_session_token_and_rating_require_a_url_safe_student_id(student_id: str, is_taken: bool) -> None:
     whose = {"student_id": student_id, "app_name": "maths"}
 
     assert NewSessionTokenSerializer(data=whose).is_valid() is is_taken
     assert NewRatingSerializer(data=whose | {"session_id": "s", "rating": 3}).is_valid() is is_taken
 
 
-def test_an_actor_of_xapi_or_caliper_needs_one_that_can_be_linked(student_id: str, is_taken: bool) -> None:
+def test_xapi_and_caliper_actors_require_a_url_safe_student_id(student_id: str, is_taken: bool) -> None:
     assert ids.student_id(student_id) == (student_id if is_taken else "")

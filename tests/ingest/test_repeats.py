@@ -34,7 +34,9 @@ def from_now(**delta: float) -> str:
 
 
 @pytest.mark.parametrize("shape", ["single", "list", "envelope"])
-async def test_a_replay_does_not_accept_what_was_never_stored(ingest: Ingest, shape: str) -> None:
+async def test_replay_does_not_report_a_metric_as_accepted_that_was_never_stored(
+    ingest: Ingest, shape: str
+) -> None:
     one = metric(metric_type="drag")
     body = {"single": one, "list": [one], "envelope": {"batch_id": "b-1", "metrics": [one]}}[shape]
     first = await sent(ingest, body, **sender("k-1"))
@@ -48,7 +50,7 @@ async def test_a_replay_does_not_accept_what_was_never_stored(ingest: Ingest, sh
 
 
 @each_way_to_name_a_batch
-async def test_a_mixed_batch_keeps_its_first_verdict(
+async def test_replay_of_a_mixed_batch_keeps_its_first_rejections_after_rules_change(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch, batch_id: str | None, key: str | None
 ) -> None:
     await sent(ingest, metric(metric_type="help_request", metric_value=1))
@@ -76,7 +78,7 @@ async def test_a_mixed_batch_keeps_its_first_verdict(
 
 
 @each_way_to_name_a_batch
-async def test_a_stored_batch_is_still_accepted_once_it_is_too_old(
+async def test_replay_of_a_stored_batch_is_still_accepted_once_it_is_too_old(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch, batch_id: str | None, key: str | None
 ) -> None:
     asking = metric(metric_type="help_request", metric_value=1, timestamp=from_now(minutes=-2))

@@ -57,7 +57,7 @@ T0 = 1_760_000_000_000
 
 @pytest.fixture
 def stored(stored: None) -> Iterator[None]:
-    """The old days that an import makes do not stay for other tests, which count those that expire."""
+    """Drop the old partitions that an import creates, because other tests count the expired ones."""
     yield
     drop_expired(dt.datetime.now(tz=dt.UTC).date())
 
@@ -70,10 +70,10 @@ def observations(student_ids: list[str]) -> list[Any]:
     return [observation_of(row) for row in stored_of(student_ids)]
 
 
-# What a recording becomes
+# Loading a recording
 
 
-def test_every_attempt_is_an_answer_in_order_of_time():
+def test_sequence_file_loads_as_answer_metrics_in_time_order():
     timed = recording()
 
     assert len(timed) == 14 + 24 + 22 + 10 + 18 + 1
@@ -94,7 +94,7 @@ def test_every_attempt_is_an_answer_in_order_of_time():
     assert {metric["student_id"] for _, metric in recording(students=2)} == {"student-0", "student-1"}
 
 
-def test_two_sequences_with_one_index_are_played_by_two_pupils(tmp_path):
+def test_two_sequences_with_the_same_index_become_two_students(tmp_path):
     path = tmp_path / "joined.txt"
     path.write_text("0\n\n3,3\n1,1\n" + "0\n\n3\n0\n")
 
@@ -104,14 +104,14 @@ def test_two_sequences_with_one_index_are_played_by_two_pupils(tmp_path):
     }
 
 
-def test_other_pupils_can_play_a_recording():
+def test_with_students_reassigns_a_recording_and_drops_surplus_students():
     played = with_students(recording(), ["ann", "ben"])
 
     assert Counter(metric["student_id"] for _, metric in played) == {"ann": 14, "ben": 24}
 
 
 @pytest.mark.parametrize("speed", [1.0, 7.0, 1000.0])
-def test_intervals_are_divided_by_the_speed_and_begin_now(speed):
+def test_playback_starts_now_and_divides_intervals_by_the_speed(speed):
     timed = recording()
 
     sent_out = [(due, metric) for due, batch in batches(timed, speed=speed, start_ms=T0) for metric in batch]
@@ -124,14 +124,14 @@ def test_intervals_are_divided_by_the_speed_and_begin_now(speed):
         assert -1 <= due - happened <= 1000
 
 
-def test_batches_are_bounded():
+def test_playback_batches_have_at_most_500_metrics():
     timed = [(index, {"student_id": "a"}) for index in range(1200)]
 
     assert [len(batch) for _, batch in batches(timed, speed=100, start_ms=T0)] == [500, 500, 200]
     assert list(batches([], speed=1, start_ms=T0)) == []
 
 
-def test_ndjson_is_played_in_order_of_its_times(tmp_path):
+def test_ndjson_recording_is_sorted_by_timestamp(tmp_path):
     path = tmp_path / "metrics.ndjson"
     lines = [{"student_id": "a", "timestamp": rfc3339(T0 + each)} for each in (500, 0, 250)]
     path.write_text("\n".join(map(json.dumps, lines)))
@@ -148,7 +148,7 @@ def test_ndjson_may_begin_with_blank_lines(tmp_path):
 
 
 @pytest.mark.parametrize("stamp", [None, "yesterday", "2025-10-09T08:53:20"])
-def test_ndjson_without_times_is_refused(tmp_path, stamp):
+def test_ndjson_recording_without_valid_timestamps_is_refused(tmp_path, stamp):
     path = tmp_path / "metrics.ndjson"
     path.write_text(json.dumps({"student_id": "a", "timestamp": stamp}))
 
@@ -156,7 +156,7 @@ def test_ndjson_without_times_is_refused(tmp_path, stamp):
         recording(path)
 
 
-# How it is sent
+# Sending
 
 
 class Clock:
@@ -179,14 +179,14 @@ def played(post: Any, **options: Any) -> tuple[Any, Clock]:
     return tally, clock
 
 
-def test_a_recording_takes_its_time_divided_by_the_speed():
+def test_playback_takes_the_recorded_duration_divided_by_the_speed():
     tally, clock = played(lambda body: Answer(202, {"accepted": len(body["metrics"]), "rejected": []}))
 
     assert (tally.accepted, tally.rejected, tally.retries) == (89, 0, 0)
     assert 23_000 <= clock.now_ms - T0 <= 25_000
 
 
-def test_a_batch_is_sent_again_under_the_same_id_until_it_is_taken():
+def test_playback_retries_a_batch_with_the_same_id_until_it_is_accepted():
     seen: list[str] = []
 
     def post(body: dict[str, Any]) -> Answer:
@@ -202,7 +202,7 @@ def test_a_batch_is_sent_again_under_the_same_id_until_it_is_taken():
 
 
 @pytest.mark.parametrize(("status", "times"), [(403, 1), (503, ATTEMPTS_MAX)])
-def test_a_refusal_ends_the_replay_at_once_and_overload_in_the_end(status, times):
+def test_playback_stops_at_once_on_403_and_after_the_last_retry_on_503(status, times):
     seen = []
 
     def post(body: dict[str, Any]) -> Answer:
@@ -218,7 +218,7 @@ def test_a_refusal_ends_the_replay_at_once_and_overload_in_the_end(status, times
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_a_slice_played_through_the_api_is_stored_with_its_intervals(ingest: Ingest) -> None:
+async def test_recording_played_through_ingest_is_stored_with_its_intervals(ingest: Ingest) -> None:
     loop, key = asyncio.get_running_loop(), app_key()
 
     def post(body: dict[str, Any]) -> Answer:
@@ -238,15 +238,15 @@ async def test_a_slice_played_through_the_api_is_stored_with_its_intervals(inges
         assert [each.skill for each in own] == [f"skill-{skill}" for skill in skills]
         assert [each.correct for each in own] == marks
         gaps = [later.at_ms - earlier.at_ms for earlier, later in pairwise(own)]
-        # Batches are corrected by their own receipts, which differ by some milliseconds.
+        # Each batch is corrected by its own receipt time, and those differ by a few milliseconds.
         assert sum(gaps) == pytest.approx(50 * len(gaps), abs=150)
 
 
-# Imported
+# Importing
 
 
 def expected_wheel_spinning(path: Path, students: int) -> set[tuple[str, str]]:
-    """By the definition alone: at least ten tries, and no three right in a row before the tenth."""
+    """Return the (student, skill) pairs with at least ten attempts and no three right in a row in the first ten."""
     found = set()
     for student, skills, marks in plain_groups(path, students):
         for skill in set(skills):
@@ -293,7 +293,7 @@ def spinning_found(student_ids: list[str]) -> set[tuple[str, str]]:
     ids=["ours", "shared"],
 )
 @pytest.mark.usefixtures("stored")
-def test_imported_sequences_give_the_rows_and_signals_counted_by_hand(path, students):
+def test_imported_sequences_give_the_wheel_spinning_signals_of_the_definition(path, students):
     timed = [(T0 + at_ms, metric) for at_ms, metric in recording(path, students=students)]
 
     *_, imported = import_metrics(timed)
@@ -306,7 +306,7 @@ def test_imported_sequences_give_the_rows_and_signals_counted_by_hand(path, stud
 
 
 @pytest.mark.usefixtures("stored")
-def test_imported_rows_keep_their_times_and_give_the_episodes_of_a_hand_count():
+def test_imported_rows_keep_their_times_and_open_the_expected_episodes():
     list(import_metrics([(T0 + at_ms, metric) for at_ms, metric in recording()]))
     rows = observations([f"student-{index}" for index in range(6)])
 
@@ -319,8 +319,9 @@ def test_imported_rows_keep_their_times_and_give_the_episodes_of_a_hand_count():
         for each in decisions
         if isinstance(each, EpisodeOpened)
     }
-    # Three wrong in a row: students 1, 3 and 4; seven of ten wrong: student 2. Ten tries at a skill without three
-    # right in a row: 1, 2 and 4; most of the first tries wrong: 3.
+    # Accuracy: students 1, 3 and 4 have three wrong in a row, and student 2 has seven of ten wrong. Progress:
+    # 1, 2 and 4 have ten attempts at a skill without three right in a row, and 3 has most first attempts
+    # wrong.
     assert {student for student, family in opened if family == SignalFamily.ACCURACY} == {
         "student-1",
         "student-2",
@@ -336,7 +337,7 @@ def test_imported_rows_keep_their_times_and_give_the_episodes_of_a_hand_count():
 
 
 @pytest.mark.usefixtures("stored")
-def test_what_the_door_would_refuse_is_not_imported_and_is_named():
+def test_import_rejects_and_reports_a_metric_that_ingest_would_reject():
     good = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     bad = good | {"student_id": "Ann Smith", "metadata": {"text": "hello"}}
 
@@ -348,10 +349,10 @@ def test_what_the_door_would_refuse_is_not_imported_and_is_named():
 
 @pytest.mark.usefixtures("stored")
 @pytest.mark.parametrize("commits", [0, 1, 2, None])
-def test_an_import_that_broke_off_is_finished_by_the_same_again(monkeypatch, commits):
+def test_rerunning_an_interrupted_import_stores_only_the_missing_metrics(monkeypatch, commits):
     monkeypatch.setattr("usability.importing.ROWS_A_COMMIT", 4)
     click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 0.1}
-    timed = [(T0 + 700 * (number // 3), click) for number in range(15)]  # three alike in each moment
+    timed = [(T0 + 700 * (number // 3), click) for number in range(15)]  # three identical ones at a time
     list(islice(import_metrics(timed), commits))
     there = UsabilityMetric.objects.count()
 
@@ -367,7 +368,7 @@ def test_an_import_that_broke_off_is_finished_by_the_same_again(monkeypatch, com
 @pytest.mark.parametrize(
     "other", [{}, {"student_id": "b"}, {"app_name": "piano"}, {"metric_type": "hint"}, {"metric_value": 2}]
 )
-def test_a_stored_row_stands_for_one_metric_that_is_like_it(other):
+def test_import_skips_only_one_identical_metric_per_stored_row(other):
     click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     list(import_metrics([(T0, click)]))
 
@@ -387,9 +388,7 @@ def store_as_sent(*metrics: dict[str, Any]) -> None:
 
 @pytest.mark.usefixtures("stored")
 @pytest.mark.parametrize("microsecond", [123_456, 500, 1_500, 999_700])
-def test_what_an_app_has_sent_to_the_microsecond_is_not_imported_again(
-    tmp_path: Path, microsecond: int
-) -> None:
+def test_import_skips_a_metric_that_was_ingested_with_microseconds(tmp_path: Path, microsecond: int) -> None:
     at = timezone.now().replace(microsecond=microsecond) - dt.timedelta(hours=1)
     click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     click["timestamp"] = at.isoformat()
@@ -403,8 +402,8 @@ def test_what_an_app_has_sent_to_the_microsecond_is_not_imported_again(
 
 
 @pytest.mark.usefixtures("stored")
-def test_an_import_does_not_fetch_all_that_its_pupils_did_between_its_metrics():
-    """A few answers over a term took the memory of every key that was pressed in it."""
+def test_import_fetches_only_stored_rows_at_the_imported_timestamps():
+    """Otherwise importing a few answers spread over a term would load every keystroke of that term."""
     click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     timed = [(T0 + 1000 * second, click) for second in range(50)]
     list(import_metrics(timed))
@@ -426,7 +425,7 @@ def test_an_import_does_not_fetch_all_that_its_pupils_did_between_its_metrics():
 
 
 class Site(ThreadingHTTPServer):
-    """Answers like the API to the first of each two tries: overloaded, then accepted."""
+    """A fake API that answers 503 to the first attempt at each batch and 202 to the next."""
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), SiteHandler)
@@ -457,7 +456,7 @@ class SiteHandler(BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *args: Any) -> None:
-        """Say nothing."""
+        """Suppress the request log."""
 
 
 @pytest.fixture
@@ -471,7 +470,7 @@ def site():
     server.server_close()
 
 
-def test_the_command_plays_over_http_and_comes_back_when_asked_to(site):
+def test_replay_command_posts_over_http_and_retries_after_503(site):
     out = StringIO()
     url = f"http://127.0.0.1:{site.server_port}"
 
@@ -484,7 +483,7 @@ def test_the_command_plays_over_http_and_comes_back_when_asked_to(site):
 
 @pytest.fixture
 def half_an_emoji(tmp_path: Path) -> Path:
-    """As JavaScript writes a text that was cut to a length; and a good metric."""
+    """Provide a recording with a valid metric and one with a lone surrogate, as in a truncated JavaScript string."""
     good = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     good["timestamp"] = rfc3339(T0)
     path = tmp_path / "cut.ndjson"
@@ -492,7 +491,7 @@ def half_an_emoji(tmp_path: Path) -> Path:
     return path
 
 
-def test_half_an_emoji_is_played_for_the_site_to_judge(site, half_an_emoji):
+def test_playback_sends_a_lone_surrogate_unchanged(site, half_an_emoji):
     url = f"http://127.0.0.1:{site.server_port}"
 
     call_command("replay_metrics", half_an_emoji, "--url", url, "--key", "k", stdout=StringIO())
@@ -501,7 +500,7 @@ def test_half_an_emoji_is_played_for_the_site_to_judge(site, half_an_emoji):
 
 
 @pytest.mark.usefixtures("stored")
-def test_half_an_emoji_costs_an_import_that_metric_alone(half_an_emoji):
+def test_import_rejects_only_the_metric_with_a_lone_surrogate(half_an_emoji):
     out = StringIO()
 
     call_command("replay_metrics", half_an_emoji, "--import", stdout=out, stderr=StringIO())
@@ -509,14 +508,14 @@ def test_half_an_emoji_costs_an_import_that_metric_alone(half_an_emoji):
     assert "1 metrics stored at their original times, 1 rejected" in out.getvalue()
 
 
-def test_the_command_ends_with_what_the_site_said(site):
+def test_replay_command_fails_with_the_status_of_the_api(site):
     url = f"http://127.0.0.1:{site.server_port}/elsewhere"
 
     with pytest.raises(CommandError, match="404: the answer is not a JSON object"):
         call_command("replay_metrics", OURS, "--speed", "10000", "--url", url, "--key", "k")
 
 
-def test_the_command_says_that_the_system_was_not_started(settings, tmp_path):
+def test_replay_command_reports_a_missing_run_file(settings, tmp_path):
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
 
     with pytest.raises(CommandError, match=r"run\.json: not found"):
@@ -533,7 +532,7 @@ def test_the_command_says_that_the_system_was_not_started(settings, tmp_path):
         ("demo.json", b'{"keys": {}}', "expected a string at keys.metrics"),
     ],
 )
-def test_a_damaged_file_of_the_system_is_not_called_missing(settings, tmp_path, name, content, words):
+def test_replay_command_reports_a_damaged_run_or_demo_file(settings, tmp_path, name, content, words):
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
     (tmp_path / "run.json").write_text('{"url": "http://127.0.0.1:1"}')
     (tmp_path / name).write_bytes(content)
@@ -542,7 +541,7 @@ def test_a_damaged_file_of_the_system_is_not_called_missing(settings, tmp_path, 
         call_command("replay_metrics", OURS)
 
 
-def test_nor_is_one_that_cannot_be_read(settings, tmp_path):
+def test_replay_command_reports_an_unreadable_run_file(settings, tmp_path):
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
     (tmp_path / "run.json").mkdir()
 
@@ -550,7 +549,7 @@ def test_nor_is_one_that_cannot_be_read(settings, tmp_path):
         call_command("replay_metrics", OURS)
 
 
-def test_the_command_says_that_nobody_answers(monkeypatch, site):
+def test_replay_command_reports_an_unreachable_server(monkeypatch, site):
     monkeypatch.setattr("usability.replay.RETRY_MAX_S", 0.001)
     site.shutdown()
     site.server_close()
@@ -561,7 +560,7 @@ def test_the_command_says_that_nobody_answers(monkeypatch, site):
 
 
 @pytest.mark.usefixtures("stored")
-def test_the_command_imports_into_a_class():
+def test_import_with_class_assigns_the_recording_to_its_students():
     school = School.objects.create(name="A school")
     room = Classroom.objects.create(school=school, name="7b")
     for name in ("pupil-a", "pupil-b"):
@@ -583,7 +582,7 @@ def six(stored: None) -> Classroom:
     return room
 
 
-def test_trends_have_the_work_of_an_import_and_do_not_call_it_calm(six, admin_user, client):
+def test_trends_include_imported_work_without_a_struggle_share(six, admin_user, client):
     ClassroomTeacher.objects.create(classroom=six, user=admin_user)
     for _ in range(2):
         call_command("replay_metrics", OURS, "--import", "--class", str(six.id), stdout=StringIO())
@@ -603,7 +602,7 @@ def test_trends_have_the_work_of_an_import_and_do_not_call_it_calm(six, admin_us
     assert "was imported" in client.get(f"/classes/{six.id}/trends/").content.decode()
 
 
-def test_an_import_of_one_app_keeps_no_worker_from_the_snapshot_of_another(six):
+def test_imported_snapshot_does_not_block_the_live_snapshot_of_another_app(six):
     now = timezone.now()
     start, _ = snapshots.window_before(now)
     click = {"student_id": "p-0", "app_name": "piano", "metric_type": "click", "metric_value": 1}
@@ -615,7 +614,7 @@ def test_an_import_of_one_app_keeps_no_worker_from_the_snapshot_of_another(six):
     assert six.snapshots.filter(app_name="piano").exists()
 
 
-def test_sockets_are_told_the_workers_snapshot_and_not_an_imports_of_half_the_window(six):
+def test_poll_returns_the_live_snapshot_but_not_a_partial_imported_one(six):
     now = timezone.now()
     start = snapshots.start_of(now)
     (before,) = poll_seats([Baseline(six.id)], now=now)
@@ -628,7 +627,7 @@ def test_sockets_are_told_the_workers_snapshot_and_not_an_imports_of_half_the_wi
     assert (imported.snapshots, taken.snapshots) == ((), (whole,))
 
 
-def test_a_window_with_work_in_two_apps_counts_once_among_the_hours(six):
+def test_window_with_work_in_two_apps_counts_once_in_class_hours(six):
     start = snapshots.start_of(timezone.now() - dt.timedelta(days=1))
     later = start + snapshots.WINDOW
     windows = [("maths", start), ("piano", start), ("piano", later)]
@@ -638,7 +637,7 @@ def test_a_window_with_work_in_two_apps_counts_once_among_the_hours(six):
     assert class_hours(six, start, timezone.now(), with_imported=True) == pytest.approx(10 / 60)
 
 
-def test_an_import_leaves_the_snapshot_that_a_worker_took(six):
+def test_import_does_not_overwrite_a_live_snapshot(six):
     start = snapshots.start_of(timezone.now() - dt.timedelta(days=1))
     taken = snapshots.take_snapshot(six, "maths", start, start + snapshots.WINDOW)
 
@@ -649,7 +648,9 @@ def test_an_import_leaves_the_snapshot_that_a_worker_took(six):
 
 @pytest.mark.usefixtures("stored")
 @pytest.mark.parametrize("wrong", ["0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"])
-def test_nothing_is_imported_of_a_file_with_a_time_that_has_not_been(tmp_path: Path, wrong: str) -> None:
+def test_import_stores_nothing_if_a_timestamp_is_before_1970_or_in_the_future(
+    tmp_path: Path, wrong: str
+) -> None:
     one = {"student_id": "s-1", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     path = tmp_path / "clocks.ndjson"
     path.write_text("\n".join(json.dumps(one | {"timestamp": at}) for at in (rfc3339(T0), wrong)))
@@ -662,7 +663,7 @@ def test_nothing_is_imported_of_a_file_with_a_time_that_has_not_been(tmp_path: P
 
 @pytest.mark.usefixtures("stored")
 @pytest.mark.parametrize("days", [1, 100])
-def test_an_import_says_what_will_not_be_kept(tmp_path: Path, days: int) -> None:
+def test_import_warns_about_metrics_older_than_the_retention_period(tmp_path: Path, days: int) -> None:
     one = {"student_id": "s-1", "app_name": "maths", "metric_type": "click", "metric_value": 1}
     path, said = tmp_path / "old.ndjson", StringIO()
     path.write_text(
@@ -689,7 +690,7 @@ def test_an_import_says_what_will_not_be_kept(tmp_path: Path, days: int) -> None
         (["--url", "http://127.0.0.1:9"], "start the system"),
     ],
 )
-def test_the_command_says_what_is_wrong(arguments, words):
+def test_replay_command_explains_invalid_arguments(arguments, words):
     with pytest.raises(CommandError, match=words):
         call_command("replay_metrics", OURS, *arguments)
 
@@ -698,12 +699,12 @@ def test_the_command_says_what_is_wrong(arguments, words):
 @pytest.mark.parametrize(
     "command", [["replay_metrics"], ["replay_metrics", "--import"], ["evaluate_detectors"]]
 )
-def test_a_file_that_is_no_text_is_a_sentence_and_no_traceback(
+def test_undecodable_file_is_a_command_error_and_not_a_traceback(
     tmp_path: Path, command: list[str], suffix: str
 ) -> None:
     path = tmp_path / f"picture{suffix}"
     whole = gzip.compress(OURS.read_bytes())
-    # Not UTF-8, or gzip that was cut off.
+    # As .txt this is invalid UTF-8, and as .gz it is a truncated archive.
     path.write_bytes(whole[: len(whole) // 2])
     more = ["--scores", str(tmp_path / "scores.csv")] if command == ["evaluate_detectors"] else []
 

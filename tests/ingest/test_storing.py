@@ -36,16 +36,16 @@ def rows() -> list[UsabilityMetric]:
 
 
 COUNTED = "counted"
-"""An app of this file alone: the web process that other files share writes its counts seconds after their last test."""
+"""An app used only in this file, because the shared web process writes other files' counts seconds late."""
 
 
 @sync_to_async
 def health_counts() -> dict[str, int]:
-    """Of all hours: one may end between two requests."""
+    """Return the health counts summed over all hours, because the hour may change between two requests."""
     return dict(AppHealthCount.objects.filter(app_name=COUNTED).values_list("measure").annotate(Sum("count")))
 
 
-async def test_a_metric_that_was_acknowledged_is_a_row_with_every_field(ingest: Ingest) -> None:
+async def test_acknowledged_metric_is_stored_with_every_field(ingest: Ingest) -> None:
     at = dt.datetime.now(tz=dt.UTC) - dt.timedelta(seconds=30)
     details = {"item": "fractions/7", "correct": True, "attempt": 2, "sdk": "1.2.0"}
 
@@ -75,7 +75,7 @@ async def test_a_stored_metric_is_found_by_its_id(ingest: Ingest) -> None:
     assert found.student_id == "stu-0001"
 
 
-async def test_good_metrics_of_a_mixed_batch_are_kept(ingest: Ingest) -> None:
+async def test_valid_metrics_of_a_mixed_batch_are_stored(ingest: Ingest) -> None:
     answer = await sent(ingest, [metric(), metric(metric_type="nonsense"), metric(student_id="stu-2")])
 
     assert answer.body["accepted"] == 2
@@ -83,14 +83,14 @@ async def test_good_metrics_of_a_mixed_batch_are_kept(ingest: Ingest) -> None:
     assert sorted(row.student_id for row in await rows()) == ["stu-0001", "stu-2"]
 
 
-async def test_a_batch_keeps_its_order_by_id(ingest: Ingest) -> None:
+async def test_ids_preserve_the_order_of_a_batch(ingest: Ingest) -> None:
     moment = dt.datetime.now(tz=dt.UTC).isoformat()
     await sent(ingest, [metric(metric_value=n, timestamp=moment) for n in range(200)])
 
     assert [row.metric_value for row in await rows()] == list(range(200))
 
 
-async def test_a_batch_id_seen_before_is_acknowledged_and_not_stored_again(ingest: Ingest) -> None:
+async def test_duplicate_batch_id_is_acknowledged_and_not_stored_again(ingest: Ingest) -> None:
     caller = app_key("maths")
     batch = {"batch_id": "b-1", "metrics": [metric(), metric()]}
 
@@ -102,7 +102,7 @@ async def test_a_batch_id_seen_before_is_acknowledged_and_not_stored_again(inges
     assert len(await rows()) == 2
 
 
-async def test_a_batch_sent_many_times_at_once_is_stored_once(ingest: Ingest, settings) -> None:
+async def test_concurrent_copies_of_a_batch_are_stored_once(ingest: Ingest, settings) -> None:
     caller = app_key("maths")
     other = Ingest(ingest._buffer._conninfo, None)
     batch = {"batch_id": f"b-{uuid7()}", "metrics": [metric(metric_value=n) for n in range(5)]}
@@ -116,7 +116,7 @@ async def test_a_batch_sent_many_times_at_once_is_stored_once(ingest: Ingest, se
     assert len(await rows()) == 5
 
 
-async def test_batch_ids_of_two_apps_do_not_meet(ingest: Ingest) -> None:
+async def test_batch_ids_are_scoped_per_app(ingest: Ingest) -> None:
     for app_name in ("maths", "piano"):
         batch = {"batch_id": "b-1", "metrics": [metric(app_name=app_name)]}
         answer = await sent(ingest, batch, principal=app_key(app_name))
@@ -126,8 +126,10 @@ async def test_batch_ids_of_two_apps_do_not_meet(ingest: Ingest) -> None:
 
 
 @pytest.mark.parametrize("name", ["batch_id", "idempotency_key"])
-async def test_nor_do_the_names_that_pupils_and_keys_without_an_app_give(ingest: Ingest, name: str) -> None:
-    """Else a pupil could take the names of a classmate's batches, which would be acknowledged and lost."""
+async def test_batch_ids_and_idempotency_keys_are_scoped_per_student_and_appless_key(
+    ingest: Ingest, name: str
+) -> None:
+    """Otherwise a student could claim a classmate's batch ids, and those batches would be acknowledged but lost."""
     callers = [app_key("maths", student_id="ada"), app_key("maths", student_id="ben"), app_key(), app_key()]
 
     for caller in callers:
@@ -140,7 +142,7 @@ async def test_nor_do_the_names_that_pupils_and_keys_without_an_app_give(ingest:
     assert len(await rows()) == len(callers)
 
 
-async def test_a_repeated_idempotency_key_gets_the_first_answer(ingest: Ingest) -> None:
+async def test_repeated_idempotency_key_replays_the_first_response(ingest: Ingest) -> None:
     caller = app_key("maths")
     body = [metric()]
 
@@ -164,7 +166,7 @@ async def test_an_idempotency_key_with_another_body_is_refused(ingest: Ingest) -
     assert len(await rows()) == 1
 
 
-async def test_validating_stores_nothing_at_all(ingest: Ingest) -> None:
+async def test_validate_only_stores_no_metrics_or_students(ingest: Ingest) -> None:
     answer = await sent(ingest, [metric(), metric(metric_value=-1)], query={"validate_only": "1"})
 
     assert (answer.status, answer.body["accepted"], len(answer.body["rejected"])) == (200, 1, 1)
@@ -172,7 +174,7 @@ async def test_validating_stores_nothing_at_all(ingest: Ingest) -> None:
     assert not await Student.objects.aexists()
 
 
-async def test_a_learner_no_roster_knows_is_kept_unassigned(ingest: Ingest) -> None:
+async def test_unknown_student_is_created_as_unassigned(ingest: Ingest) -> None:
     await sent(ingest, metric(student_id="stranger"))
 
     (row,) = await rows()
@@ -181,7 +183,7 @@ async def test_a_learner_no_roster_knows_is_kept_unassigned(ingest: Ingest) -> N
     assert (await Student.objects.aget()).first_seen_app == "maths"
 
 
-async def test_a_request_for_help_gets_an_id_that_can_be_asked_about(ingest: Ingest) -> None:
+async def test_help_request_gets_a_row_and_an_id_shared_with_its_metric(ingest: Ingest) -> None:
     answer = await sent(ingest, [metric(), metric(metric_type="help_request", metric_value=1)])
 
     (help_id,) = answer.body["help_requests"]
@@ -190,7 +192,7 @@ async def test_a_request_for_help_gets_an_id_that_can_be_asked_about(ingest: Ing
     assert (await sync_to_async(UsabilityMetric.objects.with_id)(asked.id)).metric_type == "help_request"
 
 
-async def test_taking_a_request_back_waits_for_nobody(ingest: Ingest) -> None:
+async def test_help_request_withdrawal_is_stored_as_done(ingest: Ingest) -> None:
     answer = await sent(ingest, metric(metric_type="help_request", metric_value=0))
 
     (help_id,) = answer.body["help_requests"]
@@ -198,7 +200,7 @@ async def test_taking_a_request_back_waits_for_nobody(ingest: Ingest) -> None:
     assert (taken_back.state, taken_back.is_unanswered) == ("done", False)
 
 
-async def test_a_repeated_request_for_help_is_told_the_same_id(ingest: Ingest) -> None:
+async def test_retried_help_request_returns_the_same_id(ingest: Ingest) -> None:
     caller = app_key("maths")
     batch = {"batch_id": "h-1", "metrics": [metric(metric_type="help_request", metric_value=1)]}
 
@@ -210,7 +212,7 @@ async def test_a_repeated_request_for_help_is_told_the_same_id(ingest: Ingest) -
 
 
 @pytest.mark.parametrize(("batch_id", "key"), [("h-1", None), (None, "k-1"), ("h-1", "k-1")])
-async def test_a_repeated_batch_is_told_its_own_requests_for_help(
+async def test_retried_batch_returns_only_its_own_help_request_ids(
     ingest: Ingest, batch_id: str | None, key: str | None
 ) -> None:
     asking = metric(metric_type="help_request", metric_value=1)
@@ -224,7 +226,7 @@ async def test_a_repeated_batch_is_told_its_own_requests_for_help(
     assert again.body["help_requests"] == first.body["help_requests"]
 
 
-async def test_requests_that_come_together_share_a_commit_and_each_gets_its_own_answer(
+async def test_concurrent_requests_each_get_their_own_response(
     ingest: Ingest,
 ) -> None:
     await sent(ingest, metric())
@@ -236,7 +238,7 @@ async def test_requests_that_come_together_share_a_commit_and_each_gets_its_own_
     assert len(await rows()) == 1 + sum(map(len, bodies))
 
 
-async def test_an_idempotency_key_stands_for_one_body_whatever_batch_id_is_in_it(ingest: Ingest) -> None:
+async def test_idempotency_key_is_bound_to_one_body_independently_of_the_batch_id(ingest: Ingest) -> None:
     caller = app_key()
 
     async def call(batch_id: str, value: int, key: str) -> HotResponse:
@@ -257,7 +259,7 @@ async def test_an_idempotency_key_stands_for_one_body_whatever_batch_id_is_in_it
     assert len(await rows()) == 1
 
 
-async def test_equal_requests_at_once_get_one_answer(ingest: Ingest) -> None:
+async def test_concurrent_requests_with_one_idempotency_key_get_the_same_response(ingest: Ingest) -> None:
     caller = app_key()
     body = {"batch_id": "b-1", "metrics": [metric(timestamp=None)]}
 
@@ -270,7 +272,7 @@ async def test_equal_requests_at_once_get_one_answer(ingest: Ingest) -> None:
     assert len(await rows()) == 1
 
 
-async def test_an_idempotency_key_is_kept_where_every_metric_was_refused(ingest: Ingest) -> None:
+async def test_idempotency_key_is_recorded_even_if_every_metric_is_rejected(ingest: Ingest) -> None:
     caller = app_key()
     refused = [metric(metric_type="feeling", timestamp=None)]
 
@@ -284,7 +286,7 @@ async def test_an_idempotency_key_is_kept_where_every_metric_was_refused(ingest:
     assert await rows() == []
 
 
-async def test_a_batch_that_is_sent_again_does_not_count_twice_in_the_health_of_its_app(
+async def test_retried_batch_is_counted_once_in_app_health(
     ingest: Ingest,
 ) -> None:
     caller = app_key(COUNTED)
@@ -301,14 +303,14 @@ async def test_a_batch_that_is_sent_again_does_not_count_twice_in_the_health_of_
     assert counts == {"accepted": 1, "dead_click": 3, "rejected": 1}
 
 
-async def test_a_report_of_no_clicks_counts_none(ingest: Ingest) -> None:
+async def test_click_metric_with_value_0_adds_no_clicks_to_app_health(ingest: Ingest) -> None:
     await sent(ingest, metric(app_name=COUNTED, metric_type="dead_click", metric_value=0))
     await ingest.close()
 
     assert await health_counts() == {"accepted": 1}
 
 
-async def test_more_clicks_than_there_can_be_do_not_stop_the_counting(ingest: Ingest) -> None:
+async def test_absurd_click_counts_are_capped_in_app_health(ingest: Ingest) -> None:
     absurd = [metric(app_name=COUNTED, metric_type="dead_click", metric_value=1e15)] * 5_000
 
     for _ in range(2):
@@ -319,7 +321,7 @@ async def test_more_clicks_than_there_can_be_do_not_stop_the_counting(ingest: In
     assert counts == {"accepted": 10_000, "dead_click": 10_000 * CLICKS_A_METRIC}
 
 
-async def test_a_learner_keeps_the_class_when_the_roster_is_forgotten_under_way(ingest: Ingest) -> None:
+async def test_student_keeps_the_class_when_the_roster_is_refreshed_mid_request(ingest: Ingest) -> None:
     def enroll() -> Classroom:
         school = School.objects.create(name="A school")
         room = Classroom.objects.create(school=school, name="7b", app_names=["maths"])
@@ -330,7 +332,7 @@ async def test_a_learner_keeps_the_class_when_the_roster_is_forgotten_under_way(
     room = await sync_to_async(enroll)()
     await sent(ingest, metric(student_id="ada"))
 
-    # One of the two learners must be looked up; while that runs, the memory begins anew without the other.
+    # One of the two students must be looked up. Meanwhile, a refresh evicts the other from the cache.
     under_way = asyncio.create_task(sent(ingest, [metric(student_id="ada"), metric(student_id="nobody-yet")]))
     await asyncio.sleep(0)
     ingest._sent.clear()
@@ -340,7 +342,7 @@ async def test_a_learner_keeps_the_class_when_the_roster_is_forgotten_under_way(
     assert {row.classroom_id for row in await rows() if row.student_id == "ada"} == {room.pk}
 
 
-async def test_the_roster_is_read_anew_of_those_who_still_send(ingest: Ingest) -> None:
+async def test_roster_refresh_evicts_students_who_have_stopped_sending(ingest: Ingest) -> None:
     for names in (["ada", "ben"], ["ada"], ["ada"]):
         await sent(ingest, [metric(student_id=name) for name in names])
         await ingest._read_roster()
@@ -348,8 +350,8 @@ async def test_the_roster_is_read_anew_of_those_who_still_send(ingest: Ingest) -
     assert ingest._roster.unknown({"ada": "maths", "ben": "maths"}) == {"ben": "maths"}
 
 
-async def test_who_has_just_been_moved_asks_for_help_in_the_new_class(ingest: Ingest) -> None:
-    """In the old one nothing is raised about who has gone."""
+async def test_help_request_of_a_just_moved_student_goes_to_the_new_class(ingest: Ingest) -> None:
+    """The old class raises no alerts about a student who has left it."""
     school = await School.objects.acreate(name="A school")
     old, new = [await Classroom.objects.acreate(school=school, name=name) for name in ("7a", "7b")]
     await Enrollment.objects.acreate(student=await Student.objects.acreate(student_id="ada"), classroom=old)
@@ -362,8 +364,8 @@ async def test_who_has_just_been_moved_asks_for_help_in_the_new_class(ingest: In
     assert (await HelpRequest.objects.aget()).classroom_id == new.pk
 
 
-async def test_who_asks_for_help_need_not_wait_for_an_import_that_changes_the_pupil(ingest: Ingest) -> None:
-    """All whose metrics were in the same group once waited along, until they were refused."""
+async def test_help_request_does_not_wait_for_an_import_that_locks_the_student(ingest: Ingest) -> None:
+    """Otherwise every batch in the same commit would wait too, until it timed out."""
     await sync_to_async(Student.objects.create)(student_id="ada")
     with psycopg.connect(_conninfo()) as importing:
         importing.execute("UPDATE usability_student SET display_name = 'Ada', sourced_id = 'u1'")
@@ -373,7 +375,7 @@ async def test_who_asks_for_help_need_not_wait_for_an_import_that_changes_the_pu
         assert answer.status == 202
 
 
-async def test_who_is_being_imported_need_not_wait_for_the_import(ingest: Ingest) -> None:
+async def test_metrics_do_not_wait_for_an_import_that_is_inserting_the_student(ingest: Ingest) -> None:
     with psycopg.connect(_conninfo()) as importing:
         importing.execute(
             "INSERT INTO usability_student (id, student_id, display_name, first_seen_app, updated_at)"

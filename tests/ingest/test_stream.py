@@ -29,7 +29,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class Reader:
-    """The entries that arrive from now on."""
+    """A reader of the stream entries that arrive after its creation."""
 
     def __init__(self, url: str) -> None:
         self._client = redis.Redis.from_url(url)
@@ -47,12 +47,12 @@ class Reader:
                 self.entries[int(key.decode().rpartition(":")[2])].append(decode_entry(fields[FIELD]))
 
     def entries_of(self, student_id: str) -> list[Entry]:
-        """Those with rows of this pupil."""
+        """Return the entries that contain rows of this student."""
         every = [entry for entries in self.entries.values() for entry in entries]
         return [entry for entry in every if any(row.student_id == student_id for row in entry.rows)]
 
     async def until(self, rows: int, *student_ids: str) -> list[StreamRow]:
-        """So many rows, of these pupils if any are named: what an earlier test left may still arrive."""
+        """Wait for `rows` rows and return them. Name the students, because rows of earlier tests may still arrive."""
         end = time.monotonic() + 10
         while True:
             self.read()
@@ -69,7 +69,7 @@ class Reader:
             await asyncio.sleep(0.01)
 
 
-async def test_the_stream_and_the_table_tell_the_same(ingest: Ingest, settings: Any) -> None:
+async def test_stream_carries_the_same_rows_as_the_table(ingest: Ingest, settings: Any) -> None:
     reader = Reader(settings.GAIA.redis_url)
     details = {"item": "i-1", "correct": False, "duration_ms": 1200}
 
@@ -89,7 +89,7 @@ async def test_the_stream_and_the_table_tell_the_same(ingest: Ingest, settings: 
     assert observation_of(by_id(streamed)[0]).correct is False
 
 
-async def test_a_class_shares_a_partition_and_a_stranger_has_one_of_their_own(
+async def test_stream_is_partitioned_by_class_or_by_student_if_unassigned(
     ingest: Ingest, settings: Any
 ) -> None:
     @sync_to_async
@@ -120,7 +120,7 @@ async def test_a_class_shares_a_partition_and_a_stranger_has_one_of_their_own(
     assert where["stranger"] == partition_of(classroom_id="", student_id="stranger")
 
 
-async def test_entries_of_a_partition_are_numbered_without_holes(ingest: Ingest, settings: Any) -> None:
+async def test_entries_of_a_partition_are_numbered_without_gaps(ingest: Ingest, settings: Any) -> None:
     reader = Reader(settings.GAIA.redis_url)
     for count in range(1, 6):
         await sent(ingest, metric(student_id="numbered"))
@@ -131,7 +131,7 @@ async def test_entries_of_a_partition_are_numbered_without_holes(ingest: Ingest,
     assert len({entry.origin for entry in entries}) == 1
 
 
-async def test_what_a_pupil_did_last_does_not_stay_in_redis(ingest: Ingest, settings: Any) -> None:
+async def test_stream_key_has_an_expiry(ingest: Ingest, settings: Any) -> None:
     reader = Reader(settings.GAIA.redis_url)
 
     await sent(ingest, metric(student_id="leaver"))
@@ -141,7 +141,7 @@ async def test_what_a_pupil_did_last_does_not_stay_in_redis(ingest: Ingest, sett
     assert 0 < redis.Redis.from_url(settings.GAIA.redis_url).pttl(key) <= stream.GONE_MS
 
 
-async def test_a_stream_that_is_ahead_of_the_clock_is_trimmed_all_the_same(
+async def test_stream_with_ids_ahead_of_the_clock_is_trimmed_by_length(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "KEEP_ENTRIES", 10)
@@ -156,12 +156,12 @@ async def test_a_stream_that_is_ahead_of_the_clock_is_trimmed_all_the_same(
             await sent(ingest, metric(student_id="ahead"))
             await reader.until(count, "ahead")
 
-        assert client.xlen(key) < 200  # Redis trims by the hundred
+        assert client.xlen(key) < 200  # Redis trims in blocks of 100
     finally:
         client.delete(key)
 
 
-async def test_a_hand_over_that_failed_leaves_a_hole_in_the_numbers(
+async def test_dropped_rows_leave_a_gap_in_the_entry_numbers(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader = Reader(settings.GAIA.redis_url)
@@ -179,7 +179,7 @@ async def test_a_hand_over_that_failed_leaves_a_hole_in_the_numbers(
     assert [entry.number for entry in entries] == [1, 3]
 
 
-async def test_without_redis_metrics_are_stored_and_acknowledged_all_the_same(stored: None) -> None:
+async def test_metrics_are_stored_and_acknowledged_while_redis_is_down(stored: None) -> None:
     alone = Ingest(_conninfo(), "unix:///nowhere/at/all.sock")
 
     answers = [await sent(alone, metric()) for _ in range(3)]
@@ -189,7 +189,7 @@ async def test_without_redis_metrics_are_stored_and_acknowledged_all_the_same(st
     assert len(await sync_to_async(stored_of)(["stu-0001"])) == 3
 
 
-async def test_certificates_are_read_once_however_often_it_connects(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tls_certificates_are_loaded_once_across_reconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     read = []
     monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *given: read.append(given))
     monkeypatch.setattr(stream, "PAUSE_S", 0)
@@ -202,7 +202,7 @@ async def test_certificates_are_read_once_however_often_it_connects(monkeypatch:
     assert len(read) == 1
 
 
-async def test_what_is_stored_while_the_connection_closes_is_handed_over(
+async def test_rows_stored_while_the_connection_closes_are_still_published(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader = Reader(settings.GAIA.redis_url)
@@ -224,20 +224,20 @@ async def test_what_is_stored_while_the_connection_closes_is_handed_over(
     await reader.until(1, "while-closing")
 
 
-async def test_a_duplicate_is_not_handed_over_again(ingest: Ingest, settings: Any) -> None:
+async def test_duplicate_batch_is_not_published_again(ingest: Ingest, settings: Any) -> None:
     reader = Reader(settings.GAIA.redis_url)
     caller = app_key("maths")
     for _ in range(3):
         await sent(ingest, {"batch_id": "b-1", "metrics": [metric(student_id="thrice")]}, principal=caller)
     await sent(ingest, metric(student_id="last"))
-    await ingest.close()  # hands over all that is left
+    await ingest.close()  # publishes whatever is still queued
 
     await reader.until(1, "last")
     assert len(await reader.until(1, "thrice")) == 1
 
 
 @given(st.integers(0, 2**47), st.integers(1, 5000))
-def test_ids_carry_the_receipt_and_keep_the_order_of_a_batch(received_ms: int, count: int) -> None:
+def test_ids_are_consecutive_uuidv7s_that_encode_the_receipt_time(received_ms: int, count: int) -> None:
     ids = ids_from(received_ms * 1000, count)
 
     first, last = uuid.UUID(int=ids[0]), uuid.UUID(int=ids[-1])
@@ -247,7 +247,7 @@ def test_ids_carry_the_receipt_and_keep_the_order_of_a_batch(received_ms: int, c
 
 
 @pytest.mark.parametrize("counts", [[1], [15], [16], [15, 16, 500], [70_000]])
-def test_rows_packed_by_requests_are_read_as_one_entry_in_their_order(counts: list[int]) -> None:
+def test_packed_rows_of_several_requests_decode_as_one_entry_in_order(counts: list[int]) -> None:
     numbers = iter(range(100_000))
     rows = [
         [(bytes(16), None, "ada", "maths", "keypress", float(next(numbers)), 5, None, None) for _ in range(n)]
@@ -260,7 +260,7 @@ def test_rows_packed_by_requests_are_read_as_one_entry_in_their_order(counts: li
     assert [row.metric_value for row in entry.rows] == list(range(sum(counts)))
 
 
-def test_the_moment_of_an_id_is_its_receipt() -> None:
+def test_moment_of_returns_the_receipt_time_of_an_id() -> None:
     now = dt.datetime(2026, 11, 24, 12, 0, 0, 123_000, tzinfo=dt.UTC)
 
     assert moment_of(uuid.UUID(int=ids_from(round(now.timestamp() * 1e6), 1)[0])) == now

@@ -8,7 +8,7 @@ import itertools
 from usability.ingest.turns import TurnQueue
 
 
-async def test_the_event_loop_goes_round_between_two_pieces_of_work() -> None:
+async def test_other_tasks_run_between_two_turns() -> None:
     turns, seen = TurnQueue(), []
 
     async def work(name: str) -> None:
@@ -27,7 +27,7 @@ async def test_the_event_loop_goes_round_between_two_pieces_of_work() -> None:
     assert all(after - before > 1 for before, after in itertools.pairwise(worked))
 
 
-async def test_who_gives_up_waiting_holds_up_nobody() -> None:
+async def test_cancelled_waiter_does_not_block_the_turn_queue() -> None:
     turns = TurnQueue()
     await turns.next()
     gone, next_one = asyncio.create_task(turns.next()), asyncio.create_task(turns.next())

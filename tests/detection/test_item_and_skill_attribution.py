@@ -16,7 +16,7 @@ ANSWERS = st.lists(
 
 @pytest.mark.parametrize("name", ["error_streak", "low_recent_success", "rapid_guess"])
 @given(ANSWERS)
-def test_a_signal_names_an_item_or_a_skill_only_where_all_of_its_answers_had_it(name, answers):
+def test_signal_names_an_item_or_skill_only_if_all_its_answers_share_it(name, answers):
     pupil, at_s = Pupil(), 0
     for took_s, value, item in answers:
         at_s += took_s
@@ -38,8 +38,8 @@ def test_a_signal_names_an_item_or_a_skill_only_where_all_of_its_answers_had_it(
         ("correction_burst", [(30 * n, "keypress" if n < 8 else "backspace", 20) for n in range(1, 10)]),
     ],
 )
-def test_what_is_told_without_an_item_and_a_skill_is_about_those_that_were_named_last(name, then):
-    """Else it would count for no card about the class."""
+def test_signal_without_its_own_item_and_skill_uses_the_last_ones_named(name, then):
+    """Otherwise the signal would not count towards any class card."""
     pupil = Pupil().does(0, "keypress", item="7", skill="sums").does(1, "keypress", item="8", skill="ratios")
     for each in then:
         pupil.does(*each)
@@ -49,7 +49,7 @@ def test_what_is_told_without_an_item_and_a_skill_is_about_those_that_were_named
     assert (signal.item, signal.skill) == ("8", "ratios")
 
 
-def test_who_guesses_through_a_quiz_is_not_stuck_on_its_last_item():
+def test_guessing_across_items_names_their_skill_but_no_item():
     pupil = Pupil().does(1, "answer", 1, item="0", skill="decimals")
     for item in "123":
         pupil.does(1 + int(item), "answer", 0, item=item, skill="fractions")
@@ -60,7 +60,7 @@ def test_who_guesses_through_a_quiz_is_not_stuck_on_its_last_item():
     assert (signal.item, signal.skill) == ("", "fractions")
 
 
-def test_pauses_on_several_items_are_said_of_none():
+def test_pauses_on_several_items_name_no_item():
     pupil = Pupil().does(40, "pause", 35, item="1").does(90, "pause", 45, item="2")
 
     assert told(signals_of(BY_NAME["hesitation"], pupil)) == [

@@ -47,7 +47,7 @@ def refused() -> Any:
     return pytest.raises(IntegrityError)
 
 
-# ---------------------------------------------------------------- days
+# ---------------------------------------------------------------- daily partitions
 
 
 @pytest.fixture
@@ -67,7 +67,7 @@ def hypertable(days: None) -> None:
         pytest.skip("this server has no TimescaleDB; DATABASE_URL may name one that has")
 
 
-def test_every_day_a_metric_may_be_of_exists(native_days: None) -> None:
+def test_partitions_exist_for_every_accepted_timestamp(native_days: None) -> None:
     existing = partitions.existing_days()
 
     wanted = [TODAY + dt.timedelta(days=n) for n in range(-8, 8)]
@@ -76,20 +76,20 @@ def test_every_day_a_metric_may_be_of_exists(native_days: None) -> None:
         stored(timestamp=edge)
 
 
-def test_making_the_days_again_makes_nothing(native_days: None) -> None:
-    today = timezone.now().date()  # where midnight has passed since TODAY, other tests have made one day more
+def test_ensure_partitions_is_idempotent(native_days: None) -> None:
+    today = timezone.now().date()  # midnight may have passed since TODAY was set
     partitions.ensure_partitions(today)
 
     assert partitions.ensure_partitions(today) == []
     assert partitions.ensure_partitions(today + dt.timedelta(days=1)) == [today + dt.timedelta(days=8)]
 
 
-def test_a_stray_row_is_refused_rather_than_kept_in_a_default_partition(native_days: None) -> None:
+def test_row_without_a_partition_is_refused_as_there_is_no_default_partition(native_days: None) -> None:
     with refused(), transaction.atomic():
         stored(timestamp=NOW - dt.timedelta(days=400))
 
 
-def test_days_beyond_retention_are_dropped_with_their_rows_and_no_others(days: None) -> None:
+def test_drop_expired_drops_only_partitions_beyond_retention(days: None) -> None:
     old = [TODAY - dt.timedelta(days=n) for n in (91, 92, 90)]
     partitions.create_days(old)
     for day in old:
@@ -103,7 +103,7 @@ def test_days_beyond_retention_are_dropped_with_their_rows_and_no_others(days: N
     assert partitions.drop_expired(TODAY, keep_days=90) == []
 
 
-def test_a_chunk_of_a_week_goes_when_all_of_it_is_beyond_retention(hypertable: None) -> None:
+def test_week_long_chunk_is_dropped_only_when_all_of_it_has_expired(hypertable: None) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT set_chunk_time_interval('usability_metrics', INTERVAL '7 days')")
     stored(timestamp=NOW - dt.timedelta(days=400))
@@ -115,7 +115,7 @@ def test_a_chunk_of_a_week_goes_when_all_of_it_is_beyond_retention(hypertable: N
     assert UsabilityMetric.objects.count() == 0
 
 
-def test_a_day_is_a_utc_day(native_days: None) -> None:
+def test_partitions_are_bounded_by_utc_days(native_days: None) -> None:
     stored(timestamp=dt.datetime.combine(TODAY, dt.time(23, 59, 59, 999_999), tzinfo=dt.UTC))
 
     with connection.cursor() as cursor:
@@ -123,7 +123,7 @@ def test_a_day_is_a_utc_day(native_days: None) -> None:
         assert cursor.fetchall() == [(partitions.partition_name(TODAY),)]
 
 
-def test_a_hypertable_is_made_by_the_same_migration_where_timescaledb_is_ready() -> None:
+def test_store_statements_create_a_hypertable_with_timescaledb() -> None:
     statements = partitions.store_statements(timescale=True)
 
     assert statements[0].startswith("CREATE TABLE usability_metrics")
@@ -133,7 +133,7 @@ def test_a_hypertable_is_made_by_the_same_migration_where_timescaledb_is_ready()
     assert "by_range('timestamp', INTERVAL '1 day')" in statements[2]
 
 
-def test_who_migrates_need_not_be_a_superuser_to_learn_whether_timescaledb_is_ready() -> None:
+def test_timescaledb_check_does_not_need_a_superuser() -> None:
     is_ready = partitions.is_timescale_ready()
 
     with connection.cursor() as cursor:
@@ -142,7 +142,7 @@ def test_who_migrates_need_not_be_a_superuser_to_learn_whether_timescaledb_is_re
     assert partitions.is_timescale_ready() is is_ready
 
 
-def test_days_are_compressed_and_dropped_by_policies_where_the_licence_allows_them() -> None:
+def test_compression_and_retention_policies_need_the_timescale_licence() -> None:
     statements = partitions.policy_statements("timescale")
 
     assert any("add_compression_policy" in statement for statement in statements)
@@ -151,7 +151,7 @@ def test_days_are_compressed_and_dropped_by_policies_where_the_licence_allows_th
     assert partitions.policy_statements(None) == ()
 
 
-def test_the_native_store_is_divided_by_day_and_asks_for_no_extension() -> None:
+def test_native_store_is_partitioned_by_day_and_needs_no_extension() -> None:
     statements = partitions.store_statements(timescale=False)
 
     assert statements[0].endswith('PARTITION BY RANGE ("timestamp")')
@@ -164,7 +164,7 @@ def asked(sql: str, *parameters: Any) -> list[tuple[Any, ...]]:
         return cursor.fetchall()
 
 
-def test_a_hypertable_keeps_its_key_its_day_chunks_and_its_policies(hypertable: None) -> None:
+def test_hypertable_has_the_primary_key_daily_chunks_and_policies(hypertable: None) -> None:
     stored()
     stored(timestamp=NOW - dt.timedelta(days=3))
 
@@ -182,7 +182,7 @@ def test_a_hypertable_keeps_its_key_its_day_chunks_and_its_policies(hypertable: 
     ]
 
 
-def test_a_compressed_day_still_answers_takes_late_rows_and_forgets_a_learner(hypertable: None) -> None:
+def test_compressed_chunk_supports_reads_late_inserts_and_erasure(hypertable: None) -> None:
     long_ago = NOW - dt.timedelta(days=20)
     for student_id in ("ada", "ben"):
         for minute in range(50):
@@ -201,8 +201,8 @@ def test_a_compressed_day_still_answers_takes_late_rows_and_forgets_a_learner(hy
     assert not UsabilityMetric.objects.filter(student_id="ben").exists()
 
 
-def test_a_store_with_two_btrees_becomes_one_with_one_and_keeps_its_rows(native_days: None) -> None:
-    """Begins with the native store as it was made before."""
+def test_migration_0010_replaces_two_btrees_with_one_and_keeps_the_rows(native_days: None) -> None:
+    """The test first restores the indexes that the native store had before this migration."""
     asked_for = (
         f'ALTER TABLE {partitions.TABLE} DROP CONSTRAINT {partitions.TABLE}_pkey, ADD PRIMARY KEY ("timestamp", id)',
         f'CREATE INDEX metric_of_student ON {partitions.TABLE} (student_id, "timestamp")',
@@ -228,16 +228,16 @@ def test_a_store_with_two_btrees_becomes_one_with_one_and_keeps_its_rows(native_
     assert UsabilityMetric.objects.with_id(kept.id) == kept
 
 
-# ---------------------------------------------------------------- pages the indexes know
+# ---------------------------------------------------------------- BRIN summaries
 
 
 @pytest.mark.django_db(transaction=True)
-def test_pages_no_vacuum_has_seen_are_made_known_to_the_indexes_once() -> None:
+def test_new_pages_are_summarised_in_the_brin_indexes_once() -> None:
     partitions.ensure_partitions(TODAY)
-    # Where other tests' rows were rolled back and vacuumed, the indexes know the pages already that these would fill.
+    # Pages left by other tests' rolled-back and vacuumed rows are already summarised, so start empty.
     with connection.cursor() as cursor:
         cursor.execute(f"TRUNCATE {partitions.TABLE}")
-    # More than the 32 pages of a range, in one hour, so that its day's table is grown by all of them.
+    # These rows fill more than one BRIN range of 32 pages, all in the same partition.
     UsabilityMetric.objects.bulk_create(
         [
             UsabilityMetric(
@@ -253,13 +253,13 @@ def test_pages_no_vacuum_has_seen_are_made_known_to_the_indexes_once() -> None:
         ]
     )
 
-    # Statistics of the rows stored reach other transactions a moment later.
+    # The statistics for the new rows become visible to other transactions only after a moment.
     known, deadline = 0, time.monotonic() + 20
     while not known and time.monotonic() < deadline:
         asked("SELECT pg_stat_force_next_flush()")
         known = partitions.summarise_new_pages()
 
-    assert known >= 2  # of each of the two indexes
+    assert known >= 2  # at least one range in each of the two indexes
     assert partitions.summarise_new_pages() == 0
 
 
@@ -267,12 +267,12 @@ def test_pages_no_vacuum_has_seen_are_made_known_to_the_indexes_once() -> None:
 
 
 @pytest.mark.parametrize("value", [float("nan"), float("inf"), float("-inf")])
-def test_a_value_that_is_no_number_is_refused_by_the_database(days: None, value: float) -> None:
+def test_database_refuses_a_non_finite_metric_value(days: None, value: float) -> None:
     with refused(), transaction.atomic():
         stored(metric_value=value)
 
 
-def test_finding_a_metric_by_its_id_asks_the_days_that_can_hold_it_alone(days: None) -> None:
+def test_with_id_finds_a_late_metric_and_raises_for_an_unknown_id(days: None) -> None:
     partitions.create_days([TODAY - dt.timedelta(days=n) for n in range(20, 40)])
     late = stored(timestamp=NOW - dt.timedelta(days=6, hours=23))
 
@@ -287,7 +287,7 @@ def plan_of(queryset: Any) -> str:
         return queryset.explain()
 
 
-def test_questions_about_a_learner_use_the_learners_index(days: None) -> None:
+def test_student_query_uses_the_primary_key_and_skips_older_partitions(days: None) -> None:
     since = NOW - dt.timedelta(hours=1)
 
     stored()
@@ -295,12 +295,12 @@ def test_questions_about_a_learner_use_the_learners_index(days: None) -> None:
 
     assert (
         "usability_metrics_pkey" in plan or "_pkey on usability_metrics_2" in plan
-    )  # a chunk's, a partition's name
+    )  # the index of a chunk, or of a partition
     asked_days = re.findall(rf"{partitions.TABLE}_(\d{{8}})", plan)
-    assert all(day >= f"{since:%Y%m%d}" for day in asked_days)  # the past is not asked
+    assert all(day >= f"{since:%Y%m%d}" for day in asked_days)  # older partitions are pruned
 
 
-# ---------------------------------------------------------------- what SQL users see
+# ---------------------------------------------------------------- SQL functions and views
 
 
 @pytest.mark.parametrize(
@@ -323,7 +323,7 @@ def test_questions_about_a_learner_use_the_learners_index(days: None) -> None:
         (None, 21, None, "critical"),
     ],
 )
-def test_the_frustration_level_of_sql_has_the_known_cut_offs(
+def test_sql_frustration_level_has_the_known_thresholds(
     errors: int, backspaces: int, hesitation_s: float, level: str
 ) -> None:
     with connection.cursor() as cursor:
@@ -367,7 +367,7 @@ def rating(
     )
 
 
-def test_the_view_counts_events_and_ratings_each_once_by_class_and_hour(room: Classroom) -> None:
+def test_struggle_view_counts_each_event_and_rating_once_per_class_and_hour(room: Classroom) -> None:
     hour = dt.datetime(2026, 3, 2, 9, tzinfo=dt.UTC)
     inside, later = hour + dt.timedelta(minutes=20), hour + dt.timedelta(minutes=70)
     event(room, "ada", inside)
@@ -387,14 +387,14 @@ def test_the_view_counts_events_and_ratings_each_once_by_class_and_hour(room: Cl
         )
         rows = cursor.fetchall()
 
-    # Two critical events beside five ratings are two, not ten.
+    # Joining five ratings must not turn two critical events into ten.
     assert rows == [
         (hour, 3, 2, 3, 2, 1, 2, 5, 3.0),
         (hour + dt.timedelta(hours=1), 3, 1, 1, 0, 0, 1, 0, None),
     ]
 
 
-def test_what_the_reference_thresholds_say_is_no_struggle_in_the_view(room: Classroom) -> None:
+def test_struggle_view_ignores_reference_events(room: Classroom) -> None:
     event(room, "ada", NOW)
     event(room, "ben", NOW, event_type="reference")
 
@@ -403,7 +403,7 @@ def test_what_the_reference_thresholds_say_is_no_struggle_in_the_view(room: Clas
         assert cursor.fetchall() == [(1, 1)]
 
 
-def test_an_episode_that_was_lost_is_not_unresolved_in_the_view(room: Classroom) -> None:
+def test_struggle_view_does_not_count_an_ended_event_as_unresolved(room: Classroom) -> None:
     event(room, "ada", NOW)
     event(room, "ben", NOW, ended_at=NOW)
 
@@ -412,7 +412,7 @@ def test_an_episode_that_was_lost_is_not_unresolved_in_the_view(room: Classroom)
         assert cursor.fetchall() == [(2, 1)]
 
 
-def test_an_hour_with_ratings_alone_is_in_the_view(room: Classroom) -> None:
+def test_struggle_view_includes_an_hour_with_only_ratings(room: Classroom) -> None:
     rating(room, "ada", 2, dt.datetime(2026, 3, 2, 9, 5, tzinfo=dt.UTC))
 
     with connection.cursor() as cursor:
@@ -420,10 +420,10 @@ def test_an_hour_with_ratings_alone_is_in_the_view(room: Classroom) -> None:
         assert cursor.fetchall() == [(0, 1, 2.0)]
 
 
-# ---------------------------------------------------------------- what the database itself holds to
+# ---------------------------------------------------------------- constraints
 
 
-def test_one_event_of_a_kind_is_open_at_a_time(room: Classroom) -> None:
+def test_student_has_at_most_one_open_event_of_each_type(room: Classroom) -> None:
     first = event(room, "ada", NOW)
     with refused(), transaction.atomic():
         event(room, "ada", NOW)
@@ -436,23 +436,23 @@ def test_one_event_of_a_kind_is_open_at_a_time(room: Classroom) -> None:
     event(room, "ada", NOW)
 
 
-def test_an_event_does_not_end_before_it_began(room: Classroom) -> None:
+def test_event_cannot_end_before_it_was_detected(room: Classroom) -> None:
     with refused(), transaction.atomic():
         event(room, "ada", NOW, ended_at=NOW - dt.timedelta(seconds=1))
 
 
-def test_a_severity_nobody_knows_is_refused(room: Classroom) -> None:
+def test_database_refuses_an_unknown_severity(room: Classroom) -> None:
     with refused(), transaction.atomic():
         event(room, "ada", NOW, "dreadful")
 
 
 @pytest.mark.parametrize("stars", [0, 6])
-def test_a_rating_is_from_one_to_five(room: Classroom, stars: int) -> None:
+def test_database_refuses_a_rating_outside_1_to_5(room: Classroom, stars: int) -> None:
     with refused(), transaction.atomic():
         rating(room, "ada", stars, NOW)
 
 
-def test_a_sitting_has_one_rating(room: Classroom) -> None:
+def test_database_refuses_a_second_rating_of_a_session(room: Classroom) -> None:
     rating(room, "ada", 3, NOW)
     with refused(), transaction.atomic():
         rating(room, "ada", 4, NOW)
@@ -463,25 +463,27 @@ def alert(room: Classroom, seq: int, **more: Any) -> TeacherDashboardAlert:
     return TeacherDashboardAlert.objects.create(classroom=room, seq=seq, **whole | more)
 
 
-def test_a_number_in_a_classroom_is_given_once(room: Classroom) -> None:
+def test_alert_sequence_number_is_unique_within_a_classroom(room: Classroom) -> None:
     alert(room, 1)
     with refused(), transaction.atomic():
         alert(room, 1)
 
 
 @pytest.mark.parametrize(("state", "closed"), [("resolved", False), ("new", True), ("gone", False)])
-def test_a_closed_alert_says_when_and_an_open_one_does_not(room: Classroom, state: str, closed: bool) -> None:
+def test_alert_needs_a_known_state_and_closed_at_exactly_when_closed(
+    room: Classroom, state: str, closed: bool
+) -> None:
     with refused(), transaction.atomic():
         alert(room, 1, state=state, closed_at=NOW if closed else None)
 
 
 @pytest.mark.parametrize("seat", ["c2", "2C", "C0", "CCC1", "somewhere"[:4]])
-def test_a_seat_is_a_column_and_a_row(room: Classroom, seat: str) -> None:
+def test_database_refuses_a_seat_that_is_not_a_column_and_a_row(room: Classroom, seat: str) -> None:
     with refused(), transaction.atomic():
         Enrollment.objects.filter(student_id="ada").update(seat=seat)
 
 
-def test_two_pupils_do_not_share_a_seat_and_a_pupil_is_enrolled_once(room: Classroom) -> None:
+def test_database_refuses_a_shared_seat_and_a_duplicate_enrollment(room: Classroom) -> None:
     Enrollment.objects.filter(student_id="ada").update(seat="C2")
     with refused(), transaction.atomic():
         Enrollment.objects.filter(student_id="ben").update(seat="C2")
@@ -489,12 +491,12 @@ def test_two_pupils_do_not_share_a_seat_and_a_pupil_is_enrolled_once(room: Class
         Enrollment.objects.create(classroom=room, student_id="ada")
 
 
-def test_a_name_cannot_be_a_pseudonym(db: None) -> None:
+def test_database_refuses_a_name_as_a_student_id(db: None) -> None:
     with refused(), transaction.atomic():
         Student.objects.create(student_id="Ada Lovelace")
 
 
-def test_erasing_a_student_takes_events_ratings_and_alerts_along(room: Classroom) -> None:
+def test_deleting_a_student_cascades_to_events_ratings_and_alerts(room: Classroom) -> None:
     alert(room, 1, event=event(room, "ada", NOW))
     rating(room, "ada", 3, NOW)
     rating(room, "ben", 3, NOW)
@@ -505,10 +507,10 @@ def test_erasing_a_student_takes_events_ratings_and_alerts_along(room: Classroom
     assert [row.student_id for row in SatisfactionRating.objects.all()] == ["ben"]
 
 
-# ---------------------------------------------------------------- the named questions
+# ---------------------------------------------------------------- querysets
 
 
-def test_alerts_of_a_teacher_are_those_of_the_teachers_classrooms(room: Classroom) -> None:
+def test_for_teacher_returns_class_alerts_except_those_for_another_teacher(room: Classroom) -> None:
     rosa, otto = (get_user_model().objects.create_user(name) for name in ("rosa", "otto"))
     ClassroomTeacher.objects.create(classroom=room, user=rosa)
     shared, private = alert(room, 1), alert(room, 2, teacher=otto)

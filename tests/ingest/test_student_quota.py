@@ -24,7 +24,7 @@ JSON, LINES = "application/json", "application/x-ndjson"
 
 @pytest.fixture(autouse=True)
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Nothing is counted yet, and the window ends when the test says so."""
+    """Provide empty rate-limit counters and a clock that the test controls."""
     found = SimpleNamespace(time=lambda: 1_003, monotonic=time.monotonic)
     monkeypatch.setattr(throttling, "time", found)
     monkeypatch.setattr(throttling, "_local", throttling.LocalCounters())
@@ -41,12 +41,12 @@ def refusal(body: Any, rules: Rules = ADA, content_type: str = JSON) -> Problem 
 
 
 def times_read(body: Any, rules: Rules = ADA, content_type: str = JSON) -> int:
-    """Of the hundred requests of a window."""
+    """Send `body` 100 times, the request limit of one window, and count how often it is not refused with 429."""
     return sum(getattr(refusal(body, rules, content_type), "status", 0) != 429 for _ in range(100))
 
 
 @pytest.mark.parametrize(("metric_type", "rows"), [("answer", 50), ("help_request", 1)])
-def test_a_page_that_catches_up_sends_all_its_requests_full(metric_type: str, rows: int) -> None:
+def test_quota_allows_100_full_gaia_js_batches_per_window(metric_type: str, rows: int) -> None:
     details = dict.fromkeys(set(Metadata.__struct_fields__) - {"late", "seq"}, 1)
     details |= dict.fromkeys(("item", "skill", "element", "sdk"), "1")
     details |= dict.fromkeys(("correct", "similar", "is_bottom"), True)
@@ -66,11 +66,11 @@ def test_a_page_that_catches_up_sends_all_its_requests_full(metric_type: str, ro
         pytest.param((b"[" * 1_100 + b"\n") * 59, LINES, 2, id="few and deep"),
     ],
 )
-def test_a_pupils_flood_is_not_read(body: Any, content_type: str, times: int) -> None:
+def test_flood_from_a_student_token_is_cut_off_with_429(body: Any, content_type: str, times: int) -> None:
     assert times_read(body, ADA, content_type) == times
 
 
-def test_a_flood_costs_its_pupil_the_rest_of_the_window_and_others_nothing(clock: SimpleNamespace) -> None:
+def test_flood_blocks_only_its_student_and_only_until_the_window_ends(clock: SimpleNamespace) -> None:
     refusal([0] * 5_000)
 
     assert refusal([metric()]).retry_after_s == 7
@@ -81,7 +81,7 @@ def test_a_flood_costs_its_pupil_the_rest_of_the_window_and_others_nothing(clock
 
 
 @pytest.mark.django_db
-def test_a_flood_is_not_read_as_a_rating_either(client: Client, admin_user: Any) -> None:
+def test_flood_of_ratings_is_429_and_leaves_the_metrics_quota_alone(client: Client, admin_user: Any) -> None:
     _, secret = issue_key(name="maths", owner=admin_user, scopes=["metrics:write"])
     token, _ = issue_session_token(principal_of(secret), student_id="ada", app_name="maths", ttl_s=60)
     told = {"content_type": JSON, "headers": {"Authorization": f"Bearer {token}"}}

@@ -20,8 +20,8 @@ def episodes_of(decisions, family):
     return [each.episode for each in decisions if hasattr(each, "episode") and each.episode.family == family]
 
 
-def test_more_evidence_does_not_mean_less_severity():
-    """Four errors were high, and with twelve backspaces beside them medium."""
+def test_more_evidence_does_not_lower_the_severity():
+    """The predecessor rated four errors as high, but as medium if twelve backspaces came with them."""
     errors = Pupil().does(10, "error", 4)
     both = Pupil().does(10, "error", 4).does(11, "backspace", 12)
 
@@ -37,8 +37,8 @@ def test_more_evidence_does_not_mean_less_severity():
     assert worst[2:] >= worst[:2]
 
 
-def test_names_of_thresholds_and_what_they_lead_to_agree():
-    """The threshold called critical led to high."""
+def test_warn_and_strong_thresholds_give_the_strength_they_are_named_after():
+    """In the predecessor, the threshold called critical led to high."""
     params = BY_NAME["reference"].Params()
     at = [params.corrections_warn, params.corrections_strong]
 
@@ -49,8 +49,8 @@ def test_names_of_thresholds_and_what_they_lead_to_agree():
     assert strengths == [Strength.WARN, Strength.STRONG]
 
 
-def test_a_long_pause_is_over_when_work_goes_on():
-    """A long pause was never cleared, so that every later metric raised an event."""
+def test_long_pause_clears_when_work_resumes():
+    """The predecessor never cleared a long pause, so every later metric raised an event."""
     pupil = Pupil().does(60, "hesitation", 45)
     for at_s in range(61, 900, 5):
         pupil.does(at_s, "keypress", 4)
@@ -63,8 +63,8 @@ def test_a_long_pause_is_over_when_work_goes_on():
     ]
 
 
-def test_metrics_above_a_threshold_do_not_flood():
-    """Every metric of any type raised an event while a count was above its threshold, mouse movements too."""
+def test_metrics_during_an_episode_do_not_each_raise_an_event():
+    """The predecessor raised an event for every metric, even a mouse movement, while a count was too high."""
     pupil = Pupil().answers("-----")
     for at_s in range(52, 300):
         pupil.does(at_s, "mouse_movement", 200)
@@ -76,8 +76,8 @@ def test_metrics_above_a_threshold_do_not_flood():
 
 
 @pytest.mark.parametrize("first_s", range(0, 60, 7))
-def test_no_boundary_of_a_window_splits_what_belongs_together(first_s):
-    """Four errors astride the boundary of a tumbling minute counted as two and two."""
+def test_errors_are_counted_in_a_sliding_window(first_s):
+    """The predecessor counted four errors across the boundary of a tumbling minute as two and two."""
     pupil = Pupil().does(1, "error")
     for index in range(4):
         pupil.does(61 + first_s + index * 15, "error")
@@ -88,7 +88,7 @@ def test_no_boundary_of_a_window_splits_what_belongs_together(first_s):
 
 
 def test_evidence_of_each_signal_is_kept_apart():
-    """Five errors and one pause became a critical 'prolonged hesitation'."""
+    """The predecessor turned five errors and one pause into a critical 'prolonged hesitation'."""
     pupil = Pupil().does(10, "error", 5).does(80, "hesitation", 40)
 
     _, decisions = run(pupil, until_s=90)
@@ -99,8 +99,8 @@ def test_evidence_of_each_signal_is_kept_apart():
     assert (pause.severity.value, pause.findings[0].detector) == ("low", "hesitation")
 
 
-def test_success_relaxes_and_a_pause_elsewhere_does_not_count():
-    """Completion, focus and blur were not considered."""
+def test_completion_clears_a_streak_and_time_out_of_focus_is_not_a_pause():
+    """The predecessor ignored completion, focus and blur."""
     completed = Pupil().answers("---").does(32, "completion")
     elsewhere = Pupil().does(10, "keypress").does(12, "blur").does(60, "focus").does(61, "keypress")
 
@@ -108,8 +108,12 @@ def test_success_relaxes_and_a_pause_elsewhere_does_not_count():
     assert run(elsewhere, until_s=100)[1] == []
 
 
-def test_event_time_decides_so_a_replay_gives_the_same_events():
-    """Late metrics fell into the present window, a stamp in the future kept it open, detection was stamped now."""
+def test_replay_gives_the_same_decisions_because_detection_uses_event_time():
+    """The predecessor used the wall clock.
+
+    Late metrics fell into the current window, a future timestamp kept it open, and events were dated at
+    detection.
+    """
     pupil = Pupil().answers("-----")
     ahead = Pupil().does(320, "error", 1, delay_s=-300)
     first = run(pupil, until_s=500)[1]
@@ -123,15 +127,15 @@ def test_event_time_decides_so_a_replay_gives_the_same_events():
 @pytest.mark.parametrize(
     ("metric_type", "value", "number"), [("error", 4, "errors"), ("backspace", 15, "corrections")]
 )
-def test_the_value_of_a_folded_metric_is_its_count(metric_type, value, number):
-    """A client that sent four errors as one metric was counted once."""
+def test_value_of_an_aggregated_metric_is_its_count(metric_type, value, number):
+    """The predecessor counted four errors sent as one metric as a single error."""
     folded = signals_of(BY_NAME["reference"], Pupil().does(10, metric_type, value))
 
     assert folded[0].evidence.numbers[number] == value
 
 
-def test_no_number_pretends_to_be_a_confidence():
-    """Each branch had a constant confidence: 0.95, 0.85, 0.70."""
+def test_findings_cite_observations_and_claim_no_confidence():
+    """The predecessor reported a constant confidence for each branch: 0.95, 0.85 or 0.70."""
     pupil = (
         Pupil().answers("-" * 12, skill="s", every_s=2).does(60, "help_request").does(70, "hesitation", 50)
     )
@@ -144,8 +148,8 @@ def test_no_number_pretends_to_be_a_confidence():
             assert finding.evidence.observations
 
 
-def test_each_pupil_has_a_usual_share_of_their_own_and_each_app_a_profile():
-    """One limit held for all ages, apps and pupils."""
+def test_correction_baseline_is_per_student_and_its_threshold_is_configurable():
+    """The predecessor had one threshold for all ages, apps and students."""
     careful, fluent = Pupil("careful"), Pupil("fluent")
     for index in range(20):
         careful.does(index * 30 + 1, "keypress", 28).does(index * 30 + 5, "backspace", 12)
@@ -159,8 +163,8 @@ def test_each_pupil_has_a_usual_share_of_their_own_and_each_app_a_profile():
     )
 
 
-def test_state_survives_a_lost_process_and_ids_do_not_collide():
-    """State was lost with the process, never evicted, and `student:app` collided where an id held a colon."""
+def test_state_is_rebuildable_and_evicted_and_its_keys_do_not_collide():
+    """The predecessor lost state on exit and never evicted it, and its `student:app` keys collided on colons."""
     first, second = Pupil("a:b", "c").answers("--"), Pupil("a", "b:c").answers("-", from_s=30)
     rng = random.Random(1)
     rows = observed(first, second)
@@ -174,8 +178,11 @@ def test_state_survives_a_lost_process_and_ids_do_not_collide():
 
 
 @pytest.mark.parametrize("way", ["answers", "single errors", "one folded error"])
-def test_one_rule_set_gives_one_severity_for_three_errors(way):
-    """Four rules called three errors high, medium, low or unknown; "consecutive" meant per window."""
+def test_three_errors_give_the_same_severity_however_they_are_sent(way):
+    """The predecessor's four rules called three errors high, medium, low or unknown.
+
+    Its "consecutive" meant within one window.
+    """
     pupil = Pupil()
     if way == "answers":
         pupil.answers("---", every_s=1)

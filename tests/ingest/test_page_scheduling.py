@@ -22,18 +22,18 @@ SOON_S = 20
 
 @pytest.fixture(params=["token", "key"])
 def page(request: pytest.FixtureRequest) -> dict[str, Any]:
-    """How a page sends: with its pupil's session token, or with a key that may only write."""
+    """Provide the credentials of a page: its student's session token, or a write-only key."""
     if request.param == "key":
         return {"principal": app_key("maths"), "origin": "https://maths.example"}
     return {"principal": replace(app_key("maths", student_id="stu-0001"), kind="student")}
 
 
 def backlog() -> list[dict[str, Any]]:
-    """A full batch of gaia.js."""
+    """Return a full gaia.js batch of metrics that are a minute old."""
     return [metric(metric_type="click", timestamp=None, metadata={"age_ms": 60_000})] * 50
 
 
-async def test_a_request_for_help_waits_for_no_beat(ingest: Ingest, page: dict[str, Any]) -> None:
+async def test_help_request_does_not_wait_for_the_ticker(ingest: Ingest, page: dict[str, Any]) -> None:
     await sent(ingest, metric(), **page)
     ingest._pupils._every_s = 3600
     routine = asyncio.create_task(sent(ingest, metric(), **page))
@@ -43,7 +43,9 @@ async def test_a_request_for_help_waits_for_no_beat(ingest: Ingest, page: dict[s
     assert routine.cancel(), "it still waits"
 
 
-async def test_only_backlogs_wait_for_backlogs(ingest: Ingest, page: dict[str, Any]) -> None:
+async def test_backlog_queue_does_not_delay_small_batches_or_app_servers(
+    ingest: Ingest, page: dict[str, Any]
+) -> None:
     async with ingest._backlogs._turn:
         kept = asyncio.create_task(sent(ingest, backlog(), **page))
         of_now, of_a_server = sent(ingest, [metric()] * 10, **page), sent(ingest, [metric()] * 500)
@@ -54,10 +56,10 @@ async def test_only_backlogs_wait_for_backlogs(ingest: Ingest, page: dict[str, A
     assert (await kept).body["accepted"] == 50
 
 
-async def test_waiting_makes_the_receipt_later_and_not_what_happened(
+async def test_queueing_delays_the_receipt_time_but_not_the_event_time(
     ingest: Ingest, page: dict[str, Any]
 ) -> None:
-    """Else batches that waited for different times would seem to overlap, and detection passes over what is overtaken."""
+    """Otherwise batches with different waits would seem to overlap, and detection skips what is out of order."""
     async with ingest._backlogs._turn:
         kept = asyncio.create_task(sent(ingest, backlog(), **page))
         await sent(ingest, metric())
@@ -68,7 +70,7 @@ async def test_waiting_makes_the_receipt_later_and_not_what_happened(
     assert row.timestamp + dt.timedelta(seconds=60) < waited_until <= row.received_at
 
 
-async def test_a_backlog_whose_turn_does_not_come_is_to_be_sent_again(
+async def test_backlog_that_waits_too_long_is_503_with_retry_after(
     ingest: Ingest, page: dict[str, Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(endpoint, "BACKLOG_WAIT_S", 0.01)

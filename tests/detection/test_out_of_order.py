@@ -30,7 +30,7 @@ def opened(pupil, until_s):
 
 @pytest.mark.parametrize("session_id", ["", "page", "registration"])
 @pytest.mark.parametrize("delay_s", [0, 5, 60])
-def test_wrong_answers_from_the_server_are_told_while_the_page_counts_keys(session_id, delay_s):
+def test_delayed_wrong_answers_from_the_server_count_while_the_page_sends_keys(session_id, delay_s):
     pupil = typing(200)
     pupil.session_id = session_id
     pupil.answers("---", every_s=20, delay_s=delay_s)
@@ -38,21 +38,21 @@ def test_wrong_answers_from_the_server_are_told_while_the_page_counts_keys(sessi
     assert opened(pupil, 200) == [(SignalFamily.ACCURACY, "3 wrong answers in a row")]
 
 
-def test_a_right_answer_that_was_overtaken_ends_a_streak():
+def test_out_of_order_right_answer_ends_a_streak():
     pupil = typing(200).answers("--", every_s=20).does(45, "answer", 1, delay_s=8).answers("--", from_s=60)
 
     assert opened(pupil, 200) == []
 
 
 @pytest.mark.parametrize(("value", "is_over"), [(1, True), (0, False)])
-def test_a_right_answer_that_was_overtaken_ends_a_hesitation_and_a_wrong_one_does_not(value, is_over):
+def test_out_of_order_answer_ends_a_hesitation_only_if_it_is_right(value, is_over):
     pupil = Pupil().does(50, "pause", 40).does(55, "answer", value, delay_s=10).does(60, "keypress")
 
     assert (classroom.open_episodes(run(pupil, until_s=90)[0]) == []) is is_over
 
 
 @pytest.mark.parametrize(("overtaken", "pauses"), [("answer", 1), ("hint", 0)])
-def test_an_answer_that_was_overtaken_ends_the_writing_of_a_text(overtaken, pauses):
+def test_out_of_order_answer_ends_the_writing_of_a_text(overtaken, pauses):
     pupil = (
         typing(60).does(55, overtaken, 0 if overtaken == "answer" else 1, delay_s=10).does(100, "keypress")
     )
@@ -60,7 +60,7 @@ def test_an_answer_that_was_overtaken_ends_the_writing_of_a_text(overtaken, paus
     assert len(opened(pupil, 110)) == pauses
 
 
-def test_a_struggle_goes_on_in_a_new_session():
+def test_error_streak_continues_in_a_new_session():
     pupil = Pupil()
     for number in range(3):
         pupil.session_id = f"load-{number}"
@@ -70,7 +70,7 @@ def test_a_struggle_goes_on_in_a_new_session():
 
 
 @pytest.mark.parametrize(("session_id", "pauses"), [("page", 1), ("server", 1), ("next", 0)])
-def test_the_silence_before_a_new_session_alone_is_no_pause(session_id, pauses):
+def test_silence_counts_as_a_pause_unless_a_new_session_follows_it(session_id, pauses):
     pupil = Pupil(session_id="server").does(0, "hint")
     pupil.session_id = "page"
     pupil.does(1, "keypress")
@@ -80,20 +80,20 @@ def test_the_silence_before_a_new_session_alone_is_no_pause(session_id, pauses):
     assert len(opened(pupil, 120)) == pauses
 
 
-def test_an_answer_from_before_the_app_was_left_brings_nobody_back():
+def test_delayed_answer_from_before_a_blur_does_not_end_away():
     pupil = Pupil().does(10, "answer", 0, delay_s=20).does(12, "blur")
 
     assert [family for family, _ in opened(pupil, 200)] == [SignalFamily.AWAY]
 
 
-def test_an_answer_that_was_overtaken_neither_lengthens_nor_ends_a_silence():
+def test_out_of_order_answer_neither_extends_nor_ends_a_silence():
     on_time = Pupil().does(10, "answer", 1).does(30, "navigation").does(55, "keypress")
     overtaken = Pupil().does(10, "answer", 1, delay_s=25).does(30, "navigation").does(55, "keypress")
 
     assert story(run(overtaken, until_s=400)[1]) == story(run(on_time, until_s=400)[1]) != []
 
 
-def test_an_answer_that_the_next_page_has_overtaken_took_no_known_time():
+def test_answer_overtaken_by_the_next_navigation_has_no_duration():
     pupil = Pupil()
     for number in range(20):
         begun_s = 20 * number
@@ -102,7 +102,7 @@ def test_an_answer_that_the_next_page_has_overtaken_took_no_known_time():
     assert opened(pupil, 420) == []
 
 
-def test_who_sends_five_minutes_of_work_batch_by_batch_was_not_idle_between_two():
+def test_student_is_not_idle_between_the_batches_of_a_backlog():
     pupil = Pupil()
     for at_s in range(0, 300, 10):
         pupil.does(at_s, "keypress", 30, delay_s=300 - at_s + at_s // 50 * 2)
@@ -111,51 +111,51 @@ def test_who_sends_five_minutes_of_work_batch_by_batch_was_not_idle_between_two(
 
 
 def back_after(outage_s, *, gap_s):
-    """Has typed all along in a page of gaia.js, which then sends 25 s of that every `gap_s` until it has caught up."""
+    """Return a student who types throughout an outage, after which gaia.js sends 25 s of backlog every `gap_s`."""
     pupil = Pupil().does(0, "keypress", 15, sdk="1.1.0")
     for at_s in range(5, 600, 5):
         pupil.does(at_s, "keypress", 15, delay_s=max(0, outage_s + (at_s // 25 + 1) * gap_s - at_s))
     return pupil
 
 
-def test_a_page_that_waits_for_its_turns_behind_a_whole_school_was_not_idle_between_two():
+def test_student_is_not_idle_while_the_pages_backlog_queues_on_the_server():
     assert len(opened(back_after(300, gap_s=10), 600)) == 1, "the outage itself"
 
 
 @pytest.mark.parametrize("gap_s", [0.5, 10])
-def test_a_request_for_help_that_overtakes_what_a_page_has_kept_makes_no_pause_of_that(gap_s):
+def test_help_request_that_overtakes_a_backlog_causes_no_pause(gap_s):
     pupil = back_after(100, gap_s=gap_s).does(97, "help_request", delay_s=3).does(100, "help_request")
 
     for until_s in (100, 600):
         assert [family for family, _ in opened(pupil, until_s)] == [SignalFamily.HELP]
 
 
-def test_a_request_for_help_after_which_a_page_sends_nothing_has_ended_the_pause():
+def test_help_request_without_a_backlog_behind_it_ends_the_pause():
     def lesson(**metadata):
         return Pupil().does(0, "keypress", 15, **metadata).does(100, "help_request")
 
     assert opened(lesson(sdk="1.1.0"), 400) == opened(lesson(), 400)
 
 
-def test_a_taking_back_overtakes_nothing_so_the_next_request_is_a_new_one():
+def test_help_withdrawal_is_not_held_so_the_next_request_is_a_new_episode():
     pupil = Pupil().does(0, "keypress", 5, sdk="1.1.0").does(10, "help_request")
     pupil.does(100, "help_request", 0).does(120, "help_request")
 
     assert [family for family, _ in opened(pupil, 120)].count(SignalFamily.HELP) == 2
 
 
-def test_who_is_not_catching_up_is_told_without_waiting_for_another_batch():
+def test_student_without_a_backlog_is_reported_without_extra_delay():
     assert [family for family, _ in opened(typing(35).answers("---"), 36.5)] == [SignalFamily.ACCURACY]
 
 
-def test_who_sends_old_work_and_then_nothing_is_idle():
+def test_student_who_sends_old_work_and_then_nothing_becomes_idle():
     pupil = Pupil().does(0, "keypress", 30, delay_s=200)
 
     assert opened(pupil, 204) == []
     assert [family for family, _ in opened(pupil, 206)] == [SignalFamily.PAUSE]
 
 
-def test_hints_in_the_page_are_known_to_the_wrong_answers_that_they_overtook():
+def test_hints_count_for_the_delayed_wrong_answers_that_they_overtook():
     def lesson(delay_s):
         pupil = typing(300).does(5, "hint").does(15, "hint").does(35, "hint")
         return pupil.answers("-----", every_s=20, delay_s=delay_s)
@@ -167,13 +167,13 @@ def test_hints_in_the_page_are_known_to_the_wrong_answers_that_they_overtook():
     assert opened(lesson(60), 300) == opened(lesson(0), 300)
 
 
-def test_a_hint_from_before_a_streak_is_not_counted_in_it():
+def test_hint_from_before_a_streak_is_not_counted_in_it():
     pupil = Pupil().does(5, "hint", delay_s=20).answers("---", every_s=20)
 
     assert opened(pupil, 100) == [(SignalFamily.ACCURACY, "3 wrong answers in a row")]
 
 
-def test_wrong_answers_from_before_a_completion_begin_nothing_after_it():
+def test_delayed_wrong_answers_from_before_a_completion_open_no_episode():
     pupil = typing(300).does(1, "hint").answers("------", every_s=6, delay_s=60).does(45, "completion")
 
     assert opened(pupil, 300) == []
@@ -188,7 +188,9 @@ def test_wrong_answers_from_before_a_completion_begin_nothing_after_it():
         ("completion", "rage_click", 1, 1),
     ],
 )
-def test_what_was_overtaken_ends_nothing_that_began_after_it(overtaken, struggle, value, every_s):
+def test_out_of_order_outcome_does_not_clear_a_struggle_that_began_after_it(
+    overtaken, struggle, value, every_s
+):
     def lesson(delay_s):
         pupil = Pupil().does(1, "hint").does(10, overtaken, delay_s=delay_s).does(25, "click")
         for number in range(6):
@@ -199,15 +201,15 @@ def test_what_was_overtaken_ends_nothing_that_began_after_it(overtaken, struggle
 
 
 @pytest.mark.parametrize(("taken_back_s", "hands"), [(12, 1), (15, 0), (18, 0)])
-def test_taking_a_request_back_lowers_no_hand_that_was_raised_after_it(taken_back_s, hands):
-    """In the queue of gaia.js a request goes before all that waits."""
+def test_withdrawal_does_not_cancel_a_later_help_request(taken_back_s, hands):
+    """gaia.js sends a help request ahead of everything else in its queue."""
     pupil = Pupil().does(10, "help_request").does(15, "help_request", delay_s=5)
     pupil.does(taken_back_s, "help_request", 0, delay_s=21 - taken_back_s)
 
     assert len(classroom.open_episodes(run(pupil, until_s=60)[0])) == hands
 
 
-def test_an_answer_of_a_new_session_from_before_the_app_was_left_brings_nobody_back():
+def test_delayed_answer_of_a_new_session_from_before_a_blur_does_not_end_away():
     pupil = Pupil(session_id="page").does(5, "keypress").does(12, "blur")
     pupil.session_id = "registration"
     pupil.does(10, "answer", 0, delay_s=20)
@@ -215,14 +217,14 @@ def test_an_answer_of_a_new_session_from_before_the_app_was_left_brings_nobody_b
     assert [family for family, _ in opened(pupil, 200)] == [SignalFamily.AWAY]
 
 
-def test_an_answer_from_before_the_pupil_went_to_another_app_begins_no_silence():
+def test_delayed_answer_from_before_an_app_switch_starts_no_idle_timer():
     here = typing(30).does(20, "answer", 0, delay_s=60)
     there = Pupil(app_name="reading").does(40, "keypress").does(50, "completion")
 
     assert story(run(here, there, until_s=400)[1]) == []
 
 
-def test_what_is_forgotten_by_the_time_it_comes_does_not_end_before_it_was_shown():
+def test_episode_times_stay_ordered_for_a_signal_that_expired_before_receipt():
     pupil = typing(200)
     for at_s in (10, 11, 12):
         pupil.does(at_s, "hint", delay_s=100)
@@ -232,8 +234,8 @@ def test_what_is_forgotten_by_the_time_it_comes_does_not_end_before_it_was_shown
     assert moments == sorted(moments) != []
 
 
-def test_a_silence_that_begins_anew_at_each_late_answer_has_an_id_of_its_own():
-    """An episode that has ended is written no more, so a second one of its name would be shown to nobody."""
+def test_idle_episode_restarted_by_each_late_answer_gets_a_new_id():
+    """A closed episode is never written again, so a second one with the same id would be shown to nobody."""
     pupil = Pupil().does(10, "navigation").does(10, "answer", 0, delay_s=150)
     pupil.does(10, "answer", 0, delay_s=400)
 
@@ -244,7 +246,7 @@ def test_a_silence_that_begins_anew_at_each_late_answer_has_an_id_of_its_own():
 
 @pytest.mark.parametrize("count", ["click", "keypress", "mouse_movement"])
 @pytest.mark.parametrize(("outcome", "value"), [("completion", 1), ("answer", 0)])
-def test_the_tap_that_handed_something_in_is_no_new_work_though_it_is_told_after(outcome, value, count):
+def test_count_just_after_a_submission_is_not_new_activity(outcome, value, count):
     def lesson(*counted_s):
         pupil = typing(10).does(10, outcome, value)
         for at_s in counted_s:
@@ -255,7 +257,7 @@ def test_the_tap_that_handed_something_in_is_no_new_work_though_it_is_told_after
     assert lesson(10.9) == lesson() != lesson(10.9, 11.9)
 
 
-def test_the_strip_is_in_the_order_of_time():
+def test_activity_strip_is_ordered_by_event_time():
     _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
 
     moments = [point.at_ms for point in decisions[0].episode.strip]
@@ -275,7 +277,7 @@ SENT = st.tuples(
 @pytest.mark.no_cover
 @settings(max_examples=60)
 @given(st.lists(SENT, min_size=1, max_size=50), st.integers(0, 49), st.sampled_from([DEFAULT, REFERENCE]))
-def test_a_successor_who_reads_the_last_rows_again_counts_none_twice(sent, cut, profile):
+def test_successor_that_rereads_the_last_rows_counts_none_twice(sent, cut, profile):
     pupil, at_s = Pupil(), 10.0
     for gap_s, metric_type, value, delay_s, session_id in sent:
         at_s, pupil.session_id = at_s + gap_s, session_id
