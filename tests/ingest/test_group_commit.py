@@ -39,8 +39,8 @@ def count() -> int:
 
 
 @pytest.fixture
-async def commits(stored: None) -> AsyncIterator[buffer.GroupCommit]:
-    running = buffer.GroupCommit(_conninfo(), lambda batches: None)
+async def commits(stored: None) -> AsyncIterator[buffer.WriteBuffer]:
+    running = buffer.WriteBuffer(_conninfo(), lambda batches: None)
     yield running
     await running.close()
 
@@ -95,7 +95,7 @@ async def test_buffer_connections_use_all_options_of_the_database_url(
     with monkeypatch.context() as patch:
         for name, value in (said | {"options": "-c search_path=gaia"}).items():
             patch.setitem(connection.settings_dict["OPTIONS"], name, value)
-        commits = buffer.GroupCommit(_conninfo(), lambda batches: None)
+        commits = buffer.WriteBuffer(_conninfo(), lambda batches: None)
 
     async with await commits._connect() as made:
         assert said.items() <= made.info.get_parameters().items()
@@ -103,7 +103,7 @@ async def test_buffer_connections_use_all_options_of_the_database_url(
 
 
 async def test_buffer_forces_synchronous_commit_on(stored: None) -> None:
-    commits = buffer.GroupCommit(f"{_conninfo()} options='-c synchronous_commit=off'", lambda batches: None)
+    commits = buffer.WriteBuffer(f"{_conninfo()} options='-c synchronous_commit=off'", lambda batches: None)
 
     async with await commits._connect() as made:
         assert await (await made.execute("SHOW synchronous_commit")).fetchone() == ("on",)
@@ -115,7 +115,7 @@ async def test_statement_timeout_is_set_only_on_a_direct_connection_and_not_on_a
 ) -> None:
     with closing(Relay()) as relay:
         relay.is_pooler = is_pooler
-        commits = buffer.GroupCommit(relay.url, lambda batches: None)
+        commits = buffer.WriteBuffer(relay.url, lambda batches: None)
 
         async with await commits._connect() as made:
             assert "options" not in made.info.get_parameters()
@@ -153,7 +153,7 @@ async def test_decoded_metrics_are_freed_while_the_batch_waits_for_its_commit(
 
 
 async def test_batch_refused_by_the_database_does_not_fail_the_rest_of_its_group(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     good = [batch(1, 2), batch(3)]
     bad = batch(4, float("nan"))
@@ -209,7 +209,7 @@ async def test_ingest_is_503_while_the_missing_partition_cannot_be_created(
     assert (await sent(ingest, metric())).status == 202
 
 
-async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.GroupCommit) -> None:
+async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.WriteBuffer) -> None:
     with locked_table():
         first = [asyncio.create_task(commits.store(batch(0))) for _ in range(2)]
         await asyncio.sleep(0.1)
@@ -223,7 +223,7 @@ async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.Gr
 
 
 async def test_commit_larger_than_the_socket_buffer_is_stored_completely(
-    commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buffer, "SEND_BUFFER_BYTES", 4_096)
 
@@ -233,7 +233,7 @@ async def test_commit_larger_than_the_socket_buffer_is_stored_completely(
 
 
 async def test_batch_id_never_appears_in_sql_text_that_the_server_may_log(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     @sync_to_async
     def statements() -> str:
@@ -253,7 +253,7 @@ async def test_batch_id_never_appears_in_sql_text_that_the_server_may_log(
 
 
 async def test_key_reused_with_another_body_is_a_mismatch_within_and_across_groups(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     same = [batch(1, key="k", body=b"one"), batch(1, key="k", body=b"two")]
 
@@ -267,7 +267,7 @@ async def test_key_reused_with_another_body_is_a_mismatch_within_and_across_grou
 
 
 async def test_key_repeated_within_a_group_is_compared_with_the_stored_body(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     await commits.store(batch(1, key="k", body=b"one"))
     again = [batch(1, key="k", body=body) for body in (b"two", b"two", b"one")]
@@ -301,7 +301,7 @@ async def test_full_buffer_answers_503_and_loses_no_acknowledged_batch(
 
 
 async def test_unreachable_database_fails_the_batch_within_5_seconds(stored: None) -> None:
-    commits = buffer.GroupCommit("host=/nowhere/at/all dbname=gaia", lambda batches: None)
+    commits = buffer.WriteBuffer("host=/nowhere/at/all dbname=gaia", lambda batches: None)
     begun = time.monotonic()
 
     with pytest.raises(buffer.Unavailable):
@@ -312,7 +312,7 @@ async def test_unreachable_database_fails_the_batch_within_5_seconds(stored: Non
 
 
 async def test_blocked_commit_times_out_and_the_next_batch_is_stored(
-    commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await commits.store(batch(0))
     monkeypatch.setattr(buffer, "COMMIT_TIMEOUT_S", 0.3)
@@ -326,7 +326,7 @@ async def test_blocked_commit_times_out_and_the_next_batch_is_stored(
 
 @pytest.mark.parametrize("is_copying", [False, True])
 async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
-    commits: buffer.GroupCommit, monkeypatch: pytest.MonkeyPatch, is_copying: bool
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch, is_copying: bool
 ) -> None:
     hanging = await commits._connect()
     try:
@@ -355,7 +355,7 @@ async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
 @pytest.mark.parametrize("what", ["EXECUTE ON FUNCTION pg_terminate_backend", "SELECT ON pg_stat_activity"])
 async def test_role_that_may_not_terminate_backends_can_still_store(stored: None, what: str) -> None:
     role = "pg_write_all_data"
-    restricted = buffer.GroupCommit(make_conninfo(_conninfo(), options=f"-c role={role}"), lambda _: None)
+    restricted = buffer.WriteBuffer(make_conninfo(_conninfo(), options=f"-c role={role}"), lambda _: None)
     with psycopg.connect(_conninfo(), autocommit=True) as owner:
         owner.execute(f"REVOKE {what} FROM PUBLIC")
         try:
@@ -379,7 +379,7 @@ async def test_buffer_reconnects_after_its_connections_are_terminated(ingest: In
 
 
 async def test_read_only_standby_fails_the_batch_as_unavailable_and_is_disconnected(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     made, refused = await commits._connect(), batch(1)
     await made.execute("SET default_transaction_read_only = on")
@@ -404,7 +404,7 @@ async def test_one_writer_stores_everything_if_a_second_connection_is_refused(
     role_with_one_connection: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(buffer, "ROWS_A_COMMIT", 1)  # so that the second writer has work too
-    commits = buffer.GroupCommit(role_with_one_connection, lambda batches: None)
+    commits = buffer.WriteBuffer(role_with_one_connection, lambda batches: None)
     await commits.store(batch(0))
 
     answers = await asyncio.gather(*(commits.store(batch(1)) for _ in range(50)), return_exceptions=True)
@@ -416,7 +416,7 @@ async def test_one_writer_stores_everything_if_a_second_connection_is_refused(
 async def test_failed_connection_is_logged_with_its_reason(
     stored: None, caplog: pytest.LogCaptureFixture
 ) -> None:
-    commits = buffer.GroupCommit(f"{_conninfo()} dbname=nowhere", lambda batches: None)
+    commits = buffer.WriteBuffer(f"{_conninfo()} dbname=nowhere", lambda batches: None)
 
     await commits._store_group(None, [])
 
@@ -478,7 +478,7 @@ async def test_cancelled_request_stores_all_of_its_batch_or_none(ingest: Ingest)
 
 
 async def test_close_flushes_the_queue_and_refuses_new_batches(stored: None) -> None:
-    commits = buffer.GroupCommit(_conninfo(), lambda batches: None)
+    commits = buffer.WriteBuffer(_conninfo(), lambda batches: None)
     waiting = [asyncio.create_task(commits.store(batch(n))) for n in range(5)]
     await asyncio.sleep(0)
 
@@ -491,7 +491,7 @@ async def test_close_flushes_the_queue_and_refuses_new_batches(stored: None) -> 
 
 
 async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     commits.count(("maths", dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC), "dead_click", "x"), 2**63)
 
@@ -502,7 +502,7 @@ async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
 
 
 async def test_large_backlog_of_health_counts_is_stored_in_several_commits(
-    commits: buffer.GroupCommit,
+    commits: buffer.WriteBuffer,
 ) -> None:
     hour = dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC)
     for number in range(buffer.ROWS_A_COMMIT + 1):
@@ -519,7 +519,7 @@ def test_settle_time_exceeds_the_longest_queue_wait_plus_commit() -> None:
     assert SETTLE.total_seconds() > buffer.QUEUED_MAX_S + buffer.COMMIT_TIMEOUT_S
 
 
-async def test_batch_queued_too_long_is_not_stored(commits: buffer.GroupCommit) -> None:
+async def test_batch_queued_too_long_is_not_stored(commits: buffer.WriteBuffer) -> None:
     stale, fresh = batch(1), batch(2)
     stale.made_s -= buffer.QUEUED_MAX_S + 1
 

@@ -136,7 +136,7 @@ class Batch:
             self.done.set_exception(error)
 
 
-class GroupCommit:
+class WriteBuffer:
     """The write buffer of one event loop.
 
     `committed` is called after each commit, in commit order, with the batches that the commit stored.

@@ -33,7 +33,7 @@ from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
 from gaia_site.throttling import ITEMS_A_REQUEST, StudentBudget
 from usability.ingest import health, roster
-from usability.ingest.buffer import Batch, BatchKey, GroupCommit, Mismatch, Overloaded, Refused, Unavailable
+from usability.ingest.buffer import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable, WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
 from usability.ingest.repeats import Outcome, codes_of, first_outcome, may_have_passed
@@ -97,7 +97,7 @@ class Ingest:
         self._backlogs = TurnQueue()
         self._pupils = Ticker(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
-        self._buffer = GroupCommit(conninfo, self._streamer.hand_over)
+        self._buffer = WriteBuffer(conninfo, self._streamer.hand_over)
         self._refresh_ahead = RefreshAhead()
         self._own_types: dict[str, frozenset[str]] = {}
         self._own_types_read_s = -math.inf
