@@ -11,7 +11,7 @@ import binascii
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -24,6 +24,7 @@ from django_filters import FilterSet, IsoDateTimeFilter
 from rest_framework.request import Request
 
 from gaia_site.problems import FieldError, invalid, validation
+from gaia_site.timestamps import parse_rfc3339
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 500
@@ -250,17 +251,10 @@ def moment(query: Mapping[str, str], name: str) -> datetime | None:
     text = query.get(name)
     if text is None:
         return None
-    wrong = invalid(("query", name), "Must be RFC 3339 with an offset, such as 2026-01-31T12:00:00Z.")
     try:
-        found = datetime.fromisoformat(text.upper())  # RFC 3339, 5.6 also allows lower-case t and z
-    except ValueError:
-        raise wrong from None
-    if found.tzinfo is None:
-        raise wrong
-    # These bounds keep the conversion to UTC, and all later uses, from overflowing.
-    if not 1970 <= found.year <= 2999:
-        raise invalid(("query", name), "Must lie between the years 1970 and 2999.")
-    return found.astimezone(UTC)
+        return parse_rfc3339(text)
+    except ValueError as error:
+        raise invalid(("query", name), str(error)) from None
 
 
 def whole_number(query: Mapping[str, str], name: str, *, least: int = 0, most: int = 2**63 - 1) -> int | None:

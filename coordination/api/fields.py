@@ -17,6 +17,7 @@ from coordination.services.submitting import as_json_text, end_unix_ms, unix_ms
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntegerField
 from gaia_site.bodies import stored_bytes
+from gaia_site.timestamps import parse_rfc3339
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 INTEGER_MAX = 2**63 - 1
@@ -90,16 +91,10 @@ class MomentField(serializers.DateTimeField):
 
     def to_internal_value(self, data: Any) -> datetime:
         """Return the time in UTC. It must be in the years 1970 to 2999, which all later code can represent."""
-        if not isinstance(data, str):
-            self.fail("invalid", format="RFC 3339, such as 2026-01-31T12:00:00Z")
         try:
-            # RFC 3339, 5.6 allows lowercase t and z.
-            moment = _with_offset(datetime.fromisoformat(data.upper()))
-        except (ValueError, OverflowError):
-            self.fail("invalid", format="RFC 3339 with an offset, such as 2026-01-31T12:00:00Z")
-        if not 1970 <= moment.year <= 2999:
-            raise serializers.ValidationError("Must lie between the years 1970 and 2999.")
-        return moment
+            return parse_rfc3339(data)
+        except ValueError as error:
+            raise serializers.ValidationError(str(error)) from None
 
 
 @extend_schema_field({"type": "object", "additionalProperties": True})
@@ -242,13 +237,6 @@ class TimeWindowSerializer(StrictSerializer):
             "from_time": _clock(window["from_minute"]),
             "to_time": _clock(window["to_minute"]),
         }
-
-
-def _with_offset(moment: datetime) -> datetime:
-    """Return `moment` in UTC. Raises ValueError if it has no offset."""
-    if moment.tzinfo is None:
-        raise ValueError(f"no offset: {moment}")
-    return moment.astimezone(UTC)
 
 
 def _moment(moment_ms: int) -> datetime | None:
