@@ -26,7 +26,7 @@ from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField
 from usability.ingest import direct, health
 from usability.ingest.decode import BATCH_ID_LIMIT, METRIC_TYPES, Rules
 from usability.ingest.endpoint import asks_for_trial, decode_body, owner_of
-from usability.ingest.repeats import Outcome, first_outcome, may_have_passed
+from usability.ingest.repeats import Outcome, first_delivery, may_have_passed
 from usability.services.metrics import own_types
 
 
@@ -267,8 +267,10 @@ class Metrics(UsabilityEndpoint):
             if help_ids is not None:
                 outcome = replace(outcome, help_ids=help_ids)
             elif decoded.batch_id and (decoded.metrics or may_have_passed(decoded.rejected)):
-                first = first_outcome((scope, decoded.batch_id), outcome)
-                outcome, is_known = first or outcome, first is not None or bool(decoded.metrics)
+                first = first_delivery((scope, decoded.batch_id), outcome)
+                is_known = first is not None or bool(decoded.metrics)
+                if first is not None:
+                    outcome = first.outcome
         if not is_trial and not is_known:
             health.count(decoded, {}, app_name=self.caller.app_name, received_at=received_at)
         return Response(outcome.as_json(is_duplicate=is_known), status=200 if is_trial else 202)

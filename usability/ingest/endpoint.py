@@ -36,10 +36,10 @@ from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable, WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
-from usability.ingest.repeats import Outcome, codes_of, first_outcome, may_have_passed
+from usability.ingest.repeats import Outcome, codes_of, first_delivery, may_have_passed
 from usability.ingest.stream import Streamer
 from usability.ingest.turns import Ticker, TurnQueue
-from usability.models import IngestBatch, Student
+from usability.models import Student
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
 LINES_TYPES = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
@@ -194,9 +194,9 @@ class Ingest:
         if not outcome.accepted:
             key = _own_key(request, decoded)
             if key is not None and may_have_passed(outcome.rejected):
-                first = await in_database_urgent(first_outcome, key, outcome)
+                first = await in_database_urgent(first_delivery, key, outcome)
                 if first is not None:
-                    return True, first
+                    return True, first.outcome
             self._count(verdict)
             return False, outcome
         await self._learn(decoded, dict(_help_requesters(decoded)))
@@ -204,7 +204,8 @@ class Ingest:
         decoded.clear()
         if await self._store(batch):
             assert batch.batch_key is not None  # only a batch with a key can be a duplicate
-            return True, await in_database_urgent(first_outcome, batch.batch_key, outcome) or outcome
+            first = await in_database_urgent(first_delivery, batch.batch_key, outcome)
+            return True, outcome if first is None else first.outcome
         self._count(verdict)
         if calls := batch.encoded.help_calls:
             outcome = replace(outcome, help_ids=[str(asked.uuid) for asked in calls])
@@ -396,16 +397,12 @@ def _first_answer(call: Call, now: Outcome) -> HotResponse | None:
 
     Raises the problem idempotency-mismatch if the key was used with a different body.
     """
-    scope, name = call.key
-    known = (
-        IngestBatch.objects.filter(scope=scope, batch_id=name).values_list("fingerprint", flat=True).first()
-    )
-    if known is None:
+    first = first_delivery(call.key, now)
+    if first is None:
         return None
-    if bytes(known)[:-1] != call.body_digest:
+    if first.fingerprint[:-1] != call.body_digest:
         raise _mismatch()
-    outcome = first_outcome(call.key, now) or now
-    return _answer(202, outcome, is_duplicate=bool(bytes(known)[-1]), is_replay=True)
+    return _answer(202, first.outcome, is_duplicate=bool(first.fingerprint[-1]), is_replay=True)
 
 
 def _not_now() -> Problem:

@@ -48,6 +48,14 @@ class Outcome:
         return body
 
 
+@dataclass(frozen=True, slots=True)
+class Delivery:
+    """The first delivery of a batch: the fingerprint that was stored with its key, and its outcome."""
+
+    fingerprint: bytes
+    outcome: Outcome
+
+
 def codes_of(rejected: list[Rejection]) -> bytes | None:
     """Return a code for each metric up to the last rejected one, or None if none was rejected."""
     if not rejected:
@@ -63,19 +71,26 @@ def may_have_passed(rejected: list[Rejection]) -> bool:
     return any(one.reason in _CODES for one in rejected)
 
 
-def first_outcome(key: tuple[str, str], now: Outcome) -> Outcome | None:
-    """Return the outcome of the first request with `key`, or None if the key is not known.
+def first_delivery(key: tuple[str, str], now: Outcome) -> Delivery | None:
+    """Return the first delivery with `key`, or None if the key is not known.
 
     `now` is the result of validating the repeated body.
     """
     scope, batch_id = key
     noted = IngestBatch.objects.filter(scope=scope, batch_id=batch_id)
-    row = noted.values_list("rejections", "first_help_id").first()
+    row = noted.values_list("fingerprint", "rejections", "first_help_id").first()
     if row is None:
         return None
+    fingerprint, rejections, first_help_id = row
+    outcome = _corrected(now, bytes(rejections or b""))
+    return Delivery(bytes(fingerprint), replace(outcome, help_ids=_help_ids(first_help_id)))
+
+
+def _corrected(now: Outcome, stored_codes: bytes) -> Outcome:
+    """Return `now` with its changeable rejections replaced by those of the first delivery."""
     size = now.accepted + len(now.rejected)
     # A batch id may be reused with a shorter body.
-    codes = bytes(row[0] or b"")[:size].ljust(size, bytes([_ACCEPTED]))
+    codes = stored_codes[:size].ljust(size, bytes([_ACCEPTED]))
     by_index = {
         one.index: one for one in now.rejected if one.reason not in _CODES or codes[one.index] != _ACCEPTED
     }
@@ -85,7 +100,7 @@ def first_outcome(key: tuple[str, str], now: Outcome) -> Outcome | None:
             place = ("body",) if now.list_at is None else (*now.list_at, index)
             by_index[index] = Rejection(index, (*place, *where), msg, reason)
     rejected = [by_index[index] for index in sorted(by_index)]
-    return replace(now, accepted=size - len(rejected), rejected=rejected, help_ids=_help_ids(row[1]))
+    return replace(now, accepted=size - len(rejected), rejected=rejected)
 
 
 def _help_ids(first: uuid.UUID | None) -> list[str]:
