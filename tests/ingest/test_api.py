@@ -803,3 +803,16 @@ def test_retried_batch_keeps_its_rejections_after_the_type_is_registered(world: 
 
     assert first["accepted"] == 1
     assert again == first | {"duplicate": True}
+
+
+@pytest.mark.parametrize(
+    ("content_type", "status"), [("application/json", 400), ("application/x-ndjson", 202)]
+)
+def test_django_view_treats_an_empty_body_like_the_hot_route(
+    world: World, content_type: str, status: int
+) -> None:
+    headers = {"Authorization": f"Bearer {world.app._secret}"}
+
+    answer = Client().generic("POST", "/api/v1/usability/metrics", CONTENT_TYPE=content_type, headers=headers)
+
+    assert answer.status_code == status

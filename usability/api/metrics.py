@@ -257,7 +257,8 @@ class Metrics(UsabilityEndpoint):
         received_at = dt.datetime.now(tz=dt.UTC)
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()
-        decoded = decode_body(media_type, request.data, received_at=received_at, rules=rules)
+        body = request.data or b""  # DRF calls no parser for an empty body, and returns an empty mapping
+        decoded = decode_body(media_type, body, received_at=received_at, rules=rules)
         outcome, is_known = Outcome.of(decoded), False
         if not is_trial:
             scope = f"b:{owner_of(self.caller)}"
