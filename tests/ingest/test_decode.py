@@ -157,6 +157,7 @@ def test_empty_list_is_an_empty_batch() -> None:
         ({"metadata": {"seq": 1e16}}, ("metadata", "seq")),
         ({"metadata": {"sdk": "my secret"}}, ("metadata", "sdk")),
         ({"metadata": {"sdk": "1." * 20}}, ("metadata", "sdk")),
+        ({"metadata": {"sdk": "\u0661.\u0662"}}, ("metadata", "sdk")),
         ({"metadata": {"item": {"a": 1}}}, ("metadata", "item")),
         ({"metadata": []}, ("metadata",)),
     ],

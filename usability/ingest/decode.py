@@ -63,7 +63,7 @@ CLICK_TYPES = frozenset({"dead_click", "rage_click", "error_click"})
 
 _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _ID = re.compile(r"[A-Za-z0-9._:/-]+")
-_VERSION = re.compile(r"v?\d+(?:\.\d+){0,3}(?:[-+][0-9A-Za-z]+(?:[.-][0-9A-Za-z]+)*)?")
+_VERSION = re.compile(r"v?\d+(?:\.\d+){0,3}(?:[-+][0-9A-Za-z]+(?:[.-][0-9A-Za-z]+)*)?", re.ASCII)
 # Matches the location at the end of a msgspec error. It is strict because the name of an unknown key comes
 # earlier in the message and may contain anything.
 _PLACE = re.compile(r" - at `\$((?:\.[a-z_]{1,20}|\[[0-9]{1,9}\]){0,4})`\Z")
