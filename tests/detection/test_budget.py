@@ -65,6 +65,7 @@ def test_interruptions_never_exceed_the_burst_plus_one_per_ten_minutes(seconds):
 
 
 def test_info_alert_never_interrupts():
+    assert ask(full(POLICY), severity=AlertSeverity.INFO)[0] == full(POLICY)
     assert verdicts([0] * 9, severity=AlertSeverity.INFO) == ["info"] * 9
 
 

@@ -395,6 +395,15 @@ def test_profile_can_shorten_the_hold():
     assert story(usual, ACCURACY) == []
 
 
+@pytest.mark.parametrize(("cooldown_s", "opened"), [(20, 2), (300, 1)])
+def test_profile_can_shorten_the_cooldown(cooldown_s, opened):
+    pupil = Pupil().answers("---").does(60, "answer", 1).answers("---", from_s=90, every_s=5)
+
+    _, decisions = run(pupil, until_s=130, profile=from_dict({"episodes": {"cooldown_s": cooldown_s}}))
+
+    assert [kind for _, kind, _ in story(decisions, ACCURACY)].count("EpisodeOpened") == opened
+
+
 def test_family_with_zero_weight_opens_only_low_episodes():
     mild = from_dict({"episodes": {"weights": {"accuracy": 0.0}}})
 

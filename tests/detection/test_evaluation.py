@@ -195,6 +195,15 @@ def test_auc_is_nan_without_both_outcomes(judged):
     assert found.auc.low != found.auc.low
 
 
+def test_bootstrap_resamples_whole_students():
+    """With one student, every resample is the original data, so the interval has no width."""
+    judged = [Sample("1", index % 7, index % 3 == 0) for index in range(40)]
+
+    auc = quality(judged, k=4, resamples=30, seed=5).auc
+
+    assert auc.low == pytest.approx(auc.value) == auc.high
+
+
 def test_bootstrap_is_repeatable_for_a_seed():
     judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0) for index in range(80)]
 

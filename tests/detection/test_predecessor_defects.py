@@ -34,7 +34,8 @@ def test_more_evidence_does_not_lower_the_severity():
         for family in (SignalFamily.REFERENCE, ACCURACY)
     ]
 
-    assert worst[2:] >= worst[:2]
+    assert worst[2] >= worst[0]
+    assert worst[3] >= worst[1]
 
 
 def test_warn_and_strong_thresholds_give_the_strength_they_are_named_after():
@@ -159,7 +160,7 @@ def test_correction_baseline_is_per_student_and_its_threshold_is_configurable():
 
     assert {each.student_id for each in episodes_of(decisions, SignalFamily.TYPING)} == {"fluent"}
     assert (
-        run(careful, until_s=640, profile=from_dict({"detectors": {"correction_burst": {"z": 6.0}}}))[1] == []
+        run(fluent, until_s=640, profile=from_dict({"detectors": {"correction_burst": {"z": 6.0}}}))[1] == []
     )
 
 

@@ -343,9 +343,10 @@ def test_student_metrics_can_be_aggregated_into_time_buckets(world: World) -> No
 
 
 def test_timeline_can_be_filtered_by_app_and_metric_type(world: World) -> None:
+    at = timezone.now().isoformat()  # one time for all, so that they cannot fall into two buckets
     for app_name in ("maths", "piano"):
-        recorded(app_name=app_name, metric_type="keypress", metric_value=7)
-        recorded(app_name=app_name, metric_type="error", metric_value=1)
+        recorded(app_name=app_name, metric_type="keypress", metric_value=7, timestamp=at)
+        recorded(app_name=app_name, metric_type="error", metric_value=1, timestamp=at)
     alerted(world)
 
     def counted(query: str) -> tuple[float, float, int]:

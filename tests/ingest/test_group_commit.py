@@ -155,19 +155,13 @@ async def test_decoded_metrics_are_freed_while_the_batch_waits_for_its_commit(
 async def test_batch_refused_by_the_database_does_not_fail_the_rest_of_its_group(
     commits: buffer.WriteBuffer,
 ) -> None:
-    good = [batch(1, 2), batch(3)]
-    bad = batch(4, float("nan"))
-    with locked_table():
-        # The first batches block on the lock, so the next three queue up as one group.
-        first = [asyncio.create_task(commits.store(batch(0))) for _ in range(2)]
-        await asyncio.sleep(0.1)
-        tasks = [asyncio.create_task(commits.store(one)) for one in (good[0], bad, good[1])]
-        await asyncio.sleep(0.1)
+    # All three are queued before a writer runs, so they form one group.
+    group = [batch(1, 2), batch(4, float("nan")), batch(3)]
 
-    answers = await asyncio.gather(*first, *tasks, return_exceptions=True)
+    answers = await asyncio.gather(*map(commits.store, group), return_exceptions=True)
 
-    assert [isinstance(answer, buffer.Refused) for answer in answers] == [False, False, False, True, False]
-    assert await count() == 5
+    assert [type(answer) for answer in answers] == [bool, buffer.Refused, bool]
+    assert await count() == 3
 
 
 @sync_to_async
@@ -210,16 +204,10 @@ async def test_ingest_is_503_while_the_missing_partition_cannot_be_created(
 
 
 async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.WriteBuffer) -> None:
-    with locked_table():
-        first = [asyncio.create_task(commits.store(batch(0))) for _ in range(2)]
-        await asyncio.sleep(0.1)
-        copies = [asyncio.create_task(commits.store(batch(1, 2, key="b-1"))) for _ in range(4)]
-        await asyncio.sleep(0.1)
+    copies = [batch(1, 2, key="b-1") for _ in range(4)]
 
-    await asyncio.gather(*first)
-
-    assert sorted(await asyncio.gather(*copies)) == [False, True, True, True]
-    assert await count() == 4
+    assert await asyncio.gather(*map(commits.store, copies)) == [False, True, True, True]
+    assert await count() == 2
 
 
 async def test_commit_larger_than_the_socket_buffer_is_stored_completely(
@@ -341,7 +329,7 @@ async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
             await until(lambda: asking.execute(is_read, wanted).fetchall())
             patch.setattr(buffer, "COMMIT_TIMEOUT_S", 3600)
             await (await commits._connect()).close()
-            assert asking.execute(is_read, wanted).fetchall(), "it is not over its time yet"
+            assert asking.execute(is_read, wanted).fetchall(), "terminated before its timeout"
             patch.setattr(buffer, "COMMIT_TIMEOUT_S", 0)
             await (await commits._connect()).close()
 
@@ -369,8 +357,7 @@ async def test_role_that_may_not_terminate_backends_can_still_store(stored: None
 
 async def test_buffer_reconnects_after_its_connections_are_terminated(ingest: Ingest) -> None:
     await asyncio.gather(*(sent(ingest, metric()) for _ in range(4)))
-    await sync_to_async(end_connections)()
-    await asyncio.sleep(0.1)
+    await until(lambda: not end_connections())
 
     answers = [await answer_of(ingest, {"metrics": [metric()]}) for _ in range(4)]
 
@@ -423,12 +410,13 @@ async def test_failed_connection_is_logged_with_its_reason(
     assert '"nowhere" does not exist' in caplog.records[-1].reason
 
 
-def end_connections() -> None:
+def end_connections() -> int:
+    """Terminate the write buffer's connections, and return how many still existed."""
     with psycopg.connect(_conninfo(), autocommit=True) as connection:
-        connection.execute(
+        return connection.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE application_name = 'gaia-ingest' AND datname = current_database()"
-        )
+        ).rowcount
 
 
 async def answer_of(ingest: Ingest, body: Any, **more: Any) -> int:
@@ -466,13 +454,15 @@ async def test_retried_batches_are_stored_once_while_connections_are_killed(
 
 async def test_cancelled_request_stores_all_of_its_batch_or_none(ingest: Ingest) -> None:
     await sent(ingest, metric())
-    with locked_table():
+    blocked = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'usability_metrics'::regclass"
+    with locked_table(), psycopg.connect(_conninfo(), autocommit=True) as asking:
         leaving = asyncio.create_task(sent(ingest, [metric()] * 5))
-        await asyncio.sleep(0.1)
+        await until(lambda: asking.execute(blocked).fetchall())
         leaving.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await leaving
     await sent(ingest, metric())
+    await ingest.close()
 
     assert await count() in (2, 7)
 

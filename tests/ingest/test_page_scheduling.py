@@ -40,7 +40,7 @@ async def test_help_request_does_not_wait_for_the_ticker(ingest: Ingest, page: d
 
     await asyncio.wait_for(sent(ingest, metric(metric_type="help_request", metric_value=1), **page), SOON_S)
 
-    assert routine.cancel(), "it still waits"
+    assert routine.cancel(), "the routine batch should still be waiting"
 
 
 async def test_backlog_queue_does_not_delay_small_batches_or_app_servers(

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 from django.contrib.auth import get_user_model
 from django.db import IntegrityError, connection, transaction
+from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from usability import partitions
@@ -273,12 +274,24 @@ def test_database_refuses_a_non_finite_metric_value(days: None, value: float) ->
 
 
 def test_with_id_finds_a_late_metric_and_raises_for_an_unknown_id(days: None) -> None:
-    partitions.create_days([TODAY - dt.timedelta(days=n) for n in range(20, 40)])
     late = stored(timestamp=NOW - dt.timedelta(days=6, hours=23))
 
     assert UsabilityMetric.objects.with_id(late.id) == late
     with pytest.raises(UsabilityMetric.DoesNotExist):
         UsabilityMetric.objects.with_id(Student().id)
+
+
+def test_with_id_skips_partitions_that_cannot_hold_the_metric(native_days: None) -> None:
+    old = TODAY - dt.timedelta(days=20)
+    partitions.create_days([old])
+    row = stored()
+
+    with CaptureQueriesContext(connection) as queries:
+        UsabilityMetric.objects.with_id(row.id)
+    plan = str(asked(f"EXPLAIN {queries[0]['sql']}"))
+
+    assert partitions.partition_name(NOW.date()) in plan
+    assert partitions.partition_name(old) not in plan
 
 
 def plan_of(queryset: Any) -> str:
@@ -477,7 +490,7 @@ def test_alert_needs_a_known_state_and_closed_at_exactly_when_closed(
         alert(room, 1, state=state, closed_at=NOW if closed else None)
 
 
-@pytest.mark.parametrize("seat", ["c2", "2C", "C0", "CCC1", "somewhere"[:4]])
+@pytest.mark.parametrize("seat", ["c2", "2C", "C0", "CCC1", "some"])
 def test_database_refuses_a_seat_that_is_not_a_column_and_a_row(room: Classroom, seat: str) -> None:
     with refused(), transaction.atomic():
         Enrollment.objects.filter(student_id="ada").update(seat=seat)
