@@ -18,7 +18,7 @@ OPERATIONS = list(csv.DictReader((TESTS / "operations.tsv").open(encoding="utf-8
 
 
 def resolved(name: str) -> object:
-    """What a dotted name of the list stands for: a manager's method or a function of a module."""
+    """Return the manager method or module function that a dotted name in `operations.tsv` refers to."""
     if ".objects." in name:
         model_name, _, method = name.partition(".objects.")
         model = next(model for model in apps.get_models() if model.__name__ == model_name)
@@ -28,11 +28,12 @@ def resolved(name: str) -> object:
 
 
 def marked_operations() -> set[int]:
-    """The numbers in every `pytest.mark.operation(...)` of the tests."""
+    """Return the numbers in all `pytest.mark.operation(...)` marks of the test suite."""
     found: set[int] = set()
     for path in TESTS.rglob("test_*.py"):
         source = path.read_text(encoding="utf-8")
-        if "mark.operation(" not in source:  # parsing all takes every process of a run a second or two
+        # Parsing every file would cost each pytest process a second or two.
+        if "mark.operation(" not in source:
             continue
         for node in ast.walk(ast.parse(source)):
             is_mark = isinstance(node, ast.Call) and ast.unparse(node.func) == "pytest.mark.operation"
@@ -41,17 +42,17 @@ def marked_operations() -> set[int]:
     return found
 
 
-def test_the_list_is_whole():
+def test_operations_are_numbered_1_to_87_without_gaps():
     assert [int(row["number"]) for row in OPERATIONS] == list(range(1, 88))
 
 
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: f"{row['number']}-{row['name']}")
-def test_every_operation_can_be_called(row):
+def test_every_operation_resolves_to_a_callable(row):
     assert callable(resolved(row["name"]))
 
 
 @pytest.mark.parametrize("row", OPERATIONS, ids=lambda row: f"{row['number']}-{row['name']}")
-def test_every_operation_is_proved_by_a_test(row):
+def test_every_operation_has_a_marked_test(row):
     assert int(row["number"]) in MARKED
 
 

@@ -63,7 +63,7 @@ def operator(client):
 
 @pytest.fixture
 def fleet(db):
-    empty_tables()  # of what a running node has shown meanwhile; they are back after the test
+    empty_tables()  # Remove the rows that a running node has projected. The test's rollback restores them.
     project = Project.objects.create(name="gaia")
     lesson = Lesson.objects.create(title="Docs", project=project, tasks_total=2, tasks_completed=1)
     soon = timezone.now() + timedelta(seconds=20)
@@ -116,7 +116,7 @@ def page(client, name, *args, **query):
 
 
 @pytest.mark.parametrize("model", WINDOWS)
-def test_every_list_shows_its_rows_and_offers_no_hand_editing(client, operator, fleet, model):
+def test_changelist_renders_and_does_not_allow_adding_rows(client, operator, fleet, model):
     text = page(client, f"coordination_{model}_changelist")
 
     assert "look/admin.css" in text
@@ -125,7 +125,7 @@ def test_every_list_shows_its_rows_and_offers_no_hand_editing(client, operator, 
 
 
 @pytest.mark.parametrize("model", WINDOWS)
-def test_a_list_asks_the_database_the_same_number_of_times_however_long_it_is(
+def test_changelist_makes_a_bounded_number_of_queries(
     client, operator, fleet, model, django_assert_max_num_queries
 ):
     with django_assert_max_num_queries(22):
@@ -144,14 +144,14 @@ def test_a_list_asks_the_database_the_same_number_of_times_however_long_it_is(
         ([{"end_ms": 86_400_000}], "every day 00:00–24:00 until 2 Jan 1970 00:00:00"),
     ],
 )
-def test_a_sessions_time_windows_are_told_in_words(client, operator, fleet, windows, words):
+def test_session_time_windows_are_shown_in_words(client, operator, fleet, windows, words):
     always = {"start_ms": 0, "end_ms": 0, "days": 0, "from_minute": 0, "to_minute": 1440}
     ClaudeSession.objects.update(time_windows=[always | window for window in windows])
 
     assert f">{words}<" in page(client, "coordination_claudesession_change", fleet[0].pk)
 
 
-def test_the_fleet_counts_its_tasks_once(client, operator):
+def test_session_list_counts_tasks_with_one_query(client, operator):
     with CaptureQueriesContext(connection) as asked:
         client.get(reverse("admin:coordination_claudesession_changelist"))
 
@@ -163,7 +163,7 @@ def test_the_fleet_counts_its_tasks_once(client, operator):
     assert len(counted) == 1
 
 
-def test_the_troubled_sessions_stand_first_and_those_that_left_last(client, operator, fleet):
+def test_session_list_shows_troubled_sessions_first_and_offline_ones_last(client, operator, fleet):
     for number, hours in ((4, 2), (5, 1)):
         heard = timezone.now() - timedelta(hours=hours)
         ClaudeSession.objects.create(
@@ -179,14 +179,14 @@ def test_the_troubled_sessions_stand_first_and_those_that_left_last(client, oper
     assert re.findall(r">east/(\d)</a>", text) == ["2", "3", "1", "0", "5", "4"]
 
 
-def test_a_session_that_said_goodbye_has_no_lease_left(client, operator, fleet):
+def test_offline_session_shows_no_remaining_lease(client, operator, fleet):
     ClaudeSession.objects.update(lease_expires_at=timezone.now() + timedelta(days=1))
     ClaudeSession.objects.filter(pk=fleet[0].pk).update(status="offline")
 
     assert page(client, "coordination_claudesession_changelist").count(" h left") == 3
 
 
-def test_an_old_task_that_is_queued_again_is_not_said_to_have_waited_all_the_time(client, operator, fleet):
+def test_fleet_counts_give_the_oldest_waiting_tasks_age_since_creation(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="again", created_at=timezone.now() - timedelta(days=7))
 
     assert re.search(
@@ -195,7 +195,7 @@ def test_an_old_task_that_is_queued_again_is_not_said_to_have_waited_all_the_tim
 
 
 @pytest.mark.parametrize("is_answered", [True, False])
-def test_only_a_cluster_that_answers_is_said_not_to_hold_a_task(
+def test_explain_page_reports_a_task_as_not_held_only_if_the_cluster_answered(
     client, operator, fleet, monkeypatch, is_answered
 ):
     def explain(_):
@@ -210,7 +210,9 @@ def test_only_a_cluster_that_answers_is_said_not_to_hold_a_task(
 
 
 @pytest.mark.parametrize(("count", "is_cut"), [(99, False), (100, True)])
-def test_an_explanation_says_where_its_list_may_be_cut(client, operator, fleet, monkeypatch, count, is_cut):
+def test_explain_page_notes_when_the_candidate_list_may_be_truncated(
+    client, operator, fleet, monkeypatch, count, is_cut
+):
     candidates = [{"session_name": "ann", "reasons": ["no_room"], "score": None}] * count
     explained = {"session_name": "", "obstacles": [], "candidates": candidates}
     monkeypatch.setattr(services, "explain_task", lambda _: explained)
@@ -220,7 +222,7 @@ def test_an_explanation_says_where_its_list_may_be_cut(client, operator, fleet, 
     assert ("At most 100 are listed" in text) is is_cut
 
 
-def test_the_counters_are_filters(client, operator, fleet):
+def test_session_status_counters_filter_the_list(client, operator, fleet):
     text = page(client, "coordination_claudesession_changelist", status__exact="failed")
 
     assert re.search(r'aria-current="page"[^>]*><b>1</b>failed', text)
@@ -228,20 +230,20 @@ def test_the_counters_are_filters(client, operator, fleet):
     assert "east/0" not in text.split("result_list")[1]
 
 
-def test_the_counters_are_served_alone_for_refreshing(client, operator, fleet):
+def test_fleet_counts_are_served_as_a_fragment_for_refreshing(client, operator, fleet):
     text = page(client, "coordination_fleet_counts")
 
     assert text.lstrip().startswith('<div id="fleet-counts"')
     assert "<b>4</b>all" in text
 
 
-def test_a_session_shows_what_it_did(client, operator, fleet):
+def test_session_page_lists_the_sessions_attempts(client, operator, fleet):
     text = page(client, "coordination_claudesession_change", fleet[1].pk)
 
     assert "bug_fix" in text
 
 
-def test_tasks_are_found_by_key_id_and_session(client, operator, fleet):
+def test_task_search_matches_key_id_and_session_name(client, operator, fleet):
     task = DistributedTask.objects.get()
 
     for term in ("k1", str(task.pk), "east/1"):
@@ -250,7 +252,7 @@ def test_tasks_are_found_by_key_id_and_session(client, operator, fleet):
 
 
 @pytest.mark.parametrize(("failed", "words"), [(0, "completed"), (5, "ended with failures")])
-def test_a_lesson_looks_completed_only_where_no_task_failed(client, operator, failed, words):
+def test_lesson_is_shown_as_completed_only_if_no_task_failed(client, operator, failed, words):
     Lesson.objects.create(
         title="release", status="completed", tasks_total=5, tasks_completed=5 - failed, tasks_failed=failed
     )
@@ -258,7 +260,7 @@ def test_a_lesson_looks_completed_only_where_no_task_failed(client, operator, fa
     assert f"</svg>{words}</span>" in page(client, "coordination_lesson_changelist", q="release")
 
 
-def test_the_index_leads_to_what_has_waited_longest_and_that_to_why(client, operator, fleet):
+def test_index_links_to_waiting_tasks_oldest_first_each_with_its_explain_page(client, operator, fleet):
     old, _ = (
         DistributedTask.objects.create(
             idempotency_key=key, task_type="bug_fix", created_at=timezone.now() - timedelta(minutes=age)
@@ -274,7 +276,7 @@ def test_the_index_leads_to_what_has_waited_longest_and_that_to_why(client, oper
     assert f'href="{why}">Why pending?</a>' in page(client, "coordination_distributedtask_change", old.pk)
 
 
-def test_a_queue_is_trouble_only_where_nobody_works(client, operator, fleet):
+def test_index_flags_waiting_tasks_only_if_no_session_is_working(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="waits", task_type="bug_fix")
     ClaudeSession.objects.update(max_concurrent_tasks=1)
     assert re.search(r'<a href="[^"]+"><b>1</b>tasks wait, nobody is free', page(client, "index"))
@@ -284,7 +286,7 @@ def test_a_queue_is_trouble_only_where_nobody_works(client, operator, fleet):
     assert 'class="is-bad"><b>2</b>tasks wait, nobody works' in page(client, "index")
 
 
-def test_a_task_for_later_does_not_wait(client, operator, fleet):
+def test_task_scheduled_for_later_is_not_counted_as_waiting(client, operator, fleet):
     ClaudeSession.objects.update(status="offline")
     DistributedTask.objects.update(
         status="pending", claimed_by=None, claim_expires_at=None, run_after=timezone.now() + timedelta(days=1)
@@ -295,9 +297,7 @@ def test_a_task_for_later_does_not_wait(client, operator, fleet):
     assert "k1</a>" not in page(client, "coordination_distributedtask_changelist", waiting="due")
 
 
-def test_the_index_leads_to_the_tasks_that_suit_no_session_while_others_are_worked_on(
-    client, operator, fleet
-):
+def test_index_counts_and_links_the_tasks_that_suit_no_session(client, operator, fleet):
     idle, busy, failed, paused = fleet
     for session, tier, has in (
         (busy, "worker", "git"),
@@ -333,8 +333,8 @@ def test_the_index_leads_to_the_tasks_that_suit_no_session_while_others_are_work
     assert set(client.get(told[1].replace("&amp;", "&")).context["cl"].result_list) == set(tasks)
 
 
-def test_any_number_of_kinds_of_tasks_suit_no_session(fleet):
-    """PostgreSQL takes 65,535 parameters, and the first page failed with more kinds."""
+def test_suiting_no_session_query_has_a_constant_number_of_parameters(fleet):
+    """PostgreSQL accepts at most 65,535 parameters, so one per kind of task could break the admin index."""
 
     def parameters(*kinds):
         for kind in kinds:
@@ -352,7 +352,9 @@ def test_any_number_of_kinds_of_tasks_suit_no_session(fleet):
         ("distributedlock", "force_release", "Take these locks"),
     ],
 )
-def test_what_cannot_be_undone_asks_for_a_reason(client, operator, fleet, model, action, title):
+def test_irreversible_action_requires_confirmation_with_a_reason(
+    client, operator, fleet, model, action, title
+):
     from django.apps import apps
 
     row = apps.get_model("coordination", model).objects.first()
@@ -367,9 +369,7 @@ def test_what_cannot_be_undone_asks_for_a_reason(client, operator, fleet, model,
 
 
 @pytest.mark.parametrize(("selected", "carried"), [(150, 150), (2_001, 2_000)])
-def test_the_page_that_asks_carries_all_that_was_selected_or_says_how_many(
-    client, operator, selected, carried
-):
+def test_confirmation_page_carries_the_selection_and_reports_truncation(client, operator, selected, carried):
     first, *_ = DistributedTask.objects.bulk_create(
         DistributedTask(idempotency_key=f"bad-{number}", task_type="bad") for number in range(selected)
     )
@@ -384,7 +384,9 @@ def test_the_page_that_asks_carries_all_that_was_selected_or_says_how_many(
     assert (f"the first {carried} of {selected}" in asked) == (carried < selected)
 
 
-def test_without_a_cluster_an_action_says_that_nothing_was_changed(client, operator, fleet, settings):
+def test_action_reports_that_nothing_was_changed_if_the_cluster_is_unreachable(
+    client, operator, fleet, settings
+):
     import dataclasses
 
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_node_urls=("http://127.0.0.1:9",))
@@ -398,7 +400,7 @@ def test_without_a_cluster_an_action_says_that_nothing_was_changed(client, opera
     assert "nothing more was changed" in answer.content.decode()
 
 
-def test_somebody_who_may_only_look_gets_no_actions(client, fleet):
+def test_view_only_user_sees_no_actions_in_the_session_list(client, fleet):
     user = get_user_model().objects.create_user("looker", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename="view_claudesession"))
     client.force_login(user)
@@ -408,7 +410,7 @@ def test_somebody_who_may_only_look_gets_no_actions(client, fleet):
     assert "mark_failed" not in text
 
 
-def test_somebody_who_may_only_look_has_no_buttons_and_no_ways_to_what_is_closed_to_them(client, fleet):
+def test_view_only_user_has_no_row_buttons_and_cannot_post_an_action(client, fleet):
     user = get_user_model().objects.create_user("looker", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename="view_claudesession"))
     client.force_login(user)
@@ -418,7 +420,7 @@ def test_somebody_who_may_only_look_has_no_buttons_and_no_ways_to_what_is_closed
     assert client.post(address, {"action": "pause", "select_across": "1"}).status_code == 403
 
 
-def test_the_button_of_a_row_that_has_gone_meanwhile_changes_nothing(client, operator, fleet):
+def test_action_on_a_lock_that_is_already_gone_changes_nothing(client, operator, fleet):
     address = reverse("admin:coordination_distributedlock_change", args=["released"])
 
     answer = client.post(address, {"action": "force_release", "select_across": "1"}, follow=True)
@@ -426,7 +428,7 @@ def test_the_button_of_a_row_that_has_gone_meanwhile_changes_nothing(client, ope
     assert "That lock is gone: nothing was changed." in answer.content.decode()
 
 
-def test_a_lesson_leads_to_its_tasks(client, operator, fleet):
+def test_lesson_page_links_to_its_tasks(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="of-no-lesson", task_type="survey")
     lesson = client.get(reverse("admin:coordination_lesson_change", args=[fleet[0].lesson_id]))
 
@@ -435,7 +437,7 @@ def test_a_lesson_leads_to_its_tasks(client, operator, fleet):
     assert [task.idempotency_key for task in tasks.context["cl"].result_list] == ["k1"]
 
 
-def test_a_task_shows_what_is_asked_value_by_value_and_a_result_that_is_false(client, operator, fleet):
+def test_task_page_shows_indented_escaped_data_and_a_false_result(client, operator, fleet):
     task = DistributedTask.objects.create(
         idempotency_key="k2", task_type="survey", task_data={"a": "<b>", "c": 1}, result=False
     )
@@ -446,7 +448,7 @@ def test_a_task_shows_what_is_asked_value_by_value_and_a_result_that_is_false(cl
     assert "<pre>false</pre>" in text
 
 
-def test_a_task_leads_to_those_before_and_after_it_and_reads_none_of_their_payloads(
+def test_task_page_links_dependencies_and_dependants_without_reading_payloads(
     client, operator, fleet, monkeypatch
 ):
     monkeypatch.setattr("coordination.admin.tasks.RELATED_SHOWN", 2)
@@ -465,8 +467,8 @@ def test_a_task_leads_to_those_before_and_after_it_and_reads_none_of_their_paylo
     assert not [one for one in asked if "depends_on" in one["sql"] and "task_data" in one["sql"]]
 
 
-def test_neither_a_search_of_attempts_nor_a_sessions_page_reads_payloads(client, operator, fleet):
-    """They are a thousand and fifty tasks, each of up to a megabyte and a quarter."""
+def test_attempt_search_and_session_page_read_no_task_payloads(client, operator, fleet):
+    """The search reads up to 1,000 tasks and the page 50, and each task may hold 1.25 MB."""
     with CaptureQueriesContext(connection) as asked:
         assert "k1" in page(client, "coordination_taskattempt_changelist", q="k")
         assert "k1" in page(client, "coordination_claudesession_change", fleet[1].pk)
@@ -474,7 +476,7 @@ def test_neither_a_search_of_attempts_nor_a_sessions_page_reads_payloads(client,
     assert [one["sql"] for one in asked if '"task_data"' in one["sql"]] == []
 
 
-def test_a_deeply_nested_payload_does_not_swell_the_page(client, operator, fleet):
+def test_deeply_nested_payload_does_not_inflate_the_task_page(client, operator, fleet):
     nested = [0] * 100_000
     for _ in range(60):
         nested = [nested]
@@ -497,7 +499,7 @@ JUST_JOINED_S = 0.0
         ("follower", [None, None], "but did not report on its members"),
     ],
 )
-def test_a_member_that_has_failed_is_not_one_that_may_fail(answered_by, seen_s, words):
+def test_cluster_summary_subtracts_absent_members_from_the_failure_tolerance(answered_by, seen_s, words):
     members = [
         ClusterMember("n0", "", "leader", 0, 0, None),
         ClusterMember("new", "", "learner", 0, 0, None),
@@ -515,7 +517,7 @@ def test_a_member_that_has_failed_is_not_one_that_may_fail(answered_by, seen_s, 
     ("view", "service"),
     [("add", "add_member"), ("remove", "remove_member"), ("transfer", "transfer_leadership")],
 )
-def test_a_change_of_the_cluster_that_got_no_answer_is_not_said_to_have_failed(
+def test_unanswered_cluster_change_is_reported_as_unknown_not_as_failed(
     client, operator, monkeypatch, view, service
 ):
     def unanswered(*_):
@@ -531,7 +533,7 @@ def test_a_change_of_the_cluster_that_got_no_answer_is_not_said_to_have_failed(
     ]
 
 
-def test_the_audit_log_goes_on_within_one_entry(client, operator):
+def test_audit_log_pages_through_the_events_of_a_single_log_entry(client, operator):
     CoordinationEvent.objects.bulk_create(
         CoordinationEvent(raft_index=7, sequence=n, kind="of_a_batch", occurred_at=timezone.now())
         for n in range(150)
@@ -546,7 +548,7 @@ def test_the_audit_log_goes_on_within_one_entry(client, operator):
 
 @pytest.fixture
 def history(fleet):
-    """Something has happened to one row of each kind, and to some that have none."""
+    """Create an event about one row of each model, and events whose subject has no row."""
     CoordinationEvent.objects.all().delete()
     task, lesson = DistributedTask.objects.get(), fleet[0].lesson
     DistributedLock.objects.update(lock_key="src/a_b?.py")
@@ -572,7 +574,7 @@ def history(fleet):
     )
 
 
-def test_the_audit_log_and_the_pages_of_its_subjects_lead_to_each_other(client, operator, history):
+def test_audit_log_and_subject_pages_link_to_each_other(client, operator, history):
     lines = client.get(reverse("admin:coordination_events")).context["lines"]
 
     assert [line.subject for line in lines if line.address] == ["bug_fix k1", "east/2", "Docs", "src/a_b?.py"]
@@ -581,11 +583,11 @@ def test_the_audit_log_and_the_pages_of_its_subjects_lead_to_each_other(client, 
     for line in lines[:4]:
         back = client.get(way(client.get(line.address), "Its history"))
         assert back.context["lines"][0] == line
-        assert f">{line.event.subject}<" in back.text  # what the search takes
+        assert f">{line.event.subject}<" in back.text  # the value to search for
 
 
-def test_the_audit_log_shows_no_milliseconds_but_durations_and_times_of_day():
-    """A new field of an event is one of these, or a moment of the logical clock and to be left out."""
+def test_audit_log_hides_every_event_field_that_holds_logical_clock_time():
+    """A new `_ms` field must be listed here, as a duration or wall-clock time, or in `_OF_THE_LOGICAL_CLOCK`."""
     fields = {name for kind in AnyEvent.__args__ if kind.audited for name in kind.__struct_fields__}
 
     assert fields >= audit._OF_THE_LOGICAL_CLOCK
@@ -595,7 +597,7 @@ def test_the_audit_log_shows_no_milliseconds_but_durations_and_times_of_day():
     }
 
 
-def test_the_audit_log_names_no_row_to_somebody_who_may_not_see_it(client, history):
+def test_audit_log_does_not_name_or_link_rows_that_the_user_may_not_view(client, history):
     user = get_user_model().objects.create_user("looker", is_staff=True)
     user.user_permissions.add(Permission.objects.get(codename="view_projectionstate"))
     client.force_login(user)
@@ -606,13 +608,13 @@ def test_the_audit_log_names_no_row_to_somebody_who_may_not_see_it(client, histo
     assert "Docs" not in answer.content.decode()
 
 
-def test_the_audit_log_is_searched(client, operator, fleet):
+def test_audit_log_filters_by_subject_and_kind_and_tolerates_bad_parameters(client, operator, fleet):
     assert "session_failed" in page(client, "coordination_events", subject="east/2")
     assert "No event" in page(client, "coordination_events", kind="task_claimed")
     assert page(client, "coordination_events", before="x", actor="\0")
 
 
-def test_a_new_key_is_shown_once_and_nowhere_kept(client, operator):
+def test_new_key_secret_is_shown_once_and_never_again(client, operator):
     answer = client.post(
         reverse("admin:gaia_site_apikey_add"),
         {"name": "ci", "owner": operator.pk, "scopes": ["agent"], "app_name": "", "allowed_origins": ""},
@@ -637,7 +639,7 @@ def test_a_new_key_is_shown_once_and_nowhere_kept(client, operator):
         ("allowed_origins", "app.example"),
     ],
 )
-def test_a_wrong_key_is_not_made(client, operator, field, value):
+def test_key_form_with_an_invalid_field_creates_no_key(client, operator, field, value):
     body = {"name": "ci", "owner": operator.pk, "scopes": ["agent"], "app_name": "", "allowed_origins": ""}
 
     client.post(reverse("admin:gaia_site_apikey_add"), body | {field: value})
@@ -645,7 +647,7 @@ def test_a_wrong_key_is_not_made(client, operator, field, value):
     assert not ApiKey.objects.exists()
 
 
-def test_no_key_is_made_that_would_not_open(client, operator, django_user_model):
+def test_key_form_refuses_an_inactive_owner(client, operator, django_user_model):
     gone = django_user_model.objects.create_user("gone", is_active=False)
 
     answer = client.post(
@@ -656,7 +658,7 @@ def test_no_key_is_made_that_would_not_open(client, operator, django_user_model)
     assert "is not active" in answer.text
 
 
-def test_a_key_that_ends_in_the_past_is_not_made(client, operator):
+def test_key_form_refuses_an_expiry_in_the_past(client, operator):
     past = datetime(2020, 1, 1, tzinfo=UTC)
 
     client.post(
@@ -673,7 +675,7 @@ def test_a_key_that_ends_in_the_past_is_not_made(client, operator):
     assert not ApiKey.objects.exists()
 
 
-def test_the_index_counts_the_keys_that_run_out_until_they_are_revoked(client, operator):
+def test_index_counts_expiring_and_recently_expired_keys_unless_revoked(client, operator):
     def key(name, days):
         expires_at = None if days is None else timezone.now() + timedelta(days=days)
         return issue_key(name=name, owner=operator, scopes=["agent"], expires_at=expires_at)[0]
@@ -698,7 +700,7 @@ def test_the_index_counts_the_keys_that_run_out_until_they_are_revoked(client, o
     }
 
 
-def test_the_key_of_an_inactive_owner_is_not_listed_as_alive(client, operator):
+def test_key_of_an_inactive_owner_is_not_listed_as_alive(client, operator):
     gone = get_user_model().objects.create_user("gone")
     issue_key(name="app", owner=gone, scopes=["metrics:write"])
     gone.is_active = False
@@ -709,7 +711,7 @@ def test_the_key_of_an_inactive_owner_is_not_listed_as_alive(client, operator):
     )
 
 
-def test_a_key_is_revoked_from_the_list(client, operator, secret_of):
+def test_revoke_action_in_the_key_list_revokes_the_key(client, operator, secret_of):
     secret = secret_of("agent")
     key = ApiKey.objects.get()
     principal_of(secret)
@@ -722,9 +724,7 @@ def test_a_key_is_revoked_from_the_list(client, operator, secret_of):
         principal_of(secret)
 
 
-def test_the_page_of_a_key_asks_before_it_revokes_and_then_says_that_it_is_revoked(
-    client, operator, secret_of
-):
+def test_key_page_asks_for_confirmation_then_shows_the_key_as_revoked(client, operator, secret_of):
     secret = secret_of("agent")
     key = ApiKey.objects.get()
     address = reverse("admin:gaia_site_apikey_change", args=[key.pk])
@@ -740,7 +740,7 @@ def test_the_page_of_a_key_asks_before_it_revokes_and_then_says_that_it_is_revok
     assert (after.context["verbs"], "icon-no" in after.text) == ([], True)
 
 
-def test_the_page_of_a_key_asks_also_where_its_form_names_the_key(client, operator, secret_of):
+def test_key_page_does_not_revoke_a_selected_key_without_confirmation(client, operator, secret_of):
     secret = secret_of("agent")
     key = ApiKey.objects.get()
 
@@ -752,7 +752,7 @@ def test_the_page_of_a_key_asks_also_where_its_form_names_the_key(client, operat
     assert principal_of(secret)
 
 
-def test_who_revoked_a_key_stands_in_its_history(client, operator, secret_of):
+def test_revocation_is_recorded_in_the_keys_admin_history(client, operator, secret_of):
     secret_of("agent")
     key = ApiKey.objects.get()
 
@@ -764,7 +764,7 @@ def test_who_revoked_a_key_stands_in_its_history(client, operator, secret_of):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_revocation_that_failed_and_was_repeated_stands_in_the_history(client, operator, secret_of):
+def test_revocation_retried_after_a_database_failure_is_recorded_in_the_history(client, operator, secret_of):
     secret_of("agent")
     key = ApiKey.objects.get()
     page, wish = (
@@ -779,7 +779,7 @@ def test_a_revocation_that_failed_and_was_repeated_stands_in_the_history(client,
     assert "Revoked." in client.get(reverse("admin:gaia_site_apikey_history", args=[key.pk])).text
 
 
-def test_only_a_voter_that_does_not_lead_is_offered_the_lead():
+def test_cluster_page_offers_leadership_transfer_only_to_followers():
     roles = {"a": "leader", "b": "follower", "c": "learner", "d": "joining", "e": "removed"}
     members = [
         (services.ClusterMember(name, f"{name}:1", role, 1, 0, None), role) for name, role in roles.items()
@@ -792,7 +792,7 @@ def test_only_a_voter_that_does_not_lead_is_offered_the_lead():
     assert [name for name in roles if f'aria-label="Remove {name}"' in page] == list(roles)
 
 
-def test_the_types_of_tasks_are_filters(client, operator, fleet):
+def test_task_list_filters_by_task_type(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="k2", task_type="review")
 
     text = page(client, "coordination_distributedtask_changelist", task_type="review")
@@ -802,7 +802,7 @@ def test_the_types_of_tasks_are_filters(client, operator, fleet):
     assert "k1</a>" not in text
 
 
-def test_of_very_many_types_the_first_are_filters_and_the_others_are_searched_for(client, operator, fleet):
+def test_task_type_filter_lists_the_first_200_types_and_search_finds_the_rest(client, operator, fleet):
     DistributedTask.objects.bulk_create(
         DistributedTask(idempotency_key=f"own-{number}", task_type=f"audit:{number:03}")
         for number in range(300)
@@ -818,7 +818,7 @@ def test_of_very_many_types_the_first_are_filters_and_the_others_are_searched_fo
 
 
 @pytest.mark.parametrize("key", [str(uuid.UUID(int=7)), uuid.UUID(int=7).hex])
-def test_a_task_is_found_by_its_id_and_by_a_key_that_looks_like_one(client, operator, fleet, key):
+def test_task_search_matches_an_id_and_a_key_that_looks_like_a_uuid(client, operator, fleet, key):
     task = DistributedTask.objects.create(idempotency_key=key)
     address = reverse("admin:coordination_distributedtask_changelist")
 
@@ -826,13 +826,13 @@ def test_a_task_is_found_by_its_id_and_by_a_key_that_looks_like_one(client, oper
         assert list(client.get(address, {"q": term}).context["cl"].result_list) == [task]
 
 
-def test_the_types_stand_below_the_other_filters(client, operator, fleet):
+def test_task_type_filter_is_shown_below_the_other_filters(client, operator, fleet):
     text = page(client, "coordination_distributedtask_changelist")
 
     assert text.index("By task type") > max(text.index("By created at"), text.index("By project"))
 
 
-def test_the_fleet_is_filtered_by_those_who_own_a_session(client, operator, fleet):
+def test_session_list_user_filter_offers_only_session_owners(client, operator, fleet):
     owner, teacher = (get_user_model().objects.create_user(name) for name in ("owner", "teacher"))
     ClaudeSession.objects.filter(pk=fleet[0].pk).update(user=owner)
 
@@ -842,7 +842,7 @@ def test_the_fleet_is_filtered_by_those_who_own_a_session(client, operator, flee
     assert f'user__id__exact={teacher.pk}"' not in text
 
 
-def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, fleet):
+def test_requeuing_a_claimed_task_explains_how_to_free_it(client, operator, fleet):
     task = DistributedTask.objects.get()
 
     answer = client.post(
@@ -854,7 +854,7 @@ def test_a_task_that_a_session_holds_is_told_how_to_get_free(client, operator, f
     assert "Task k1 is claimed by east/1. To free it, mark that session as failed" in answer.content.decode()
 
 
-def test_of_many_tasks_that_are_held_the_first_are_told(client, operator, fleet):
+def test_requeuing_many_claimed_tasks_names_five_and_counts_the_rest(client, operator, fleet):
     tasks = DistributedTask.objects.bulk_create(
         DistributedTask(idempotency_key=f"held-{number}", status="assigned", claimed_by=fleet[1])
         for number in range(8)
@@ -870,7 +870,7 @@ def test_of_many_tasks_that_are_held_the_first_are_told(client, operator, fleet)
     assert "And 3 more" in answer.text
 
 
-def test_of_too_many_tasks_the_oldest_are_requeued(client, operator, fleet, monkeypatch):
+def test_requeuing_too_many_tasks_takes_the_oldest(client, operator, fleet, monkeypatch):
     DistributedTask.objects.all().delete()
     tasks = [DistributedTask.objects.create(idempotency_key=key, status="failed") for key in "abc"]
     retried = []
@@ -915,20 +915,20 @@ def judged(name, *reasons):
         ("", [], [judged("a", "lacks cuda_12")], "No session can take it: lacks cuda_12, 1 of 1."),
     ],
 )
-def test_why_a_task_is_where_it_is_takes_one_sentence(holder, obstacles, candidates, sentence):
+def test_task_explanation_is_summarized_in_one_sentence(holder, obstacles, candidates, sentence):
     explained = {"session_name": holder, "obstacles": obstacles, "candidates": candidates}
 
     assert answer_of(explained) == sentence
 
 
-def test_attempts_are_found_by_session_and_task(client, operator, fleet):
+def test_attempt_search_matches_session_name_and_task_key(client, operator, fleet):
     for term in ("east/1", "k1"):
         assert "bug_fix" in page(client, "coordination_taskattempt_changelist", q=term)
     assert "bug_fix" not in page(client, "coordination_taskattempt_changelist", q="east/2")
 
 
 @pytest.mark.parametrize("label", ["distributedtask", "taskattempt"])
-def test_a_search_reads_what_it_finds_and_not_all_there_is(client, operator, fleet, label):
+def test_admin_search_does_not_scan_the_whole_table(client, operator, fleet, label):
     execute(
         "INSERT INTO coordination_distributedtask (id, idempotency_key, body_digest, task_type, task_data,"
         " required_capabilities, status) SELECT gen_random_uuid(), 'many-' || n, '', 't', '{}', '[]', 'completed'"

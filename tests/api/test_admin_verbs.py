@@ -30,7 +30,7 @@ def operator(site, client, name):
 
 @pytest.fixture
 def posts(monkeypatch):
-    """How many commands each post of an admin's verb had."""
+    """Record the number of commands in each submission that an admin action makes to the node."""
     sizes, submit = [], NodeClient.submit
 
     def counted(self, commands, **more):
@@ -55,7 +55,7 @@ def projected(site):
     site.agent("GET", "tasks?limit=1&consistency=linearizable")
 
 
-def test_sessions_are_paused_resumed_drained_and_failed(site, operator, name):
+def test_admin_actions_pause_resume_drain_and_fail_a_session(site, operator, name):
     session = site.session(name("s"))
     projected(site)
 
@@ -78,7 +78,7 @@ def test_sessions_are_paused_resumed_drained_and_failed(site, operator, name):
 
 
 def press(client, model, key, action):
-    """The page after a button of a row's own; a reason is given where one is asked for."""
+    """Press an action button on a row's page, give a reason if asked, and return the resulting page."""
     address = reverse(f"admin:coordination_{model}_change", args=[admin_quote(str(key))])
     assert action in buttons(client.get(address))
     answer = client.post(address, {"action": action, "select_across": "1"}, follow=True)
@@ -100,7 +100,7 @@ def buttons(page):
         [("pause", "paused"), ("resume", "idle"), ("pause", "paused"), ("mark_failed", "failed")],
     ],
 )
-def test_each_button_of_a_session_changes_it_and_the_next_page_shows_that(site, operator, name, steps):
+def test_session_page_buttons_change_the_status_and_the_next_page_shows_it(site, operator, name, steps):
     session = site.session(name("s"))
     projected(site)
 
@@ -111,7 +111,7 @@ def test_each_button_of_a_session_changes_it_and_the_next_page_shows_that(site, 
         assert action not in buttons(page)
 
 
-def test_a_task_is_cancelled_and_requeued_on_its_own_page_and_no_other_with_it(site, operator, name):
+def test_task_page_buttons_cancel_and_requeue_only_that_task(site, operator, name):
     made, other = site.task(name("t")), site.task(name("t"))
     projected(site)
 
@@ -122,7 +122,7 @@ def test_a_task_is_cancelled_and_requeued_on_its_own_page_and_no_other_with_it(s
     assert site.agent("GET", f"tasks/{other['id']}?consistency=linearizable").json()["status"] == "cancelled"
 
 
-def test_a_lock_that_is_freed_on_its_own_page_leads_to_the_list(site, operator, name):
+def test_releasing_a_lock_from_its_page_redirects_to_the_lock_list(site, operator, name):
     key = name("a_file")
     site.agent("POST", f"locks/{key}/acquire", {"owner_id": "somebody", "ttl_s": 60})
     projected(site)
@@ -133,7 +133,7 @@ def test_a_lock_that_is_freed_on_its_own_page_leads_to_the_list(site, operator, 
     assert "1 lock was freed." in page.content.decode()
 
 
-def test_a_task_is_explained_cancelled_and_requeued(site, operator, name):
+def test_admin_explains_cancels_and_requeues_a_task(site, operator, name):
     made = site.task(name("t"))
     projected(site)
 
@@ -147,7 +147,7 @@ def test_a_task_is_explained_cancelled_and_requeued(site, operator, name):
     assert (cancelled, requeued) == ("cancelled", "pending")
 
 
-def test_a_chain_that_failed_is_requeued_at_once_and_runs_in_its_order(site, operator, name):
+def test_failed_dependency_chain_is_requeued_in_one_action_and_runs_in_order(site, operator, name):
     kind, session = name("step"), site.session(name("s"))
     chain: list[str] = []
     for step in ("build", "test", "deploy"):
@@ -166,7 +166,7 @@ def test_a_chain_that_failed_is_requeued_at_once_and_runs_in_its_order(site, ope
         site.agent("POST", f"tasks/{task_id}/complete", {"claim_token": tasks[0]["claim_token"]})
 
 
-def test_a_chain_is_cancelled_whole_also_from_a_list_that_has_the_oldest_first(site, operator, name):
+def test_dependency_chain_is_fully_cancelled_from_an_oldest_first_list(site, operator, name):
     chain: list[str] = []
     for step in ("build", "test", "deploy"):
         chain.append(site.task(name(step), depends_on=chain[-1:])["id"])
@@ -181,7 +181,7 @@ def test_a_chain_is_cancelled_whole_also_from_a_list_that_has_the_oldest_first(s
     assert "3 tasks were cancelled" in answer.text
 
 
-def test_what_was_ticked_is_meant_also_where_it_has_left_the_lists_filter_since(site, operator, name):
+def test_action_applies_to_selected_rows_that_no_longer_match_the_list_filter(site, operator, name):
     kind = name("taken")
     ticked = [site.task(name("t"), task_type=one)["id"] for one in (kind, name("waiting"))]
     session = site.session(name("s"))
@@ -198,7 +198,7 @@ def test_what_was_ticked_is_meant_also_where_it_has_left_the_lists_filter_since(
     assert "2 tasks were cancelled" in answer.text
 
 
-def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, name, posts):
+def test_bulk_cancel_and_requeue_of_tasks_each_make_one_submission(site, operator, name, posts):
     made = [site.task(name("t"))["id"] for _ in range(5)]
     projected(site)
 
@@ -212,7 +212,7 @@ def test_many_tasks_are_cancelled_and_requeued_with_few_posts(site, operator, na
     assert posts == [4, 5]
 
 
-def test_so_are_many_sessions_and_locks(site, operator, name, posts):
+def test_bulk_actions_on_sessions_and_locks_each_make_one_submission(site, operator, name, posts):
     sessions, locks = [site.session(name("s"))["id"] for _ in range(3)], [name("lock") for _ in range(2)]
     for key in locks:
         site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 600})
@@ -225,7 +225,7 @@ def test_so_are_many_sessions_and_locks(site, operator, name, posts):
     assert posts == [3, 3, 2]
 
 
-def test_a_refused_verb_says_why(site, operator, name):
+def test_refused_action_shows_a_warning(site, operator, name):
     made = site.task(name("t"))
     projected(site)
 
@@ -234,7 +234,7 @@ def test_a_refused_verb_says_why(site, operator, name):
     assert 'class="warning"' in text
 
 
-def test_of_many_refusals_the_first_are_told_and_how_many_more(site, operator, name):
+def test_bulk_action_shows_five_refusals_and_counts_the_rest(site, operator, name):
     made = [site.task(name("t"))["id"] for _ in range(8)]
     projected(site)
 
@@ -244,7 +244,7 @@ def test_of_many_refusals_the_first_are_told_and_how_many_more(site, operator, n
     assert "And 3 more" in text
 
 
-def test_a_lock_is_freed_by_force(site, operator, name):
+def test_force_release_action_frees_a_held_lock(site, operator, name):
     key = name("lock")
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 60})
     site.agent("GET", f"locks?min_index={held.index}")
@@ -256,7 +256,7 @@ def test_a_lock_is_freed_by_force(site, operator, name):
     )
 
 
-def test_a_lock_that_changed_hands_since_the_question_stays(site, operator, name):
+def test_force_release_skips_a_lock_reacquired_since_the_confirmation_page(site, operator, name):
     kept, passed = name("lock"), name("lock")
     site.agent("POST", f"locks/{kept}/acquire", {"owner_id": "a", "ttl_s": 600})
     held = site.agent("POST", f"locks/{passed}/acquire", {"owner_id": "a", "ttl_s": 600}).json()
@@ -274,7 +274,7 @@ def test_a_lock_that_changed_hands_since_the_question_stays(site, operator, name
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
 
 
-def test_a_session_that_was_taken_over_since_the_question_is_not_marked_as_failed(site, operator, name):
+def test_mark_failed_skips_a_session_reregistered_since_the_confirmation_page(site, operator, name):
     stuck, restarted = site.session(name("s")), site.session(name("s"))
     projected(site)
     ticked, address = (stuck["id"], restarted["id"]), f"sessions/{restarted['session_name']}"
@@ -293,7 +293,7 @@ def test_a_session_that_was_taken_over_since_the_question_is_not_marked_as_faile
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
 
-def test_a_lock_with_the_name_of_any_file_is_shown_and_freed(site, operator, name):
+def test_lock_with_special_characters_in_its_key_is_shown_and_released(site, operator, name):
     key = f"{name('repo')}/[id]/50%25_3F <b>Übung?#.tsx"
     site.agent("POST", f"locks/{quote(key)}/acquire", {"owner_id": "a", "ttl_s": 600})
     projected(site)
@@ -307,7 +307,7 @@ def test_a_lock_with_the_name_of_any_file_is_shown_and_freed(site, operator, nam
     )
 
 
-def test_lessons_are_archived_and_affinities_forgotten(site, operator, name):
+def test_admin_actions_archive_a_lesson_and_delete_an_affinity(site, operator, name):
     lesson = site.agent("POST", "lessons", {"title": name("lesson")}).json()
     session = site.session(name("s"))
     made = site.agent(
@@ -323,13 +323,13 @@ def test_lessons_are_archived_and_affinities_forgotten(site, operator, name):
     assert site.agent("GET", f"affinities/{made.json()['id']}?consistency=linearizable").status == 404
 
 
-def test_the_cluster_page_says_in_one_sentence_how_it_is(site, operator):
+def test_cluster_page_summarizes_health_in_one_sentence(site, operator):
     text = operator.get(reverse("admin:coordination_projectionstate_changelist")).content.decode()
 
     assert "Healthy: n0 leads, one node, none may fail." in text
 
 
-def test_the_fleet_says_when_its_rows_may_not_follow(site, operator, monkeypatch):
+def test_fleet_counts_warn_of_stale_data_when_the_cluster_is_in_trouble(site, operator, monkeypatch):
     well = replace(services.cluster_status(), trouble="")
     statuses = [well, replace(well, trouble="no leader is known"), NotAvailable("no node answers")]
     monkeypatch.setattr(services, "cluster_status", Mock(side_effect=statuses))
@@ -340,20 +340,20 @@ def test_the_fleet_says_when_its_rows_may_not_follow(site, operator, monkeypatch
     assert told == [[], ["no leader is known"], ["no node answers"]]
 
 
-def test_leadership_goes_to_members_only(site, operator):
+def test_leadership_transfer_to_a_non_member_is_refused(site, operator):
     answer = operator.post(reverse("admin:coordination_cluster_transfer"), {"node_id": "nobody"}, follow=True)
 
     assert "Leadership was not transferred" in answer.content.decode()
 
 
-def test_a_node_that_runs_alone_offers_no_place_for_members_and_says_what_to_do(site, operator):
+def test_standalone_cluster_page_explains_clustering_instead_of_offering_to_add_members(site, operator):
     text = operator.get(reverse("admin:coordination_projectionstate_changelist")).content.decode()
 
     assert "Add a member" not in text
     assert "Start it again with <code>CLUSTER_ENABLED=true</code>" in text
 
 
-def test_a_cluster_offers_a_place_for_a_member(site, operator, monkeypatch):
+def test_cluster_page_offers_to_add_a_member_when_clustering_is_enabled(site, operator, monkeypatch):
     alone = services.cluster_status()
     members = tuple(replace(member, address="127.0.0.1:9") for member in alone.members)
     monkeypatch.setattr(services, "cluster_status", lambda: replace(alone, members=members))
@@ -363,8 +363,8 @@ def test_a_cluster_offers_a_place_for_a_member(site, operator, monkeypatch):
     assert "Add a member" in text
 
 
-def test_members_are_added_and_removed_with_a_reason_where_it_cannot_be(site, operator):
-    """The node of these tests runs alone: the page passes on what the leader says."""
+def test_refused_membership_changes_show_the_reason_on_the_cluster_page(site, operator):
+    """The test node runs standalone, so the leader refuses every change and the page relays its reason."""
     for wish in ({"node_id": "no way", "address": "host:1"}, {"node_id": "n9", "address": "nowhere"}):
         answer = operator.post(reverse("admin:coordination_cluster_add"), wish, follow=True)
         assert "The id may contain only" in answer.content.decode()

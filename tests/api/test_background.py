@@ -12,7 +12,7 @@ from gaia_site.background import Batcher, RefreshAhead
 from gaia_site.problems import from_exception
 
 
-async def test_what_arrives_together_is_one_call():
+async def test_batcher_combines_concurrent_items_into_few_calls():
     calls = []
 
     def double(items):
@@ -27,7 +27,7 @@ async def test_what_arrives_together_is_one_call():
     assert len(calls) <= 2
 
 
-async def test_one_bad_item_is_refused_alone():
+async def test_batcher_fails_only_the_caller_of_a_bad_item():
     def halve(items):
         return [10 // item for item in items]
 
@@ -39,7 +39,7 @@ async def test_one_bad_item_is_refused_alone():
     assert isinstance(results[1], ZeroDivisionError)
 
 
-async def test_a_group_has_a_bound():
+async def test_batcher_respects_its_batch_size_limit():
     sizes = []
 
     def note(items):
@@ -53,7 +53,7 @@ async def test_a_group_has_a_bound():
     assert max(sizes) <= 3
 
 
-async def test_who_gave_up_is_left_out():
+async def test_batcher_keeps_working_after_a_caller_is_cancelled():
     batcher = Batcher(lambda items: items)
     waiting = asyncio.ensure_future(batcher(1))
     await asyncio.sleep(0)
@@ -64,7 +64,7 @@ async def test_who_gave_up_is_left_out():
         await waiting
 
 
-def test_it_serves_one_event_loop_after_another():
+def test_batcher_works_across_successive_event_loops():
     batcher = Batcher(lambda items: items)
 
     async def result_for(item):
@@ -74,7 +74,7 @@ def test_it_serves_one_event_loop_after_another():
 
 
 class Read:
-    """A reading that ends when the test says so."""
+    """A read function that counts its calls and blocks until `may_end` is set."""
 
     def __init__(self):
         self.begun = 0
@@ -86,7 +86,7 @@ class Read:
         return "new"
 
 
-async def test_what_is_young_is_not_read():
+async def test_refresh_ahead_does_not_read_a_fresh_value():
     read = Read()
 
     assert await RefreshAhead().refresh_if_due("it", 0.9, 2.0, read) is None
@@ -95,7 +95,7 @@ async def test_what_is_young_is_not_read():
     assert not read.begun
 
 
-async def test_what_grows_old_is_read_once_while_all_go_on_with_it():
+async def test_refresh_ahead_reads_an_ageing_value_once_without_blocking_callers():
     refresh_ahead, read = RefreshAhead(), Read()
 
     assert [await refresh_ahead.refresh_if_due("it", 1.5, 2.0, read) for _ in range(3)] == [None] * 3
@@ -104,11 +104,11 @@ async def test_what_grows_old_is_read_once_while_all_go_on_with_it():
     assert read.begun == 1
 
 
-async def test_for_what_is_too_old_all_wait_for_one_reading():
+async def test_refresh_ahead_makes_callers_of_an_expired_value_share_one_read():
     refresh_ahead, read = RefreshAhead(), Read()
     waiting = [asyncio.ensure_future(refresh_ahead.refresh_if_due("it", 3.0, 2.0, read)) for _ in range(3)]
     await asyncio.sleep(0)
-    waiting[0].cancel()  # the others' reading goes on
+    waiting[0].cancel()  # this must not cancel the shared read
     await asyncio.sleep(0)
 
     read.may_end.set()
@@ -117,7 +117,7 @@ async def test_for_what_is_too_old_all_wait_for_one_reading():
     assert read.begun == 1
 
 
-async def test_a_failed_reading_is_told_to_who_waits_and_tried_again():
+async def test_refresh_ahead_raises_a_failed_read_and_retries_on_the_next_call():
     async def fail():
         raise LookupError
 
@@ -130,7 +130,7 @@ async def test_a_failed_reading_is_told_to_who_waits_and_tried_again():
     assert await refresh_ahead.refresh_if_due("it", 3.0, 2.0, read) == "new"
 
 
-async def test_without_a_connection_all_are_refused_after_one_wait():
+async def test_batcher_fails_the_whole_batch_after_one_pool_timeout():
     calls = []
 
     def away(items):
@@ -143,7 +143,7 @@ async def test_without_a_connection_all_are_refused_after_one_wait():
     assert calls == [[0, 1, 2]]
 
 
-async def test_a_database_that_went_away_during_a_call_is_waited_for_once():
+async def test_batcher_stops_retrying_single_items_at_the_first_pool_timeout():
     calls = []
 
     async def gone(items):
@@ -166,7 +166,7 @@ def succeed(statements):
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_a_connection_that_broke_is_not_kept_though_nobody_raised():
+async def test_batcher_replaces_a_broken_connection_even_if_the_error_was_swallowed():
     batcher = Batcher(succeed)
 
     assert not await batcher("SELECT pg_terminate_backend(pg_backend_pid())")
@@ -174,7 +174,7 @@ async def test_a_connection_that_broke_is_not_kept_though_nobody_raised():
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_more_busy_threads_than_the_pool_has_connections_all_get_one():
+async def test_busy_batchers_that_outnumber_the_pool_all_get_a_connection():
     waiting = {Batcher(succeed) for _ in range(connection.pool.max_size + 1)}
 
     async def busy(batcher):
@@ -185,7 +185,7 @@ async def test_more_busy_threads_than_the_pool_has_connections_all_get_one():
     await asyncio.gather(*map(busy, waiting))
 
 
-def test_who_waited_in_vain_for_a_connection_leaves_one_line_in_the_log(caplog):
+def test_pool_timeout_is_a_503_logged_once_without_a_traceback(caplog):
     error = OperationalError("couldn't get a connection after 5.00 sec")
     error.__cause__ = PoolTimeout()
 

@@ -12,7 +12,8 @@ from gaia_site.bodies import DEPTH_LIMIT
 
 NUL = "\u0000"
 LONG = "x" * 256
-NOBODY = "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"  # an id of nothing; fixed, so that every worker collects the same tests
+# An id that matches no row. It is fixed so that every xdist worker collects the same tests.
+NOBODY = "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"
 
 TASK = {"idempotency_key": "bad-input", "task_type": "t"}
 SESSION = {"session_name": "bad-input", "tier": "worker", "provider": "claude"}
@@ -52,7 +53,7 @@ BROKEN = {
 
 @pytest.mark.parametrize("body", BROKEN.values(), ids=BROKEN)
 @pytest.mark.parametrize("path", ["tasks", "tasks/claim", "tasks/complete", "heartbeats"])
-def test_a_body_that_cannot_be_read_is_400(site, path, body):
+def test_unparsable_or_unstorable_body_is_400(site, path, body):
     answer = site.agent("POST", path, body)
 
     assert answer.status == 400, answer.body
@@ -64,7 +65,7 @@ def test_a_body_that_cannot_be_read_is_400(site, path, body):
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("path", ["tasks", "tasks/claim", "lessons"])
-def test_a_body_as_windows_saves_it_is_told_what_cannot_be_seen(site, path, encoding):
+def test_error_for_a_body_with_a_byte_order_mark_names_the_mark(site, path, encoding):
     answer = site.agent("POST", path, "{}".encode(encoding))
 
     assert (answer.status, "byte order mark" in answer.json()["detail"]) == (400, True)
@@ -107,7 +108,7 @@ WRONG_TASKS = [
 
 
 @pytest.mark.parametrize(("body", "loc"), WRONG_TASKS, ids=lambda value: json.dumps(value)[:60])
-def test_a_wrong_task_is_named_by_its_place_alone_and_in_a_batch(site, body, loc):
+def test_invalid_task_error_locates_the_field_alone_and_in_a_batch(site, body, loc):
     alone = site.agent("POST", "tasks", body)
     line = site.agent("POST", "tasks", [body]).json()[0]
 
@@ -144,12 +145,12 @@ WRONG_SESSIONS = [
     (SESSION | {"lease_ttl_s": 0}, ["lease_ttl_s"]),
     (SESSION | {"lease_ttl_s": 3_601}, ["lease_ttl_s"]),
     (SESSION | {"lease_ttl_s": "300"}, ["lease_ttl_s"]),
-    (SESSION | {"lease_ttl_s": float("nan")}, []),  # no JSON: the body cannot be read
+    (SESSION | {"lease_ttl_s": float("nan")}, []),  # NaN is not JSON, so the whole body is refused
 ]
 
 
 @pytest.mark.parametrize(("body", "loc"), WRONG_SESSIONS, ids=lambda value: json.dumps(value)[:60])
-def test_a_wrong_session_is_named_by_its_place_and_not_registered(site, body, loc):
+def test_invalid_session_error_locates_the_field_and_nothing_is_registered(site, body, loc):
     answer = site.agent("POST", "sessions", body)
 
     assert answer.status == 400, answer.body
@@ -187,7 +188,7 @@ WRONG_HOT = [
 
 
 @pytest.mark.parametrize(("path", "body", "loc"), WRONG_HOT, ids=lambda value: json.dumps(value)[:50])
-def test_the_hot_calls_and_their_keyed_twins_name_the_same_place(site, name, path, body, loc):
+def test_hot_route_locates_the_invalid_field_with_or_without_an_idempotency_key(site, name, path, body, loc):
     hot = site.agent("POST", path, body)
     keyed = site.agent("POST", path, body, key=name("key"))
 
@@ -209,7 +210,7 @@ def test_the_hot_calls_and_their_keyed_twins_name_the_same_place(site, name, pat
     ],
     ids=["a result", "one of many", "a lock"],
 )
-def test_the_hot_calls_take_no_deeper_json_than_the_others(site, path, body):
+def test_hot_routes_enforce_the_json_depth_limit(site, path, body):
     answer = site.agent("POST", path, body % (b"[" * DEPTH_LIMIT + b"]" * DEPTH_LIMIT))
 
     assert answer.status == 400, answer.body
@@ -217,7 +218,7 @@ def test_the_hot_calls_take_no_deeper_json_than_the_others(site, path, body):
 
 
 @pytest.mark.parametrize(("token", "status"), [(b"1.0", 409), (b"1e0", 409), (b"1.5", 400), (b"1e300", 400)])
-def test_a_whole_number_is_one_however_it_is_written(site, name, token, status):
+def test_integer_field_accepts_whole_floats_but_not_fractions_or_huge_numbers(site, name, token, status):
     session = site.session(name("s"))
     body = b'{"lease_token": %s, "load": 0.5}' % token
 
@@ -231,7 +232,7 @@ def test_a_whole_number_is_one_however_it_is_written(site, name, token, status):
     ("path", "field"),
     [("tasks", "priority_min"), ("usability/alerts", "after_seq"), ("usability/ratings", "rating")],
 )
-def test_a_fraction_is_refused_where_a_whole_number_is_asked_for(site, path, field):
+def test_integer_filter_refuses_a_fraction(site, path, field):
     answer = site.admin("GET", f"{path}?{field}=1.5")
 
     assert answer.status == 400, answer.body
@@ -239,7 +240,7 @@ def test_a_fraction_is_refused_where_a_whole_number_is_asked_for(site, path, fie
 
 
 @pytest.mark.parametrize("blank", ["", "%20%0A"])
-def test_a_blank_filter_is_refused_and_not_taken_for_none(site, blank):
+def test_blank_filter_value_is_refused_not_ignored(site, blank):
     answer = site.agent("GET", f"tasks?claimed_by={blank}")
 
     assert answer.status == 400, answer.body
@@ -247,7 +248,7 @@ def test_a_blank_filter_is_refused_and_not_taken_for_none(site, blank):
 
 
 @pytest.mark.parametrize("path", ["tasks/claim", "tasks", "heartbeats"])
-def test_six_mebibytes_are_413_however_they_come(site, path):
+def test_oversized_body_is_413_plain_or_gzipped(site, path):
     big = b"[" + b" " * (6 * 1024 * 1024) + b"]"
 
     plain = site.agent("POST", path, big)
@@ -258,11 +259,11 @@ def test_six_mebibytes_are_413_however_they_come(site, path):
 
 
 @pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/", "/no/such/page"])
-def test_pages_take_no_more_than_calls_do(site, path):
+def test_oversized_body_is_413_for_html_pages_too(site, path):
     assert site.nobody("POST", path, b" " * (6 * 1024 * 1024)).status == 413
 
 
-def test_a_chunked_body_is_counted_too(site):
+def test_oversized_chunked_body_is_413(site):
     def chunks():
         for _ in range(7):
             yield b" " * (1024 * 1024)
@@ -279,8 +280,8 @@ def test_a_chunked_body_is_counted_too(site):
     assert answer.status == 413
 
 
-def test_a_chunked_body_is_not_taken_for_none(site, name):
-    """So Node's `http` sends what it is given by `write`, and a proxy what came by HTTP/2 without a length."""
+def test_chunked_body_is_not_treated_as_empty(site, name):
+    """Node's `http` sends chunks after `write`, and so does a proxy for an HTTP/2 body without a length."""
     session = site.session(name("s"))
 
     answer = urllib3.request(
@@ -296,14 +297,14 @@ def test_a_chunked_body_is_not_taken_for_none(site, name):
 
 
 @pytest.mark.parametrize("path", ["tasks/claim", "tasks", "lessons", "/sign-in/"])
-def test_a_length_with_thousands_of_zeros_before_it_is_that_length(site, path):
+def test_content_length_with_thousands_of_leading_zeros_is_accepted(site, path):
     padded = site.admin("POST", path, b"{}", Content_Length="2".zfill(5_000))
 
     assert padded.status == site.admin("POST", path, b"{}").status
 
 
 @pytest.mark.parametrize("path", ["tasks/claim", "tasks"])
-def test_gzip_is_understood(site, path):
+def test_gzip_body_is_decoded_and_other_encodings_are_refused(site, path):
     body = gzip.compress(json.dumps({"session_name": "s", "lease_token": "x"}).encode())
 
     assert site.agent("POST", path, body, Content_Encoding="gzip").status == 400
@@ -312,7 +313,7 @@ def test_gzip_is_understood(site, path):
 
 
 @pytest.mark.parametrize("path", ["tasks/claim", "tasks", "heartbeats"])
-def test_another_media_type_is_415(site, path):
+def test_non_json_media_type_is_415_on_the_live_site(site, path):
     assert site.agent("POST", path, b"{}", Content_Type="text/csv").status == 415
 
 
@@ -328,26 +329,26 @@ def test_another_media_type_is_415(site, path):
         "locks/%00",
     ],
 )
-def test_an_address_that_is_none_is_a_clean_refusal(site, path):
+def test_malformed_id_or_nul_in_the_path_is_a_404_problem(site, path):
     answer = site.agent("GET", path)
 
     assert answer.status == 404, answer.body
     assert answer.headers["Content-Type"] == "application/problem+json"
 
 
-def test_an_item_that_is_no_object_is_told_what_it_should_be(site):
+def test_batch_item_that_is_not_an_object_is_refused_as_such(site):
     for path in ("tasks", "sessions"):
         for line in site.agent("POST", path, [None, 7]).json():
             assert line["errors"][0]["msg"] == "Must be a JSON object."
 
 
-def test_a_batch_of_5001_is_413(site):
+def test_batch_of_5001_items_is_413(site):
     assert site.agent("POST", "tasks", [{}] * 5001).status == 413
     assert site.agent("POST", "heartbeats", {"heartbeats": [{}] * 5001}).status == 413
     assert site.agent("POST", "tasks/complete", {"completions": [{}] * 5001}).status == 413
 
 
-def test_an_unknown_query_parameter_is_400_on_every_kind_of_call(site):
+def test_unknown_query_parameter_is_400_on_every_kind_of_endpoint(site):
     for method, path, body in (
         ("GET", "sessions?color=red", None),
         ("GET", "events?color=red", None),
@@ -370,8 +371,8 @@ def test_an_unknown_query_parameter_is_400_on_every_kind_of_call(site):
         ("heartbeats", {"heartbeats": []}),
     ],
 )
-def test_a_batch_of_which_nothing_reaches_the_log_still_says_where_that_is(site, name, path, body):
-    site.session(name("s"))  # something has happened
+def test_batch_that_submits_no_command_still_returns_a_raft_index(site, name, path, body):
+    site.session(name("s"))  # so that the index is above 0
 
     hot = site.agent("POST", path, body)
     keyed = site.agent("POST", path, body, key=name("key"))
@@ -381,7 +382,7 @@ def test_a_batch_of_which_nothing_reaches_the_log_still_says_where_that_is(site,
     assert keyed.index > 0
 
 
-def test_a_wrong_line_of_a_batch_names_its_place_in_words_too(site):
+def test_batch_item_error_has_its_location_in_the_detail_too(site):
     (line,) = site.agent(
         "POST", "tasks/complete", {"completions": [{"id": "seven", "claim_token": 1}]}
     ).json()
@@ -399,7 +400,7 @@ def test_a_wrong_line_of_a_batch_names_its_place_in_words_too(site):
         ("tasks", rb'{"task_type": "\ud83d\ude00", "nonsense', []),
     ],
 )
-def test_half_a_surrogate_pair_is_named_by_its_place(site, path, body, loc):
+def test_lone_surrogate_error_gives_its_location(site, path, body, loc):
     answer = site.agent("POST", path, body)
 
     assert answer.status == 400, answer.body
@@ -425,21 +426,21 @@ def test_half_a_surrogate_pair_is_named_by_its_place(site, path, body, loc):
         ),
     ],
 )
-def test_a_word_that_is_none_of_a_few_is_answered_with_those(site, path, body, place, known):
+def test_invalid_choice_error_lists_the_allowed_values(site, path, body, place, known):
     answer = site.agent("POST", path, body)
 
     assert answer.status == 400
     assert answer.json()["errors"] == [{"loc": place, "msg": f"Must be one of {known}."}]
 
 
-def test_of_very_many_unknown_fields_the_first_are_named(site):
+def test_only_the_first_20_unknown_fields_are_reported(site):
     answer = site.agent("POST", "tasks", TASK | {f"field-{number}": 1 for number in range(10_000)})
 
     assert [error["loc"][1] for error in answer.json()["errors"]] == [f"field-{n}" for n in range(20)]
 
 
 @pytest.mark.parametrize("name", ["required_capabilities", "depends_on"])
-def test_a_list_that_is_too_long_is_refused_without_a_look_at_its_items(site, name):
+def test_overlong_list_is_refused_without_validating_its_items(site, name):
     wish = {"idempotency_key": "k", "task_type": "t", name: [0] * 5_000}
 
     (error,) = site.agent("POST", "tasks", wish).json()["errors"]
@@ -458,5 +459,5 @@ def test_a_list_that_is_too_long_is_refused_without_a_look_at_its_items(site, na
         ),
     ],
 )
-def test_a_wrong_claim_is_told_what_is_right(site, body, msg):
+def test_invalid_claim_error_says_what_is_allowed(site, body, msg):
     assert site.agent("POST", "tasks/claim", body).json()["errors"][0]["msg"] == msg

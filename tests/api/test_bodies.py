@@ -56,7 +56,7 @@ SURROGATE = "\\" + "ud800"
         (b"[1] trailing", "JSON"),
     ],
 )
-def test_it_refuses_json_that_a_later_reader_would_choke_on(raw, says):
+def test_decode_json_refuses_malformed_unstorable_or_too_deep_json(raw, says):
     with pytest.raises(Problem) as caught:
         decode_json(raw)
 
@@ -65,14 +65,14 @@ def test_it_refuses_json_that_a_later_reader_would_choke_on(raw, says):
     assert says in caught.value.errors[0].msg
 
 
-def test_a_nul_is_named_by_its_place():
+def test_nul_error_gives_its_location():
     with pytest.raises(Problem) as caught:
         decode_json(f'{{"a": [1, {{"b": "{NUL}"}}]}}'.encode())
 
     assert caught.value.errors[0].loc == ("body", "a", 1, "b")
 
 
-def test_an_escaped_backslash_before_u0000_is_text():
+def test_escaped_backslash_before_u0000_is_not_a_nul():
     assert decode_json(b'{"a": "\\\\u0000"}') == {"a": "\\u0000"}
 
 
@@ -82,21 +82,21 @@ def test_json_at_the_depth_limit_is_accepted():
     assert isinstance(value, list)
 
 
-def test_a_body_of_millions_of_values_is_refused_before_any_is_made():
+def test_body_with_too_many_values_is_refused_as_too_large():
     with pytest.raises(Problem) as caught:
         decode_json(b"[" + b"[]," * VALUES_LIMIT + b"1]")
 
     assert caught.value.slug == "payload-too-large"
 
 
-def test_looking_through_many_values_takes_no_room_for_each():
-    raw = b"[" + b"[]," * 50_000 + f'"\\{NUL}"]'.encode()  # no NUL, but only a walk tells
+def test_text_check_uses_no_memory_per_value():
+    raw = b"[" + b"[]," * 50_000 + f'"\\{NUL}"]'.encode()  # It looks like a NUL, which forces the walk.
     value = msgspec.json.decode(raw)
 
     assert taken_by(lambda: check_text(raw, value)).most_bytes < 100_000
 
 
-def test_telling_the_depth_takes_no_more_room_than_two_copies_of_the_body():
+def test_depth_check_uses_less_memory_than_two_copies_of_the_body():
     raw = b"[" + b"[]," * 50_000 + b"1]"
 
     assert taken_by(lambda: needs_text_check(raw)).most_bytes < 2 * len(raw)
@@ -109,7 +109,7 @@ MISLEADING = st.text('[]{}"\\a', max_size=6)
     levels=st.lists(st.tuples(st.booleans(), MISLEADING, MISLEADING), min_size=1, max_size=5),
     depth=st.integers(DEPTH_LIMIT - 2, DEPTH_LIMIT + 2),
 )
-def test_json_is_walked_for_its_depth_only_where_it_is_too_deep_whatever_its_texts_hold(levels, depth):
+def test_depth_check_ignores_brackets_and_quotes_inside_strings(levels, depth):
     value = []
     for is_list, before, after in islice(cycle(levels), depth - 1):
         value = [before, {}, value, after] if is_list else {before: value, f"{after}.": [after]}
@@ -128,20 +128,20 @@ def typed(raw):
 
 @pytest.mark.parametrize("read", [decode_json, typed])
 @pytest.mark.parametrize("token", [b"1", b"1.0"])
-def test_the_largest_numbers_are_read_as_quickly_as_others(read, token):
+def test_huge_floats_do_not_slow_down_decoding(read, token):
     raw = b'{"token": %s, "result": [%s1]}' % (token, b"1e308," * 200_000)
     begun_s = time.process_time()
 
     read(raw)
 
-    assert time.process_time() - begun_s < 3  # msgspec itself takes 7 s, and no other thread runs meanwhile
+    assert time.process_time() - begun_s < 3  # plain msgspec takes 7 s and holds the GIL
 
 
-def test_a_token_written_with_a_point_changes_no_other_number():
+def test_converting_a_whole_float_token_leaves_large_floats_unchanged():
     assert msgspec.json.encode(typed(b'{"token": 1.0, "result": 1e23}').result) == b"1e23"
 
 
-def test_a_long_name_like_a_place_is_one_unknown_field():
+def test_long_field_name_that_imitates_an_error_path_is_one_unknown_field():
     name = " - at `$" + ".a" * 1_000
 
     with pytest.raises(Problem) as caught:
@@ -150,7 +150,7 @@ def test_a_long_name_like_a_place_is_one_unknown_field():
     assert caught.value.errors[0].loc == ("body", name)
 
 
-def test_of_two_equal_keys_the_last_counts():
+def test_last_duplicate_json_key_wins():
     assert decode_json(b'{"a": 1, "a": 2}') == {"a": 2}
 
 
@@ -158,7 +158,7 @@ def test_gzip_is_inflated():
     assert inflate(gzip.compress(b"[1]"), "gzip") == b"[1]"
 
 
-def test_a_gzip_bomb_is_refused_before_it_is_held():
+def test_gzip_bomb_is_refused_in_bounded_memory():
     bomb = gzip.compress(b"0" * (50 * 1024 * 1024))
 
     def refuse():
@@ -169,7 +169,7 @@ def test_a_gzip_bomb_is_refused_before_it_is_held():
     assert taken_by(refuse).most_bytes < 4 * LIMIT_BYTES
 
 
-def test_a_body_of_exactly_the_limit_is_accepted():
+def test_body_that_inflates_to_exactly_the_limit_is_accepted():
     assert len(inflate(gzip.compress(b"0" * LIMIT_BYTES), "gzip")) == LIMIT_BYTES
 
 
@@ -190,7 +190,7 @@ def test_damaged_gzip_is_a_validation_error(raw):
     assert caught.value.slug == "validation-error"
 
 
-def test_an_unknown_encoding_is_named():
+def test_unknown_content_encoding_is_an_unsupported_media_type():
     with pytest.raises(Problem) as caught:
         inflate(b"", "br")
 
@@ -198,14 +198,14 @@ def test_an_unknown_encoding_is_named():
 
 
 @pytest.mark.parametrize("length", ["-1", "many", "1e3", "٣"])
-def test_a_content_length_that_is_no_number_is_refused(length):
+def test_non_numeric_content_length_is_refused(length):
     with pytest.raises(Problem) as caught:
         check_declared_size(length)
 
     assert caught.value.slug == "validation-error"
 
 
-def test_a_declared_size_beyond_the_limit_is_refused_before_reading():
+def test_content_length_over_the_limit_is_refused():
     with pytest.raises(Problem) as caught:
         check_declared_size(str(LIMIT_BYTES + 1))
 
@@ -242,13 +242,13 @@ def test_any_bytes_are_decoded_or_refused_as_a_problem(raw):
 
 
 @given(st.lists(st.text('\\"e19+-')))
-def test_no_text_hides_an_exponent_or_counts_as_one(texts: list[str]) -> None:
+def test_stored_bytes_counts_exponents_only_outside_strings(texts: list[str]) -> None:
     encoded = msgspec.json.encode([[text, 1e300, {text: True}, 1e-20] for text in texts])
 
     assert stored_bytes(encoded) == len(encoded) + 320 * len(texts)
 
 
-def test_a_text_of_escapes_is_measured_in_little_memory() -> None:
+def test_stored_bytes_measures_a_string_of_escapes_in_little_memory() -> None:
     encoded = msgspec.json.encode("\n" * 500_000)
 
     assert taken_by(lambda: stored_bytes(encoded)).most_bytes < 4 * len(encoded)
@@ -257,7 +257,7 @@ def test_a_text_of_escapes_is_measured_in_little_memory() -> None:
 @pytest.mark.django_db
 @pytest.mark.parametrize("piece", ["%", "%41", "aé"])
 @pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/"])
-def test_a_form_of_more_escapes_than_any_page_sends_is_refused_before_it_is_read(path, piece):
+def test_form_with_too_many_escapes_is_413_before_the_csrf_check(path, piece):
     stranger = Client(enforce_csrf_checks=True)
     stranger.cookies["csrftoken"] = "a" * 32
 

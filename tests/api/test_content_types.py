@@ -20,7 +20,7 @@ VERSION = {"X-Experience-API-Version": "1.0.3"}
     "parameters",
     ["charset=hex", "charset=undefined", "charset=latin-1", "a*=unknown''b", "a*=b; a*0=c", "charset*=''%00"],
 )
-def test_a_form_is_read_as_utf_8_whatever_its_type_goes_on_to_say(site, parameters):
+def test_form_is_decoded_as_utf_8_whatever_the_content_type_parameters(site, parameters):
     told = f"application/x-www-form-urlencoded; {parameters}"
 
     answer = site.nobody("POST", "/admin/login/", urlencode(FORM).encode(), Cookie=COOKIE, Content_Type=told)
@@ -30,7 +30,7 @@ def test_a_form_is_read_as_utf_8_whatever_its_type_goes_on_to_say(site, paramete
 
 
 @pytest.mark.parametrize("path", ["/sign-in/", "/admin/login/", "/api/schema"])
-def test_a_form_in_parts_is_refused_before_it_is_read(site, path):
+def test_multipart_form_to_a_page_is_400(site, path):
     told = "multipart/form-data; boundary=b"
 
     answer = site.nobody("POST", path, encode_multipart("b", FORM), Cookie=COOKIE, Content_Type=told)
@@ -39,7 +39,7 @@ def test_a_form_in_parts_is_refused_before_it_is_read(site, path):
 
 
 @pytest.mark.parametrize("path", ["lessons", "tasks", "tasks/claim", "usability/metrics"])
-def test_the_api_answers_a_form_in_parts_with_what_it_takes(site, path):
+def test_multipart_form_to_the_api_is_415(site, path):
     told = "multipart/form-data; boundary=b"
     caller = site.metrics if path.startswith("usability") else site.admin
 
@@ -47,7 +47,7 @@ def test_the_api_answers_a_form_in_parts_with_what_it_takes(site, path):
 
 
 @pytest.mark.parametrize("path", ["/xapi/statements", "usability/xapi/statements"])
-def test_statements_come_in_parts(site, path):
+def test_xapi_statements_are_accepted_as_multipart_mixed(site, path):
     body = f"--b\r\nContent-Type: application/json\r\n\r\n{json.dumps(statement())}\r\n--b--".encode()
 
     answer = site.metrics("POST", path, body, Content_Type="multipart/mixed; boundary=b", **VERSION)
@@ -55,7 +55,7 @@ def test_statements_come_in_parts(site, path):
     assert answer.status == 200, answer.body
 
 
-def test_a_document_keeps_its_whole_type(site):
+def test_xapi_document_keeps_its_content_type_parameters(site):
     path, told = "/xapi/activities/profile?activityId=a:b&profileId=c", "text/plain; charset=latin-1"
     site.metrics("PUT", path, b"Zo\xeb", Content_Type=told, If_None_Match="*", **VERSION)
 

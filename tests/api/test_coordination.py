@@ -26,7 +26,7 @@ def is_problem(answer, status, slug):
 # Sessions
 
 
-def test_a_session_registers_and_is_listed(site, name):
+def test_registered_session_is_returned_with_defaults_and_can_be_read_back(site, name):
     session_name = name("east/claude")
 
     answer = site.agent(
@@ -58,7 +58,7 @@ def test_a_session_registers_and_is_listed(site, name):
     assert "lease_token" not in listed
 
 
-def test_a_live_name_is_a_conflict_and_its_token_resumes(site, name):
+def test_registering_a_live_name_is_409_unless_its_lease_token_is_sent(site, name):
     session = site.session(name("s"))
     body = {key: session[key] for key in ("session_name", "tier", "provider")}
 
@@ -71,7 +71,7 @@ def test_a_live_name_is_a_conflict_and_its_token_resumes(site, name):
     assert resumed.json()["id"] == session["id"]
 
 
-def test_a_session_that_is_seldom_heard_chooses_a_longer_lease(site, name):
+def test_session_can_choose_its_lease_ttl_at_registration(site, name):
     def left_s(answer):
         return (datetime.fromisoformat(answer["lease_expires_at"]) - datetime.now(UTC)).total_seconds()
 
@@ -89,7 +89,7 @@ def test_a_session_that_is_seldom_heard_chooses_a_longer_lease(site, name):
     assert [one["heartbeat_interval_s"] for one in (chosen, resumed, in_a_batch)] == [200, 10, 2.5]
 
 
-def test_a_batch_of_sessions_answers_each_in_order(site, name):
+def test_session_batch_returns_one_result_per_item_in_order(site, name):
     known = site.session(name("s"))
     fresh = name("s")
     bodies = [
@@ -108,7 +108,7 @@ def test_a_batch_of_sessions_answers_each_in_order(site, name):
     assert (third["status"], third["type"]) == (409, "conflict")
 
 
-def test_a_heartbeat_renews_and_a_foreign_token_is_409(site, name):
+def test_heartbeat_renews_the_lease_and_a_wrong_token_is_409(site, name):
     session = site.session(name("s"))
     address = f"sessions/{session['session_name']}/heartbeat"
 
@@ -121,8 +121,8 @@ def test_a_heartbeat_renews_and_a_foreign_token_is_409(site, name):
     is_problem(bad, 409, "lease-expired")
 
 
-def test_a_heartbeat_that_tells_no_progress_leaves_it(site, name):
-    """As the hooks of an agent send it after each use of a tool."""
+def test_heartbeat_without_progress_values_keeps_the_last_progress(site, name):
+    """An agent's hooks send such a heartbeat after each tool use."""
     session, kind = site.session(name("s")), name("t")
     site.task(kind)
     claimed = site.claimed(session, kind)
@@ -139,7 +139,7 @@ def test_a_heartbeat_that_tells_no_progress_leaves_it(site, name):
     assert (seen["progress"], seen["progress_note"]) == (66, "the third file")
 
 
-def test_heartbeats_of_many_bring_each_its_directives(site, name):
+def test_heartbeat_batch_returns_directives_per_session(site, name):
     sessions = [site.session(name("s")) for _ in range(2)]
     told = sessions[0]["session_name"]
     site.admin("POST", f"sessions/{told}/pause", {})
@@ -150,7 +150,7 @@ def test_heartbeats_of_many_bring_each_its_directives(site, name):
     assert {name: [one["kind"] for one in some] for name, some in directives.items()} == {told: ["pause"]}
 
 
-def test_heartbeats_of_many_name_those_refused(site, name):
+def test_heartbeat_batch_lists_the_rejected_sessions(site, name):
     one, other = site.session(name("s")), site.session(name("s"))
 
     answer = site.agent(
@@ -179,7 +179,7 @@ def test_heartbeats_of_many_name_those_refused(site, name):
     assert "idle, busy, paused" in body["rejected"][3]["detail"]
 
 
-def test_a_paused_session_gets_no_task_and_is_told(site, name):
+def test_paused_session_gets_no_task_and_receives_a_pause_directive(site, name):
     session, kind = site.session(name("s")), name("t")
     site.task(kind)
 
@@ -200,7 +200,7 @@ def test_a_paused_session_gets_no_task_and_is_told(site, name):
     assert resumed.json()["status"] == "idle"
 
 
-def test_a_failed_session_gives_its_tasks_back(site, name):
+def test_failing_a_session_requeues_its_tasks_and_counts_a_retry(site, name):
     session, kind = site.session(name("s")), name("t")
     task = site.task(kind)
     site.claimed(session, kind)
@@ -215,7 +215,7 @@ def test_a_failed_session_gives_its_tasks_back(site, name):
     assert seen["attempts"][0]["outcome"] == "session_lost"
 
 
-def test_goodbye_gives_tasks_back_without_counting_a_retry(site, name):
+def test_deregistering_requeues_tasks_without_counting_a_retry(site, name):
     session, kind = site.session(name("s")), name("t")
     task = site.task(kind)
     site.claimed(session, kind)
@@ -228,7 +228,7 @@ def test_goodbye_gives_tasks_back_without_counting_a_retry(site, name):
 
 
 @pytest.mark.parametrize("end", ["heartbeat", "pause", "resume", "drain", "fail"])
-def test_a_session_whose_name_ends_as_an_address_does_is_one_all_the_same(site, name, end):
+def test_session_whose_name_ends_in_an_action_is_read_changed_and_deleted(site, name, end):
     session = site.session(f"{name('app')}/{end}")
     address, proof = f"sessions/{session['session_name']}", {"lease_token": session["lease_token"]}
 
@@ -240,9 +240,9 @@ def test_a_session_whose_name_ends_as_an_address_does_is_one_all_the_same(site, 
     assert site.nobody("GET", address).status == 401
 
 
-def test_the_lease_of_a_takeover_counts_at_once(site, name):
+def test_new_lease_token_works_before_it_is_projected(site, name):
     session_name = name("s")
-    for _ in range(5):  # each time the row may still show the lease before
+    for _ in range(5):  # each time, the row may still show the previous lease
         lease_token = site.session(session_name)["lease_token"]
 
         changed = site.agent("PATCH", f"sessions/{session_name}", {"lease_token": lease_token})
@@ -251,7 +251,7 @@ def test_the_lease_of_a_takeover_counts_at_once(site, name):
         assert (changed.status, left.status) == (200, 200), changed.body + left.body
 
 
-def test_a_session_is_changed(site, name):
+def test_patch_updates_a_sessions_capacity_and_capabilities(site, name):
     session = site.session(name("s"))
 
     answer = site.agent(
@@ -266,7 +266,7 @@ def test_a_session_is_changed(site, name):
     assert (seen["max_concurrent_tasks"], seen["capabilities"]) == (2, ["c#", "c++"])
 
 
-def test_sessions_are_filtered(site, name):
+def test_session_list_filters_by_provider_tier_availability_and_status(site, name):
     session = site.session(name("s"), provider="gemini", tier="manager")
     index = site.agent("GET", "tasks?consistency=linearizable").index
 
@@ -287,7 +287,7 @@ def test_an_unknown_session_is_404(site):
 # Tasks
 
 
-def test_a_task_goes_all_its_way(site, name):
+def test_task_is_enqueued_claimed_started_renewed_and_completed(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind, task_data={"file": "a.py"}, priority=3)
     assert made["status"] == PENDING
@@ -316,7 +316,7 @@ def test_a_task_goes_all_its_way(site, name):
     assert [(one["attempt_number"], one["outcome"]) for one in seen["attempts"]] == [(1, "completed")]
 
 
-def test_the_token_of_a_running_claim_is_shown_to_its_holder_and_to_admin_alone(site, name):
+def test_task_detail_shows_a_running_claims_token_only_to_admins(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)
     claimed = site.claimed(session, kind)
@@ -331,7 +331,7 @@ def test_the_token_of_a_running_claim_is_shown_to_its_holder_and_to_admin_alone(
         assert seen["attempts"][0]["claim_token"] == claimed["claim_token"]
 
 
-def test_the_same_key_is_the_same_task_and_another_body_a_conflict(site, name):
+def test_enqueue_is_idempotent_by_key_and_a_different_body_is_409(site, name):
     key = name("t")
     made = site.task(key)
 
@@ -343,8 +343,8 @@ def test_the_same_key_is_the_same_task_and_another_body_a_conflict(site, name):
     is_problem(other, 409, "conflict")
 
 
-def test_the_known_fields_are_named_once_however_many_are_unknown(site):
-    """A list of 4 MB was refused with 129 MB."""
+def test_known_fields_are_listed_once_however_many_are_unknown(site):
+    """Listing them for each unknown field would turn a 4 MB batch into a 129 MB response."""
     (line,) = site.agent("POST", "tasks", [{"idempotency_key": "k", "task_type": "t", "a": 1, "b": 2}]).json()
 
     first, second = line["errors"]
@@ -352,7 +352,7 @@ def test_the_known_fields_are_named_once_however_many_are_unknown(site):
     assert second == {"loc": ["body", 0, "b"], "msg": "Unknown field."}
 
 
-def test_a_batch_of_tasks_keeps_the_good_ones(site, name):
+def test_task_batch_enqueues_valid_items_and_rejects_the_rest(site, name):
     key = name("t")
     bodies = [
         {"idempotency_key": key, "task_type": "t"},
@@ -370,8 +370,8 @@ def test_a_batch_of_tasks_keeps_the_good_ones(site, name):
     assert lines[3]["errors"][0]["loc"] == ["body", 3, "depends_on"]
 
 
-def test_a_batch_does_not_tell_more_of_known_tasks_than_memory_holds(site, name):
-    """5,000 lines with a megabyte of result each, be it of one task, were more than web has."""
+def test_task_batch_omits_payloads_of_existing_tasks_when_they_are_too_large(site, name):
+    """5,000 items with a 1 MB result each, even of the same task, would exhaust the web process's memory."""
     session, key, result = site.session(name("s")), name("t"), "x" * 1_000_000
     known = {"idempotency_key": key, "task_type": key, "task_data": {"a": 1}}
     made = site.task(key, task_data={"a": 1})
@@ -392,8 +392,8 @@ def test_a_batch_does_not_tell_more_of_known_tasks_than_memory_holds(site, name)
     assert (new["status"], new["task_data"]) == (201, {"a": 1})
 
 
-def test_a_batch_may_name_more_tasks_than_a_statement_takes_parameters(site, name):
-    """All of it was refused with 503, "the database is not available", however often it was sent."""
+def test_task_batch_may_name_more_dependencies_than_the_sql_parameter_limit(site, name):
+    """With one parameter per id, the whole batch would get a 503, "the database is not available", on every retry."""
     known = site.task(name("t"))["id"]
     needs = [[known], *([str(uuid.uuid4()) for _ in range(100)] for _ in range(656))]
     bodies = [{"idempotency_key": name("t"), "task_type": name("t"), "depends_on": ids} for ids in needs]
@@ -404,7 +404,7 @@ def test_a_batch_may_name_more_tasks_than_a_statement_takes_parameters(site, nam
     assert [line["status"] for line in answer.json()] == [201] + [400] * 656
 
 
-def test_a_stale_token_changes_nothing(site, name):
+def test_stale_claim_token_is_412_and_leaves_the_task_unchanged(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)
     claimed = site.claimed(session, kind)
@@ -420,7 +420,7 @@ def test_a_stale_token_changes_nothing(site, name):
     assert site.agent("GET", f"tasks/{made['id']}?consistency=linearizable").json()["status"] == "assigned"
 
 
-def test_the_same_completion_again_is_200(site, name):
+def test_repeated_completion_is_200(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)
     claimed = site.claimed(session, kind)
@@ -432,7 +432,7 @@ def test_the_same_completion_again_is_200(site, name):
     assert (first.status, second.status) == (200, 200)
 
 
-def test_a_failure_is_retried_later_and_the_last_one_is_final(site, name):
+def test_failed_task_is_retried_until_max_retries_and_an_admin_can_requeue_it(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind, max_retries=1)
     claimed = site.claimed(session, kind)
@@ -453,7 +453,7 @@ def test_a_failure_is_retried_later_and_the_last_one_is_final(site, name):
     assert (retried.json()["status"], retried.json()["retry_count"]) == (PENDING, 0), retried.body
 
 
-def test_what_is_not_retryable_fails_at_once(site, name):
+def test_non_retryable_failure_fails_the_task_at_once(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)
     claimed = site.claimed(session, kind)
@@ -486,7 +486,7 @@ def test_a_cancelled_task_is_not_claimed(site, name):
     assert claim.json()["tasks"] == []
 
 
-def test_a_claim_waits_for_a_task(site, name):
+def test_long_poll_claim_receives_a_task_enqueued_meanwhile(site, name):
     from concurrent.futures import ThreadPoolExecutor
 
     session, kind = site.session(name("s")), name("t")
@@ -497,7 +497,7 @@ def test_a_claim_waits_for_a_task(site, name):
         assert waiting.result(20)["task_type"] == kind
 
 
-def test_an_empty_claim_says_why(site, name):
+def test_empty_claim_gives_the_reason(site, name):
     session = site.session(name("s"))
     body = {
         "session_name": session["session_name"],
@@ -510,7 +510,7 @@ def test_an_empty_claim_says_why(site, name):
     assert answer.json() == {"tasks": [], "reason": "nothing_pending"}
 
 
-def test_many_completions_are_judged_one_by_one(site, name):
+def test_completion_batch_returns_a_status_per_item(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)
     claimed = site.claimed(session, kind)
@@ -534,11 +534,11 @@ def test_many_completions_are_judged_one_by_one(site, name):
     assert lines[3]["status"] in (404, 412)
 
 
-def test_a_result_that_is_too_long_spoils_no_other(site, name):
+def test_oversized_result_fails_only_its_own_item_in_a_completion_batch(site, name):
     session = site.session(name("s"))
     kinds = [name("t"), name("t")]
     done = [site.task(kind) and site.claimed(session, kind) for kind in kinds]
-    results = ["x" * (1024 * 1024), "я" * (512 * 1024 - 1)]  # two bytes a letter, and the quotes
+    results = ["x" * (1024 * 1024), "я" * (512 * 1024 - 1)]  # two bytes per letter, plus the quotes
 
     lines = site.agent(
         "POST",
@@ -556,8 +556,8 @@ def test_a_result_that_is_too_long_spoils_no_other(site, name):
 
 
 @pytest.mark.parametrize("number", [1e308, 5e-324])
-def test_a_number_is_as_long_as_its_digits_written_out(site, name, number):
-    """So PostgreSQL gives it back: a result of 1 MB was answered as 43 MB."""
+def test_size_limits_count_numbers_with_their_exponents_written_out(site, name, number):
+    """PostgreSQL returns them written out, so a 1 MB result could become a 43 MB response."""
     swelling, kind = {"a": [number] * 4000}, name("t")
     task = site.task(kind) and site.claimed(site.session(name("s")), kind)
     done = {"claim_token": task["claim_token"], "result": swelling}
@@ -575,7 +575,7 @@ def test_a_number_is_as_long_as_its_digits_written_out(site, name, number):
     assert line["errors"][0]["loc"] == ["body", "completions", 0, "result"]
 
 
-def test_what_looks_like_a_number_in_a_text_is_text(site, name):
+def test_exponents_inside_strings_do_not_count_against_size_limits(site, name):
     data = {"1e308": ['\\"1e308'] * 4000, "rate": 1e-5, "most": 1e308}
 
     made = site.task(name("t"), task_data=data)
@@ -583,15 +583,15 @@ def test_what_looks_like_a_number_in_a_text_is_text(site, name):
     assert site.agent("GET", f"tasks/{made['id']}").json()["task_data"] == data | {"most": 10**308}
 
 
-def test_text_about_an_escape_is_text(site, name):
-    """What an agent writes about a NUL character is not one."""
+def test_literal_backslash_u0000_in_task_data_is_accepted(site, name):
+    """An agent's code may mention the escape for NUL without containing the character."""
     code = {"pattern": r"[\u0000-\u001f]"}
     made = site.task(name("t"), task_data=code)
 
     assert site.agent("GET", f"tasks/{made['id']}").json()["task_data"] == code
 
 
-def test_dependencies_are_waited_for(site, name):
+def test_task_is_claimable_only_after_its_dependency_completes(site, name):
     session, first, second = site.session(name("s")), name("t"), name("t")
     one = site.task(first)
     site.task(second, depends_on=[one["id"]])
@@ -609,7 +609,7 @@ def test_dependencies_are_waited_for(site, name):
 
 
 @pytest.mark.parametrize(("policy", "status"), [("fail", "failed"), ("release", PENDING)])
-def test_a_task_that_fails_at_once_with_its_dependency_is_answered_as_failed(site, name, policy, status):
+def test_enqueue_with_a_cancelled_dependency_returns_the_status_its_policy_gives(site, name, policy, status):
     gone = site.task(name("t"))["id"]
     site.admin("POST", f"tasks/{gone}/cancel", {})
 
@@ -619,7 +619,7 @@ def test_a_task_that_fails_at_once_with_its_dependency_is_answered_as_failed(sit
     assert made["status"] == status
 
 
-def test_a_task_is_not_made_to_wait_for_what_never_comes(site, name):
+def test_task_patch_refuses_an_unknown_target_session_or_a_far_future_run_after(site, name):
     made = site.task(name("t"))
 
     for field, value in (("target_session", name("nobody")), ("run_after", "2999-01-01T00:00:00Z")):
@@ -627,7 +627,7 @@ def test_a_task_is_not_made_to_wait_for_what_never_comes(site, name):
         assert is_problem(answer, 400, "validation-error")["errors"][0]["loc"] == ["body", field]
 
 
-def test_a_task_is_explained(site, name):
+def test_explain_returns_the_same_fields_for_waiting_and_finished_tasks(site, name):
     made = site.task(name("t"))
 
     waiting = site.agent("GET", f"tasks/{made['id']}/explain").json()
@@ -640,7 +640,7 @@ def test_a_task_is_explained(site, name):
     assert waiting.keys() == finished.keys() == ExplanationSerializer().fields.keys()
 
 
-def test_tasks_are_filtered_and_paged(site, name):
+def test_task_list_is_filtered_ordered_and_paged_in_both_directions(site, name):
     kind = name("t")
     keys = [name("k") for _ in range(5)]
     site.agent(
@@ -667,7 +667,7 @@ def test_tasks_are_filtered_and_paged(site, name):
     )
 
 
-def test_a_filter_by_time_takes_every_offset(site, name):
+def test_time_filter_accepts_any_utc_offset(site, name):
     task = site.task(name("t"))
 
     for offset in ("Z", "%2B05:30", "%2B23:59", "-23:59"):
@@ -677,7 +677,7 @@ def test_a_filter_by_time_takes_every_offset(site, name):
         assert task["id"] in {one["id"] for one in answer.json()["results"]}, answer.body
 
 
-def test_the_letters_of_a_time_may_be_small(site, name):
+def test_timestamps_may_use_lower_case_t_and_z(site, name):
     task = site.task(name("t"), run_after="2026-01-01t00:00:00z")
 
     listed = site.agent("GET", f"tasks?task_type={task['task_type']}&created_after=2026-01-01t00:00:00z")
@@ -686,7 +686,7 @@ def test_the_letters_of_a_time_may_be_small(site, name):
     assert [one["id"] for one in listed.json()["results"]] == [task["id"]]
 
 
-def test_a_filter_keeps_the_spaces_that_a_name_was_given(site, name):
+def test_filters_preserve_trailing_spaces_in_values(site, name):
     word = name("w")
     for one in (word, f"{word} "):
         site.task(one)
@@ -701,7 +701,7 @@ def test_a_filter_keeps_the_spaces_that_a_name_was_given(site, name):
 # Locks
 
 
-def test_a_lock_has_one_holder(site, name):
+def test_lock_is_reentrant_for_its_holder_and_409_for_others(site, name):
     key = name("deploy/main")
 
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30})
@@ -719,7 +719,7 @@ def test_a_lock_has_one_holder(site, name):
     assert listed["owner_id"] == "a"
 
 
-def test_a_holder_that_acquires_again_keeps_its_metadata_unless_it_sends_others(site, name):
+def test_reacquiring_a_lock_keeps_its_metadata_unless_new_metadata_is_sent(site, name):
     address = f"locks/{name('deploy')}"
     wish = {"owner_id": "a", "ttl_s": 30}
     site.agent("POST", f"{address}/acquire", wish | {"metadata": {"build": 7}})
@@ -733,7 +733,7 @@ def test_a_holder_that_acquires_again_keeps_its_metadata_unless_it_sends_others(
     assert metadata_after(metadata={}) == {}
 
 
-def test_only_the_holder_renews_and_releases(site, name):
+def test_only_the_holder_can_renew_or_release_a_lock(site, name):
     key = name("lock")
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30}).json()
     token = held["fencing_token"]
@@ -756,7 +756,7 @@ def test_only_the_holder_renews_and_releases(site, name):
     is_problem(site.agent("GET", f"locks/{key}?min_index={released.index}"), 404, "not-found")
 
 
-def test_a_waiter_gets_the_lock_when_it_is_free_with_a_greater_token(site, name):
+def test_waiter_gets_the_released_lock_with_a_greater_fencing_token(site, name):
     from concurrent.futures import ThreadPoolExecutor
 
     key = name("lock")
@@ -774,7 +774,7 @@ def test_a_waiter_gets_the_lock_when_it_is_free_with_a_greater_token(site, name)
 
 
 @pytest.mark.parametrize("end", ["acquire", "renew", "release"])
-def test_a_lock_whose_key_ends_as_an_address_does_is_read_all_the_same(site, name, end):
+def test_lock_whose_key_ends_in_an_action_can_be_read(site, name, end):
     key = f"{name('app')}/{end}"
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30})
 
@@ -785,7 +785,7 @@ def test_a_lock_whose_key_ends_as_an_address_does_is_read_all_the_same(site, nam
 @pytest.mark.parametrize(
     "file", ["app/(shop)/[id]/page.tsx", "$id.tsx", "My notes #2?.md", "50%25 <b>.txt", "Übung/課題🙂.py"]
 )
-def test_a_lock_may_be_called_what_a_file_is(site, name, file):
+def test_lock_key_may_be_any_file_path(site, name, file):
     key = f"{name('repo')}/{file}"
     at = f"locks/{quote(key)}"
 
@@ -800,13 +800,13 @@ def test_a_lock_may_be_called_what_a_file_is(site, name, file):
 
 
 @pytest.mark.parametrize("key", ["a%09b", "a%1B%5B2J", "a%C2%85b", "%DCbung", "x" * 256])
-def test_a_key_that_is_no_line_of_text_is_refused(site, key):
+def test_lock_key_with_control_characters_bad_utf_8_or_excess_length_is_400(site, key):
     answer = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30})
 
     assert (answer.status, answer.json()["errors"][0]["loc"]) == (400, ["path", "key"])
 
 
-def test_waiting_in_vain_is_a_conflict(site, name):
+def test_lock_wait_that_times_out_is_409(site, name):
     key = name("lock")
     site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30})
 
@@ -815,7 +815,7 @@ def test_waiting_in_vain_is_a_conflict(site, name):
     assert is_problem(answer, 409, "conflict")["owner_id"] == "a"
 
 
-def test_a_free_lock_is_not_said_to_be_perhaps_anothers(site, name):
+def test_404_for_a_free_lock_does_not_suggest_another_owner(site, name):
     key = name("lock")
 
     answer = site.agent("GET", f"locks/{key}")
@@ -823,7 +823,7 @@ def test_a_free_lock_is_not_said_to_be_perhaps_anothers(site, name):
     assert is_problem(answer, 404, "not-found")["detail"] == f"There is no lock {key}."
 
 
-def test_locks_are_listed(site, name):
+def test_lock_list_filters_by_owner(site, name):
     key = name("lock")
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": key, "ttl_s": 30})
 
@@ -835,7 +835,7 @@ def test_locks_are_listed(site, name):
 # Lessons and affinities
 
 
-def test_a_lesson_counts_its_tasks(site, name):
+def test_lesson_progress_counts_total_and_completed_tasks(site, name):
     lesson = site.agent("POST", "lessons", {"project": "gaia", "title": "Docs", "priority": 2}).json()
     session, kind = site.session(name("s")), name("t")
     one = site.task(kind, lesson_id=lesson["id"])
@@ -851,7 +851,7 @@ def test_a_lesson_counts_its_tasks(site, name):
     assert (seen["project"], seen["status"]) == ("gaia", "in_progress")
 
 
-def test_a_lesson_is_changed_and_deleted(site, name):
+def test_lesson_is_patched_and_deleted_but_its_counters_are_read_only(site, name):
     made = site.agent("POST", "lessons", {"title": "A"})
     assert made.status == 201, made.body
     address = f"lessons/{made.json()['id']}"
@@ -863,7 +863,7 @@ def test_a_lesson_is_changed_and_deleted(site, name):
     is_problem(site.agent("GET", address), 404, "not-found")
 
 
-def test_lessons_are_filtered(site, name):
+def test_lesson_list_filters_by_project_and_status(site, name):
     project = name("project")
     made = site.agent("POST", "lessons", {"title": "A", "project": project}).json()
 
@@ -872,7 +872,7 @@ def test_lessons_are_filtered(site, name):
     assert [lesson["id"] for lesson in found] == [made["id"]]
 
 
-def test_an_affinity_lives(site, name):
+def test_affinity_is_created_read_patched_listed_and_deleted(site, name):
     session = site.session(name("s"))
     lesson = site.agent("POST", "lessons", {"title": "A"}).json()
     body = {"session_name": session["session_name"], "lesson_id": lesson["id"], "affinity_score": 0.7}
@@ -893,7 +893,7 @@ def test_an_affinity_lives(site, name):
     is_problem(site.agent("GET", f"{address}?min_index={gone.index}"), 404, "not-found")
 
 
-def test_an_affinity_that_is_set_twice_at_once_has_one_id(site, name):
+def test_concurrent_creations_of_the_same_affinity_return_one_id(site, name):
     body = {"session_name": site.session(name("s"))["session_name"], "affinity_score": 0.7}
 
     with ThreadPoolExecutor(4) as pool:
@@ -903,7 +903,7 @@ def test_an_affinity_that_is_set_twice_at_once_has_one_id(site, name):
     assert site.agent("GET", f"affinities/{one}").status == 200
 
 
-def test_changes_of_an_affinity_that_come_at_once_all_count(site, name):
+def test_concurrent_patches_of_an_affinity_all_take_effect(site, name):
     made = site.agent("POST", "affinities", {"session_name": site.session(name("s"))["session_name"]})
     address = f"affinities/{made.json()['id']}"
     changes = {
@@ -920,7 +920,7 @@ def test_changes_of_an_affinity_that_come_at_once_all_count(site, name):
     assert site.agent("PATCH", address, {"time_window_end": None}).json()["time_window_end"] is None
 
 
-def test_a_changed_affinity_says_when_it_was_changed(site, name):
+def test_affinity_patch_returns_the_new_updated_at(site, name):
     body = {"session_name": site.session(name("s"))["session_name"], "affinity_score": 0.7}
     made = site.agent("POST", "affinities", body)
     address = f"affinities/{made.json()['id']}"
@@ -934,8 +934,8 @@ def test_a_changed_affinity_says_when_it_was_changed(site, name):
 
 
 @pytest.mark.parametrize("end", ["1970-01-01T00:00:00Z", "1970-01-01T00:00:00.0004Z"])
-def test_a_session_whose_window_ended_at_the_epoch_gets_no_task(site, name, end):
-    """The log reads an end of 0 ms as no limit."""
+def test_session_whose_time_window_ended_at_the_epoch_gets_no_task(site, name, end):
+    """The state machine reads an end of 0 ms as no limit."""
     session, kind = site.session(name("s"), time_windows=[{"end": end}]), name("t")
     site.task(kind)
     lease = {key: session[key] for key in ("session_name", "lease_token")}
@@ -945,7 +945,7 @@ def test_a_session_whose_window_ended_at_the_epoch_gets_no_task(site, name, end)
     assert answer.json() == {"tasks": [], "reason": "outside_window"}
 
 
-def test_an_affinity_that_ended_at_the_epoch_keeps_an_end(site, name):
+def test_affinity_window_ending_at_the_epoch_is_not_treated_as_unlimited(site, name):
     ended = {"time_window_end": "1970-01-01T00:00:00Z"}
     session_name = site.session(name("s"))["session_name"]
     address = (
@@ -959,7 +959,7 @@ def test_an_affinity_that_ended_at_the_epoch_keeps_an_end(site, name):
     assert when_set["time_window_end"] == when_changed["time_window_end"] == "1970-01-01T00:00:00.001000Z"
 
 
-def test_a_window_that_ends_before_it_begins_is_named_by_its_place(site, name):
+def test_affinity_window_that_ends_before_it_starts_is_400_at_its_end_field(site, name):
     window = {"time_window_start": "2026-01-02T00:00:00Z", "time_window_end": "2026-01-01T00:00:00Z"}
 
     answer = site.agent("POST", "affinities", {"session_name": name("s")} | window)
@@ -969,7 +969,7 @@ def test_a_window_that_ends_before_it_begins_is_named_by_its_place(site, name):
     assert body["detail"].startswith("body.time_window_end: ")
 
 
-def test_an_affinity_may_be_for_any_work(site, name):
+def test_affinity_may_omit_the_lesson(site, name):
     session = site.session(name("s"))
     body = {"session_name": session["session_name"], "affinity_score": 0.4}
 
@@ -986,7 +986,7 @@ def test_an_affinity_may_be_for_any_work(site, name):
 # Cluster, events, consistency
 
 
-def test_the_cluster_is_described(site):
+def test_cluster_status_reports_role_health_members_and_indexes(site):
     answer = site.agent("GET", "cluster").json()
 
     assert answer["role"] == "leader"
@@ -997,7 +997,7 @@ def test_the_cluster_is_described(site):
         assert isinstance(answer[field], int)
 
 
-def test_a_change_of_members_is_refused_with_its_reason(site):
+def test_refused_membership_change_gives_the_reason(site):
     wish = {"id": "n9", "address": "127.0.0.1:9"}
 
     alone = is_problem(site.admin("POST", "cluster/members", wish), 409, "conflict")
@@ -1023,7 +1023,7 @@ def test_a_change_of_members_is_refused_with_its_reason(site):
         ("n" * 65, "127.0.0.1:9", "id"),
     ],
 )
-def test_what_no_member_could_be_called_or_listen_at_never_reaches_the_log(site, node_id, address, field):
+def test_invalid_member_id_or_address_is_refused_by_api_and_service(site, node_id, address, field):
     answer = site.admin("POST", "cluster/members", {"id": node_id, "address": address})
 
     assert is_problem(answer, 400, "validation-error")["errors"][0]["loc"] == ["body", field]
@@ -1032,13 +1032,13 @@ def test_what_no_member_could_be_called_or_listen_at_never_reaches_the_log(site,
 
 
 @pytest.mark.parametrize("address", ["10.0.0.1:7400", "gaia-2.example.:1", "node_2:65535", "[::1]:7400"])
-def test_a_name_and_both_kinds_of_address_can_be_a_members(site, address):
+def test_member_address_may_be_a_host_name_ipv4_or_ipv6(site, address):
     answer = site.admin("POST", "cluster/members", {"id": "n9", "address": address})
 
     assert "CLUSTER_ENABLED is false" in is_problem(answer, 409, "conflict")["detail"]
 
 
-def test_events_come_in_order_and_none_is_missed(site, name):
+def test_event_pages_are_ordered_without_gaps_or_duplicates(site, name):
     start = site.agent("GET", "events?limit=1&consistency=linearizable").index
     session_name = name("s")
     site.session(session_name)
@@ -1058,7 +1058,7 @@ def test_events_come_in_order_and_none_is_missed(site, name):
     assert places == sorted(set(places))
 
 
-def test_the_proof_of_a_lease_or_claim_is_shown_to_operators_alone(site, name):
+def test_events_show_lease_and_claim_tokens_only_to_admins(site, name):
     task_type = name("t")
     site.task(task_type)
     session = site.session(name("s"))
@@ -1079,7 +1079,7 @@ def test_the_proof_of_a_lease_or_claim_is_shown_to_operators_alone(site, name):
     assert agents[1]["task_id"] == claimed["id"]
 
 
-def test_a_read_waits_for_a_write_and_gives_up_in_time(site, name):
+def test_min_index_read_waits_for_the_write_or_times_out_with_503(site, name):
     session = site.agent(
         "POST", "sessions", {"session_name": name("s"), "tier": "worker", "provider": "claude"}
     )
@@ -1092,7 +1092,7 @@ def test_a_read_waits_for_a_write_and_gives_up_in_time(site, name):
     assert int(never.headers["Retry-After"]) >= 1
 
 
-def test_the_agents_client_is_served(site):
+def test_agent_client_script_is_served_without_authentication(site):
     from coordination.api.agent import CLIENT
 
     answer = site.nobody("GET", "/agent/gaia_agent.py")
@@ -1102,7 +1102,7 @@ def test_the_agents_client_is_served(site):
 
 
 @pytest.mark.parametrize("body", [b"null", b"false", b"0", b'""', b"[]"])
-def test_a_body_that_may_be_left_out_is_an_object_where_it_comes(site, name, body):
+def test_optional_body_must_be_an_object_if_sent(site, name, body):
     session = site.session(name("s"))
     task = site.task(name("t"))
 
@@ -1121,7 +1121,7 @@ def test_a_body_that_may_be_left_out_is_an_object_where_it_comes(site, name, bod
     assert answers[0].json()["errors"] == [{"loc": ["body"], "msg": "Must be a JSON object."}]
 
 
-def test_a_page_of_large_tasks_ends_sooner_and_none_is_missed(site, name):
+def test_page_of_large_tasks_is_cut_short_without_skipping_any(site, name):
     kind, keys = name("large"), [name("key") for _ in range(40)]
     for some in (keys[:19], keys[19:38], keys[38:]):
         large = {"task_type": kind, "task_data": {"text": "x" * 250_000}}
@@ -1135,7 +1135,7 @@ def test_a_page_of_large_tasks_ends_sooner_and_none_is_missed(site, name):
     assert second["next"] is None
 
 
-def test_an_assistant_whose_claim_is_refused_still_hears_what_is_said_once(site, name):
+def test_failed_mcp_claim_still_delivers_a_pending_directive_once(site, name):
     session = site.session(name("s"))
     lease = {key: session[key] for key in ("session_name", "lease_token")}
     for verb in ("pause", "resume"):

@@ -9,7 +9,7 @@ import aiohttp
 from tests.api.live import DAPHNE, Web
 
 
-async def test_daphne_alone_serves_hot_calls_django_and_sockets(site):
+async def test_plain_daphne_serves_hot_routes_django_views_and_websockets(site):
     web = Web(site.cluster, command=DAPHNE).start()
     try:
         authorization = {"Authorization": f"Bearer {site.secrets['agent']}"}
@@ -24,7 +24,7 @@ async def test_daphne_alone_serves_hot_calls_django_and_sockets(site):
             async with http.request("ANYTHING", "/healthz"):
                 pass
             measured = ""
-            async with asyncio.timeout(20):  # a request is counted after its answer has left
+            async with asyncio.timeout(20):  # a request is counted after its response is sent
                 while 'method="other"' not in measured:
                     async with http.get("/metrics") as answer:
                         measured = await answer.text()

@@ -33,18 +33,18 @@ def is_problem(answer, status, slug):
 
 
 @pytest.mark.parametrize("method", ["GET", "POST", "DELETE", "PUT"])
-def test_an_unknown_address_is_a_problem_for_every_method(api, method):
+def test_unknown_path_is_a_404_problem_for_every_method(api, method):
     assert "/api/docs" in is_problem(api()(method, "nothing/here"), 404, "not-found")["detail"]
 
 
-def test_a_problem_names_its_address_as_an_address(api):
+def test_problem_instance_is_percent_encoded(api):
     body = is_problem(api("agent")("GET", "nothing/ä%20b"), 404, "not-found")
 
     assert body["instance"] == "/api/v1/nothing/%C3%A4%20b"
 
 
 @pytest.mark.parametrize("error", [OutcomeUnknown("no answer"), NotAvailable("no node answers")])
-def test_a_read_that_the_cluster_does_not_answer_speaks_of_no_change(api, monkeypatch, error):
+def test_503_for_a_read_does_not_mention_changes(api, monkeypatch, error):
     monkeypatch.setattr(selectors, "linearizable_revision", Mock(side_effect=error))
 
     answer = api("agent")("GET", "sessions?consistency=linearizable")
@@ -53,7 +53,7 @@ def test_a_read_that_the_cluster_does_not_answer_speaks_of_no_change(api, monkey
     assert answer["Retry-After"] == "1"
 
 
-def test_a_lesson_that_cannot_be_archived_is_not_changed_in_part(api, monkeypatch):
+def test_lesson_patch_changes_nothing_if_archiving_fails(api, monkeypatch):
     lesson = services.create_lesson("A")
     monkeypatch.setattr(services, "archive_lesson", Mock(side_effect=NotAvailable("no node answers")))
 
@@ -63,8 +63,8 @@ def test_a_lesson_that_cannot_be_archived_is_not_changed_in_part(api, monkeypatc
     assert selectors.lesson(lesson.pk).title == "A"
 
 
-def test_a_lesson_is_not_written_while_the_log_is_asked(api, monkeypatch):
-    """The projection would wait for its row, and every other row with it."""
+def test_lesson_patch_writes_the_row_only_after_the_archive_command(api, monkeypatch):
+    """Otherwise the projection would wait for the row lock, and delay all other rows with it."""
     lesson, titles = services.create_lesson("A"), []
 
     def archive(lesson_id, **_):
@@ -78,12 +78,12 @@ def test_a_lesson_is_not_written_while_the_log_is_asked(api, monkeypatch):
     answer = api("agent")("PATCH", f"lessons/{lesson.pk}", patch).json()
 
     assert refused.json()["errors"][0]["loc"] == ["body", "project"]
-    assert titles == ["A"], "and what is refused is not archived"
+    assert titles == ["A"], "only the valid request archives, and before the row is written"
     assert (answer["title"], answer["status"]) == ("B", "archived")
 
 
-def test_a_form_without_content_does_not_open_an_archived_lesson(secret_of, client):
-    """`curl -X PATCH -d ''` sends one, and DRF takes a flag that a form lacks for false."""
+def test_empty_form_patch_does_not_unarchive_a_lesson(secret_of, client):
+    """`curl -X PATCH -d ''` sends an empty form, and DRF reads a boolean missing from a form as false."""
     lesson = services.create_lesson("A")
     Lesson.objects.update(status="archived")
 
@@ -96,7 +96,7 @@ def test_a_form_without_content_does_not_open_an_archived_lesson(secret_of, clie
     assert answer.json()["status"] == "archived"
 
 
-def test_a_wrong_method_is_405_and_names_the_right_ones(api):
+def test_wrong_method_is_405_and_lists_the_allowed_methods(api):
     answer = api("agent")("PUT", "tasks")
 
     assert answer["Allow"] in is_problem(answer, 405, "method-not-allowed")["detail"]
@@ -104,17 +104,17 @@ def test_a_wrong_method_is_405_and_names_the_right_ones(api):
 
 
 @pytest.mark.parametrize("path", ["tasks", "tasks/"])
-def test_addresses_work_with_and_without_a_slash(api, path):
+def test_paths_work_with_and_without_a_trailing_slash(api, path):
     assert api("agent")("GET", path).status_code == 200
 
 
-def test_an_id_counts_in_capitals_too(api):
+def test_upper_case_uuid_in_a_path_is_accepted(api):
     lesson = api("agent")("POST", "lessons", {"title": "A"}).json()
 
     assert api("agent")("GET", f"lessons/{lesson['id'].upper()}").json() == lesson
 
 
-def test_nobody_gets_401_with_a_challenge(api):
+def test_missing_credential_is_401_with_a_bearer_challenge(api):
     answer = api()("GET", "tasks")
 
     is_problem(answer, 401, "not-authenticated")
@@ -132,12 +132,12 @@ def test_a_missing_scope_is_403(api):
     assert "agent" in body["detail"]
 
 
-def test_who_may_not_read_may_not_ask_for_the_headers_either(api):
+def test_head_requires_the_same_scope_as_get(api):
     assert api("agent")("HEAD", "tasks").status_code == 200
     assert api("metrics:write")("HEAD", "tasks").status_code == 403
 
 
-def test_a_browser_may_read_with_its_login_but_not_write_without_the_csrf_token(owner, client):
+def test_browser_login_can_read_but_needs_a_csrf_token_to_write(owner, client):
     owner.is_staff = owner.is_superuser = True
     owner.save()
     client.force_login(owner)
@@ -156,7 +156,7 @@ def test_a_form_from_a_signed_in_browser_is_415(owner, client, path):
     is_problem(client.post(f"/api/v1/{path}", {"a": "b"}), 415, "unsupported-media-type")
 
 
-def test_unknown_filters_are_named(api):
+def test_unknown_filter_is_400_and_named(api):
     body = is_problem(api("agent")("GET", "tasks?colour=red&status=pending"), 400, "validation-error")
 
     assert [error["loc"] for error in body["errors"]] == [["query", "colour"]]
@@ -182,7 +182,7 @@ def test_unknown_filters_are_named(api):
         ("task_type=%00", "task_type"),
     ],
 )
-def test_a_bad_filter_value_is_named(api, query, name):
+def test_invalid_filter_value_is_400_and_named(api, query, name):
     body = is_problem(api("agent")("GET", f"tasks?{query}"), 400, "validation-error")
 
     assert body["errors"][0]["loc"] == ["query", name]
@@ -192,18 +192,18 @@ def test_a_body_over_the_limit_is_413(api):
     is_problem(api("agent")("POST", "tasks", b" " * (LIMIT_BYTES + 1)), 413, "payload-too-large")
 
 
-def test_a_bomb_is_413(api):
+def test_gzip_bomb_is_413(api):
     bomb = gzip.compress(b" " * (20 * 1024 * 1024))
 
     is_problem(api("agent")("POST", "tasks", bomb, Content_Encoding="gzip"), 413, "payload-too-large")
 
 
-def test_more_items_than_a_batch_may_have_is_413(api):
+def test_oversized_batch_is_413(api):
     is_problem(api("agent")("POST", "tasks", [{}] * 5001), 413, "payload-too-large")
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/xml", "multipart/form-data; boundary=x"])
-def test_another_media_type_is_415(api, kind):
+def test_non_json_media_type_is_415_and_asks_for_json(api, kind):
     answer = api("agent")("POST", "tasks", b"{}", Content_Type=kind)
 
     assert "Send application/json." in is_problem(answer, 415, "unsupported-media-type")["detail"]
@@ -212,11 +212,11 @@ def test_another_media_type_is_415(api, kind):
 @pytest.mark.parametrize(
     "body", [b"", b"{", b"NaN", b"null", b"3", b'"text"', b'{"a":"\\u0000"}', b"[" * 100_000]
 )
-def test_a_body_that_is_no_json_object_is_400(api, body):
+def test_body_that_is_not_a_json_object_is_400(api, body):
     is_problem(api("agent")("POST", "tasks/claim", body), 400, "validation-error")
 
 
-def test_unknown_fields_are_named_with_all_else_that_is_wrong(api):
+def test_unknown_fields_are_reported_first_along_with_other_errors(api):
     answer = api("agent")("POST", "tasks", {"idempotency_key": "k", "type": "t", "priority": "high"})
 
     body = is_problem(answer, 400, "validation-error")
@@ -225,14 +225,14 @@ def test_unknown_fields_are_named_with_all_else_that_is_wrong(api):
     assert sorted(wrong) == [["body", "priority"], ["body", "task_type"], ["body", "type"]]
 
 
-def test_errors_are_in_one_language(api):
+def test_validation_errors_ignore_accept_language(api):
     answer = api("agent")("POST", "tasks", {"task_type": "t"}, Accept_Language="de")
 
     body = is_problem(answer, 400, "validation-error")
     assert body["errors"] == [{"loc": ["body", "idempotency_key"], "msg": "This field is required."}]
 
 
-def test_limits_are_told(api):
+def test_response_has_rate_limit_headers(api):
     answer = api("agent")("GET", "tasks")
 
     assert answer["RateLimit-Policy"] == '"default";q=60000;w=60'
@@ -240,7 +240,7 @@ def test_limits_are_told(api):
 
 
 @pytest.mark.usefixtures("one_window")
-def test_beyond_the_limit_is_429_with_the_time_to_wait(api, settings):
+def test_exceeding_the_rate_limit_is_429_with_retry_after(api, settings):
     settings.RATE_LIMITS = {"default": (2, 60)}
     call = api("agent")
     for _ in range(2):
@@ -253,14 +253,14 @@ def test_beyond_the_limit_is_429_with_the_time_to_wait(api, settings):
     assert answer["RateLimit"].startswith('"default";r=0')
 
 
-def test_the_limit_counts_by_key(api, settings):
+def test_rate_limit_is_counted_per_key(api, settings):
     settings.RATE_LIMITS = {"default": (1, 60)}
 
     assert api("agent")("GET", "tasks").status_code == 200
     assert api("agent")("GET", "tasks").status_code == 200
 
 
-def test_the_schema_is_made_without_a_warning(capsys):
+def test_openapi_schema_is_generated_without_warnings(capsys):
     schema.cache_clear()
 
     document = schema()
@@ -269,7 +269,7 @@ def test_the_schema_is_made_without_a_warning(capsys):
     assert capsys.readouterr().err == ""
 
 
-def test_the_documentation_page_needs_nothing_from_elsewhere(client):
+def test_docs_page_has_no_scripts_inline_styles_or_external_resources(client):
     answer = client.get("/api/docs")
 
     assert answer.status_code == 200
@@ -281,7 +281,7 @@ def test_the_documentation_page_needs_nothing_from_elsewhere(client):
     assert [one for pair in linked for one in pair if "//" in one and "//testserver" not in one] == []
 
 
-def test_every_call_stands_under_a_noun_that_is_explained_and_every_noun_has_calls():
+def test_openapi_tags_in_use_equal_the_declared_tags():
     document = docs.schema()
 
     used = {tag for item in document["paths"].values() for call in item.values() for tag in call["tags"]}
@@ -289,7 +289,7 @@ def test_every_call_stands_under_a_noun_that_is_explained_and_every_noun_has_cal
     assert used == {tag["name"] for tag in document["tags"]}
 
 
-def test_the_documentation_page_is_made_once(client, monkeypatch):
+def test_docs_page_is_rendered_once_and_cached(client, monkeypatch):
     first = client.get("/api/docs").content
     monkeypatch.setattr(docs, "sections", None)
 
@@ -301,8 +301,8 @@ def test_the_schema_is_served_as_json_and_yaml(client):
     assert client.get("/api/schema/?format=yaml").content.startswith(b"openapi: 3.1")
 
 
-def test_a_task_that_has_just_ended_is_not_explained_by_its_old_row(api, monkeypatch):
-    """It was said to wait to be queued."""
+def test_explain_of_a_just_finished_task_does_not_use_its_stale_row(api, monkeypatch):
+    """The stale row would be explained as still waiting to be enqueued."""
     task = rows.task()
     monkeypatch.setattr(services, "explain_task", Mock(return_value=None))
     monkeypatch.setattr(NodeClient, "status", Mock(return_value={"revision": 2}))
@@ -315,8 +315,8 @@ def test_a_task_that_has_just_ended_is_not_explained_by_its_old_row(api, monkeyp
     assert (told["status"], told["obstacles"]) == ("cancelled", [])
 
 
-def test_no_middleware_goes_back_to_the_event_loop(monkeypatch):
-    """Each that does waits twice for it, and it is busiest when a lesson begins."""
+def test_all_middleware_runs_synchronously(monkeypatch):
+    """Each async middleware waits twice for the event loop, which is busiest when a lesson begins."""
     made, make = [], MiddlewareMixin.__init__
     monkeypatch.setattr(MiddlewareMixin, "__init__", lambda one, inner: made.append(one) or make(one, inner))
 

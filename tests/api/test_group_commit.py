@@ -17,7 +17,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class Doubler:
-    """Refuses a list with a negative number, has an outage at 0, and fails after the commit at 13."""
+    """A `GroupCommit` that doubles numbers. It rejects negatives, has an outage at 0 and fails after commit at 13."""
 
     def __init__(self) -> None:
         self.calls: list[list[int]] = []
@@ -41,7 +41,7 @@ class Doubler:
 
 
 @given(st.lists(st.integers(-2, 9).filter(bool), min_size=1, max_size=8))
-def test_each_is_written_once_or_hears_of_its_own_fault(numbers: list[int]) -> None:
+def test_each_item_is_written_once_or_fails_with_its_own_error(numbers: list[int]) -> None:
     double = Doubler()
 
     results = in_one_group(double, numbers)
@@ -53,7 +53,7 @@ def test_each_is_written_once_or_hears_of_its_own_fault(numbers: list[int]) -> N
 
 
 @pytest.mark.parametrize(("number", "error"), [(0, OperationalError), (13, ZeroDivisionError)])
-def test_what_may_be_committed_is_not_written_again(number: int, error: type[Exception]) -> None:
+def test_group_that_may_have_committed_is_not_written_again(number: int, error: type[Exception]) -> None:
     double = Doubler()
 
     results = in_one_group(double, [1, number, 2])
@@ -63,7 +63,7 @@ def test_what_may_be_committed_is_not_written_again(number: int, error: type[Exc
     assert double.calls == [[1, number, 2]]
 
 
-def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_groups_share_their_arguments_and_respect_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group_commit, "GROUP_MAX", 2)
     double = Doubler()
 
@@ -72,7 +72,9 @@ def test_a_group_is_of_one_kind_and_bounded(monkeypatch: pytest.MonkeyPatch) -> 
     assert sorted(double.calls) == [[1, 3], [2], [4]]
 
 
-def test_nobody_waits_long_behind_a_write_that_hangs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hanging_write_does_not_block_large_transactional_or_timed_out_writes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     hangs, may_end = threading.Event(), threading.Event()
 
     @GroupCommit

@@ -23,7 +23,7 @@ WAIT_S = 20
 
 
 async def asking(handler: Handler, view: Callable[[], Any]) -> ApplicationCommunicator:
-    """A client that has the head of that view's answer."""
+    """Request `view` through `handler`, and return the client once the response headers have arrived."""
     scope = {"type": "http", "method": "GET", "path": "/", "headers": [(b"host", b"testserver")]}
     client = ApplicationCommunicator(handler, scope | {"view": view})
     await client.send_input({"type": "http.request"})
@@ -31,7 +31,7 @@ async def asking(handler: Handler, view: Callable[[], Any]) -> ApplicationCommun
     return client
 
 
-async def test_a_thread_answers_many_and_none_finds_the_time_zone_of_another() -> None:
+async def test_threads_are_reused_and_the_time_zone_does_not_leak_between_requests() -> None:
     handler, threads, zones = Handler(), set(), set()
 
     def view() -> HttpResponse:
@@ -47,7 +47,7 @@ async def test_a_thread_answers_many_and_none_finds_the_time_zone_of_another() -
     assert zones == {timezone.get_default_timezone_name()}
 
 
-async def test_a_stream_holds_no_thread_and_no_connection_and_ends_with_its_client() -> None:
+async def test_stream_holds_no_thread_or_connection_and_closes_on_disconnect() -> None:
     handler, wrappers, responses = Handler(), set(), []
 
     async def endless() -> AsyncIterator[bytes]:
@@ -55,7 +55,7 @@ async def test_a_stream_holds_no_thread_and_no_connection_and_ends_with_its_clie
         await asyncio.Future()
 
     def view() -> StreamingHttpResponse:
-        wrappers.add(connections["default"])  # one a thread
+        wrappers.add(connections["default"])  # one per thread
         connections["default"].ensure_connection()
         responses.append(StreamingHttpResponse(endless()))
         return responses[-1]

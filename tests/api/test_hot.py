@@ -39,7 +39,7 @@ from tests.running import status_of
 CLAIM = {"session_name": "nobody", "lease_token": 1}
 
 
-def test_hot_and_cold_addresses_mind_no_slash(site):
+def test_hot_route_accepts_a_trailing_slash(site):
     assert (
         site.agent("POST", "tasks/claim/", CLAIM).status
         == site.agent("POST", "tasks/claim", CLAIM).status
@@ -47,21 +47,21 @@ def test_hot_and_cold_addresses_mind_no_slash(site):
     )
 
 
-def test_hot_calls_tell_their_limits(site):
+def test_hot_route_sends_rate_limit_headers(site):
     answer = site.agent("POST", "tasks/claim", CLAIM)
 
     assert answer.headers["RateLimit-Policy"].startswith('"hot";q=')
     assert answer.headers["RateLimit"].startswith('"hot";r=')
 
 
-def test_the_wrong_method_at_a_hot_address_is_405(site):
+def test_wrong_method_on_a_hot_route_is_405(site):
     answer = site.agent("GET", "tasks/claim")
 
     assert answer.status == 405
     assert answer.json()["type"] == "method-not-allowed"
 
 
-def test_a_hot_session_name_may_hold_slashes(site, name):
+def test_heartbeat_route_accepts_a_session_name_with_slashes(site, name):
     session = site.session(name("team/a"))
 
     answer = site.agent(
@@ -77,7 +77,7 @@ def test_a_hot_session_name_may_hold_slashes(site, name):
 
 
 def hang_up(site, path, body, *, key=None):
-    """Ask for something that waits, and go away while it does."""
+    """Start a long poll, and disconnect while it waits at the node."""
     what = path.split("/")[0].replace("tasks", "claims")
     eventually(lambda: waiting(site, what) == 0, what=f"no other {what}")
     content = json.dumps(body).encode()
@@ -90,11 +90,12 @@ def hang_up(site, path, body, *, key=None):
     with socket.create_connection(("127.0.0.1", site.web.port), 5) as gone:
         gone.sendall(head + content)
         eventually(lambda: waiting(site, what) == 1, what=f"a wait for {what}")
-    eventually(lambda: waiting(site, what) == 0, what=f"an end of the wait for {what}")  # well before its own
+    # The wait must end well before its own timeout.
+    eventually(lambda: waiting(site, what) == 0, what=f"an end of the wait for {what}")
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-def test_a_claim_of_somebody_who_hung_up_takes_no_task(site, name, has_key):
+def test_disconnected_long_poll_claim_takes_no_task(site, name, has_key):
     session, kind = site.session(name("s")), name("t")
     body = {
         "session_name": session["session_name"],
@@ -114,7 +115,7 @@ def test_a_claim_of_somebody_who_hung_up_takes_no_task(site, name, has_key):
 
 
 @pytest.mark.parametrize("way", ["plain", "with a key", "mcp"])
-def test_a_claim_of_somebody_who_hung_up_while_the_rows_were_behind_takes_no_task(site, name, way):
+def test_claim_that_disconnects_while_throttled_by_projection_lag_takes_no_task(site, name, way):
     kind, bulk = name("t"), name("bulk")
     gone, *busy = (
         {"session_name": one["session_name"], "lease_token": one["lease_token"]}
@@ -125,14 +126,15 @@ def test_a_claim_of_somebody_who_hung_up_while_the_rows_were_behind_takes_no_tas
     if way == "mcp":
         call = {"name": "claim_tasks", "arguments": wish}
         path, body = "/mcp", {"jsonrpc": "2.0", "id": 1, "method": "tools/call", "params": call}
-        site.agent("POST", path, {})  # the first call of all takes longer
+        site.agent("POST", path, {})  # warm up, as the first MCP call is slow
     key, accepts = name("key") if way == "with a key" else None, "application/json, text/event-stream"
 
     with transaction.atomic(), connection.cursor() as cursor, ThreadPoolExecutor(4) as pool:
         lock_watermark(cursor)
         node = site.cluster.client()
         node.submit([TaskEnqueue(task_id=f"{bulk}{n}", spec=TaskSpec(task_type=bulk)) for n in range(4000)])
-        # Two of these pass at once, then one a second: its turn comes before the throttle would refuse it.
+        # Two of these pass at once, then one per second, so the claim under test is queued rather than
+        # refused by the throttle.
         ahead = [
             pool.submit(node.submit, [TaskClaim(**one, max_tasks=100, task_types=(bulk,))] * 10)
             for one in busy
@@ -148,7 +150,7 @@ def test_a_claim_of_somebody_who_hung_up_while_the_rows_were_behind_takes_no_tas
 
 
 @pytest.mark.parametrize("has_key", [False, True])
-def test_a_lock_is_not_handed_to_somebody_who_hung_up(site, name, has_key):
+def test_lock_is_not_granted_to_a_disconnected_waiter(site, name, has_key):
     path = f"locks/{name('lock')}"
     held = site.agent("POST", f"{path}/acquire", {"owner_id": "first", "ttl_s": 60}).json()
     body = {"owner_id": "gone", "ttl_s": 60, "wait_s": 20}
@@ -161,7 +163,7 @@ def test_a_lock_is_not_handed_to_somebody_who_hung_up(site, name, has_key):
     assert site.agent("POST", f"{path}/acquire", {"owner_id": "third", "ttl_s": 1}).status == 200
 
 
-def test_who_was_cut_off_waiting_for_a_lock_waits_again_under_the_same_key(site, name):
+def test_disconnected_lock_waiter_can_wait_again_with_the_same_idempotency_key(site, name):
     path, key = f"locks/{name('lock')}", name("key")
     held = site.agent("POST", f"{path}/acquire", {"owner_id": "first", "ttl_s": 60}).json()
     body = {"owner_id": "second", "ttl_s": 60, "wait_s": 20}
@@ -176,8 +178,8 @@ def test_who_was_cut_off_waiting_for_a_lock_waits_again_under_the_same_key(site,
     assert (asking.result().status, asking.result().json()["owner_id"]) == (200, "second")
 
 
-def test_the_end_of_an_owners_earlier_wait_for_a_lock_leaves_the_later_one_its_place(site, name):
-    """So `gaia_agent.py lock --wait` keeps its place: it sends each call before the last is over."""
+def test_ending_an_earlier_lock_wait_keeps_the_owners_place_in_the_queue(site, name):
+    """`gaia_agent.py lock --wait` relies on this: it sends each call before the previous one ends."""
     path, (key, secret) = f"locks/{name('lock')}", site.passing_key("agent")
     held = site.agent("POST", f"{path}/acquire", {"owner_id": "first", "ttl_s": 60}).json()
     eventually(lambda: waiting(site, "locks") == 0, what="no other waits")
@@ -208,7 +210,7 @@ def test_the_end_of_an_owners_earlier_wait_for_a_lock_leaves_the_later_one_its_p
         release(later.result().json())
 
 
-def test_the_waits_of_a_key_end_with_it_and_those_of_another_go_on(site, name):
+def test_revoking_a_key_ends_its_long_polls_but_not_those_of_other_keys(site, name):
     key, secret = site.passing_key("agent")
     passing, session, kind = Caller(site.url, secret), site.session(name("s")), name("t")
     claim = {field: session[field] for field in ("session_name", "lease_token")}
@@ -235,7 +237,7 @@ def test_the_waits_of_a_key_end_with_it_and_those_of_another_go_on(site, name):
     assert site.agent("GET", f"{lock}?consistency=linearizable").status == 404
 
 
-def test_whoever_waits_when_web_ends_is_told_at_once_and_asks_the_next_one(site, name):
+def test_shutdown_ends_long_polls_with_503_and_a_retry_elsewhere_succeeds(site, name):
     session, kind, key = site.session(name("s")), name("t"), name("key")
     body = {
         "session_name": session["session_name"],
@@ -264,7 +266,7 @@ def test_whoever_waits_when_web_ends_is_told_at_once_and_asks_the_next_one(site,
     assert task["id"] == made["id"]
 
 
-def test_a_process_that_is_ending_begins_no_wait_and_serves_what_is_quick(site, name):
+def test_draining_process_refuses_long_polls_but_serves_quick_calls(site, name):
     session = site.session(name("s"))
     body = {
         "session_name": session["session_name"],
@@ -272,12 +274,12 @@ def test_a_process_that_is_ending_begins_no_wait_and_serves_what_is_quick(site, 
         "task_types": [name("t")],
     }
     ending = Web(site.cluster).start()
-    # It will let nobody in, and give each connection that it has one more answer.
+    # A draining process accepts no new connections, and answers one more request on each open one.
     callers = [Caller(ending.url, site.secrets["agent"]) for _ in range(6)]
     unfinished = socket.create_connection(("127.0.0.1", ending.port))
     try:
         for caller in callers:
-            call_tool(caller, "find_tasks", {})  # the first loads the SDK, for which a drain may be too short
+            call_tool(caller, "find_tasks", {})  # the first call loads the SDK, which may outlast the drain
         unfinished.sendall(b"POST /healthz HTTP/1.1\r\nHost: 127.0.0.1\r\nContent-Length: 1\r\n\r\n")
         eventually(lambda: gauge(ending.url, "gaia_http_requests_open") == 2, what="a request that keeps it")
         ending.process.terminate()
@@ -313,7 +315,7 @@ def call_tool(caller, tool, arguments):
 
 
 def wait_for_open(site, count):
-    """Until web has so many requests open beside the one that asks it."""
+    """Wait until the web process has `count` open requests, not counting the scrape."""
     eventually(
         lambda: gauge(site.url, "gaia_http_requests_open") > count,
         timeout_s=4,
@@ -322,7 +324,7 @@ def wait_for_open(site, count):
 
 
 def beside_waiting(site, call, wait_until_they_wait, end_the_wait=lambda: None):
-    """The status of another request while 24 such calls wait, its seconds, and the statuses of the calls."""
+    """Make a request while 24 `call`s wait. Return its status and duration, and the statuses of the calls."""
     with ThreadPoolExecutor(24) as pool:
         calls = [pool.submit(call) for _ in range(24)]
         wait_until_they_wait()
@@ -333,7 +335,7 @@ def beside_waiting(site, call, wait_until_they_wait, end_the_wait=lambda: None):
         return answer.status, took_s, {one.result().status for one in calls}
 
 
-def test_a_burst_of_requests_to_django_is_answered_by_few_threads(site):
+def test_burst_of_django_requests_uses_a_bounded_number_of_threads(site):
     threads = Path(f"/proc/{site.web.process.pid}/task")
     before = len(list(threads.iterdir()))
 
@@ -347,8 +349,8 @@ def test_a_burst_of_requests_to_django_is_answered_by_few_threads(site):
     assert max(counts) - before < 50
 
 
-def test_long_polls_with_keys_leave_the_database_to_others(site, name):
-    """Each held a connection while it waited: a dozen of them closed the API."""
+def test_long_polls_with_idempotency_keys_hold_no_database_connection(site, name):
+    """If each held a connection while waiting, a dozen would block the whole API."""
     session, kind = site.session(name("s"), max_concurrent_tasks=24), name("t")
     body = {
         "session_name": session["session_name"],
@@ -369,7 +371,7 @@ def test_long_polls_with_keys_leave_the_database_to_others(site, name):
     assert took_s < 2
 
 
-def test_reads_that_wait_for_their_rows_leave_the_database_to_others(site):
+def test_reads_waiting_for_min_index_hold_no_database_connection(site):
     status, took_s, statuses = beside_waiting(
         site,
         lambda: site.agent("GET", f"tasks?min_index={10**12}"),
@@ -380,7 +382,7 @@ def test_reads_that_wait_for_their_rows_leave_the_database_to_others(site):
     assert took_s < 2
 
 
-def test_clients_that_do_not_read_leave_the_database_to_others(site):
+def test_clients_that_do_not_read_their_response_hold_no_database_connection(site):
     agent = quote(json.dumps({"account": {"homePage": "https://school.example", "name": "ada"}}))
     document = f"/xapi/activities/state?activityId=a:b&stateId=s&agent={agent}"
     spoken = {"X-Experience-API-Version": "1.0.3", "Content-Type": "text/plain"}
@@ -395,17 +397,17 @@ def test_clients_that_do_not_read_leave_the_database_to_others(site):
             client.sendall(f"GET {document} HTTP/1.1\r\n{head}\r\n".encode())
         wait_for_open(site, 12)
 
-        assert site.teacher("GET", "usability/classrooms").status == 200  # 503 where they held the pool
+        assert site.teacher("GET", "usability/classrooms").status == 200  # 503 if they held the pool
 
 
-def test_a_failure_is_logged_without_whom_it_was_about(site):
+def test_failed_request_is_logged_without_the_name_in_its_path(site):
     assert site.agent("GET", f"sessions/ada-lovelace?min_index={10**12}").status == 503
 
     eventually(lambda: '"path": "/api/v1/sessions"' in site.web.log, "the line of the log", 5)
     assert "lovelace" not in site.web.log
 
 
-def test_the_log_has_one_line_of_a_request_and_knows_it_by_the_id_that_its_answer_has(site):
+def test_request_is_logged_once_under_the_server_generated_request_id(site):
     failed = site.agent("GET", f"tasks?min_index={10**12}", X_Request_Id="mine")
     other = site.nobody("GET", "tasks")
 
@@ -419,7 +421,7 @@ def test_the_log_has_one_line_of_a_request_and_knows_it_by_the_id_that_its_answe
 
 
 BOTH_FAMILIES = pytest.param(
-    "::ffff:127.0.0.1",  # as `::`, but for this machine alone
+    "::ffff:127.0.0.1",  # dual-stack like `::`, but loopback only
     marks=pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="no IPv6 here"),
 )
 
@@ -428,7 +430,7 @@ BOTH_FAMILIES = pytest.param(
 @pytest.mark.parametrize(
     ("trusted", "address"), [("127.0.0.0/8", "203.0.113.9"), ("10.0.0.0/8", "127.0.0.1")]
 )
-def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(
+def test_failed_login_is_attributed_to_the_forwarded_address_only_via_a_trusted_proxy(
     site, name, host, trusted, address
 ):
     web = Web(site.cluster, command=(*OURS, "--host", host), TRUSTED_PROXIES=trusted).start()
@@ -448,7 +450,7 @@ def test_a_wrong_password_counts_for_the_client_that_a_trusted_proxy_names(
     assert AccessAttempt.objects.get(username=username).ip_address == address
 
 
-def test_where_only_https_will_do_a_hot_call_is_sent_there_as_any_other(site):
+def test_https_only_redirects_plain_http_on_hot_and_django_routes(site):
     web = Web(site.cluster, HTTPS_ONLY="true").start()
     agent = Caller(web.url, site.secrets["agent"])
     try:
@@ -465,7 +467,7 @@ def test_where_only_https_will_do_a_hot_call_is_sent_there_as_any_other(site):
         web.close()
 
 
-def test_where_only_https_will_do_every_answer_by_it_says_so_once(site):
+def test_https_only_sends_one_hsts_header_on_secure_responses(site):
     def told(web, method, path, proto="https"):
         headers = {"Authorization": f"Bearer {site.secrets['agent']}", "X-Forwarded-Proto": proto}
         answer = urllib3.request(method, f"{web.url}/api/v1/{path}", headers=headers, redirect=False)
@@ -479,7 +481,7 @@ def test_where_only_https_will_do_every_answer_by_it_says_so_once(site):
         web.close()
 
 
-def test_where_only_https_will_do_no_socket_opens_in_the_clear(site):
+def test_https_only_refuses_unencrypted_websockets(site):
     def status(proto):
         address = f"ws{web.url.removeprefix('http')}/ws/coordination/?key={site.secrets['agent']}"
         headers = {"X-Forwarded-Proto": proto} if proto else {}
@@ -501,7 +503,7 @@ def test_where_only_https_will_do_no_socket_opens_in_the_clear(site):
 
 @pytest.mark.parametrize(("name", "status"), [("Host", 400), ("Authorization", 401)])
 @pytest.mark.parametrize(("method", "path"), [("POST", "tasks/claim"), ("GET", "tasks")])
-def test_a_header_that_comes_twice_is_not_its_last_line_alone(site, method, path, name, status):
+def test_repeated_host_or_authorization_header_is_refused(site, method, path, name, status):
     lines = [(name, "other"), ("Host", "127.0.0.1"), ("Authorization", f"Bearer {site.secrets['agent']}")]
     address, body = f"{site.web.url}/api/v1/{path}", json.dumps(CLAIM)
 
@@ -509,7 +511,7 @@ def test_a_header_that_comes_twice_is_not_its_last_line_alone(site, method, path
 
 
 @pytest.mark.django_db(transaction=True)
-def test_who_asks_a_node_leaves_the_database_to_others():
+def test_getting_the_node_client_releases_the_database_connection():
     connection.ensure_connection()
 
     node_client()
@@ -519,7 +521,7 @@ def test_who_asks_a_node_leaves_the_database_to_others():
 
 @pytest.fixture
 def page_key(site):
-    """A key meant for pages of one app."""
+    """Provide a write key that is allowed for pages of https://app.example."""
     key, secret = site.passing_key("metrics:write", allowed_origins=["https://app.example"])
     eventually(
         lambda: preflight(site, "https://app.example").headers.get("Access-Control-Allow-Origin"),
@@ -534,7 +536,7 @@ def preflight(site, origin):
     return site.nobody("OPTIONS", "usability/metrics", Origin=origin, Access_Control_Request_Method="POST")
 
 
-def test_a_page_of_a_listed_origin_may_ask_and_others_may_not(site, page_key):
+def test_preflight_allows_only_origins_that_a_key_lists(site, page_key):
     allowed = preflight(site, "https://app.example")
     other = preflight(site, "https://evil.example")
 
@@ -543,25 +545,25 @@ def test_a_page_of_a_listed_origin_may_ask_and_others_may_not(site, page_key):
     assert "Access-Control-Allow-Origin" not in other.headers
 
 
-def test_a_key_used_from_a_foreign_page_is_refused(site, page_key):
+def test_key_used_from_an_unlisted_origin_is_403(site, page_key):
     answer = Caller(site.url, page_key)("POST", "usability/metrics", [], Origin="https://evil.example")
 
     assert answer.status == 403
     assert "Access-Control-Allow-Origin" not in answer.headers
 
 
-def test_nor_does_a_page_call_the_tools_of_mcp(site):
+def test_mcp_call_from_an_unlisted_origin_is_403(site):
     assert site.agent("POST", "/mcp", {}, Origin="https://evil.example").status == 403
 
 
-def test_an_error_too_can_be_read_by_the_page(site, page_key):
+def test_error_response_has_cors_headers_for_a_listed_origin(site, page_key):
     answer = Caller(site.url, page_key)("POST", "usability/metrics", b"{", Origin="https://app.example")
 
     assert answer.status == 400
     assert answer.headers["Access-Control-Allow-Origin"] == "https://app.example"
 
 
-def test_a_beacon_brings_its_key_in_the_query(site, page_key):
+def test_beacon_may_pass_its_key_in_the_query_string(site, page_key):
     refused = site.nobody("POST", "usability/metrics?key=nonsense", b"[]", Content_Type="text/plain")
     answer = site.nobody(
         "POST", f"usability/metrics?key={page_key}&validate_only=1", b"[]", Content_Type="text/plain"
@@ -571,7 +573,7 @@ def test_a_beacon_brings_its_key_in_the_query(site, page_key):
     assert answer.status not in (401, 403, 415), answer.body
 
 
-def test_an_agents_key_may_not_write_metrics(site):
+def test_agent_key_cannot_write_metrics(site):
     assert site.agent("POST", "usability/metrics", []).status == 403
 
 
@@ -581,7 +583,7 @@ async def all_of(receive):
         assert message["body"]
 
 
-async def test_a_body_that_comes_in_drops_is_given_up_for_django_too(monkeypatch):
+async def test_body_that_trickles_in_too_slowly_is_408(monkeypatch):
     monkeypatch.setattr(hot, "BODY_TIMEOUT_S", 0.2)
 
     async def drop():
@@ -594,7 +596,7 @@ async def test_a_body_that_comes_in_drops_is_given_up_for_django_too(monkeypatch
     assert refused.value.status == 408
 
 
-async def test_a_body_beyond_the_limit_is_refused_while_it_comes():
+async def test_oversized_body_is_refused_before_it_has_fully_arrived():
     taken = 0
 
     async def flood():
@@ -610,7 +612,7 @@ async def test_a_body_beyond_the_limit_is_refused_while_it_comes():
 
 
 async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1", **how):
-    """What each is answered in front of a Django that reads all it is given. `/hot` is a hot route."""
+    """Post each body and return the statuses. `/hot` is a hot route, and other paths go to a stub for Django."""
 
     async def django(_scope, receive, send):
         await all_of(receive)
@@ -633,14 +635,14 @@ async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1", **h
 
 @pytest.fixture
 def one_a_window(settings, monkeypatch, one_window):
-    """Any secret is one key, and this process counts for itself."""
+    """Allow one request per window, counted locally, and accept any secret as the same key."""
     principal = app_key()
     monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=principal))
     monkeypatch.setattr(throttling, "_has_redis", lambda: False)
     settings.RATE_LIMITS = {"hot": (1, 60), "anonymous": (1, 60)}
 
 
-async def test_django_is_given_no_body_beyond_the_limit_though_no_length_was_declared():
+async def test_oversized_body_without_content_length_does_not_reach_django():
     assert await statuses("/cold", b"x" * LIMIT_BYTES, b"x" * (LIMIT_BYTES + 1)) == [200, 413]
 
 
@@ -652,7 +654,7 @@ async def test_django_is_given_no_body_beyond_the_limit_though_no_length_was_dec
         ("/api/v1/tasks", b"text/html", False),
     ],
 )
-async def test_that_the_site_is_busy_is_a_page_for_a_person_and_readable_for_any_script(
+async def test_overload_is_an_html_page_for_browsers_and_a_cors_readable_problem_otherwise(
     path, accept, is_page
 ):
     busy = AsyncMock(side_effect=Problem("overloaded", retry_after_s=10))
@@ -672,18 +674,16 @@ async def test_that_the_site_is_busy_is_a_page_for_a_person_and_readable_for_any
     assert is_page or headers[b"access-control-allow-origin"] == b"*"
 
 
-async def test_hot_calls_beyond_the_limit_are_refused(one_a_window):
+async def test_hot_route_is_429_over_the_rate_limit(one_a_window):
     assert await statuses("/hot", b"", b"", headers=[(b"authorization", b"Bearer k")]) == [200, 429]
 
 
-async def test_so_are_those_of_nobody_and_a_key_in_the_address_is_none_where_no_page_calls(
-    one_a_window, name
-):
+async def test_query_key_on_a_non_cors_route_is_401_and_rate_limited_as_anonymous(one_a_window, name):
     assert await statuses("/hot", b"", b"", query=b"key=k", client=name("address")) == [401, 429]
 
 
-async def test_a_refused_body_does_not_wait_for_the_collector(one_a_window, monkeypatch):
-    """It comes seldom: a hundred bodies of 5 KB, packed, kept 500 MB."""
+async def test_refused_body_is_freed_without_the_garbage_collector(one_a_window, monkeypatch):
+    """The collector runs rarely, so a hundred gzipped bodies of 5 KB could keep 500 MB alive."""
     monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=replace(app_key(), kind="student")))
     body = b" " * LIMIT_BYTES
     holders = sys.getrefcount(body)
@@ -697,7 +697,7 @@ async def test_a_refused_body_does_not_wait_for_the_collector(one_a_window, monk
         gc.enable()
 
 
-def test_a_key_that_may_do_more_than_write_has_no_place_in_an_address(site):
+def test_only_a_write_only_key_is_accepted_in_the_query_string(site):
     for key in ("metrics", "reader", "agent", "admin"):
         answer = site.nobody(
             "POST", f"usability/metrics?key={site.secrets[key]}", b"[]", Content_Type="text/plain"
@@ -708,6 +708,6 @@ def test_a_key_that_may_do_more_than_write_has_no_place_in_an_address(site):
 
 
 @pytest.mark.parametrize("path", ["tasks/claim", "usability/metrics", "sessions"])
-def test_a_name_that_is_not_the_sites_is_refused_by_hot_and_cold_calls(site, path):
+def test_unknown_host_header_is_400_on_hot_and_django_routes(site, path):
     assert site.agent("POST", path, {}, Host="evil.example").status == 400
     assert site.agent("POST", path, {}, Host="localhost:1").json()["detail"] != ""

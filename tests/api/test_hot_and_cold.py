@@ -23,7 +23,7 @@ OF_THE_MOMENT = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|20\d\d-[\d-]+T[\d:.]+Z|(?
 
 
 class Way:
-    """Calls that all take one way, and what they were answered."""
+    """A client that pads its bodies to take either the hot route or the Django view, and records the responses."""
 
     def __init__(self, site, *, is_hot: bool) -> None:
         self._site, self._is_hot = site, is_hot
@@ -89,7 +89,7 @@ def targeted_life(site, post, own):
     wish = {"task_type": own, "target_session": own}
     post("tasks", **wish, idempotency_key=own)
     with transaction.atomic(), connection.cursor() as cursor:
-        lock_watermark(cursor)  # so the session has no row yet
+        lock_watermark(cursor)  # so that the session's row is not projected yet
         session = site.session(own)
         first = beside(lambda: post("tasks", **wish, idempotency_key=own))
         assert not wait([first], timeout=0.2).done
@@ -105,7 +105,7 @@ def targeted_life(site, post, own):
 
 
 def lock_life(site, post, own):
-    at = f"locks/{own}/renew"  # a key may end as an address does
+    at = f"locks/{own}/renew"  # a lock key may end in the name of an action
     held = site.agent("POST", f"{at}/acquire", {"owner_id": own, "ttl_s": 60}).json()
     holder = {"owner_id": own, "fencing_token": held["fencing_token"]}
     post("locks/a%09b/renew", **holder)
@@ -117,7 +117,7 @@ def lock_life(site, post, own):
 
 
 @pytest.mark.parametrize("life", [session_life, task_life, dependent_life, targeted_life, lock_life])
-def test_both_ways_give_the_same_answers(site, name, life):
+def test_hot_route_and_django_view_give_the_same_responses(site, name, life):
     bodies = []
     for is_hot in (True, False):
         way, own = Way(site, is_hot=is_hot), name("own")
@@ -129,13 +129,13 @@ def test_both_ways_give_the_same_answers(site, name, life):
 
 
 def by_both_ways(site, path, body):
-    """Status and body of the answers to a key, and to a browser's login, which Django's view takes."""
+    """Return the status and body from the hot route (with a key) and from the Django view (with a login)."""
     hot = site.agent("POST", path, body)
     cold = site.signed_in().post(f"/api/v1/{path}", body, content_type="application/json")
     return [(hot.status, hot.json()), (cold.status_code, cold.json())]
 
 
-def test_by_both_ways_a_wrong_completion_is_refused_alone_and_at_its_place(site):
+def test_invalid_completion_fails_only_its_own_item_on_both_routes(site):
     completions = [{"id": NOBODY, "claim_token": 1}, {"id": NOBODY}, None]
 
     for status, lines in by_both_ways(site, "tasks/complete", {"completions": completions}):
@@ -147,7 +147,7 @@ def test_by_both_ways_a_wrong_completion_is_refused_alone_and_at_its_place(site)
         ]
 
 
-def test_by_both_ways_a_heartbeat_that_is_null_holds_up_no_other(site, name):
+def test_null_heartbeat_does_not_fail_the_batch_on_either_route(site, name):
     session = site.session(name("s"))
     beat = {field: session[field] for field in ("session_name", "lease_token")}
 
@@ -155,7 +155,7 @@ def test_by_both_ways_a_heartbeat_that_is_null_holds_up_no_other(site, name):
         assert (status, answer.get("accepted")) == (200, 1)
 
 
-def test_by_both_ways_a_result_that_is_too_long_only_as_it_is_stored_holds_up_no_other(site):
+def test_result_oversized_only_as_stored_fails_only_its_own_item_on_both_routes(site):
     """0.00001 is stored as 1e-05, which counts as ten bytes."""
     small = {"id": NOBODY, "claim_token": 1}
     completions = [small | {"result": [0.00001] * (RESULT_BYTES_MAX // 10)}, small]
@@ -165,7 +165,7 @@ def test_by_both_ways_a_result_that_is_too_long_only_as_it_is_stored_holds_up_no
         assert [line["status"] for line in lines] == [400, 404]
 
 
-def test_nor_does_such_metadata_in_a_list_of_sessions(site, name):
+def test_metadata_oversized_only_as_stored_fails_only_its_own_session_in_a_batch(site, name):
     plain = {"session_name": name("s"), "tier": "worker", "provider": "claude"}
     long = plain | {"metadata": {"rates": [0.00001] * (METADATA_BYTES_MAX // 10)}}
 
@@ -179,21 +179,21 @@ def test_nor_does_such_metadata_in_a_list_of_sessions(site, name):
     ("more", "status"),
     [({}, 201), ({"ttl_s": 0}, 400), ({"colour": "red"}, 400), ({"app_name": "other"}, 403)],
 )
-def test_both_ways_make_a_pupils_token_alike(site, name, more, status):
+def test_both_routes_issue_student_tokens_alike(site, name, more, status):
     server = Caller(site.url, site.passing_key("metrics:write", app_name="maths")[1])
     wish, told = json.dumps({"student_id": "ada", "app_name": "maths"} | more).encode(), []
     for size in (SHORT_BYTES, SHORT_BYTES + 1):
         key = name("key")
         first, again = (server("POST", "usability/sessions", wish.ljust(size), key=key) for _ in range(2))
         assert (first.status, first.json()) == (status, again.json())
-        assert ("Allow" in first.headers) is (size > SHORT_BYTES)  # which Django's views say
+        assert ("Allow" in first.headers) is (size > SHORT_BYTES)  # only Django views send Allow
         told.append(re.sub(r"\d", "0", json.dumps(first.json() | {"token": ""}, sort_keys=True)))
 
     assert told[0] == told[1]
 
 
 @pytest.mark.parametrize("size", [SHORT_BYTES, SHORT_BYTES + 1])
-def test_by_neither_way_is_a_pupil_heard_who_asks_for_a_token(site, name, size):
+def test_student_token_cannot_issue_tokens_on_either_route(site, name, size):
     made = site.writer("POST", "usability/sessions", {"student_id": "ada", "app_name": "maths"}).json()
 
     answer = Caller(site.url, made["token"])("POST", "usability/sessions", b"{}".ljust(size), key=name("key"))
@@ -201,7 +201,7 @@ def test_by_neither_way_is_a_pupil_heard_who_asks_for_a_token(site, name, size):
     assert answer.status == 403
 
 
-def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
+def test_concurrent_identical_enqueues_on_both_routes_create_one_task(site, name):
     ways, own = [Way(site, is_hot=number % 4 > 0) for number in range(16)], name("own")
 
     with ThreadPoolExecutor(len(ways)) as pool:
@@ -212,11 +212,11 @@ def test_of_equal_tasks_that_come_at_once_by_both_ways_one_is_new(site, name):
 
 
 @pytest.mark.parametrize("model", [Lesson, ClaudeSession, DistributedTask])
-def test_a_task_that_names_a_locked_row_waits_alone(site, name, model):
+def test_enqueue_that_references_a_locked_row_does_not_block_other_enqueues(site, name, model):
     lesson, session = site.admin("POST", "lessons", {"title": name("lesson")}).json(), site.session(name("s"))
     named = {"lesson_id": lesson["id"], "target_session": session["session_name"]}
     before = site.task(name("before"), **named)
-    # The projection shall wait for no lock.
+    # Let the projection catch up first, so that it is not the one that waits for the lock.
     site.agent("GET", f"tasks/{before['id']}?consistency=linearizable")
 
     with transaction.atomic():
@@ -233,7 +233,7 @@ def test_a_task_that_names_a_locked_row_waits_alone(site, name, model):
     ("spelling", "is_an_id"),
     [(str.upper, True), (lambda one: one.replace("-", ""), False), ("urn:uuid:{}".format, False)],
 )
-def test_both_ways_take_the_same_spellings_of_an_id(site, name, spelling, is_an_id):
+def test_both_routes_accept_the_same_uuid_spellings(site, name, spelling, is_an_id):
     path = f"tasks/{spelling(site.task(name('t'))['id'])}/start"
 
     hot, cold = (site.agent("POST", path, b'{"claim_token": 1}'.ljust(SHORT_BYTES + more)) for more in (0, 1))
@@ -245,7 +245,7 @@ def test_both_ways_take_the_same_spellings_of_an_id(site, name, spelling, is_an_
 @pytest.mark.parametrize(
     ("key", "status", "policies"), [("none", 401, ["anonymous"] * 2), ("reader", 403, ["hot", "default"])]
 )
-def test_both_ways_tell_the_limit_to_whom_they_refuse(site, key, status, policies):
+def test_both_routes_send_rate_limit_headers_with_401_and_403(site, key, status, policies):
     caller = Caller(site.url, site.secrets.get(key, key))
 
     answers = [caller("POST", "tasks", b"{}".ljust(SHORT_BYTES + more)) for more in (0, 1)]

@@ -33,7 +33,7 @@ from tests.polling import eventually
 
 @pytest.fixture(autouse=True)
 def _no_pulse_afterwards():
-    """What a test leaves running would ask for a database that is dropped by then."""
+    """Stop the pulses that a test leaves running, which would otherwise outlive the test database."""
     yield
     for started in list(idempotency._running._since_s):
         idempotency._running.forget(started)
@@ -47,7 +47,7 @@ def replayed(answer):
     return answer.headers.get("Idempotent-Replayed") == "true"
 
 
-def test_the_same_key_with_the_same_body_is_answered_as_the_first_time(site, name):
+def test_same_key_and_body_replays_the_first_response(site, name):
     body, key = register(name("s")), name("key")
 
     first = site.agent("POST", "sessions", body, key=key)
@@ -60,7 +60,7 @@ def test_the_same_key_with_the_same_body_is_answered_as_the_first_time(site, nam
     assert replayed(second)
 
 
-def test_another_body_is_refused(site, name):
+def test_same_key_with_a_different_body_is_422(site, name):
     key = name("key")
     site.agent("POST", "sessions", register(name("s")), key=key)
 
@@ -70,7 +70,7 @@ def test_another_body_is_refused(site, name):
     assert answer.json()["type"] == "idempotency-mismatch"
 
 
-def test_a_change_and_a_deletion_answer_their_repetition_too(site, name):
+def test_patch_and_delete_are_replayed_too(site, name):
     address = f"lessons/{site.agent('POST', 'lessons', {'title': name('l')}).json()['id']}"
     changing, deleting = name("key"), name("key")
 
@@ -82,7 +82,7 @@ def test_a_change_and_a_deletion_answer_their_repetition_too(site, name):
     assert [(answer.status, replayed(answer)) for answer in deleted] == [(204, False), (204, True)]
 
 
-def test_a_key_belongs_to_its_caller_and_address(site, name):
+def test_idempotency_key_is_scoped_to_caller_and_path(site, name):
     key, session_name = name("key"), name("s")
     site.agent("POST", "sessions", register(session_name), key=key)
 
@@ -92,7 +92,7 @@ def test_a_key_belongs_to_its_caller_and_address(site, name):
     assert (other_caller.status, other_address.status) == (201, 201)
 
 
-def test_nobody_is_answered_what_another_was_at_an_address_that_django_serves(site, name):
+def test_django_view_does_not_replay_one_callers_response_to_another(site, name):
     key = name("key")
 
     ours, theirs = (call("POST", "lessons", {"title": "A"}, key=key) for call in (site.agent, site.admin))
@@ -100,7 +100,7 @@ def test_nobody_is_answered_what_another_was_at_an_address_that_django_serves(si
     assert ours.json()["id"] != theirs.json()["id"]
 
 
-def test_a_refusal_is_kept_too(site, name):
+def test_409_response_is_stored_and_replayed(site, name):
     session = site.session(name("s"))
     key = name("key")
     body = register(session["session_name"])
@@ -113,7 +113,7 @@ def test_a_refusal_is_kept_too(site, name):
     assert replayed(second)
 
 
-def test_a_quoted_key_is_the_same_key(site, name):
+def test_quoted_idempotency_key_equals_the_bare_key(site, name):
     key, body = name("key"), {"title": "A"}
 
     first = site.agent("POST", "lessons", body, key=key)
@@ -127,7 +127,7 @@ def test_a_quoted_key_is_the_same_key(site, name):
     ("path", "body"),
     [("lessons", {"title": "A"}), ("heartbeats", {"heartbeats": []}), ("usability/metrics", [])],
 )
-def test_a_key_that_is_none_is_refused(site, path, body, key):
+def test_malformed_idempotency_key_is_400(site, path, body, key):
     caller = site.metrics if path.startswith("usability") else site.agent
 
     answer = caller("POST", path, body, Idempotency_Key=key)
@@ -136,7 +136,7 @@ def test_a_key_that_is_none_is_refused(site, path, body, key):
     assert answer.json()["errors"][0]["loc"] == ["header", "idempotency-key"]
 
 
-def test_a_claim_repeated_after_a_lost_answer_gets_the_same_task(site, name):
+def test_retried_claim_returns_the_same_task(site, name):
     session, kind = site.session(name("s")), name("t")
     site.task(kind)
     site.agent("POST", "tasks", {"idempotency_key": name("t"), "task_type": kind})
@@ -153,7 +153,7 @@ def test_a_claim_repeated_after_a_lost_answer_gets_the_same_task(site, name):
     assert len(first.json()["tasks"]) == 1
 
 
-def test_equal_requests_at_once_come_to_one_effect(site, name):
+def test_concurrent_requests_with_one_key_take_effect_once(site, name):
     key, body = name("key"), {"title": name("lesson")}
     with ThreadPoolExecutor(4) as pool:
         answers = list(pool.map(lambda _: site.agent("POST", "lessons", body, key=key), range(4)))
@@ -163,7 +163,7 @@ def test_equal_requests_at_once_come_to_one_effect(site, name):
     assert sum(not replayed(answer) for answer in answers) == 1
 
 
-def test_the_answer_outlives_the_process_that_gave_it(site, name):
+def test_stored_response_survives_a_web_process_restart(site, name):
     body, key = register(name("s")), name("key")
     first = site.agent("POST", "sessions", body, key=key)
 
@@ -175,8 +175,8 @@ def test_the_answer_outlives_the_process_that_gave_it(site, name):
     assert replayed(second)
 
 
-def test_a_key_is_free_again_soon_after_its_process_was_killed_at_work(site, name):
-    """The node has the command but no chance to answer: whichever way it went, the retry brings one session."""
+def test_retry_takes_over_the_key_of_a_process_killed_mid_request(site, name):
+    """The node is frozen and cannot answer. Whether or not it applies the command, the retry yields one session."""
     body, key = register(name("s")), name("key")
     (node,) = site.cluster.nodes
     with ThreadPoolExecutor(1) as pool:
@@ -199,7 +199,7 @@ def test_a_key_is_free_again_soon_after_its_process_was_killed_at_work(site, nam
     assert site.agent("POST", "sessions", body, key=key).body == answer.body
 
 
-def test_a_lesson_whose_process_was_killed_before_it_kept_the_answer_is_not_there_twice(site, name):
+def test_crash_before_storing_the_response_does_not_duplicate_a_lesson(site, name):
     body, key = {"title": name("lesson")}, name("key")
     other = connection.copy()
     with other.cursor() as cursor, ThreadPoolExecutor(1) as pool:
@@ -225,7 +225,7 @@ def test_a_lesson_whose_process_was_killed_before_it_kept_the_answer_is_not_ther
 
 
 def keeping_an_answer(cursor):
-    """The server process that waits to write one down; what its client had sent is executed even after a kill."""
+    """Return the pid of the backend that is blocked storing a response. Killing its client would not stop it."""
     cursor.execute(
         "SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock'"
         " AND query LIKE '%UPDATE gaia_site_idempotencyrecord SET answered_at%'"
@@ -233,8 +233,8 @@ def keeping_an_answer(cursor):
     return cursor.fetchone()
 
 
-def test_a_request_that_takes_long_keeps_its_key(site, name):
-    """Its pulse goes on, so who asks again waits for its answer instead of starting the work a second time."""
+def test_slow_request_is_not_taken_over_by_its_retry(site, name):
+    """Its pulse continues, so the retry waits for the response instead of repeating the work."""
     body, key = register(name("s")), name("key")
     (node,) = site.cluster.nodes
     with ThreadPoolExecutor(2) as pool:
@@ -257,7 +257,7 @@ def is_running(key):
     return IdempotencyRecord.objects.filter(key=attempt(key=key).kept_key, answered_at=None).first()
 
 
-# The record itself
+# The idempotency record, without HTTP
 
 
 def attempt(**more):
@@ -267,7 +267,7 @@ def attempt(**more):
 
 
 @pytest.mark.django_db
-def test_the_request_id_is_the_same_for_the_same_key_and_no_other():
+def test_request_id_depends_on_key_caller_and_path_but_not_on_the_body():
     ids = {
         attempt().request_id,
         attempt(body_digest=b"b" * 32).request_id,
@@ -281,8 +281,8 @@ def test_the_request_id_is_the_same_for_the_same_key_and_no_other():
 
 
 @pytest.mark.django_db
-def test_who_was_taken_over_leaves_no_rows(silence):
-    """It stood still for so long that it was taken for dead, and the other one does the work."""
+def test_request_that_was_taken_over_rolls_back_its_rows(silence):
+    """The first request stalled until it was presumed dead, so only its successor's work may be committed."""
     started = begin(attempt())
     idempotency._running.forget(started)
     successor = begin(attempt())
@@ -296,8 +296,8 @@ def test_who_was_taken_over_leaves_no_rows(silence):
 
 
 @pytest.mark.django_db
-def test_the_answer_is_kept_for_who_has_hung_up(rf, admin_user):
-    """Django then lets the view come to its end, and does nothing more: it renders no response."""
+def test_response_is_stored_even_if_the_client_has_disconnected(rf, admin_user):
+    """After a disconnect, Django lets the view finish but does not render its response."""
 
     class Work(Endpoint):
         scopes = {"POST": ("agent",)}
@@ -315,7 +315,7 @@ def test_the_answer_is_kept_for_who_has_hung_up(rf, admin_user):
 
 
 @pytest.mark.django_db
-def test_a_failure_of_ours_is_not_kept():
+def test_5xx_response_is_not_replayed():
     started = begin(attempt())
 
     finish(started, response(Problem("no-leader")))
@@ -327,9 +327,9 @@ def test_a_failure_of_ours_is_not_kept():
 @pytest.mark.parametrize(
     "starts", [begin, lambda one: asyncio.run(idempotency.begin_async(one))], ids=["view", "hot"]
 )
-def test_the_retry_of_a_request_that_failed_must_bring_the_same_body(name, starts, monkeypatch):
-    """The first may have been done, and the log would answer the other body with its outcome."""
-    monkeypatch.setattr(idempotency, "WAIT_S", 0.0)  # nor is anybody waited for
+def test_retry_of_a_failed_request_must_have_the_same_body(name, starts, monkeypatch):
+    """The first request may have taken effect, and the log would answer a different body with its outcome."""
+    monkeypatch.setattr(idempotency, "WAIT_S", 0.0)  # do not wait for a running request
     asked = attempt(key=name("key"))
     idempotency.abandon(begin(asked))
 
@@ -346,7 +346,7 @@ def test_the_retry_of_a_request_that_failed_must_bring_the_same_body(name, start
 @pytest.mark.parametrize(
     "starts", [begin, lambda one: asyncio.run(idempotency.begin_async(one))], ids=["view", "hot"]
 )
-def test_a_key_that_failed_keeps_its_body_though_its_retry_is_refused(name, starts):
+def test_failed_key_stays_bound_to_its_body_after_a_refused_retry(name, starts):
     asked = attempt(key=name("key"))
     idempotency.abandon(begin(asked))
 
@@ -358,14 +358,14 @@ def test_a_key_that_failed_keeps_its_body_though_its_retry_is_refused(name, star
 
 
 @pytest.mark.django_db
-def test_a_key_that_was_only_refused_is_free_for_any_body():
+def test_key_of_a_request_refused_with_413_is_free_for_any_body():
     finish(begin(attempt()), response(Problem("payload-too-large")))
 
     assert isinstance(begin(attempt(body_digest=b"b" * 32)), Started)
 
 
 @pytest.mark.django_db
-def test_an_earlier_version_that_replays_a_failure_tells_a_problem_and_when_to_ask_again():
+def test_stored_failure_replays_as_a_retryable_503_for_older_versions():
     idempotency.abandon(begin(attempt()))
 
     answer = idempotency._replay(IdempotencyRecord.objects.get(key=attempt().kept_key))
@@ -376,7 +376,7 @@ def test_an_earlier_version_that_replays_a_failure_tells_a_problem_and_when_to_a
 
 
 @pytest.mark.django_db
-def test_a_process_that_died_at_work_is_succeeded(silence):
+def test_key_of_a_dead_process_is_taken_over(silence):
     leave_at_work(attempt())
 
     assert isinstance(begin(attempt()), Started)
@@ -384,7 +384,7 @@ def test_a_process_that_died_at_work_is_succeeded(silence):
 
 
 @pytest.mark.django_db
-def test_the_successor_of_a_dead_process_must_bring_the_same_body(silence):
+def test_takeover_from_a_dead_process_requires_the_same_body(silence):
     leave_at_work(attempt())
 
     with pytest.raises(Problem) as caught:
@@ -394,7 +394,7 @@ def test_the_successor_of_a_dead_process_must_bring_the_same_body(silence):
 
 
 @pytest.mark.django_db
-def test_a_pulse_that_goes_on_is_no_silence(silence):
+def test_key_is_not_taken_over_while_its_pulse_continues(silence):
     started = begin(attempt())
     watching = idempotency._WaitState()
     ends_s = time.monotonic() + 3 * idempotency.SILENT_S
@@ -403,8 +403,8 @@ def test_a_pulse_that_goes_on_is_no_silence(silence):
         assert idempotency._look(attempt(), watching) is None
 
 
-def test_who_was_held_up_between_two_looks_begins_to_listen_anew(monkeypatch):
-    """What held up the look held up the pulse as well: a PostgreSQL that stood still proves nobody dead."""
+def test_stalled_waiter_restarts_its_silence_timer(monkeypatch):
+    """Whatever stalled the waiter, such as PostgreSQL, may have stalled the pulse too, so it proves no death."""
     clock = SimpleNamespace(now_s=100.0, sleep=time.sleep)
     clock.monotonic = lambda: clock.now_s
     monkeypatch.setattr(idempotency, "time", clock)
@@ -418,7 +418,7 @@ def test_who_was_held_up_between_two_looks_begins_to_listen_anew(monkeypatch):
     assert found == [False] * 11 + [True]
 
 
-def test_no_error_ends_the_thread_of_the_pulses(monkeypatch):
+def test_pulse_thread_survives_an_exception(monkeypatch):
     running, shown = idempotency._Running(), threading.Event()
 
     def show(now_s):
@@ -437,17 +437,17 @@ def test_no_error_ends_the_thread_of_the_pulses(monkeypatch):
 
 @pytest.fixture
 def silence(monkeypatch):
-    """A short one is enough."""
+    """Shorten the time after which a request without a pulse is presumed dead."""
     monkeypatch.setattr(idempotency, "SILENT_S", 0.1)
 
 
 def leave_at_work(attempt):
-    """Its record as a killed process leaves it."""
+    """Insert the attempt's record as a killed process would leave it: unanswered and without a pulse."""
     assert idempotency._start(attempt)
 
 
 @pytest.mark.django_db
-def test_after_a_day_a_key_is_new_and_old_records_go():
+def test_expired_key_is_reusable_and_its_record_is_deleted():
     started = begin(attempt())
     finish(started, response(Problem("conflict")))
     IdempotencyRecord.objects.update(started_at=timezone.now() - idempotency.KEPT - timedelta(seconds=1))
@@ -458,7 +458,7 @@ def test_after_a_day_a_key_is_new_and_old_records_go():
 
 
 @pytest.mark.django_db
-def test_one_who_waits_in_vain_may_try_again(monkeypatch):
+def test_waiting_too_long_for_the_first_request_is_a_retryable_503(monkeypatch):
     begin(attempt())
     monkeypatch.setattr(idempotency, "WAIT_S", 0.1)
 
@@ -470,7 +470,7 @@ def test_one_who_waits_in_vain_may_try_again(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_old_record_that_is_begun_anew_meanwhile_stays():
+def test_cleanup_spares_an_expired_record_that_is_taken_over_concurrently():
     begin(attempt())
     now = timezone.now()
     IdempotencyRecord.objects.update(started_at=now - idempotency.KEPT - timedelta(seconds=1))
@@ -484,7 +484,7 @@ def test_an_old_record_that_is_begun_anew_meanwhile_stays():
 
 
 @pytest.mark.django_db
-def test_what_nobody_can_ask_for_any_more_goes_by_itself(monkeypatch):
+def test_new_request_triggers_the_cleanup_of_expired_records(monkeypatch):
     begin(attempt(key="old"))
     IdempotencyRecord.objects.update(started_at=timezone.now() - idempotency.KEPT - timedelta(seconds=1))
     monkeypatch.setattr(idempotency, "_tidy_at_s", float("-inf"))
@@ -495,7 +495,7 @@ def test_what_nobody_can_ask_for_any_more_goes_by_itself(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_where_many_keys_come_as_many_go(monkeypatch):
+def test_cleanup_repeats_at_once_while_it_deletes_full_batches(monkeypatch):
     monkeypatch.setattr(idempotency, "TIDY_MAX", 1)
     monkeypatch.setattr(idempotency, "_tidy_at_s", float("inf"))
     for number in range(3):
@@ -510,8 +510,8 @@ def test_where_many_keys_come_as_many_go(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_an_answer_that_postgresql_could_not_take_is_written_when_it_is_back(monkeypatch):
-    """The work is done: the client gets its answer, and the key does not look as if it still ran."""
+def test_response_is_stored_after_a_database_outage_ends(monkeypatch):
+    """The work is done, so the client must get its response and the key must not look as if it were running."""
     started = begin(attempt())
     write = idempotency._write
 
@@ -530,7 +530,7 @@ def test_an_answer_that_postgresql_could_not_take_is_written_when_it_is_back(mon
 
 
 @pytest.mark.django_db
-def test_a_failure_while_postgresql_was_away_leaves_the_key_free(monkeypatch):
+def test_failure_during_a_database_outage_frees_the_key_afterwards(monkeypatch):
     started = begin(attempt())
     write = idempotency._write
 
@@ -546,7 +546,7 @@ def test_a_failure_while_postgresql_was_away_leaves_the_key_free(monkeypatch):
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_keys_that_come_together_share_a_commit_and_each_keeps_its_own_answer(name):
+async def test_concurrent_keys_share_a_commit_and_each_replays_its_own_response(name):
     attempts = [Attempt("key:1", "POST", '/a "b" \\ é', name("key"), bytes([n])) for n in range(20)]
 
     async def answered(one: Attempt) -> tuple[bytes, bool]:
@@ -568,7 +568,7 @@ async def test_keys_that_come_together_share_a_commit_and_each_keeps_its_own_ans
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_record_that_is_being_written_holds_up_no_other_key(name):
+def test_record_being_written_does_not_block_other_keys_in_a_batch(name):
     first, other = attempt(key=name("key")), attempt(key=name("key"))
     started = begin(first)
 
@@ -580,10 +580,10 @@ def test_a_record_that_is_being_written_holds_up_no_other_key(name):
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
+async def test_cancellation_while_inserting_the_record_frees_the_key(name):
     asked = attempt(key=name("key"))
     beginning = asyncio.create_task(idempotency.begin_async(asked))
-    for _ in range(3):  # by then the statement is on its way
+    for _ in range(3):  # enough for the statement to be sent
         await asyncio.sleep(0)
 
     beginning.cancel()
@@ -594,11 +594,11 @@ async def test_who_hangs_up_while_the_record_is_made_leaves_the_key_free(name):
 
 
 @pytest.mark.django_db(transaction=True)
-async def test_all_whose_process_died_take_their_keys_over_together_and_each_key_once(name, monkeypatch):
-    """Each by itself, a thousand of them kept web so busy that heartbeats came too late."""
+async def test_keys_of_a_dead_process_are_taken_over_in_batches_and_once_each(name, monkeypatch):
+    """A thousand separate takeovers would keep the web process so busy that heartbeats came too late."""
     attempts = [attempt(key=name("key")) for _ in range(200)]
     dead = await idempotency._start_all(attempts)
-    # Not by the clock: with a short SILENT_S a slow commit would look like a second death.
+    # Do not detect death by time: with a short SILENT_S, a slow commit would look like a second death.
     monkeypatch.setattr(
         idempotency._WaitState,
         "finds_silent",

@@ -27,7 +27,7 @@ def refused(secret):
     return caught.value.detail
 
 
-def test_a_key_names_its_owner_scopes_and_app(owner):
+def test_principal_has_the_keys_owner_scopes_and_app(owner):
     _, secret = issue_key(name="maths", owner=owner, scopes=["metrics:write"], app_name="maths")
 
     principal = principal_of(secret)
@@ -38,7 +38,7 @@ def test_a_key_names_its_owner_scopes_and_app(owner):
     assert principal.actor == "key:maths"
 
 
-def test_no_stored_byte_holds_the_secret(owner):
+def test_key_secret_is_not_stored(owner):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
 
     row = ApiKey.objects.values().get(pk=key.pk)
@@ -47,7 +47,7 @@ def test_no_stored_byte_holds_the_secret(owner):
     assert len(row["digest"]) == 32
 
 
-def test_a_wrong_secret_behind_a_known_prefix_is_refused(owner):
+def test_wrong_secret_with_a_known_prefix_is_refused(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
 
     refused(secret[:-1] + ("A" if secret[-1] != "A" else "B"))
@@ -57,11 +57,11 @@ def test_a_wrong_secret_behind_a_known_prefix_is_refused(owner):
     "secret",
     ["", "x", "gaia_", "gaia_abc_def", "gaia_0123456789ab_", "gaia_0123456789ab_" + "x" * 3000, "töken"],
 )
-def test_what_is_no_key_is_refused(secret):
+def test_malformed_key_is_refused(secret):
     refused(secret)
 
 
-def test_a_key_with_nul_in_it_is_refused_and_not_taken_for_a_database_that_is_away():
+def test_key_containing_nul_is_401_not_a_database_outage():
     refused("gaia_0123456789a\0_x")
 
 
@@ -76,7 +76,7 @@ def test_a_revoked_key_is_refused_within_a_second(owner, monkeypatch):
     refused(secret)
 
 
-def test_revoking_counts_at_once_in_the_same_process(owner):
+def test_revocation_is_immediate_in_the_same_process(owner):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
 
@@ -85,7 +85,7 @@ def test_revoking_counts_at_once_in_the_same_process(owner):
     refused(secret)
 
 
-def test_an_expired_key_is_refused_though_it_is_remembered(owner, monkeypatch):
+def test_expired_key_is_refused_even_when_cached(owner, monkeypatch):
     expires_at = timezone.now() + timedelta(hours=1)
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"], expires_at=expires_at)
     principal_of(secret)
@@ -95,7 +95,7 @@ def test_an_expired_key_is_refused_though_it_is_remembered(owner, monkeypatch):
     refused(secret)
 
 
-def test_the_key_of_a_disabled_person_is_refused(owner):
+def test_key_of_an_inactive_owner_is_refused(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     owner.is_active = False
     owner.save()
@@ -103,7 +103,7 @@ def test_the_key_of_a_disabled_person_is_refused(owner):
     refused(secret)
 
 
-def test_the_waits_of_a_key_that_has_expired_or_whose_owner_is_disabled_end_too(owner, django_user_model):
+def test_key_watcher_reports_expired_keys_and_keys_of_inactive_owners(owner, django_user_model):
     left = django_user_model.objects.create_user("left")
     holding, expired, disabled = (
         str(issue_key(name="k", owner=person, scopes=["agent"])[0].pk) for person in (owner, owner, left)
@@ -115,7 +115,7 @@ def test_the_waits_of_a_key_that_has_expired_or_whose_owner_is_disabled_end_too(
     assert keys._over_among({holding, expired, disabled}) == {expired, disabled}
 
 
-def test_the_keys_of_a_fleet_are_watched_by_the_statement_that_watches_one(owner):
+def test_key_watcher_uses_the_same_sql_for_any_number_of_keys(owner):
     key_ids = [str(issue_key(name="k", owner=owner, scopes=["agent"])[0].pk) for _ in range(3)]
     sent = Mock(side_effect=lambda execute, *statement: execute(*statement))
 
@@ -127,7 +127,7 @@ def test_the_keys_of_a_fleet_are_watched_by_the_statement_that_watches_one(owner
     assert of_all == of_one
 
 
-def test_admin_includes_agent_and_reading_but_not_writing_metrics(owner):
+def test_admin_scope_implies_agent_and_metrics_read_but_not_metrics_write(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["admin"])
 
     principal = principal_of(secret)
@@ -137,7 +137,7 @@ def test_admin_includes_agent_and_reading_but_not_writing_metrics(owner):
     assert not principal.has_any("metrics:write")
 
 
-def test_use_is_noted_once_a_minute(owner, django_assert_num_queries):
+def test_last_used_at_is_updated_at_most_once_a_minute(owner, django_assert_num_queries):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
     key.refresh_from_db()
@@ -151,7 +151,7 @@ def test_use_is_noted_once_a_minute(owner, django_assert_num_queries):
     assert key.last_used_at == first
 
 
-def test_a_remembered_key_costs_no_query(owner, django_assert_num_queries):
+def test_cached_key_costs_no_query(owner, django_assert_num_queries):
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
 
@@ -165,7 +165,7 @@ def test_unknown_or_no_scopes_are_refused(owner, scopes):
         issue_key(name="k", owner=owner, scopes=scopes)
 
 
-def test_a_session_token_is_its_student_in_its_app_only(owner):
+def test_session_token_is_limited_to_its_student_and_app(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"], app_name="maths")
 
     token, ends = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
@@ -177,7 +177,7 @@ def test_a_session_token_is_its_student_in_its_app_only(owner):
     assert 58 <= (ends - timezone.now()).total_seconds() <= 60
 
 
-def test_no_two_learners_are_one_caller(owner):
+def test_distinct_students_have_distinct_subjects_despite_colons_in_ids(owner):
     issuer = principal_of(issue_key(name="k", owner=owner, scopes=["metrics:write"])[1])
     learners = [("maths", "7b:ada"), ("maths:7b", "ada"), ("maths", "ada")]
 
@@ -189,11 +189,11 @@ def test_no_two_learners_are_one_caller(owner):
     assert len({principal_of(token).subject for token in tokens}) == len(learners)
 
 
-def test_nor_are_two_people_who_are_signed_in(owner, admin_user):
+def test_distinct_signed_in_users_have_distinct_subjects(owner, admin_user):
     assert keys.principal_of_user(owner).subject != keys.principal_of_user(admin_user).subject
 
 
-def test_a_session_token_ends_with_its_time_and_with_its_key(owner):
+def test_session_token_is_refused_after_expiry_or_key_revocation(owner):
     key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
     issuer = principal_of(secret)
     over, _ = issue_session_token(
@@ -207,7 +207,7 @@ def test_a_session_token_ends_with_its_time_and_with_its_key(owner):
     refused(token)
 
 
-def test_a_session_token_cannot_be_changed(owner):
+def test_session_token_with_tampered_claims_is_refused(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
     token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
     other, _ = issue_session_token(principal_of(secret), student_id="s2", app_name="maths", ttl_s=60)
@@ -215,15 +215,15 @@ def test_a_session_token_cannot_be_changed(owner):
     refused(other.rpartition(".")[0] + "." + token.rpartition(".")[2])
 
 
-def test_a_session_token_does_not_pass_for_one_of_another_key(owner):
-    """It would outlive its own, and have the origins and the store of the other."""
+def test_session_token_with_another_keys_prefix_is_refused(owner):
+    """It would otherwise outlive its own key, and get the other key's origins and record store."""
     (ours, secret), (other, _) = (issue_key(name="k", owner=owner, scopes=["metrics:write"]) for _ in "ab")
     token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
 
     refused(token.replace(ours.prefix, other.prefix))
 
 
-def test_a_session_token_is_not_made_without_the_sites_secret(owner, settings):
+def test_session_token_is_refused_under_another_secret_key(owner, settings):
     _, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
     token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
 
@@ -232,13 +232,13 @@ def test_a_session_token_is_not_made_without_the_sites_secret(owner, settings):
     refused(token)
 
 
-def test_a_session_token_writes_only_if_its_key_may(owner):
+def test_session_token_of_a_key_without_write_scope_is_refused(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["metrics:read"])
 
     refused(issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)[0])
 
 
-def test_what_was_last_known_of_a_key_stands_without_the_database_but_not_for_ever(owner, monkeypatch):
+def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, monkeypatch):
     def away(_prefixes):
         raise OperationalError
 
@@ -253,7 +253,7 @@ def test_what_was_last_known_of_a_key_stands_without_the_database_but_not_for_ev
         principal_of(secret)
 
 
-def test_a_further_key_is_read_with_its_whole_owner_and_no_query_is_built(owner, monkeypatch):
+def test_key_lookup_loads_the_full_owner_without_building_a_queryset(owner, monkeypatch):
     first, further = (issue_key(name=name, owner=owner, scopes=["agent"])[1] for name in "ab")
     principal_of(first)
 
@@ -264,7 +264,7 @@ def test_a_further_key_is_read_with_its_whole_owner_and_no_query_is_built(owner,
     assert model_to_dict(principal.user) == model_to_dict(owner)
 
 
-def test_keys_that_are_made_up_push_no_good_one_out_of_memory(owner, monkeypatch, django_assert_num_queries):
+def test_invented_keys_do_not_evict_valid_keys_from_the_cache(owner, monkeypatch, django_assert_num_queries):
     monkeypatch.setattr(keys, "CACHE_SIZE", 3)
     monkeypatch.setattr(keys, "CACHE_S", 60.0)
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
@@ -278,7 +278,7 @@ def test_keys_that_are_made_up_push_no_good_one_out_of_memory(owner, monkeypatch
         refused(f"gaia_{4:012}_x")
 
 
-def test_a_key_is_known_to_be_good_from_its_first_use_until_it_is_refused(owner, monkeypatch):
+def test_has_known_key_is_true_from_first_use_until_the_key_is_refused(owner, monkeypatch):
     monkeypatch.setattr(keys, "CACHE_S", 0.0)
     key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
     known = [keys.has_known_key(f"Bearer {secret}")]
@@ -292,7 +292,7 @@ def test_a_key_is_known_to_be_good_from_its_first_use_until_it_is_refused(owner,
     assert not keys.has_known_key(f"Bearer {secret}")
 
 
-def test_the_revocation_of_one_key_leaves_the_others_known(owner):
+def test_revoking_one_key_leaves_other_keys_cached(owner):
     (leaked, its), (_, another) = (issue_key(name=name, owner=owner, scopes=["agent"]) for name in "ab")
     for secret in (its, another):
         principal_of(secret)
@@ -302,7 +302,7 @@ def test_the_revocation_of_one_key_leaves_the_others_known(owner):
     assert [keys.has_known_key(f"Bearer {secret}") for secret in (its, another)] == [False, True]
 
 
-def test_the_command_prints_a_key_that_opens(owner, capsys):
+def test_create_api_key_prints_a_working_key(owner, capsys):
     call_command("create_api_key", "--name", "ci", "--owner", "rosa", "--scope", "agent", "metrics:read")
 
     secret = capsys.readouterr().out.strip()
@@ -310,7 +310,7 @@ def test_the_command_prints_a_key_that_opens(owner, capsys):
     assert principal_of(secret).scopes == {"agent", "metrics:read"}
 
 
-def test_scopes_and_origins_given_one_by_one_add_up(owner, capsys):
+def test_create_api_key_accumulates_repeated_scope_and_origin_options(owner, capsys):
     scopes = ("--scope", "metrics:write", "--scope", "metrics:read")
     origins = ("--origin", "https://a.example", "--origin", "https://b.example")
 
@@ -322,7 +322,7 @@ def test_scopes_and_origins_given_one_by_one_add_up(owner, capsys):
     assert principal.origins == ("https://a.example", "https://b.example")
 
 
-def test_an_origin_is_kept_as_a_browser_says_it(owner):
+def test_origin_is_stored_in_lower_case_without_a_trailing_slash(owner):
     key, _ = issue_key(
         name="web", owner=owner, scopes=["metrics:write"], allowed_origins=["https://App.example/"]
     )
@@ -331,17 +331,17 @@ def test_an_origin_is_kept_as_a_browser_says_it(owner):
 
 
 @pytest.mark.parametrize("origin", ["*", "capacitor://localhost", "http://[::1]:8001", "http://my_app-1:81"])
-def test_an_origin_may_be_of_any_scheme_and_kind_of_host(origin):
+def test_origin_may_have_any_scheme_and_kind_of_host(origin):
     assert keys.origins_of([origin]) == [origin]
 
 
-def test_a_key_is_bound_to_an_app_of_any_name_that_metrics_may_have(owner):
+def test_key_app_name_may_contain_a_slash(owner):
     _, secret = issue_key(name="web", owner=owner, scopes=["metrics:write"], app_name="acme/maths")
 
     assert principal_of(secret).app_name == "acme/maths"
 
 
-def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
+def test_origin_is_stored_without_its_default_port(owner):
     given = ["https://a.example:443/", "http://b.example:80", "http://c.example:443"]
 
     key, _ = issue_key(name="web", owner=owner, scopes=["metrics:write"], allowed_origins=given)
@@ -356,13 +356,13 @@ def test_an_origin_loses_the_port_that_browsers_leave_out(owner):
         *("https://*.app.example", "https://app.example,", "https://app.example:*", "https://bücher.example"),
     ],
 )
-def test_what_no_browser_says_is_refused_as_an_origin(owner, origin):
+def test_malformed_origin_is_refused(owner, origin):
     with pytest.raises(ValidationError, match="is not an origin"):
         issue_key(name="web", owner=owner, scopes=["metrics:write"], allowed_origins=[origin])
 
 
 @pytest.mark.parametrize("page", ["https://app.example.evil.example", "https://app.example:8443"])
-def test_a_page_whose_name_only_begins_as_a_keys_origin_is_another(owner, page):
+def test_origin_that_only_starts_with_an_allowed_origin_is_refused(owner, page):
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"], allowed_origins=["https://app.example"])
 
     assert cors.headers(principal_of(secret), page) == {}
@@ -370,7 +370,7 @@ def test_a_page_whose_name_only_begins_as_a_keys_origin_is_another(owner, page):
         cors.check(principal_of(secret), page)
 
 
-def test_the_pages_of_a_key_that_is_over_are_listed_no_longer(owner):
+def test_origins_of_expired_and_revoked_keys_are_not_allowed(owner):
     def listing(page, **more):
         return issue_key(name="k", owner=owner, scopes=["agent"], allowed_origins=[page], **more)[0]
 
@@ -383,19 +383,19 @@ def test_the_pages_of_a_key_that_is_over_are_listed_no_longer(owner):
     }
 
 
-def test_no_key_is_issued_to_a_user_who_is_not_active(django_user_model):
+def test_issue_key_refuses_an_inactive_owner(django_user_model):
     gone = django_user_model.objects.create_user("gone", is_active=False)
 
     with pytest.raises(ValidationError, match="'gone' is not active"):
         issue_key(name="ci", owner=gone, scopes=["agent"])
 
 
-def test_the_command_names_an_owner_it_does_not_know():
+def test_create_api_key_reports_an_unknown_owner():
     with pytest.raises(CommandError, match="no user 'nobody'"):
         call_command("create_api_key", "--name", "ci", "--owner", "nobody", "--scope", "agent")
 
 
-def test_nor_does_it_print_a_key_that_would_not_open(django_user_model):
+def test_create_api_key_refuses_an_inactive_owner(django_user_model):
     django_user_model.objects.create_user("gone", is_active=False)
 
     with pytest.raises(CommandError, match="'gone' is not active"):
@@ -403,7 +403,7 @@ def test_nor_does_it_print_a_key_that_would_not_open(django_user_model):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_somebody_works_on_holds_up_nobody(owner):
+def test_locked_key_row_does_not_block_authentication(owner):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     parameters = connection.get_connection_params()
     names = ("dbname", "user", "password", "host", "port")
@@ -414,18 +414,17 @@ def test_a_key_that_somebody_works_on_holds_up_nobody(owner):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_opens_while_the_database_takes_no_writes(owner):
+def test_key_works_while_the_database_is_read_only(owner):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     with connection.cursor() as cursor:
-        cursor.execute("SET default_transaction_read_only = on")  # until a refused write ends the connection
+        # The setting lasts until a refused write closes the connection.
+        cursor.execute("SET default_transaction_read_only = on")
 
     assert principal_of(secret).key_id == str(key.pk)
     assert ApiKey.objects.get(pk=key.pk).last_used_at is None
 
 
-def test_the_pages_that_keys_list_are_looked_up_once_a_second_also_where_there_are_none(
-    monkeypatch, django_assert_num_queries
-):
+def test_allowed_origins_are_cached_even_when_there_are_none(monkeypatch, django_assert_num_queries):
     monkeypatch.setattr(cors, "_known", (float("-inf"), frozenset()))
 
     with django_assert_num_queries(1):
@@ -434,7 +433,7 @@ def test_the_pages_that_keys_list_are_looked_up_once_a_second_also_where_there_a
     assert answers == [{"Vary": "Origin"}] * 3
 
 
-async def test_the_preflights_of_a_whole_school_share_one_reading(monkeypatch):
+async def test_concurrent_preflights_share_one_database_read(monkeypatch):
     read = Mock(return_value=frozenset({"https://app.example"}))
     monkeypatch.setattr(cors, "_known", (float("-inf"), frozenset()))
     monkeypatch.setattr(cors, "_read_origins", read)
@@ -445,7 +444,7 @@ async def test_the_preflights_of_a_whole_school_share_one_reading(monkeypatch):
     assert (allowed, read.call_count) == ({"https://app.example"}, 1)
 
 
-def test_while_the_database_is_away_a_page_is_told_of_its_refusal_by_what_was_last_known(monkeypatch):
+def test_401_uses_the_last_known_origins_during_a_database_outage(monkeypatch):
     def away(*_call):
         raise OperationalError
 

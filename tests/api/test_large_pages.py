@@ -11,12 +11,12 @@ from tests.plans import execute
 
 pytestmark = pytest.mark.django_db
 
-TASK_CHARACTERS = 10_004  # the result with its quotes, and {}
+TASK_CHARACTERS = 10_004  # the result with its quotes, plus `{}` for the task data
 
 
 @pytest.fixture
 def listed(client, secret_of, monkeypatch):
-    """Asks for a page of fifty tasks, three of which fill one."""
+    """Create fifty tasks, three of which fill a page, and return a function that lists them."""
     monkeypatch.setattr(pagination, "PAGE_CHARACTERS", 3 * TASK_CHARACTERS)
     DistributedTask.objects.bulk_create(
         DistributedTask(idempotency_key=f"long-{number}", task_type="long", result=secrets.token_hex(5_000))
@@ -27,7 +27,7 @@ def listed(client, secret_of, monkeypatch):
 
 
 def results_read() -> int:
-    """By this transaction. PostgreSQL keeps long values in a table of their own, and looks each up."""
+    """Return how many results this transaction has read, counted as index scans of the TOAST table."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT idx_scan FROM pg_stat_xact_all_tables JOIN pg_class ON reltoastrelid = relid"
@@ -37,17 +37,17 @@ def results_read() -> int:
 
 
 @pytest.mark.parametrize("without", ["sort", "indexscan"])
-def test_a_page_reads_its_own_results_and_one_more_however_it_is_planned(listed, without):
+def test_page_reads_only_its_own_results_plus_one_under_any_query_plan(listed, without):
     execute(f"SET LOCAL enable_{without} = off")
     before = results_read()
 
     page = listed(limit=20)
 
     assert len(page["results"]) == 3
-    assert results_read() - before == 2 * 4  # to measure, and to send
+    assert results_read() - before == 2 * 4  # once to measure and once to send
 
 
-def test_a_task_that_is_larger_than_a_page_has_one_to_itself(listed, monkeypatch):
+def test_task_larger_than_the_page_limit_gets_a_page_to_itself(listed, monkeypatch):
     monkeypatch.setattr(pagination, "PAGE_CHARACTERS", TASK_CHARACTERS - 1)
 
     page = listed()
@@ -56,7 +56,7 @@ def test_a_task_that_is_larger_than_a_page_has_one_to_itself(listed, monkeypatch
     assert page["next"]
 
 
-def test_a_brief_page_is_full_and_reads_no_result(listed):
+def test_brief_page_is_full_and_reads_no_results(listed):
     before = results_read()
 
     page = listed(limit=20, brief="true")
@@ -65,7 +65,7 @@ def test_a_brief_page_is_full_and_reads_no_result(listed):
     assert results_read() == before
 
 
-def test_a_brief_task_lacks_only_what_may_be_long(listed):
+def test_brief_task_omits_only_the_large_fields(listed):
     whole, brief = (listed(brief=word)["results"][0] for word in ("false", "true"))
 
     assert whole.keys() - brief.keys() == {"task_data", "result", "error_message"}

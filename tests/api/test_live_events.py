@@ -36,7 +36,7 @@ NOWHERE = "redis://127.0.0.1:1/0"
 
 
 async def receive_until(socket, kind, subject):
-    """The messages up to the event of that kind about that subject."""
+    """Return the messages up to and including the event of `kind` about `subject`."""
     seen = []
     async with asyncio.timeout(15):
         while True:
@@ -48,7 +48,7 @@ async def receive_until(socket, kind, subject):
 
 
 async def receive_all(socket):
-    """Everything until the socket closes, which it raises."""
+    """Discard messages until the socket closes, which raises `ConnectionClosed`."""
     while True:
         await socket.recv()
 
@@ -64,7 +64,7 @@ async def register(site, name):
     return await asyncio.to_thread(site.session, name)
 
 
-async def test_a_socket_says_hello_and_then_what_happens(site, name):
+async def test_socket_sends_hello_and_then_events(site, name):
     session_name = name("s")
 
     async with connect(site) as socket:
@@ -83,7 +83,7 @@ async def test_a_socket_says_hello_and_then_what_happens(site, name):
     assert event["cursor"] == event["event"]["index"]
 
 
-async def test_a_socket_needs_no_broker(site, settings):
+async def test_socket_opens_without_redis(site, settings):
     from gaia_site.asgi import application
 
     broker = {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [NOWHERE]}}
@@ -96,8 +96,8 @@ async def test_a_socket_needs_no_broker(site, settings):
     await socket.disconnect()
 
 
-async def test_no_page_of_events_is_read_before_the_client_has_taken_the_last(site, monkeypatch):
-    """The whole history sat in web's memory, once for each socket that was not read."""
+async def test_socket_reads_the_next_page_only_after_the_client_has_taken_the_last(site, monkeypatch):
+    """Otherwise the whole history would be buffered in memory, once for each socket that is not read."""
     from gaia_site.asgi import application
 
     asked = []
@@ -121,10 +121,10 @@ async def test_no_page_of_events_is_read_before_the_client_has_taken_the_last(si
 
 
 @pytest.mark.parametrize("parameter", ["after", "after_index"])
-async def test_who_comes_back_with_a_cursor_misses_nothing_and_sees_nothing_twice(site, name, parameter):
+async def test_socket_resumed_from_a_cursor_has_no_gaps_or_duplicates(site, name, parameter):
     first, second = name("s"), name("s")
     async with connect(site) as socket:
-        await socket.recv()  # it tells what comes after its hello
+        await socket.recv()  # only events after the hello are sent
         await register(site, first)
         cursor = (await receive_until(socket, "session_registered", first))[-1]["cursor"]
 
@@ -141,7 +141,7 @@ async def test_who_comes_back_with_a_cursor_misses_nothing_and_sees_nothing_twic
     ("secret", "query", "code"),
     [(None, "", 4401), ("teacher", "", 4403), ("agent", "?after=x", 4400), (None, "?key=gaia_x", 4401)],
 )
-async def test_who_may_not_listen_is_closed_with_the_reason(site, secret, query, code):
+async def test_refused_socket_closes_with_a_code_for_the_reason(site, secret, query, code):
     async with connect(site, secret, query) as socket:
         with pytest.raises(websockets.ConnectionClosed) as caught:
             await asyncio.wait_for(socket.recv(), 10)
@@ -150,7 +150,7 @@ async def test_who_may_not_listen_is_closed_with_the_reason(site, secret, query,
 
 
 @pytest.mark.parametrize("command", [OURS, DAPHNE], ids=["web", "daphne"])
-async def test_without_the_database_a_socket_closes_with_1013(site, command):
+async def test_socket_closes_with_1013_when_the_database_is_down(site, command):
     headers = {"Authorization": f"Bearer {site.secrets['agent']}"}
     with (
         closing(Relay()) as relay,
@@ -168,7 +168,7 @@ async def test_without_the_database_a_socket_closes_with_1013(site, command):
     assert caught.value.rcvd.code == 1013
 
 
-async def test_an_address_without_a_socket_is_refused_and_a_slash_less_is_none(site):
+async def test_unknown_socket_path_is_403_and_the_trailing_slash_is_optional(site):
     base = site.url.replace("http", "ws", 1)
     for address in ("/ws/classrooms/no-uuid/", "/ws/nothing", "/healthz"):
         with pytest.raises(websockets.InvalidStatus) as refused:
@@ -180,7 +180,7 @@ async def test_an_address_without_a_socket_is_refused_and_a_slash_less_is_none(s
         assert json.loads(await asyncio.wait_for(socket.recv(), 10))["type"] == "hello"
 
 
-async def test_a_revoked_key_loses_its_socket(site):
+async def test_socket_closes_when_its_key_is_revoked(site):
     key, secret = await in_database(site.passing_key, "agent")
     async with connect(site, None, f"?key={secret}") as socket:
         await socket.recv()
@@ -196,7 +196,7 @@ def leave_the_staff(client):
 
 
 @pytest.mark.parametrize("leave", [Client.logout, leave_the_staff])
-async def test_a_browser_that_signs_out_or_may_operate_no_longer_loses_its_socket(site, leave):
+async def test_socket_closes_when_its_user_signs_out_or_loses_staff_status(site, leave):
     client = await in_database(site.signed_in)
     cookie = f"sessionid={client.cookies['sessionid'].value}"
     address = site.url.replace("http", "ws", 1) + "/ws/coordination/"
@@ -209,7 +209,7 @@ async def test_a_browser_that_signs_out_or_may_operate_no_longer_loses_its_socke
     assert caught.value.rcvd.code == 4401
 
 
-def test_a_stream_goes_on_and_resumes_after_the_last_event_id(site, name):
+def test_event_stream_resumes_after_last_event_id(site, name):
     start = site.agent("GET", "events?limit=1&consistency=linearizable").index
     session_name = name("s")
     site.session(session_name)
@@ -243,7 +243,7 @@ def test_a_stream_goes_on_and_resumes_after_the_last_event_id(site, name):
     assert "lease_token" not in json.loads(fields["data"])["data"]
 
 
-def test_who_is_cut_off_between_two_events_of_one_index_is_told_both_again():
+def test_cursor_advances_only_at_the_last_event_of_a_log_entry():
     found = [CoordinationEvent(raft_index=index) for index in (8, 9, 9, 9, 12)]
 
     assert events.cursors(5, found) == [8, 8, 8, 9, 12]
@@ -255,14 +255,14 @@ def opened_stream(site, **headers):
         f"{site.url}/api/v1/events",
         headers={"Accept": "text/event-stream", **headers},
         preload_content=False,
-        timeout=urllib3.Timeout(connect=5, read=10),  # less than until the stream says that it is still there
+        timeout=urllib3.Timeout(connect=5, read=10),  # shorter than the keep-alive interval
         retries=False,
     )
     assert stream.read1(64) == b": connected\n\n"
     return stream
 
 
-def test_a_stream_that_ends_before_its_first_event_has_told_where_to_go_on(site, name):
+def test_event_stream_sends_a_resume_id_before_its_first_event(site, name):
     key = f"Bearer {site.secrets['agent']}"
     before = site.agent("GET", "events?limit=1&consistency=linearizable").index
     with closing(opened_stream(site, Authorization=key)) as stream:
@@ -275,19 +275,19 @@ def test_a_stream_that_ends_before_its_first_event_has_told_where_to_go_on(site,
     with closing(opened_stream(site, Authorization=key, **{"Last-Event-ID": told[1].decode()})) as stream:
         blocks = iter(stream.read1, b"")
         first = next(blocks)
-        assert b"data: " in first  # some clients take a lone id for an event, and this one needs none
+        assert b"data: " in first  # some clients take a lone id for an event, and none is needed here
         assert any(missed.encode() in block for block in chain([first], blocks))
 
 
 @pytest.mark.parametrize("query", ["limit=0", "consistency=strong", "min_index=x"])
-def test_a_stream_names_a_wrong_parameter_as_a_page_does(site, query):
+def test_event_stream_refuses_invalid_parameters_like_the_list_does(site, query):
     answer = site.agent("GET", f"events?{query}", timeout_s=5, Accept="text/event-stream")
 
     assert answer.status == 400
     assert answer.json()["errors"][0]["loc"] == ["query", query.partition("=")[0]]
 
 
-def test_a_revoked_key_loses_its_stream(site):
+def test_event_stream_ends_when_its_key_is_revoked(site):
     key, secret = site.passing_key("agent")
     stream = opened_stream(site, Authorization=f"Bearer {secret}")
 
@@ -296,7 +296,7 @@ def test_a_revoked_key_loses_its_stream(site):
     assert stream.read().count(b"still here") == 0
 
 
-def test_so_does_a_browser_that_may_operate_no_longer(site):
+def test_event_stream_ends_when_its_user_loses_staff_status(site):
     client = site.signed_in()
     stream = opened_stream(site, Cookie=f"sessionid={client.cookies['sessionid'].value}")
 
@@ -305,8 +305,8 @@ def test_so_does_a_browser_that_may_operate_no_longer(site):
     assert stream.read().count(b"still here") == 0
 
 
-def test_a_web_process_that_ends_does_not_wait_for_its_streams(site):
-    clear(site.cluster.client())  # sessions of other tests make events when they miss their heartbeats
+def test_shutdown_ends_open_event_streams_promptly_and_cleanly(site):
+    clear(site.cluster.client())  # other tests' sessions would emit events as their leases expire
     ending = Web(site.cluster).start()
     try:
         stream = urllib3.request(
@@ -325,10 +325,10 @@ def test_a_web_process_that_ends_does_not_wait_for_its_streams(site):
         ending.close()
 
     assert took_s < 5
-    assert b"data" not in stream.read()  # a whole answer: it was not cut off
+    assert b"data" not in stream.read()  # `read` would raise if the response were truncated
 
 
-async def test_a_socket_under_a_foreign_name_is_refused(site):
+async def test_socket_with_an_unknown_host_header_is_refused(site):
     with pytest.raises(websockets.InvalidStatus) as refused:
         async with websockets.connect(
             "ws://evil.example/ws/coordination/",
@@ -342,7 +342,7 @@ async def test_a_socket_under_a_foreign_name_is_refused(site):
 
 
 @pytest.mark.parametrize("origin", ["http://127.0.0.1:9", "http://localhost:{port}", "null"])
-async def test_a_page_of_another_origin_opens_no_socket_with_a_browsers_login(site, origin):
+async def test_cross_origin_page_cannot_open_a_socket_with_the_browser_login(site, origin):
     """A browser sends its cookies to every port of a host, and to every host of a site."""
     client = await in_database(site.signed_in)
     address = site.url.replace("http", "ws", 1) + "/ws/coordination/"
@@ -355,7 +355,7 @@ async def test_a_page_of_another_origin_opens_no_socket_with_a_browsers_login(si
             pass
 
 
-async def test_an_agents_socket_shows_no_proof_of_a_lease(site, name):
+async def test_socket_hides_lease_tokens_from_agents(site, name):
     session_name = name("s")
 
     async with connect(site) as socket:
@@ -370,7 +370,7 @@ async def test_an_agents_socket_shows_no_proof_of_a_lease(site, name):
     st.lists(st.integers(1, 40), max_size=30).map(sorted),
     st.lists(st.integers(0, 42), min_size=1, max_size=20),
 )
-def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_cursor(indexes, beginnings):
+def test_listeners_share_queries_and_each_gets_exactly_the_events_after_its_cursor(indexes, beginnings):
     rows = [
         CoordinationEvent(raft_index=index, sequence=place, data={}) for place, index in enumerate(indexes)
     ]
@@ -401,7 +401,7 @@ def test_listeners_share_queries_and_each_is_told_exactly_what_follows_its_curso
         asyncio.run(all_of_them())
 
 
-def test_listeners_with_the_same_rights_share_their_messages_and_no_others():
+def test_encoded_events_are_shared_only_between_listeners_with_equal_rights():
     row = CoordinationEvent(raft_index=1, sequence=0, data={"lease_token": 7})
     with patch.object(events, "events_after", return_value=([row], False)):
         batch = events._read_batch(0)
@@ -415,7 +415,7 @@ def test_listeners_with_the_same_rights_share_their_messages_and_no_others():
     assert batch.to(admin, events.SERVER_SENT)[0].startswith(b"id: 1\n")
 
 
-async def test_sockets_that_come_together_are_greeted_from_few_readings(site):
+async def test_concurrent_sockets_share_the_fleet_query_for_their_hello(site):
     from gaia_site.asgi import application
 
     headers = [(b"host", b"localhost"), (b"authorization", f"Bearer {site.secrets['agent']}".encode())]
@@ -430,7 +430,7 @@ async def test_sockets_that_come_together_are_greeted_from_few_readings(site):
     assert fleet.call_count < 10
 
 
-async def test_under_daphne_by_itself_other_work_is_done_between_two_messages():
+async def test_say_all_yields_between_messages_under_plain_daphne():
     done = []
 
     async def send(message):
@@ -445,8 +445,8 @@ async def test_under_daphne_by_itself_other_work_is_done_between_two_messages():
     assert done == ["1", "heartbeat", "2", "heartbeat"]
 
 
-def test_the_head_of_a_stream_leaves_its_connection_to_the_next_request(site):
-    """A proxy gives that connection to somebody else."""
+def test_head_of_the_event_stream_leaves_the_connection_reusable(site):
+    """A proxy may reuse that connection for another client."""
     asked = {"Authorization": f"Bearer {site.secrets['agent']}", "Accept": "text/event-stream"}
     with urllib3.HTTPConnectionPool("127.0.0.1", site.web.port, timeout=10, retries=False) as pool:
         head = pool.request("HEAD", "/api/v1/events", headers=asked)

@@ -48,7 +48,7 @@ def work_of(site, own: str) -> Work:
 
 
 def caller(site, who: str, way: str):
-    """The hot way is the web process, which leaves to Django what it must; this process has Django alone."""
+    """Return a client for `who`. "hot" calls the web process, and "django" calls only the views, in this process."""
     secret = {
         "own key": lambda: site.secrets["agent"],
         "other key of the owner": lambda: site.passing_key("agent")[1],
@@ -59,7 +59,7 @@ def caller(site, who: str, way: str):
 
 
 def told(answer) -> str:
-    """`done`, or status and type of the refusal; of a batch, those of its one line."""
+    """Return `DONE`, or the problem's status and type. For a batch, describe its only item."""
     body = answer.json()
     if isinstance(body, list):
         (body,) = body
@@ -69,7 +69,7 @@ def told(answer) -> str:
 
 
 def calls(work: Work) -> dict[str, tuple[str, str, object, str]]:
-    """Method, path, body, and what a stranger is told; those that end something come last."""
+    """Return each call's method, path, body and refusal for a stranger. Calls that end a claim or lease come last."""
     session, task = f"sessions/{work.name}", f"tasks/{work.task_id}"
     named, completion = {"session_name": work.name} | work.lease, {"id": work.task_id} | work.claim
     lease, claim, taken = "409 lease-expired", "412 stale-token", "409 conflict"
@@ -101,7 +101,7 @@ NEED_NEW_WORK = ("complete many", "fail task", "leave without a token")
 
 @pytest.mark.parametrize("way", ["hot", "django"])
 @pytest.mark.parametrize("who", ["own key", "other key of the owner", "admin"])
-def test_every_call_is_done_for_the_owner_and_for_admins(site, name, who, way):
+def test_owner_and_admins_may_make_every_session_and_claim_call(site, name, who, way):
     call, work, answers = caller(site, who, way), work_of(site, name("own")), {}
 
     for what in calls(work):
@@ -112,7 +112,7 @@ def test_every_call_is_done_for_the_owner_and_for_admins(site, name, who, way):
 
 
 @pytest.mark.parametrize("way", ["hot", "django"])
-def test_every_call_of_a_stranger_is_refused_and_changes_nothing(site, name, way):
+def test_every_call_by_a_stranger_is_refused_and_changes_nothing(site, name, way):
     call, work = caller(site, "stranger", way), work_of(site, name("own"))
 
     answers = {what: told(call(*asked)) for what, (*asked, _) in calls(work).items()}
@@ -123,7 +123,7 @@ def test_every_call_of_a_stranger_is_refused_and_changes_nothing(site, name, way
 
 
 @pytest.mark.parametrize("way", ["hot", "django"])
-def test_a_stranger_reports_no_progress_through_a_session_of_their_own(site, name, way):
+def test_stranger_cannot_report_progress_through_their_own_session(site, name, way):
     call, work, own = caller(site, "stranger", way), work_of(site, name("own")), name("stranger")
     lease_token = call("POST", "sessions", work.wish | {"session_name": own}).json()["lease_token"]
     progress = [{"task_id": work.task_id, "percent": 50} | work.claim]
@@ -135,7 +135,7 @@ def test_a_stranger_reports_no_progress_through_a_session_of_their_own(site, nam
     assert site.agent("GET", f"tasks/{work.task_id}?consistency=linearizable").json()["progress"] == 0
 
 
-def test_a_refusal_names_the_token_that_was_sent(site, name):
+def test_stale_token_error_for_a_stranger_quotes_the_token_as_sent(site, name):
     work = work_of(site, name("own"))
 
     answer = caller(site, "stranger", "hot")("POST", f"tasks/{work.task_id}/start", work.claim)
@@ -143,7 +143,7 @@ def test_a_refusal_names_the_token_that_was_sent(site, name):
     assert answer.json()["detail"].startswith(f"Token {work.claim_token} is not")
 
 
-def test_a_session_that_an_admin_resumes_stays_its_owners(site, name):
+def test_session_resumed_by_an_admin_keeps_its_owner(site, name):
     work = work_of(site, name("own"))
 
     caller(site, "admin", "hot")("POST", "sessions", work.wish | work.lease)
@@ -151,7 +151,7 @@ def test_a_session_that_an_admin_resumes_stays_its_owners(site, name):
     assert told(site.agent("POST", f"sessions/{work.name}/heartbeat", work.lease)) == DONE
 
 
-def test_a_name_whose_lease_is_over_is_anybodys_and_then_theirs_alone(site, name):
+def test_name_of_an_ended_session_passes_to_whoever_registers_it_next(site, name):
     call, work = caller(site, "stranger", "hot"), work_of(site, name("own"))
     site.agent("DELETE", f"sessions/{work.name}")
 
@@ -162,7 +162,7 @@ def test_a_name_whose_lease_is_over_is_anybodys_and_then_theirs_alone(site, name
 
 
 @pytest.mark.parametrize(("method", "step"), [("PATCH", ""), ("POST", "/fail"), ("DELETE", "")])
-def test_rows_that_still_show_an_earlier_owner_give_them_nothing(site, name, method, step):
+def test_stale_row_showing_a_previous_owner_grants_them_no_access(site, name, method, step):
     earlier, work = site.key_of_another("agent"), work_of(site, name("own"))
     projected(site.cluster.client())
     ClaudeSession.objects.filter(session_name=work.name).update(user=principal_of(earlier).user)
@@ -174,8 +174,8 @@ def test_rows_that_still_show_an_earlier_owner_give_them_nothing(site, name, met
 
 @pytest.mark.parametrize("way", ["hot", "django"])
 @pytest.mark.parametrize(("who", "result"), [("own key", "right"), ("own key", None), ("admin", "right")])
-def test_a_strangers_result_never_becomes_the_tasks(site, name, way, who, result):
-    """Results are stored before the log is asked, and the first of a claim once won."""
+def test_strangers_result_is_never_stored_as_the_tasks_result(site, name, way, who, result):
+    """Results are stored before the command is submitted, so the first one stored for a claim must not win."""
     stranger, work = caller(site, "stranger", way), work_of(site, name("own"))
     forged = work.claim | {"result": "forged"}
     stranger("POST", f"tasks/{work.task_id}/complete", forged)

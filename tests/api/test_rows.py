@@ -27,7 +27,7 @@ TASKS = st.builds(
 
 
 @given(TASKS)
-def test_a_row_is_the_same_json_as_through_each_of_its_fields(task):
+def test_row_serializer_produces_the_same_json_as_drf(task):
     serializer = TaskSerializer()
 
     shown = serializer.to_representation(task)

@@ -19,7 +19,7 @@ VERBS = {"get", "post", "put", "patch", "delete"}
 
 
 def api_routes(patterns=None, prefix=""):
-    """Every address under /api/v1/ with its endpoint class."""
+    """Yield every path under /api/v1/ with its endpoint class."""
     for pattern in patterns if patterns is not None else get_resolver().url_patterns:
         here = prefix + str(pattern.pattern)
         if isinstance(pattern, URLResolver):
@@ -32,7 +32,7 @@ def api_routes(patterns=None, prefix=""):
             yield "/" + re.sub(r"<(?:\w+:)?(\w+)>", r"{\1}", here), pattern.callback.view_class
 
 
-def test_every_call_is_described():
+def test_every_django_endpoint_is_in_the_schema():
     document = schema()
 
     missing = [
@@ -45,7 +45,7 @@ def test_every_call_is_described():
     assert not missing
 
 
-def test_hot_calls_are_described_too():
+def test_every_hot_route_is_in_the_schema():
     from gaia_site.api.routes import hot_routes
 
     described = {
@@ -56,7 +56,7 @@ def test_hot_calls_are_described_too():
 
     for route in hot_routes():
         if route.path == "/mcp":
-            continue  # another protocol, which describes itself
+            continue  # MCP is a separate, self-describing protocol
         assert (route.method, re.sub(r"\{\w+\}", "{}", route.path)) in described
 
 
@@ -69,7 +69,7 @@ def operations():
     ]
 
 
-def test_every_call_has_a_name_of_its_own_a_summary_and_its_errors():
+def test_every_operation_has_a_unique_id_a_summary_and_error_responses():
     names = [operation["operationId"] for _, _, operation in operations()]
 
     assert len(names) == len(set(names))
@@ -87,7 +87,7 @@ def test_every_operation_parameter_and_request_field_has_a_description():
     shapes = schema()["components"]["schemas"]
 
     def description(field):
-        """Its own, or that of the enumeration or object that it is."""
+        """Return the field's description, or that of the enum or object it refers to."""
         return shapes.get(field.get("$ref", "").rpartition("/")[2], field).get("description")
 
     missing = [
@@ -106,7 +106,7 @@ def test_every_operation_parameter_and_request_field_has_a_description():
     assert missing == []
 
 
-def test_references_resolve():
+def test_schema_references_resolve():
     document = schema()
 
     def references(part):
@@ -124,7 +124,7 @@ def test_references_resolve():
         assert name in document["components"]["schemas"], reference
 
 
-def test_the_page_shows_every_call():
+def test_docs_page_shows_every_operation():
     shown = sum(len(section.operations) for section in sections(schema()))
 
     assert shown == len(operations())
@@ -147,7 +147,7 @@ BODIES = [
 
 
 def misspelt(body):
-    """`body` with one field more at its innermost object."""
+    """Return `body` with an unknown field added to its innermost object."""
     if isinstance(body, list):
         return [misspelt(body[0])]
     inner = next((name for name, value in body.items() if isinstance(value, list)), None)
@@ -155,7 +155,7 @@ def misspelt(body):
 
 
 @pytest.mark.parametrize(("path", "body"), BODIES)
-def test_every_form_of_a_body_is_described_and_closed(path, body):
+def test_schema_accepts_every_body_shape_and_rejects_unknown_fields(path, body):
     assert undescribed_body("POST", path, body) == []
     assert undescribed_body("POST", path, misspelt(body))
 
@@ -170,7 +170,7 @@ def parameter(operation_id, name):
     )
 
 
-def test_parameters_say_which_values_are_refused():
+def test_schema_parameters_declare_their_constraints():
     key = parameter("create_lesson", "Idempotency-Key")
 
     assert (key["minLength"], key["maxLength"], key["pattern"]) == (1, 255, "^[!-~]+$")
@@ -180,7 +180,7 @@ def test_parameters_say_which_values_are_refused():
     assert parameter("acquire_lock", "key")["pattern"] == r"^[^\x00-\x1f\x7f-\x9f\ufffd]+$"
 
 
-def test_a_task_is_described_also_where_nothing_is_set(site, name):
+def test_task_with_only_defaults_matches_the_schema(site, name):
     task = site.task(name("t"))
 
     for path in ("tasks", f"tasks/{task['id']}"):
@@ -199,11 +199,11 @@ def test_a_task_is_described_also_where_nothing_is_set(site, name):
         ("Lock", "metadata", "object"),
     ],
 )
-def test_lists_and_objects_of_an_answer_are_described_as_such(answer, member, kind):
+def test_json_fields_of_responses_are_typed_as_arrays_or_objects(answer, member, kind):
     assert schema()["components"]["schemas"][answer]["properties"][member]["type"] == kind
 
 
-def test_the_refusal_of_a_lock_is_described_with_its_holder():
+def test_lock_conflict_schema_includes_the_holder():
     document = schema()
     refusal = document["paths"]["/api/v1/locks/{key}/acquire"]["post"]["responses"]["409"]
     name = refusal["content"]["application/problem+json"]["schema"]["$ref"].rpartition("/")[2]
@@ -211,12 +211,12 @@ def test_the_refusal_of_a_lock_is_described_with_its_holder():
     assert {"type", "owner_id", "expires_at"} <= document["components"]["schemas"][name]["properties"].keys()
 
 
-def test_the_goodbye_of_a_session_tells_of_its_lease_token():
+def test_deregister_description_mentions_the_lease_token():
     assert "`lease_token`" in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["description"]
 
 
 def calls():
-    """Every operation with its verb and an address of it, at which nothing is."""
+    """Return each operation with its method and a concrete path whose ids match nothing."""
     return [
         (verb.upper(), re.sub(r"\{\w+\}", str(uuid.UUID(int=1)), where.split()[1]), operation)
         for where, verb, operation in operations()
@@ -224,7 +224,7 @@ def calls():
 
 
 def known_here(answer):
-    """The names that a refusal offers in place of `colour`; None where that was not refused."""
+    """Return the known names listed in the error about `colour`, or None if there is no such error."""
     errors = answer.json()["errors"] if answer.status == 400 else []
     for error in errors:
         if error["loc"][-1] == "colour":
@@ -232,7 +232,7 @@ def known_here(answer):
     return None
 
 
-def test_a_delete_has_a_body_in_the_document_where_the_site_reads_one(site):
+def test_delete_has_a_request_body_in_the_schema_only_if_the_view_reads_one(site):
     for verb, path, operation in calls():
         if verb == "DELETE":
             known = known_here(site.admin(verb, path, {"colour": "red"}))
@@ -240,12 +240,12 @@ def test_a_delete_has_a_body_in_the_document_where_the_site_reads_one(site):
             assert (known is not None) == ("requestBody" in operation), path
 
 
-def test_the_goodbye_of_a_session_may_have_a_body_and_need_not():
+def test_deregister_body_is_optional_in_the_schema():
     assert undescribed_body("DELETE", "sessions/s", {"lease_token": 1, "reason": "done"}) == []
     assert "required" not in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["requestBody"]
 
 
-def test_the_query_parameters_in_the_document_are_those_that_the_site_knows(site):
+def test_query_parameters_in_the_schema_equal_those_the_site_accepts(site):
     differing = {}
     for verb, path, operation in calls():
         caller = site.metrics if "`admin`" not in operation["description"].rpartition("\n")[2] else site.admin
@@ -257,7 +257,7 @@ def test_the_query_parameters_in_the_document_are_those_that_the_site_knows(site
     assert differing == {}
 
 
-def test_the_headers_of_every_answer_and_of_its_repetition_are_described(site, name):
+def test_headers_of_first_and_replayed_responses_are_in_the_schema(site, name):
     for verb, path, _ in calls():
         key, body = name("k"), None if verb == "GET" else {"owner_id": "o", "fencing_token": 1}
         for _ in range(2):
@@ -268,7 +268,7 @@ def test_the_headers_of_every_answer_and_of_its_repetition_are_described(site, n
             ), path
 
 
-def test_the_headers_that_acknowledge_statements_are_described(site):
+def test_xapi_statement_response_headers_are_in_the_schema(site):
     path = "usability/xapi/statements"
     statement = {
         "actor": {"account": {"homePage": "https://app.example", "name": "p1"}},
@@ -282,7 +282,7 @@ def test_the_headers_that_acknowledge_statements_are_described(site):
     assert not undescribed_headers("POST", path, answer.status, answer.headers)
 
 
-def test_the_header_of_a_stale_cluster_is_described(site, monkeypatch):
+def test_x_raft_stale_header_is_in_the_schema(site, monkeypatch):
     stale = replace(services.cluster_status(), stale="no leader is known")
     monkeypatch.setattr(services, "cluster_status", lambda: stale)
 
@@ -292,7 +292,7 @@ def test_the_header_of_a_stale_cluster_is_described(site, monkeypatch):
     assert not undescribed_headers("GET", "cluster", answer.status_code, answer.headers)
 
 
-def test_a_registration_is_described_with_the_ways_it_can_go(site, name):
+def test_registration_outcomes_equal_the_how_enum_in_the_schema(site, name):
     wish = SESSION | {"session_name": name("s")}
     new = site.session(**wish)
     resumed = site.session(**wish, lease_token=new["lease_token"])
@@ -305,18 +305,18 @@ def test_a_registration_is_described_with_the_ways_it_can_go(site, name):
 
 
 @pytest.mark.parametrize(("length", "is_taken"), [(64, True), (65, False)])
-def test_a_new_members_id_is_described_as_long_as_it_may_be(site, length, is_taken):
+def test_member_id_length_limit_in_the_schema_matches_the_site(site, length, is_taken):
     wish = {"id": "n" * length, "address": "127.0.0.1:9"}
 
     assert (site.admin("POST", "cluster/members", wish).status != 400) == is_taken
     assert (undescribed_body("POST", "cluster/members", wish) == []) == is_taken
 
 
-def test_the_document_says_where_it_is_served():
+def test_schema_declares_its_server_url():
     assert schema()["servers"] == [{"url": "/"}]
 
 
-def test_every_member_of_a_batchs_lines_is_described(site, name):
+def test_every_field_of_a_batch_result_is_in_the_schema(site, name):
     described = schema()["components"]["schemas"]
     one = {"session_name": name("s"), "tier": "worker", "provider": "claude"}
     done = {"id": site.task(name("t"))["id"], "claim_token": 1}
@@ -339,7 +339,7 @@ OPERATIONS = [
 
 
 @pytest.mark.parametrize("operation_id", OPERATIONS)
-def test_what_the_site_answers_is_what_the_document_says(site, operation_id):
+def test_fuzzed_responses_conform_to_the_schema(site, operation_id):
     loaded = schemathesis.openapi.from_dict(schema())
     selected = loaded.include(operation_id=operation_id)
     checks = [
@@ -362,7 +362,7 @@ def _fuzz(operation, site, checks):
     )
     @given(case=operation.as_strategy())
     def answers_as_described(case):
-        case.query.pop("min_index", None)  # an index far ahead is waited for, 5 s each
+        case.query.pop("min_index", None)  # each index far ahead would wait for 5 s
         answer = case.call(
             base_url=site.url, headers={"Authorization": f"Bearer {site.secrets['admin']}"}, timeout=40
         )

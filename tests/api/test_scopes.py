@@ -9,9 +9,7 @@ from gaia_site.keys import issue_key
 from gaia_site.models import ApiKey
 from tests.api.live import Caller, is_refused_soon
 
-SOME_ID = (
-    "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"  # of nothing; fixed, so that every worker collects the same tests
-)
+SOME_ID = "0192f0c1-5a3e-7c44-9b7a-6d1f0e2b3c4d"  # matches no row, and is fixed so that xdist workers agree
 TOKEN = {"claim_token": 1}
 
 AGENTS = ("agent", "admin")
@@ -69,7 +67,7 @@ CALLS = [
 
 
 @pytest.mark.parametrize(("method", "path", "body", "allowed"), CALLS, ids=lambda value: str(value)[:40])
-def test_each_role_gets_in_or_403_and_nobody_401(site, method, path, body, allowed):
+def test_endpoint_admits_allowed_roles_and_answers_403_or_401_to_others(site, method, path, body, allowed):
     refused = site.nobody(method, path, body)
     assert refused.status == 401
     assert refused.json()["type"] == "not-authenticated"
@@ -83,7 +81,7 @@ def test_each_role_gets_in_or_403_and_nobody_401(site, method, path, body, allow
             assert answer.json()["type"] == "permission-denied"
 
 
-def test_the_matrix_knows_every_call(site):
+def test_authorization_matrix_covers_every_coordination_operation(site):
     document = site.nobody("GET", "/api/schema").json()
     described = {
         (
@@ -102,7 +100,9 @@ def test_the_matrix_knows_every_call(site):
     ) == len(CALLS)
 
 
-def test_an_agent_changes_a_session_with_its_owners_key_only(site, name, secrets, django_db_blocker):
+def test_agent_cannot_change_another_owners_session_even_with_its_token(
+    site, name, secrets, django_db_blocker
+):
     session = site.session(name("s"))
     stranger = get_user_model().objects.create_user(name("stranger"))
     _, secret = issue_key(name="stranger", owner=stranger, scopes=["agent"])

@@ -20,7 +20,7 @@ from tests.polling import eventually
 from tests.relay import Relay
 
 BOUND_S = 20
-"""docs/operating.md, "PostgreSQL hangs"."""
+"""The bound promised in docs/operating.md, "PostgreSQL hangs"."""
 
 
 @pytest.fixture
@@ -31,10 +31,10 @@ def relay(committed_database):
 
 @pytest.fixture
 def connect(relay, monkeypatch):
-    """Makes a connection through the relay, with little patience."""
+    """Return a function that connects through the relay, with short timeouts."""
     monkeypatch.setattr(watched, "SILENT_S", 0.1)
     monkeypatch.setattr(watched, "LOST_S", 0.1)
-    monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 2)  # the least that psycopg takes
+    monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 2)  # psycopg's minimum
     monkeypatch.setattr(WatchedConnection, "patience_s", 0.0)
     return lambda: closing(WatchedConnection.connect(autocommit=True, **conninfo_to_dict(relay.url)))
 
@@ -44,7 +44,7 @@ def last_result_of(relay):
 
 
 @pytest.mark.parametrize("is_pooler", [False, True])
-def test_a_long_statement_is_not_cut(relay, connect, is_pooler):
+def test_long_running_statement_is_not_aborted(relay, connect, is_pooler):
     relay.is_pooler = is_pooler
 
     with connect() as connection:
@@ -53,7 +53,7 @@ def test_a_long_statement_is_not_cut(relay, connect, is_pooler):
     assert (last_result_of(relay).at_work is None) is is_pooler
 
 
-def test_a_server_that_takes_no_more_connections_is_not_away(relay):
+def test_server_that_refuses_the_probes_connection_is_not_considered_down(relay):
     refused = probe.Prober(conninfo_to_dict(relay.url, dbname="there_is_none"))
 
     refused.start_probing()
@@ -62,7 +62,7 @@ def test_a_server_that_takes_no_more_connections_is_not_away(relay):
     assert refused.last_result.away_since_s is None
 
 
-def test_nor_is_one_that_lets_the_question_wait_as_a_full_pooler_does(relay, monkeypatch):
+def test_server_that_delays_the_probe_like_a_full_pooler_is_not_considered_down(relay, monkeypatch):
     monkeypatch.setattr(probe, "_AT_WORK", "SELECT pg_sleep(1.5)")
     monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 1)
     waiting = probe.Prober(conninfo_to_dict(relay.url))
@@ -80,7 +80,7 @@ def test_nor_is_one_that_lets_the_question_wait_as_a_full_pooler_does(relay, mon
         ("socket.socket", OSError(errno.EMFILE, "too many open files")),
     ],
 )
-def test_nor_is_one_that_this_process_cannot_ask(monkeypatch, what, failure):
+def test_server_is_not_considered_down_if_the_probe_fails_locally(monkeypatch, what, failure):
     unable = probe.Prober({"host": "localhost", "port": "1"})
     monkeypatch.setattr(what, Mock(side_effect=failure))
 
@@ -90,7 +90,7 @@ def test_nor_is_one_that_this_process_cannot_ask(monkeypatch, what, failure):
     assert unable.last_result.away_since_s is None
 
 
-def test_a_connection_that_leads_nowhere_is_given_up_though_new_ones_work(relay, connect):
+def test_dead_connection_is_abandoned_although_new_connections_work(relay, connect):
     with connect() as connection:
         relay.lose_connections()
 
@@ -100,7 +100,7 @@ def test_a_connection_that_leads_nowhere_is_given_up_though_new_ones_work(relay,
         assert connection.broken
 
 
-def test_a_statement_outlasts_a_standstill_for_as_long_as_its_process_has_patience(relay, connect):
+def test_statement_survives_a_database_freeze_only_within_its_patience(relay, connect):
     with connect() as hasty, connect() as patient, ThreadPoolExecutor(1) as pool:
         patient.patience_s = 60.0
         relay.flowing.clear()
@@ -113,7 +113,7 @@ def test_a_statement_outlasts_a_standstill_for_as_long_as_its_process_has_patien
         assert waiting.result(10).fetchone() == (1,)
 
 
-def test_while_it_stands_still_web_refuses_in_time_what_needs_rows_and_then_goes_on(site, relay, name):
+def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(site, relay, name):
     session = site.session(name("s"))
     beat = f"sessions/{session['session_name']}/heartbeat", {"lease_token": session["lease_token"]}
     _, of_app = site.passing_key("metrics:write", app_name="fractions")
@@ -125,7 +125,7 @@ def test_while_it_stands_still_web_refuses_in_time_what_needs_rows_and_then_goes
             lambda: admin("POST", "tasks", {"idempotency_key": name("task"), "task_type": "any"}),
             lambda: Caller(web.url)("GET", "/", Cookie=f"sessionid={'a' * 32}"),
             lambda: admin("GET", "/readyz"),
-            # Many more than there are threads for them.
+            # Far more calls than there are threads to serve them.
             *[lambda: writer("GET", f"usability/help-requests/{session['id']}")] * 24,
         ]
         assert all(call().status < 500 for call in calls[:6])

@@ -33,7 +33,7 @@ def _every_loan_ends():
     until_handed_back()
 
 
-def test_a_thread_and_the_event_loop_get_the_same_rows_in_the_order_given():
+def test_run_and_run_async_return_the_same_rows_in_input_order():
     echo = Statement("SELECT one::text FROM given")
     given = ["é \"'\\ %s $1", {"a": [None]}, 2**63, "more than a socket holds " * 200_000]
 
@@ -43,7 +43,7 @@ def test_a_thread_and_the_event_loop_get_the_same_rows_in_the_order_given():
     assert [json.loads(one) for (one,) in rows] == given
 
 
-def test_what_is_repeated_is_not_planned_again_and_leaves_nothing_in_the_pool(monkeypatch):
+def test_repeated_statement_reuses_its_plan_and_is_deallocated_on_release(monkeypatch):
     statement = Statement(f"{PREPARED} AND EXISTS (SELECT FROM given)")
 
     with monkeypatch.context() as patch:
@@ -57,7 +57,7 @@ def test_what_is_repeated_is_not_planned_again_and_leaves_nothing_in_the_pool(mo
             assert not one.execute(PREPARED).fetchall()
 
 
-async def test_a_refusal_is_djangos_error_and_spoils_no_later_call():
+async def test_sql_error_is_raised_as_djangos_and_does_not_affect_the_next_call():
     divide = Statement("SELECT (6 / one::int)::text FROM given")
 
     with pytest.raises(DataError):
@@ -66,7 +66,7 @@ async def test_a_refusal_is_djangos_error_and_spoils_no_later_call():
     assert await divide.run_async([2]) == [("3",)]
 
 
-async def test_a_commit_that_fails_is_a_failure():
+async def test_failed_commit_raises():
     orphan = Statement(
         "INSERT INTO coordination_taskresult (task_id, claim_token, result, created_at)"
         " SELECT (one->>0)::uuid, 1, '1', now() FROM given"
@@ -76,7 +76,7 @@ async def test_a_commit_that_fails_is_a_failure():
         await orphan.run_async([[uuid.uuid4()]])
 
 
-async def test_a_connection_that_broke_is_replaced():
+async def test_broken_connection_is_replaced():
     ending = Statement("SELECT pg_terminate_backend(pg_backend_pid())::text FROM given")
 
     with pytest.raises(OperationalError):
@@ -85,7 +85,7 @@ async def test_a_connection_that_broke_is_replaced():
     assert await ending.run_async([]) == []
 
 
-async def test_an_answer_that_comes_too_late_is_not_taken_for_the_next(monkeypatch):
+async def test_late_result_is_not_mistaken_for_the_next_calls(monkeypatch):
     sleep = Statement(SLEEP)
 
     with monkeypatch.context() as patch, pytest.raises(OperationalError, match="no answer"):  # noqa: PT012
@@ -95,7 +95,7 @@ async def test_an_answer_that_comes_too_late_is_not_taken_for_the_next(monkeypat
     assert await sleep.run_async([0]) == [("0", "")]
 
 
-async def test_those_who_give_up_at_any_moment_keep_no_connection():
+async def test_cancelled_calls_leak_no_connections():
     sleep = Statement(SLEEP)
 
     for turns in range(3 * connection.pool.max_size):
@@ -107,7 +107,7 @@ async def test_those_who_give_up_at_any_moment_keep_no_connection():
     assert await sleep.run_async([0]) == [("0", "")]
 
 
-async def test_more_busy_statements_than_the_pool_has_connections_all_get_one():
+async def test_busy_statements_that_outnumber_the_pool_all_get_a_connection():
     waiting = {Statement(SLEEP) for _ in range(connection.pool.max_size + 1)}
 
     async def busy(statement):
@@ -118,14 +118,14 @@ async def test_more_busy_statements_than_the_pool_has_connections_all_get_one():
     await asyncio.gather(*map(busy, waiting))
 
 
-async def test_a_connection_that_is_not_in_use_goes_to_who_waits(monkeypatch):
+async def test_idle_held_connection_is_released_to_a_waiter(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(statements, "HOLD_S", 60)
         for _ in range(connection.pool.max_size + 1):
             assert await Statement(SLEEP).run_async([0])
 
 
-def test_no_cursor_outlives_a_transaction_for_a_pooler_would_lose_it() -> None:
+def test_server_side_cursors_are_used_only_in_transactions_for_poolers() -> None:
     def cursors_while_reading() -> int:
         rows = Group.objects.iterator(chunk_size=1)
         next(rows)
@@ -140,8 +140,8 @@ def test_no_cursor_outlives_a_transaction_for_a_pooler_would_lose_it() -> None:
         assert cursors_while_reading() == 1
 
 
-def test_a_connection_that_is_lost_at_the_end_of_a_cursor_is_an_outage_like_any() -> None:
-    """psycopg's own error ended the leading node, which reads so what is no longer kept."""
+def test_connection_lost_while_closing_a_cursor_raises_djangos_operational_error() -> None:
+    """psycopg's own error would crash the leader, which uses such a cursor to read rows past their retention."""
 
     def read_and_lose() -> None:
         with transaction.atomic():
@@ -155,7 +155,7 @@ def test_a_connection_that_is_lost_at_the_end_of_a_cursor_is_an_outage_like_any(
         read_and_lose()
 
 
-def test_a_connection_of_the_pool_compiles_nothing_whatever_the_server_is_set_to():
+def test_pooled_connections_disable_jit():
     with connection.cursor() as cursor:
         cursor.execute("SELECT setting, source FROM pg_settings WHERE name = 'jit'")
 

@@ -43,7 +43,7 @@ def all_of(parent: type) -> Iterator[type[StrictSerializer]]:
 
 
 def serializers() -> list[type[StrictSerializer]]:
-    assert get_resolver().url_patterns  # which imports them
+    assert get_resolver().url_patterns  # loading the URLs imports all serializers
     return sorted(all_of(StrictSerializer), key=lambda one: one.__name__)
 
 
@@ -56,7 +56,7 @@ def verdict(judge: Callable[[Any], Any], data: Any) -> tuple[bool, Any]:
 
 @pytest.mark.parametrize("serializer", serializers())
 @given(chance=st.data())
-def test_known_fields_come_to_the_same_values_and_errors(serializer, chance):
+def test_strict_serializer_gives_the_same_values_and_errors_as_drf(serializer, chance):
     one = shared_serializer(serializer)
     body = chance.draw(st.fixed_dictionaries({}, optional=dict.fromkeys(one.fields, VALUES)))
 
@@ -66,7 +66,7 @@ def test_known_fields_come_to_the_same_values_and_errors(serializer, chance):
 
 
 @pytest.mark.parametrize("serializer", serializers())
-def test_no_serializer_counts_on_what_the_short_way_leaves_out_or_shares(serializer):
+def test_no_strict_serializer_uses_unsupported_features_or_mutable_defaults(serializer):
     for name, field in serializer().fields.items():
         assert (field.source, field.read_only, hasattr(serializer, f"validate_{name}")) == (
             name,
@@ -77,5 +77,5 @@ def test_no_serializer_counts_on_what_the_short_way_leaves_out_or_shares(seriali
 
 
 @pytest.mark.parametrize("text", ["plain", "grün", "half of a pair: \ud83d"])
-def test_text_is_refused_for_a_surrogate_alone(text):
+def test_strict_char_field_refuses_surrogates_exactly_as_drf_does(text):
     assert verdict(StrictCharField().run_validation, text) == verdict(CharField().run_validation, text)

@@ -17,7 +17,7 @@ from gaia_site.throttling import Policy, allowance, take, take_async
 
 @pytest.fixture(autouse=True)
 def _window(settings, one_window):
-    """A window of its own that does not end during the test."""
+    """Start without reserved blocks, in a window that does not end during the test."""
     throttling._blocks.clear()
     settings.RATE_LIMITS = {"default": (5, 3600), "hot": (3_000, 3600)}
     return
@@ -25,11 +25,11 @@ def _window(settings, one_window):
 
 @pytest.fixture
 def other_process(monkeypatch):
-    """Forgets what this process holds, as another process would never have held it."""
+    """Return a function that drops this process's reserved blocks, to simulate another process."""
     return throttling._blocks.clear
 
 
-def test_the_quota_is_exact(name):
+def test_rate_limit_allows_exactly_the_quota(name):
     subject = name("key")
 
     taken = [take("default", subject) for _ in range(6)]
@@ -48,7 +48,7 @@ def test_processes_share_a_quota(name, other_process):
     assert take("default", subject).remaining == 1
 
 
-def test_a_large_quota_is_taken_in_blocks_and_no_request_counts_twice(name, other_process):
+def test_large_quota_is_reserved_in_blocks_without_double_counting(name, other_process):
     subject = name("key")
 
     first = [take("hot", subject).remaining for _ in range(4)]
@@ -56,11 +56,11 @@ def test_a_large_quota_is_taken_in_blocks_and_no_request_counts_twice(name, othe
     second = take("hot", subject).remaining
 
     assert first == [2_999, 2_998, 2_997, 2_996]
-    assert second == 2_993  # the third block: two of the second were left unused
+    assert second == 2_993  # from the third block, as two requests of the second went unused
 
 
-async def test_requests_that_come_together_count_as_many_as_they_are(name, monkeypatch):
-    """A fleet shares one key."""
+async def test_concurrent_requests_reserve_no_more_quota_than_they_use(name, monkeypatch):
+    """A whole fleet may share one key."""
     subject = name("key")
 
     async with throttling._redis_async.__wrapped__() as of_this_loop:
@@ -72,7 +72,7 @@ async def test_requests_that_come_together_count_as_many_as_they_are(name, monke
     assert int(counted) == 30
 
 
-def test_blocks_that_two_threads_open_at_once_are_both_used(name, monkeypatch):
+def test_blocks_reserved_by_two_threads_at_once_are_both_used(name, monkeypatch):
     subject, ask = name("key"), throttling._redis
 
     def overtaken():
@@ -86,8 +86,8 @@ def test_blocks_that_two_threads_open_at_once_are_both_used(name, monkeypatch):
 
 
 @pytest.mark.parametrize("rule", ["pupil", "hot"])
-def test_threads_that_count_at_once_lose_no_request(name, monkeypatch, rule):
-    """The first goes by blocks, the second by the process's own counters."""
+def test_concurrent_threads_lose_no_counts(name, monkeypatch, rule):
+    """The "pupil" policy counts in a block here, and "hot" in the process's local counters."""
     monkeypatch.setattr(throttling, "_redis_rests_until_s", math.inf)
     monkeypatch.setitem(throttling.DEFAULTS, "pupil", Policy("pupil", 3_000, 3600, unasked=3_000))
     subject, usual_s = name("key"), sys.getswitchinterval()
@@ -102,7 +102,7 @@ def test_threads_that_count_at_once_lose_no_request(name, monkeypatch, rule):
     assert sorted(chain(*parts)) == list(range(3_000))
 
 
-def test_a_new_window_begins_anew(name):
+def test_allowance_reports_the_remaining_quota_and_time_to_reset(name):
     rule = Policy("default", 2, 60)
 
     assert allowance(rule, 3, 1_000_000_019.0).is_over
@@ -110,7 +110,7 @@ def test_a_new_window_begins_anew(name):
     assert allowance(rule, 1, 1_000_000_019.5).reset_s == 1
 
 
-async def test_without_redis_each_process_counts_for_itself(name, monkeypatch):
+async def test_rate_limit_is_enforced_locally_without_redis(name, monkeypatch):
     monkeypatch.setattr(throttling, "_redis_rests_until_s", time.monotonic() + 60)
     subject = name("key")
 
@@ -119,7 +119,7 @@ async def test_without_redis_each_process_counts_for_itself(name, monkeypatch):
     assert [one.is_over for one in taken] == [False] * 5 + [True]
 
 
-def test_a_redis_that_does_not_answer_is_left_alone_for_a_while(name, monkeypatch):
+def test_unreachable_redis_is_bypassed_for_a_while(name, monkeypatch):
     import redis
 
     monkeypatch.setattr(throttling, "_redis_rests_until_s", 0.0)
@@ -129,7 +129,7 @@ def test_a_redis_that_does_not_answer_is_left_alone_for_a_while(name, monkeypatc
     assert throttling._redis_rests_until_s > time.monotonic()
 
 
-def test_a_pupil_at_work_costs_redis_nothing_and_one_in_a_loop_is_stopped(name, other_process):
+def test_student_limit_skips_redis_at_normal_rates_and_stops_a_flood(name, other_process):
     subject = name("pupil")
 
     at_work = [take("pupil", subject).remaining for _ in range(10)]

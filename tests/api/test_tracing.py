@@ -20,7 +20,7 @@ from tests.api.live import Caller, Web
 from tests.running import ROOT, inherited
 
 PRIVATE = "private-7f3a"
-"""In every place of a request where a caller can write."""
+"""A marker that is put into every part of a request that a caller controls."""
 TRACE_ID, PARENT_ID = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"
 HEADERS = {
     "User-Agent": PRIVATE,
@@ -31,7 +31,7 @@ HEADERS = {
 
 
 class Collector(BaseHTTPRequestHandler):
-    """OTLP over HTTP; its server keeps the bodies."""
+    """An OTLP/HTTP collector that appends each request body to its server's `bodies`."""
 
     def do_POST(self):
         assert self.path == "/v1/traces"
@@ -72,7 +72,7 @@ def make_calls(url, secrets):
 
 @pytest.fixture(scope="module")
 def told(node_process, secrets, django_db_blocker):
-    """The answers of a web process, and all that its collector and its log had when it had ended."""
+    """Make calls to a traced web process, stop it, and return the responses, exported spans and log."""
     with ThreadingHTTPServer(("127.0.0.1", 0), Collector) as collector, django_db_blocker.unblock():
         collector.bodies = []
         threading.Thread(target=collector.serve_forever, daemon=True).start()
@@ -82,7 +82,7 @@ def told(node_process, secrets, django_db_blocker):
             web.end()
             log = [json.loads(line) for line in web.log_path.read_text().splitlines() if line.startswith("{")]
         collector.shutdown()
-    exported = b"".join(collector.bodies)  # messages that are joined are one message
+    exported = b"".join(collector.bodies)  # concatenated protobuf messages parse as one
     batches = ExportTraceServiceRequest.FromString(exported).resource_spans
     spans = [span for batch in batches for scope in batch.scope_spans for span in scope.spans]
     return SimpleNamespace(answers=answers, log=log, exported=exported, batches=batches, spans=spans)
@@ -112,7 +112,7 @@ def children_of(told, call):
         ("missing", "GET", 404),
     ],
 )
-def test_a_request_is_one_span_named_by_its_route(told, call, name, status):
+def test_request_is_one_server_span_named_after_its_route(told, call, name, status):
     (span,) = spans_of(told, call)
 
     assert (span.name, span.kind, said(span)["http.response.status_code"]) == (
@@ -123,7 +123,7 @@ def test_a_request_is_one_span_named_by_its_route(told, call, name, status):
     assert said(told.batches[0].resource)["service.name"] == "gaia-web"
 
 
-def test_a_callers_trace_goes_on_where_it_is_sampled(told):
+def test_incoming_traceparent_is_continued_only_if_sampled(told):
     (span,) = spans_of(told, "hot")
 
     assert (span.trace_id.hex(), span.parent_span_id.hex()) == (TRACE_ID, PARENT_ID)
@@ -137,14 +137,14 @@ def test_a_callers_trace_goes_on_where_it_is_sampled(told):
         ("view", "WITH gaia_site_idempotencyrecord", "node SessionTransition"),
     ],
 )
-def test_what_a_request_waited_for_are_its_children(told, call, statement, command):
+def test_database_and_node_waits_are_child_spans_of_the_request(told, call, statement, command):
     children = children_of(told, call)
 
     assert {statement, command} <= children.keys()
     assert children[command]["gaia.raft_index"] == told.answers[call].index
 
 
-def test_the_log_lines_of_a_request_name_its_trace(told):
+def test_log_lines_of_a_request_carry_its_trace_id(told):
     (span,) = spans_of(told, "failed")
 
     lines = [line for line in told.log if line.get("request_id") == said(span)["gaia.request_id"]]
@@ -153,7 +153,7 @@ def test_the_log_lines_of_a_request_name_its_trace(told):
     assert span.status.code == Status.STATUS_CODE_ERROR
 
 
-def test_nothing_that_a_caller_wrote_and_no_address_reaches_the_collector(told, secrets):
+def test_spans_contain_no_caller_input_secrets_or_addresses(told, secrets):
     for private in (PRIVATE, "127.0.0.1", "min_index", *secrets.values()):
         assert private.encode() not in told.exported
     assert not any(span.events or span.status.message for span in told.spans)
@@ -163,7 +163,7 @@ def test_nothing_that_a_caller_wrote_and_no_address_reaches_the_collector(told, 
     }
 
 
-def test_a_collector_that_never_answers_holds_up_no_request_and_not_the_end(site):
+def test_unresponsive_collector_delays_neither_requests_nor_shutdown(site):
     with socket.create_server(("127.0.0.1", 0)) as deaf:
         settings = {
             "OTEL_EXPORTER_OTLP_ENDPOINT": f"http://127.0.0.1:{deaf.getsockname()[1]}",
@@ -183,7 +183,7 @@ def test_a_collector_that_never_answers_holds_up_no_request_and_not_the_end(site
 
 
 @pytest.mark.parametrize(("endpoint", "starts"), [("", True), ("http://127.0.0.1:9", False)])
-def test_web_needs_the_packages_only_where_traces_are_wanted(endpoint, starts):
+def test_opentelemetry_is_required_only_if_an_endpoint_is_set(endpoint, starts):
     without_them = "import sys; sys.modules['opentelemetry'] = None; import gaia_site.asgi"
     environment = inherited(("COVERAGE_PROCESS_CONFIG",)) | {"OTEL_EXPORTER_OTLP_ENDPOINT": endpoint}
 

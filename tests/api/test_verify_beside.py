@@ -10,7 +10,7 @@ from coordination.verify import run, verdict
 from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
 
 
-async def test_it_leaves_the_tasks_of_others_alone(site, name, tmp_path):
+async def test_verify_against_leaves_other_tasks_alone(site, name, tmp_path):
     task = site.task(name("for-anybody"))
 
     options = run.Options(base=tmp_path, seed=1, seconds=2.0)
@@ -20,7 +20,7 @@ async def test_it_leaves_the_tasks_of_others_alone(site, name, tmp_path):
     assert found["status"] == "pending"
 
 
-async def test_interrupted_it_works_off_its_own_tasks(site, tmp_path, monkeypatch):
+async def test_interrupted_verify_against_completes_its_own_tasks(site, tmp_path, monkeypatch):
     enqueued: asyncio.Queue[str] = asyncio.Queue()
     note = Traffic.note_enqueued
 
@@ -33,7 +33,7 @@ async def test_interrupted_it_works_off_its_own_tasks(site, tmp_path, monkeypatc
     running = asyncio.create_task(run.against(site.url, site.secrets["agent"], options, lambda line: None))
     task_type = await asyncio.wait_for(enqueued.get(), 60)
 
-    running.cancel()  # what asyncio makes of Ctrl-C
+    running.cancel()  # asyncio turns Ctrl-C into a cancellation
     with pytest.raises(asyncio.CancelledError):
         await running
 
@@ -41,7 +41,7 @@ async def test_interrupted_it_works_off_its_own_tasks(site, tmp_path, monkeypatc
     assert {task["status"] for task in found} == {"completed"}
 
 
-async def test_its_heartbeats_are_paced_to_a_short_run(site, tmp_path, monkeypatch):
+async def test_verify_against_paces_heartbeats_to_fit_a_short_run(site, tmp_path, monkeypatch):
     intervals_s = []
     monkeypatch.setattr(Traffic, "roles", lambda load: intervals_s.append(load.heartbeat_s) or [])
     options = run.Options(base=tmp_path, seed=3, seconds=0.2)
@@ -51,7 +51,7 @@ async def test_its_heartbeats_are_paced_to_a_short_run(site, tmp_path, monkeypat
     assert intervals_s[0] * verdict.SUCCESSES_MIN <= options.seconds
 
 
-async def test_a_seed_may_be_used_again_beside_the_same_system(site, tmp_path):
+async def test_verify_seed_can_be_reused_against_the_same_system(site, tmp_path):
     async def first_enqueue(run_name):
         recorder = Recorder(tmp_path / run_name)
         async with Api([site.url], site.secrets["agent"]) as api:
@@ -65,7 +65,7 @@ async def test_a_seed_may_be_used_again_beside_the_same_system(site, tmp_path):
     assert [answer.status for answer in answers] == [201, 201]
 
 
-async def test_none_of_its_sessions_stays_online(site, tmp_path):
+async def test_verify_against_leaves_none_of_its_sessions_online(site, tmp_path):
     options = run.Options(base=tmp_path, seed=5, seconds=2.0)
 
     found = await run.against(site.url, site.secrets["agent"], options, lambda line: None)
@@ -74,7 +74,7 @@ async def test_none_of_its_sessions_stays_online(site, tmp_path):
     assert {one["status"] for one in newest["results"] if found.run in one["session_name"]} == {"offline"}
 
 
-def test_ctrl_c_ends_the_command_without_a_traceback(monkeypatch):
+def test_ctrl_c_ends_verify_with_exit_code_130_and_no_traceback(monkeypatch):
     def interrupted(folder):
         raise KeyboardInterrupt
 
