@@ -105,7 +105,7 @@ class HotRequest(msgspec.Struct, frozen=True):
 
     def validated(self, serializer: type[Serializer]) -> Any:
         """Validate the body with the serializer of the equivalent Django view. Raises DRF's ValidationError."""
-        return shared_serializer(serializer).run_validation(decode_json(self.body))  # type: ignore[arg-type]  # a class is hashable
+        return shared_serializer(serializer).run_validation(decode_json(self.body))
 
     @property
     def command_id(self) -> bytes:

@@ -107,7 +107,7 @@ class CoordinationEndpoint(Endpoint):
                 bad[place] = item(invalid((*loc, place), "Must be a JSON object."))
                 continue
             try:
-                good[place] = shared_serializer(serializer).run_validation(one)  # type: ignore[arg-type]  # a class is hashable
+                good[place] = shared_serializer(serializer).run_validation(one)
             except serializers.ValidationError as error:
                 bad[place] = item(validation(list(field_errors(error.detail, (*loc, place)))))
         return good, bad

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache, cached_property, partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
@@ -29,6 +29,9 @@ from gaia_site.problems import Problem, invalid
 UNSAFE = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 UNKNOWN_NAMED_MAX = 20
 """Maximum unknown fields reported per object. A body may have half a million, whose errors would take a gigabyte."""
+
+Class = TypeVar("Class", bound=type)
+Value = TypeVar("Value")
 
 
 class _Replay(Exception):
@@ -121,7 +124,7 @@ class Endpoint(APIView):
 
     def body(self, serializer: type[serializers.Serializer]) -> Any:
         """Return the validated body, which must be an object. A missing body counts as an empty object."""
-        return shared_serializer(serializer).run_validation(_object(self.request.data))  # type: ignore[arg-type]  # a class is hashable
+        return shared_serializer(serializer).run_validation(_object(self.request.data))
 
     def items(self) -> list[Any] | None:
         """Return the body if it is a batch (a list), else None. Raises `payload-too-large`."""
@@ -266,7 +269,12 @@ def _object(data: Any) -> Any:
     return data
 
 
-@cache
+def cached_per_class(function: Callable[[Class], Value]) -> Callable[[Class], Value]:
+    """Return `functools.cache(function)` with its own signature, as mypy rejects a class as a `Hashable` argument."""
+    return cache(function)
+
+
+@cached_per_class
 def shared_serializer(serializer: type[serializers.Serializer]) -> serializers.Serializer:
     """Return one shared instance of `serializer`, since building its fields costs several times more than using them.
 

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import UTC
-from functools import cache
 from operator import attrgetter
 from typing import Any, NamedTuple
 
 from django.db.models import Model
 from rest_framework import serializers
+
+from gaia_site.api.endpoint import cached_per_class
 
 _PLAIN = (
     serializers.BooleanField,
@@ -32,7 +33,7 @@ class RowSerializer(serializers.ModelSerializer):
 
     def to_representation(self, row: Model) -> dict[str, Any]:
         """Return every field, in order. All requests share the field objects, so they have no context."""
-        layout = _layout_of(type(self))  # type: ignore[arg-type]  # a class is hashable
+        layout = _layout_of(type(self))
         shown = layout.blank.copy()
         shown.update(zip(layout.columns, layout.read(row), strict=True))
         for name in layout.moments:
@@ -62,7 +63,7 @@ class _Layout(NamedTuple):
     others: dict[str, serializers.Field]
 
 
-@cache
+@cached_per_class
 def _layout_of(serializer: type[RowSerializer]) -> _Layout:
     fields = serializer().fields
     attnames = {
