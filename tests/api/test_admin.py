@@ -30,6 +30,7 @@ from coordination.models import (
     DistributedTask,
     Lesson,
     Project,
+    SessionAffinity,
     TaskAttempt,
 )
 from coordination.services.cluster import ClusterMember
@@ -128,6 +129,31 @@ def test_changelist_renders_and_does_not_allow_adding_rows(client, operator, fle
 def test_changelist_makes_a_bounded_number_of_queries(
     client, operator, fleet, model, django_assert_max_num_queries
 ):
+    now = timezone.now()
+    for name in map(str, range(25)):  # more rows than queries allowed, so that one query per row fails
+        lesson = Lesson.objects.create(title=name, project=Project.objects.create(name=name))
+        session = ClaudeSession.objects.create(
+            session_name=name, tier="worker", provider="claude", lesson=lesson, user=operator
+        )
+        task = DistributedTask.objects.create(
+            idempotency_key=name,
+            lesson=lesson,
+            target_session=session,
+            claimed_by=session,
+            status="assigned",
+        )
+        TaskAttempt.objects.create(
+            task=task, session=session, attempt_number=1, claim_token=7, started_at=now
+        )
+        SessionAffinity.objects.create(session=session, lesson=lesson)
+        DistributedLock.objects.create(
+            lock_key=name,
+            owner_id=name,
+            acquired_at=now,
+            expires_at=now + timedelta(minutes=1),
+            fencing_token=9,
+        )
+
     with django_assert_max_num_queries(22):
         page(client, f"coordination_{model}_changelist")
 

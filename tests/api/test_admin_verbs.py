@@ -65,7 +65,7 @@ def test_admin_actions_pause_resume_drain_and_fail_a_session(site, operator, nam
         ]
 
     for action, expected in (("pause", "paused"), ("resume", "idle"), ("drain", "draining")):
-        assert "1 " in act(operator, "claudesession", action, session["id"])
+        assert "1 session was " in act(operator, "claudesession", action, session["id"])
         assert status() == expected
     act(operator, "claudesession", "mark_failed", session["id"], confirmed="1", reason="stuck")
 

@@ -54,14 +54,24 @@ async def test_batcher_respects_its_batch_size_limit():
 
 
 async def test_batcher_keeps_working_after_a_caller_is_cancelled():
-    batcher = Batcher(lambda items: items)
-    waiting = asyncio.ensure_future(batcher(1))
-    await asyncio.sleep(0)
-    waiting.cancel()
+    seen, begun, may_end = [], asyncio.Event(), asyncio.Event()
 
-    assert await batcher(2) == 2
-    with pytest.raises(asyncio.CancelledError):
-        await waiting
+    async def echo(items):
+        seen.extend(items)
+        begun.set()
+        await may_end.wait()
+        return items
+
+    batcher = Batcher(echo)
+    running = batcher(1)
+    await begun.wait()
+    queued = batcher(2)
+    running.cancel()
+    queued.cancel()
+    may_end.set()
+
+    assert await asyncio.wait_for(batcher(3), 10) == 3
+    assert seen == [1, 3]  # an item that is cancelled while queued is dropped
 
 
 def test_batcher_works_across_successive_event_loops():

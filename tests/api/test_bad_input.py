@@ -307,8 +307,12 @@ def test_content_length_with_thousands_of_leading_zeros_is_accepted(site, path):
 def test_gzip_body_is_decoded_and_other_encodings_are_refused(site, path):
     body = gzip.compress(json.dumps({"session_name": "s", "lease_token": "x"}).encode())
 
-    assert site.agent("POST", path, body, Content_Encoding="gzip").status == 400
-    assert site.agent("POST", path, b"not gzip", Content_Encoding="gzip").status == 400
+    plain = site.agent("POST", path, gzip.decompress(body))
+    packed = site.agent("POST", path, body, Content_Encoding="gzip")
+    damaged = site.agent("POST", path, b"not gzip", Content_Encoding="gzip")
+
+    assert (packed.status, packed.json()) == (400, plain.json())
+    assert (damaged.status, "Not valid gzip" in damaged.json()["detail"]) == (400, True)
     assert site.agent("POST", path, body, Content_Encoding="br").status == 415
 
 

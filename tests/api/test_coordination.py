@@ -12,6 +12,8 @@ import pytest
 from coordination import services
 from coordination.api.tasks import ExplanationSerializer
 from coordination.errors import InvalidError
+from tests.api.live import waiting
+from tests.polling import eventually
 
 PENDING = "pending"
 
@@ -487,14 +489,13 @@ def test_a_cancelled_task_is_not_claimed(site, name):
 
 
 def test_long_poll_claim_receives_a_task_enqueued_meanwhile(site, name):
-    from concurrent.futures import ThreadPoolExecutor
-
     session, kind = site.session(name("s")), name("t")
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(site.claimed, session, kind)
+        claiming = pool.submit(site.claimed, session, kind)
+        eventually(lambda: waiting(site, "claims") == 1, what="the claim to wait")
         site.task(kind)
 
-        assert waiting.result(20)["task_type"] == kind
+        assert claiming.result(20)["task_type"] == kind
 
 
 def test_empty_claim_gives_the_reason(site, name):
@@ -528,10 +529,9 @@ def test_completion_batch_returns_a_status_per_item(site, name):
         },
     ).json()
 
-    assert [line["status"] for line in lines][:3] == [200, 412, 400]
+    assert [line["status"] for line in lines] == [200, 412, 400, 404]
     assert lines[0]["state"] == "completed"
     assert lines[2]["errors"][0]["loc"] == ["body", "completions", 2, "id"]
-    assert lines[3]["status"] in (404, 412)
 
 
 def test_oversized_result_fails_only_its_own_item_in_a_completion_batch(site, name):
@@ -630,14 +630,14 @@ def test_task_patch_refuses_an_unknown_target_session_or_a_far_future_run_after(
 def test_explain_returns_the_same_fields_for_waiting_and_finished_tasks(site, name):
     made = site.task(name("t"))
 
-    waiting = site.agent("GET", f"tasks/{made['id']}/explain").json()
+    pending = site.agent("GET", f"tasks/{made['id']}/explain").json()
     site.admin("POST", f"tasks/{made['id']}/cancel", {})
     finished = site.agent("GET", f"tasks/{made['id']}/explain").json()
 
-    assert (waiting["status"], finished["status"]) == ("pending", "cancelled")
-    assert waiting["waited_s"] >= 0
+    assert (pending["status"], finished["status"]) == ("pending", "cancelled")
+    assert pending["waited_s"] >= 0
     assert finished["waited_s"] is None
-    assert waiting.keys() == finished.keys() == ExplanationSerializer().fields.keys()
+    assert pending.keys() == finished.keys() == ExplanationSerializer().fields.keys()
 
 
 def test_task_list_is_filtered_ordered_and_paged_in_both_directions(site, name):
@@ -757,16 +757,15 @@ def test_only_the_holder_can_renew_or_release_a_lock(site, name):
 
 
 def test_waiter_gets_the_released_lock_with_a_greater_fencing_token(site, name):
-    from concurrent.futures import ThreadPoolExecutor
-
     key = name("lock")
     held = site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 30}).json()
     with ThreadPoolExecutor(1) as pool:
-        waiting = pool.submit(
+        acquiring = pool.submit(
             site.agent, "POST", f"locks/{key}/acquire", {"owner_id": "b", "ttl_s": 30, "wait_s": 15}
         )
+        eventually(lambda: waiting(site, "locks") == 1, what="the request to wait")
         site.agent("POST", f"locks/{key}/release", {"owner_id": "a", "fencing_token": held["fencing_token"]})
-        got = waiting.result(30)
+        got = acquiring.result(30)
 
     assert got.status == 200, got.body
     assert got.json()["owner_id"] == "b"

@@ -570,7 +570,7 @@ def test_beacon_may_pass_its_key_in_the_query_string(site, page_key):
     )
 
     assert refused.status == 401
-    assert answer.status not in (401, 403, 415), answer.body
+    assert answer.status == 200, answer.body
 
 
 def test_agent_key_cannot_write_metrics(site):
@@ -707,7 +707,10 @@ def test_only_a_write_only_key_is_accepted_in_the_query_string(site):
     assert site.metrics("POST", "usability/metrics?validate_only=1", []).status == 200
 
 
-@pytest.mark.parametrize("path", ["tasks/claim", "usability/metrics", "sessions"])
+@pytest.mark.parametrize("path", ["tasks/claim", "usability/metrics", "sessions", "lessons"])
 def test_unknown_host_header_is_400_on_hot_and_django_routes(site, path):
-    assert site.agent("POST", path, {}, Host="evil.example").status == 400
-    assert site.agent("POST", path, {}, Host="localhost:1").json()["detail"] != ""
+    # With a bad key, a request that passes the host check is 401 and cannot be a 400 for its body.
+    caller = Caller(site.url, "nonsense")
+
+    assert caller("POST", path, {}, Host="evil.example").status == 400
+    assert caller("POST", path, {}, Host="localhost:1").status == 401

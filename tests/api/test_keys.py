@@ -151,7 +151,8 @@ def test_last_used_at_is_updated_at_most_once_a_minute(owner, django_assert_num_
     assert key.last_used_at == first
 
 
-def test_cached_key_costs_no_query(owner, django_assert_num_queries):
+def test_cached_key_costs_no_query(owner, monkeypatch, django_assert_num_queries):
+    monkeypatch.setattr(keys, "CACHE_S", 60.0)
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
 
@@ -168,13 +169,16 @@ def test_unknown_or_no_scopes_are_refused(owner, scopes):
 def test_session_token_is_limited_to_its_student_and_app(owner):
     _, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"], app_name="maths")
 
-    token, ends = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
+    now = timezone.now().replace(microsecond=0)
+    token, ends = issue_session_token(
+        principal_of(secret), student_id="s1", app_name="maths", ttl_s=60, now=now
+    )
     principal = principal_of(token)
 
     assert (principal.kind, principal.user) == ("student", None)
     assert (principal.student_id, principal.app_name) == ("s1", "maths")
     assert principal.scopes == {"metrics:write"}
-    assert 58 <= (ends - timezone.now()).total_seconds() <= 60
+    assert ends == now + timedelta(seconds=60)
 
 
 def test_distinct_students_have_distinct_subjects_despite_colons_in_ids(owner):

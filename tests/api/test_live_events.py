@@ -232,7 +232,9 @@ def test_event_stream_resumes_after_last_event_id(site, name):
     assert answer.headers["Content-Type"].startswith("text/event-stream")
     blocks = b""
     while session_name.encode() not in blocks:
-        blocks += answer.read1(65536)
+        chunk = answer.read1(65536)
+        assert chunk, "the stream ended early"
+        blocks += chunk
     answer.close()
 
     block = next(part for part in blocks.decode().split("\n\n") if session_name in part)

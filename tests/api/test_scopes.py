@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 from django.contrib.auth import get_user_model
 
@@ -82,22 +84,15 @@ def test_endpoint_admits_allowed_roles_and_answers_403_or_401_to_others(site, me
 
 
 def test_authorization_matrix_covers_every_coordination_operation(site):
-    document = site.nobody("GET", "/api/schema").json()
-    described = {
-        (
-            verb.upper(),
-            path.count("/"),
-            path.rstrip("/").rpartition("/")[2] if not path.endswith("}") else "{}",
-        )
-        for path, item in document["paths"].items()
+    described = [
+        (verb.upper(), re.sub(r"\{\w+\}", "{}", path.removeprefix("/api/v1/")))
+        for path, item in site.nobody("GET", "/api/schema").json()["paths"].items()
         for verb in item
         if not path.startswith("/api/v1/usability")
-    }
+    ]
+    covered = [(method, re.sub(f"nobody|free|{SOME_ID}", "{}", path)) for method, path, *_ in CALLS]
 
-    assert len(described) <= len(CALLS)
-    assert sum(
-        len(item) for path, item in document["paths"].items() if not path.startswith("/api/v1/usability")
-    ) == len(CALLS)
+    assert sorted(covered) == sorted(described)
 
 
 def test_agent_cannot_change_another_owners_session_even_with_its_token(

@@ -20,7 +20,6 @@ def _window(settings, one_window):
     """Start without reserved blocks, in a window that does not end during the test."""
     throttling._blocks.clear()
     settings.RATE_LIMITS = {"default": (5, 3600), "hot": (3_000, 3600)}
-    return
 
 
 @pytest.fixture
