@@ -501,6 +501,16 @@ class Sessions(CoordinationEndpoint):
 class OneSession(CoordinationEndpoint):
     """The base class of the views that act on one session."""
 
+    def check_own_and_current(self, name: str, lease_token: int | None) -> None:
+        """Like `check_own`, for a command that carries no lease token, so that the node cannot check it.
+
+        A lagging row would let a superseded token act on the name's new lease, so this waits for the
+        projection first. Raises NotAvailable if it does not catch up.
+        """
+        if lease_token is not None:
+            selectors.wait_until_projected(selectors.linearizable_revision())
+        self.check_own(selectors.session(name), lease_token)
+
     def check_own(self, session: ClaudeSession, lease_token: int | None) -> None:
         """Raise unless the caller has the session's lease token, owns the session, or is an operator.
 
@@ -560,8 +570,7 @@ class Session(OneSession):
         """Update the session and return it."""
         self.only()
         change = self.body(ChangedSessionSerializer)
-        session = selectors.session(name)
-        self.check_own(session, change.pop("lease_token", None))
+        self.check_own_and_current(name, change.pop("lease_token", None))
         check_lesson(change.get("lesson_id"))
         if "lesson_id" in change:
             change["lesson_id"] = change["lesson_id"] or ""
@@ -684,7 +693,7 @@ class _Transition(OneSession, Step):
         """Return the validated body, after checking that the caller may change the session."""
         self.only()
         wish = self.body(ReasonSerializer)
-        self.check_own(selectors.session(name), wish.get("lease_token"))
+        self.check_own_and_current(name, wish.get("lease_token"))
         return wish
 
     def changed(self, name: str, to: str) -> Response:

@@ -5,15 +5,19 @@ Knowing the tokens is not enough, because they are not secret.
 
 from __future__ import annotations
 
+from concurrent.futures import wait
 from dataclasses import dataclass
 
 import pytest
+from django.db import connection, transaction
 
 from coordination.models import ClaudeSession
+from coordination.projection.writer import lock_watermark
 from gaia_site.keys import principal_of
 from tests.api.conftest import Api
 from tests.api.live import Caller
 from tests.cluster import projected
+from tests.locks import beside
 
 DONE = "done"
 
@@ -185,3 +189,20 @@ def test_strangers_result_is_never_stored_as_the_tasks_result(site, name, way, w
 
     task = site.agent("GET", f"tasks/{work.task_id}?consistency=linearizable").json()
     assert (task["status"], task["result"]) == ("completed", result)
+
+
+@pytest.mark.parametrize(("method", "step"), [("PATCH", ""), ("POST", "/pause"), ("POST", "/fail")])
+def test_superseded_lease_token_is_refused_while_the_projection_lags(site, name, method, step):
+    old = site.session(name("own"))
+    address, stale = f"sessions/{old['session_name']}", {"lease_token": old["lease_token"]}
+    projected(site.cluster.client())
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        lock_watermark(cursor)  # so that the row keeps showing the old lease
+        site.agent("DELETE", address, stale)
+        site.session(old["session_name"])
+        late = beside(site.agent, method, address + step, stale)
+        wait([late], timeout=0.5)
+
+    assert told(late.result(20)) == "409 lease-expired"
+    assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
