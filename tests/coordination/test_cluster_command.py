@@ -35,7 +35,7 @@ def said(*arguments: str) -> list[dict]:
 
 
 @pytest.mark.usefixtures("live_node")
-def test_status_and_members_are_told():
+def test_status_and_members_report_a_healthy_single_node_cluster():
     (status,) = said("status")
 
     assert (status["role"], status["healthy"]) == ("leader", True)
@@ -48,8 +48,8 @@ def test_status_and_members_are_told():
 
 @pytest.mark.usefixtures("live_node")
 @pytest.mark.parametrize("failure", [OperationalError, ImproperlyConfigured], ids=["away", "not named"])
-def test_the_cluster_is_told_of_without_postgresql(monkeypatch, failure):
-    """`add` and `remove` end with the same question: they failed after they had done it."""
+def test_status_works_without_postgresql(monkeypatch, failure):
+    """`add` and `remove` end by reading the status, so they would otherwise fail after making their change."""
     monkeypatch.setattr(services.cluster, "projected_revision", Mock(side_effect=failure))
 
     (status,) = said("status")
@@ -58,7 +58,7 @@ def test_the_cluster_is_told_of_without_postgresql(monkeypatch, failure):
 
 
 @pytest.mark.usefixtures("live_node")
-def test_it_is_not_healthy_while_the_rows_stand_still_however_few_wait(monkeypatch):
+def test_stalled_projection_is_unhealthy_however_small_its_lag(monkeypatch):
     seen = node_client().status()
     stuck = seen | {"stuck_s": seen["stuck_s"] + 3600}
     monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": stuck})
@@ -70,7 +70,7 @@ def test_it_is_not_healthy_while_the_rows_stand_still_however_few_wait(monkeypat
 
 
 @pytest.mark.usefixtures("live_node")
-def test_it_is_not_healthy_while_postgresql_takes_no_writes(monkeypatch):
+def test_cluster_is_unhealthy_while_postgresql_is_read_only(monkeypatch):
     monkeypatch.setattr(services.cluster, "database_takes_writes", lambda: False)
 
     status = services.cluster_status()
@@ -80,7 +80,7 @@ def test_it_is_not_healthy_while_postgresql_takes_no_writes(monkeypatch):
 
 
 @pytest.mark.usefixtures("live_node")
-def test_a_backup_restored_into_empty_directories_is_the_same_cluster_again(tmp_path):
+def test_restored_backup_keeps_leases_tasks_and_locks(tmp_path):
     session = registered()
     task = claimed(session)
     services.acquire_lock("precious", "me", ttl_s=600, by=CALLER)
@@ -110,7 +110,7 @@ def test_a_backup_restored_into_empty_directories_is_the_same_cluster_again(tmp_
 
 
 @pytest.mark.usefixtures("live_node")
-def test_a_wrong_secret_is_not_taken_for_nodes_that_are_down(settings, tmp_path):
+def test_wrong_secret_is_reported_as_such_and_not_as_an_outage(settings, tmp_path):
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_secret="another" * 6)
 
     with pytest.raises(CommandError, match="not signed with this cluster's secret"):
@@ -119,7 +119,7 @@ def test_a_wrong_secret_is_not_taken_for_nodes_that_are_down(settings, tmp_path)
         said("status")
 
 
-def test_a_backup_that_does_not_reach_the_disk_leaves_no_file(tmp_path, monkeypatch):
+def test_backup_that_fails_to_fsync_leaves_no_file(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left")))
 
     with pytest.raises(OSError, match="No space"):
@@ -128,7 +128,7 @@ def test_a_backup_that_does_not_reach_the_disk_leaves_no_file(tmp_path, monkeypa
     assert not (tmp_path / "backup").exists()
 
 
-def test_a_backup_that_is_interrupted_leaves_no_file_in_the_way_of_the_next(tmp_path, monkeypatch):
+def test_interrupted_backup_leaves_no_file(tmp_path, monkeypatch):
     monkeypatch.setattr(os, "fsync", Mock(side_effect=KeyboardInterrupt))
 
     with pytest.raises(KeyboardInterrupt):
@@ -137,7 +137,7 @@ def test_a_backup_that_is_interrupted_leaves_no_file_in_the_way_of_the_next(tmp_
     assert not (tmp_path / "backup").exists()
 
 
-def test_a_file_restored_under_another_name_is_another_cluster(tmp_path, settings):
+def test_restore_derives_the_cluster_id_from_the_name_option(tmp_path, settings):
     save(packed(Machine().snapshot()), tmp_path / "backup")
 
     def cluster_id(folder, *name):
@@ -148,8 +148,8 @@ def test_a_file_restored_under_another_name_is_another_cluster(tmp_path, setting
     assert cluster_id("left over") != cluster_id("a", "--name", "again") == cluster_id("b", "--name", "again")
 
 
-def test_a_backup_is_not_restored_where_no_cluster_may_begin(tmp_path, settings):
-    """The lists of a cluster that has grown differ, and each node would take its own for the members."""
+def test_restore_is_refused_when_bootstrap_is_disabled(tmp_path, settings):
+    """Discovery lists differ in a cluster that has grown, and each node would use its own."""
     save(packed(Machine().snapshot()), tmp_path / "backup")
     settings.GAIA = dataclasses.replace(
         settings.GAIA, cluster_data_dir=tmp_path / "data", cluster_bootstrap=False
@@ -161,7 +161,7 @@ def test_a_backup_is_not_restored_where_no_cluster_may_begin(tmp_path, settings)
     assert not (tmp_path / "data").exists()
 
 
-def test_a_damaged_backup_is_refused(tmp_path):
+def test_restore_refuses_a_damaged_backup(tmp_path):
     file = tmp_path / "backup"
     file.write_bytes(os.urandom(100))
 
@@ -169,7 +169,7 @@ def test_a_damaged_backup_is_refused(tmp_path):
         said("restore", str(file))
 
 
-def test_a_backup_is_not_restored_over_data(tmp_path, settings):
+def test_restore_refuses_a_non_empty_data_directory(tmp_path, settings):
     (tmp_path / "data").mkdir()
     (tmp_path / "data" / "journal-0").write_bytes(b"precious")
     (tmp_path / "backup").write_bytes(packed(Machine().snapshot()))
@@ -179,9 +179,7 @@ def test_a_backup_is_not_restored_over_data(tmp_path, settings):
         said("restore", str(tmp_path / "backup"))
 
 
-def test_a_restore_that_finds_no_room_says_so_and_leaves_nothing_in_the_way_of_the_next(
-    tmp_path, settings, monkeypatch
-):
+def test_restore_on_a_full_disk_reports_it_and_can_be_repeated(tmp_path, settings, monkeypatch):
     (tmp_path / "backup").write_bytes(packed(Machine().snapshot()))
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
 
@@ -193,7 +191,7 @@ def test_a_restore_that_finds_no_room_says_so_and_leaves_nothing_in_the_way_of_t
     assert said("restore", str(tmp_path / "backup"))
 
 
-def test_a_backup_is_restored_onto_a_disk_of_its_own(tmp_path, settings):
+def test_restore_accepts_a_directory_with_only_lost_and_found(tmp_path, settings):
     (tmp_path / "data" / "lost+found").mkdir(parents=True)
     (tmp_path / "backup").write_bytes(packed(Machine().snapshot()))
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
@@ -204,7 +202,7 @@ def test_a_backup_is_restored_onto_a_disk_of_its_own(tmp_path, settings):
 
 
 @pytest.mark.usefixtures("live_node")
-def test_a_running_nodes_journal_can_be_inspected(live_node):
+def test_inspect_journal_reads_the_journal_of_a_running_node(live_node):
     registered()
 
     lines = said("inspect-journal", str(live_node.folder / "n0"))
@@ -214,7 +212,7 @@ def test_a_running_nodes_journal_can_be_inspected(live_node):
     assert {line["kind"] for line in lines} <= {"entry", "cut", "vote", "reset", "segment"}
 
 
-def test_a_folder_that_is_not_there_is_not_an_empty_journal(tmp_path):
+def test_inspect_journal_fails_without_a_folder_or_a_journal(tmp_path):
     with pytest.raises(CommandError, match="there is no folder"):
         said("inspect-journal", str(tmp_path / "mistyped"))
     with pytest.raises(CommandError, match="there is no journal"):
@@ -222,7 +220,7 @@ def test_a_folder_that_is_not_there_is_not_an_empty_journal(tmp_path):
 
 
 def journal_in(folder, *, changed_vote):
-    """Three votes, each synced by itself; one has a byte changed."""
+    """Write a journal of three separately synced votes, and corrupt the vote of term `changed_vote`, if any."""
     disk = DataDirectory(folder)
     journal = Journal(disk)
     journal.reset(2, 1)
@@ -236,7 +234,7 @@ def journal_in(folder, *, changed_vote):
     return str(folder)
 
 
-def test_a_damaged_journal_is_listed_and_fails(tmp_path):
+def test_inspect_journal_lists_a_damaged_record_and_fails(tmp_path):
     out = StringIO()
 
     with pytest.raises(CommandError, match="will refuse to start"):
@@ -245,7 +243,7 @@ def test_a_damaged_journal_is_listed_and_fails(tmp_path):
     assert "kind=damaged" in out.getvalue()
 
 
-def test_json_may_be_asked_for_before_the_subcommand(tmp_path):
+def test_json_flag_is_accepted_before_the_subcommand(tmp_path):
     folder, out = journal_in(tmp_path, changed_vote=9), StringIO()
 
     call_command("cluster", "--json", "inspect-journal", folder, stdout=out)
@@ -253,12 +251,12 @@ def test_json_may_be_asked_for_before_the_subcommand(tmp_path):
     assert [json.loads(line) for line in out.getvalue().splitlines()] == said("inspect-journal", folder)
 
 
-def test_a_torn_journal_is_no_failure(tmp_path):
+def test_inspect_journal_succeeds_on_a_torn_tail(tmp_path):
     assert said("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"
 
 
 @pytest.mark.parametrize("changed_vote", [9, 2], ids=["intact", "damaged"])
-def test_a_listing_ends_quietly_when_its_reader_has_gone(tmp_path, changed_vote):
+def test_inspect_journal_exits_quietly_on_a_broken_pipe(tmp_path, changed_vote):
     folder = journal_in(tmp_path, changed_vote=changed_vote)
     reading, writing = os.pipe()
     os.close(reading)
@@ -278,7 +276,10 @@ def test_a_listing_ends_quietly_when_its_reader_has_gone(tmp_path, changed_vote)
 
 @pytest.fixture
 def believes(live_node, monkeypatch):
-    """Has the only node that answers be n0 in this role, among others with a role and when they were last heard."""
+    """A function that fakes the status of n0, the only node that responds.
+
+    It takes n0's role, and a (role, seconds since last seen) pair for each other member.
+    """
     seen = node_client().status()
 
     def tell(role, *others):
@@ -293,7 +294,7 @@ def believes(live_node, monkeypatch):
     return tell
 
 
-def test_a_snapshot_fails_where_a_member_did_not_answer(believes, monkeypatch):
+def test_snapshot_fails_if_a_member_does_not_confirm_it(believes, monkeypatch):
     monkeypatch.setattr(node_client(), "snapshot", lambda: [{"node_id": "n0", "applied_index": 7}])
     believes("leader")
     assert len(said("snapshot")) == 1
@@ -307,7 +308,9 @@ def test_a_snapshot_fails_where_a_member_did_not_answer(believes, monkeypatch):
 
 
 @pytest.mark.parametrize(("target", "is_unknown"), [("n1", True), ("n2", False), ("nobody", False)])
-def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, monkeypatch, target, is_unknown):
+def test_unanswered_transfer_is_unknown_only_if_the_target_could_lead(
+    believes, monkeypatch, target, is_unknown
+):
     believes("leader", ("follower", 0.1), ("follower", 600.0))
     monkeypatch.setattr(node_client(), "transfer", Mock(side_effect=NotAvailable("no answer")))
 
@@ -325,7 +328,7 @@ def test_a_transfer_that_may_have_happened_is_not_called_a_failure(believes, mon
         ("nobody", 404, "is no member nobody"),
     ],
 )
-def test_a_transfer_to_who_cannot_lead_is_refused_with_the_reason(
+def test_transfer_to_an_ineligible_member_is_refused_with_the_reason(
     believes, monkeypatch, admin_client, target, status, reason
 ):
     believes("leader", ("learner", 0.1), ("follower", 600.0))
@@ -347,7 +350,7 @@ def test_a_transfer_to_who_cannot_lead_is_refused_with_the_reason(
         ("POST", "transfer-leadership", {}, "transfer"),
     ],
 )
-def test_a_change_after_which_no_node_answers_is_not_said_to_have_changed_nothing(
+def test_outage_right_after_a_cluster_change_gives_an_unknown_outcome(
     believes, monkeypatch, admin_client, method, path, body, change
 ):
     believes("leader", ("follower", 0.1))
@@ -363,7 +366,7 @@ def test_a_change_after_which_no_node_answers_is_not_said_to_have_changed_nothin
     assert answer.json()["outcome"] == "unknown"
 
 
-def test_a_transfer_that_names_nobody_goes_to_a_member_that_is_heard(believes, monkeypatch, admin_client):
+def test_transfer_without_a_target_picks_a_reachable_follower(believes, monkeypatch, admin_client):
     believes("leader", ("follower", 600.0), ("follower", 0.1))
     monkeypatch.setattr(node_client(), "transfer", transfer := Mock())
 
@@ -372,7 +375,7 @@ def test_a_transfer_that_names_nobody_goes_to_a_member_that_is_heard(believes, m
     transfer.assert_called_once_with("n2")
 
 
-def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
+def test_member_lag_is_shown_only_when_a_leader_reports_it(believes, admin_client):
     page, zero = reverse("admin:coordination_projectionstate_changelist"), '<td class="end num">0</td>'
     believes("leader", ("follower", 0.1))
     assert [member["lag"] for member in said("members")] == [0, 0]
@@ -384,8 +387,8 @@ def test_only_a_leader_tells_how_far_members_lag(believes, admin_client):
     assert zero not in admin_client.get(page).text
 
 
-def test_a_follower_of_five_does_not_say_that_no_majority_is_heard(believes):
-    """It hears the leader alone, and always."""
+def test_only_the_leader_reports_an_unreachable_majority(believes):
+    """A follower is only ever in contact with the leader."""
     believes("follower", ("leader", None), *[("follower", None)] * 3)
     assert sentence_of(services.cluster_status()) == "Healthy: n1 leads, but did not report on its members."
 

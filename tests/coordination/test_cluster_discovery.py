@@ -27,7 +27,7 @@ RECORDS = {
 
 
 class NameServer:
-    """Answers from RECORDS over UDP; an unknown name is answered without records."""
+    """A UDP name server for RECORDS. An unknown name gets an empty answer."""
 
     def __init__(self) -> None:
         self.records = dict(RECORDS)
@@ -82,7 +82,7 @@ def environment(tmp_path, monkeypatch, **values: str):
     return load(tmp_path)
 
 
-def test_service_records_name_members_and_their_ports(name_server):
+def test_srv_records_resolve_to_members_with_their_ports(name_server):
     assert resolve("_raft._tcp.gaia.test", 1) == [
         Peer("node-1", "node-1.gaia.test:7401"),
         Peer("node-2", "node-2.gaia.test:7400"),
@@ -90,7 +90,7 @@ def test_service_records_name_members_and_their_ports(name_server):
     ]
 
 
-def test_addresses_are_members_where_there_are_no_service_records(name_server):
+def test_address_records_are_used_when_there_are_no_srv_records(name_server):
     assert resolve("nodes.gaia.test", 7400) == [
         Peer("10.0.0.1", "10.0.0.1:7400"),
         Peer("10.0.0.2", "10.0.0.2:7400"),
@@ -98,11 +98,11 @@ def test_addresses_are_members_where_there_are_no_service_records(name_server):
     ]
 
 
-def test_a_name_without_records_has_no_members(name_server):
+def test_name_without_records_resolves_to_no_members(name_server):
     assert resolve("nobody.gaia.test", 7400) == []
 
 
-def test_a_founder_waits_until_its_own_record_is_there(name_server, tmp_path, monkeypatch):
+def test_bootstrapping_node_waits_for_its_own_dns_record(name_server, tmp_path, monkeypatch):
     monkeypatch.setattr(membership, "DNS_PAUSE_S", 0.05)
     found = environment(
         tmp_path,
@@ -121,7 +121,7 @@ def test_a_founder_waits_until_its_own_record_is_there(name_server, tmp_path, mo
     assert "node-9" in [member.node_id for member in members_of(found)]
 
 
-def test_a_founder_that_never_appears_is_told_so(name_server, tmp_path, monkeypatch):
+def test_bootstrapping_node_missing_from_dns_fails_and_lists_the_members(name_server, tmp_path, monkeypatch):
     monkeypatch.setattr(membership, "DNS_WAIT_S", 0.2)
     monkeypatch.setattr(membership, "DNS_PAUSE_S", 0.05)
     found = environment(
@@ -135,7 +135,7 @@ def test_a_founder_that_never_appears_is_told_so(name_server, tmp_path, monkeypa
         members_of(found)
 
 
-def test_one_that_may_not_found_need_not_be_listed(name_server, tmp_path, monkeypatch):
+def test_joining_node_need_not_be_listed_in_dns(name_server, tmp_path, monkeypatch):
     found = environment(
         tmp_path,
         monkeypatch,

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.timeout(240)
 
 @pytest.fixture(scope="module")
 def servers() -> Iterator[Servers]:
-    """A PostgreSQL that a test may stop, with the tables in it."""
+    """A private, migrated PostgreSQL that tests may stop."""
     folder = Path(tempfile.mkdtemp(prefix="gaia-f-", dir="/tmp"))
     folder.chmod(0o711)
     found = servers_in(folder, overrides={"max_connections": "60"})
@@ -58,7 +58,7 @@ def servers() -> Iterator[Servers]:
 
 @pytest.fixture(scope="module")
 def cluster(servers: Servers) -> Iterator[Cluster]:
-    """Three nodes that write into it. Each test leaves all of them running."""
+    """Three nodes that project into the private PostgreSQL. Each test must leave all of them running."""
     nodes = Cluster(3, database_url=servers.postgres.url)
     try:
         yield nodes.start()
@@ -73,7 +73,7 @@ def query(servers: Servers, statement: str, *values: object) -> list[tuple]:
 
 
 def insert_rows(servers: Servers, count: int, task_type: str) -> list[str]:
-    """Task rows as the service leaves them before it offers them to the machine."""
+    """Insert task rows as the service stores them before it submits them to the state machine."""
     task_ids = [str(uuid.uuid4()) for _ in range(count)]
     query(
         servers,
@@ -87,9 +87,9 @@ def insert_rows(servers: Servers, count: int, task_type: str) -> list[str]:
 
 @dataclass
 class Worker:
-    """A session that queues, claims and completes tasks one after the other, and notes what was acknowledged.
+    """A session that enqueues, claims and completes tasks in turn, and records the acknowledged completions.
 
-    Its tasks have a type of their own. The feeder may queue them first, so a claim may get any of them.
+    Its tasks have a unique type. The feeder may enqueue them first, so a claim may get any of them.
     """
 
     client: NodeClient
@@ -121,7 +121,7 @@ class Worker:
             self.failures.append(failure)
 
     def ask(self, command: commands.AnyCommand) -> Accepted:
-        """The accepted outcome; asked again under the same id until somebody answers."""
+        """Return the command's accepted outcome, retrying with the same request id until a node responds."""
 
         def answered() -> Accepted | None:
             try:
@@ -166,7 +166,7 @@ class Worker:
 
 
 def wait_until_projected(servers: Servers, client: NodeClient) -> int:
-    """The watermark once it shows all that was acknowledged."""
+    """Wait until every acknowledged write is projected, and return the watermark."""
     revision = client.read_index()
 
     def shown() -> int:
@@ -177,7 +177,7 @@ def wait_until_projected(servers: Servers, client: NodeClient) -> int:
 
 
 def check_rows(servers: Servers, workers: list[Worker]) -> None:
-    """Everything acknowledged is in the rows, once."""
+    """Assert that every acknowledged completion was projected exactly once."""
     expected = {task_id: token for worker in workers for task_id, token in worker.completed.items()}
     task_ids = list(expected)
     rows = query(
@@ -204,13 +204,13 @@ def check_rows(servers: Servers, workers: list[Worker]) -> None:
 
 
 def worker_on(cluster: Cluster, servers: Servers, tasks: int) -> Worker:
-    """A worker with rows for its tasks, not started."""
+    """Return an unstarted worker, after inserting the rows of its tasks."""
     name = f"worker-{uuid.uuid4().hex[:8]}"
     return Worker(cluster.client(), name, insert_rows(servers, tasks, name))
 
 
 def all_completed(workers: list[Worker]) -> int:
-    """How many completions were acknowledged so far; raises what stopped a worker."""
+    """Return the number of acknowledged completions so far. Re-raises any exception that stopped a worker."""
     for worker in workers:
         if worker.failures:
             raise worker.failures[0]
@@ -218,7 +218,7 @@ def all_completed(workers: list[Worker]) -> int:
 
 
 def at_work_through(fault: Callable[[], object], cluster: Cluster, servers: Servers) -> list[Worker]:
-    """Workers that have done all their tasks: three met the fault, and one began after it."""
+    """Run three workers through `fault` and a fourth after it, and return them once they have finished."""
     *early, late = (worker_on(cluster, servers, tasks) for tasks in (25, 25, 25, 10))
     for worker in early:
         worker.start()
@@ -227,7 +227,7 @@ def at_work_through(fault: Callable[[], object], cluster: Cluster, servers: Serv
     return [worker.join() for worker in (late.start(), *early)]
 
 
-def test_nothing_acknowledged_is_lost_or_doubled_when_leaders_die_or_hang(servers, cluster):
+def test_no_acknowledged_write_is_lost_or_doubled_when_the_leader_dies_or_hangs(servers, cluster):
     gaps_before = query(servers, GAPS)
     killed = cluster.leader()
     workers = at_work_through(killed.kill, cluster, servers)
@@ -251,12 +251,12 @@ GAPS = (
 
 
 def tasks_of(cluster: Cluster) -> set[str]:
-    """The live tasks, as the node that answers has them."""
+    """Return the ids of the live tasks, according to whichever node responds."""
     return {task.task_id for task in decode_snapshot(cluster.client().state()).tasks}
 
 
 def same_states(cluster: Cluster) -> set[bytes] | None:
-    """The states of all nodes, once they are the same."""
+    """Return the set of the nodes' states if they are all equal, else None."""
     try:
         states = {cluster.client(node).state() for node in cluster.nodes}
     except CoordinationError:
@@ -264,8 +264,7 @@ def same_states(cluster: Cluster) -> set[bytes] | None:
     return states if len(states) == 1 else None
 
 
-def test_postgresql_may_go_away_and_come_back(servers, cluster):
-    """Claims go on meanwhile, and the rows catch up exactly once."""
+def test_claims_continue_through_a_postgresql_outage_and_are_projected_once(servers, cluster):
     before = worker_on(cluster, servers, 5).start().join()
     during = worker_on(cluster, servers, 30)
     wait_until_projected(servers, cluster.client())
@@ -280,8 +279,8 @@ def test_postgresql_may_go_away_and_come_back(servers, cluster):
     eventually(lambda: left in tasks_of(cluster), what="the feeder, whose connection was cut too")
 
 
-def test_a_node_that_founds_a_second_cluster_leaves_the_rows_to_the_first(servers, cluster):
-    """As when CLUSTER_ENABLED is forgotten. It took them, and handed out the tasks that were being worked on."""
+def test_second_cluster_on_the_same_database_does_not_take_over_the_projection(servers, cluster):
+    """This happens when CLUSTER_ENABLED is forgotten. A takeover would hand out tasks that are being worked on."""
     wait_until_projected(servers, cluster.client())
     stray = Cluster(1, database_url=servers.postgres.url)
     (node,) = stray.nodes
@@ -297,7 +296,7 @@ def test_a_node_that_founds_a_second_cluster_leaves_the_rows_to_the_first(server
         stray.close()
 
 
-def test_a_cluster_that_lost_all_its_data_begins_above_the_rows(servers, cluster):
+def test_wiped_cluster_issues_higher_tokens_and_requeues_pending_tasks(servers, cluster):
     worker = worker_on(cluster, servers, 5).start().join()
     (left,) = insert_rows(servers, 1, "left")
     wait_until_projected(servers, cluster.client())
@@ -330,7 +329,7 @@ def test_a_cluster_that_lost_all_its_data_begins_above_the_rows(servers, cluster
     )
 
 
-def test_a_node_ends_in_order_when_told_to(cluster):
+def test_node_exits_0_on_a_graceful_stop_and_rejoins(cluster):
     follower = next(node for node in cluster.nodes if node is not cluster.leader())
 
     assert follower.stop() == 0
@@ -338,7 +337,7 @@ def test_a_node_ends_in_order_when_told_to(cluster):
     cluster.wait_until_ready()
 
 
-def test_leadership_can_be_handed_over(cluster):
+def test_leadership_can_be_transferred_to_a_follower(cluster):
     leader = cluster.leader()
     other = next(node for node in cluster.nodes if node is not leader)
 

@@ -31,7 +31,7 @@ def cluster(live_node) -> Iterator[Cluster]:
 
 
 def newcomer(cluster: Cluster, node_id: str) -> NodeProcess:
-    """A node with an empty directory that may found nothing and is told of those there are."""
+    """Start a node with an empty data directory, bootstrap disabled and the existing nodes as its peers."""
     raft, http = free_ports(2)
     asked = ",".join(f"{node.node_id}={node.raft}" for node in cluster.nodes)
     node = cluster._node(node_id, raft, http, asked, 3, None, {"CLUSTER_BOOTSTRAP": "false"})
@@ -41,7 +41,7 @@ def newcomer(cluster: Cluster, node_id: str) -> NodeProcess:
 
 
 def write(client: NodeClient, number: int) -> None:
-    """A lock that was acknowledged."""
+    """Commit one write, by acquiring a lock."""
     key = number.to_bytes(16, "big")
     client.submit(
         [commands.LockAcquire(lock_key=f"lock-{number}", owner_id="me", ttl_ms=600_000, request_id=key)]
@@ -60,7 +60,7 @@ def roles(cluster: Cluster, by: NodeProcess) -> dict[str, str]:
     return {member["id"]: member["role"] for member in status_of(cluster, by).get("members", ())}
 
 
-def test_a_member_is_added_learns_votes_and_carries_a_majority(cluster):
+def test_added_member_becomes_a_voter_and_counts_towards_the_majority(cluster):
     client = cluster.client(*cluster.nodes)
     for number in range(50):
         write(client, number)
@@ -72,7 +72,7 @@ def test_a_member_is_added_learns_votes_and_carries_a_majority(cluster):
 
     assert added["a-new-one"]["role"] in ("learner", "follower", "joining")
     eventually(lambda: roles(cluster, cluster.leader()).get("a-new-one") == "follower", what="it votes")
-    assert said("add", "a-new-one", new.raft)  # repeating it changes nothing
+    assert said("add", "a-new-one", new.raft)  # adding is idempotent
     with pytest.raises(CommandError, match="is a member already"):
         said("add", "a-new-one", "127.0.0.1:9")
     with pytest.raises(RejectedError, match="another member's address"):
@@ -80,12 +80,12 @@ def test_a_member_is_added_learns_votes_and_carries_a_majority(cluster):
     removed = next(node for node in cluster.nodes if node is not new and node is not cluster.leader())
     said("remove", removed.node_id)
     gone = next(node for node in cluster.nodes if node not in (new, removed))
-    gone.kill()  # of the three that are left the new one is needed now
+    gone.kill()  # a majority of the three members now needs the new one
     write(cluster.client(*(node for node in cluster.nodes if node is not gone)), 1000)
     assert status_of(cluster, new)["revision"] >= 51
 
 
-def test_a_removed_leader_hands_over_is_told_and_stays_quiet_after_a_restart(cluster):
+def test_removed_leader_hands_over_and_disrupts_no_term_after_a_restart(cluster):
     old = cluster.leader()
     others = [node for node in cluster.nodes if node is not old]
 
@@ -96,28 +96,28 @@ def test_a_removed_leader_hands_over_is_told_and_stays_quiet_after_a_restart(clu
     eventually(lambda: "removed_from_the_cluster" in old.log, what="it says so")
     term = status_of(cluster, others[0])["term"]
     old.stop()
-    old.start()  # with the configuration of the first day
+    old.start()  # with its original configuration
     eventually(lambda: status_of(cluster, old).get("role") == "removed", "it is told again", 60)
     write(cluster.client(*others), 1)
     assert status_of(cluster, others[0])["term"] == term
     with pytest.raises(NotFound):
         services.remove_member(old.node_id)
-    said("add", old.node_id, old.raft)  # and it may come back as it is
+    said("add", old.node_id, old.raft)  # it can rejoin without being wiped
     eventually(lambda: status_of(cluster, old)["role"] == "follower", "it is a member again", 30)
 
 
-def test_the_last_majority_is_not_given_away(cluster):
+def test_removal_that_would_lose_the_majority_is_refused(cluster):
     first, second, third = cluster.nodes
     leader = cluster.leader()
     dead = next(node for node in cluster.nodes if node is not leader)
     dead.kill()
     alive = next(node for node in (first, second, third) if node not in (leader, dead))
-    write(cluster.client(leader), 1)  # the leader has read its sockets since, and found that one closed
+    write(cluster.client(leader), 1)  # by now the leader has noticed the closed socket
 
     eventually(lambda: _is_refused(alive.node_id), what="a refusal")
 
     assert len(roles(cluster, leader)) == 3
-    said("remove", dead.node_id)  # the dead one may go
+    said("remove", dead.node_id)  # removing the dead member is allowed
     assert set(roles(cluster, leader)) == {leader.node_id, alive.node_id}
 
 
@@ -129,13 +129,13 @@ def _is_refused(node_id: str) -> bool:
     raise AssertionError("it was removed")
 
 
-def test_whatever_is_written_as_a_members_name_arrives_as_it_was_signed(cluster):
+def test_member_id_with_special_characters_passes_the_signature_check(cluster):
     for name in ("nobody", "two words/é?#%20@"):
         with pytest.raises(NotFound, match=re.escape(name)):
             cluster.client().remove_member(name)
 
 
-def test_every_node_takes_a_snapshot_when_it_is_asked(cluster):
+def test_snapshot_command_makes_every_node_take_a_snapshot(cluster):
     for number in range(10):
         write(cluster.client(), number)
 
@@ -148,10 +148,11 @@ def test_every_node_takes_a_snapshot_when_it_is_asked(cluster):
     )
 
 
-def test_an_orderly_stop_of_the_leader_hands_over_first(cluster):
+def test_leader_transfers_leadership_on_a_graceful_stop(cluster):
     leader = cluster.leader()
     term = status_of(cluster, leader)["term"]
-    asked = {node.node_id: pre_votes_asked(cluster, node) for node in cluster.nodes}  # the first election's
+    # From the first election.
+    asked = {node.node_id: pre_votes_asked(cluster, node) for node in cluster.nodes}
 
     assert leader.stop() == 0
 
@@ -160,13 +161,13 @@ def test_an_orderly_stop_of_the_leader_hands_over_first(cluster):
     assert pre_votes_asked(cluster, successor) == asked[successor.node_id]
 
 
-def test_members_are_shown_at_the_address_they_advertise(cluster):
+def test_members_are_listed_with_their_advertised_addresses(cluster):
     shown = {member["id"]: member["address"] for member in said("members")}
 
     assert shown == {node.node_id: node.raft for node in cluster.nodes}
 
 
-def test_a_node_with_another_secret_is_refused_logged_and_counted_for_prometheus(cluster):
+def test_node_with_a_wrong_secret_is_refused_logged_and_counted(cluster):
     stranger = newcomer(cluster, "a-stranger")
     cluster.nodes.remove(stranger)
     stranger.stop()
@@ -188,5 +189,5 @@ def _metrics(node: NodeProcess) -> str:
     try:
         with urllib.request.urlopen(f"{node.url}/metrics", timeout=5) as answer:
             return str(answer.read(), "utf-8")
-    except OSError:  # it is being started
+    except OSError:  # the node is still starting
         return ""

@@ -21,12 +21,12 @@ from tests.polling import eventually
 HOUR_MS = 3_600_000
 LEASE_S = 3.0
 STOPPED_S = float(os.environ.get("GAIA_STOPPED_S", 2 * LEASE_S))
-"""A minute in `make soak`."""
+"""How long nodes are paused. `make soak` sets it to a minute."""
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
-    """Three nodes with a tenth of the usual lease."""
+    """Three nodes with a tenth of the default lease."""
     settings = {"SESSION_LEASE_TIMEOUT": f"{LEASE_S:.0f}s", "SESSION_HEARTBEAT_INTERVAL": "1s"}
     cluster = Cluster(3, database_url=None, extra=settings)
     try:
@@ -46,12 +46,12 @@ def register(client: NodeClient, name: str) -> int:
 
 def status_of(client: NodeClient, name: str) -> str:
     found = codec.decode_snapshot(client.state()).sessions
-    # The node that answers may be a little behind the one that took the registration.
+    # The responding node may lag slightly behind the one that accepted the registration.
     return next((str(session.status) for session in found if session.session_name == name), "not seen yet")
 
 
 class Heart:
-    """Beats for one session, as an agent does: at whichever node answers."""
+    """A thread that sends one session's heartbeats to whichever node responds, as an agent does."""
 
     def __init__(self, client: NodeClient, name: str, token: int) -> None:
         self._client, self._name, self._token = client, name, token
@@ -79,7 +79,7 @@ class Heart:
                 self.refused.append(outcome)
 
 
-def test_a_leader_stopped_for_longer_than_a_lease_ends_no_healthy_session(cluster):
+def test_leader_paused_for_longer_than_a_lease_expires_no_healthy_session(cluster):
     leader = cluster.leader()
     others = [node for node in cluster.nodes if node is not leader]
     name = "through-the-stop"
@@ -104,7 +104,7 @@ def _leads(cluster: Cluster, nodes: list) -> bool:
     return any(status and status["role"] == "leader" for status in seen.values())
 
 
-def test_a_cluster_stopped_as_a_whole_for_longer_than_a_lease_ends_no_session(cluster):
+def test_whole_cluster_paused_for_longer_than_a_lease_expires_no_session(cluster):
     name = "all-stood-still"
     token = register(cluster.client(), name)
     for node in cluster.nodes:
@@ -122,15 +122,15 @@ def test_a_cluster_stopped_as_a_whole_for_longer_than_a_lease_ends_no_session(cl
         assert heart.refused == []
 
 
-def test_a_session_that_is_silent_ends_all_the_same(cluster):
+def test_session_without_heartbeats_expires(cluster):
     name = "silent"
     register(cluster.client(), name)
 
     eventually(lambda: status_of(cluster.client(), name) == "offline", "its end", 10 * LEASE_S)
 
 
-def test_wall_clocks_that_jump_by_hours_change_no_deadline():
-    """Stamps are for display: forwards, backwards and forwards again, the machine's clock moves by ticks alone."""
+def test_wall_clock_jumps_of_hours_change_no_deadline():
+    """Stamps are only for display. The state machine's clock advances by ticks alone."""
     wishes = Wishes(max_elapsed_ms=60_000)
     wishes.ask(Tick(elapsed_ms=0, term=1))
     token = wishes.register("ann")

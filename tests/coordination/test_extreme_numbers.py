@@ -25,7 +25,7 @@ IDS_OF_ROWS = {"t-1": TASKS[0], "t-2": TASKS[1], "L": LESSONS[0]}
 
 
 def entries_of(log: list[AnyCommand]) -> list[Any]:
-    """One for each command, as plain lists, about tasks and a lesson that have rows."""
+    """Return one log entry per command, as plain lists, with task and lesson ids replaced by ones that have rows."""
 
     def of_rows(value: Any) -> Any:
         return [of_rows(part) for part in value] if isinstance(value, list) else IDS_OF_ROWS.get(value, value)
@@ -35,7 +35,7 @@ def entries_of(log: list[AnyCommand]) -> list[Any]:
 
 
 def with_each_number(value: Any, extreme: int) -> Iterator[Any]:
-    """Copies of a value, in each of which another number, or a field that was left out, is the extreme."""
+    """Yield copies of `value`, each with a different number or omitted field replaced by `extreme`."""
     if value is None or type(value) is int:
         yield extreme
     elif isinstance(value, list):
@@ -46,7 +46,7 @@ def with_each_number(value: Any, extreme: int) -> Iterator[Any]:
 
 @pytest.mark.parametrize("extreme", EXTREMES)
 @pytest.mark.parametrize("name", GOLDEN)
-def test_whatever_comes_of_it_can_be_encoded(name, extreme):
+def test_outcomes_and_snapshots_stay_encodable_with_extreme_numbers(name, extreme):
     for entries in with_each_number(entries_of(GOLDEN[name]), extreme):
         machine, restored = Machine(), Machine()
 
@@ -60,7 +60,7 @@ def test_whatever_comes_of_it_can_be_encoded(name, extreme):
 @pytest.mark.django_db
 @pytest.mark.parametrize("extreme", EXTREMES)
 @pytest.mark.parametrize("name", GOLDEN)
-def test_what_is_accepted_reaches_the_rows_by_its_events_and_by_the_state(name, extreme):
+def test_accepted_extreme_numbers_can_be_projected_and_reconciled(name, extreme):
     ProjectionState.objects.all().delete()
     base_rows()
     entries = entries_of([command for command in GOLDEN[name] if not isinstance(command, RevisionRaise)])

@@ -17,7 +17,7 @@ from tests.polling import eventually
 
 
 def entry(number: int, stamp_ms: int) -> bytes:
-    """A new session, and a lock that changes its end."""
+    """Return a log entry that registers a new session and changes a lock's expiry."""
     commands = [
         SessionRegister(session_id=f"s{number}", session_name=f"agent/{number}"),
         LockAcquire(lock_key="main", owner_id="me", ttl_ms=1_000 + number),
@@ -30,10 +30,8 @@ def compared() -> Replica:
 
 
 @given(st.lists(st.integers(0, 4 * PERIOD_MS), min_size=1, max_size=12), st.data())
-def test_the_same_log_gives_the_same_fingerprint_whenever_it_is_taken_and_from_whichever_snapshot(
-    stamps, data
-):
-    """Stamps may go back: they are those of several nodes."""
+def test_fingerprint_does_not_depend_on_timing_or_on_the_starting_snapshot(stamps, data):
+    """Stamps can go backwards, because they come from several nodes' clocks."""
     log = [entry(number, PERIOD_MS + stamp_ms) for number, stamp_ms in enumerate(stamps)]
     restored_at = data.draw(st.integers(0, len(log)))
     prompt, late, restored = compared(), compared(), compared()
@@ -53,7 +51,7 @@ def test_the_same_log_gives_the_same_fingerprint_whenever_it_is_taken_and_from_w
     assert late.read(lambda state: state.captures) == []
 
 
-def test_a_state_of_its_own_shows_in_the_next_period():
+def test_diverged_state_is_detected_in_the_next_fingerprint_period():
     nodes = {node_id: compared() for node_id in ("n1", "n2", "n3")}
 
     def after(payload: bytes) -> list[list[str]]:
@@ -70,7 +68,7 @@ def test_a_state_of_its_own_shows_in_the_next_period():
     assert after(entry(2, 2 * PERIOD_MS)) == [["n2", "n3"], ["n1"]]
 
 
-def test_states_are_compared_while_the_stamps_stand_still_after_a_clock_was_ahead():
+def test_divergence_is_detected_while_stamps_are_frozen_after_a_clock_was_ahead():
     ahead, other = compared(), compared()
     tick = codec.encode_batch(Batch(stamp_ms=PERIOD_MS, commands=[Tick(elapsed_ms=500, term=1)]))
     for replica in (ahead, other):
@@ -100,7 +98,7 @@ def test_states_are_compared_while_the_stamps_stand_still_after_a_clock_was_ahea
     ],
     ids=["equal", "different", "of a later entry", "of another version", "none yet"],
 )
-def test_the_status_tells_of_fingerprints_that_differ(live_node, monkeypatch, other, trouble):
+def test_status_reports_only_comparable_fingerprints_that_differ(live_node, monkeypatch, other, trouble):
     client = services.cluster.node_client()
     seen = client.status() | {"stuck_s": 0.0}
     first = seen | {"node_id": "n0", "fingerprint": ["a", 5, 1]}
@@ -112,7 +110,7 @@ def test_the_status_tells_of_fingerprints_that_differ(live_node, monkeypatch, ot
 
 @pytest.fixture
 def unlike() -> Iterator[Cluster]:
-    """Three nodes of which each was told another lease."""
+    """Three nodes, each configured with a different lease timeout."""
     cluster = Cluster(3, database_url=None)
     for number, node in enumerate(cluster.nodes):
         node.environment["SESSION_LEASE_TIMEOUT"] = f"{40 + number}s"
@@ -122,7 +120,7 @@ def unlike() -> Iterator[Cluster]:
         cluster.close()
 
 
-def test_nodes_with_other_settings_come_to_the_first_leaders_state(unlike):
+def test_nodes_with_different_settings_reach_the_same_state(unlike):
     def comparable() -> dict[str, Fingerprint] | None:
         seen = [status["fingerprint"] for status in unlike.client().status_of_each().values() if status]
         is_whole = len(seen) == 3 and all(seen) and len({stamp_ms for _, stamp_ms, _ in seen}) == 1

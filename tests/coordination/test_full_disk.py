@@ -20,7 +20,7 @@ SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "150ms", "RAFT_ELECTION_TIMEOUT": "300ms"}
 
 
 def register(name: str, padding: int = 0) -> SessionRegister:
-    """With padding it is refused, but fills the journal."""
+    """Return a registration. With `padding` it is rejected, but still takes up space in the journal."""
     return SessionRegister(
         request_id=b"" if padding else name.encode().ljust(16),
         session_id=name,
@@ -35,7 +35,7 @@ def answer_of(url: str, path: str) -> tuple[int, Any, str | None]:
 
 
 @pytest.mark.timeout(120)
-def test_a_node_without_room_refuses_names_the_disk_can_be_read_and_goes_on() -> None:
+def test_node_on_a_full_disk_refuses_writes_serves_reads_and_recovers() -> None:
     cluster = Cluster(1, database_url=None, extra=SETTINGS)
     try:
         with small_disk(cluster.folder / "n0", mebibytes=8) as disk:
@@ -51,7 +51,7 @@ def test_a_node_without_room_refuses_names_the_disk_can_be_read_and_goes_on() ->
                 except NotAvailable as refusal:
                     return "the disk is full" in refusal.detail
                 except OutcomeUnknown:
-                    return False  # it was on its way when the room ran out, and may still be written
+                    return False  # it was in flight when the disk filled up, and may still be written
                 return False
 
             eventually(is_refused, "the refusal", 30.0)

@@ -23,7 +23,7 @@ from tests.polling import eventually
 pytestmark = pytest.mark.timeout(120)
 
 LEFT_S = 3.0
-"""On a machine that does something else as well; half of what one attempt may take."""
+"""The time allowed for a failover: half the timeout of one attempt, which leaves slack for a busy machine."""
 
 
 @pytest.fixture(scope="module")
@@ -58,7 +58,7 @@ def wish() -> LockAcquire:
 
 
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
-def test_a_call_leaves_a_node_that_hangs(cluster, is_leader):
+def test_client_fails_over_quickly_from_a_hung_node(cluster, is_leader):
     cluster.wait_until_ready()
     node = cluster.leader() if is_leader else followers(cluster)[0]
     client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
@@ -70,11 +70,11 @@ def test_a_call_leaves_a_node_that_hangs(cluster, is_leader):
         took_s = time.monotonic() - begun_s
 
     assert isinstance(outcome, Accepted)
-    assert took_s < (ATTEMPT_TIMEOUT_S - 1 if is_leader else LEFT_S)  # with an election
+    assert took_s < (ATTEMPT_TIMEOUT_S - 1 if is_leader else LEFT_S)  # a hung leader needs an election
 
 
 @pytest.mark.django_db
-def test_the_cluster_as_one_cut_off_node_sees_it_is_marked_as_old(cluster):
+def test_status_from_an_isolated_node_is_marked_stale(cluster):
     cluster.wait_until_ready()
     last, *others = cluster.nodes
 
@@ -90,7 +90,7 @@ def test_the_cluster_as_one_cut_off_node_sees_it_is_marked_as_old(cluster):
     assert answer.data["stale"] == seen.stale
 
 
-async def test_calls_of_an_event_loop_leave_it_together_and_so_does_a_long_poll(cluster):
+async def test_async_calls_and_long_polls_fail_over_quickly_from_a_hung_node(cluster):
     cluster.wait_until_ready()
     node, _ = followers(cluster)
     client = AsyncNodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
@@ -122,7 +122,7 @@ async def test_calls_of_an_event_loop_leave_it_together_and_so_does_a_long_poll(
     assert polled_s < 1.0 + LEFT_S
 
 
-def test_members_are_changed_while_the_node_that_is_asked_first_hangs(cluster):
+def test_membership_changes_succeed_while_the_first_node_hangs(cluster):
     cluster.wait_until_ready()
     node, _ = followers(cluster)
     client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
@@ -134,7 +134,7 @@ def test_members_are_changed_while_the_node_that_is_asked_first_hangs(cluster):
             client.remove_member("passing", deadline_s=30)
 
 
-def test_leadership_is_handed_over_at_once_while_the_node_that_is_asked_first_hangs(cluster):
+def test_leadership_transfer_is_not_delayed_by_a_hung_first_node(cluster):
     cluster.wait_until_ready()
     node, next_leader = followers(cluster)
     client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)

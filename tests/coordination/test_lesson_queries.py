@@ -15,7 +15,7 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.operation(17)
-def test_by_id_answers_one_lesson_or_none():
+def test_lesson_by_id_returns_the_lesson_or_raises():
     wanted = rows.lesson()
 
     assert Lesson.objects.by_id(wanted.pk) == wanted
@@ -24,7 +24,7 @@ def test_by_id_answers_one_lesson_or_none():
 
 
 @pytest.mark.operation(18)
-def test_listed_goes_by_priority_then_age():
+def test_lessons_are_listed_by_priority_then_age():
     young, old = rows.lesson(created_at=minutes(1)), rows.lesson(created_at=NOW)
     urgent = rows.lesson(priority=3, created_at=minutes(2))
 
@@ -32,7 +32,7 @@ def test_listed_goes_by_priority_then_age():
 
 
 @pytest.mark.operation(19)
-def test_for_project_answers_the_lessons_of_one_project():
+def test_for_project_returns_only_that_projects_lessons():
     project = Project.objects.create(name="compiler")
     of_it = rows.lesson(project=project)
     rows.lesson()
@@ -41,7 +41,7 @@ def test_for_project_answers_the_lessons_of_one_project():
 
 
 @pytest.mark.operation(20)
-def test_with_status_takes_known_statuses_only():
+def test_lesson_with_status_filters_and_rejects_an_unknown_status():
     archived = rows.lesson(status="archived")
     rows.lesson()
 
@@ -51,8 +51,7 @@ def test_with_status_takes_known_statuses_only():
 
 
 @pytest.mark.operation(23)
-def test_refresh_progress_counts_the_tasks_and_the_status_follows():
-    """A caller once overwrote the counter with any number, even above the total."""
+def test_refresh_progress_recounts_tasks_and_updates_the_lesson_status():
     lesson = rows.lesson(tasks_total=9, tasks_completed=1)
     rows.task(lesson=lesson, status="completed", claim_token=1)
     rows.task(lesson=lesson, status="failed", claim_token=2)
@@ -73,7 +72,7 @@ def test_refresh_progress_counts_the_tasks_and_the_status_follows():
 
 
 @pytest.mark.operation(79)
-def test_with_progress_counts_by_status_and_the_estimate_follows_the_attempts():
+def test_lesson_progress_counts_by_status_and_estimates_from_attempts():
     lesson = rows.lesson(tasks_total=4, tasks_completed=1)
     done = rows.task(lesson=lesson, status="completed")
     rows.attempt(done, outcome="completed", ended_at=minutes(2))
@@ -104,7 +103,7 @@ def test_progress_is_capped_and_defined_for_an_empty_lesson(total, completed, pe
 
 
 @pytest.mark.operation(42)
-def test_is_locked_looks_at_the_expiry():
+def test_is_locked_is_false_for_expired_and_free_locks():
     rows.lock(lock_key="held", expires_at=minutes(1))
     rows.lock(lock_key="over", acquired_at=minutes(-1), expires_at=NOW)
 
@@ -114,7 +113,7 @@ def test_is_locked_looks_at_the_expiry():
 
 
 @pytest.mark.operation(43)
-def test_owner_of_a_free_lock_is_none():
+def test_owner_of_is_none_for_expired_and_free_locks():
     rows.lock(lock_key="held", owner_id="me")
 
     assert DistributedLock.objects.owner_of("held", NOW) == "me"
@@ -123,7 +122,7 @@ def test_owner_of_a_free_lock_is_none():
 
 
 @pytest.mark.operation(44)
-def test_release_expired_deletes_what_is_long_over():
+def test_release_expired_deletes_only_expired_locks():
     rows.lock(acquired_at=minutes(-9), expires_at=minutes(-5))
     held = rows.lock()
 
@@ -132,14 +131,14 @@ def test_release_expired_deletes_what_is_long_over():
 
 
 @pytest.mark.operation(45)
-def test_listed_shows_locks_by_key_expired_ones_too():
+def test_locks_are_listed_by_key_including_expired_ones():
     rows.lock(lock_key="b")
     rows.lock(lock_key="a", acquired_at=minutes(-9), expires_at=minutes(-5))
 
     assert [lock.lock_key for lock in DistributedLock.objects.listed()] == ["a", "b"]
 
 
-def test_a_lock_is_over_at_its_expiry():
+def test_lock_is_expired_exactly_at_its_expiry_time():
     assert rows.lock(expires_at=NOW).is_expired(NOW)
     assert not rows.lock(expires_at=minutes(1)).is_expired(NOW)
 
@@ -148,7 +147,7 @@ def test_a_lock_is_over_at_its_expiry():
 
 
 @pytest.mark.operation(47)
-def test_for_session_shows_the_best_score_first():
+def test_affinities_for_a_session_are_ordered_by_best_score():
     session = rows.session()
     weak, strong = (rows.affinity(session, rows.lesson(), affinity_score=score) for score in (0.2, 0.9))
     rows.affinity(rows.session(), rows.lesson())
@@ -157,7 +156,7 @@ def test_for_session_shows_the_best_score_first():
 
 
 @pytest.mark.operation(48)
-def test_for_lesson_shows_the_best_score_first():
+def test_affinities_for_a_lesson_are_ordered_by_best_score():
     lesson = rows.lesson()
     weak, strong = (rows.affinity(rows.session(), lesson, affinity_score=score) for score in (0.2, 0.9))
 
@@ -165,7 +164,7 @@ def test_for_lesson_shows_the_best_score_first():
 
 
 @pytest.mark.operation(84)
-def test_open_at_takes_open_windows_and_those_without():
+def test_open_at_returns_affinities_with_an_open_window_or_none():
     session = rows.session()
     without = rows.affinity(session, rows.lesson())
     inside = rows.affinity(
@@ -178,8 +177,7 @@ def test_open_at_takes_open_windows_and_those_without():
 
 
 @pytest.mark.operation(51)
-def test_best_session_for_lesson_offers_available_sessions_only():
-    """The best score once won whatever the session's state: dead and full sessions were offered."""
+def test_best_session_for_lesson_skips_unavailable_sessions():
     lesson = rows.lesson()
     rows.affinity(rows.session(status="offline"), lesson, affinity_score=1.0)
     rows.affinity(rows.session(current_task_count=5, max_concurrent_tasks=5), lesson, affinity_score=1.0)
@@ -191,7 +189,7 @@ def test_best_session_for_lesson_offers_available_sessions_only():
     assert SessionAffinity.objects.best_session_for_lesson(rows.lesson().pk, NOW) is None
 
 
-def test_ties_go_to_the_least_loaded_then_the_last_used_then_the_first_by_name():
+def test_best_session_ties_break_by_load_then_by_last_use():
     lesson = rows.lesson()
     names = {}
     for session_name, load, used in [("d", 1, None), ("c", 0, None), ("b", 0, NOW), ("a", 0, minutes(-9))]:
@@ -214,12 +212,12 @@ def test_ties_go_to_the_least_loaded_then_the_last_used_then_the_first_by_name()
     ],
     ids=str,
 )
-def test_the_database_refuses_an_impossible_affinity(values):
+def test_database_rejects_an_invalid_affinity(values):
     with pytest.raises(IntegrityError), transaction.atomic():
         rows.affinity(rows.session(), rows.lesson(), **values)
 
 
-def test_a_session_has_one_affinity_for_a_lesson():
+def test_affinity_is_unique_per_session_and_lesson():
     session, lesson = rows.session(), rows.lesson()
     rows.affinity(session, lesson)
 
@@ -227,7 +225,7 @@ def test_a_session_has_one_affinity_for_a_lesson():
         rows.affinity(session, lesson)
 
 
-def test_deleting_a_session_keeps_its_tasks_and_their_history():
+def test_deleting_a_session_keeps_its_tasks_and_attempts():
     session = rows.session()
     task = rows.claimed_task(session)
     attempt = rows.attempt(task, session=session)

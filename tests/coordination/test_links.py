@@ -18,7 +18,7 @@ Reader, Writer = asyncio.StreamReader, asyncio.StreamWriter
 
 
 class Node:
-    """Answers each request with what `say` writes; counts connections and their ends."""
+    """A fake node that responds to each request with `say`, and records when connections open and end."""
 
     def __init__(self, say: Callable[[Writer], Awaitable[None]]) -> None:
         self._say = say
@@ -44,7 +44,7 @@ class Node:
 
 @asynccontextmanager
 async def node(say: Callable[[Writer], Awaitable[None]]) -> AsyncIterator[tuple[Node, str, Links]]:
-    """A node, its address, and links to it."""
+    """Yield a fake node, its URL and a connection pool."""
     one, links = Node(say), Links()
     server = await asyncio.start_server(one.serve, "127.0.0.1", 0)
     try:
@@ -74,7 +74,7 @@ async def ask(links: Links, url: str, body: bytes = b"", timeout_s: float = 5.0)
 
 
 @pytest.mark.parametrize("pieces", [1, 7, len(GOOD)])
-async def test_one_connection_serves_one_request_after_another(pieces: int) -> None:
+async def test_sequential_requests_reuse_one_connection(pieces: int) -> None:
     async with node(saying(GOOD, pieces=pieces)) as (one, url, links):
         for number in range(3):
             assert await ask(links, url, b"x" * number) == (200, b"ok")
@@ -85,14 +85,14 @@ async def test_one_connection_serves_one_request_after_another(pieces: int) -> N
     assert one.requests[2].endswith(b"\r\n\r\nxx")
 
 
-async def test_requests_at_once_have_connections_of_their_own() -> None:
+async def test_concurrent_requests_use_separate_connections() -> None:
     async with node(saying(GOOD)) as (one, url, links):
         answers = await asyncio.gather(*(ask(links, url) for _ in range(5)))
 
     assert (answers, one.opened) == ([(200, b"ok")] * 5, 5)
 
 
-async def test_a_node_that_is_not_there_has_applied_nothing() -> None:
+async def test_refused_connection_raises_not_available() -> None:
     with pytest.raises(NotAvailable, match="cannot connect"):
         await ask(Links(), f"http://127.0.0.1:{free_port()}")
 
@@ -109,7 +109,7 @@ async def test_a_node_that_is_not_there_has_applied_nothing() -> None:
     ],
     ids=["nothing", "half", "nonsense", "no length", "too much"],
 )
-async def test_an_answer_that_breaks_off_leaves_the_outcome_unknown(answer: bytes) -> None:
+async def test_truncated_or_malformed_response_raises_outcome_unknown(answer: bytes) -> None:
     async def say(writer: Writer) -> None:
         writer.write(answer)
         await writer.drain()
@@ -123,13 +123,13 @@ async def test_an_answer_that_breaks_off_leaves_the_outcome_unknown(answer: byte
     assert one.opened == 2
 
 
-async def test_no_answer_in_time_is_unknown_and_ends_the_connection() -> None:
+async def test_response_timeout_raises_outcome_unknown() -> None:
     async with node(say_nothing) as (_, url, links):
         with pytest.raises(OutcomeUnknown, match="TimeoutError"):
             await ask(links, url, timeout_s=0.1)
 
 
-async def test_who_gives_up_ends_the_connection_so_that_the_node_sees_it() -> None:
+async def test_cancelling_a_request_closes_its_connection() -> None:
     seen = asyncio.Event()
 
     async def wait(reader: Reader, writer: Writer) -> None:
@@ -149,7 +149,7 @@ async def test_who_gives_up_ends_the_connection_so_that_the_node_sees_it() -> No
     server.close()
 
 
-async def test_words_without_a_question_are_never_an_answer() -> None:
+async def test_unsolicited_response_is_discarded_with_its_connection() -> None:
     async with node(saying(GOOD + GOOD.replace(b"ok", b"no"))) as (one, url, links):
         for _ in range(3):
             assert await ask(links, url) == (200, b"ok")
@@ -157,7 +157,7 @@ async def test_words_without_a_question_are_never_an_answer() -> None:
     assert one.opened == 3
 
 
-async def test_a_node_that_asks_to_close_is_asked_anew() -> None:
+async def test_connection_close_header_forces_a_new_connection() -> None:
     closing = b"HTTP/1.1 503 Busy\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
     async with node(saying(closing)) as (one, url, links):
         assert await ask(links, url) == (503, b"")
@@ -166,7 +166,7 @@ async def test_a_node_that_asks_to_close_is_asked_anew() -> None:
     assert one.opened == 2
 
 
-async def test_a_connection_the_node_ended_meanwhile_is_not_used() -> None:
+async def test_connection_closed_by_the_node_is_not_reused() -> None:
     async def say(writer: Writer) -> None:
         writer.write(GOOD)
         await writer.drain()
@@ -177,12 +177,12 @@ async def test_a_connection_the_node_ended_meanwhile_is_not_used() -> None:
             one.ended.clear()
             assert await ask(links, url) == (200, b"ok")
             await asyncio.wait_for(one.ended.wait(), 5)
-            await asyncio.sleep(0.05)  # until its end has come over the wire
+            await asyncio.sleep(0.05)  # wait for the close to reach the client
 
     assert one.opened == 3
 
 
-async def test_closing_ends_what_is_on_its_way_as_unknown() -> None:
+async def test_closing_the_pool_fails_in_flight_requests_as_unknown() -> None:
     async with node(say_nothing) as (one, url, links):
         asking = asyncio.create_task(ask(links, url))
         await asyncio.wait_for(one.asked.wait(), 5)
@@ -191,7 +191,7 @@ async def test_closing_ends_what_is_on_its_way_as_unknown() -> None:
             await asking
 
 
-async def test_a_node_that_hangs_is_left_where_another_can_be_asked() -> None:
+async def test_retryable_requests_abandon_a_hung_node_after_one_probe() -> None:
     async with node(say_nothing) as (one, url, links):
         asked = [
             asyncio.create_task(links.ask(url, "POST", "/commands", "", b"x", 30.0, may_leave=True))
@@ -201,10 +201,10 @@ async def test_a_node_that_hangs_is_left_where_another_can_be_asked() -> None:
             left = await asyncio.gather(*asked, return_exceptions=True)
 
     assert all(isinstance(failure, OutcomeUnknown) for failure in left)
-    assert sum(request.startswith(b"GET /healthz") for request in one.requests) == 1  # one look for all
+    assert sum(request.startswith(b"GET /healthz") for request in one.requests) == 1  # a shared probe
 
 
-async def test_a_node_that_is_only_slow_is_waited_for() -> None:
+async def test_slow_node_that_answers_probes_is_not_abandoned() -> None:
     looked = asyncio.Event()
 
     async def say(writer: Writer) -> None:

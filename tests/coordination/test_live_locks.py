@@ -40,7 +40,7 @@ pytestmark = pytest.mark.usefixtures("live_node")
 
 
 @pytest.mark.operation(40)
-def test_acquire_takes_renews_or_is_refused():
+def test_acquire_grants_a_free_lock_renews_an_own_one_and_refuses_another():
     key = fresh("lock")
 
     held = services.acquire_lock(key, "a", ttl_s=60, metadata={"why": "test"}, by=CALLER)
@@ -58,7 +58,7 @@ def test_acquire_takes_renews_or_is_refused():
 
 
 @pytest.mark.parametrize("values", [{"ttl_s": 0}, {"ttl_s": -1}, {"owner_id": ""}, {"lock_key": ""}], ids=str)
-def test_an_impossible_lock_is_refused(values):
+def test_acquire_rejects_an_invalid_ttl_owner_or_key(values):
     wish = {"lock_key": fresh("lock"), "owner_id": "a", "ttl_s": 60} | values
 
     with pytest.raises(RejectedError) as refused:
@@ -68,7 +68,7 @@ def test_an_impossible_lock_is_refused(values):
 
 
 @pytest.mark.operation(41)
-def test_release_is_the_holders_alone_and_the_next_token_is_greater():
+def test_only_the_holder_can_release_and_the_next_fencing_token_is_greater():
     key = fresh("lock")
     held = services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
 
@@ -84,7 +84,7 @@ def test_release_is_the_holders_alone_and_the_next_token_is_greater():
 
 
 @pytest.mark.operation(83)
-def test_renew_keeps_the_token_and_the_beginning():
+def test_renew_keeps_the_fencing_token_and_acquisition_time():
     key = fresh("lock")
     held = services.acquire_lock(key, "a", ttl_s=5, by=CALLER)
     selectors.wait_until_projected(held.revision)
@@ -100,7 +100,7 @@ def test_renew_keeps_the_token_and_the_beginning():
         services.renew_lock(key, "a", held.fencing_token + 1, by=CALLER)
 
 
-def test_a_renewal_without_a_time_takes_the_last_one_that_was_sent():
+def test_renew_without_a_ttl_reuses_the_last_ttl():
     key = fresh("lock")
     token = services.acquire_lock(key, "a", ttl_s=60, by=CALLER).fencing_token
     longer = services.renew_lock(key, "a", token, ttl_s=3_600, by=CALLER)
@@ -108,7 +108,7 @@ def test_a_renewal_without_a_time_takes_the_last_one_that_was_sent():
     assert services.renew_lock(key, "a", token, by=CALLER).expires_at >= longer.expires_at
 
 
-def test_a_lock_ends_by_itself_and_the_waiter_is_given_it():
+def test_expired_lock_passes_to_the_waiter():
     key = fresh("lock")
     first = services.acquire_lock(key, "a", ttl_s=0.5, by=CALLER)
 
@@ -118,7 +118,7 @@ def test_a_lock_ends_by_itself_and_the_waiter_is_given_it():
     assert second.fencing_token > first.fencing_token
 
 
-def test_waiters_are_served_in_order():
+def test_lock_waiters_are_served_in_arrival_order():
     key = fresh("lock")
     held = services.acquire_lock(key, "holder", ttl_s=60, by=CALLER)
     order: list[str] = []
@@ -140,7 +140,7 @@ def test_waiters_are_served_in_order():
 
 
 def waiters(key: str) -> int:
-    """How many wait for a lock, as the machine has it."""
+    """Return the length of a lock's wait queue in the state machine."""
     from coordination.log.client import node_client
     from coordination.machine.codec import decode_snapshot
 
@@ -148,7 +148,7 @@ def waiters(key: str) -> int:
     return sum(len(lock.waiters) for lock in locks if lock.lock_key == key)
 
 
-def test_waiting_in_vain_names_the_holder():
+def test_lock_wait_timeout_names_the_holder_and_leaves_the_queue():
     key = fresh("lock")
     services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
 
@@ -159,7 +159,7 @@ def test_waiting_in_vain_names_the_holder():
     assert waiters(key) == 0
 
 
-def test_a_wait_goes_on_though_the_node_that_had_it_before_cancels_it_late():
+def test_lock_wait_survives_a_late_cancellation_from_a_previous_node():
     key = fresh("lock")
     held = services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
     asking = beside(services.acquire_lock, key, "b", ttl_s=60, wait_s=20, by=CALLER)
@@ -172,7 +172,7 @@ def test_a_wait_goes_on_though_the_node_that_had_it_before_cancels_it_late():
     assert asking.result().owner_id == "b"
 
 
-def test_a_forced_release_needs_a_reason_and_is_recorded():
+def test_forced_release_requires_a_reason_and_is_audited():
     key = fresh("lock")
     services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
 
@@ -189,7 +189,7 @@ def test_a_forced_release_needs_a_reason_and_is_recorded():
 
 
 @pytest.mark.operation(16)
-def test_a_lesson_is_made_with_its_project():
+def test_create_lesson_creates_or_reuses_its_project():
     project = fresh("project")
 
     lesson = services.create_lesson("Parser", project=project, priority=2, metadata={"level": 3})
@@ -205,7 +205,7 @@ def test_a_lesson_is_made_with_its_project():
 
 
 @pytest.mark.operation(21)
-def test_a_lessons_counters_are_nobodys_to_write():
+def test_update_lesson_rejects_counters_status_and_id():
     lesson = services.create_lesson("Parser")
 
     services.update_lesson(lesson.pk, title="Lexer", priority=4)
@@ -235,8 +235,8 @@ def test_deleting_a_lesson_keeps_its_tasks():
         services.delete_lesson(lesson.pk, by=CALLER)
 
 
-def test_lessons_are_deleted_while_the_projection_writes_their_tasks():
-    """Both write the same rows, each in its own order."""
+def test_deleting_lessons_does_not_deadlock_with_the_projection():
+    """Both update the same task rows, in different orders."""
     lessons = [services.create_lesson("Parser") for _ in range(25)]
     revisions = []
     for lesson in lessons:
@@ -249,11 +249,11 @@ def test_lessons_are_deleted_while_the_projection_writes_their_tasks():
     assert not Lesson.objects.filter(pk__in=[lesson.pk for lesson in lessons]).exists()
 
 
-def test_a_lesson_is_deleted_while_a_task_for_it_is_being_stored():
+def test_deleting_a_lesson_detaches_a_task_stored_concurrently():
     lesson = services.create_lesson("Parser")
     with transaction.atomic(), connection.cursor() as cursor:
         task = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type="x", lesson=lesson)
-        cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # as its commit does, and then waits for the disk
+        cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # as a commit does before its fsync
         deleting = beside(services.delete_lesson, lesson.pk, by=CALLER)
         until_waited_for()
 
@@ -262,8 +262,7 @@ def test_a_lesson_is_deleted_while_a_task_for_it_is_being_stored():
     assert task_row(task.pk).lesson is None
 
 
-def test_a_lesson_that_is_deleted_while_it_is_changed_is_not_found():
-    """This was once an internal error."""
+def test_updating_a_concurrently_deleted_lesson_raises_not_found():
     lesson = services.create_lesson("Parser")
     with transaction.atomic():
         Lesson.objects.filter(pk=lesson.pk).delete()
@@ -274,7 +273,7 @@ def test_a_lesson_that_is_deleted_while_it_is_changed_is_not_found():
         changing.result()
 
 
-def test_an_archived_lesson_stays_archived_while_its_tasks_go_on():
+def test_archived_lesson_stays_archived_when_its_tasks_complete():
     lesson = services.create_lesson("Parser")
 
     status, _ = services.archive_lesson(lesson.pk, by=CALLER)
@@ -290,7 +289,7 @@ def test_an_archived_lesson_stays_archived_while_its_tasks_go_on():
 
 
 @pytest.mark.operation(46)
-def test_an_affinity_is_inserted_or_changed():
+def test_set_affinity_creates_or_replaces_and_validates_its_arguments():
     lesson, session = services.create_lesson("Parser"), registered()
     session_row(session.session_name, session.revision)
 
@@ -307,8 +306,8 @@ def test_an_affinity_is_inserted_or_changed():
             services.set_affinity(session.session_name, lesson.pk, by=CALLER, **wrong)
 
 
-def test_more_affinities_than_a_session_can_have_are_a_conflict():
-    """To say that the system is overloaded would have clients try again for ever."""
+def test_exceeding_the_affinity_limit_is_a_conflict():
+    """`overloaded` would make clients retry forever."""
     name = registered().session_name
     lessons = [services.create_lesson("Parser").pk for _ in range(Policy().max_affinities + 1)]
     for lesson_id in lessons[1:]:
@@ -321,7 +320,7 @@ def test_more_affinities_than_a_session_can_have_are_a_conflict():
 
 
 @pytest.mark.operation(49)
-def test_an_affinitys_score_and_window_can_be_changed():
+def test_update_affinity_changes_the_score_and_window():
     affinity_id, _, _ = an_affinity()
     start = datetime.now(UTC).replace(microsecond=0)
 
@@ -333,7 +332,7 @@ def test_an_affinitys_score_and_window_can_be_changed():
     assert (row.affinity_score, row.time_window_start) == (0.25, start)
 
 
-def test_an_affinity_for_tomorrow_is_whole_tomorrow_and_not_said_to_be_used_then():
+def test_future_affinity_does_not_decay_or_show_as_used_before_its_window():
     affinity_id, _, _ = an_affinity()
     start = datetime.now(UTC) + timedelta(days=1)
 
@@ -349,7 +348,7 @@ def test_an_affinity_for_tomorrow_is_whole_tomorrow_and_not_said_to_be_used_then
 
 
 @pytest.mark.operation(50)
-def test_an_affinity_can_be_deleted_once():
+def test_deleting_an_affinity_twice_raises_not_found():
     affinity_id, _, _ = an_affinity()
 
     selectors.wait_until_projected(services.delete_affinity(affinity_id, by=CALLER))
@@ -359,7 +358,7 @@ def test_an_affinity_can_be_deleted_once():
 
 
 @pytest.mark.operation(52)
-def test_each_assignment_marks_the_affinity_as_used():
+def test_marking_or_claiming_updates_last_used_of_an_affinity():
     affinity_id, session, lesson = an_affinity()
     before = SessionAffinity.objects.get(pk=affinity_id).last_used
     revision = services.mark_affinity_used(affinity_id, by=CALLER)
@@ -385,7 +384,7 @@ def an_affinity():
 # The cluster and its history
 
 
-def test_the_cluster_says_how_it_is():
+def test_cluster_status_reports_a_healthy_leader():
     status = services.cluster_status()
 
     assert (status.role, status.leader, status.healthy) == ("leader", status.node_id, True)
@@ -393,7 +392,7 @@ def test_the_cluster_says_how_it_is():
     assert status.term >= 1
 
 
-def test_the_history_is_in_order_and_can_be_followed():
+def test_event_history_is_ordered_and_readable_from_a_cursor():
     before = services.cluster_status().revision
     session = registered()
     task = claimed(session)
@@ -409,7 +408,7 @@ def test_the_history_is_in_order_and_can_be_followed():
     assert list(selectors.events_after(before, limit=1)) == events[:1]
 
 
-def test_a_linearizable_read_waits_for_what_was_acknowledged():
+def test_linearizable_read_sees_every_acknowledged_write():
     session = registered()
 
     revision = selectors.wait_until_projected(selectors.linearizable_revision())
@@ -418,7 +417,7 @@ def test_a_linearizable_read_waits_for_what_was_acknowledged():
     assert selectors.session(session.session_name).pk == session.id
 
 
-def test_the_fleet_is_counted():
+def test_fleet_summary_counts_sessions_and_tasks():
     session = registered()
     claimed(session)
     enqueued()

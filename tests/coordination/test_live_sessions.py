@@ -19,7 +19,7 @@ pytestmark = pytest.mark.usefixtures("live_node")
 
 
 @pytest.mark.operation(1)
-def test_registering_grants_a_lease_and_a_row():
+def test_registering_grants_a_lease_and_projects_the_session():
     window = TimeWindow(days=127, from_minute=0, to_minute=1440)
 
     grant = registered(
@@ -40,7 +40,7 @@ def test_registering_grants_a_lease_and_a_row():
     assert (grant.how, grant.heartbeat_interval_s) == ("new", 10.0)
 
 
-def test_a_live_name_is_refused_without_its_token_and_resumed_with_it():
+def test_live_session_name_is_refused_without_its_token_and_resumed_with_it():
     grant = registered()
 
     with pytest.raises(RejectedError) as refused:
@@ -51,7 +51,7 @@ def test_a_live_name_is_refused_without_its_token_and_resumed_with_it():
     assert (resumed.how, resumed.lease_token, resumed.id) == ("resumed", grant.lease_token, grant.id)
 
 
-def test_a_name_whose_session_left_can_be_taken_over_and_keeps_its_id():
+def test_deregistered_name_can_be_taken_over_and_keeps_its_id():
     grant = registered()
     services.deregister_session(grant.session_name, by=CALLER)
 
@@ -61,7 +61,7 @@ def test_a_name_whose_session_left_can_be_taken_over_and_keeps_its_id():
     assert again.lease_token > grant.lease_token
 
 
-def test_the_same_request_is_answered_with_the_first_answer():
+def test_repeated_registration_replays_the_first_outcome():
     by = Caller(actor="key:test", owner="", request_id=secrets.token_bytes(16))
     wish = NewSession(session_name=fresh("session"))
 
@@ -71,7 +71,7 @@ def test_the_same_request_is_answered_with_the_first_answer():
     assert (second.lease_token, second.revision, second.how) == (first.lease_token, first.revision, "new")
 
 
-def test_a_batch_is_answered_one_by_one():
+def test_batch_registration_returns_a_result_per_session():
     taken = registered()
     wishes = [NewSession(session_name=fresh("session")), NewSession(session_name=taken.session_name)]
 
@@ -81,7 +81,7 @@ def test_a_batch_is_answered_one_by_one():
     assert isinstance(bad, RejectedError)
 
 
-def test_a_session_belongs_to_its_user():
+def test_registered_session_belongs_to_its_user():
     user = get_user_model().objects.create_user(fresh("user"))
     try:
         grant = registered(user_id=user.pk)
@@ -100,7 +100,7 @@ def test_a_session_belongs_to_its_user():
         ({"metadata": {"a": "\0"}}, "metadata"),
     ],
 )
-def test_what_cannot_be_registered_is_named(values, field):
+def test_invalid_registration_names_the_field(values, field):
     with pytest.raises(InvalidError) as wrong:
         registered(**values)
 
@@ -108,7 +108,7 @@ def test_what_cannot_be_registered_is_named(values, field):
 
 
 @pytest.mark.operation(7)
-def test_updating_changes_the_named_fields_only():
+def test_update_session_changes_only_the_given_fields():
     grant = registered(capabilities=("python",), metadata={"a": 1})
 
     changed = services.update_session(grant.session_name, by=CALLER, max_concurrent_tasks=7)
@@ -121,7 +121,7 @@ def test_updating_changes_the_named_fields_only():
 
 
 @pytest.mark.operation(8)
-def test_an_orderly_goodbye_gives_tasks_and_locks_back():
+def test_deregistering_requeues_tasks_and_releases_locks():
     grant = registered()
     task = claimed(grant)
     services.acquire_lock(key := fresh("lock"), grant.session_name, ttl_s=60, by=CALLER)
@@ -135,7 +135,7 @@ def test_an_orderly_goodbye_gives_tasks_and_locks_back():
 
 
 @pytest.mark.operation(9)
-def test_status_changes_go_the_allowed_ways_only():
+def test_session_status_allows_only_valid_transitions():
     grant = registered()
 
     paused = services.set_session_status(grant.session_name, "paused", by=CALLER)
@@ -152,7 +152,7 @@ def test_status_changes_go_the_allowed_ways_only():
 
 
 @pytest.mark.operation(10)
-def test_health_set_to_healthy_forgets_failures_in_a_row():
+def test_setting_health_to_healthy_resets_consecutive_failures():
     grant = registered()
     task = claimed(grant)
     failed = services.fail(task.id, task.claim_token, "no", by=CALLER)
@@ -166,8 +166,7 @@ def test_health_set_to_healthy_forgets_failures_in_a_row():
 
 
 @pytest.mark.operation(11)
-def test_a_heartbeat_renews_the_lease_and_leaves_the_status_alone():
-    """Heartbeats once set every session idle, also paused and failed ones."""
+def test_heartbeat_renews_the_lease_and_keeps_a_paused_status():
     grant = registered()
     services.set_session_status(grant.session_name, "paused", by=CALLER)
 
@@ -182,7 +181,7 @@ def test_a_heartbeat_renews_the_lease_and_leaves_the_status_alone():
     assert foreign.value.code == "lease-expired"
 
 
-def test_progress_in_a_heartbeat_renews_the_claim():
+def test_heartbeat_progress_is_stored_and_renews_the_claim():
     grant = registered()
     task = claimed(grant)
     before = task_row(task.id, grant.revision)
@@ -199,7 +198,7 @@ def test_progress_in_a_heartbeat_renews_the_claim():
     assert row.claim_expires_at >= (before.claim_expires_at or row.claim_expires_at)
 
 
-async def test_heartbeats_that_arrive_together_are_answered_each(async_client):
+async def test_heartbeat_batch_returns_a_result_per_session(async_client):
     grants = [await in_database(registered) for _ in range(3)]
     beats = [Heartbeat(grant.session_name, grant.lease_token) for grant in grants]
     beats.append(Heartbeat("nobody-at-all", 1))
@@ -211,7 +210,7 @@ async def test_heartbeats_that_arrive_together_are_answered_each(async_client):
 
 
 @pytest.mark.operation(78)
-def test_failing_a_session_requeues_its_tasks_with_the_retry_counted_and_frees_its_locks():
+def test_failing_a_session_requeues_its_tasks_as_retries_and_frees_its_locks():
     grant = registered()
     task = claimed(grant)
     services.acquire_lock(key := fresh("lock"), grant.session_name, ttl_s=60, by=CALLER)
@@ -240,7 +239,7 @@ def test_failing_a_session_requeues_its_tasks_with_the_retry_counted_and_frees_i
     ],
     ids=["pause", "resume", "drain", "health", "requeue"],
 )
-def test_what_operators_do_to_a_session_is_refused_to_a_stranger(change, request):
+def test_session_management_is_refused_to_another_user(change, request):
     user = get_user_model().objects.create_user(fresh("user"))
     request.addfinalizer(user.delete)
     grant = registered(user_id=user.pk)
@@ -254,7 +253,7 @@ def test_what_operators_do_to_a_session_is_refused_to_a_stranger(change, request
 
 
 @pytest.mark.operation(39)
-def test_requeueing_a_sessions_tasks_voids_their_tokens():
+def test_requeueing_a_sessions_tasks_invalidates_their_claim_tokens():
     grant = registered()
     task = claimed(grant)
     session_row(grant.session_name, grant.revision)
@@ -268,7 +267,7 @@ def test_requeueing_a_sessions_tasks_voids_their_tokens():
         services.requeue_session_tasks(uuid.uuid4(), by=CALLER)
 
 
-def test_three_failures_in_a_row_stop_a_session_until_it_is_resumed():
+def test_three_consecutive_failures_stop_a_session_until_it_is_resumed():
     grant = registered()
     for _ in range(3):
         task = claimed(grant)
@@ -281,6 +280,6 @@ def test_three_failures_in_a_row_stop_a_session_until_it_is_resumed():
     assert session_row(grant.session_name, resumed.revision).can_take_task()
 
 
-def test_a_session_that_was_never_there_is_not_found():
+def test_unknown_session_raises_not_found():
     with pytest.raises(NotFound):
         selectors.session("nobody-at-all")

@@ -44,8 +44,7 @@ pytestmark = pytest.mark.usefixtures("live_node")
 
 
 @pytest.mark.operation(24)
-def test_a_known_key_answers_its_task_or_conflicts():
-    """Every call once made a key of its own, so that a repeated request was a second task."""
+def test_reused_idempotency_key_returns_the_task_or_conflicts_on_another_body():
     key = fresh("key")
     wish = NewTask(key, "review", {"file": "a.py"}, priority=2)
 
@@ -60,7 +59,7 @@ def test_a_known_key_answers_its_task_or_conflicts():
     assert DistributedTask.objects.filter(idempotency_key=key).count() == 1
 
 
-def test_a_batch_is_stored_and_answered_one_by_one():
+def test_batch_enqueue_returns_a_result_per_task():
     key = fresh("key")
     wishes = [
         NewTask(key, "review"),
@@ -79,7 +78,7 @@ def test_a_batch_is_stored_and_answered_one_by_one():
     assert task_row(last.task.pk, last.revision).enqueued_revision is not None
 
 
-def test_a_task_that_does_not_say_otherwise_has_the_retries_of_the_site(settings):
+def test_max_retries_defaults_to_the_site_setting(settings):
     key = fresh("key")
     first = enqueued(idempotency_key=key)
     settings.GAIA = dataclasses.replace(settings.GAIA, task_max_retries=7)
@@ -88,8 +87,7 @@ def test_a_task_that_does_not_say_otherwise_has_the_retries_of_the_site(settings
     assert enqueued(idempotency_key=key) == first
 
 
-def test_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other():
-    """PostgreSQL once ended one of them as a deadlock."""
+def test_batches_with_the_same_keys_in_opposite_order_do_not_deadlock():
     low, high = sorted((fresh("key"), fresh("key")))
     with transaction.atomic():
         DistributedTask.objects.create(idempotency_key=low, task_type="review")
@@ -101,8 +99,7 @@ def test_batches_with_the_same_keys_in_another_order_do_not_wait_for_each_other(
     assert [answer.code for answer in other.result()] == ["conflict", "conflict"]
 
 
-def test_a_lesson_that_is_deleted_under_way_spoils_only_its_own_tasks():
-    """The whole batch was once an internal error."""
+def test_lesson_deleted_during_a_batch_enqueue_fails_only_its_own_tasks():
     lesson, key = services.create_lesson("Parser"), fresh("key")
     with transaction.atomic():
         DistributedTask.objects.create(idempotency_key=key, task_type="review")
@@ -133,14 +130,14 @@ def test_a_lesson_that_is_deleted_under_way_spoils_only_its_own_tasks():
     ],
     ids=lambda value: str(value)[:30],
 )
-def test_what_cannot_be_enqueued_is_named(values, field):
+def test_invalid_task_names_the_field(values, field):
     with pytest.raises(InvalidError) as wrong:
         enqueued(**values)
 
     assert wrong.value.field == field
 
 
-def test_what_a_rule_refuses_leaves_no_row():
+def test_task_rejected_by_the_state_machine_leaves_no_row():
     key = fresh("key")
 
     with pytest.raises(RejectedError):
@@ -150,7 +147,7 @@ def test_what_a_rule_refuses_leaves_no_row():
 
 
 @pytest.mark.operation(33)
-def test_one_of_many_claims_wins():
+def test_exactly_one_of_several_concurrent_claims_wins_the_task():
     task_type = fresh("type")
     task = enqueued(task_type=task_type, task_data={"file": "a.py"})
     sessions = [registered() for _ in range(6)]
@@ -178,7 +175,7 @@ def test_one_of_many_claims_wins():
     )
 
 
-def test_a_session_without_room_or_lease_claims_nothing():
+def test_claim_needs_spare_capacity_and_a_valid_lease():
     full = registered(max_concurrent_tasks=1)
     claimed(full)
     enqueued(task_type=(task_type := fresh("type")))
@@ -190,7 +187,7 @@ def test_a_session_without_room_or_lease_claims_nothing():
     assert foreign.value.code == "lease-expired"
 
 
-def test_a_target_and_its_capabilities_are_hard_filters():
+def test_target_session_and_capabilities_are_hard_filters():
     wanted = registered(capabilities=("gpu",))
     other = registered()
     session_row(other.session_name, other.revision)
@@ -209,8 +206,8 @@ def test_a_target_and_its_capabilities_are_hard_filters():
     )
 
 
-def test_a_task_that_a_restore_of_postgresql_took_away_is_given_to_nobody():
-    """Agents once worked such tasks without their data, and completed them."""
+def test_task_whose_row_was_lost_is_cancelled_instead_of_granted():
+    """After a restore of PostgreSQL, an agent would otherwise work on the task without its payload."""
     session, task_type = registered(), fresh("type")
     lost = enqueued(task_type=task_type)
     DistributedTask.objects.filter(pk=lost.pk).delete()
@@ -226,8 +223,8 @@ def test_a_task_that_a_restore_of_postgresql_took_away_is_given_to_nobody():
 @pytest.mark.parametrize(
     "said", [{"projected_revision": 2**62}, {"cluster_id": "other"}], ids=["a copy", "another cluster's"]
 )
-def test_a_web_with_another_database_than_the_nodes_cancels_nothing(monkeypatch, said):
-    """One on a dump of production, with production's nodes, cancelled each task that was sent since."""
+def test_web_process_on_a_different_database_cancels_no_task(monkeypatch, said):
+    """With a dump of production and production's nodes, it would cancel every task enqueued since the dump."""
     session, task_type = registered(), fresh("type")
     task = enqueued(task_type=task_type)
     DistributedTask.objects.filter(pk=task.pk).delete()
@@ -242,7 +239,7 @@ def test_a_web_with_another_database_than_the_nodes_cancels_nothing(monkeypatch,
     assert "not the one that these nodes write to" in services.cluster_status().trouble
 
 
-def test_a_waiting_claim_is_given_the_task_that_comes():
+def test_long_poll_is_granted_a_task_enqueued_while_it_waits():
     session = registered()
     task_type = fresh("type")
     found = []
@@ -253,7 +250,7 @@ def test_a_waiting_claim_is_given_the_task_that_comes():
             )
         )
     )
-    time.sleep(0.1)  # so that it most likely waits already; the assertion does not depend on it
+    time.sleep(0.1)  # the claim is probably waiting by now, but the assertions do not depend on it
     began_s = time.monotonic()
 
     task = enqueued(task_type=task_type)
@@ -263,7 +260,7 @@ def test_a_waiting_claim_is_given_the_task_that_comes():
     assert time.monotonic() - began_s < 5
 
 
-def test_a_waiting_claim_is_empty_when_its_time_is_over():
+def test_long_poll_returns_no_tasks_on_timeout():
     session = registered()
 
     found = services.claim(
@@ -273,7 +270,7 @@ def test_a_waiting_claim_is_empty_when_its_time_is_over():
     assert (found.tasks, found.reason) == ((), "nothing_pending")
 
 
-def test_waiting_claims_are_served_in_order():
+def test_long_polls_are_served_in_arrival_order():
     task_type = fresh("type")
     sessions = [registered() for _ in range(3)]
     found: dict[int, list[uuid.UUID]] = {}
@@ -299,7 +296,7 @@ def test_waiting_claims_are_served_in_order():
 
 
 def claims_waiting() -> int:
-    """How many claims the node says are waiting."""
+    """Return the number of waiting claims from the node's metrics."""
     import urllib.request
 
     from django.conf import settings
@@ -310,7 +307,7 @@ def claims_waiting() -> int:
 
 
 @pytest.mark.operation(80)
-def test_start_makes_a_claim_in_progress():
+def test_start_moves_a_claimed_task_to_in_progress():
     task = claimed(registered())
 
     started = services.start(task.id, task.claim_token, by=CALLER)
@@ -323,7 +320,7 @@ def test_start_makes_a_claim_in_progress():
 
 
 @pytest.mark.operation(81)
-def test_renew_extends_a_live_claim_only():
+def test_renew_extends_a_claim_and_rejects_a_wrong_token():
     task = claimed(registered(), claim_ttl_s=30.0)
 
     renewed = services.renew(task.id, task.claim_token, percent=50, note="half", by=CALLER)
@@ -336,7 +333,7 @@ def test_renew_extends_a_live_claim_only():
 
 
 @pytest.mark.operation(34)
-def test_completion_takes_the_current_token_and_answers_the_same_twice():
+def test_complete_requires_the_current_token_and_is_idempotent():
     lesson = services.create_lesson("Parser")
     session = registered()
     task = claimed(session, lesson_id=lesson.pk)
@@ -360,8 +357,7 @@ def test_completion_takes_the_current_token_and_answers_the_same_twice():
     assert session_row(session.session_name).tasks_completed == 1
 
 
-def test_a_result_under_a_stale_token_never_becomes_the_tasks():
-    """A late worker's result once won over the right one."""
+def test_result_sent_with_a_stale_token_is_discarded():
     session = registered()
     late = claimed(session)
     services.fail_session(session.session_name, "gone", by=CALLER)
@@ -389,7 +385,7 @@ def test_a_result_under_a_stale_token_never_becomes_the_tasks():
     assert not TaskResult.objects.filter(task_id=late.id).exists()
 
 
-def test_a_completion_that_comes_again_after_its_result_was_taken_leaves_no_second_copy():
+def test_repeated_completion_leaves_no_orphaned_result_row():
     task = claimed(registered())
     done = services.complete(task.id, task.claim_token, "done", by=CALLER)
     task_row(task.id, done.revision)
@@ -400,7 +396,7 @@ def test_a_completion_that_comes_again_after_its_result_was_taken_leaves_no_seco
     assert not TaskResult.objects.filter(task_id=task.id).exists()
 
 
-def test_a_batch_of_completions_is_answered_one_by_one():
+def test_batch_completion_returns_a_result_per_task():
     session = registered()
     tasks = [claimed(session) for _ in range(2)]
 
@@ -418,7 +414,7 @@ def test_a_batch_of_completions_is_answered_one_by_one():
     assert (one.status, task_row(tasks[1].id).result) == ("completed", 3)
 
 
-def test_completions_of_several_commands_are_answered_in_their_order(monkeypatch):
+def test_completions_split_over_several_commands_keep_their_order(monkeypatch):
     monkeypatch.setattr(commands, "COMPLETIONS_MAX", 2)
     session = registered()
     tasks = [claimed(session) for _ in range(5)]
@@ -431,7 +427,7 @@ def test_completions_of_several_commands_are_answered_in_their_order(monkeypatch
     assert [answer.task_id for answer in answers] == [tasks[n].id for n in (0, 1, 2, 4)]
 
 
-def test_many_completions_may_be_sent_twice_without_an_answer_that_is_remembered(monkeypatch):
+def test_batch_completion_is_idempotent_without_a_request_id(monkeypatch):
     session = registered()
     tasks = [claimed(session) for _ in range(2)]
     submit, sent = services.tasks.submit, []
@@ -449,7 +445,7 @@ def test_many_completions_may_be_sent_twice_without_an_answer_that_is_remembered
     assert [command.request_id for command in sent] == [b""]
 
 
-async def test_the_hot_paths_work_from_an_event_loop(async_client):
+async def test_async_claim_and_complete_carry_the_payload_and_result(async_client):
     session = await in_database(registered)
     task_type = fresh("type")
     task = await in_database(enqueued, task_type=task_type, task_data={"n": 1})
@@ -463,7 +459,7 @@ async def test_the_hot_paths_work_from_an_event_loop(async_client):
     assert (found.tasks[0].task_data, row.result) == ({"n": 1}, [1, 2])
 
 
-def test_a_claim_has_its_data_though_a_connection_is_lost():
+def test_claim_reads_its_payload_again_after_a_lost_database_connection():
     session, task_type = registered(), fresh("type")
     enqueued(task_type=task_type, task_data={"n": 1})
 
@@ -476,7 +472,7 @@ def test_a_claim_has_its_data_though_a_connection_is_lost():
 @pytest.mark.parametrize(
     ("cause", "data"), [(None, {"n": 1}), (TimeoutError(), None)], ids=["lost", "waited for in vain"]
 )
-async def test_data_is_read_again_unless_the_database_is_away(async_client, monkeypatch, cause, data):
+async def test_payload_read_is_retried_unless_the_database_timed_out(async_client, monkeypatch, cause, data):
     session, task_type = await in_database(registered), fresh("type")
     task = await in_database(enqueued, task_type=task_type)
     error = OperationalError()
@@ -491,7 +487,7 @@ async def test_data_is_read_again_unless_the_database_is_away(async_client, monk
     assert found.tasks[0].task_data == data
 
 
-async def test_a_lost_task_is_given_to_nobody_from_an_event_loop(async_client):
+async def test_async_claim_cancels_a_task_whose_row_was_lost(async_client):
     session, task_type = await in_database(registered), fresh("type")
     lost = await in_database(enqueued, task_type=task_type)
     await in_database(DistributedTask.objects.filter(pk=lost.pk).delete)
@@ -504,7 +500,7 @@ async def test_a_lost_task_is_given_to_nobody_from_an_event_loop(async_client):
     assert await in_database(services.explain_task, lost.pk) is None
 
 
-def test_a_claim_whose_lost_task_cannot_be_cancelled_is_not_said_to_have_changed_nothing(monkeypatch):
+def test_claim_is_unknown_if_its_lost_task_cannot_be_cancelled(monkeypatch):
     session, task_type = registered(), fresh("type")
     DistributedTask.objects.filter(pk=enqueued(task_type=task_type).pk).delete()
     monkeypatch.setattr(node_client(), "status", Mock(side_effect=NotAvailable("no node answers")))
@@ -514,7 +510,7 @@ def test_a_claim_whose_lost_task_cannot_be_cancelled_is_not_said_to_have_changed
 
 
 @pytest.mark.operation(35)
-def test_failing_retries_until_the_last_and_then_ends():
+def test_failed_task_is_retried_until_max_retries_and_then_fails():
     session = registered()
     task = claimed(session, max_retries=1)
 
@@ -532,13 +528,13 @@ def test_failing_retries_until_the_last_and_then_ends():
     assert [attempt.error for attempt in selectors.task(task.id).attempts.all()] == ["first", "second"]
 
 
-def test_an_old_task_that_is_tried_again_is_not_deleted_meanwhile(monkeypatch):
-    """It would run again without its payload."""
+def test_retention_does_not_delete_an_old_task_that_is_being_retried(monkeypatch):
+    """The task would run again without its payload."""
     task = claimed(registered())
     ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
     task_row(task.id, ended.revision)
     now = timezone.now()
-    # Old for the deletion below, and not yet for the one that the running node does by itself.
+    # Old enough for the deletion below, but not for the running node's own retention.
     long_ago = now - timedelta(days=10)
     DistributedTask.objects.filter(pk=task.id).update(completed_at=long_ago, updated_at=long_ago)
     submit = services.tasks.submit
@@ -553,7 +549,7 @@ def test_an_old_task_that_is_tried_again_is_not_deleted_meanwhile(monkeypatch):
     assert task_row(task.id, retried.revision).status == "pending"
 
 
-def test_a_key_whose_task_is_deleted_while_it_is_sent_again_makes_a_new_one():
+def test_enqueue_creates_a_new_task_if_its_duplicate_is_deleted_concurrently():
     wish = NewTask(idempotency_key=fresh("key"), task_type=fresh("type"))
     old = services.enqueue(wish, by=CALLER)
     task_row(old.task.pk, old.revision)
@@ -567,7 +563,7 @@ def test_a_key_whose_task_is_deleted_while_it_is_sent_again_makes_a_new_one():
     assert new.is_new
 
 
-def test_a_failure_that_is_not_retryable_ends_at_once():
+def test_non_retryable_failure_fails_the_task_at_once():
     task = claimed(registered())
 
     ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
@@ -578,7 +574,7 @@ def test_a_failure_that_is_not_retryable_ends_at_once():
 
 
 @pytest.mark.operation(36)
-def test_retrying_a_failed_task_counts_anew_and_keeps_the_error_in_the_attempt():
+def test_retry_resets_the_count_and_keeps_the_error_on_the_attempt():
     task = claimed(registered())
     ended = services.fail(task.id, task.claim_token, "broken", retryable=False, by=CALLER)
     task_row(task.id, ended.revision)
@@ -608,7 +604,7 @@ def test_a_retry_numbers_its_attempt_after_the_highest_one_recorded():
 
 
 @pytest.mark.operation(82)
-def test_cancelling_voids_the_token_and_tells_the_session():
+def test_cancel_invalidates_the_token_and_notifies_the_session():
     session = registered()
     task = claimed(session)
 
@@ -622,7 +618,7 @@ def test_cancelling_voids_the_token_and_tells_the_session():
 
 
 @pytest.mark.operation(31)
-def test_updating_is_for_pending_tasks_and_named_fields():
+def test_update_changes_a_pending_task_and_rejects_a_claimed_one():
     session = registered()
     task = enqueued(task_type=(task_type := fresh("type")))
     later = datetime.now(UTC) + timedelta(hours=1)
@@ -639,7 +635,7 @@ def test_updating_is_for_pending_tasks_and_named_fields():
 
 
 @pytest.mark.operation(32)
-def test_deleting_is_for_pending_and_final_tasks():
+def test_delete_accepts_pending_and_finished_tasks_but_not_claimed_ones():
     session = registered()
     pending = enqueued()
     held = claimed(session)
@@ -658,8 +654,8 @@ def test_deleting_is_for_pending_and_final_tasks():
         services.delete_task(uuid.uuid4(), by=CALLER)
 
 
-def test_the_key_of_a_deleted_task_is_free_at_once():
-    """While the old row was still there the new task was taken for it, and went with it."""
+def test_idempotency_key_of_a_deleted_task_is_reusable_at_once():
+    """If the old row were still there, the new task would be deduplicated against it and deleted with it."""
     for _ in range(20):
         wish = NewTask(fresh("key"), "review")
         services.delete_task(services.enqueue(wish, by=CALLER).task.pk, by=CALLER)
@@ -670,8 +666,8 @@ def test_the_key_of_a_deleted_task_is_free_at_once():
         assert task_row(again.task.pk, again.revision).status == "pending"
 
 
-def test_a_claimed_task_is_not_deleted_while_its_row_lags_behind():
-    """The row of a task that was claimed a moment ago may still look as if nobody had been offered it."""
+def test_claimed_task_is_not_deleted_while_its_row_still_looks_unqueued():
+    """The row of a task that was just claimed can look as if the task had never been queued."""
     held = claimed(registered())
     row = task_row(held.id, services.cluster_status().revision)
     DistributedTask.objects.filter(pk=row.pk).update(
@@ -684,7 +680,7 @@ def test_a_claimed_task_is_not_deleted_while_its_row_lags_behind():
     assert DistributedTask.objects.filter(pk=held.id).exists()
 
 
-def test_a_row_the_machine_never_had_can_be_deleted():
+def test_task_that_was_never_queued_can_be_deleted():
     waiting = DistributedTask.objects.create(
         idempotency_key=fresh("key"), task_type="review", max_retries=10_000
     )
@@ -694,8 +690,11 @@ def test_a_row_the_machine_never_had_can_be_deleted():
     assert not DistributedTask.objects.filter(pk=waiting.pk).exists()
 
 
-def test_a_task_is_not_deleted_from_under_a_dependant_that_is_not_queued_yet():
-    """That lost its dependency, and ran. Here the machine refuses it, as it does while its queue is full."""
+def test_delete_is_refused_while_a_dependant_is_not_queued_yet():
+    """The dependant would lose its dependency and run.
+
+    Here the state machine rejects the dependant, as it also does while its queue is full.
+    """
     first = enqueued()
     waiting = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type="x", max_retries=10_000)
     waiting.depends_on.add(first.pk)
@@ -708,7 +707,7 @@ def test_a_task_is_not_deleted_from_under_a_dependant_that_is_not_queued_yet():
     assert task_row(queued.pk, services.delete_task(first.pk, by=CALLER)).status == "failed"
 
 
-def test_a_task_waits_for_the_tasks_it_depends_on():
+def test_task_is_not_claimable_until_its_dependencies_complete():
     session = registered()
     task_type = fresh("type")
     first = enqueued(task_type=task_type)
@@ -722,8 +721,8 @@ def test_a_task_waits_for_the_tasks_it_depends_on():
         enqueued(depends_on=(uuid.uuid4(),))
 
 
-def test_a_row_that_was_never_offered_is_fed_to_the_machine():
-    """A crash between the row and its command loses no task."""
+def test_feeder_queues_a_stored_task_that_was_never_submitted():
+    """A crash between storing the row and submitting its command must not lose the task."""
     session = registered()
     task_type = fresh("type")
     row = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type=task_type)
@@ -735,8 +734,8 @@ def test_a_row_that_was_never_offered_is_fed_to_the_machine():
     assert [grant.id for grant in found.tasks] == [row.pk]
 
 
-def test_a_task_that_is_deleted_while_it_is_fed_is_not_handed_out():
-    """The machine once kept it for ever, and an agent got it without its payload."""
+def test_feeder_cancels_a_task_that_was_deleted_while_it_was_being_queued():
+    """Otherwise the state machine would keep it forever, and an agent would get it without its payload."""
 
     def submit(commands):
         if DistributedTask.objects.filter(pk=row.pk).exists():
@@ -744,7 +743,7 @@ def test_a_task_that_is_deleted_while_it_is_fed_is_not_handed_out():
         return node_client().submit(commands)
 
     duty = FeedDuty(lambda: SimpleNamespace(role=LEADER), submit)
-    with transaction.atomic():  # the node's own feeder must not see the row: it may be first with it
+    with transaction.atomic():  # hide the row from the node's own feeder, which could queue it first
         row = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type=fresh("type"))
         duty.step()
     assert services.explain_task(row.pk) is not None
@@ -756,8 +755,8 @@ def test_a_task_that_is_deleted_while_it_is_fed_is_not_handed_out():
 
 
 @pytest.mark.parametrize("invalid", [(), (NewTask("", "x"),)], ids=["alone", "beside a bad one"])
-def test_a_task_that_the_log_did_not_take_is_stored_and_queued_later_as_is_said(monkeypatch, invalid):
-    """The refusal once said that nothing was changed."""
+def test_enqueue_during_an_outage_reports_stored_and_is_queued_later(monkeypatch, invalid):
+    """The 503 must not say that nothing was changed."""
     session, key, task_type = registered(), fresh("key"), fresh("type")
     wish = NewTask(key, task_type)
     nobody = dataclasses.replace(settings.GAIA, cluster_node_urls=(f"http://127.0.0.1:{free_ports(1)[0]}",))
@@ -771,7 +770,7 @@ def test_a_task_that_the_log_did_not_take_is_stored_and_queued_later_as_is_said(
     said = problem_of(refused.value).as_json()
     assert (said["status"], said["outcome"], said["task_ids"]) == (503, "stored", [str(task_id)])
     assert "is stored" in said["detail"]
-    assert task_row(task_id).status == "pending"  # what GET shows
+    assert task_row(task_id).status == "pending"  # as GET shows it
     again = services.enqueue(wish, by=CALLER)
     assert (again.is_new, again.task.pk) == (False, task_id)
     found = services.claim(
@@ -780,7 +779,7 @@ def test_a_task_that_the_log_did_not_take_is_stored_and_queued_later_as_is_said(
     assert [grant.id for grant in found.tasks] == [task_id]
 
 
-def test_a_task_is_pushed_to_a_session_that_takes_pushed_ones():
+def test_task_is_pushed_to_a_session_that_accepts_push():
     session = registered(accepts_push=True, capabilities=(special := fresh("capability"),))
     task = enqueued(required_capabilities=(special,), task_data={"n": 1})
 
@@ -795,7 +794,7 @@ def test_a_task_is_pushed_to_a_session_that_takes_pushed_ones():
     assert claim(session).id == task.pk
 
 
-def test_a_task_is_explained():
+def test_explain_says_why_a_session_cannot_take_a_task():
     session = registered()
     task = enqueued(required_capabilities=(fresh("nobody-has"),))
 
@@ -807,8 +806,8 @@ def test_a_task_is_explained():
     assert services.explain_task(uuid.uuid4()) is None
 
 
-def test_a_batch_that_is_repeated_gives_no_task_the_outcome_of_another():
-    """Only those that still wait are offered again."""
+def test_repeated_batch_enqueue_keeps_each_outcome_with_its_task():
+    """The repetition submits only the tasks that are still pending."""
     cancelled, unknown = (
         enqueued(),
         DistributedTask.objects.create(

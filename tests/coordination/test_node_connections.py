@@ -13,7 +13,7 @@ from tests.polling import eventually
 
 
 @pytest.mark.django_db(transaction=True)
-def test_every_duty_gets_its_turn_at_the_database():
+def test_every_duty_runs_with_more_duties_than_database_connections():
     node = Node(settings=None)
     names = [str(number) for number in range(connection.pool.max_size + 1)]
     waiting = set(names)
@@ -33,8 +33,8 @@ def test_every_duty_gets_its_turn_at_the_database():
             thread.join(10)
 
 
-def test_a_node_takes_all_the_files_it_may_have():
-    """Each agent that waits for a task has a connection to it, and most systems begin with 1,024."""
+def test_node_raises_its_open_file_limit_to_the_hard_limit():
+    """Each long-polling agent holds a connection to the node, and most systems default to 1,024 files."""
     cluster, (soft, hard) = Cluster(1, database_url=None), resource.getrlimit(resource.RLIMIT_NOFILE)
     (node,) = cluster.nodes
     try:

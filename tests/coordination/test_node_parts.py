@@ -105,7 +105,7 @@ KEY = protocol.derive_key(SECRET)
 
 
 @given(st.sampled_from(["GET", "POST"]), st.text(min_size=1), st.binary(), st.integers(0, 10**12))
-def test_a_request_is_accepted_as_it_was_signed_and_no_other(method, path, body, at_ms):
+def test_signature_covers_the_method_path_body_time_and_key(method, path, body, at_ms):
     header = protocol.sign(KEY, method, path, body, at_ms)
 
     assert protocol.signed_at(KEY, header, method, path, body) == at_ms
@@ -118,12 +118,14 @@ def test_a_request_is_accepted_as_it_was_signed_and_no_other(method, path, body,
 
 @given(st.text())
 @example("GAIA 0.é")
-def test_no_header_is_an_error(header):
+def test_arbitrary_authorization_header_is_rejected_without_an_exception(header):
     assert protocol.signed_at(KEY, header, "GET", "/status", b"") is None
 
 
 @pytest.mark.parametrize("hours", [-9, 5])
-async def test_a_client_whose_clock_is_hours_off_is_heard(live_node, settings, monkeypatch, hours):
+async def test_client_with_hours_of_clock_skew_corrects_it_and_is_accepted(
+    live_node, settings, monkeypatch, hours
+):
     own = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: own() + hours * 3_600 * 10**9)
     url, secret = live_node.nodes[0].url, settings.GAIA.cluster_secret
@@ -134,7 +136,7 @@ async def test_a_client_whose_clock_is_hours_off_is_heard(live_node, settings, m
     await client.close()
 
 
-async def test_commands_that_are_too_long_for_one_post_together_take_several(live_node, settings):
+async def test_batch_above_the_body_limit_is_split_into_several_posts(live_node, settings):
     client = AsyncNodeClient([live_node.nodes[0].url], settings.GAIA.cluster_secret)
     long = TaskFail(task_id="nobody's", claim_token=1, error="x" * 16_000)
     count = protocol.BODY_BYTES_MAX // len(long.error) + 1
@@ -147,8 +149,8 @@ async def test_commands_that_are_too_long_for_one_post_together_take_several(liv
 
 
 @pytest.mark.parametrize("off_ms", [-protocol.CLOCK_SKEW_MS_MAX - 1_000, 2 * protocol.CLOCK_SKEW_MS_MAX])
-def test_a_request_of_another_time_is_not_carried_out(live_node, settings, off_ms):
-    """One that was recorded is of no use later, and what the node answers to it is of use to nobody else."""
+def test_request_signed_too_far_from_the_nodes_clock_gets_401(live_node, settings, off_ms):
+    """A recorded request cannot be replayed later, and the clock in the response is valid only for that request."""
     now_ms = time.time_ns() // 1_000_000
     url, key = live_node.nodes[0].url, protocol.derive_key(settings.GAIA.cluster_secret)
     header = protocol.sign(key, "GET", "/status", b"", now_ms + off_ms)
@@ -160,11 +162,11 @@ def test_a_request_of_another_time_is_not_carried_out(live_node, settings, off_m
     assert protocol.clock_in(key, header + "0", answer.data.decode()) is None
 
 
-# Folding
+# Batching
 
 
 class OneThread:
-    """A member that applies at once, in this thread, and keeps what it was given."""
+    """A fake member that applies each entry at once and records it. Outcomes are delivered by `answer_all`."""
 
     def __init__(self) -> None:
         self.replica = Replica(Policy())
@@ -198,7 +200,7 @@ async def settled(member: OneThread, *waiting: "asyncio.Future[Any]") -> list[An
     return await asyncio.gather(*waiting, return_exceptions=True)
 
 
-async def test_commands_that_arrive_together_share_an_entry_and_are_answered_each():
+async def test_concurrent_commands_share_an_entry_and_get_their_own_outcomes():
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
 
@@ -212,7 +214,7 @@ async def test_commands_that_arrive_together_share_an_entry_and_are_answered_eac
     assert names == [[f"s{n}", f"t{n}"] for n in range(10)]
 
 
-async def test_the_first_heartbeat_goes_at_once_and_the_others_share_an_entry():
+async def test_first_heartbeat_is_proposed_at_once_and_the_next_share_an_entry():
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
 
@@ -235,7 +237,7 @@ def heartbeat(name: str) -> SessionHeartbeat:
     return SessionHeartbeat(session_name=name, lease_token=1)
 
 
-async def test_heartbeats_that_keep_coming_share_entries_after_the_first_few():
+async def test_steady_heartbeats_are_rate_limited_into_shared_entries():
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
 
@@ -251,11 +253,11 @@ async def test_heartbeats_that_keep_coming_share_entries_after_the_first_few():
     assert len(member.sizes()) <= HEARTBEATS_AT_ONCE + took_s / HEARTBEAT_PERIOD_S + 2
 
 
-async def test_a_heartbeat_that_waits_for_its_entry_goes_along_with_other_commands():
+async def test_waiting_heartbeat_piggybacks_on_the_entry_of_another_command():
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
     on_their_way = []
-    for name in ("a", "b"):  # as many entries as may be on their way, and no answer
+    for name in ("a", "b"):  # fill the limit of entries in flight, and answer none
         on_their_way.append(asyncio.ensure_future(proposer.submit([heartbeat(name)])))
         await asyncio.sleep(0.005)
     waits = asyncio.ensure_future(proposer.submit([heartbeat("c")]))
@@ -272,7 +274,7 @@ async def test_a_heartbeat_that_waits_for_its_entry_goes_along_with_other_comman
     assert [type(answer) for answer in answers] == [list] * 4
 
 
-async def test_what_would_be_too_much_for_an_entry_is_parted_so_that_a_big_one_spoils_no_other(monkeypatch):
+async def test_oversized_entry_is_split_to_isolate_the_large_command(monkeypatch):
     monkeypatch.setattr(node_proposer, "PAYLOAD_BYTES_MAX", 2_000)
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
@@ -286,8 +288,8 @@ async def test_what_would_be_too_much_for_an_entry_is_parted_so_that_a_big_one_s
     assert [len(payload) > 2_000 for payload in member.payloads] == [False, True, False]
 
 
-async def test_what_one_caller_sends_may_need_more_than_one_entry(monkeypatch):
-    """A thousand tasks with a hundred dependencies each were refused for ever, and all that was fed beside them."""
+async def test_one_callers_commands_are_split_over_several_entries_if_too_large(monkeypatch):
+    """Otherwise a thousand tasks with a hundred dependencies each would be refused forever."""
     monkeypatch.setattr(node_proposer, "PAYLOAD_BYTES_MAX", 2_000)
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
@@ -300,7 +302,7 @@ async def test_what_one_caller_sends_may_need_more_than_one_entry(monkeypatch):
     assert max(len(payload) for payload in member.payloads) <= 2_000
 
 
-async def test_a_command_that_completes_many_tasks_takes_the_room_of_many_in_an_entry():
+async def test_batch_completion_is_weighted_by_its_tasks_when_entries_are_filled():
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
     many = TasksComplete(tasks=(HeldTask(task_id="t", claim_token=1),) * (ENTRY_COMMANDS_MAX // 2))
@@ -314,7 +316,7 @@ async def test_a_command_that_completes_many_tasks_takes_the_room_of_many_in_an_
 @pytest.mark.parametrize(
     ("outcome", "failure"), [(NotApplied("no leader"), NotAvailable), (Unknown("time-out"), OutcomeUnknown)]
 )
-async def test_what_was_not_applied_and_what_is_unknown_are_told_apart(outcome, failure):
+async def test_proposer_distinguishes_not_applied_from_unknown(outcome, failure):
     member = OneThread()
     member.outcome = outcome
     proposer = Proposer(member, asyncio.get_running_loop())
@@ -324,7 +326,7 @@ async def test_what_was_not_applied_and_what_is_unknown_are_told_apart(outcome, 
     assert type(answer) is failure
 
 
-async def test_a_caller_that_leaves_spoils_nothing():
+async def test_cancelled_caller_does_not_affect_others_in_its_entry():
     member = OneThread()
     proposer = Proposer(member, asyncio.get_running_loop())
     leaves, stays = (asyncio.ensure_future(proposer.submit([register(name)])) for name in ("a", "b"))
@@ -339,8 +341,8 @@ async def test_a_caller_that_leaves_spoils_nothing():
 # Long polls
 
 
-async def test_a_lock_whose_turn_nobody_told_of_is_its_waiters_all_the_same(monkeypatch):
-    """A snapshot from the leader takes the place of the event: it was refused, and held until its time was over."""
+async def test_lock_waiter_that_missed_the_grant_event_still_gets_the_lock(monkeypatch):
+    """A snapshot from the leader can replace the event. A refusal would leave the lock held until it expired."""
     monkeypatch.setattr(waiters, "GRACE_S", 0.0)
     log = Log()
     first = LockAcquire(lock_key="k", owner_id="a", ttl_ms=60_000)
@@ -359,7 +361,7 @@ async def test_a_lock_whose_turn_nobody_told_of_is_its_waiters_all_the_same(monk
     assert (outcome.value.state, outcome.value.owner_id) == ("held", "b")
 
 
-async def test_a_lock_request_that_was_repeated_keeps_its_place_when_the_first_caller_goes():
+async def test_retried_lock_request_keeps_its_place_when_the_original_is_cancelled():
     log = Log()
     (held,) = log.submit([LockAcquire(lock_key="k", owner_id="a", ttl_ms=60_000)])
     request = LockAcquire(lock_key="k", owner_id="b", ttl_ms=60_000, wait_ms=60_000, request_id=b"b" * 16)
@@ -378,7 +380,7 @@ async def test_a_lock_request_that_was_repeated_keeps_its_place_when_the_first_c
     assert (await asyncio.wait_for(repeated, 10)).value.state == "held"
 
 
-async def test_a_place_that_cannot_be_given_up_for_a_caller_who_has_gone_is_no_error():
+async def test_failing_to_dequeue_a_cancelled_lock_waiter_logs_no_error():
     log, loop, errors = Log(), asyncio.get_running_loop(), []
     log.submit([LockAcquire(lock_key="k", owner_id="a", ttl_ms=60_000)])
     loop.set_exception_handler(lambda _, about: errors.append(about["message"]))
@@ -412,7 +414,7 @@ def status(*, role: str = "leader", term: int = 1) -> SoftState:
 
 
 class Log:
-    """Applies what duties submit to a replica, at once."""
+    """A fake log that applies the commands of duties to a replica at once."""
 
     def __init__(self, policy: Policy | None = None) -> None:
         self.replica = Replica(policy or Policy())
@@ -437,7 +439,7 @@ def begun(log: Log, *, term: int = 1) -> None:
     ).step()
 
 
-def test_the_first_step_of_a_leader_makes_the_first_revision_once_a_term():
+def test_new_leader_sets_the_policy_and_ticks_once_per_term():
     log = Log(Policy(lease_ms=60_000))
     duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=False)
 
@@ -448,8 +450,8 @@ def test_the_first_step_of_a_leader_makes_the_first_revision_once_a_term():
     assert log.replica.read(lambda state: (state.policy, state.term)) == (Policy(), 1)
 
 
-def test_a_log_comes_to_one_state_whatever_the_settings_of_who_replays_it():
-    """Another member, or this one after SESSION_LEASE_TIMEOUT was changed."""
+def test_replay_gives_the_same_state_whatever_the_local_settings():
+    """The log may be replayed by another member, or by this one after SESSION_LEASE_TIMEOUT has changed."""
     first, other = Log(), Log(Policy(lease_ms=60_000))
     begun(first)
     first.submit([register("s")])
@@ -466,8 +468,8 @@ def projected_days_ago(log: Log) -> None:
 
 
 @pytest.mark.django_db
-def test_a_task_runs_at_its_time_though_nobody_led_for_days():
-    """`run_after` is a time of day; after the holidays such tasks once waited for as long again."""
+def test_days_without_a_leader_count_towards_task_delays():
+    """`run_after` is a wall-clock time, so a shutdown over the holidays must not postpone it."""
     log, hour_ms = Log(), 3_600_000
     begun(log)
     for task_id, hours in (("over", 48), ("to come", 73)):
@@ -487,7 +489,7 @@ def test_a_task_runs_at_its_time_though_nobody_led_for_days():
 
 
 class AfterDays(Log):
-    """A new leader after 72 hours without one; the task "old" was to wait for 73."""
+    """A log with a new leader after 72 hours without one. The task "old" has a delay of 73 hours."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -508,7 +510,7 @@ class AfterDays(Log):
 
 
 @pytest.mark.django_db
-def test_days_without_a_leader_count_though_the_projection_is_the_first_duty_to_run():
+def test_downtime_shortens_delays_even_if_the_projection_duty_runs_first():
     log = AfterDays()
     log.submit([Tick(elapsed_ms=0, term=2)])
     ProjectDuty(log.replica, lambda: status(term=2), Backlog(), log.begin.rows_before).step()
@@ -519,7 +521,7 @@ def test_days_without_a_leader_count_though_the_projection_is_the_first_duty_to_
 
 
 @pytest.mark.django_db
-def test_days_without_a_leader_do_not_count_for_a_task_that_came_after_them():
+def test_downtime_does_not_shorten_the_delay_of_a_task_enqueued_after_it():
     log = AfterDays()
     log.delay("new", hours=5)
 
@@ -529,8 +531,11 @@ def test_days_without_a_leader_do_not_count_for_a_task_that_came_after_them():
 
 
 @pytest.mark.django_db
-def test_days_without_a_leader_do_not_count_for_a_task_of_which_nobody_knows_when_it_came():
-    """The rows are further behind than the state has events, as after a restore of PostgreSQL: it ran days early."""
+def test_downtime_does_not_shorten_the_delay_of_a_task_of_unknown_age():
+    """The projection is further behind than the event ring reaches, as after a restore of PostgreSQL.
+
+    The task must not run days early.
+    """
     log = AfterDays()
     log.submit([PolicySet(policy=Policy(event_ring=2))])
     log.delay("new", hours=5)
@@ -542,7 +547,7 @@ def test_days_without_a_leader_do_not_count_for_a_task_of_which_nobody_knows_whe
 
 
 @pytest.mark.django_db
-def test_days_without_a_leader_count_once_where_the_answer_was_lost(monkeypatch):
+def test_downtime_is_subtracted_once_if_the_response_was_lost(monkeypatch):
     log = AfterDays()
     shorten = log.begin._shorten
 
@@ -560,7 +565,7 @@ def test_days_without_a_leader_count_once_where_the_answer_was_lost(monkeypatch)
 
 
 @pytest.mark.django_db
-def test_days_without_a_leader_count_where_the_command_was_lost(monkeypatch):
+def test_downtime_is_still_subtracted_if_the_command_was_lost(monkeypatch):
     log = AfterDays()
 
     with monkeypatch.context() as patch:
@@ -573,8 +578,8 @@ def test_days_without_a_leader_count_where_the_command_was_lost(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_a_leader_that_is_overtaken_does_not_take_its_successors_rows_for_lost_data():
-    """It raised the revision by ten billion, and the rows were written anew as after a gap."""
+def test_deposed_leader_does_not_mistake_a_newer_projection_for_data_loss():
+    """It would raise the revision by ten billion, and the projection would be reconciled as after a gap."""
     log = Log()
     begun(log)
     projected_days_ago(log)
@@ -590,8 +595,8 @@ def test_a_leader_that_is_overtaken_does_not_take_its_successors_rows_for_lost_d
 
 
 @pytest.mark.django_db
-def test_events_on_their_way_to_the_backlog_are_no_gap():
-    """Of an entry with more events than the ring holds, the history would lose the first."""
+def test_events_in_transit_to_the_backlog_are_not_treated_as_a_gap():
+    """If an entry has more events than the ring holds, reconciling would drop the first ones from the history."""
     log, backlog = Log(Policy(event_ring=2)), Backlog()
     projection = ProjectDuty(log.replica, status, backlog, lambda term: None)
     ProjectionState.objects.all().delete()
@@ -609,10 +614,10 @@ def test_events_on_their_way_to_the_backlog_are_no_gap():
 
 
 @pytest.mark.django_db
-def test_the_projection_tells_for_how_long_it_is_stuck_and_a_quiet_time_is_none(monkeypatch):
+def test_projection_stall_time_counts_failures_but_not_idle_time(monkeypatch):
     now = SimpleNamespace(s=100.0)
     monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s, perf_counter=float))
-    monkeypatch.setattr(duties, "connection", Mock())  # it is closed after a failure
+    monkeypatch.setattr(duties, "connection", Mock())  # the duty closes it after a failure
     log, backlog = Log(), Backlog()
     projection = ProjectDuty(log.replica, status, backlog, lambda term: None)
     ProjectionState.objects.all().delete()
@@ -639,7 +644,7 @@ def rows_of_another(*, revision: int, age_s: int) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
-def test_a_cluster_begins_when_the_one_before_has_stopped(monkeypatch, waited_s, begins):
+def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch, waited_s, begins):
     now = SimpleNamespace(s=100.0)
     monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s))
     log = Log()
@@ -659,7 +664,7 @@ def test_a_cluster_begins_when_the_one_before_has_stopped(monkeypatch, waited_s,
 
 
 @pytest.mark.django_db
-def test_a_cluster_with_nothing_to_write_shows_that_it_runs():
+def test_idle_cluster_touches_the_watermark():
     log = Log()
     begun(log)
     projected_days_ago(log)
@@ -673,8 +678,8 @@ def test_a_cluster_with_nothing_to_write_shows_that_it_runs():
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(("revision", "age_s"), [(1_000, 20), (1, 1)], ids=["above", "below, and runs"])
-def test_rows_of_another_cluster_do_not_count_as_written(revision, age_s):
-    """They did, so a cluster whose rows were taken called itself healthy, and no alert fired."""
+def test_watermark_of_another_cluster_does_not_count_as_projected(revision, age_s):
+    """Otherwise a cluster whose database was taken over would report itself healthy, and no alert would fire."""
     log, backlog = Log(), Backlog()
     log.replica.listen(backlog)
     log.submit([Tick(elapsed_ms=0, term=term) for term in (1, 2)])
@@ -692,7 +697,7 @@ def test_rows_of_another_cluster_do_not_count_as_written(revision, age_s):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(("heartbeats", "left"), [(1, 2), (50, 0)])
-def test_rows_are_written_in_portions_unless_they_are_far_behind(monkeypatch, heartbeats, left):
+def test_projection_writes_in_small_batches_unless_it_is_far_behind(monkeypatch, heartbeats, left):
     monkeypatch.setattr(duties, "PROJECT_HISTORY_MAX", 2)
     monkeypatch.setattr(duties, "CATCH_UP_EVENTS", 20)
     rows_of_another(revision=0, age_s=0)
@@ -704,14 +709,14 @@ def test_rows_are_written_in_portions_unless_they_are_far_behind(monkeypatch, he
     log.submit([*map(register, "abcd"), *[heartbeat("a")] * heartbeats])
 
     ProjectDuty(log.replica, status, backlog, lambda term: None).step()
-    follower.step()  # without its pause, for much waits
+    follower.step()  # it skips its pause, because the backlog is large
 
     assert (backlog.count_history(), of_follower.count_history()) == (left, left)
 
 
 @pytest.mark.django_db
-def test_rows_that_the_machine_refuses_keep_no_later_one_from_it(monkeypatch):
-    """Stored while nobody led, many urgent tasks that depend on a less urgent one once waited for ever."""
+def test_rejected_rows_do_not_block_the_feeder_from_later_ones(monkeypatch):
+    """Many urgent tasks stored during an outage may depend on a less urgent one, and must not wait forever."""
     monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
     log = Log()
     begun(log)
@@ -721,15 +726,15 @@ def test_rows_that_the_machine_refuses_keep_no_later_one_from_it(monkeypatch):
         urgent.depends_on.add(first)
     duty = FeedDuty(status, log.submit)
 
-    for _ in range(6):  # two rounds of three pages
+    for _ in range(6):  # two passes over three pages
         duty.step()
 
     assert log.replica.read(lambda state: len(state.tasks)) == 5
 
 
 @pytest.mark.django_db
-def test_the_feeder_reads_no_payload():
-    """While the queue is full it reads the same thousand rows each second, and each may have 256 KiB."""
+def test_feeder_does_not_read_task_payloads():
+    """While the queue is full, the feeder reads the same thousand rows every second, each up to 256 KiB."""
     stored("waits")
 
     with CaptureQueriesContext(connection) as queries:
@@ -739,12 +744,12 @@ def test_the_feeder_reads_no_payload():
 
 
 @pytest.mark.django_db
-def test_the_feeder_does_not_read_a_queue_that_grew_after_its_first_looks():
+def test_feeder_does_not_scan_a_table_that_grew_after_its_plan_was_cached():
     table, duty = DistributedTask._meta.db_table, FeedDuty(status, Log().submit)
     DistributedTask.objects.create(
         idempotency_key="done", task_type="x", status="completed", enqueued_revision=1
     )
-    execute(f"ANALYZE {table}")  # whatever other tests have left in the statistics
+    execute(f"ANALYZE {table}")  # replace the statistics that other tests left
     most_read(table, duty.step)
     DistributedTask.objects.bulk_create(
         DistributedTask(idempotency_key=f"{number}", task_type="x", enqueued_revision=1)
@@ -755,7 +760,7 @@ def test_the_feeder_does_not_read_a_queue_that_grew_after_its_first_looks():
 
 
 def stored(key: str, *needs: DistributedTask) -> DistributedTask:
-    """A row that the machine was not given, less urgent than all before it."""
+    """Store an unqueued task with a lower priority than all earlier ones."""
     priority = -DistributedTask.objects.count()
     row = DistributedTask.objects.create(idempotency_key=key, task_type="x", priority=priority)
     row.depends_on.add(*needs)
@@ -763,8 +768,8 @@ def stored(key: str, *needs: DistributedTask) -> DistributedTask:
 
 
 @pytest.mark.django_db
-def test_too_many_that_depend_on_one_task_keep_no_later_row_from_the_machine(monkeypatch):
-    """Their refusal was taken for a full queue, and the feeder never went beyond their page."""
+def test_exceeding_the_dependant_limit_does_not_block_the_feeder(monkeypatch):
+    """If that rejection were taken for a full queue, the feeder would never get past their page."""
     monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
     log = Log(Policy(max_dependents=1))
     gate = stored("gate")
@@ -780,7 +785,7 @@ def test_too_many_that_depend_on_one_task_keep_no_later_row_from_the_machine(mon
 
 
 @pytest.mark.django_db
-def test_while_the_queue_is_full_the_first_rows_stay_the_first(monkeypatch):
+def test_feeder_retries_its_first_page_while_the_queue_is_full(monkeypatch):
     monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
     log = Log(Policy(max_tasks=1))
     waiting = [str(stored(f"{number}").pk) for number in range(4)]
@@ -792,7 +797,7 @@ def test_while_the_queue_is_full_the_first_rows_stay_the_first(monkeypatch):
     assert [command.task_id for command in log.commands] == waiting[:2] * 2
 
 
-def test_only_the_leader_ticks_and_only_while_something_waits_for_time():
+def test_only_the_leader_ticks_and_only_while_a_deadline_is_pending():
     log, now, role = Log(), [100.0], ["follower"]
     duty = TickDuty(log.replica, lambda: status(role=role[0]), log.submit, lambda: now[0])
     begun(log)
@@ -812,7 +817,7 @@ def test_only_the_leader_ticks_and_only_while_something_waits_for_time():
     assert log.clock_ms == 500
 
 
-def test_what_one_tick_may_not_end_is_ended_by_the_next_at_once():
+def test_expiries_above_the_per_tick_limit_trigger_another_tick_at_once():
     log, now = Log(Policy(max_expiries_per_tick=1)), [100.0]
     duty = TickDuty(log.replica, status, log.submit, lambda: now[0])
     log.submit([Tick(elapsed_ms=0, term=1)])
@@ -824,8 +829,8 @@ def test_what_one_tick_may_not_end_is_ended_by_the_next_at_once():
     assert log.replica.read(lambda state: len(state.locks)) == 0
 
 
-def test_time_stands_still_where_a_tick_may_have_been_lost():
-    """A lease may become longer by an outage, never shorter."""
+def test_time_of_a_possibly_lost_tick_is_not_counted_again():
+    """An outage may lengthen a lease, but never shorten it."""
     log, now = Log(), [100.0]
     duty = TickDuty(log.replica, status, log.submit, lambda: now[0])
     begun(log)
@@ -842,8 +847,8 @@ def test_time_stands_still_where_a_tick_may_have_been_lost():
     assert log.clock_ms == 250
 
 
-def test_a_node_that_stood_still_does_not_count_its_own_silence():
-    """Stopped for a minute, it heard no heartbeat: the sessions that sent them must keep their leases."""
+def test_paused_leader_does_not_count_the_pause_against_leases():
+    """A node that is paused for a minute receives no heartbeats, and their senders must keep their leases."""
     log, now = Log(Policy(lease_ms=30_000)), [100.0]
     duty = TickDuty(log.replica, status, log.submit, lambda: now[0])
     begun(log)
@@ -859,8 +864,8 @@ def test_a_node_that_stood_still_does_not_count_its_own_silence():
     assert log.replica.read(lambda state: next(iter(state.sessions.values())).status) == "idle"
 
 
-def test_a_late_tick_takes_nothing_from_what_was_granted_just_before_it():
-    """Found by `verify`'s promise about holds: a lock told to last 3 s was given away after 1.3 s."""
+def test_late_tick_does_not_shorten_a_lock_granted_just_before_it():
+    """`verify` checks this promise: a lock granted for 3 s must not be given away after 1.3 s."""
     log, now = Log(), [100.0]
     duty = TickDuty(log.replica, status, log.submit, lambda: now[0])
     begun(log)
@@ -878,7 +883,7 @@ def test_a_late_tick_takes_nothing_from_what_was_granted_just_before_it():
     assert log.replica.read(lambda state: state.locks["k"].owner_id) == "a"
 
 
-def test_a_new_term_begins_a_new_measurement():
+def test_first_tick_of_a_new_term_counts_no_elapsed_time():
     log, now, term = Log(), [100.0], [1]
     duty = TickDuty(log.replica, lambda: status(term=term[0]), log.submit, lambda: now[0])
     begun(log)
@@ -893,7 +898,7 @@ def test_a_new_term_begins_a_new_measurement():
     assert log.commands[-1].elapsed_ms == 0
 
 
-def test_the_scheduler_pushes_and_rests_when_nothing_changed():
+def test_scheduler_pushes_a_task_and_then_idles():
     log = Log()
     duty = ScheduleDuty(log.replica, status, log.submit)
     log.replica.listen(duty)
@@ -918,7 +923,7 @@ def test_the_scheduler_pushes_and_rests_when_nothing_changed():
         SessionUpdate(session_name="s", accepts_push=True),
     ],
 )
-def test_the_scheduler_sleeps_beside_a_fleet_that_pulls_until_a_session_takes_pushes(taker, monkeypatch):
+def test_scheduler_sleeps_until_a_session_accepts_push(taker, monkeypatch):
     monkeypatch.setattr("coordination.node.duties.SCHEDULE_RECHECK_S", 3_600)
     log = Log()
     duty = ScheduleDuty(log.replica, status, log.submit)
@@ -945,7 +950,7 @@ def events_of(count: int) -> list[Any]:
 
 
 def ended_before(days: int) -> None:
-    """A task that is over since then."""
+    """Create a task that completed `days` days ago."""
     then = timezone.now() - timedelta(days=days)
     task = rows.task(status="completed", completed_at=then)
     DistributedTask.objects.filter(pk=task.pk).update(updated_at=then)
@@ -963,7 +968,7 @@ def ended_before(days: int) -> None:
         pytest.param("leader", 10**8, 0, 10**8, False, id="both clocks have just leapt back by years"),
     ],
 )
-def test_the_stamp_is_corrected_where_two_clocks_agree_that_it_is_ahead(
+def test_stamp_is_corrected_only_if_two_clocks_agree_that_it_is_ahead(
     role, stamp_ahead_s, own_ahead_s, believed_ahead_s, is_corrected
 ):
     now, log = timezone.now(), Log()
@@ -979,7 +984,7 @@ def test_the_stamp_is_corrected_where_two_clocks_agree_that_it_is_ahead(
 
 
 @pytest.mark.django_db
-def test_the_leader_alone_deletes_what_is_no_longer_kept():
+def test_only_the_leader_runs_retention():
     ended_before(days=91)
     replica = Log().replica
 
@@ -991,7 +996,7 @@ def test_the_leader_alone_deletes_what_is_no_longer_kept():
 
 
 @pytest.mark.django_db
-def test_deleting_goes_on_soon_where_there_was_something_and_rests_where_not():
+def test_retention_pauses_longer_after_finding_nothing_to_delete():
     ended_before(days=91)
     duty = RetentionDuty(Log().replica, status, timedelta(days=90))
 
@@ -1003,7 +1008,7 @@ def test_deleting_goes_on_soon_where_there_was_something_and_rests_where_not():
 
 
 @pytest.mark.django_db
-def test_a_node_whose_clock_is_a_year_ahead_deletes_nothing(monkeypatch):
+def test_retention_deletes_nothing_if_the_nodes_clock_is_a_year_ahead(monkeypatch):
     ended_before(days=1)
     next_year = timezone.now() + timedelta(days=365)
     monkeypatch.setattr(timezone, "now", lambda: next_year)
@@ -1014,7 +1019,7 @@ def test_a_node_whose_clock_is_a_year_ahead_deletes_nothing(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_nothing_is_deleted_when_the_clock_of_the_database_leaps(monkeypatch):
+def test_retention_deletes_nothing_after_the_database_clock_jumps(monkeypatch):
     ended_before(days=1)
     duty = RetentionDuty(Log().replica, status, timedelta(days=90))
     duty.step()
@@ -1026,7 +1031,7 @@ def test_nothing_is_deleted_when_the_clock_of_the_database_leaps(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_a_session_that_the_machine_knows_stays_in_the_rows():
+def test_retention_keeps_sessions_that_the_state_machine_still_holds():
     log, long_ago = Log(), timezone.now() - timedelta(days=91)
     log.submit([register("known")])
     for session_name in ("known", "forgotten"):
@@ -1037,7 +1042,7 @@ def test_a_session_that_the_machine_knows_stays_in_the_rows():
     assert [session.session_name for session in ClaudeSession.objects.all()] == ["known"]
 
 
-def test_the_backlog_hands_out_whole_revisions():
+def test_backlog_batches_contain_whole_revisions():
     log = Log()
     log.submit([register("s")])
     log.submit([TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x", lesson_id="l"))])
@@ -1052,7 +1057,7 @@ def test_the_backlog_hands_out_whole_revisions():
     assert {one.revision for one in backlog.first(9)} == {2, 3}
 
 
-def test_the_backlog_counts_and_portions_its_history_without_the_heartbeats():
+def test_backlog_excludes_heartbeats_from_its_history_count_and_batch_size():
     log, backlog = Log(), Backlog()
     log.replica.listen(backlog)
     log.submit([register("a"), *[heartbeat("a")] * 5, register("b"), register("c")])
@@ -1065,7 +1070,7 @@ def test_the_backlog_counts_and_portions_its_history_without_the_heartbeats():
     assert backlog.count_history() == 0
 
 
-def test_many_tasks_that_one_completion_frees_do_not_overflow_the_backlog():
+def test_completion_that_unblocks_many_tasks_does_not_overflow_the_backlog():
     log, backlog, spec = Log(), Backlog(events_max=10), TaskSpec(task_type="x")
     log.submit([register("s"), TaskEnqueue(task_id="t", spec=spec)])
     (claimed,) = log.submit([TaskClaim(session_name="s", lease_token=1)])
@@ -1077,7 +1082,7 @@ def test_many_tasks_that_one_completion_frees_do_not_overflow_the_backlog():
     assert backlog.first(9)[0].event.kind == "task_completed"
 
 
-def test_heartbeats_gather_in_the_backlog_until_something_else_happens():
+def test_heartbeats_alone_do_not_wake_the_projection_early():
     log, backlog = Log(), Backlog()
     log.replica.listen(backlog)
     (registered,) = log.submit([register("s")])
@@ -1095,7 +1100,7 @@ def test_heartbeats_gather_in_the_backlog_until_something_else_happens():
         waiting.result(30)
 
 
-def test_a_backlog_that_overflows_forgets_everything_it_has():
+def test_backlog_is_emptied_when_it_overflows():
     backlog = Backlog(events_max=3)
 
     backlog.on_events(events_of(4))
@@ -1120,7 +1125,7 @@ def environment(**values: Any) -> env.Environment:
     )
 
 
-def test_every_member_has_its_own_id_and_address():
+def test_static_members_are_parsed_into_ids_and_addresses():
     found = environment()
 
     members = static_members(found.cluster_discovery_nodes, found)
@@ -1140,7 +1145,7 @@ def test_every_member_has_its_own_id_and_address():
     ],
     ids=str,
 )
-def test_a_node_that_is_not_a_member_says_so(values):
+def test_node_missing_from_or_ambiguous_in_its_member_list_is_rejected(values):
     found = environment(**values)
 
     with pytest.raises(NotAMember):
@@ -1150,14 +1155,14 @@ def test_a_node_that_is_not_a_member_says_so(values):
 @pytest.mark.parametrize(
     ("may_found", "told"), [(True, ["coordination.W001", "coordination.E001"]), (False, [])]
 )
-def test_only_a_founder_is_checked_against_its_list(settings, may_found, told):
+def test_membership_checks_apply_only_to_a_bootstrapping_node(settings, may_found, told):
     settings.GAIA = environment(cluster_node_id="c", cluster_bootstrap=may_found)
 
     assert [one.id for one in (*checks.check_membership(None), *checks.check_node(None))] == told
 
 
 def refusal_of_a_node(**environment: str) -> str:
-    """What `manage.py raft_node` says when it does not start."""
+    """Run `manage.py raft_node`, assert that it exits with 1 and return its stderr."""
     result = subprocess.run(
         [sys.executable, str(ROOT / "manage.py"), "raft_node"],
         env={"CLUSTER_SECRET": SECRET.replace(" ", "-"), "SECRET_KEY": "x" * 40, **environment},
@@ -1171,7 +1176,7 @@ def refusal_of_a_node(**environment: str) -> str:
     return result.stderr
 
 
-def test_a_node_that_is_not_a_member_does_not_start():
+def test_node_missing_from_its_member_list_does_not_start():
     (port,) = free_ports(1)
 
     refusal = refusal_of_a_node(
@@ -1184,7 +1189,7 @@ def test_a_node_that_is_not_a_member_does_not_start():
     assert "'stranger'" in refusal
 
 
-def test_why_a_data_directory_is_refused_is_one_sentence(tmp_path):
+def test_data_directory_without_an_identity_is_refused_in_one_line(tmp_path):
     (tmp_path / "journal-0000000001").touch()
 
     refusal = refusal_of_a_node(CLUSTER_DATA_DIR=str(tmp_path))
@@ -1195,7 +1200,7 @@ def test_why_a_data_directory_is_refused_is_one_sentence(tmp_path):
 
 
 @pytest.mark.parametrize("variable", ["CLUSTER_DATA_DIR", "GAIA_DATA_DIR"])
-def test_a_data_directory_that_cannot_be_made_is_named_in_one_line(tmp_path, variable):
+def test_uncreatable_data_directory_is_reported_in_one_line(tmp_path, variable):
     (tmp_path / "file").touch()
 
     (line,) = refusal_of_a_node(**{variable: str(tmp_path / "file")}).splitlines()
@@ -1208,7 +1213,10 @@ def test_a_data_directory_that_cannot_be_made_is_named_in_one_line(tmp_path, var
 
 
 class Scripted:
-    """A node that answers each request with the next of its answers: a status and a body, "hang up" or "silence"."""
+    """A fake node that gives the next scripted response to each request, and repeats the last one.
+
+    A response is a (status, body) pair, "hang up" or "silence".
+    """
 
     def __init__(self, *answers: Any, takes_s: float = 0.0) -> None:
         self.answers = list(answers)
@@ -1236,7 +1244,7 @@ class Scripted:
             do_GET = do_POST  # noqa: N815
 
             def log_message(self, *arguments: Any) -> None:
-                """Say nothing."""
+                """Suppress the access log."""
 
         self._server = HTTPServer(("127.0.0.1", 0), Handler)
         threading.Thread(target=self._server.serve_forever, args=(0.02,), daemon=True).start()
@@ -1262,7 +1270,7 @@ def scripted():
 
 @pytest.fixture
 def refusals_are_heard(monkeypatch):
-    """However busy the machine: a node that seems to hang is left, and what it was sent has an unknown outcome."""
+    """Lengthen the probe timeouts, so that a busy machine cannot make a refusal look like a hung node."""
     for name in ("client.SILENT_S", "client.LOOK_TIMEOUT_S", "links.SILENT_S"):
         monkeypatch.setattr(f"coordination.log.{name}", ATTEMPT_TIMEOUT_S)
 
@@ -1275,7 +1283,7 @@ NAMED = TaskEnqueue(request_id=b"x" * 16, task_id="t", spec=TaskSpec(task_type="
 UNNAMED = TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x"))
 
 
-def test_a_refusal_is_tried_at_the_next_node(scripted):
+def test_client_retries_a_refused_command_on_the_next_node(scripted):
     first, second = scripted(NO_LEADER), scripted(DONE)
 
     (outcome,) = NodeClient([first.url, second.url], SECRET).submit([UNNAMED])
@@ -1285,7 +1293,7 @@ def test_a_refusal_is_tried_at_the_next_node(scripted):
 
 
 @pytest.mark.parametrize("lost", ["hang up", MAYBE, PROXYS], ids=["connection lost", "unknown", "a proxy's"])
-def test_a_lost_answer_is_asked_for_again_under_the_same_id(scripted, refusals_are_heard, lost):
+def test_client_retries_an_unknown_outcome_with_the_same_request_id(scripted, refusals_are_heard, lost):
     first, second = scripted(lost), scripted(DONE)
 
     (outcome,) = NodeClient([first.url, second.url], SECRET).submit([NAMED])
@@ -1294,7 +1302,7 @@ def test_a_lost_answer_is_asked_for_again_under_the_same_id(scripted, refusals_a
     assert first.bodies == second.bodies
 
 
-def test_a_command_without_an_id_is_not_repeated(scripted):
+def test_client_does_not_retry_an_unknown_outcome_without_a_request_id(scripted):
     first, second = scripted(MAYBE), scripted(DONE)
 
     with pytest.raises(OutcomeUnknown):
@@ -1313,10 +1321,10 @@ def test_a_command_without_an_id_is_not_repeated(scripted):
     ],
     ids=["claim", "lock"],
 )
-async def test_a_long_poll_waits_at_the_next_node_for_the_time_that_is_left(
+async def test_retried_long_poll_waits_only_for_the_remaining_time(
     scripted, refusals_are_heard, monkeypatch, kind, passed_s, left_ms, command
 ):
-    """Told its whole time again, that node would answer after web has given up."""
+    """With the full wait, the second node would respond after the client has given up."""
     first, second = scripted(NO_LEADER), scripted(DONE)
     clock = Mock(wraps=time, monotonic=lambda: passed_s if any(first.bodies) else 0)
     monkeypatch.setattr("coordination.log.client.time", clock)
@@ -1332,22 +1340,22 @@ async def test_a_long_poll_waits_at_the_next_node_for_the_time_that_is_left(
     assert asked.commands[0].request_id == command.request_id
 
 
-def test_nobody_there_means_certainly_not_applied():
+def test_client_raises_not_available_if_no_node_is_reachable():
     (port,) = free_ports(1)
 
     with pytest.raises(NotAvailable):
         NodeClient([f"http://127.0.0.1:{port}"], SECRET).submit([NAMED], deadline_s=0.2)
 
 
-def test_a_deadline_with_an_unknown_among_the_answers_is_unknown(scripted):
+def test_one_unknown_attempt_makes_the_outcome_unknown_at_the_deadline(scripted):
     node = scripted(MAYBE, NO_LEADER)
 
     with pytest.raises(OutcomeUnknown):
         NodeClient([node.url], SECRET).submit([NAMED], deadline_s=0.3)
 
 
-def test_so_is_what_a_slow_node_refuses_when_it_is_asked_a_second_time(scripted, monkeypatch):
-    """It has the first request still, which may be in its log."""
+def test_refusal_after_an_unanswered_attempt_is_an_unknown_outcome(scripted, monkeypatch):
+    """The node still has the first request, which may be in its log."""
     monkeypatch.setattr("coordination.log.client.LOOK_TIMEOUT_S", ATTEMPT_TIMEOUT_S)
     node = scripted("silence", NO_LEADER)
 
@@ -1357,7 +1365,7 @@ def test_so_is_what_a_slow_node_refuses_when_it_is_asked_a_second_time(scripted,
     assert node.bodies[1:2] == [b""], "it was looked at, and is there"
 
 
-async def test_a_read_whose_answer_is_lost_has_no_outcome_to_be_unknown(scripted):
+async def test_read_with_a_lost_response_raises_not_available(scripted):
     urls = [scripted("hang up").url]
     client = AsyncNodeClient(urls, SECRET)
 
@@ -1370,13 +1378,13 @@ async def test_a_read_whose_answer_is_lost_has_no_outcome_to_be_unknown(scripted
 
 @pytest.fixture
 def slow_to_refuse(scripted, monkeypatch, refusals_are_heard):
-    """The address of a node whose refusal takes longer than is left of a deadline of 0.05 s."""
+    """The URL of a node whose refusal takes longer than a deadline of 0.05 s."""
     monkeypatch.setattr("coordination.log.client.ATTEMPT_MIN_S", ATTEMPT_TIMEOUT_S)
     return scripted(NO_LEADER, takes_s=0.1).url
 
 
-def test_the_last_attempt_has_time_to_hear_its_refusal(slow_to_refuse):
-    """It had what was left, be that a millisecond: of what every node had refused the outcome was then unknown."""
+def test_last_attempt_has_time_to_receive_its_refusal(slow_to_refuse):
+    """If it had only the time that is left, it would time out, and a refused command would look unknown."""
     client = NodeClient([slow_to_refuse], SECRET)
 
     with pytest.raises(NotAvailable):
@@ -1385,7 +1393,7 @@ def test_the_last_attempt_has_time_to_hear_its_refusal(slow_to_refuse):
         client.add_member("n9", "127.0.0.1:9", deadline_s=0.05)
 
 
-async def test_so_has_that_of_an_event_loop(slow_to_refuse):
+async def test_last_async_attempt_has_time_to_receive_its_refusal(slow_to_refuse):
     client = AsyncNodeClient([slow_to_refuse], SECRET)
 
     with pytest.raises(NotAvailable):
@@ -1393,7 +1401,7 @@ async def test_so_has_that_of_an_event_loop(slow_to_refuse):
     await client.close()
 
 
-async def test_the_asynchronous_client_folds_what_arrives_together():
+async def test_async_client_batches_concurrent_commands():
     received: list[int] = []
 
     async def answer(request):
@@ -1424,7 +1432,7 @@ async def test_the_asynchronous_client_folds_what_arrives_together():
     assert all(len(outcomes) == 2 for outcomes in answers)
 
 
-async def test_an_answer_that_nobody_understands_lets_nobody_wait(scripted):
+async def test_undecodable_response_fails_the_caller_instead_of_hanging_it(scripted):
     node = scripted((200, "Welcome!"))
     client = AsyncNodeClient([node.url], SECRET)
     try:
@@ -1435,7 +1443,7 @@ async def test_an_answer_that_nobody_understands_lets_nobody_wait(scripted):
         await client.close()
 
 
-def test_an_unsigned_request_is_refused(live_node, refusals_are_heard):
+def test_unsigned_or_wrongly_signed_request_gets_401(live_node, refusals_are_heard):
     answer = urllib3.request(
         "POST", f"{live_node.urls[0]}/commands", body=protocol.encode(protocol.Submit([])), timeout=15.0
     )
@@ -1446,7 +1454,7 @@ def test_an_unsigned_request_is_refused(live_node, refusals_are_heard):
         stranger.submit([NAMED], deadline_s=2)
 
 
-def test_a_retry_at_the_node_gets_the_first_answer(live_node):
+def test_node_replays_the_first_outcome_for_a_repeated_request_id(live_node):
     client = live_node.client()
     wish = SessionRegister(request_id=b"once-and-once-on", session_id="not-a-row", session_name="retry/once")
 
@@ -1460,7 +1468,7 @@ def test_a_retry_at_the_node_gets_the_first_answer(live_node):
     assert isinstance(other, Rejected)
 
 
-def test_the_node_measures_itself(live_node):
+def test_node_exposes_metrics_and_readiness(live_node):
 
     live_node.client().submit([register("measured")])
 
@@ -1476,7 +1484,7 @@ def test_the_node_measures_itself(live_node):
     eventually(lambda: urllib3.request("GET", f"{live_node.urls[0]}/readyz").status == 200)
 
 
-def test_the_lag_of_the_rows_grows_while_none_is_written():
+def test_projection_lag_gauge_counts_unprojected_revisions():
     log, seen = Log(), MemberStatus("n1", "leader", "n1", 1, 1, 1, members=())
     log.submit([register("a"), register("b"), register("c")])
 
@@ -1485,7 +1493,7 @@ def test_the_lag_of_the_rows_grows_while_none_is_written():
     assert REGISTRY.get_sample_value("gaia_projection_lag_revisions") == 2
 
 
-def test_sessions_that_failed_are_counted_though_they_are_online():
+def test_failed_sessions_count_in_both_the_online_and_failed_gauges():
     log, seen = Log(), MemberStatus("n1", "leader", "n1", 1, 1, 1, members=())
     log.submit([register("a"), register("b"), register("c"), SessionFailure(session_name="b")])
 
@@ -1495,7 +1503,7 @@ def test_sessions_that_failed_are_counted_though_they_are_online():
     assert REGISTRY.get_sample_value("gaia_machine_sessions_failed") == 1
 
 
-def test_a_member_that_was_removed_is_no_longer_behind():
+def test_lag_gauge_of_a_removed_member_is_dropped():
     def measured(*members: MemberView) -> float | None:
         seen = MemberStatus("n1", "leader", "n1", 1, 1, 1, members=members)
         observe(SimpleNamespace(status=lambda: seen), Replica(Policy()), 0)
@@ -1505,7 +1513,7 @@ def test_a_member_that_was_removed_is_no_longer_behind():
     assert measured() is None
 
 
-# A backup
+# Backup and restore
 
 
 def back_up(settings, file: Path, *urls: str) -> None:
@@ -1513,8 +1521,8 @@ def back_up(settings, file: Path, *urls: str) -> None:
     call_command("cluster", "backup", str(file))
 
 
-def test_a_backup_is_of_the_node_that_knows_most(live_node, scripted, settings, tmp_path):
-    """It was of the first in the list, also of one that had been removed or cut off long ago."""
+def test_backup_comes_from_the_most_up_to_date_node(live_node, scripted, settings, tmp_path):
+    """The first node in the list may have been removed or cut off long ago."""
     removed = scripted((200, {"node_id": "removed", "revision": 1, "stale": "no leader is known"}))
     (last,) = live_node.client().submit([register("backed-up")])
 
@@ -1523,7 +1531,7 @@ def test_a_backup_is_of_the_node_that_knows_most(live_node, scripted, settings, 
     assert codec.decode_snapshot(unpacked((tmp_path / "backup").read_bytes())).revision >= last.revision
 
 
-def test_a_node_that_has_nothing_gives_no_backup(scripted, settings, tmp_path):
+def test_backup_fails_if_only_an_empty_node_responds(scripted, settings, tmp_path):
     wiped = scripted((200, {"node_id": "wiped", "revision": 0, "stale": "no leader is known"}))
 
     with pytest.raises(CommandError, match="no node that holds any state responded"):
@@ -1533,7 +1541,7 @@ def test_a_node_that_has_nothing_gives_no_backup(scripted, settings, tmp_path):
 
 
 def restored(folder: Path, old: Log) -> Replica:
-    """The state as the members of the restored cluster find it."""
+    """Restore a backup of `old` into `folder`, and return the replica that a member loads from it."""
     restore(packed(old.replica.encoded()), folder, "n0")
     replica = Replica(Policy())
     member = Member(MemberSettings("n0", folder), replica)
@@ -1547,7 +1555,7 @@ def restored(folder: Path, old: Log) -> Replica:
     [Watermark(5_000, "lost"), Watermark(3, "lost"), Watermark(0, "")],
     ids=["newer than the backup", "older than the backup", "lost as well"],
 )
-def test_a_restored_cluster_grants_nothing_before_it_is_above_every_token(tmp_path, monkeypatch, rows):
+def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_path, monkeypatch, rows):
     old, new = Log(), Log()
     begun(old, term=40)
     old.submit([SessionRegister(session_id="i", session_name="s", accepts_push=True)])
@@ -1569,7 +1577,7 @@ def test_a_restored_cluster_grants_nothing_before_it_is_above_every_token(tmp_pa
     assert new.replica.read(lambda state: state.tasks["t"].claim.token) > known + heartbeats_a_week
 
 
-def test_time_goes_on_in_a_cluster_restored_after_many_elections(tmp_path):
+def test_ticks_advance_the_clock_after_restoring_a_backup_of_a_high_term(tmp_path):
     old, new = Log(), Log()
     begun(old, term=40)
     old.submit([register("s")])
@@ -1582,7 +1590,7 @@ def test_time_goes_on_in_a_cluster_restored_after_many_elections(tmp_path):
     assert new.clock_ms == old.clock_ms + 250
 
 
-# A look into a journal
+# Journal inspection
 
 
 def _journal(folder: Path, segment_bytes: int = 400) -> list[Path]:
@@ -1596,7 +1604,7 @@ def _journal(folder: Path, segment_bytes: int = 400) -> list[Path]:
     return sorted(folder.glob("journal-*"))
 
 
-def test_a_whole_journal_shows_every_record_with_its_place(tmp_path):
+def test_inspection_lists_every_entry_of_an_intact_journal(tmp_path):
     _journal(tmp_path)
 
     lines = list(inspected(tmp_path))
@@ -1606,7 +1614,7 @@ def test_a_whole_journal_shows_every_record_with_its_place(tmp_path):
     assert not [line for line in lines if line.note]
 
 
-def test_a_torn_tail_is_shown_as_what_a_start_will_cut(tmp_path):
+def test_inspection_reports_a_torn_tail(tmp_path):
     *_, last = _journal(tmp_path, segment_bytes=1 << 20)
     data = last.read_bytes().rstrip(b"\0")
     last.write_bytes(data[:-3])
@@ -1617,7 +1625,7 @@ def test_a_torn_tail_is_shown_as_what_a_start_will_cut(tmp_path):
     assert [line.index for line in lines if line.kind == "entry"] == list(range(1, 39))
 
 
-def test_damage_in_the_middle_is_shown_with_its_offset_and_a_missing_segment_by_its_name(tmp_path):
+def test_inspection_reports_damaged_and_missing_segments_by_name(tmp_path):
     paths = _journal(tmp_path)
     data = bytearray(paths[1].read_bytes())
     data[60] ^= 1
@@ -1629,8 +1637,8 @@ def test_damage_in_the_middle_is_shown_with_its_offset_and_a_missing_segment_by_
     assert wrong == [("damaged", paths[1].name), ("missing", paths[3].name)]
 
 
-def test_a_look_finds_what_a_start_refuses(tmp_path):
-    """A batch in the place of another, and a journal that lost its beginning."""
+def test_inspection_reports_the_damage_that_stops_a_node_from_starting(tmp_path):
+    """The two cases are a misplaced batch and a journal whose first segments are lost."""
     (path,) = _journal(tmp_path / "misplaced", segment_bytes=1 << 20)
     data = path.read_bytes()
     ends = [0] + [records[-1].end for records in read_batches(data)]
@@ -1649,7 +1657,7 @@ def test_a_look_finds_what_a_start_refuses(tmp_path):
         disk.close()
 
 
-def test_nothing_of_a_journal_is_changed_by_looking(tmp_path):
+def test_inspection_does_not_modify_the_journal(tmp_path):
     paths = _journal(tmp_path)
     before = [path.read_bytes() for path in paths]
 
@@ -1658,7 +1666,7 @@ def test_nothing_of_a_journal_is_changed_by_looking(tmp_path):
     assert [path.read_bytes() for path in paths] == before
 
 
-def test_a_look_goes_on_while_the_node_forgets_segments(tmp_path):
+def test_inspection_continues_while_the_node_deletes_segments(tmp_path):
     *forgotten, _ = _journal(tmp_path)
     lines = inspected(tmp_path)
     next(lines)
@@ -1669,7 +1677,7 @@ def test_a_look_goes_on_while_the_node_forgets_segments(tmp_path):
     assert [line.index for line in lines if line.kind == "entry" or line.note] == list(range(1, 40))
 
 
-def test_segments_that_are_forgotten_before_they_are_read_are_not_missing(tmp_path, monkeypatch):
+def test_segments_compacted_during_inspection_are_not_reported_missing(tmp_path, monkeypatch):
     paths = _journal(tmp_path)
     read = Path.read_bytes
 
@@ -1686,8 +1694,8 @@ def test_segments_that_are_forgotten_before_they_are_read_are_not_missing(tmp_pa
     assert not [line for line in lines if line.note]
 
 
-def test_batches_that_are_written_during_a_look_are_no_damage(tmp_path, monkeypatch):
-    """The reader passed reserved room, and the node overtook it; twice."""
+def test_batches_written_during_inspection_are_not_reported_as_damage(tmp_path, monkeypatch):
+    """Twice, the reader sees preallocated zeros that the node fills before the rest of the file is read."""
     (path,) = _journal(tmp_path, segment_bytes=1 << 20)
     data = path.read_bytes()
     ends = [records[-1].end for records in read_batches(data)]

@@ -14,11 +14,11 @@ from tests.log.net import free_ports
 
 BODY_BYTES_MAX = 1_000
 LARGE_BYTES = 1_000_000
-"""Of an answer: a few of them are more than the two sockets hold."""
+"""The size of a large response. A few of them exceed the buffers of both sockets."""
 
 
 class Answers:
-    """Echoes, unless it is asked to wait or to fail."""
+    """A request handler that echoes, except for the paths /fail, /large and /wait."""
 
     def __init__(self) -> None:
         self.may_go_on = asyncio.Event()
@@ -87,7 +87,7 @@ async def client(server: Server) -> AsyncIterator[Client]:
     client.writer.close()
 
 
-async def test_a_connection_is_kept_for_the_next_request(client):
+async def test_connection_is_kept_alive_between_requests(client):
     client.send("GET", "/one")
     first = await client.answer()
     client.send("POST", "/two", b"body")
@@ -95,21 +95,21 @@ async def test_a_connection_is_kept_for_the_next_request(client):
     assert (first, await client.answer()) == ((200, b"/one"), (200, b"body"))
 
 
-async def test_requests_sent_together_are_answered_in_their_order(client):
+async def test_pipelined_requests_are_answered_in_order(client):
     for number in range(20):
         client.send("GET", f"/{number}")
 
     assert [await client.answer() for _ in range(20)] == [(200, f"/{n}".encode()) for n in range(20)]
 
 
-async def test_a_client_that_wants_no_more_is_let_go(client):
+async def test_connection_close_header_ends_the_connection(client):
     client.send("GET", "/last", more="Connection: close\r\n")
 
     assert await client.answer() == (200, b"/last")
     assert await client.is_ended()
 
 
-async def test_only_the_head_is_answered_where_only_it_was_asked_for(client):
+async def test_head_request_gets_no_body(client):
     client.send("HEAD", "/one")
     client.send("GET", "/two")
 
@@ -127,14 +127,14 @@ async def test_only_the_head_is_answered_where_only_it_was_asked_for(client):
         (b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n0\r\nX: and so on", 411),
     ],
 )
-async def test_what_is_too_large_or_no_request_is_refused_and_ends_the_connection(client, sent, status):
+async def test_oversized_or_malformed_request_is_refused_and_disconnected(client, sent, status):
     client.writer.write(sent)
 
     assert (await client.answer())[0] == status
     assert await client.is_ended()
 
 
-async def test_a_client_that_does_not_read_is_answered_no_further(client, server, answers):
+async def test_pipelining_pauses_while_the_client_does_not_read(client, server, answers):
     many = 50
     for _ in range(many):
         client.send("GET", "/large")
@@ -148,7 +148,7 @@ async def test_a_client_that_does_not_read_is_answered_no_further(client, server
     assert [len((await client.answer())[1]) for _ in range(many)] == [LARGE_BYTES] * many
 
 
-async def test_what_is_no_request_ends_the_connection_while_an_answer_is_being_read(client, monkeypatch):
+async def test_malformed_request_during_a_large_response_ends_the_connection(client, monkeypatch):
     monkeypatch.setattr(f"{__name__}.LARGE_BYTES", 20_000_000)
     client.send("GET", "/large")
     await client.reader.readexactly(1)
@@ -158,7 +158,7 @@ async def test_what_is_no_request_ends_the_connection_while_an_answer_is_being_r
         assert len(await client.reader.read()) > LARGE_BYTES
 
 
-async def test_a_defect_is_answered_and_the_connection_stays(client):
+async def test_handler_exception_gives_500_and_keeps_the_connection(client):
     client.send("GET", "/fail")
     client.send("GET", "/next")
 
@@ -166,7 +166,7 @@ async def test_a_defect_is_answered_and_the_connection_stays(client):
     assert await client.answer() == (200, b"/next")
 
 
-async def test_whoever_goes_away_is_no_longer_worked_for(client, answers):
+async def test_client_disconnect_cancels_its_handler(client, answers):
     client.send("POST", "/wait")
     await asyncio.wait_for(answers.begun.wait(), 5)
 
@@ -175,8 +175,8 @@ async def test_whoever_goes_away_is_no_longer_worked_for(client, answers):
     await asyncio.wait_for(answers.was_cancelled.wait(), 5)
 
 
-def test_an_answer_for_somebody_who_has_just_gone_is_no_failure():
-    """`wait_for` returns a result that came together with its cancellation, and uvloop refuses to write it."""
+def test_response_to_a_client_that_just_disconnected_logs_no_error():
+    """`wait_for` returns a result that arrives together with its cancellation, and uvloop refuses to write it."""
 
     async def ask() -> list[dict]:
         failures: list[dict] = []
@@ -195,13 +195,13 @@ def test_an_answer_for_somebody_who_has_just_gone_is_no_failure():
         client.send("GET", "/")
         await asyncio.wait_for(is_over.wait(), 20)
         await server.close(5)
-        gc.collect()  # a task's failure is told when the task is collected
+        gc.collect()  # a task's exception is reported when the task is collected
         return failures
 
     assert uvloop.run(ask()) == []
 
 
-async def test_what_is_being_answered_ends_before_the_server_does(client, server, answers):
+async def test_shutdown_lets_requests_in_progress_finish(client, server, answers):
     idle = await Client(server.port).open()
     client.send("POST", "/wait", b"done")
     await asyncio.wait_for(answers.begun.wait(), 5)
@@ -215,10 +215,10 @@ async def test_what_is_being_answered_ends_before_the_server_does(client, server
     assert await client.is_ended()
 
 
-async def test_strangers_bodies_that_never_end_take_bounded_memory_and_no_members_place(
+async def test_unfinished_bodies_are_evicted_to_bound_memory_and_admit_new_requests(
     client, server, monkeypatch
 ):
-    """Who sends one is known when it has come to its end."""
+    """The sender can be authenticated only once the whole body has arrived."""
     monkeypatch.setattr(node_server, "ARRIVING_BYTES_MAX", 2_500)
     strangers = [await Client(server.port).open() for _ in range(4)]
     for stranger in strangers:
@@ -235,7 +235,7 @@ async def test_strangers_bodies_that_never_end_take_bounded_memory_and_no_member
     assert server.arriving_bytes == 0
 
 
-async def test_a_silent_connection_is_ended(client, server, monkeypatch):
+async def test_idle_connection_is_closed(client, server, monkeypatch):
     monkeypatch.setattr(node_server, "IDLE_S", 0.0)
     client.send("GET", "/one")
     await client.answer()

@@ -19,7 +19,10 @@ ALICE, BOB, ADMIN = "1", "2", ""
 
 
 class Node:
-    """Both `committed` and `on_its_way` are applied before what is proposed next; a linearizable read brings the first."""
+    """A node whose replica lags by the commands in `committed` and `on_its_way`.
+
+    Both lists are applied before the next proposal, but a linearizable read applies only `committed`.
+    """
 
     def __init__(self) -> None:
         self.replica = Replica(Policy())
@@ -52,7 +55,7 @@ class Node:
         answer(Committed(self.replica.apply(payload)))
 
     async def told(self, *asked: tuple[str, c.AnyCommand]) -> list[str]:
-        """What each command of one post came to: `done`, or the code of its refusal."""
+        """Submit (owner, command) pairs in one POST, and return `done` or the rejection code for each."""
         post = protocol.Submit([command for _, command in asked], owners=[owner for owner, _ in asked])
         outcomes = await self._interface._outcomes(protocol.decode_submit(protocol.encode(post)))
         return [getattr(outcome, "code", "done") for outcome in outcomes]
@@ -64,7 +67,7 @@ async def node():
 
 
 def register(user: str, lease_token: int = 0) -> c.SessionRegister:
-    """As the first command it is granted the token 1."""
+    """Return a registration. As the first command of a log, it is granted lease token 1."""
     return c.SessionRegister(session_id="s", session_name="s", user=user, lease_token=lease_token)
 
 
@@ -73,12 +76,12 @@ GOODBYE = c.SessionDeregister(session_name="s")
 
 
 def claim_of(task_id: str) -> list[c.AnyCommand]:
-    """Takes two revisions: the second is the claim's token."""
+    """Return commands that enqueue and claim a task. They take two revisions, and the second is the claim token."""
     task = c.TaskEnqueue(task_id=task_id, spec=c.TaskSpec(task_type="work"))
     return [task, c.TaskClaim(session_name="s", lease_token=1)]
 
 
-async def test_commands_that_share_a_post_are_judged_each_by_its_owner(node):
+async def test_each_command_in_a_post_is_checked_against_its_own_owner(node):
     node.apply(register(ALICE))
 
     told = await node.told((ALICE, HEARTBEAT), (BOB, HEARTBEAT), (ADMIN, HEARTBEAT))
@@ -86,7 +89,7 @@ async def test_commands_that_share_a_post_are_judged_each_by_its_owner(node):
     assert told == ["done", "lease-expired", "done"]
 
 
-async def test_the_owners_work_waits_for_no_other_node(node):
+async def test_owners_valid_commands_need_no_linearizable_read(node):
     node.apply(register(ALICE), *claim_of("t"))
     many = c.TasksComplete(tasks=(c.HeldTask(task_id="t", claim_token=3),))
 
@@ -95,7 +98,7 @@ async def test_the_owners_work_waits_for_no_other_node(node):
     assert (told, node.reads) == (["done"] * 3, 0)
 
 
-async def test_an_owners_lock_and_new_task_do_not_wait_for_the_state(node, monkeypatch):
+async def test_locks_and_enqueues_skip_the_ownership_check(node, monkeypatch):
     lock = c.LockAcquire(lock_key="k", owner_id="a", ttl_ms=60_000)
     task, _ = claim_of("t")
     monkeypatch.setattr(node.replica, "read", None)
@@ -104,26 +107,26 @@ async def test_an_owners_lock_and_new_task_do_not_wait_for_the_state(node, monke
 
 
 @pytest.mark.parametrize(("owner", "expected"), [(ALICE, "done"), (BOB, "lease-expired")])
-async def test_a_node_that_lags_catches_up_before_it_judges_a_token(node, owner, expected):
+async def test_lagging_node_catches_up_before_it_checks_a_token(node, owner, expected):
     node.committed = [register(ALICE)]
 
     assert await node.told((owner, HEARTBEAT)) == [expected]
 
 
-async def test_a_node_that_cannot_catch_up_proposes_nothing(node):
+async def test_lagging_node_without_a_leader_raises_not_available(node):
     node.has_leader = False
 
     with pytest.raises(NotAvailable):
         await node.told((BOB, HEARTBEAT))
 
 
-async def test_a_lease_token_guessed_ahead_of_its_grant_is_refused(node):
+async def test_lease_token_guessed_before_its_grant_is_refused(node):
     node.on_its_way = [register(ALICE)]
 
     assert await node.told((BOB, HEARTBEAT), (BOB, register(BOB, 1))) == ["lease-expired", "conflict"]
 
 
-async def test_a_claim_token_guessed_ahead_of_its_grant_is_refused(node):
+async def test_claim_token_guessed_before_its_grant_is_refused(node):
     node.apply(register(ALICE))
     node.on_its_way = claim_of("t")
 
@@ -131,42 +134,42 @@ async def test_a_claim_token_guessed_ahead_of_its_grant_is_refused(node):
     assert await node.told((ALICE, c.TaskComplete(task_id="t", claim_token=3))) == ["done"]
 
 
-async def test_a_session_without_an_owner_is_open_to_all_also_after_one_resumed_it(node):
+async def test_ownerless_session_stays_open_to_all_after_a_user_resumes_it(node):
     node.apply(register(""))
 
     assert await node.told((BOB, register(BOB, 1))) == ["done"]
     assert await node.told((ALICE, HEARTBEAT)) == ["done"]
 
 
-async def test_a_goodbye_without_a_token_ends_no_later_lease(node):
+async def test_tokenless_deregistration_does_not_end_a_later_lease(node):
     node.apply(register(BOB))
     node.on_its_way = [GOODBYE, register(ALICE)]
 
     assert await node.told((BOB, GOODBYE)) == ["lease-expired"]
 
 
-async def test_who_had_a_name_does_not_fail_who_has_it_now_at_a_node_that_lags(node):
+async def test_previous_owner_cannot_fail_the_new_session_at_a_lagging_node(node):
     node.apply(register(BOB))
     node.committed = [GOODBYE, register(ALICE)]
 
     assert await node.told((BOB, c.SessionFailure(session_name="s"))) == ["lease-expired"]
 
 
-async def test_who_has_left_a_name_does_not_fail_who_is_about_to_take_it(node):
+async def test_previous_owner_cannot_fail_a_session_whose_registration_is_in_flight(node):
     node.apply(register(BOB), GOODBYE)
     node.on_its_way = [register(ALICE)]
 
     assert await node.told((BOB, c.SessionFailure(session_name="s"))) == ["lease-expired"]
 
 
-async def test_a_repetition_is_answered_as_before_when_the_name_has_become_anothers(node):
+async def test_retry_gets_its_first_outcome_after_the_name_changed_owner(node):
     failure = c.SessionFailure(request_id=b"r" * 16, session_name="s")
     node.apply(register(BOB), failure, GOODBYE, register(ALICE))
 
     assert await node.told((BOB, failure)) == ["done"]
 
 
-async def test_a_post_of_an_earlier_web_process_names_no_owners_and_is_taken(node):
+async def test_post_without_owners_from_an_older_web_process_is_accepted(node):
     node.apply(register(ALICE))
 
     (outcome,) = await node._interface._outcomes(protocol.decode_submit(protocol.encode([[HEARTBEAT], 0])))
@@ -174,7 +177,7 @@ async def test_a_post_of_an_earlier_web_process_names_no_owners_and_is_taken(nod
     assert outcome.value.session_id == "s"
 
 
-async def test_a_linearizable_read_at_a_node_that_lags_covers_what_was_committed(node):
+async def test_linearizable_read_at_a_lagging_node_covers_committed_writes(node):
     node.committed = [register(ALICE)]
 
     answer = await node._interface._read_index("", b"")
@@ -182,13 +185,13 @@ async def test_a_linearizable_read_at_a_node_that_lags_covers_what_was_committed
     assert protocol.decode_read_index(answer.body).revision == 1
 
 
-async def test_no_command_is_proposed_before_the_first_term_has_begun(node):
-    """A restored cluster would grant tokens that are out already."""
+async def test_commands_are_refused_until_the_first_term_has_begun(node):
+    """A restored cluster would grant tokens that were already issued."""
     with pytest.raises(NotAvailable, match="being started"):
         await node._interface._commands("", protocol.encode(protocol.Submit([register(ALICE)])))
 
 
-async def test_nothing_but_probes_and_metrics_is_answered_unsigned(node):
+async def test_every_route_except_probes_and_metrics_requires_a_signature(node):
     routes = [one for one in node._interface._routes if one[1] not in {"healthz", "readyz", "metrics"}]
     assert len(routes) > 5
 

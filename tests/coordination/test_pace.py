@@ -8,14 +8,14 @@ from hypothesis import strategies as st
 from coordination.node.duties import PROJECT_AT_ONCE_EVENTS, PROJECT_PERIOD_S, ProjectionPacer
 
 
-def test_a_few_events_are_written_at_once():
+def test_pacer_does_not_pause_after_a_few_events():
     pace = ProjectionPacer()
     pace.note(1, 100.0)
 
     assert pace.rest_s(100.0) == 0.0
 
 
-def test_many_events_gather_for_one_period():
+def test_pacer_pauses_one_period_after_many_events():
     pace = ProjectionPacer()
     pace.note(50 * PROJECT_AT_ONCE_EVENTS, 100.0)
 
@@ -23,7 +23,7 @@ def test_many_events_gather_for_one_period():
     assert pace.rest_s(100.0 + PROJECT_PERIOD_S) < 1e-9
 
 
-def test_after_a_quiet_time_events_are_written_at_once_again():
+def test_pacer_stops_pausing_after_an_idle_time():
     pace = ProjectionPacer()
     pace.note(50 * PROJECT_AT_ONCE_EVENTS, 100.0)
 
@@ -32,7 +32,7 @@ def test_after_a_quiet_time_events_are_written_at_once_again():
     assert pace.rest_s(1_000.0) == 0.0
 
 
-def test_seconds_after_a_long_load_single_events_are_projected_at_once_again():
+def test_pacer_stops_pausing_within_seconds_after_a_long_load():
     pace = ProjectionPacer()
     for second in range(600):
         pace.note(5_000, second)
@@ -44,7 +44,7 @@ def test_seconds_after_a_long_load_single_events_are_projected_at_once_again():
 
 
 @given(st.lists(st.tuples(st.integers(0, 10_000), st.floats(0.0, 5.0)), max_size=30), st.floats(0.0, 5.0))
-def test_it_never_rests_longer_than_one_period(steps, later_s):
+def test_pacer_never_pauses_longer_than_one_period(steps, later_s):
     pace, now_s = ProjectionPacer(), 100.0
     for events, passed_s in steps:
         now_s += passed_s

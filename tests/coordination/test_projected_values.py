@@ -23,7 +23,7 @@ VALUES = {
 @pytest.mark.django_db
 @pytest.mark.parametrize("kind", VALUES)
 @given(data=st.data())
-def test_an_array_is_read_as_it_was_meant(kind, data):
+def test_array_literal_round_trips_through_postgresql(kind, data):
     values = data.draw(st.lists(st.none() | VALUES[kind]))
 
     with connection.cursor() as cursor:
@@ -34,5 +34,5 @@ def test_an_array_is_read_as_it_was_meant(kind, data):
 
 @given(AWKWARD)
 @example(r"C:\u0000")
-def test_json_loses_nothing_but_the_null_character(value):
+def test_json_text_round_trips_except_for_nul(value):
     assert json.loads(json_text(value)) == value.replace("\0", "\ufffd")

@@ -70,7 +70,10 @@ OTHERS = WriterIdentity(node_id="n1", cluster_id="c2", term=1)
 
 @pytest.fixture(autouse=True)
 def _nothing_is_shown_yet(request, db):
-    """Tests of a running node commit what they project, and that node goes on from its own watermark afterwards."""
+    """Remove the watermark for the test, and restore it afterwards.
+
+    Tests with a running node commit their projection, and that node must continue from its own watermark.
+    """
     commits = request.node.get_closest_marker("django_db").kwargs.get("transaction")
     with without_shared_node() if commits else nullcontext():
         shown = list(ProjectionState.objects.all())
@@ -81,7 +84,7 @@ def _nothing_is_shown_yet(request, db):
 
 
 def base_rows(without: set[str] = frozenset()) -> None:
-    """The rows that are there before any event: tasks with payloads, lessons with titles."""
+    """Create the task and lesson rows, which exist before any event."""
     Lesson.objects.bulk_create(
         Lesson(pk=uuid.UUID(lesson_id), title="x") for lesson_id in LESSONS if lesson_id not in without
     )
@@ -95,7 +98,7 @@ def copy_of(state: State, history: History) -> State:
 
 
 def shown(state: State) -> dict[str, Any]:
-    """What the rows say about everything that lives in a state."""
+    """Return the projected rows of everything that `state` holds."""
     session_names = [session.session_name for session in state.sessions.values()]
     sessions = ClaudeSession.objects.filter(session_name__in=session_names)
     tasks = DistributedTask.objects.filter(pk__in=list(state.tasks))
@@ -187,8 +190,8 @@ BUSY = [(0, 0, 2), (0, 1, 2), (2, 0, 0), (2, 1, 0), (3, 0, 2), (5, 0, 1), (4, 0,
 @given(steps=steps, parts=st.integers(1, 9))
 @example(steps=BUSY, parts=1)
 @example(steps=BUSY, parts=9)
-def test_projecting_the_events_gives_the_rows_of_the_state(steps, parts):
-    """project(events, rows) == rows(evolve(state, events)), for any history cut into any parts."""
+def test_projecting_events_and_reconciling_from_state_give_the_same_rows(steps, parts):
+    """project(events, rows) == rows(evolve(state, events)), for any history split into any batches."""
     history = History()
     history.tick(0)
     history.play(steps)
@@ -210,7 +213,7 @@ def test_projecting_the_events_gives_the_rows_of_the_state(steps, parts):
         reconcile(copy_of(history.state, history), US)
         by_state = without_stamps(shown(history.state))
         transaction.set_rollback(True)
-    if gone:  # a row that was deleted and offered again is no row
+    if gone:  # a task that was deleted and enqueued again has no row
         for rows in (by_events, by_state):
             rows["tasks"] = [row for row in rows["tasks"] if str(row["id"]) not in gone]
             for part in ("tokens", "finals", "running"):
@@ -219,8 +222,8 @@ def test_projecting_the_events_gives_the_rows_of_the_state(steps, parts):
     assert by_events == by_state
 
 
-def test_rows_that_missed_some_events_are_reconciled_to_what_those_would_have_left():
-    """Histories so long that each kind of event comes, which the short ones above seldom reach."""
+def test_reconciling_after_missed_events_matches_projecting_them():
+    """These histories are long enough to contain every event type, which the generated ones above seldom do."""
     kinds = set()
     for chance in map(random.Random, (4, 19, 21)):
         history = History()
@@ -235,7 +238,7 @@ def test_rows_that_missed_some_events_are_reconciled_to_what_those_would_have_le
                 missed = [recorded.event for recorded in history.after(before)]
                 kinds.update(map(type, missed))
                 deleted = [one.lesson_id for one in missed if type(one) is LessonDeleted]
-                Lesson.objects.filter(pk__in=deleted).delete()  # as `delete_lesson` does by itself
+                Lesson.objects.filter(pk__in=deleted).delete()  # as `delete_lesson` itself does
                 with transaction.atomic():
                     reconcile(copy_of(history.state, history), US)
                     by_state = without_stamps(shown(history.state))
@@ -262,7 +265,7 @@ def all_rows() -> dict[str, Any]:
     }
 
 
-def test_projecting_twice_is_projecting_once():
+def test_projection_is_idempotent():
     base_rows()
     history = busy_history()
     project(history.events, US)
@@ -275,7 +278,7 @@ def test_projecting_twice_is_projecting_once():
     assert CoordinationEvent.objects.count() == sum(one.event.audited for one in history.events)
 
 
-def test_a_gap_is_noticed_and_nothing_is_written():
+def test_revision_gap_raises_and_writes_nothing():
     base_rows()
     history = busy_history()
     project([one for one in history.events if one.revision <= 3], US)
@@ -288,7 +291,7 @@ def test_a_gap_is_noticed_and_nothing_is_written():
     assert all_rows() == before
 
 
-def test_only_the_first_event_of_all_may_skip_revisions_and_only_by_saying_so():
+def test_only_an_initial_revision_raise_may_skip_revisions():
     history = History()
     for revision in (10, 20):
         history.wish(RevisionRaise(revision=revision), LockAcquire(lock_key="k", owner_id="o", ttl_ms=1))
@@ -301,7 +304,7 @@ def test_only_the_first_event_of_all_may_skip_revisions_and_only_by_saying_so():
         project([third], US)
 
 
-def test_reconciling_closes_a_gap_and_is_recorded():
+def test_reconciling_closes_a_gap_and_records_it_in_the_history():
     base_rows()
     history = busy_history()
     project([one for one in history.events if one.revision <= 3], US)
@@ -322,7 +325,7 @@ def test_reconciling_closes_a_gap_and_is_recorded():
     assert ProjectionState.objects.get().reconciled_count == 1
 
 
-def test_a_task_that_ended_in_a_gap_does_not_run_again():
+def test_task_completed_during_a_gap_is_reconciled_with_its_result():
     base_rows()
     history = busy_history(policy=Policy(claim_ttl_ms=20_000, max_elapsed_ms=60_000))
     claimed_at = next(one.revision for one in history.events if one.event.kind == "task_claimed")
@@ -336,7 +339,7 @@ def test_a_task_that_ended_in_a_gap_does_not_run_again():
     assert row.attempts.get().outcome == "completed"
 
 
-def test_a_task_that_may_have_ended_unseen_is_left_to_a_person():
+def test_task_that_may_have_finished_during_a_gap_is_marked_failed():
     base_rows()
     history = busy_history(policy=Policy(claim_ttl_ms=20_000, max_elapsed_ms=60_000, remembered_finals=0))
     claimed_at = next(one.revision for one in history.events if one.event.kind == "task_claimed")
@@ -349,7 +352,7 @@ def test_a_task_that_may_have_ended_unseen_is_left_to_a_person():
     assert "longer than the cluster remembers" in row.error_message
 
 
-def test_so_is_one_that_was_sent_in_the_gap_unless_it_may_still_be_on_its_way():
+def test_unqueued_task_is_failed_after_a_gap_unless_it_is_recent():
     base_rows()
     history = busy_history(policy=Policy(claim_ttl_ms=20_000, max_elapsed_ms=60_000, remembered_finals=0))
     now = datetime.fromtimestamp(history.state.stamp_ms / 1000, UTC)
@@ -362,7 +365,7 @@ def test_so_is_one_that_was_sent_in_the_gap_unless_it_may_still_be_on_its_way():
     assert DistributedTask.objects.get(pk=TASKS[5]).status == "pending"
 
 
-def test_a_task_that_was_completed_and_deleted_in_a_gap_does_not_run_again():
+def test_task_completed_and_deleted_during_a_gap_loses_its_row():
     base_rows()
     history = busy_history()
     claimed_at = next(one.revision for one in history.events if one.event.kind == "task_claimed")
@@ -374,13 +377,13 @@ def test_a_task_that_was_completed_and_deleted_in_a_gap_does_not_run_again():
     assert not DistributedTask.objects.filter(pk=TASKS[0]).exists()
 
 
-def test_a_task_that_an_earlier_log_deleted_in_a_gap_is_cancelled_and_one_that_was_never_offered_waits_on():
+def test_reconciling_cancels_a_task_deleted_by_an_old_log_but_not_an_unqueued_one():
     base_rows()
     history = busy_history()
     project(history.events, US)
     DistributedTask.objects.update(created_at=datetime.fromtimestamp(BASE_MS / 1000, UTC))
     history.wish(TaskDelete(task_id=TASKS[1]))
-    history.state.deleted.clear()  # such a log kept no word of it
+    history.state.deleted.clear()  # older logs did not record deletions
 
     reconcile(history.state, US)
 
@@ -388,7 +391,7 @@ def test_a_task_that_an_earlier_log_deleted_in_a_gap_is_cancelled_and_one_that_w
     assert statuses == ["cancelled", "pending"]
 
 
-def test_a_backup_in_which_a_task_was_cancelled_leaves_its_completed_row_as_it_is():
+def test_reconciling_from_a_backup_does_not_cancel_a_completed_task():
     base_rows()
     history = busy_history()
     history.wish(TaskCancel(task_id=TASKS[1]))
@@ -399,8 +402,8 @@ def test_a_backup_in_which_a_task_was_cancelled_leaves_its_completed_row_as_it_i
     assert DistributedTask.objects.get(pk=TASKS[1]).status == "completed"
 
 
-def test_a_task_that_the_cluster_lost_under_its_own_id_runs_again():
-    """As where one backup is restored twice under one name."""
+def test_task_lost_by_a_restore_with_the_same_cluster_id_is_requeued():
+    """This happens when one backup is restored twice under the same name."""
     base_rows()
     old, new = busy_history(), History()
     project(old.events, US)
@@ -412,8 +415,8 @@ def test_a_task_that_the_cluster_lost_under_its_own_id_runs_again():
     assert (row.status, row.enqueued_revision) == ("pending", None)
 
 
-def test_after_the_loss_of_all_data_a_new_cluster_begins_above_the_rows():
-    """Tokens must never go back, or an old holder could write again."""
+def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
+    """Tokens must never decrease, or an old holder could write again."""
     base_rows()
     old = busy_history()
     old.wish(SessionRegister(session_id=str(uuid.uuid4()), session_name="cay"))
@@ -445,7 +448,7 @@ def test_after_the_loss_of_all_data_a_new_cluster_begins_above_the_rows():
     assert CoordinationEvent.objects.get(kind="projection_reconciled").data["cluster_was_lost"] is True
 
 
-def test_a_new_term_extends_what_the_rows_show():
+def test_new_term_extends_projected_leases_claims_and_locks():
     base_rows()
     history = History()
     history.play(BUSY[:5])
@@ -465,7 +468,7 @@ def test_a_new_term_extends_what_the_rows_show():
     assert deadlines() == [one + timedelta(milliseconds=history.state.policy.lease_ms) for one in before]
 
 
-def test_a_lesson_goes_by_its_event_where_who_deleted_it_got_no_further():
+def test_lesson_deleted_event_removes_a_row_that_the_service_left_behind():
     base_rows()
     DistributedTask.objects.update(lesson_id=LESSONS[0])
     history = busy_history()
@@ -482,7 +485,7 @@ def test_a_lesson_goes_by_its_event_where_who_deleted_it_got_no_further():
 
 
 @pytest.mark.parametrize("by_events", [True, False])
-def test_a_lock_of_when_a_clock_was_ahead_is_renewed_after_the_correction(by_events):
+def test_lock_acquired_under_a_fast_clock_is_renewable_after_the_correction(by_events):
     history = History()
     history.wish(LockAcquire(lock_key="k", owner_id="o", ttl_ms=9_000), elapsed_ms=10**10)
     project(history.events, US)
@@ -498,7 +501,7 @@ def test_a_lock_of_when_a_clock_was_ahead_is_renewed_after_the_correction(by_eve
     assert 9 <= (lock.expires_at - lock.acquired_at).total_seconds() < 10
 
 
-def test_the_result_handed_in_under_the_winning_token_becomes_the_tasks():
+def test_task_gets_the_result_stored_under_the_completing_token():
     base_rows()
     history = busy_history()
     token = next(one.event.claim_token for one in history.events if one.event.kind == "task_claimed")
@@ -512,7 +515,7 @@ def test_the_result_handed_in_under_the_winning_token_becomes_the_tasks():
 
 
 @pytest.mark.parametrize("is_reconciled", [False, True])
-def test_a_result_is_that_of_who_had_the_session_though_another_has_its_name_by_now(
+def test_task_gets_its_owners_result_even_after_the_session_name_changes_owner(
     django_user_model, is_reconciled
 ):
     base_rows()
@@ -536,8 +539,8 @@ def test_a_result_is_that_of_who_had_the_session_though_another_has_its_name_by_
     assert DistributedTask.objects.get(pk=TASKS[0]).result == "right"
 
 
-def test_no_text_can_stop_the_projection():
-    """PostgreSQL refuses NUL; one such error message would stop all rows for ever."""
+def test_invalid_text_and_json_do_not_block_the_projection():
+    """PostgreSQL rejects NUL, so one such error message would block the projection forever."""
     base_rows()
     history = History()
     history.wish(
@@ -567,7 +570,7 @@ def test_no_text_can_stop_the_projection():
     assert ClaudeSession.objects.count() == 4
 
 
-def test_events_about_rows_that_are_gone_are_no_error():
+def test_events_for_missing_task_rows_are_ignored():
     history = busy_history()
 
     assert project(history.events, US) == history.state.revision
@@ -575,7 +578,7 @@ def test_events_about_rows_that_are_gone_are_no_error():
     assert not TaskAttempt.objects.exists()
 
 
-def test_a_batch_is_written_by_statements_not_by_rows(django_assert_max_num_queries):
+def test_projection_writes_a_batch_in_a_bounded_number_of_queries(django_assert_max_num_queries):
     base_rows()
     history = History()
     history.wish(*(SessionRegister(session_id=str(uuid.uuid4()), session_name=f"s{n}") for n in range(200)))
@@ -587,7 +590,7 @@ def test_a_batch_is_written_by_statements_not_by_rows(django_assert_max_num_quer
 
 
 @pytest.mark.django_db(transaction=True)
-def test_two_projectors_take_turns_and_write_everything_once():
+def test_concurrent_projectors_write_each_event_once():
     base_rows()
     history = busy_history()
     parts = [
@@ -618,7 +621,7 @@ def test_two_projectors_take_turns_and_write_everything_once():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_leader_that_hangs_within_its_turn_does_not_keep_the_watermark(monkeypatch):
+def test_hung_leader_loses_the_watermark_lock_after_a_timeout(monkeypatch):
     base_rows()
     history = busy_history()
     turn = transaction.atomic()
@@ -649,8 +652,8 @@ wishes = st.lists(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(offers=offers, wishes=wishes)
-def test_the_rows_that_suit_no_session_are_the_tasks_that_the_machine_would_give_to_none(offers, wishes):
-    """`suiting_no_session` says the rules of fit a second time. Who is paused or draining still counts."""
+def test_suiting_no_session_agrees_with_the_state_machine(offers, wishes):
+    """The query duplicates the matching rules. Paused and draining sessions still count as suitable."""
     history = History()
     history.tick(0)
     for number, (name, (tier, has, fate)) in enumerate(zip(NAMES, offers, strict=True), 1):
@@ -665,7 +668,7 @@ def test_the_rows_that_suit_no_session_are_the_tasks_that_the_machine_would_give
         else:
             history.wish(SessionTransition(session_name=name, to=SessionStatus(fate)))
     with transaction.atomic():
-        ClaudeSession.objects.update(status="offline")  # those that a running node has shown
+        ClaudeSession.objects.update(status="offline")  # sessions that a running node has projected
         project(history.events, US)
         for task_id, (target, tier, needs) in zip(TASKS, wishes, strict=False):
             DistributedTask.objects.create(

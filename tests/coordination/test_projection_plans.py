@@ -50,7 +50,7 @@ def take_results(task_id: uuid.UUID) -> None:
         _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=done)])
 
 
-def test_a_result_is_taken_without_reading_those_that_wait_by_a_plan_from_when_the_table_had_no_page():
+def test_result_lookup_avoids_a_scan_with_a_plan_cached_on_an_empty_table():
     execute("TRUNCATE coordination_taskresult")
     tasks(2_000, "completed")
     execute("ANALYZE coordination_taskresult, coordination_distributedtask")
@@ -63,7 +63,7 @@ def test_a_result_is_taken_without_reading_those_that_wait_by_a_plan_from_when_t
     assert most_read("coordination_taskresult", lambda: take_results(next(task_ids))) < 10
 
 
-def test_a_completion_writes_the_row_of_its_task_once():
+def test_completion_updates_its_task_row_once():
     tasks(1, "in_progress")
     hand_in_all()
     updates = "SELECT pg_stat_get_xact_tuples_updated('coordination_distributedtask'::regclass)"
@@ -76,7 +76,7 @@ def test_a_completion_writes_the_row_of_its_task_once():
     assert DistributedTask.objects.get(status="completed").result
 
 
-def test_a_result_is_taken_without_reading_those_that_wait_though_the_table_was_seen_empty():
+def test_result_lookup_avoids_a_scan_when_statistics_say_the_table_is_empty():
     tasks(2_000, "completed")
     hand_in_all()
     TaskResult.objects.all().delete()
@@ -88,7 +88,7 @@ def test_a_result_is_taken_without_reading_those_that_wait_though_the_table_was_
     assert DistributedTask.objects.filter(result__isnull=False).exists()
 
 
-def test_the_owner_of_a_new_session_is_found_without_reading_the_old_ones():
+def test_owner_lookup_for_a_new_session_does_not_scan_old_sessions():
     busy = rows.session()
     execute(
         "INSERT INTO coordination_claudesession (id, session_name, tier, provider, capabilities, time_windows, metadata)"
@@ -113,7 +113,7 @@ def test_the_owner_of_a_new_session_is_found_without_reading_the_old_ones():
     assert DistributedTask.objects.get(pk=task.pk).result == "done"
 
 
-def test_old_tasks_are_not_held_against_all_that_wait_though_none_did_when_they_were_counted():
+def test_retention_does_not_scan_dependencies_with_stale_statistics():
     tasks(2_000, "completed")
     execute("ANALYZE coordination_distributedtask")
     tasks(2_000, "pending")

@@ -9,15 +9,15 @@ from gaia_site import broker
 from tests.broker import queues_left_by
 
 
-async def test_a_broker_that_is_away_costs_no_memory_however_often_it_is_tried(monkeypatch):
+async def test_reconnecting_to_an_unavailable_broker_leaks_no_queues(monkeypatch):
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0)
 
     assert await queues_left_by(anext(push.cancellations()), push, monkeypatch) == 0
 
 
 @pytest.mark.parametrize("turns", range(4))
-async def test_a_listener_whose_client_leaves_as_a_hint_comes_ends(monkeypatch, turns):
-    """Python 3.11's `wait_for` dropped that cancellation: an event stream then read on for nobody, for an hour."""
+async def test_listener_cancelled_just_as_a_hint_arrives_still_ends(monkeypatch, turns):
+    """Python 3.11's `wait_for` drops that cancellation, so an event stream would run for an hour without a client."""
     watches = asyncio.Queue()
     monkeypatch.setattr(push, "_watch", watches.put)
     monkeypatch.setattr(push, "_watches", {})

@@ -19,7 +19,7 @@ pytestmark = pytest.mark.django_db
 
 
 def ended(minute: float, **values) -> DistributedTask:
-    """A task that ended then and was not touched since."""
+    """Create a task that finished, and was last updated, at `minute`."""
     task = rows.task(**{"status": "completed", "completed_at": minutes(minute)} | values)
     DistributedTask.objects.filter(pk=task.pk).update(updated_at=minutes(minute))
     return task
@@ -36,7 +36,7 @@ def indexes_after(cursor: int) -> list[tuple[int, str]]:
     return [(event.raft_index, event.kind) for event in found]
 
 
-def test_tasks_go_with_all_that_is_theirs_and_their_lesson_still_counts_them():
+def test_old_tasks_are_deleted_with_their_attempts_but_stay_in_lesson_counts():
     lesson = rows.lesson(tasks_total=4, tasks_completed=2, tasks_failed=1)
     old, older = ended(1, lesson=lesson), ended(0, lesson=lesson, status="failed")
     old.depends_on.add(older)
@@ -54,7 +54,7 @@ def test_tasks_go_with_all_that_is_theirs_and_their_lesson_still_counts_them():
     assert (lesson.tasks_total, lesson.tasks_completed, lesson.tasks_failed) == counted
 
 
-def test_those_that_ended_first_go_first_and_so_many_at_a_time():
+def test_old_tasks_are_deleted_oldest_first_up_to_the_limit():
     tasks = [ended(minute) for minute in range(5)]
 
     assert delete_old_tasks(minutes(9), 3) == 3
@@ -62,7 +62,7 @@ def test_those_that_ended_first_go_first_and_so_many_at_a_time():
     assert set(DistributedTask.objects.all()) == set(tasks[3:])
 
 
-def test_what_a_live_task_depends_on_stays_until_that_is_over():
+def test_dependency_of_a_live_task_is_kept_until_that_task_finishes():
     needed, waiting = ended(0, status="failed"), rows.task()
     waiting.depends_on.add(needed)
 
@@ -72,7 +72,7 @@ def test_what_a_live_task_depends_on_stays_until_that_is_over():
     assert delete_old_tasks(minutes(1), 10) == 1
 
 
-def test_however_many_of_the_oldest_are_needed_those_after_them_go():
+def test_retained_dependencies_do_not_block_deleting_newer_tasks():
     tasks = [ended(minute) for minute in range(8)]
     rows.task().depends_on.add(*tasks[:5])
 
@@ -82,11 +82,11 @@ def test_however_many_of_the_oldest_are_needed_those_after_them_go():
 
 
 def left(minute: float) -> ClaudeSession:
-    """A session that was last heard then."""
+    """Create an offline session whose last heartbeat was at `minute`."""
     return rows.session(status="offline", last_heartbeat=minutes(minute))
 
 
-def test_a_session_goes_when_it_left_long_ago_and_the_machine_has_forgotten_it():
+def test_old_offline_session_is_deleted_once_the_state_machine_forgets_it():
     old, known, young = left(0), left(1), left(3)
     live = rows.session(last_heartbeat=minutes(0))
     rows.affinity(old, rows.lesson())
@@ -98,7 +98,7 @@ def test_a_session_goes_when_it_left_long_ago_and_the_machine_has_forgotten_it()
     assert not SessionAffinity.objects.exists()
 
 
-def test_a_session_stays_as_long_as_a_task_tells_who_worked_on_it_or_shall():
+def test_session_is_kept_while_an_attempt_or_a_task_refers_to_it():
     worker, wanted = left(0), left(0)
     rows.attempt(rows.task(status="completed"), session=worker, outcome="completed")
     rows.task(target_session=wanted)
@@ -109,7 +109,7 @@ def test_a_session_stays_as_long_as_a_task_tells_who_worked_on_it_or_shall():
     assert delete_old_sessions(minutes(1), 10, lambda names: names) == 2
 
 
-def test_who_reads_on_from_a_cursor_that_is_too_old_is_told_first():
+def test_cursor_before_deleted_events_first_gets_events_forgotten():
     for raft_index in (3, 5, 8):
         happened(raft_index, minute=raft_index)
 
@@ -123,7 +123,7 @@ def test_who_reads_on_from_a_cursor_that_is_too_old_is_told_first():
     assert indexes_after(0) == [(8, "events_forgotten")]
 
 
-def test_events_of_when_a_clock_was_ahead_go_with_the_correction_that_followed_them():
+def test_future_dated_events_are_deleted_with_the_following_stamp_correction():
     for raft_index, minute in ((1, 1), (2, 10**7), (3, 3), (4, 10**7)):
         happened(raft_index, minute=minute)
     CoordinationEvent.objects.filter(raft_index=3).update(kind="stamp_corrected")
@@ -133,7 +133,7 @@ def test_events_of_when_a_clock_was_ahead_go_with_the_correction_that_followed_t
     assert indexes_after(3) == [(4, "task_enqueued")]
 
 
-def test_a_correction_by_a_clock_that_was_behind_makes_nothing_before_it_old():
+def test_backdated_stamp_correction_does_not_expire_earlier_events():
     for raft_index, minute in ((1, 10), (2, -(10**6))):
         happened(raft_index, minute=minute)
     CoordinationEvent.objects.filter(raft_index=2).update(kind="stamp_corrected")
@@ -141,7 +141,7 @@ def test_a_correction_by_a_clock_that_was_behind_makes_nothing_before_it_old():
     assert delete_old_events(minutes(5), 10) == 0
 
 
-def test_the_history_goes_from_its_beginning_and_so_much_at_a_time():
+def test_old_events_are_deleted_in_order_up_to_the_limit():
     for raft_index in range(1, 6):
         happened(raft_index, minute=0)
 

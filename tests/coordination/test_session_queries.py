@@ -18,7 +18,7 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.operation(2)
-def test_by_name_answers_the_one_session_of_that_name():
+def test_session_by_name_returns_the_session_or_raises():
     wanted = rows.session(session_name="a/b:1")
     rows.session()
 
@@ -28,7 +28,7 @@ def test_by_name_answers_the_one_session_of_that_name():
 
 
 @pytest.mark.operation(3)
-def test_by_id_answers_the_one_session_of_that_id():
+def test_session_by_id_returns_the_session_or_raises():
     wanted = rows.session()
 
     assert ClaudeSession.objects.by_id(wanted.pk) == wanted
@@ -37,7 +37,7 @@ def test_by_id_answers_the_one_session_of_that_id():
 
 
 @pytest.mark.operation(4)
-def test_listed_has_a_stable_order():
+def test_sessions_are_listed_by_age_then_id():
     young, old = rows.session(created_at=minutes(2)), rows.session(created_at=minutes(1))
     twins = sorted([rows.session(created_at=NOW), rows.session(created_at=NOW)], key=lambda row: row.pk)
 
@@ -45,7 +45,7 @@ def test_listed_has_a_stable_order():
 
 
 @pytest.mark.operation(5)
-def test_with_status_takes_known_statuses_only():
+def test_session_with_status_filters_and_rejects_an_unknown_status():
     paused = rows.session(status="paused")
     rows.session(status="idle")
 
@@ -55,7 +55,7 @@ def test_with_status_takes_known_statuses_only():
 
 
 @pytest.mark.operation(6)
-def test_of_tier_answers_those_of_one_tier():
+def test_of_tier_returns_only_sessions_of_that_tier():
     manager = rows.session(tier="manager")
     rows.session(tier="worker")
 
@@ -63,7 +63,7 @@ def test_of_tier_answers_those_of_one_tier():
 
 
 @pytest.mark.operation(75)
-def test_of_provider_answers_those_of_one_provider():
+def test_of_provider_returns_only_sessions_of_that_provider():
     gemini = rows.session(provider="gemini")
     rows.session(provider="claude")
 
@@ -71,7 +71,7 @@ def test_of_provider_answers_those_of_one_provider():
 
 
 @pytest.mark.operation(76)
-def test_for_lesson_answers_those_bound_to_it_now():
+def test_for_lesson_returns_only_sessions_bound_to_the_lesson():
     lesson = rows.lesson()
     bound = rows.session(lesson=lesson)
     rows.session()
@@ -80,7 +80,7 @@ def test_for_lesson_answers_those_bound_to_it_now():
 
 
 @pytest.mark.operation(14)
-def test_healthy_leaves_out_a_missed_heartbeat_and_a_failure():
+def test_healthy_excludes_degraded_and_failing_sessions():
     well = rows.session()
     rows.session(health_status="degraded")
     rows.session(consecutive_failures=1)
@@ -89,7 +89,7 @@ def test_healthy_leaves_out_a_missed_heartbeat_and_a_failure():
 
 
 @pytest.mark.operation(77)
-def test_expired_answers_leases_that_are_over_and_not_yet_dealt_with():
+def test_expired_returns_lapsed_leases_unless_offline_or_failed():
     due = rows.session(lease_expires_at=NOW)
     rows.session(lease_expires_at=NOW, status="offline")
     rows.session(lease_expires_at=NOW, status="failed")
@@ -99,7 +99,7 @@ def test_expired_answers_leases_that_are_over_and_not_yet_dealt_with():
 
 
 @pytest.mark.operation(12)
-def test_recount_tasks_repairs_drift_and_nothing_else():
+def test_recount_tasks_updates_only_sessions_whose_count_drifted():
     drifted, right = rows.session(current_task_count=4), rows.session(current_task_count=1)
     rows.claimed_task(drifted)
     rows.claimed_task(right, status="in_progress")
@@ -142,7 +142,7 @@ sessions = st.fixed_dictionaries(
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(values=sessions)
-def test_the_queries_agree_with_the_methods_for_every_session(values):
+def test_session_querysets_agree_with_the_model_methods(values):
     with transaction.atomic():
         row = rows.session(**values)
         only = ClaudeSession.objects.filter(pk=row.pk)
@@ -166,12 +166,12 @@ def test_the_queries_agree_with_the_methods_for_every_session(values):
     ],
     ids=str,
 )
-def test_the_database_refuses_an_impossible_session(values):
+def test_database_rejects_an_invalid_session(values):
     with pytest.raises(IntegrityError), transaction.atomic():
         rows.session(**values)
 
 
-def test_a_lease_ends_at_its_expiry_not_after_it():
+def test_lease_is_expired_exactly_at_its_expiry_time():
     row = rows.session(lease_expires_at=NOW)
 
     assert not row.is_active(NOW)
@@ -187,13 +187,13 @@ def add_sessions(count: int) -> None:
 
 
 @pytest.mark.parametrize("deleted", [0, 5_000])
-def test_a_registration_reads_no_other_names_though_there_was_one_when_they_were_counted(deleted):
+def test_registration_does_not_scan_sessions_with_stale_statistics(deleted):
     table, wishes = ClaudeSession._meta.db_table, [NewSession("new", "worker", "claude")]
     add_sessions(deleted)
     execute(f"DELETE FROM {table}")
     rows.session()
     execute(f"ANALYZE {table}")
     most_read(table, lambda: _known_ids(wishes))
-    add_sessions(10_000)  # on so many pages that reading them is dear, however few rows are expected there
+    add_sessions(10_000)  # enough pages to make a scan costly, however few rows are expected
 
     assert most_read(table, lambda: _known_ids(wishes)) == 0

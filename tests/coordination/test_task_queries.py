@@ -15,7 +15,7 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.operation(25)
-def test_by_id_answers_one_task():
+def test_task_by_id_returns_the_task_or_raises():
     wanted = rows.task()
 
     assert DistributedTask.objects.by_id(wanted.pk) == wanted
@@ -24,7 +24,7 @@ def test_by_id_answers_one_task():
 
 
 @pytest.mark.operation(37)
-def test_by_idempotency_key_answers_the_task_of_a_key():
+def test_by_idempotency_key_returns_the_task_or_raises():
     wanted = rows.task(idempotency_key="once")
 
     assert DistributedTask.objects.by_idempotency_key("once") == wanted
@@ -33,14 +33,14 @@ def test_by_idempotency_key_answers_the_task_of_a_key():
 
 
 @pytest.mark.operation(26)
-def test_listed_shows_the_newest_first():
+def test_tasks_are_listed_newest_first():
     old, new = rows.task(created_at=NOW), rows.task(created_at=minutes(1))
 
     assert list(DistributedTask.objects.listed()) == [new, old]
 
 
 @pytest.mark.operation(27)
-def test_with_status_takes_known_statuses_only():
+def test_task_with_status_filters_and_rejects_an_unknown_status():
     failed = rows.task(status="failed")
     rows.task()
 
@@ -50,7 +50,7 @@ def test_with_status_takes_known_statuses_only():
 
 
 @pytest.mark.operation(28)
-def test_pending_answers_what_can_be_claimed_best_first():
+def test_pending_returns_claimable_tasks_by_priority_then_age():
     done, open_ = rows.task(status="completed"), rows.task(status="failed")
     late = rows.task(created_at=minutes(2))
     urgent = rows.task(priority=5, created_at=minutes(3))
@@ -66,7 +66,7 @@ def test_pending_answers_what_can_be_claimed_best_first():
 
 
 @pytest.mark.operation(29)
-def test_for_lesson_answers_the_tasks_of_one_lesson():
+def test_for_lesson_returns_only_that_lessons_tasks():
     lesson = rows.lesson()
     of_it = rows.task(lesson=lesson)
     rows.task()
@@ -75,7 +75,7 @@ def test_for_lesson_answers_the_tasks_of_one_lesson():
 
 
 @pytest.mark.operation(30)
-def test_for_session_answers_live_claims_only():
+def test_for_session_returns_only_that_sessions_live_claims():
     session = rows.session()
     claimed = rows.claimed_task(session)
     rows.claimed_task(rows.session())
@@ -85,8 +85,7 @@ def test_for_session_answers_live_claims_only():
 
 
 @pytest.mark.operation(38)
-def test_release_expired_claims_touches_live_claims_alone_and_counts_the_retry():
-    """A finished task once came back to the queue ten minutes after its claim, again and again."""
+def test_release_expired_claims_counts_a_retry_and_skips_finished_tasks():
     session = rows.session()
     lost = rows.claimed_task(session, claim_expires_at=minutes(-5))
     spent = rows.claimed_task(session, claim_expires_at=minutes(-5), retry_count=3)
@@ -106,11 +105,12 @@ def test_release_expired_claims_touches_live_claims_alone_and_counts_the_retry()
     assert (live.status, done.status) == ("assigned", "completed")
 
 
-def test_the_order_of_the_queue_comes_from_its_index():
+def test_pending_queue_order_uses_its_index():
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL enable_seqscan = off")
-        cursor.execute("SET LOCAL enable_sort = off")  # it still sorts where no index has the order
-        cursor.execute("SET LOCAL enable_incremental_sort = off")  # cheaper still for a table counted empty
+        cursor.execute("SET LOCAL enable_sort = off")  # it still sorts if no index has the order
+        # Cheaper still on a table analysed as empty.
+        cursor.execute("SET LOCAL enable_incremental_sort = off")
         cursor.execute(
             "EXPLAIN SELECT id FROM coordination_distributedtask WHERE status = 'pending'"
             " ORDER BY priority DESC, created_at, id LIMIT 10"
@@ -121,8 +121,8 @@ def test_the_order_of_the_queue_comes_from_its_index():
     assert "Sort" not in plan
 
 
-def test_the_overview_counts_what_is_live_or_failed():
-    """It is asked every three seconds, and of the others there may be millions."""
+def test_fleet_summary_omits_completed_and_cancelled_tasks():
+    """It is requested every three seconds, and there may be millions of those tasks."""
     for status in ("completed", "cancelled", "failed", "pending"):
         rows.task(status=status)
 
@@ -138,8 +138,8 @@ def test_the_overview_counts_what_is_live_or_failed():
         (TaskAttempt.objects.order_by("-started_at", "-id"), "attempt_listing"),
     ],
 )
-def test_each_order_of_a_long_list_comes_from_its_index(rows_in_order, index):
-    """With 90 days of tasks a list that is sorted for every page takes seconds."""
+def test_each_list_ordering_uses_its_index(rows_in_order, index):
+    """With 90 days of tasks, sorting the list for every page takes seconds."""
     with connection.cursor() as cursor:
         cursor.execute("SET LOCAL enable_seqscan = off")
         plan = rows_in_order[:100].explain()
@@ -148,8 +148,8 @@ def test_each_order_of_a_long_list_comes_from_its_index(rows_in_order, index):
     assert "Sort" not in plan
 
 
-def test_the_events_of_one_actor_among_many_come_from_their_index():
-    """With rows of its own: the primary key has this order too, and what other tests left would decide between the two."""
+def test_events_by_actor_use_their_index():
+    """The primary key has this order too, so without these rows other tests would decide the plan."""
     execute(
         "INSERT INTO coordination_coordinationevent (raft_index, sequence, kind, subject, actor, data, occurred_at)"
         " SELECT n, 0, 'k', 's', 'key:' || mod(n, 100), '{}', now() FROM generate_series(1, 20000) n"
@@ -174,19 +174,19 @@ def test_the_events_of_one_actor_among_many_come_from_their_index():
     ],
     ids=str,
 )
-def test_the_database_refuses_an_impossible_task(values):
+def test_database_rejects_an_invalid_task(values):
     with pytest.raises(IntegrityError), transaction.atomic():
         rows.task(**values)
 
 
-def test_a_key_belongs_to_one_task():
+def test_idempotency_key_is_unique_across_tasks():
     rows.task(idempotency_key="once")
 
     with pytest.raises(IntegrityError), transaction.atomic():
         rows.task(idempotency_key="once")
 
 
-def test_a_claim_is_over_at_its_expiry():
+def test_claim_is_expired_exactly_at_its_expiry_time():
     session = rows.session()
 
     assert rows.claimed_task(session, claim_expires_at=NOW).is_expired(NOW)

@@ -32,7 +32,10 @@ from coordination.node.runner import _LongPollListener
 
 
 class Node:
-    """`asked` names the session of each claim that went through the log; answers are withheld while `answers` is unset."""
+    """A node with an instant log.
+
+    `asked` lists the session of each proposed claim. Outcomes are withheld while `answers` is not set.
+    """
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -63,7 +66,7 @@ class Node:
         return outcomes
 
     def claim_of(self, name: str, *task_types: str, **traits) -> TaskClaim:
-        """The claim of a new session with room for one task."""
+        """Register a session with capacity for one task, and return a claim for it."""
         (outcome,) = self.apply(
             SessionRegister(
                 session_id=name, session_name=name, max_concurrent_tasks=1, accepts_push=True, **traits
@@ -82,7 +85,7 @@ class Node:
 
 @pytest.fixture
 async def node(request, monkeypatch):
-    """Unless a test says how often, it asks nobody again by the clock."""
+    """A node whose periodic recheck is disabled, unless the test passes an interval."""
     monkeypatch.setattr(waiters, "RECHECK_S", getattr(request, "param", 3_600))
     node = Node()
     yield node
@@ -91,7 +94,7 @@ async def node(request, monkeypatch):
 
 
 async def settled() -> None:
-    """More turns of the loop than lie between an event and the answer to a claim."""
+    """Yield to the event loop more often than it takes for an event to lead to a claim's response."""
     for _ in range(20):
         await asyncio.sleep(0)
 
@@ -105,7 +108,7 @@ async def granted(waiting: asyncio.Task) -> list[str]:
     return [grant.task_id for grant in outcome.value.grants]
 
 
-async def test_the_work_of_others_puts_no_idle_agents_claim_into_the_log(node):
+async def test_unrelated_work_does_not_repropose_idle_long_polls(node):
     for name in "abc":
         await node.wait(node.claim_of(name, "other"))
 
@@ -119,9 +122,7 @@ async def test_the_work_of_others_puts_no_idle_agents_claim_into_the_log(node):
 
 
 @pytest.mark.parametrize("hangs_up", [True, False])
-async def test_who_leaves_or_runs_out_of_time_at_the_brake_leaves_the_task_to_others(
-    node, monkeypatch, hangs_up
-):
+async def test_long_poll_that_ends_at_the_throttle_leaves_the_task_to_others(node, monkeypatch, hangs_up):
     monkeypatch.setattr(throttle._WaitQueue, "may_trickle", lambda _: False)
     leaving = asyncio.create_task(node.claims.claim(node.claim_of("a"), 300))
     staying = await node.wait(node.claim_of("b"))
@@ -149,7 +150,7 @@ async def test_who_leaves_or_runs_out_of_time_at_the_brake_leaves_the_task_to_ot
         (TaskSpec(task_type="work", tier="manager"), ""),
     ],
 )
-async def test_a_task_that_nobody_takes_does_not_make_each_new_one_a_search_of_the_fleet(
+async def test_unclaimable_task_does_not_make_new_tasks_check_every_waiter(
     node, monkeypatch, spec, looked_at
 ):
     node.apply(TaskEnqueue(task_id="stuck", spec=TaskSpec(task_type="work", required_capabilities=("gpu",))))
@@ -164,7 +165,7 @@ async def test_a_task_that_nobody_takes_does_not_make_each_new_one_a_search_of_t
     assert [call.args[1].session_name for call in looks.call_args_list] == [*looked_at]
 
 
-async def test_tasks_that_come_together_each_reach_who_meets_their_demand(node):
+async def test_simultaneous_tasks_each_reach_a_waiter_that_meets_their_requirements(node):
     able = await node.wait(node.claim_of("a", capabilities=("go", "rust")))
     manager = await node.wait(node.claim_of("b", tier=Tier.MANAGER))
 
@@ -176,7 +177,7 @@ async def test_tasks_that_come_together_each_reach_who_meets_their_demand(node):
     assert (await granted(manager), await granted(able)) == (["t1"], ["t2"])
 
 
-async def test_a_task_that_came_with_a_snapshot_is_offered(node):
+async def test_task_that_arrives_in_a_snapshot_is_offered_to_waiters(node):
     waiting, leader = await node.wait(node.claim_of("a")), Replica(Policy())
     leader.restore(node.replica.encoded())
     leader.apply(encode_batch(Batch(stamp_ms=1, commands=[task("t")])))
@@ -186,17 +187,17 @@ async def test_a_task_that_came_with_a_snapshot_is_offered(node):
     assert await granted(waiting) == ["t"]
 
 
-async def test_a_repetition_gets_its_grant_however_little_time_it_has(node):
+async def test_retried_long_poll_gets_its_grant_however_short_its_wait(node):
     command = node.claim_of("a")
     first = await node.wait(command)
     node.apply(task("t"))
     assert await granted(first) == ["t"]
-    node.running[0].cancel()  # nobody is asked again
+    node.running[0].cancel()  # no claim is proposed again
 
     assert await granted(node.claims.claim(command, 1)) == ["t"]
 
 
-async def test_long_polls_wait_at_the_brake_for_as_long_as_they_said(node, monkeypatch):
+async def test_long_polls_wait_at_the_throttle_for_their_full_wait_time(node, monkeypatch):
     monkeypatch.setattr(throttle._WaitQueue, "may_trickle", lambda _: False)
     monkeypatch.setattr(throttle, "WAIT_MAX_S", 0.0)
     earlier = await node.wait(node.claim_of("a"))
@@ -209,7 +210,7 @@ async def test_long_polls_wait_at_the_brake_for_as_long_as_they_said(node, monke
     assert sorted(await granted(earlier) + await granted(later)) == ["t1", "t2"]
 
 
-async def test_new_tasks_go_to_who_has_waited_longest_and_fits_and_nobody_else_is_asked(node):
+async def test_new_tasks_are_proposed_only_for_the_oldest_matching_waiters(node):
     await node.wait(node.claim_of("unfit", "other"))
     first, second, _ = [await node.wait(node.claim_of(name)) for name in "abc"]
     node.asked.clear()
@@ -220,7 +221,7 @@ async def test_new_tasks_go_to_who_has_waited_longest_and_fits_and_nobody_else_i
     assert node.asked == ["a", "b"]
 
 
-async def test_sessions_that_get_room_together_are_asked_in_the_order_in_which_they_began_to_wait(node):
+async def test_sessions_freed_together_are_proposed_in_arrival_order(node):
     names = "hgfedcba"
     claims = [node.claim_of(name) for name in names]
     for name, claim in zip(names, claims, strict=True):
@@ -246,7 +247,7 @@ async def test_sessions_that_get_room_together_are_asked_in_the_order_in_which_t
     ],
     ids=["completed", "to be retried", "failed", "cancelled"],
 )
-async def test_a_session_without_room_is_given_the_next_task_however_its_own_ends(node, end):
+async def test_full_session_gets_the_next_task_however_its_current_one_ends(node, end):
     command = node.claim_of("a")
     *_, first = node.apply(
         task("held"), task("next"), TaskClaim(session_name="a", lease_token=command.lease_token)
@@ -258,7 +259,7 @@ async def test_a_session_without_room_is_given_the_next_task_however_its_own_end
     assert await granted(waiting) == ["next"]
 
 
-async def test_who_takes_an_older_task_does_not_keep_a_new_one_from_the_next(node):
+async def test_waiter_taking_an_older_task_does_not_hide_a_new_one_from_the_next(node):
     command = node.claim_of("a", "work")
     *_, first = node.apply(
         task("held"), task("old"), TaskClaim(session_name="a", lease_token=command.lease_token)
@@ -273,7 +274,7 @@ async def test_who_takes_an_older_task_does_not_keep_a_new_one_from_the_next(nod
     assert (await granted(full), await granted(other)) == (["old"], ["new"])
 
 
-async def test_a_task_that_is_pushed_to_who_waits_for_it_is_its_answer(node):
+async def test_pushed_task_answers_the_sessions_long_poll(node):
     waiting = await node.wait(node.claim_of("a"))
 
     node.apply(task("t"), TaskAssign(task_id="t"))
@@ -281,7 +282,7 @@ async def test_a_task_that_is_pushed_to_who_waits_for_it_is_its_answer(node):
     assert await granted(waiting) == ["t"]
 
 
-async def test_who_lost_their_leases_are_refused_in_few_entries_and_the_task_goes_to_the_next(node):
+async def test_waiters_with_ended_leases_are_refused_in_batches_and_skipped(node):
     commands = [node.claim_of(f"s{number}") for number in range(300)]
     gone = [await node.wait(command) for command in commands]
     waiting = await node.wait(node.claim_of("last"))
@@ -297,7 +298,7 @@ async def test_who_lost_their_leases_are_refused_in_few_entries_and_the_task_goe
     assert node.entries <= 10
 
 
-async def test_a_task_that_comes_while_the_empty_answer_is_on_its_way_is_not_missed(node):
+async def test_task_enqueued_while_an_empty_outcome_is_in_flight_is_not_missed(node):
     node.answers.clear()
     waiting = await node.wait(node.claim_of("a"))
 
@@ -307,8 +308,8 @@ async def test_a_task_that_comes_while_the_empty_answer_is_on_its_way_is_not_mis
     assert await granted(waiting) == ["t"]
 
 
-async def test_a_claim_whose_time_ends_while_it_is_asked_again_hears_of_its_grant(node, monkeypatch):
-    """A grant that comes with the end of the wait would otherwise belong to a session that never knows."""
+async def test_long_poll_that_times_out_during_a_proposal_still_gets_its_grant(node, monkeypatch):
+    """Otherwise the task would be claimed by a session that never learns of it."""
     waiting = await node.wait(node.claim_of("a"))
     node.answers.clear()
     node.apply(task("t"))
@@ -324,8 +325,8 @@ async def test_a_claim_whose_time_ends_while_it_is_asked_again_hears_of_its_gran
 
 
 @pytest.mark.parametrize("node", [0.001], indirect=True)
-async def test_a_claim_that_is_repeated_after_a_long_wait_is_told_its_grant_at_once(node, monkeypatch):
-    """Its answer was lost, with a leader perhaps; untold, the task would lie there until the claim's time is over."""
+async def test_long_poll_retried_after_many_rechecks_gets_its_grant_at_once(node, monkeypatch):
+    """The response was lost, perhaps with a leader. Without it, the task would be stuck until the claim expires."""
     command = node.claim_of("a")
     lost = await node.wait(command)
     async with asyncio.timeout(10):
@@ -339,7 +340,7 @@ async def test_a_claim_that_is_repeated_after_a_long_wait_is_told_its_grant_at_o
 
 
 @pytest.mark.parametrize("node", [0.001], indirect=True)
-async def test_who_waits_at_a_node_that_is_cut_off_is_sent_away(node):
+async def test_long_poll_at_an_isolated_node_fails_with_not_available(node):
     waiting = await node.wait(node.claim_of("a"))
 
     node.is_cut_off = True
@@ -348,7 +349,7 @@ async def test_who_waits_at_a_node_that_is_cut_off_is_sent_away(node):
         await granted(waiting)
 
 
-async def test_a_claim_that_fails_after_its_caller_has_gone_is_no_error(node, monkeypatch):
+async def test_failed_proposal_for_a_cancelled_long_poll_logs_no_error(node, monkeypatch):
     errors = []
     asyncio.get_running_loop().set_exception_handler(lambda _, about: errors.append(about["message"]))
     await node.wait(node.claim_of("gone"))

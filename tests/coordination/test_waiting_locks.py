@@ -21,7 +21,7 @@ def apply(replica: Replica, *commands):
 
 
 class Node:
-    """Whose lock `k` somebody holds."""
+    """A node with an instant log, in which lock `k` is already held."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -62,15 +62,13 @@ async def node():
 
 
 async def let_pass(seconds: float, monkeypatch) -> None:
-    """On the node's clock; the machine's stands still."""
+    """Advance the node's clock, but not the state machine's."""
     loop = asyncio.get_running_loop()
     monkeypatch.setattr(loop, "time", lambda own=loop.time: own() + seconds)
     await settled()
 
 
-async def test_an_owner_who_asked_again_keeps_the_place_though_the_first_request_is_forgotten(
-    node, monkeypatch
-):
+async def test_timeout_of_a_forgotten_request_keeps_the_owners_newer_wait_queued(node, monkeypatch):
     apply(node.replica, PolicySet(policy=Policy(remembered_outcomes=2)))
     earlier = await node.wait("ann", wait_ms=1_000)
     await node.wait("bob")
@@ -82,7 +80,7 @@ async def test_an_owner_who_asked_again_keeps_the_place_though_the_first_request
     assert node.queue == ["ann", "bob"]
 
 
-async def test_who_got_the_lock_with_a_snapshot_is_told_at_once_and_the_next_waits_on(node):
+async def test_lock_granted_in_a_snapshot_wakes_only_the_new_holder(node):
     first, second, leader = await node.wait("ann"), await node.wait("bob"), Replica(Policy())
     leader.restore(node.replica.encoded())
     apply(leader, RELEASE)
@@ -94,8 +92,8 @@ async def test_who_got_the_lock_with_a_snapshot_is_told_at_once_and_the_next_wai
     assert (first.result().value.state, first.result().value.owner_id) == ("held", "ann")
 
 
-async def test_a_wait_that_cannot_be_ended_for_want_of_a_leader_has_an_unknown_outcome(node, monkeypatch):
-    """It keeps its place, and the next leader may give it the lock."""
+async def test_lock_wait_that_cannot_be_cancelled_without_a_leader_is_unknown(node, monkeypatch):
+    """The request stays in the queue, and the next leader may grant it the lock."""
     waiting = await node.wait("ann")
     node.is_cut_off = True
 

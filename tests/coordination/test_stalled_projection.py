@@ -26,7 +26,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def history(monkeypatch) -> History:
-    """A machine that the services reach, whose events nobody projects, and which remembers no finished task."""
+    """A state machine behind the services. Its events are not projected, and it remembers no finished task."""
     ProjectionState.objects.all().delete()
     history = History(Policy(remembered_finals=0))
     node = SimpleNamespace(submit=lambda commands, **_: history.wish(*commands))
@@ -42,7 +42,7 @@ def feed(history: History) -> None:
     FeedDuty(lambda: SoftState("n1", LEADER, 1, "c1"), lambda commands: history.wish(*commands)).step()
 
 
-def test_a_task_that_is_sent_again_after_it_was_finished_and_forgotten_is_not_queued(history):
+def test_repeated_enqueue_does_not_requeue_a_finished_and_forgotten_task(history):
     wish = NewTask("once", "review")
     task = services.enqueue(wish, by=CALLER).task
     history.wish(TaskCancel(task_id=str(task.pk)))
@@ -54,7 +54,7 @@ def test_a_task_that_is_sent_again_after_it_was_finished_and_forgotten_is_not_qu
     assert DistributedTask.objects.filter(pk=task.pk).exists()
 
 
-def test_nor_does_the_feeder_queue_it_before_the_first_row_is_projected(history):
+def test_feeder_does_not_requeue_a_finished_task_before_anything_is_projected(history):
     task = services.enqueue(NewTask("once", "review"), by=CALLER).task
     history.wish(TaskCancel(task_id=str(task.pk)))
 
@@ -63,7 +63,7 @@ def test_nor_does_the_feeder_queue_it_before_the_first_row_is_projected(history)
     assert str(task.pk) not in history.state.tasks
 
 
-def test_the_feeder_does_not_queue_a_deleted_task_whose_row_is_still_there(history):
+def test_feeder_does_not_queue_a_deleted_task_whose_row_remains(history):
     history.wish(PolicySet(policy=Policy()))
     task = services.enqueue(NewTask("wrong", "review"), by=CALLER).task
     history.wish(TaskDelete(task_id=str(task.pk)))
@@ -73,7 +73,7 @@ def test_the_feeder_does_not_queue_a_deleted_task_whose_row_is_still_there(histo
     assert str(task.pk) not in history.state.tasks
 
 
-def test_the_key_of_a_deleted_task_makes_a_new_one_at_once(history):
+def test_key_of_a_deleted_task_is_reusable_while_the_projection_is_stalled(history):
     history.wish(PolicySet(policy=Policy()))
     wish = NewTask("wrong", "review")
     services.delete_task(services.enqueue(wish, by=CALLER).task.pk, by=CALLER)
@@ -95,7 +95,7 @@ def deleted_with_its_row_left(history: History, status: str = "pending") -> uuid
 
 
 @pytest.mark.parametrize("by_whom", ["projection", "service"])
-def test_a_task_does_not_run_without_a_dependency_that_was_deleted_a_moment_before(history, by_whom):
+def test_task_is_cancelled_if_its_dependency_was_just_deleted(history, by_whom):
     deleted = deleted_with_its_row_left(history)
     late = services.enqueue(NewTask("late", "review", depends_on=(deleted,)), by=CALLER).task
 
@@ -111,7 +111,7 @@ def test_a_task_does_not_run_without_a_dependency_that_was_deleted_a_moment_befo
 
 
 @pytest.mark.parametrize("reader", [enqueueing, duties], ids=["enqueue", "feeder"])
-def test_nor_where_that_row_goes_just_before_the_dependencies_are_read(history, monkeypatch, reader):
+def test_task_is_not_queued_if_its_dependency_row_vanishes_before_it_is_read(history, monkeypatch, reader):
     def read_after_the_projection(task_ids):
         project(history.events, US)
         return dependencies_of(task_ids)
@@ -125,9 +125,7 @@ def test_nor_where_that_row_goes_just_before_the_dependencies_are_read(history, 
     assert not history.state.tasks
 
 
-def test_nor_where_it_is_stored_while_a_dependency_that_was_never_queued_is_being_deleted(
-    history, monkeypatch
-):
+def test_task_stored_while_its_unqueued_dependency_is_deleted_is_cancelled(history, monkeypatch):
     def submit_after_a_dependant_was_stored(*arguments):
         late.depends_on.add(deleted)
         return submitting.submit_one(*arguments)
@@ -145,7 +143,7 @@ def test_nor_where_it_is_stored_while_a_dependency_that_was_never_queued_is_bein
 
 
 @pytest.mark.parametrize(("status", "policy"), [("pending", "release"), ("completed", "fail")])
-def test_it_runs_where_that_was_completed_or_its_failure_releases(history, status, policy):
+def test_task_runs_if_its_deleted_dependency_completed_or_its_policy_is_release(history, status, policy):
     deleted = deleted_with_its_row_left(history, status)
     late = DistributedTask.objects.create(idempotency_key="late", task_type="x", on_dependency_failure=policy)
     late.depends_on.add(deleted)
@@ -156,7 +154,7 @@ def test_it_runs_where_that_was_completed_or_its_failure_releases(history, statu
     assert list(history.state.tasks) == [str(late.pk)]
 
 
-def test_a_retry_takes_back_no_change_that_the_row_does_not_show_yet(history):
+def test_retry_does_not_undo_an_unprojected_update(history):
     history.wish(PolicySet(policy=Policy()))
     task = services.enqueue(NewTask("changed", "review"), by=CALLER).task
     services.update_task(task.pk, priority=50, by=CALLER)
@@ -184,8 +182,8 @@ def cancel_among_many(task_id):
     ],
     ids=["cancel", "cancel many", "update"],
 )
-def test_a_task_that_waits_to_be_queued_is_not_said_to_be_gone(history, change):
-    """It will run, and who wants to prevent that must know."""
+def test_changing_an_unqueued_task_is_a_conflict_instead_of_not_found(history, change):
+    """The task is still going to run, and a caller who wants to prevent that must know."""
     history.wish(PolicySet(policy=Policy(max_tasks=1)))
     _, waiting = (services.enqueue(NewTask(key, "review"), by=CALLER).task for key in "ab")
 

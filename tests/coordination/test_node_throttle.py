@@ -24,7 +24,7 @@ def claim(name: str = "ann", max_tasks: int = 100) -> c.TaskClaim:
 
 
 class Log:
-    """Grants so many tasks to whatever reaches it, while it `answers`."""
+    """A fake log that grants `grants` tasks to each submission, and responds only while `answers` is set."""
 
     def __init__(self) -> None:
         self.unwritten, self.grants, self.proposed = BEHIND_EVENTS, 100, []
@@ -41,7 +41,7 @@ class Log:
         return [Accepted(revision=1, value=ClaimAnswer(session_id="s", grants=(GRANT,) * self.grants))]
 
     async def asked(self, *commands) -> list[asyncio.Task]:
-        """Each by a caller of its own, who has got as far as is possible without waiting."""
+        """Submit each command from its own task, and run those tasks until they finish or block."""
         callers = [asyncio.create_task(self.throttle.submit([command])) for command in commands]
         await asyncio.sleep(0)
         return callers
@@ -49,12 +49,12 @@ class Log:
 
 @pytest.fixture
 def log(monkeypatch) -> Log:
-    """Whose rows are behind; one claim may trickle through, and the next in a day."""
+    """A log whose projection lags. One claim may trickle through, and the next only after a day."""
     monkeypatch.setattr(throttle, "TRICKLE_RATE", 0.001)
     return Log()
 
 
-async def test_claims_wait_for_the_rows_in_order_of_arrival(log):
+async def test_throttled_claims_are_proposed_in_arrival_order(log):
     callers = await log.asked(claim("a"), claim("b"), claim("c"))
     assert log.proposed == [claim("a")]
 
@@ -77,7 +77,7 @@ async def test_claims_wait_for_the_rows_in_order_of_arrival(log):
         (c.Tick(elapsed_ms=1, term=1), False),
     ],
 )
-async def test_only_new_work_waits(log, command, waits):
+async def test_throttle_delays_only_claims_and_assignments(log, command, waits):
     callers = await log.asked(claim(), claim(), claim("first of the few", 1), command)
 
     assert (command not in log.proposed) is waits
@@ -85,7 +85,7 @@ async def test_only_new_work_waits(log, command, waits):
     await asyncio.gather(*callers)
 
 
-async def test_a_claim_whose_caller_left_while_it_waited_is_never_proposed(log):
+async def test_claim_cancelled_at_the_throttle_is_never_proposed(log):
     _, left, last = await log.asked(claim("a"), claim("b"), claim("c"))
 
     left.cancel()
@@ -96,7 +96,7 @@ async def test_a_claim_whose_caller_left_while_it_waited_is_never_proposed(log):
 
 
 @pytest.mark.parametrize("command", [claim(max_tasks=1), c.TaskAssign(task_id="t")])
-async def test_a_small_claim_or_a_push_waits_behind_no_batch(log, command):
+async def test_small_claim_or_push_does_not_queue_behind_large_claims(log, command):
     callers = await log.asked(claim("a"), claim("b"), command)
 
     assert log.proposed == [claim("a"), command]
@@ -105,7 +105,7 @@ async def test_a_small_claim_or_a_push_waits_behind_no_batch(log, command):
 
 
 @pytest.mark.parametrize(("leaving", "staying"), [("bc", ""), ("b", "c"), ("c", "b")])
-async def test_of_claims_that_waited_together_those_not_withdrawn_are_proposed(log, leaving, staying):
+async def test_withdrawn_claims_are_dropped_from_a_throttled_batch(log, leaving, staying):
     await log.asked(claim("a"))
     post = asyncio.create_task(log.throttle.submit([claim("b"), claim("c")]))
     await asyncio.sleep(0)
@@ -118,7 +118,7 @@ async def test_of_claims_that_waited_together_those_not_withdrawn_are_proposed(l
     assert log.proposed == [*map(claim, "a" + staying)]
 
 
-async def test_a_claim_is_refused_before_web_would_give_up_on_the_node(log, monkeypatch):
+async def test_throttle_refuses_a_claim_before_the_client_times_out(log, monkeypatch):
     assert throttle.WAIT_MAX_S < ATTEMPT_TIMEOUT_S
     monkeypatch.setattr(throttle, "WAIT_MAX_S", 0.01)
 
@@ -128,7 +128,7 @@ async def test_a_claim_is_refused_before_web_would_give_up_on_the_node(log, monk
     assert log.proposed == [claim("a")]
 
 
-async def test_claims_on_their_way_count_as_if_they_were_granted(log):
+async def test_throttle_counts_in_flight_claims_as_granted(log):
     log.unwritten = 0
     log.answers.clear()
 
@@ -140,7 +140,7 @@ async def test_claims_on_their_way_count_as_if_they_were_granted(log):
 
 
 @pytest.mark.parametrize("failure", [None, NotAvailable("nobody leads")])
-async def test_claims_that_get_nothing_keep_nobody_waiting(log, failure):
+async def test_empty_or_failed_claims_do_not_use_up_the_trickle_rate(log, failure):
     log.grants, log.failure = 0, failure
 
     callers = await log.asked(*[claim()] * 100)
@@ -149,7 +149,7 @@ async def test_claims_that_get_nothing_keep_nobody_waiting(log, failure):
     await asyncio.gather(*callers, return_exceptions=True)
 
 
-async def test_the_largest_post_keeps_the_next_waiting_for_a_second_at_most():
+async def test_huge_claim_delays_the_next_one_for_a_bounded_time():
     log = Log()
     log.grants = 100 * TRICKLE_RATE
 
@@ -158,14 +158,14 @@ async def test_the_largest_post_keeps_the_next_waiting_for_a_second_at_most():
             await log.throttle.submit([claim(max_tasks=log.grants)])
 
 
-async def test_a_claim_that_has_waited_too_long_in_web_is_refused_and_not_sent(monkeypatch):
+async def test_claim_that_outwaits_its_deadline_in_the_client_is_refused_unsent(monkeypatch):
     monkeypatch.setattr("coordination.log.client.DEADLINE_S", 0.0)
 
     assert await AsyncNodeClient(["http://127.0.0.1:1"], "a secret").submit([claim()]) == [HELD_BACK]
 
 
 @pytest.mark.parametrize("turns", [1, 3], ids=["not yet sent", "sent to a node that is down"])
-async def test_a_claim_whose_caller_left_is_sent_to_no_further_node(live_node, settings, turns):
+async def test_cancelled_claim_is_not_retried_on_another_node(live_node, settings, turns):
     kind = uuid.uuid4().hex
     session, _ = live_node.client().submit(
         [
@@ -186,7 +186,7 @@ async def test_a_claim_whose_caller_left_is_sent_to_no_further_node(live_node, s
     assert [grant.task_id for grant in outcome.value.grants] == [kind]
 
 
-def test_while_the_rows_stand_still_claims_trickle_and_a_lock_overtakes_them(live_node, settings):
+def test_stalled_projection_throttles_claims_but_not_lock_requests(live_node, settings):
     tasks, kind = BEHIND_EVENTS + 2 * TRICKLE_RATE, uuid.uuid4().hex
     client = live_node.client()
     sessions = client.submit(
@@ -220,5 +220,5 @@ def test_while_the_rows_stand_still_claims_trickle_and_a_lock_overtakes_them(liv
         took_s = time.monotonic() - began_s
 
     assert sum(len(outcome.value.grants) for (outcome,) in answers) == tasks
-    assert took_s >= 2  # the bucket was full, and the last post overdraws it
+    assert took_s >= 2  # the bucket starts full, and the last POST overdraws it
     assert overtaken
