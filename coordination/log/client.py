@@ -12,7 +12,6 @@ import asyncio
 import contextlib
 import functools
 import itertools
-import math
 import threading
 import time
 from collections import deque
@@ -57,6 +56,8 @@ A heartbeat renews its lease from the moment it is applied, and a task remembers
 """
 
 Outcomes = list[Accepted | Rejected]
+_IsAbandoned = Callable[[Exception], bool]
+"""Called between attempts with the failure so far. It returns whether nobody is waiting for the response any more."""
 
 
 class _Silent(OutcomeUnknown):
@@ -387,6 +388,10 @@ def _checked(status: int, body: bytes) -> bytes:
     raise OutcomeUnknown(f"the node answered {status}: {text}")
 
 
+def _never(_: Exception) -> bool:
+    return False
+
+
 class _Unit(msgspec.Struct):
     """One caller's commands, and the future for their outcomes."""
 
@@ -394,6 +399,7 @@ class _Unit(msgspec.Struct):
     owner: str
     answer: "asyncio.Future[Outcomes]"
     arrived_s: float
+    deadline_s: float
     sent_to: str = ""
     is_withdrawn: bool = False
 
@@ -404,6 +410,16 @@ class _Unit(msgspec.Struct):
     def fail(self, failure: Exception) -> None:
         if not self.answer.done():
             self.answer.set_exception(failure)
+
+    def expire_if_unsent(self) -> None:
+        """Refuse this unit if it is still queued at its deadline. Claims get HELD_BACK, as at a node's throttle."""
+        if self.sent_to:
+            return
+        self.is_withdrawn = True
+        if protocol.grants_of(self.commands):
+            self.tell([protocol.HELD_BACK] * len(self.commands))
+        else:
+            self.fail(NotAvailable("too many requests were waiting for a node ahead of this one"))
 
 
 class _Post:
@@ -423,6 +439,15 @@ class _Post:
             unit.sent_to = url
         return self.body
 
+    def expire(self, failure: Exception) -> bool:
+        """Withdraw the units that are past their deadline, with `failure`. Return whether none is left."""
+        now_s = time.monotonic()
+        for unit in self.units:
+            if now_s - unit.arrived_s >= unit.deadline_s:
+                unit.is_withdrawn = True
+                unit.fail(failure)
+        return all(unit.is_withdrawn for unit in self.units)
+
     def _fold(self, units: list[_Unit]) -> None:
         self.units = units
         commands = [command for unit in units for command in unit.commands]
@@ -432,22 +457,20 @@ class _Post:
 class _Lane:
     """A queue of units for one kind of command, with counts of its POSTs in flight and its unanswered commands."""
 
-    def __init__(self, weight_max: int = FOLD_COMMANDS_MAX, *, patience_s: float = math.inf) -> None:
+    def __init__(self, weight_max: int = FOLD_COMMANDS_MAX) -> None:
         self.units: deque[_Unit] = deque()
         self.posts = self.unanswered = 0
-        self._weight_max, self._patience_s = weight_max, patience_s
+        self._weight_max = weight_max
 
     def next_post(self) -> list[_Unit]:
         """Take the next batch from the front of the queue.
 
-        Units that have waited longer than `patience_s` get HELD_BACK, before their callers give up. A batch
-        never mixes units that are safe to retry with units that are not, since one of the latter would
-        prevent the retry of all.
+        A batch never mixes units that are safe to retry with units that are not, since one of the latter
+        would prevent the retry of all.
         """
         waiting = self.units
-        while waiting and time.monotonic() - waiting[0].arrived_s > self._patience_s:
-            late = waiting.popleft()
-            late.tell([protocol.HELD_BACK] * len(late.commands))
+        while waiting and waiting[0].is_withdrawn:
+            waiting.popleft()
         if not waiting:
             return []
         units = [waiting.popleft()]
@@ -469,7 +492,7 @@ class AsyncNodeClient:
         self._signer = _Signer(secret)
         self._links = Links()
         self._heartbeats, self._others = _Lane(), _Lane()
-        self._claims = _Lane(FOLD_GRANTS_MAX, patience_s=DEADLINE_S)
+        self._claims = _Lane(FOLD_GRANTS_MAX)
         self._posts: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
@@ -488,7 +511,9 @@ class AsyncNodeClient:
     ) -> Outcomes:
         """Like `NodeClient.submit`. A claim that is cancelled while it waits, here or at a node, is not granted.
 
-        `deadline_s` applies only to long polls. Other commands share a POST, which has DEADLINE_S.
+        `deadline_s` includes the time spent queueing for a POST. No attempt starts after it, but one that is
+        in flight is awaited. Cutting it short would leave every outcome unknown under overload, when each
+        command is sent just before its deadline.
         """
         if not commands:
             return []
@@ -500,7 +525,9 @@ class AsyncNodeClient:
         lane = self._lane_of(commands)
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{lane.unanswered} commands are already waiting")
-        unit = _Unit(commands, owner, asyncio.get_running_loop().create_future(), time.monotonic())
+        loop = asyncio.get_running_loop()
+        unit = _Unit(commands, owner, loop.create_future(), time.monotonic(), deadline_s)
+        expiry = loop.call_later(deadline_s, unit.expire_if_unsent)
         lane.units.append(unit)
         lane.unanswered += len(commands)
         try:
@@ -514,6 +541,7 @@ class AsyncNodeClient:
                 self._start(self._withdraw(unit))
             raise
         finally:
+            expiry.cancel()
             lane.unanswered -= len(commands)
 
     async def status(self) -> dict[str, Any]:
@@ -559,7 +587,14 @@ class AsyncNodeClient:
                 await self._answer(units[:half])
                 await self._answer(units[half:])
                 return
-            outcomes = iter(await self._post(post.body_for, may_repeat=_may_repeat(units[0].commands)))
+            outcomes = iter(
+                await self._post(
+                    post.body_for,
+                    may_repeat=_may_repeat(units[0].commands),
+                    deadline_s=max(unit.deadline_s for unit in units),
+                    is_abandoned=post.expire,
+                )
+            )
         except Exception as failure:  # noqa: BLE001  pass on any failure, or the callers would wait forever
             for unit in units:
                 unit.fail(failure)
@@ -577,10 +612,17 @@ class AsyncNodeClient:
         *,
         may_repeat: bool,
         wait_s: float = 0.0,
-        deadline_s: float = DEADLINE_S,
+        deadline_s: float,
+        is_abandoned: _IsAbandoned = _never,
     ) -> Outcomes:
         answer = await self._ask(
-            "POST", "/commands", body_for, wait_s=wait_s, deadline_s=deadline_s, may_repeat=may_repeat
+            "POST",
+            "/commands",
+            body_for,
+            wait_s=wait_s,
+            deadline_s=deadline_s,
+            may_repeat=may_repeat,
+            is_abandoned=is_abandoned,
         )
         return protocol.decode_submitted(answer).outcomes
 
@@ -593,9 +635,10 @@ class AsyncNodeClient:
         may_repeat: bool,
         wait_s: float = 0.0,
         deadline_s: float = DEADLINE_S,
+        is_abandoned: _IsAbandoned = _never,
     ) -> bytes:
         ends_s = time.monotonic() + deadline_s + wait_s
-        was_unknown = False
+        failure_kind: type[NotAvailable | OutcomeUnknown] = NotAvailable
         reasons: deque[str] = deque(maxlen=len(self._nodes.urls))
         for url in self._nodes.in_turn():
             left_s = ends_s - time.monotonic()
@@ -614,7 +657,7 @@ class AsyncNodeClient:
             except NotAvailable as failure:
                 reasons.append(f"{url}: {failure.detail}")
             except OutcomeUnknown as failure:
-                was_unknown = True
+                failure_kind = NotAvailable if method == "GET" else OutcomeUnknown
                 reasons.append(f"{url}: {failure.detail}")
                 if not may_repeat:
                     break
@@ -622,7 +665,8 @@ class AsyncNodeClient:
                 self._nodes.prefer(url)
                 return answer
             await asyncio.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
-        failure_kind = OutcomeUnknown if was_unknown and method != "GET" else NotAvailable
+            if is_abandoned(failure_kind("; ".join(reasons))):
+                break
         raise failure_kind("; ".join(reasons) or "no answer in time")
 
     async def _ask_one(

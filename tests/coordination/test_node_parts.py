@@ -32,7 +32,13 @@ from prometheus_client import REGISTRY
 from coordination import checks
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
+from coordination.log.client import (
+    ATTEMPT_TIMEOUT_S,
+    DEADLINE_S,
+    POSTS_IN_FLIGHT_MAX,
+    AsyncNodeClient,
+    NodeClient,
+)
 from coordination.log.contract import (
     Committed,
     MemberSettings,
@@ -1398,7 +1404,75 @@ async def test_last_async_attempt_has_time_to_receive_its_refusal(slow_to_refuse
 
     with pytest.raises(NotAvailable):
         await client.read_index(deadline_s=0.05)
+    with pytest.raises(NotAvailable, match="no leader"):
+        await client.submit([NAMED], deadline_s=0.05)
     await client.close()
+
+
+async def test_async_submit_gives_up_at_its_deadline(scripted, refusals_are_heard):
+    client = AsyncNodeClient([scripted(NO_LEADER).url], SECRET)
+    with pytest.raises(NotAvailable, match="no leader"):
+        await asyncio.wait_for(client.submit([NAMED], deadline_s=0.1), DEADLINE_S / 2)
+    await client.close()
+
+
+@pytest.mark.parametrize(("first", "failure"), [(NO_LEADER, NotAvailable), (MAYBE, OutcomeUnknown)])
+async def test_expired_command_leaves_its_batch_and_the_rest_is_retried(
+    scripted, refusals_are_heard, first, failure
+):
+    node = scripted(first, NO_LEADER)
+    client = AsyncNodeClient([node.url], SECRET)
+    other = msgspec.structs.replace(NAMED, request_id=b"y" * 16)
+    hasty = asyncio.create_task(client.submit([NAMED], deadline_s=0.5))
+    patient = asyncio.create_task(client.submit([other], deadline_s=60))
+
+    with pytest.raises(failure):
+        await asyncio.wait_for(hasty, DEADLINE_S / 2)
+    node.answers[:] = [DONE]
+
+    assert await patient == DONE[1].outcomes
+    await client.close()
+    sent = [protocol.decode_submit(body).commands for body in node.bodies]
+    assert (sent[0], sent[-1]) == ([NAMED, other], [other])
+
+
+@pytest.fixture
+async def busy_client(scripted, refusals_are_heard):
+    """A function that returns a leaderless node and a client whose POSTs to it all retry for `busy_s`."""
+    node = scripted(NO_LEADER)
+    client, ahead = AsyncNodeClient([node.url], SECRET), []
+
+    async def make(busy_s: float) -> tuple[Scripted, AsyncNodeClient]:
+        for _ in range(POSTS_IN_FLIGHT_MAX):
+            ahead.append(asyncio.create_task(client.submit([NAMED], deadline_s=busy_s)))
+            for _ in range(5):  # let its POST start, so that the next command cannot join it
+                await asyncio.sleep(0)
+        return node, client
+
+    yield make
+    await client.close()
+    await asyncio.gather(*ahead, return_exceptions=True)
+
+
+async def test_time_in_the_clients_queue_counts_towards_the_deadline(busy_client):
+    _, client = await busy_client(2.0)
+    began_s = time.monotonic()
+
+    with pytest.raises(NotAvailable):
+        await client.submit([NAMED], deadline_s=2.2)
+
+    assert 2.1 < time.monotonic() - began_s < 4.0
+
+
+async def test_command_that_expires_in_the_clients_queue_is_never_sent(busy_client):
+    node, client = await busy_client(60)
+    with pytest.raises(NotAvailable, match="waiting"):
+        await asyncio.wait_for(client.submit([UNNAMED], deadline_s=0.05), DEADLINE_S / 2)
+
+    node.answers[:] = [DONE]
+    await client.submit([NAMED])
+
+    assert all(protocol.decode_submit(body).commands == [NAMED] for body in node.bodies)
 
 
 async def test_async_client_batches_concurrent_commands():

@@ -158,10 +158,10 @@ async def test_huge_claim_delays_the_next_one_for_a_bounded_time():
             await log.throttle.submit([claim(max_tasks=log.grants)])
 
 
-async def test_claim_that_outwaits_its_deadline_in_the_client_is_refused_unsent(monkeypatch):
-    monkeypatch.setattr("coordination.log.client.DEADLINE_S", 0.0)
+async def test_claim_that_outwaits_its_deadline_in_the_client_is_refused_unsent():
+    client = AsyncNodeClient(["http://127.0.0.1:1"], "a secret")
 
-    assert await AsyncNodeClient(["http://127.0.0.1:1"], "a secret").submit([claim()]) == [HELD_BACK]
+    assert await client.submit([claim()], deadline_s=0) == [HELD_BACK]
 
 
 @pytest.mark.parametrize("turns", [1, 3], ids=["not yet sent", "sent to a node that is down"])
