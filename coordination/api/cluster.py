@@ -190,7 +190,7 @@ class Member(CoordinationEndpoint):
     def delete(self, request: Request, node_id: str) -> Response:
         """Remove the member and return the cluster's status."""
         self.only()
-        _check_member(node_id)
+        services.cluster_status().member(node_id)  # an unknown id is a 404 even without a leader
         return _cluster(self, 200, services.remove_member(node_id))
 
 
@@ -228,11 +228,6 @@ class Transfer(CoordinationEndpoint):
             return _cluster(self, 200)
         services.transfer_leadership(node_id)
         return _cluster(self, 200, services.status_after_change())
-
-
-def _check_member(node_id: str) -> None:
-    if all(member.id != node_id for member in services.cluster_status().members):
-        raise Problem("not-found", f"There is no member {node_id[:255]}.")
 
 
 def _cluster(

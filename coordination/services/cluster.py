@@ -73,6 +73,13 @@ class ClusterStatus:
     stale: str
     trouble: str
 
+    def member(self, node_id: str) -> ClusterMember:
+        """Return the member with this id. Raises NotFound."""
+        for member in self.members:
+            if member.id == node_id:
+                return member
+        raise NotFound("member", node_id)
+
 
 NODE_ID_LENGTH_MAX = 64
 """The same limit as for CLUSTER_NODE_ID in `gaia_site.env`, which may not import it from here."""
@@ -169,9 +176,7 @@ def transfer_leadership(node_id: str) -> str:
     cannot take over.
     """
     seen = cluster_status()
-    member = next((one for one in seen.members if one.id == node_id), None)
-    if member is None:
-        raise NotFound("member", node_id)
+    member = seen.member(node_id)
     try:
         node_client().transfer(node_id)
     except NotAvailable as failure:

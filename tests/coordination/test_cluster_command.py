@@ -321,6 +321,18 @@ def test_unanswered_transfer_is_unknown_only_if_the_target_could_lead(
 
 
 @pytest.mark.parametrize(
+    "arguments", [("transfer", "n0"), ("remove", "n0"), ("add", "n2", "host:1")], ids=str
+)
+def test_change_that_cannot_reach_the_leader_points_to_the_node_urls(believes, monkeypatch, arguments):
+    believes("follower", ("leader", None))
+    for change in ("transfer", "remove_member", "add_member"):
+        monkeypatch.setattr(node_client(), change, Mock(side_effect=NotAvailable("not the leader")))
+
+    with pytest.raises(CommandError, match=r"not the leader\n.*CLUSTER_NODE_URLS"):
+        said(*arguments)
+
+
+@pytest.mark.parametrize(
     ("target", "status", "reason"),
     [
         ("n1", 409, "n1 cannot lead: it does not vote yet"),

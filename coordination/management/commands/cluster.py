@@ -38,6 +38,7 @@ from coordination.services import (
 from gaia_site.arguments import add_notes, not_empty
 
 FILE_ERRORS = (BackupDamaged, NotEmpty, DirectoryInUse, DiskFull, DiskFailed, OSError)
+LEADER_HINT = "\nOnly the leader can do this. Check that CLUSTER_NODE_URLS lists every member's HTTP address."
 
 # For each subcommand: its summary in the list of commands, and the description in its own help.
 HELP = {
@@ -176,11 +177,14 @@ class Command(BaseCommand):
             "restore": _restore,
             "inspect-journal": _inspect,
         }
+        hint = LEADER_HINT if options["part"] in ("add", "remove", "transfer") else ""
         try:
             for found in parts[options["part"]](options):
                 self._print(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
         except OutcomeUnknown as error:
-            raise CommandError(f"it is not known whether this was done: {error}") from error
+            raise CommandError(f"it is not known whether this was done: {error}{hint}") from error
+        except NotAvailable as error:
+            raise CommandError(f"{error}{hint}") from error
         except (CoordinationError, DatabaseError, *FILE_ERRORS) as error:
             raise CommandError(str(error)) from error
 
