@@ -10,8 +10,11 @@ from django.db import connections
 
 from coordination import selectors, services
 from coordination.access import Caller
+from coordination.log.client import node_client
+from coordination.machine.codec import decode_snapshot
 from coordination.models import ClaudeSession, DistributedTask
 from coordination.services import ClaimedTask, NewSession, NewTask, SessionGrant
+from tests.polling import eventually
 
 CALLER = Caller(actor="key:test", owner="")
 _numbers = itertools.count(1)
@@ -45,6 +48,18 @@ def claim(session: SessionGrant, **values: Any) -> ClaimedTask:
     found = services.claim(session.session_name, session.lease_token, by=CALLER, **values)
     assert len(found.tasks) == 1, found.reason
     return found.tasks[0]
+
+
+def claim_expiry_ms(task_id: uuid.UUID) -> int:
+    """Return when a task's claim expires, on the state machine's clock."""
+    (task,) = [one for one in decode_snapshot(node_client().state()).tasks if one.task_id == str(task_id)]
+    return task.claim.expires_ms
+
+
+def await_tick() -> None:
+    """Wait until the state machine's clock advances, so that a renewal gives a later expiry."""
+    before_ms = node_client().status()["clock_ms"]
+    eventually(lambda: node_client().status()["clock_ms"] > before_ms, what="a tick")
 
 
 def session_row(name: str, revision: int = 0) -> ClaudeSession:

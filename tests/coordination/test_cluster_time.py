@@ -57,6 +57,7 @@ class Heart:
         self._client, self._name, self._token = client, name, token
         self._is_over = threading.Event()
         self.refused: list[object] = []
+        self.accepted = 0
         self._thread = threading.Thread(target=self._beat, daemon=True)
 
     def __enter__(self) -> Self:
@@ -75,7 +76,9 @@ class Heart:
                 )
             except CoordinationError:
                 continue
-            if not isinstance(outcome, Accepted):
+            if isinstance(outcome, Accepted):
+                self.accepted += 1
+            else:
                 self.refused.append(outcome)
 
 
@@ -116,8 +119,9 @@ def test_whole_cluster_paused_for_longer_than_a_lease_expires_no_session(cluster
         for node in cluster.nodes:
             node.signal(signal.SIGCONT)
 
-    cluster.wait_until_ready()
     with Heart(cluster.client(), name, token) as heart:
+        cluster.wait_until_ready()
+        eventually(lambda: heart.accepted >= 2 or heart.refused, "heartbeats after the pause", 30)
         eventually(lambda: status_of(cluster.client(), name) == "idle", what="its session")
         assert heart.refused == []
 

@@ -189,10 +189,11 @@ def test_best_session_for_lesson_skips_unavailable_sessions():
     assert SessionAffinity.objects.best_session_for_lesson(rows.lesson().pk, NOW) is None
 
 
-def test_best_session_ties_break_by_load_then_by_last_use():
+def test_best_session_ties_break_by_load_then_last_use_then_name():
     lesson = rows.lesson()
     names = {}
-    for session_name, load, used in [("d", 1, None), ("c", 0, None), ("b", 0, NOW), ("a", 0, minutes(-9))]:
+    tied = [("d", 1, NOW), ("e", 0, None), ("c", 0, None), ("b", 0, NOW), ("a", 0, minutes(-9))]
+    for session_name, load, used in tied:
         names[session_name] = rows.session(session_name=session_name, current_task_count=load)
         rows.affinity(names[session_name], lesson, last_used=used)
     order = []
@@ -200,7 +201,7 @@ def test_best_session_ties_break_by_load_then_by_last_use():
         order.append(best.session_name)
         best.affinities.all().delete()
 
-    assert order == ["b", "a", "c", "d"]
+    assert order == ["b", "a", "c", "e", "d"]
 
 
 @pytest.mark.parametrize(

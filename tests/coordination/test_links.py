@@ -124,9 +124,13 @@ async def test_truncated_or_malformed_response_raises_outcome_unknown(answer: by
 
 
 async def test_response_timeout_raises_outcome_unknown() -> None:
-    async with node(say_nothing) as (_, url, links):
+    async def ignore(writer: Writer) -> None:
+        """Return to reading without a response, so that the node sees the connection end."""
+
+    async with node(ignore) as (one, url, links):
         with pytest.raises(OutcomeUnknown, match="TimeoutError"):
             await ask(links, url, timeout_s=0.1)
+        await asyncio.wait_for(one.ended.wait(), 5)
 
 
 async def test_cancelling_a_request_closes_its_connection() -> None:

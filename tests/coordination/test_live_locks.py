@@ -369,7 +369,7 @@ def test_marking_or_claiming_updates_last_used_of_an_affinity():
     selectors.wait_until_projected(services.cluster_status().revision)
 
     row = SessionAffinity.objects.get(pk=affinity_id)
-    assert before <= marked <= row.last_used
+    assert before < marked < row.last_used
     assert row.affinity_score <= 0.5
 
 

@@ -13,7 +13,16 @@ from coordination.machine.commands import TimeWindow
 from coordination.models import ClaudeSession, CoordinationEvent, DistributedLock, TaskAttempt
 from coordination.services import Heartbeat, NewSession, Progress
 from gaia_site.background import in_database
-from tests.coordination.fleet import CALLER, claimed, fresh, registered, session_row, task_row
+from tests.coordination.fleet import (
+    CALLER,
+    await_tick,
+    claim_expiry_ms,
+    claimed,
+    fresh,
+    registered,
+    session_row,
+    task_row,
+)
 
 pytestmark = pytest.mark.usefixtures("live_node")
 
@@ -184,7 +193,8 @@ def test_heartbeat_renews_the_lease_and_keeps_a_paused_status():
 def test_heartbeat_progress_is_stored_and_renews_the_claim():
     grant = registered()
     task = claimed(grant)
-    before = task_row(task.id, grant.revision)
+    before_ms = claim_expiry_ms(task.id)
+    await_tick()
 
     beat = services.record_heartbeat(
         Heartbeat(
@@ -195,7 +205,7 @@ def test_heartbeat_progress_is_stored_and_renews_the_claim():
 
     row = task_row(task.id, beat.revision)
     assert (row.progress, row.progress_note) == (40.0, "half")
-    assert row.claim_expires_at >= (before.claim_expires_at or row.claim_expires_at)
+    assert claim_expiry_ms(task.id) > before_ms
 
 
 async def test_heartbeat_batch_returns_a_result_per_session(async_client):

@@ -26,7 +26,9 @@ from coordination.services import Completion, NewTask
 from gaia_site.background import in_database
 from tests.coordination.fleet import (
     CALLER,
+    await_tick,
     claim,
+    claim_expiry_ms,
     claimed,
     enqueued,
     fresh,
@@ -250,7 +252,7 @@ def test_long_poll_is_granted_a_task_enqueued_while_it_waits():
             )
         )
     )
-    time.sleep(0.1)  # the claim is probably waiting by now, but the assertions do not depend on it
+    eventually(claims_waiting, what="a waiting claim")
     began_s = time.monotonic()
 
     task = enqueued(task_type=task_type)
@@ -322,11 +324,14 @@ def test_start_moves_a_claimed_task_to_in_progress():
 @pytest.mark.operation(81)
 def test_renew_extends_a_claim_and_rejects_a_wrong_token():
     task = claimed(registered(), claim_ttl_s=30.0)
+    before_ms = claim_expiry_ms(task.id)
+    await_tick()
 
     renewed = services.renew(task.id, task.claim_token, percent=50, note="half", by=CALLER)
 
     row = task_row(task.id, renewed.revision)
     assert renewed.claim_expires_at >= task.claim_expires_at
+    assert claim_expiry_ms(task.id) > before_ms
     assert (row.progress, row.progress_note) == (50.0, "half")
     with pytest.raises(RejectedError):
         services.renew(task.id, task.claim_token + 1, by=CALLER)
@@ -363,22 +368,10 @@ def test_result_sent_with_a_stale_token_is_discarded():
     services.fail_session(session.session_name, "gone", by=CALLER)
     row = task_row(late.id)
     other = registered()
-    eventually(
-        lambda: (
-            (
-                found := services.claim(
-                    other.session_name, other.lease_token, by=CALLER, task_types=(row.task_type,)
-                ).tasks
-            )
-            and found
-        ),
-        what="the retry",
-    )
-    token = DistributedTask.objects.get(pk=late.id)
+    token = claim(other, task_types=(row.task_type,), wait_s=20).claim_token
 
     with pytest.raises(RejectedError):
         services.complete(late.id, late.claim_token, "late", by=CALLER)
-    token = task_row(late.id, services.cluster_status().revision).claim_token
     done = services.complete(late.id, token, "right", by=CALLER)
 
     assert task_row(late.id, done.revision).result == "right"

@@ -617,7 +617,7 @@ def test_concurrent_projectors_write_each_event_once():
     assert not failures
     assert read_watermark().revision == history.state.revision
     assert CoordinationEvent.objects.count() == sum(one.event.audited for one in history.events)
-    assert connection.settings_dict["NAME"]
+    assert not any(thread.is_alive() for thread in threads)
 
 
 @pytest.mark.django_db(transaction=True)
