@@ -560,7 +560,7 @@ def replaced_entry(world: World) -> None:
     world.restart("n1")
 
 
-# ---- members that come and go
+# ---- membership changes
 
 
 def change(world: World, action: str, name: str) -> None:

@@ -6,9 +6,9 @@ import pysyncobj.syncobj as core
 import pytest
 
 from coordination.log import identity, wire
-from tests.log.test_counting import entry
+from tests.log.test_quorum import entry
 from tests.log.test_refusals import FOUNDERS, ReplicaHarness, greeting
-from tests.log.test_turn import LAST, Elected, Following, Leading
+from tests.log.test_step import LAST, Elected, Following, Leading
 
 CLUSTER = "ab" * 16
 
@@ -16,9 +16,9 @@ CLUSTER = "ab" * 16
 @pytest.mark.parametrize(
     ("theirs", "ours"),
     [(identity.MEMBER, identity.MEMBER), (identity.JOINING, identity.JOINING)],
-    ids=["they have just founded it", "they have forgotten too"],
+    ids=["peers just founded the cluster", "peers were wiped too"],
 )
-def test_among_peers_without_history_it_takes_their_cluster(theirs: str, ours: str) -> None:
+def test_empty_directory_adopts_the_cluster_id_of_peers_without_history(theirs: str, ours: str) -> None:
     harness = ReplicaHarness(are_silent=True)
 
     for peer in ("n2", "n3"):
@@ -27,8 +27,8 @@ def test_among_peers_without_history_it_takes_their_cluster(theirs: str, ours: s
     assert (harness.replica.identity.standing, harness.replica.identity.cluster_id) == (ours, CLUSTER)
 
 
-def test_a_vote_is_a_history(monkeypatch) -> None:
-    """A wiped peer would else take itself for a founder, and vote a second time in that term."""
+def test_greeting_reports_history_once_the_member_has_voted(monkeypatch) -> None:
+    """Otherwise a wiped peer would take itself for a founder and vote a second time in that term."""
     monkeypatch.setattr(core, "monotonicTime", lambda: 1000.0)
     harness = ReplicaHarness()
     harness.hear("n2", 1, wire.RequestVote(1, 1, 0, transfer=False))
@@ -40,18 +40,21 @@ def test_a_vote_is_a_history(monkeypatch) -> None:
 
 
 def is_admitted(leader: Elected, instance: str = "wiped", **other: int) -> bool:
-    """Whether n3 is, when it answers from a directory that has forgotten. The leader goes by the answer before."""
+    """Have n3 respond twice from a wiped directory, and return whether the leader admits it.
+
+    The leader decides on the progress reported in the previous response, which is why there are two.
+    """
     leader.answered("n3", counted=False, instance=instance, **other)
     return wire.Admission in map(type, leader.answered("n3", counted=False, instance=instance, **other))
 
 
 def confirm(leader: Elected, **other: int) -> None:
-    """The other voter answers a new round."""
+    """Start a new round and have the other voter, n2, acknowledge it."""
     leader.pass_time(2 * leader.settings.append_period_s)
     leader.answered("n2", **other)
 
 
-def test_the_others_must_answer_a_round_that_was_sent_after_it_came(monkeypatch) -> None:
+def test_admission_needs_other_voters_to_ack_a_round_sent_after_the_joiner_arrived(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     confirm(leading)
 
@@ -61,7 +64,7 @@ def test_the_others_must_answer_a_round_that_was_sent_after_it_came(monkeypatch)
     assert is_admitted(leading)
 
 
-def test_one_that_is_wiped_again_begins_again(monkeypatch) -> None:
+def test_admission_starts_over_when_the_joiner_is_wiped_again(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     is_admitted(leading)
     confirm(leading)
@@ -73,8 +76,8 @@ def test_one_that_is_wiped_again_begins_again(monkeypatch) -> None:
     assert is_admitted(leading, "wiped again")
 
 
-def test_it_must_hold_what_was_committed_when_the_leader_was_confirmed_and_no_more(monkeypatch) -> None:
-    """Else it would never be admitted while commands keep coming."""
+def test_joiner_only_needs_the_entries_committed_when_the_leader_was_confirmed(monkeypatch) -> None:
+    """Otherwise the joiner would never be admitted while commands keep coming."""
     leading = Leading(monkeypatch)
     committed = leading.replica.raftCommitIndex
     is_admitted(leading, next_index=2)
@@ -87,7 +90,7 @@ def test_it_must_hold_what_was_committed_when_the_leader_was_confirmed_and_no_mo
     assert is_admitted(leading, next_index=committed + 1)
 
 
-def test_a_new_leader_admits_nobody_before_it_knows_what_is_committed(monkeypatch) -> None:
+def test_new_leader_admits_nobody_before_committing_an_entry_of_its_term(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     leading.elected_again()
     is_admitted(leading)
@@ -97,7 +100,7 @@ def test_a_new_leader_admits_nobody_before_it_knows_what_is_committed(monkeypatc
     assert not is_admitted(leading)
 
 
-def test_it_takes_an_admission_only_for_what_it_holds(monkeypatch) -> None:
+def test_joiner_ignores_an_admission_beyond_the_end_of_its_log(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.replica._become(identity.JOINING, following.replica.identity.cluster_id)
     following.hear("n2", 1, wire.AppendEntries(1, LAST, LAST, 1, 2, [entry(FOUNDERS.at(LAST + 1))]))
@@ -110,7 +113,7 @@ def test_it_takes_an_admission_only_for_what_it_holds(monkeypatch) -> None:
     assert following.replica.identity.votes
 
 
-def test_a_leader_that_is_found_to_be_an_older_copy_steps_down(monkeypatch) -> None:
+def test_leader_steps_down_when_its_directory_turns_out_to_be_an_older_copy(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     cluster_id = leading.replica.identity.cluster_id
 

@@ -26,7 +26,7 @@ def cluster(tmp_path) -> Iterator[Cluster]:
 
 @pytest.fixture(scope="module")
 def calm_cluster(tmp_path_factory) -> Iterator[Cluster]:
-    """One for all tests that break nothing; they write payloads of their own."""
+    """A cluster shared by the tests that inject no faults. Each test writes distinct payloads."""
     cluster = Cluster(tmp_path_factory.mktemp("calm"), heartbeat_timeout_s=0.5, election_timeout_s=1.0)
     try:
         cluster.start()
@@ -37,7 +37,7 @@ def calm_cluster(tmp_path_factory) -> Iterator[Cluster]:
 
 
 class Traffic:
-    """A few threads that write through whichever member answers, and remember what was acknowledged."""
+    """Threads that write through each member in turn, and record which payloads were acknowledged or refused."""
 
     def __init__(self, cluster: Cluster, threads: int = 4, name: str = "traffic") -> None:
         self._cluster, self._name, self._is_over = cluster, name, threading.Event()
@@ -81,7 +81,7 @@ def check(cluster: Cluster, traffic: Traffic) -> None:
     assert not set(traffic.refused) & set(items), "a payload answered as not applied was applied"
 
 
-def test_any_member_takes_writes_and_all_agree(calm_cluster) -> None:
+def test_every_member_accepts_writes_and_all_apply_them_in_the_same_order(calm_cluster) -> None:
     written = []
     for number, name in enumerate(calm_cluster.names * 5):
         answer = calm_cluster.nodes[name].ask(op="propose", payload=f"any-{number}")
@@ -93,7 +93,7 @@ def test_any_member_takes_writes_and_all_agree(calm_cluster) -> None:
     assert [place for place, _ in written] == sorted(place for place, _ in written)
 
 
-def test_killing_leaders_under_traffic_loses_nothing(cluster) -> None:
+def test_killing_leaders_under_traffic_loses_no_acknowledged_write(cluster) -> None:
     with Traffic(cluster) as traffic:
         for _ in range(4):
             traffic.wait_for(50)
@@ -106,7 +106,7 @@ def test_killing_leaders_under_traffic_loses_nothing(cluster) -> None:
     check(cluster, traffic)
 
 
-def test_killing_all_at_once_under_traffic_loses_nothing(cluster) -> None:
+def test_killing_all_members_under_traffic_loses_no_acknowledged_write(cluster) -> None:
     with Traffic(cluster) as traffic:
         for _ in range(2):
             traffic.wait_for(100)
@@ -118,7 +118,7 @@ def test_killing_all_at_once_under_traffic_loses_nothing(cluster) -> None:
     check(cluster, traffic)
 
 
-def test_a_stopped_leader_is_replaced_and_falls_in_when_it_goes_on(cluster) -> None:
+def test_paused_leader_is_replaced_and_follows_once_resumed(cluster) -> None:
     old = cluster.wait_for_leader()
     others = {name: node for name, node in cluster.nodes.items() if name != old}
     cluster.nodes[old].signal(signal.SIGSTOP)
@@ -134,7 +134,7 @@ def test_a_stopped_leader_is_replaced_and_falls_in_when_it_goes_on(cluster) -> N
     assert "while it was stopped" in cluster.wait_for_agreement()[-1]
 
 
-def test_a_wiped_member_catches_up_from_a_snapshot_and_takes_part_again(cluster) -> None:
+def test_wiped_member_catches_up_from_a_snapshot_and_votes_again(cluster) -> None:
     with Traffic(cluster) as traffic:
         traffic.wait_for(500)
         wiped = next(name for name in cluster.names if name != cluster.leader())
@@ -149,12 +149,12 @@ def test_a_wiped_member_catches_up_from_a_snapshot_and_takes_part_again(cluster)
 
     check(cluster, traffic)
     other = next(name for name in cluster.names if name != wiped)
-    cluster.kill(other)  # now the wiped one is needed for a majority
+    cluster.kill(other)  # a majority now needs the wiped member
     assert "two are enough" in cluster.write("two are enough")
 
 
-def test_an_older_copy_of_a_directory_is_told_so_and_takes_part_again(tmp_path) -> None:
-    """Only the leader that was answered knows, so this one is given no reason to fall."""
+def test_member_restored_from_an_older_copy_is_detected_and_readmitted(tmp_path) -> None:
+    """Only the leader that got the lost acknowledgements can notice, so long timeouts keep it in office."""
     cluster = Cluster(tmp_path, heartbeat_timeout_s=3.0, election_timeout_s=3.5)
     try:
         cluster.start()
@@ -180,7 +180,7 @@ def test_an_older_copy_of_a_directory_is_told_so_and_takes_part_again(tmp_path) 
         cluster.close()
 
 
-def test_leadership_is_handed_over_on_request(calm_cluster) -> None:
+def test_leadership_transfer_under_traffic_succeeds_and_loses_no_write(calm_cluster) -> None:
     old = calm_cluster.wait_for_leader()
     target = next(name for name in calm_cluster.names if name != old)
 
@@ -193,7 +193,7 @@ def test_leadership_is_handed_over_on_request(calm_cluster) -> None:
     check(calm_cluster, traffic)
 
 
-def test_a_read_barrier_at_any_member_covers_what_was_acknowledged(calm_cluster) -> None:
+def test_read_barrier_on_any_member_covers_acknowledged_writes(calm_cluster) -> None:
     for number in range(10):
         written = calm_cluster.write(f"value-{number}")
         for name in calm_cluster.names:
@@ -201,7 +201,7 @@ def test_a_read_barrier_at_any_member_covers_what_was_acknowledged(calm_cluster)
             assert written in calm_cluster.items(name)
 
 
-def test_a_member_cut_off_from_the_others_neither_writes_nor_reads(cluster) -> None:
+def test_member_without_a_quorum_serves_neither_writes_nor_linearizable_reads(cluster) -> None:
     lonely, *others = cluster.names
     cluster.kill(*others)
 
@@ -210,7 +210,7 @@ def test_a_member_cut_off_from_the_others_neither_writes_nor_reads(cluster) -> N
     assert outcomes <= {"NotApplied", "Unknown"}
 
 
-def test_a_status_names_all_members_and_their_lag(calm_cluster) -> None:
+def test_leader_status_lists_all_members_with_their_lag(calm_cluster) -> None:
     leader = calm_cluster.wait_for_leader()
     calm_cluster.write("something")
     eventually(lambda: all(m["lag"] == 0 for m in calm_cluster.status(leader)["members"]), "no lag")

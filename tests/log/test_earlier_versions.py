@@ -13,8 +13,9 @@ from coordination.log.raft import Member
 from coordination.machine.machine import Machine
 from tests.polling import eventually
 
-# Written by f016335: `node` after the history of tests/machine/test_long_histories.py with seed 11 and 300 steps, snapshots
-# in its middle and the journal's first segment gone; `state` is the machine's snapshot at the end.
+# This archive was written by commit f016335. `node` is the data directory after the history of
+# tests/machine/test_long_histories.py with seed 11 and 300 steps. It has snapshots from the middle of that
+# history, and its first journal segment has been deleted. `state` is the machine's snapshot at the end.
 NOVEMBER = Path(__file__).parent / "earlier" / "2026-11-24.zip"
 
 
@@ -24,7 +25,7 @@ def november(tmp_path) -> Path:
     return tmp_path
 
 
-def test_a_log_of_an_earlier_version_replays_to_the_same_state(november) -> None:
+def test_log_of_an_earlier_version_replays_to_the_same_state(november) -> None:
     machine, then = Machine(), Machine()
     member = Member(MemberSettings("node-1", november / "node"), machine)
 
@@ -37,8 +38,8 @@ def test_a_log_of_an_earlier_version_replays_to_the_same_state(november) -> None
     assert machine.state.tasks["t-zoe"].claim.token == 154, "a claim goes on under its token"
 
 
-def test_a_directory_that_a_newer_version_wrote_to_is_refused(november) -> None:
-    """It may hold entries that this version would pass over: work that was completed would be done again."""
+def test_directory_written_by_a_newer_version_is_refused(november) -> None:
+    """The directory may hold entries that this version would skip, so completed work would be done again."""
     member = Member(MemberSettings("node-1", november / "node"), Machine())
     member.start()
     member.stop()

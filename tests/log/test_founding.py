@@ -16,7 +16,7 @@ SECRET = "a secret that all members share"
 
 
 class LocalCluster:
-    """Members in this process, each with a directory and a port of its own; stopped at the end of the test."""
+    """Members running in this process, each with its own directory and port."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -73,7 +73,7 @@ def cluster(tmp_path) -> Iterator[LocalCluster]:
 
 
 def stays(cluster: LocalCluster, name: str, role: str, steps: int = 40) -> None:
-    """For several election time-outs this member's role is this one."""
+    """Assert that the member keeps this role for several election timeouts."""
     seen = []
     eventually(
         lambda: seen.append(cluster.role(name)) or len(seen) > steps, "some looks", 10.0, pause_s=0.005
@@ -81,7 +81,7 @@ def stays(cluster: LocalCluster, name: str, role: str, steps: int = 40) -> None:
     assert set(seen) == {role}
 
 
-def test_all_founders_must_be_there_at_the_very_first_start(cluster) -> None:
+def test_founding_a_cluster_waits_for_all_founders(cluster) -> None:
     cluster.start("a", "abc")
     cluster.start("b", "abc")
     stays(cluster, "a", "joining")
@@ -91,7 +91,7 @@ def test_all_founders_must_be_there_at_the_very_first_start(cluster) -> None:
     assert isinstance(outcome_of(lambda answer: cluster.leader().propose(b"first", answer)), Committed)
 
 
-def test_after_the_first_start_a_majority_is_enough(cluster) -> None:
+def test_majority_is_enough_to_restart_a_founded_cluster(cluster) -> None:
     for name in "abc":
         cluster.start(name, "abc")
     cluster.leader()
@@ -103,7 +103,7 @@ def test_after_the_first_start_a_majority_is_enough(cluster) -> None:
     assert cluster.leader().status().cluster_id
 
 
-def test_founders_that_mean_different_clusters_found_none(cluster) -> None:
+def test_founders_with_different_peer_lists_do_not_found_a_cluster(cluster) -> None:
     cluster.start("a", "ab")
     cluster.start("b", "abc")
     cluster.start("c", "abc")
@@ -112,7 +112,7 @@ def test_founders_that_mean_different_clusters_found_none(cluster) -> None:
     assert {cluster.role(name) for name in "bc"} == {"joining"}
 
 
-def test_two_clusters_that_began_apart_never_merge(cluster) -> None:
+def test_separately_founded_clusters_never_merge(cluster) -> None:
     cluster.start("a", "a")
     cluster.start("b", "b")
     first, second = cluster.running["a"], cluster.running["b"]
@@ -128,7 +128,7 @@ def test_two_clusters_that_began_apart_never_merge(cluster) -> None:
     assert [view.role for view in first.status().members if view.id == "b"] == ["learner"]
 
 
-def test_without_leave_to_found_an_empty_directory_waits_to_be_added(cluster) -> None:
+def test_empty_directory_that_may_not_found_waits_to_be_added(cluster) -> None:
     cluster.start("d", "d", may_found=False)
     stays(cluster, "d", "joining")
     cluster.start("a", "a")
@@ -140,7 +140,7 @@ def test_without_leave_to_found_an_empty_directory_waits_to_be_added(cluster) ->
     assert cluster.running["d"].status().cluster_id == cluster.running["a"].status().cluster_id
 
 
-def test_a_cluster_grows_from_one_to_three_and_shrinks_to_one(cluster) -> None:
+def test_cluster_grows_from_one_to_three_members_and_shrinks_back(cluster) -> None:
     cluster.start("a", "a")
     cluster.leader()
     for name in "bc":
@@ -159,7 +159,7 @@ def _removed(cluster: LocalCluster, name: str) -> object:
     return outcome_of(lambda answer: cluster.leader().remove_member(name, answer))
 
 
-def test_the_last_voter_stays(cluster) -> None:
+def test_removing_the_only_voter_is_refused(cluster) -> None:
     cluster.start("a", "a")
 
     outcome = outcome_of(lambda answer: cluster.leader().remove_member("a", answer))
@@ -167,14 +167,14 @@ def test_the_last_voter_stays(cluster) -> None:
     assert outcome == NotApplied("a is the only voting member", "conflict")
 
 
-def test_a_member_that_moves_is_found_at_its_new_address(cluster) -> None:
+def test_member_restarted_on_another_port_is_found_at_its_new_address(cluster) -> None:
     for name in "abc":
         cluster.start(name, "abc")
     cluster.leader()
     cluster.stop("c")
     cluster.move("c")
 
-    cluster.start("c", "ab")  # the greatest id: the others dial it, at an address where nobody is
+    cluster.start("c", "ab")  # c has the greatest id, so the others dial it, at its old address
 
     eventually(lambda: cluster.role("c") == "follower", "it is back", 30.0)
     shown = {view.id: view.address for view in cluster.leader().status().members}
@@ -185,7 +185,7 @@ def test_a_member_that_moves_is_found_at_its_new_address(cluster) -> None:
     assert set(shown) == {"a", "b", "c"}
 
 
-def test_members_that_have_all_moved_find_one_another_by_their_list(cluster) -> None:
+def test_members_that_all_moved_reconnect_through_their_configured_peers(cluster) -> None:
     for name in "abc":
         cluster.start(name, "abc")
     cluster_id = cluster.leader().status().cluster_id
@@ -199,7 +199,7 @@ def test_members_that_have_all_moved_find_one_another_by_their_list(cluster) -> 
     assert cluster.leader().status().cluster_id == cluster_id
 
 
-def test_members_added_at_a_wrong_address_find_one_another_after_a_restart(cluster) -> None:
+def test_members_added_with_a_wrong_address_reconnect_after_a_restart(cluster) -> None:
     cluster.start("a", "a")
     for name, wrong in (("b", "127.0.0.1:1"), ("c", "127.0.0.1:2")):
         cluster.start(name, "a", may_found=False)
@@ -213,7 +213,7 @@ def test_members_added_at_a_wrong_address_find_one_another_after_a_restart(clust
     assert cluster.leader().status().cluster_id
 
 
-def test_a_single_node_without_sockets_takes_nobody_in(tmp_path) -> None:
+def test_single_node_without_sockets_refuses_to_add_members(tmp_path) -> None:
     member = Member(MemberSettings("a", tmp_path / "a"), Items())
     member.start()
     try:
@@ -224,7 +224,7 @@ def test_a_single_node_without_sockets_takes_nobody_in(tmp_path) -> None:
         member.stop()
 
 
-def test_a_clusters_directory_does_not_start_alone(cluster, tmp_path) -> None:
+def test_cluster_members_directory_refuses_to_start_as_a_single_node(cluster, tmp_path) -> None:
     for name in "abc":
         cluster.start(name, "abc")
     cluster.leader()
@@ -235,7 +235,7 @@ def test_a_clusters_directory_does_not_start_alone(cluster, tmp_path) -> None:
         Member(MemberSettings("a", tmp_path / "a"), Items()).start()
 
 
-def test_silence_is_noticed_within_an_election_time_out(cluster) -> None:
+def test_silent_peer_timeout_is_at_most_the_election_timeout(cluster) -> None:
     member = cluster.start("a", "a")
 
     assert member._links._silence_s <= max(MIN_SILENCE_S, 0.6)

@@ -12,7 +12,7 @@ SECRET = "a secret that all members share"
 
 
 def shake(dialer: Handshake, acceptor: Handshake) -> list[bytes]:
-    """All three frames of a handshake that goes through."""
+    """Run a successful handshake and return its three frames."""
     hello = dialer.hello()
     answer = acceptor.receive(hello)
     assert answer is not None
@@ -30,7 +30,7 @@ def pair() -> tuple[Session, Session]:
     return dialer.session, acceptor.session
 
 
-def test_both_sides_know_each_other_and_read_each_other() -> None:
+def test_handshake_identifies_both_peers_and_opens_a_two_way_session() -> None:
     dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2")
 
     shake(dialer, acceptor)
@@ -40,7 +40,7 @@ def test_both_sides_know_each_other_and_read_each_other() -> None:
     assert dialer.session.open(acceptor.session.seal(b"back")) == b"back"
 
 
-def test_a_dialer_refuses_an_acceptor_with_another_secret() -> None:
+def test_dialer_refuses_an_acceptor_with_a_different_secret() -> None:
     dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake("another secret of the same kind", "n2")
 
     with pytest.raises(Refused) as refused:
@@ -50,7 +50,7 @@ def test_a_dialer_refuses_an_acceptor_with_another_secret() -> None:
     assert dialer.session is None
 
 
-def test_an_acceptor_refuses_a_dialer_that_cannot_prove_itself() -> None:
+def test_acceptor_refuses_a_dialer_with_an_invalid_proof() -> None:
     dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2")
     acceptor.receive(dialer.hello())
 
@@ -61,7 +61,7 @@ def test_an_acceptor_refuses_a_dialer_that_cannot_prove_itself() -> None:
     assert acceptor.session is None
 
 
-def test_a_recorded_handshake_cannot_be_played_again() -> None:
+def test_replayed_handshake_is_refused() -> None:
     recorded = shake(Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2"))
     acceptor = Handshake(SECRET, "n2")
     acceptor.receive(recorded[0])
@@ -72,7 +72,7 @@ def test_a_recorded_handshake_cannot_be_played_again() -> None:
     assert refused.value.reason == handshake.WRONG_SECRET
 
 
-def test_a_hello_sent_back_to_its_sender_is_refused() -> None:
+def test_hello_reflected_to_its_sender_is_refused() -> None:
     dialer = Handshake(SECRET, "n1", dials="n2")
     hello = dialer.hello()
 
@@ -81,7 +81,7 @@ def test_a_hello_sent_back_to_its_sender_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("who", "whom"), [("n2", "n2"), ("", "n2"), ("n1", "n3")])
-def test_a_call_by_nobody_by_oneself_or_for_somebody_else_is_refused(who: str, whom: str) -> None:
+def test_hello_with_an_empty_or_own_sender_id_or_wrong_recipient_is_refused(who: str, whom: str) -> None:
     dialer = Handshake(SECRET, who, dials=whom)
 
     with pytest.raises(Refused) as refused:
@@ -90,7 +90,7 @@ def test_a_call_by_nobody_by_oneself_or_for_somebody_else_is_refused(who: str, w
     assert refused.value.reason == handshake.NOT_A_PEER
 
 
-def test_an_answer_by_another_than_was_called_is_refused() -> None:
+def test_dialer_refuses_a_response_from_a_node_it_did_not_dial() -> None:
     dialer, other = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n3", dials="n1")
     dialer.hello()
 
@@ -100,7 +100,7 @@ def test_an_answer_by_another_than_was_called_is_refused() -> None:
     assert refused.value.reason == handshake.NOT_A_PEER
 
 
-def test_another_protocol_version_is_refused_by_its_number() -> None:
+def test_protocol_version_mismatch_is_refused_naming_both_versions() -> None:
     hello = bytearray(Handshake(SECRET, "n1", dials="n2").hello())
     struct.pack_into("<H", hello, 8, 0)
 
@@ -111,7 +111,7 @@ def test_another_protocol_version_is_refused_by_its_number() -> None:
 
 
 @pytest.mark.parametrize("at", range(0, FIXED.size + 4, 3))
-def test_a_changed_hello_never_leads_to_a_session(at: int) -> None:
+def test_tampered_hello_never_yields_a_session(at: int) -> None:
     dialer, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2")
     hello = bytearray(dialer.hello())
     hello[at] ^= 1
@@ -120,8 +120,8 @@ def test_a_changed_hello_never_leads_to_a_session(at: int) -> None:
         acceptor.receive(dialer.receive(acceptor.receive(bytes(hello))))
 
 
-def test_a_hello_of_any_other_length_is_a_bad_frame() -> None:
-    """Anybody can send one, and whatever else it raised would end the member."""
+def test_hello_of_the_wrong_length_is_refused_as_a_bad_frame() -> None:
+    """Anyone can send a hello, and any other exception would stop the member."""
     hello = Handshake(SECRET, "n1", dials="n2").hello()
 
     for wrong in [hello[:length] for length in range(len(hello))] + [hello + b"x"]:
@@ -129,7 +129,7 @@ def test_a_hello_of_any_other_length_is_a_bad_frame() -> None:
             Handshake(SECRET, "n2").receive(wrong)
 
 
-def test_a_sealed_frame_cannot_be_used_twice() -> None:
+def test_replayed_sealed_frame_is_refused() -> None:
     sender, receiver = pair()
     frame = sender.seal(b"once")
     receiver.open(frame)
@@ -140,7 +140,7 @@ def test_a_sealed_frame_cannot_be_used_twice() -> None:
     assert refused.value.reason == handshake.BAD_FRAME
 
 
-def test_a_frame_left_out_is_noticed() -> None:
+def test_frame_after_a_dropped_frame_is_refused() -> None:
     sender, receiver = pair()
     sender.seal(b"lost")
 
@@ -148,14 +148,14 @@ def test_a_frame_left_out_is_noticed() -> None:
         receiver.open(sender.seal(b"next"))
 
 
-def test_a_frame_cannot_be_sent_back_to_its_sender() -> None:
+def test_frame_reflected_to_its_sender_is_refused() -> None:
     sender, _ = pair()
 
     with pytest.raises(Refused):
         sender.open(sender.seal(b"mine"))
 
 
-def test_sessions_share_no_keys() -> None:
+def test_frame_from_another_session_is_refused() -> None:
     first, _ = pair()
     _, second = pair()
 
@@ -163,10 +163,10 @@ def test_sessions_share_no_keys() -> None:
         second.open(first.seal(b"elsewhere"))
 
 
-def test_the_secret_and_a_recorded_handshake_open_no_frame() -> None:
+def test_secret_and_recorded_handshake_cannot_decrypt_frames() -> None:
     listener, acceptor = Handshake(SECRET, "n1", dials="n2"), Handshake(SECRET, "n2")
     answer = acceptor.receive(listener.hello())
-    listener._key = X25519PrivateKey.generate()  # it knows all that the dialer knew but this
+    listener._key = X25519PrivateKey.generate()  # the eavesdropper knows everything but the dialer's key
     acceptor.receive(listener.receive(answer))
 
     with pytest.raises(Refused):

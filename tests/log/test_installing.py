@@ -10,16 +10,16 @@ from coordination.log import identity, members, snapshot, wire
 from coordination.log.contract import Unknown
 from coordination.log.replica import Replica
 from tests.log.machines import Items
-from tests.log.test_counting import entry
+from tests.log.test_quorum import entry
 from tests.log.test_refusals import FOUNDERS, Wire
-from tests.log.test_turn import LAST, Following, Leading
+from tests.log.test_step import LAST, Following, Leading
 from tests.log.world import PowerLost
 
 WITHOUT_N3 = FOUNDERS.without(LAST + 2, "n3")
 
 
 def with_a_tail(monkeypatch: pytest.MonkeyPatch) -> Following:
-    """Behind what is committed it has acknowledged a command and a change of the members."""
+    """Return a follower with two acknowledged but uncommitted entries: a command and a membership change."""
     following = Following(monkeypatch)
     tail = [(b"\0open", LAST + 1, 1), entry(WITHOUT_N3)]
     following.hear("n2", 1, wire.AppendEntries(1, LAST, LAST, 1, 2, tail))
@@ -27,7 +27,7 @@ def with_a_tail(monkeypatch: pytest.MonkeyPatch) -> Following:
 
 
 def whole_snapshot(following: Following, index: int, term: int) -> wire.SnapshotChunk:
-    """From the leader of the term in which it ends."""
+    """Return a complete snapshot in one chunk, sent by the leader of the term in which the snapshot ends."""
     state = snapshot.Snapshot(index, term, Items().snapshot())
     data = snapshot.encode(state, bytes.fromhex(following.replica.identity.cluster_id))
     return wire.SnapshotChunk(term, index, term, len(data), 0, 3, data, members.encode(FOUNDERS))
@@ -36,9 +36,11 @@ def whole_snapshot(following: Following, index: int, term: int) -> wire.Snapshot
 @pytest.mark.parametrize(
     ("term", "last_index", "voters"),
     [(1, LAST + 2, {"n2"}), (2, LAST + 1, {"n2", "n3"})],
-    ids=["it continues the snapshot", "it is of another history"],
+    ids=["matching tail", "conflicting tail"],
 )
-def test_what_lies_behind_a_snapshot_stays_if_it_continues_it(monkeypatch, term, last_index, voters) -> None:
+def test_installing_a_snapshot_keeps_the_log_tail_only_if_it_matches(
+    monkeypatch, term, last_index, voters
+) -> None:
     following = with_a_tail(monkeypatch)
 
     told = following.hear("n2", term, whole_snapshot(following, LAST + 1, term))
@@ -47,7 +49,7 @@ def test_what_lies_behind_a_snapshot_stays_if_it_continues_it(monkeypatch, term,
     assert (following.replica.journal.last_index, set(following.replica._voters)) == (last_index, voters)
 
 
-def test_a_start_drops_a_journal_that_the_stored_snapshot_contradicts(monkeypatch) -> None:
+def test_restart_discards_a_journal_that_contradicts_the_stored_snapshot(monkeypatch) -> None:
     following = with_a_tail(monkeypatch)
     monkeypatch.setattr(following.replica.journal, "reset", Mock(side_effect=PowerLost))
     with pytest.raises(PowerLost):
@@ -58,7 +60,7 @@ def test_a_start_drops_a_journal_that_the_stored_snapshot_contradicts(monkeypatc
     assert [kept[1:] for kept in following.replica.journal] == [(LAST + 1, 2)]
 
 
-def test_the_snapshot_of_a_deposed_leader_is_not_installed(monkeypatch) -> None:
+def test_snapshot_from_a_deposed_leader_is_not_installed(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.hear("n3", 2, wire.AppendEntries(2, LAST, LAST, 1, 1, []))
     before = following.facts()
@@ -68,7 +70,7 @@ def test_the_snapshot_of_a_deposed_leader_is_not_installed(monkeypatch) -> None:
     assert following.facts() == before
 
 
-def test_a_command_whose_place_a_snapshot_covers_is_unknown(monkeypatch) -> None:
+def test_proposal_covered_by_an_installed_snapshot_ends_as_unknown(monkeypatch) -> None:
     following = Following(monkeypatch)
     outcomes = following.ask(partial(following.replica.propose, b"ours"))
     following.hear("n2", 1, wire.ForwardAnswer(following.told("n2")[-1].request_id, 0, 9, 1))
@@ -78,7 +80,7 @@ def test_a_command_whose_place_a_snapshot_covers_is_unknown(monkeypatch) -> None
     assert [type(outcome) for outcome in outcomes] == [Unknown]
 
 
-def test_a_snapshot_keeps_no_membership_that_may_still_be_cut(monkeypatch) -> None:
+def test_snapshot_does_not_persist_an_uncommitted_membership(monkeypatch) -> None:
     following = with_a_tail(monkeypatch)
     following.replica.forceLogCompaction()
     following.replica.step()
@@ -89,12 +91,12 @@ def test_a_snapshot_keeps_no_membership_that_may_still_be_cut(monkeypatch) -> No
     assert following.replica.members.voters == FOUNDERS.voters
 
 
-def test_a_snapshot_keeps_the_membership_of_its_last_entry(monkeypatch) -> None:
+def test_snapshot_persists_the_membership_as_of_its_last_entry(monkeypatch) -> None:
     following = with_a_tail(monkeypatch)
     following.hear("n2", 1, wire.AppendEntries(1, LAST + 2, LAST + 2, 1, 3, []))
     following.replica.forceLogCompaction()
     following.replica.step()
-    following.replica.journal.reset(LAST + 2, 1)  # as when the segment with that entry is gone
+    following.replica.journal.reset(LAST + 2, 1)  # as if the segment with that entry had been deleted
 
     following.restart()
 
@@ -104,9 +106,9 @@ def test_a_snapshot_keeps_the_membership_of_its_last_entry(monkeypatch) -> None:
 @pytest.mark.parametrize(
     ("standing", "term", "is_confirmed"),
     [(identity.MEMBER, 2, True), (identity.JOINING, 2, False), (identity.MEMBER, 1, False)],
-    ids=["a member", "a directory that has forgotten", "an earlier term"],
+    ids=["a member", "a wiped member", "an earlier term"],
 )
-def test_a_wish_for_a_chunk_confirms_the_leader_as_an_answer_would(
+def test_chunk_request_confirms_the_leader_for_reads_only_from_a_current_voter(
     monkeypatch, standing, term, is_confirmed
 ) -> None:
     leading = Leading(monkeypatch)
@@ -118,7 +120,7 @@ def test_a_wish_for_a_chunk_confirms_the_leader_as_an_answer_would(
     assert bool(outcomes) is is_confirmed
 
 
-def test_a_snapshot_is_due_once_after_so_many_bytes_of_journal(monkeypatch) -> None:
+def test_journal_growth_past_snapshot_bytes_triggers_one_snapshot(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.replica._settings = replace(following.settings, snapshot_bytes=1000)
 
@@ -129,7 +131,7 @@ def test_a_snapshot_is_due_once_after_so_many_bytes_of_journal(monkeypatch) -> N
         assert following.replica.snapshot_index == LAST + 1
 
 
-def test_bytes_since_the_snapshot_count_on_after_a_restart(monkeypatch) -> None:
+def test_journal_bytes_since_the_snapshot_survive_a_restart(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.replica._settings = replace(following.settings, snapshot_bytes=1000)
     for index, size in enumerate([1000, 1000, 600], start=LAST + 1):

@@ -24,7 +24,7 @@ def state(journal: Journal) -> State:
 
 
 def some_journal(disk: SimDisk) -> list[State]:
-    """Five synced batches in one segment; returns the state after each."""
+    """Write five synced batches into one segment, and return the initial state and the state after each."""
     journal = Journal(disk)
     states = [state(journal)]
     for number in range(5):
@@ -45,7 +45,7 @@ def segment(disk: SimDisk) -> tuple[str, bytes]:
     return name, disk.read(name)
 
 
-def test_what_was_synced_is_there_after_a_restart() -> None:
+def test_synced_entries_term_and_vote_survive_a_restart() -> None:
     disk = new_disk()
 
     states = some_journal(disk)
@@ -53,7 +53,7 @@ def test_what_was_synced_is_there_after_a_restart() -> None:
     assert state(Journal(disk)) == states[-1]
 
 
-def test_nothing_is_durable_before_the_sync() -> None:
+def test_unsynced_entries_are_lost_on_power_failure() -> None:
     disk = new_disk()
     states = some_journal(disk)
     journal = Journal(disk)
@@ -64,7 +64,7 @@ def test_nothing_is_durable_before_the_sync() -> None:
     assert state(Journal(disk)) == states[-1]
 
 
-def test_a_journal_cut_at_any_byte_recovers_the_whole_batches_before_it() -> None:
+def test_journal_truncated_at_any_byte_recovers_its_complete_batches() -> None:
     original = new_disk()
     states = some_journal(original)
     name, data = segment(original)
@@ -78,7 +78,7 @@ def test_a_journal_cut_at_any_byte_recovers_the_whole_batches_before_it() -> Non
         assert state(recovered) == states[sum(end <= length for end in ends) - 1], length
 
 
-def test_a_cut_journal_goes_on_where_it_was_cut() -> None:
+def test_appending_after_a_torn_tail_continues_from_the_last_complete_batch() -> None:
     disk = new_disk()
     states = some_journal(disk)
     name, data = segment(disk)
@@ -91,7 +91,7 @@ def test_a_cut_journal_goes_on_where_it_was_cut() -> None:
     assert state(Journal(disk))[0] == [*states[-2][0], (b"\0new", states[-2][0][-1][1] + 1, 7)]
 
 
-def test_any_changed_bit_before_the_last_batch_is_refused_with_its_place() -> None:
+def test_bit_flip_before_the_last_batch_is_refused_with_its_offset() -> None:
     original = new_disk()
     some_journal(original)
     name, data = segment(original)
@@ -107,7 +107,7 @@ def test_any_changed_bit_before_the_last_batch_is_refused_with_its_place() -> No
                 Journal(disk)
 
 
-def test_any_changed_bit_in_the_last_batch_is_cut_like_a_torn_write() -> None:
+def test_bit_flip_in_the_last_batch_is_truncated_like_a_torn_write() -> None:
     original = new_disk()
     states = some_journal(original)
     name, data = segment(original)
@@ -120,8 +120,11 @@ def test_any_changed_bit_in_the_last_batch_is_cut_like_a_torn_write() -> None:
             assert state(Journal(disk)) == states[-2], (at, bit)
 
 
-def test_a_journal_that_took_the_place_of_others_is_refused_when_cut_at_any_byte() -> None:
-    """As after a snapshot from the leader: it was whole before they went, and the vote is in it."""
+def test_reset_segment_truncated_at_any_byte_is_refused() -> None:
+    """A reset follows a leader's snapshot.
+
+    Its segment was complete before the older ones were deleted, and holds the vote.
+    """
     original = new_disk()
     some_journal(original)
     Journal(original).reset(40, 9)
@@ -134,7 +137,7 @@ def test_a_journal_that_took_the_place_of_others_is_refused_when_cut_at_any_byte
             Journal(disk)
 
 
-def test_a_batch_that_was_written_in_the_place_of_another_is_refused() -> None:
+def test_batch_misdirected_over_another_batch_is_refused() -> None:
     original = new_disk()
     some_journal(original)
     name, data = segment(original)
@@ -151,7 +154,7 @@ def test_a_batch_that_was_written_in_the_place_of_another_is_refused() -> None:
                 Journal(disk)
 
 
-def test_a_missing_segment_is_refused() -> None:
+def test_journal_with_a_missing_segment_is_refused() -> None:
     disk = new_disk()
     journal = Journal(disk, segment_bytes=200)
     for index in range(1, 30):
@@ -167,13 +170,13 @@ def test_a_missing_segment_is_refused() -> None:
         Journal(disk)
 
 
-def test_segments_go_only_from_the_front_so_that_no_hole_is_left() -> None:
+def test_compaction_deletes_only_a_prefix_of_the_segments() -> None:
     disk = new_disk()
     journal = Journal(disk, segment_bytes=300)
     for index in range(1, 21):
         journal.add(b"\0first", index, 1)
     journal.sync()
-    journal.cut_from(5)  # the next segments end lower than the one before them
+    journal.cut_from(5)  # the next segments end at a lower index than the first one
     for index in range(5, 16):
         journal.add(b"\0other", index, 2)
         journal.sync()
@@ -184,7 +187,7 @@ def test_segments_go_only_from_the_front_so_that_no_hole_is_left() -> None:
 
 
 def in_segments(disk: SimDisk) -> Journal:
-    """Entries 1 to 12 in three segments, and a fourth that has just been begun."""
+    """Return a journal with entries 1 to 12 in three segments, and a fourth segment that was just started."""
     journal = Journal(disk, segment_bytes=300)
     for index in range(1, 13):
         journal.add(b"\0entry", index, 1)
@@ -194,7 +197,7 @@ def in_segments(disk: SimDisk) -> Journal:
     return journal
 
 
-def test_a_segment_whose_beginning_was_cut_short_takes_nothing_with_it() -> None:
+def test_torn_start_of_a_new_segment_loses_no_entries() -> None:
     disk = new_disk()
     expected = state(in_segments(disk))
     name = disk.names()[-1]
@@ -207,7 +210,7 @@ def test_a_segment_whose_beginning_was_cut_short_takes_nothing_with_it() -> None
     assert Journal(disk)[:] == [*expected[0], (b"\0new", 13, 1)]
 
 
-def test_a_very_first_start_that_was_cut_short_begins_again() -> None:
+def test_journal_torn_during_its_very_first_write_starts_afresh() -> None:
     disk = new_disk()
     Journal(disk)
     name, data = segment(disk)
@@ -218,7 +221,7 @@ def test_a_very_first_start_that_was_cut_short_begins_again() -> None:
     assert state(Journal(disk)) == states[-1]
 
 
-def test_the_last_batch_of_a_segment_is_not_taken_for_torn_once_the_next_was_begun() -> None:
+def test_torn_segment_is_refused_once_the_next_segment_exists() -> None:
     disk = new_disk()
     in_segments(disk)
     full, begun = disk.names()[-2:]
@@ -229,7 +232,7 @@ def test_the_last_batch_of_a_segment_is_not_taken_for_torn_once_the_next_was_beg
         Journal(disk)
 
 
-def test_a_segment_that_has_lost_its_last_batch_without_a_trace_is_refused() -> None:
+def test_segment_cleanly_missing_its_last_batch_is_refused() -> None:
     disk = new_disk()
     in_segments(disk)
     name = disk.names()[-2]
@@ -241,7 +244,7 @@ def test_a_segment_that_has_lost_its_last_batch_without_a_trace_is_refused() -> 
 
 
 @pytest.mark.parametrize("index", range(1, 13))
-def test_after_a_restart_no_segment_goes_that_has_entries_behind_the_snapshot(index: int) -> None:
+def test_compaction_after_a_restart_keeps_all_entries_after_the_snapshot(index: int) -> None:
     disk = new_disk()
     entries = in_segments(disk)[:]
 
@@ -252,7 +255,7 @@ def test_after_a_restart_no_segment_goes_that_has_entries_behind_the_snapshot(in
     assert recovered.entries_from(index + 1, 1000) == entries[index:]
 
 
-def test_a_cut_may_reach_into_a_segment_that_is_gone() -> None:
+def test_recovery_replays_a_truncation_that_reaches_into_a_deleted_segment() -> None:
     disk = new_disk()
     journal = in_segments(disk)
     journal.add(b"\0entry", 13, 1)
@@ -266,7 +269,7 @@ def test_a_cut_may_reach_into_a_segment_that_is_gone() -> None:
     assert _tail_equal(state(Journal(disk)), state(journal))
 
 
-def test_a_reset_holds_although_the_power_went_before_the_older_segments_did() -> None:
+def test_reset_survives_power_loss_before_old_segments_are_deleted() -> None:
     disk = new_disk()
     journal = in_segments(disk)
     disk.crash_in = 2
@@ -278,7 +281,7 @@ def test_a_reset_holds_although_the_power_went_before_the_older_segments_did() -
     assert [entry[1:] for entry in Journal(disk)] == [(40, 9)]
 
 
-def test_what_waited_for_a_sync_goes_with_a_reset() -> None:
+def test_reset_discards_unsynced_records() -> None:
     disk = new_disk()
     journal = in_segments(disk)
     journal.add(b"\0late", 13, 1)
@@ -289,7 +292,7 @@ def test_what_waited_for_a_sync_goes_with_a_reset() -> None:
     assert state(Journal(disk)) == state(journal)
 
 
-def test_entries_with_a_hole_between_them_are_refused() -> None:
+def test_gap_in_entry_indexes_is_refused() -> None:
     disk = new_disk()
     journal = in_segments(disk)
     journal.add(b"\0entry", 14, 1)
@@ -300,15 +303,15 @@ def test_entries_with_a_hole_between_them_are_refused() -> None:
 
 
 @pytest.mark.parametrize(("max_bytes", "indexes"), [(1, [3]), (12, [3, 4]), (13, [3, 4, 5])])
-def test_entries_are_taken_until_they_reach_the_bound(max_bytes: int, indexes: list[int]) -> None:
-    """What a member lacks would otherwise go in one frame, which may be more than a link takes."""
+def test_entries_from_stops_once_max_bytes_is_reached(max_bytes: int, indexes: list[int]) -> None:
+    """Otherwise all entries that a member lacks would go in one frame, which may exceed the link's limit."""
     taken = in_segments(new_disk()).entries_from(3, max_bytes)
 
     assert [index for _, index, _ in taken] == indexes
 
 
 class _Step:
-    """Operations for the property below: each changes the journal and says nothing about what is durable."""
+    """The operations of the property test below. Each changes the journal and makes no claim about durability."""
 
     @staticmethod
     def add(journal: Journal, amount: int) -> None:
@@ -349,9 +352,9 @@ STEPS = st.lists(
 
 @settings(max_examples=150)
 @given(steps=STEPS, crash_in=st.integers(1, 30), seed=st.integers(0, 10**6))
-@example(steps=[("reset", 2)], crash_in=1, seed=122216)  # it is on the disk, and has not returned
+@example(steps=[("reset", 2)], crash_in=1, seed=122216)  # the reset is durable but has not returned
 @example(steps=[("reset", 1), ("add", 1), ("cut", 1), ("reset", 1)], crash_in=30, seed=0)  # down to entry 0
-def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(
+def test_power_loss_at_any_point_recovers_the_last_synced_or_attempted_state(
     steps: list[tuple[str, int]], crash_in: int, seed: int
 ) -> None:
     disk = new_disk(seed)
@@ -369,7 +372,7 @@ def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(
             if kind != "sync":
                 for one in (undisturbed, journal):
                     getattr(_Step, kind)(one, amount)
-            if kind in ("drop", "reset"):  # durable when they return
+            if kind in ("drop", "reset"):  # these are durable when they return
                 synced = state(journal)
     except PowerLost:
         pass
@@ -386,7 +389,7 @@ def test_whenever_the_power_goes_what_comes_back_was_synced_or_was_being_synced(
 
 
 def _tail_equal(found: State, expected: State) -> bool:
-    """Equal but for older entries that a restart may find again, and for the base, of which only the place matters."""
+    """Compare two states, ignoring older entries that a restart may find again and the base entry's command."""
     places = [(index, term) for _, index, term in expected[0]]
     tail = found[0][-len(expected[0]) :]
     return (
@@ -394,7 +397,7 @@ def _tail_equal(found: State, expected: State) -> bool:
     )
 
 
-def test_a_second_process_cannot_open_the_directory(tmp_path) -> None:
+def test_data_directory_cannot_be_opened_twice(tmp_path) -> None:
     folder = DataDirectory(tmp_path)
 
     with pytest.raises(DirectoryInUse, match="in use by another process"):
@@ -404,7 +407,7 @@ def test_a_second_process_cannot_open_the_directory(tmp_path) -> None:
     DataDirectory(tmp_path).close()
 
 
-def test_a_journal_on_a_real_disk_survives_reopening_and_rolling(tmp_path) -> None:
+def test_journal_on_a_real_disk_survives_segment_rollover_and_reopening(tmp_path) -> None:
     folder = DataDirectory(tmp_path)
     journal = Journal(folder, segment_bytes=2000)
     for index in range(1, 200):
@@ -424,7 +427,7 @@ def test_a_journal_on_a_real_disk_survives_reopening_and_rolling(tmp_path) -> No
     folder.close()
 
 
-def test_a_full_disk_is_named_and_takes_nothing_with_it(tmp_path, monkeypatch) -> None:
+def test_full_disk_raises_disk_full_and_keeps_synced_entries(tmp_path, monkeypatch) -> None:
     folder = DataDirectory(tmp_path)
     journal = Journal(folder)
     journal.add(b"\0kept", 1, 1)
@@ -446,7 +449,7 @@ def test_a_full_disk_is_named_and_takes_nothing_with_it(tmp_path, monkeypatch) -
     folder.close()
 
 
-def test_a_failed_sync_is_never_retried(tmp_path, monkeypatch) -> None:
+def test_failed_fsync_raises_disk_failed(tmp_path, monkeypatch) -> None:
     folder = DataDirectory(tmp_path)
     journal = Journal(folder)
     journal.add(b"\0entry", 1, 1)
@@ -461,7 +464,7 @@ def test_a_failed_sync_is_never_retried(tmp_path, monkeypatch) -> None:
     folder.close()
 
 
-def test_a_copy_of_a_segment_beside_it_is_left_alone() -> None:
+def test_backup_copy_of_a_segment_is_ignored_and_left_in_place() -> None:
     disk = new_disk()
     states = some_journal(disk)
     name, data = segment(disk)

@@ -17,7 +17,7 @@ from tests.polling import eventually
 
 
 class Started:
-    """Members of a test, stopped at its end."""
+    """A factory that starts members and waits until they lead. The fixture stops them after the test."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -56,7 +56,7 @@ def propose(member: Member, payload: bytes) -> Outcome:
     return outcome_of(lambda answer: member.propose(payload, answer))
 
 
-def test_it_answers_with_the_machines_result_and_tells_the_hook(started) -> None:
+def test_propose_returns_the_machines_result_and_calls_the_applied_hook(started) -> None:
     machine = Items()
     member = started(machine)
 
@@ -68,7 +68,7 @@ def test_it_answers_with_the_machines_result_and_tells_the_hook(started) -> None
     assert (second - first, term) == (1, 1)
 
 
-def test_what_was_answered_is_there_after_a_restart(started) -> None:
+def test_committed_proposals_survive_a_restart(started) -> None:
     member = started(Items())
     for number in range(50):
         propose(member, b"%d" % number)
@@ -82,7 +82,7 @@ def test_what_was_answered_is_there_after_a_restart(started) -> None:
     assert machine.items == [b"%d" % number for number in range(50)] + [b"more"]
 
 
-def test_term_and_applied_index_are_two_numbers(started) -> None:
+def test_status_reports_term_and_applied_index_separately(started) -> None:
     started(Items()).stop()
     member = started(Items())
     before = member.status()
@@ -94,8 +94,8 @@ def test_term_and_applied_index_are_two_numbers(started) -> None:
     assert after.applied_index == after.commit_index == before.applied_index + 1
 
 
-def test_it_restarts_from_a_snapshot_and_the_entries_behind_it(started) -> None:
-    # On a slow disk the next one is due before the first is stored, and then waits for its interval.
+def test_member_restarts_from_a_snapshot_and_the_entries_after_it(started) -> None:
+    # On a slow disk the next snapshot is due before the first is stored, and then waits for the interval.
     member = started(Items(), snapshot_entries=20, segment_bytes=2000, snapshot_interval_s=5.0)
     for number in range(110):
         propose(member, b"%d" % number)
@@ -109,7 +109,7 @@ def test_it_restarts_from_a_snapshot_and_the_entries_behind_it(started) -> None:
     assert machine.items == [b"%d" % number for number in range(110)]
 
 
-def test_many_callers_share_a_sync(started, monkeypatch) -> None:
+def test_concurrent_proposals_share_an_fsync(started, monkeypatch) -> None:
     import os
 
     syncs = []
@@ -127,7 +127,7 @@ def test_many_callers_share_a_sync(started, monkeypatch) -> None:
     assert len(syncs) < 1000
 
 
-def test_nothing_is_answered_before_its_sync(started, monkeypatch) -> None:
+def test_proposal_is_not_acknowledged_before_its_fsync(started, monkeypatch) -> None:
     import os
 
     member = started(Items())
@@ -148,7 +148,7 @@ def test_nothing_is_answered_before_its_sync(started, monkeypatch) -> None:
         eventually(lambda: outcomes == [Committed(1)], "the outcome")
 
 
-def test_a_read_barrier_covers_what_was_acknowledged(started) -> None:
+def test_read_barrier_covers_acknowledged_writes(started) -> None:
     member = started(Items())
     propose(member, b"written")
 
@@ -158,31 +158,31 @@ def test_a_read_barrier_covers_what_was_acknowledged(started) -> None:
     assert outcome.result >= started.applied[-1][0]
 
 
-def test_a_leader_that_shall_hand_over_to_itself_has_done_so(started) -> None:
-    """Who repeated a transfer was told that the leader is no connected voting member."""
+def test_transfer_to_the_current_leader_succeeds_at_once(started) -> None:
+    """A repeated transfer must not be refused on the grounds that the leader is not a connected voter."""
     member = started(Items())
 
     assert outcome_of(lambda answer: member.transfer("n1", answer)) == Committed("n1")
 
 
-def test_an_idle_member_costs_next_to_nothing(started) -> None:
+def test_idle_member_uses_almost_no_cpu(started) -> None:
     member = started(Items())
     propose(member, b"once")
     used, began = time.process_time(), time.monotonic()
     eventually(lambda: time.monotonic() - began > 0.5, "half a second")
 
-    # The waiting loop itself takes about 2 ms of it.
+    # The polling loop above accounts for about 2 ms of CPU time.
     assert time.process_time() - used < 0.05
 
 
-def test_a_payload_over_the_limit_is_not_applied(started) -> None:
+def test_payload_over_the_size_limit_is_not_applied(started) -> None:
     member = started(Items(), max_payload_bytes=100)
 
     assert isinstance(propose(member, bytes(101)), NotApplied)
     assert propose(member, bytes(100)) == Committed(1)
 
 
-def test_callers_beyond_the_bound_are_refused_at_once(started, monkeypatch) -> None:
+def test_proposals_beyond_max_waiting_are_refused_at_once(started, monkeypatch) -> None:
     import os
 
     member = started(Items(), max_waiting=10)
@@ -199,7 +199,7 @@ def test_callers_beyond_the_bound_are_refused_at_once(started, monkeypatch) -> N
     eventually(lambda: len(outcomes) == 40, "an outcome for each")
 
 
-def test_a_raising_callback_stops_nobody(started) -> None:
+def test_exception_in_a_callback_does_not_stop_the_member(started) -> None:
     member = started(Items())
 
     def raise_it(outcome: Outcome) -> None:
@@ -210,9 +210,9 @@ def test_a_raising_callback_stops_nobody(started) -> None:
     assert propose(member, b"second") == Committed(2)
 
 
-def test_a_failed_disk_ends_the_member_and_answers_unknown(started, monkeypatch) -> None:
+def test_failed_fsync_stops_the_member_and_reports_unknown(started, monkeypatch) -> None:
     member = started(Items())
-    propose(member, b"kept")  # its election is behind it: the next sync is that of the proposal
+    propose(member, b"kept")  # the election is now over, so the next sync is that of the proposal
 
     def broken(*_: int) -> None:
         raise OSError(errno.EIO, "Input/output error")
@@ -227,7 +227,7 @@ def test_a_failed_disk_ends_the_member_and_answers_unknown(started, monkeypatch)
     assert isinstance(propose(member, b"after"), NotApplied)
 
 
-def test_a_machine_that_raises_ends_the_member(started) -> None:
+def test_exception_in_the_state_machine_stops_the_member(started) -> None:
     class Defective(Items):
         def apply(self, payload: bytes) -> object:
             raise ValueError("not total")
@@ -239,7 +239,7 @@ def test_a_machine_that_raises_ends_the_member(started) -> None:
     assert isinstance(started.stopped[0], ValueError)
 
 
-def test_stopping_answers_everybody(started) -> None:
+def test_stop_is_idempotent_and_settles_every_pending_proposal(started) -> None:
     member = started(Items())
     outcomes: list[Outcome] = []
     for number in range(200):
@@ -252,21 +252,21 @@ def test_stopping_answers_everybody(started) -> None:
     assert started.stopped == [None]
 
 
-def test_a_second_member_cannot_take_the_directory(started, tmp_path) -> None:
+def test_second_member_cannot_use_the_same_directory(started, tmp_path) -> None:
     started(Items())
 
     with pytest.raises(DirectoryInUse):
         Member(MemberSettings("n1", tmp_path / "data"), Items()).start()
 
 
-def test_a_directory_of_another_node_is_refused(started, tmp_path) -> None:
+def test_directory_of_another_node_id_is_refused(started, tmp_path) -> None:
     started(Items()).stop()
 
     with pytest.raises(WrongIdentity, match="belongs to node 'n1', not to 'n2'"):
         Member(MemberSettings("n2", tmp_path / "data"), Items()).start()
 
 
-def test_a_directory_whose_journal_is_gone_is_refused(started, tmp_path) -> None:
+def test_directory_with_a_missing_journal_is_refused(started, tmp_path) -> None:
     started(Items()).stop()
     for path in (tmp_path / "data").glob("journal-*"):
         path.unlink()

@@ -13,7 +13,7 @@ SYNCOBJ_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cf
 
 
 def our_names() -> set[str]:
-    """Everything the replica defines itself, whatever class of ours it is in."""
+    """Return the names that our own base classes of `Replica` define, as opposed to pysyncobj."""
     ours = [of for of in Replica.__mro__ if of.__module__.startswith("coordination.")]
     return {name for of in ours for name in vars(of)}
 
@@ -26,14 +26,14 @@ def test_pysyncobj_is_the_source_our_overrides_were_written_against() -> None:
     )
 
 
-def test_each_override_has_the_method_it_overrides() -> None:
+def test_every_override_matches_an_existing_pysyncobj_method() -> None:
     overrides = [name for name in our_names() if name.startswith("_SyncObj__")]
 
     assert len(overrides) >= 4
     assert not [name for name in overrides if not hasattr(pysyncobj.syncobj.SyncObj, name)]
 
 
-def test_nothing_in_coordination_can_unpickle() -> None:
+def test_coordination_imports_no_pickle_like_module() -> None:
     forbidden = {"pickle", "cPickle", "_pickle", "dill", "shelve", "marshal", "cloudpickle"}
     found = []
     for path in sorted(COORDINATION.rglob("*.py")):
@@ -45,8 +45,8 @@ def test_nothing_in_coordination_can_unpickle() -> None:
     assert found == []
 
 
-def test_pysyncobj_cannot_reach_its_pickle_from_a_message_or_an_entry() -> None:
-    """Its handlers for entries, snapshots and commands are ours; kinds it would unpickle are applied as nothing."""
+def test_pysyncobj_methods_that_use_pickle_are_overridden() -> None:
+    """We replace its handlers for entries, snapshots and commands. Entry kinds that it would unpickle are no-ops."""
     assert {
         "_SyncObj__doApplyCommand",
         "_SyncObj__applyLogEntries",

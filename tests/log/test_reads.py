@@ -7,7 +7,7 @@ from pysyncobj import FAIL_REASON
 
 from coordination.log import wire
 from coordination.log.contract import Committed, NotApplied
-from tests.log.test_turn import LAST, Elected, Following, Leading
+from tests.log.test_step import LAST, Elected, Following, Leading
 
 
 def answers(told: list[wire.Message]) -> list[wire.ReadAnswer]:
@@ -15,7 +15,7 @@ def answers(told: list[wire.Message]) -> list[wire.ReadAnswer]:
 
 
 @pytest.mark.parametrize(("size", "needed"), [(2, 1), (3, 1), (4, 2), (5, 2)])
-def test_a_read_waits_for_a_majority_to_answer_a_round_sent_after_it(monkeypatch, size, needed) -> None:
+def test_read_waits_for_a_majority_to_ack_a_round_sent_after_it(monkeypatch, size, needed) -> None:
     leading = Leading(monkeypatch, size)
     peers = [f"n{number}" for number in range(size, 1, -1)]
     before = leading.replica._round
@@ -30,7 +30,7 @@ def test_a_read_waits_for_a_majority_to_answer_a_round_sent_after_it(monkeypatch
     assert outcomes == [Committed(leading.replica.raftCommitIndex)]
 
 
-def test_a_follower_is_told_the_commit_index_after_such_a_round(monkeypatch) -> None:
+def test_follower_gets_its_read_index_only_after_a_new_round_is_acked(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     before = leading.replica._round
 
@@ -39,8 +39,8 @@ def test_a_follower_is_told_the_commit_index_after_such_a_round(monkeypatch) -> 
     assert answers(leading.answered("n2")) == [wire.ReadAnswer(7, leading.replica.raftCommitIndex)]
 
 
-def test_a_new_leader_covers_what_the_one_before_may_have_committed(monkeypatch) -> None:
-    """Its commit index can be behind that until an entry of its own is committed."""
+def test_new_leaders_read_index_covers_its_own_first_entry(monkeypatch) -> None:
+    """Until an entry of its own term commits, its commit index may lag behind the previous leader's."""
     elected = Elected(monkeypatch)
     elected.hear("n2", 2, wire.ReadRequest(7))
     outcomes = elected.ask(elected.replica.read)
@@ -50,7 +50,7 @@ def test_a_new_leader_covers_what_the_one_before_may_have_committed(monkeypatch)
     assert (answers(told), outcomes) == ([wire.ReadAnswer(7, LAST + 1)], [])
 
 
-def test_a_deposed_leader_refuses_the_reads_that_waited_and_those_that_come(monkeypatch) -> None:
+def test_deposed_leader_refuses_pending_and_new_reads(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     leading.hear("n2", 2, wire.ReadRequest(7))
     outcomes = leading.ask(leading.replica.read)
@@ -61,7 +61,7 @@ def test_a_deposed_leader_refuses_the_reads_that_waited_and_those_that_come(monk
     assert outcomes == [NotApplied("the leader changed")]
 
 
-def test_a_follower_answers_once_it_has_applied_what_its_leader_named(monkeypatch) -> None:
+def test_follower_read_completes_once_the_read_index_is_applied(monkeypatch) -> None:
     following = Following(monkeypatch)
     first, second = (following.ask(following.replica.read) for _ in range(2))
     request, _ = (one for one in following.told("n2") if isinstance(one, wire.ReadRequest))
@@ -73,7 +73,7 @@ def test_a_follower_answers_once_it_has_applied_what_its_leader_named(monkeypatc
     assert (first, second) == ([Committed(LAST + 1)], [])
 
 
-def test_a_follower_refuses_what_its_leader_could_not_confirm(monkeypatch) -> None:
+def test_follower_read_fails_if_the_leader_cannot_confirm_it(monkeypatch) -> None:
     following = Following(monkeypatch)
     outcomes = following.ask(following.replica.read)
 
@@ -82,8 +82,8 @@ def test_a_follower_refuses_what_its_leader_could_not_confirm(monkeypatch) -> No
     assert outcomes == [NotApplied("the member that was asked is no longer the leader")]
 
 
-def test_a_late_answer_to_a_command_from_before_a_restart_is_not_taken_for_a_new_one(monkeypatch) -> None:
-    """It would be told as not applied, and be applied."""
+def test_forward_response_from_before_a_restart_does_not_settle_a_new_proposal(monkeypatch) -> None:
+    """Otherwise the new command would be reported as not applied, and yet be applied."""
     following = Following(monkeypatch)
     following.ask(partial(following.replica.propose, b"before"))
     refusal = wire.ForwardAnswer(following.told("n2")[-1].request_id, FAIL_REASON.NOT_LEADER, 0, 0)

@@ -21,7 +21,7 @@ from tests.log.world import PowerLost, SimDisk, World
 
 
 class Wire:
-    """Links that remember what was sent and who was dropped."""
+    """Fake links that record the messages sent and the peers dropped."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[str, wire.Message]] = []
@@ -61,7 +61,7 @@ def greeting(
 
 
 class ReplicaHarness:
-    """A member, of three unless said, whose peers the test plays; it founds a cluster unless they are silent."""
+    """The replica n1, whose peers the test plays. It founds a cluster with them unless `are_silent` is set."""
 
     def __init__(self, *, are_silent: bool = False, others: tuple[str, ...] = ("n2", "n3")) -> None:
         self.wire, self.machine, self.disk = Wire(), Items(), SimDisk(random.Random(1))
@@ -77,14 +77,14 @@ class ReplicaHarness:
                 )
 
     def hear(self, peer: str, term: int, message: wire.Message) -> list[wire.Message]:
-        """Deliver one message, let a step pass, and return what was answered to that peer."""
+        """Deliver one message, run one step, and return the messages sent back to that peer."""
         self.wire.sent.clear()
         self.replica.frame(peer, wire.encode(term, message))
         self.replica.step()
         return [sent for to, sent in self.wire.sent if to == peer]
 
     def fill(self, last: int) -> None:
-        """The leader n2 of term 1 sends entries up to `last`, all committed."""
+        """Have n2, the leader of term 1, send entries up to `last`, all committed."""
         entries = [(b"\0%d" % index, index, 1) for index in range(2, last + 1)]
         self.hear("n2", 1, wire.AppendEntries(1, last, 1, 0, 1, entries))
 
@@ -98,7 +98,7 @@ def harness() -> ReplicaHarness:
     return ReplicaHarness()
 
 
-def test_three_without_history_found_a_cluster_under_one_id(harness) -> None:
+def test_founders_derive_the_cluster_id_from_their_instance_ids(harness) -> None:
     expected = identity.bootstrap_cluster_id(
         ["instance of n2", "instance of n3", harness.replica.identity.instance]
     )
@@ -107,14 +107,14 @@ def test_three_without_history_found_a_cluster_under_one_id(harness) -> None:
     assert harness.replica.identity.cluster_id == expected
 
 
-def test_a_peer_of_another_cluster_is_dropped_and_counted(harness) -> None:
+def test_peer_of_another_cluster_is_dropped_and_counted(harness) -> None:
     harness.hear("n2", 9, greeting("ff" * 16, "other", identity.MEMBER, history=True))
 
     assert harness.wire.dropped == ["n2"]
     assert harness.replica.counters["refused_wrong_cluster"] == 1
 
 
-def test_bytes_that_are_no_message_drop_the_peer(harness) -> None:
+def test_malformed_frame_drops_the_peer_and_changes_nothing(harness) -> None:
     before = harness.facts()
 
     harness.replica.frame("n2", b"\x80\x04no message")
@@ -125,7 +125,7 @@ def test_bytes_that_are_no_message_drop_the_peer(harness) -> None:
 
 @settings(max_examples=200)
 @given(st.binary(max_size=200))
-def test_any_bytes_are_a_message_or_malformed(data: bytes) -> None:
+def test_arbitrary_bytes_decode_to_an_envelope_or_raise_malformed(data: bytes) -> None:
     try:
         envelope = wire.decode(data)
     except wire.Malformed:
@@ -142,7 +142,7 @@ def test_any_bytes_are_a_message_or_malformed(data: bytes) -> None:
         wire.SnapshotChunk(1, 9, 1, 10, 0, 1, b"0123456789"),
     ],
 )
-def test_nothing_is_heard_before_the_greeting(harness, message) -> None:
+def test_messages_before_the_greeting_are_ignored(harness, message) -> None:
     harness.replica.link_down("n2")
     before = harness.facts()
 
@@ -152,7 +152,7 @@ def test_nothing_is_heard_before_the_greeting(harness, message) -> None:
     assert harness.facts() == before
 
 
-def test_a_deposed_leader_is_told_the_newer_term(harness) -> None:
+def test_append_entries_from_a_deposed_leader_is_rejected(harness) -> None:
     harness.fill(5)
     harness.hear("n3", 7, wire.AppendEntries(7, 5, 5, 1, 1, []))
     before = harness.facts()
@@ -164,13 +164,13 @@ def test_a_deposed_leader_is_told_the_newer_term(harness) -> None:
     assert harness.facts() == before
 
 
-def test_entries_that_are_here_are_neither_cut_nor_written_again(harness) -> None:
+def test_duplicate_entries_are_neither_truncated_nor_rewritten(harness) -> None:
     harness.fill(8)
     before = harness.facts()
 
     (answer,) = harness.hear("n2", 1, wire.AppendEntries(1, 8, 3, 1, 2, [(b"\0%d" % 4, 4, 1)]))
 
-    assert (answer.success, answer.next_index) == (True, 9)  # all that is committed is known to be equal
+    assert (answer.success, answer.next_index) == (True, 9)  # all committed entries are known to match
     assert harness.facts() == before
 
 
@@ -181,10 +181,10 @@ def test_entries_that_are_here_are_neither_cut_nor_written_again(harness) -> Non
         wire.AppendEntries(2, 1, 8, 2, 1, [(b"\0other", 9, 2)]),
         wire.SnapshotChunk(2, 6, 2, 4, 0, 1, b"data"),
     ],
-    ids=["in the place of one", "behind another", "a snapshot"],
+    ids=["conflicting entry", "conflicting previous entry", "conflicting snapshot"],
 )
-def test_a_member_stops_where_its_leader_lacks_what_is_committed(harness, message) -> None:
-    """It would go on with a state that no other member has, and might lead with it."""
+def test_member_stops_if_its_leader_contradicts_a_committed_entry(harness, message) -> None:
+    """Otherwise it would continue with a state that no other member has, and might become leader with it."""
     harness.fill(8)
     before = harness.facts()
 
@@ -194,8 +194,8 @@ def test_a_member_stops_where_its_leader_lacks_what_is_committed(harness, messag
     assert harness.facts() == before
 
 
-def test_a_member_stops_where_its_leaders_log_ends_within_its_snapshot(harness) -> None:
-    """It would answer for entries that it does not store, until the leader's log has grown to its own."""
+def test_member_stops_if_its_leader_contradicts_a_compacted_entry(harness) -> None:
+    """Otherwise it would acknowledge entries that it does not store, until the leader's log is as long as its own."""
     harness.fill(8)
     harness.replica.forceLogCompaction()
     harness.replica.step()
@@ -214,9 +214,9 @@ def test_a_member_stops_where_its_leaders_log_ends_within_its_snapshot(harness) 
         (4, 0, identity.MEMBER),
         (2, 9, identity.MEMBER),
     ],
-    ids=["all is here", "an entry is not", "the term is not", "a new leader", "a deposed leader"],
+    ids=["nothing lost", "entry lost", "term lost", "a new leader", "a deposed leader"],
 )
-def test_a_directory_that_lacks_what_it_acknowledged_joins_anew(
+def test_member_that_lost_acknowledged_entries_goes_back_to_joining(
     harness, term, acknowledged, standing
 ) -> None:
     harness.fill(8)
@@ -230,8 +230,8 @@ def test_a_directory_that_lacks_what_it_acknowledged_joins_anew(
     assert (stored.standing, stored.instance == before.instance) == (standing, standing == identity.MEMBER)
 
 
-def test_a_copy_from_before_its_promotion_does_not_take_the_seat() -> None:
-    """The membership names it, for it is the same instance; but it has nothing of what that has acknowledged since."""
+def test_directory_copy_from_before_its_promotion_does_not_become_a_voter() -> None:
+    """The membership names the copy's instance id, but the copy lacks everything acknowledged since it was made."""
     copy = ReplicaHarness(are_silent=True)
     copy.hear("n3", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
     promoted = FOUNDERS.with_promoted(5, "n1", copy.replica.identity.instance, "n1")
@@ -241,8 +241,8 @@ def test_a_copy_from_before_its_promotion_does_not_take_the_seat() -> None:
     assert identity.load(copy.disk, "n1").standing == identity.JOINING
 
 
-def test_a_greeting_may_have_fewer_fields_or_more() -> None:
-    """So members of this version and of those beside it go through an upgrade together."""
+def test_greeting_with_fewer_or_extra_fields_still_decodes() -> None:
+    """This lets members of adjacent versions work together during an upgrade."""
     plain = greeting("ab", "instance", identity.MEMBER, history=True)
     term, fields = msgspec.msgpack.decode(wire.encode(1, plain))
 
@@ -250,7 +250,7 @@ def test_a_greeting_may_have_fewer_fields_or_more() -> None:
         assert wire.decode(msgspec.msgpack.encode([term, other])).message == plain
 
 
-def test_refusals_give_one_constant_hint(harness) -> None:
+def test_append_rejections_all_give_the_same_next_index_hint(harness) -> None:
     harness.fill(4)
 
     hints = {
@@ -261,7 +261,7 @@ def test_refusals_give_one_constant_hint(harness) -> None:
     assert hints == {5}
 
 
-def test_a_chunk_of_an_older_snapshot_changes_nothing(harness) -> None:
+def test_chunk_of_an_already_committed_snapshot_changes_nothing(harness) -> None:
     harness.fill(8)
     before = harness.facts()
 
@@ -271,8 +271,8 @@ def test_a_chunk_of_an_older_snapshot_changes_nothing(harness) -> None:
     assert harness.facts() == before
 
 
-def test_a_directory_that_has_lost_its_membership_does_not_start(harness) -> None:
-    """It would go by its list: one that names nobody else makes it the leader of a cluster of one."""
+def test_directory_with_a_snapshot_but_no_membership_file_is_refused(harness) -> None:
+    """Otherwise the member would use its configured peers, and with none it would lead a cluster of one."""
     harness.fill(8)
     harness.replica.forceLogCompaction()
     harness.replica.step()
@@ -282,7 +282,7 @@ def test_a_directory_that_has_lost_its_membership_does_not_start(harness) -> Non
         Replica(harness.settings, harness.disk, Wire(), Items(), lambda *_: None)
 
 
-def test_a_snapshot_from_before_the_first_membership_keeps_nobody_from_starting() -> None:
+def test_member_restarts_from_a_snapshot_that_predates_any_membership_entry() -> None:
     joiner = ReplicaHarness(are_silent=True)
     joiner.hear("n2", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
     joiner.fill(8)
@@ -294,7 +294,7 @@ def test_a_snapshot_from_before_the_first_membership_keeps_nobody_from_starting(
     assert again.snapshot_index == 8
 
 
-def test_a_damaged_snapshot_is_neither_installed_nor_acknowledged(harness) -> None:
+def test_damaged_snapshot_is_neither_installed_nor_acknowledged(harness) -> None:
     harness.fill(4)
     before = harness.facts()
 
@@ -305,8 +305,8 @@ def test_a_damaged_snapshot_is_neither_installed_nor_acknowledged(harness) -> No
     assert harness.replica.counters["refused_snapshots"] == 1
 
 
-def test_a_snapshot_is_never_on_the_disk_without_the_term_of_its_sender(harness, monkeypatch) -> None:
-    """With an older term the member would follow a deposed leader, and stop because that lacks what is committed."""
+def test_senders_term_is_persisted_before_its_snapshot_is_stored(harness, monkeypatch) -> None:
+    """With an older term, the member would follow a deposed leader, then stop because it lacks committed entries."""
     harness.fill(4)
     state = snapshot.Snapshot(60, 5, Items().snapshot())
     data = snapshot.encode(state, bytes.fromhex(harness.replica.identity.cluster_id))
@@ -319,15 +319,15 @@ def test_a_snapshot_is_never_on_the_disk_without_the_term_of_its_sender(harness,
     assert (again.snapshot_index, again.raftCurrentTerm) == (60, 7)
 
 
-def test_a_forwarded_payload_over_the_limit_is_refused(harness) -> None:
+def test_forwarded_payload_over_the_size_limit_is_refused(harness) -> None:
     said = harness.hear("n2", 0, wire.Forward(3, bytes(5 * 1024 * 1024)))
-    # On a busy machine its time to stand for election may have come as well.
+    # On a busy machine the election timeout may have expired too, which adds other messages.
     (answer,) = [message for message in said if isinstance(message, wire.ForwardAnswer)]
 
     assert (answer.request_id, answer.error) == (3, 6)
 
 
-def test_kinds_that_pysyncobj_would_unpickle_are_applied_as_nothing(harness) -> None:
+def test_entry_kinds_that_pysyncobj_would_unpickle_are_no_ops(harness) -> None:
     bomb = b"\x03cos\nsystem\n(S'false'\ntR."
     entries = [(bomb, 2, 1), (b"\x02" + bomb[1:], 3, 1), (b"\0real", 4, 1)]
 
@@ -337,7 +337,7 @@ def test_kinds_that_pysyncobj_would_unpickle_are_applied_as_nothing(harness) -> 
     assert harness.replica.raftLastApplied == 4
 
 
-def test_a_member_that_hears_its_leader_votes_for_nobody_else(harness) -> None:
+def test_follower_with_a_live_leader_grants_no_vote_or_pre_vote(harness) -> None:
     harness.fill(4)
 
     assert harness.hear("n3", 1, wire.PreVote(2, 90, 90)) == []
@@ -345,7 +345,7 @@ def test_a_member_that_hears_its_leader_votes_for_nobody_else(harness) -> None:
     assert harness.replica.raftCurrentTerm == 1
 
 
-def test_a_transfer_is_a_reason_to_vote_although_the_leader_lives(harness) -> None:
+def test_transfer_vote_is_granted_although_the_leader_is_alive(harness) -> None:
     harness.fill(4)
 
     answers = harness.hear("n3", 2, wire.RequestVote(2, 90, 90, transfer=True))
@@ -353,7 +353,7 @@ def test_a_transfer_is_a_reason_to_vote_although_the_leader_lives(harness) -> No
     assert answers == [wire.VoteGranted(2)]
 
 
-def test_a_lost_vote_is_granted_again_to_the_same_candidate_only(harness) -> None:
+def test_repeated_vote_request_is_granted_only_to_the_same_candidate(harness) -> None:
     request = wire.RequestVote(2, 90, 90, transfer=True)
 
     assert harness.hear("n3", 2, request) == [wire.VoteGranted(2)]
@@ -361,7 +361,7 @@ def test_a_lost_vote_is_granted_again_to_the_same_candidate_only(harness) -> Non
     assert harness.hear("n2", 2, request) == []
 
 
-def test_a_directory_that_meets_a_history_joins_and_does_not_vote() -> None:
+def test_empty_directory_joins_an_existing_cluster_without_voting() -> None:
     member = ReplicaHarness(are_silent=True)
 
     member.hear("n2", 4, greeting("ab" * 16, "instance of n2", identity.MEMBER, history=True))
@@ -375,14 +375,14 @@ def test_a_directory_that_meets_a_history_joins_and_does_not_vote() -> None:
     assert not answer.counted
 
 
-def test_an_admission_for_another_directory_or_term_is_ignored() -> None:
+def test_admission_for_another_instance_or_term_is_ignored() -> None:
     with World(3, 3, quiet=True) as world:
         begin(world)
         elect(world, "n1")
         propose(world, "n1", 5)
         world.run(0.5)
         world.wipe("n2")
-        world.block("n3", "n1")  # so the leader cannot confirm that all others have answered
+        world.block("n3", "n1")  # so that the leader lacks n3's confirmation
         world.restart("n2")
         world.run(1.0)
         wiped = world.members["n2"].live
@@ -398,8 +398,8 @@ def test_an_admission_for_another_directory_or_term_is_ignored() -> None:
         world.judge()
 
 
-def test_a_directory_is_not_admitted_while_a_voter_is_not_connected_with_it(caplog) -> None:
-    """That voter may hold the connection of another process under this id, and would go on counting that one."""
+def test_wiped_member_is_not_admitted_while_a_voter_is_not_connected_to_it(caplog) -> None:
+    """That voter may be connected to another process with the same id, and would keep counting that process."""
     caplog.set_level("INFO")
     with World(3, 3, quiet=True) as world:
         begin(world)
@@ -417,7 +417,7 @@ def test_a_directory_is_not_admitted_while_a_voter_is_not_connected_with_it(capl
         world.judge()
 
 
-def test_a_member_that_never_led_has_nothing_to_hand_over() -> None:
+def test_transfer_to_best_is_refused_on_a_follower() -> None:
     outcomes: list[Outcome] = []
     with World(3, quiet=True) as world:
         world.until(lambda: world.leader() is not None)
@@ -434,8 +434,8 @@ def no_time_passes(monkeypatch) -> None:
     monkeypatch.setattr(core, "monotonicTime", lambda: now_s)
 
 
-def test_a_vote_that_is_granted_again_counts_once(no_time_passes) -> None:
-    """pysyncobj counts grants, not voters: of five, two would do for a leader."""
+def test_duplicate_vote_counts_once(no_time_passes) -> None:
+    """pysyncobj counts grants rather than voters, so two members out of five could elect a leader."""
     harness = ReplicaHarness(others=("n2", "n3", "n4", "n5"))
     harness.replica._campaign()
     harness.replica.step()
@@ -448,7 +448,7 @@ def test_a_vote_that_is_granted_again_counts_once(no_time_passes) -> None:
     assert harness.replica.leader_id == "n1"
 
 
-def test_a_late_vote_of_an_earlier_term_lets_nobody_count_twice(no_time_passes) -> None:
+def test_late_vote_from_an_earlier_term_does_not_reset_duplicate_detection(no_time_passes) -> None:
     harness = ReplicaHarness(others=("n2", "n3", "n4", "n5"))
     for _ in range(2):
         harness.replica._campaign()
@@ -460,7 +460,7 @@ def test_a_late_vote_of_an_earlier_term_lets_nobody_count_twice(no_time_passes) 
     assert harness.replica.leader_id == ""
 
 
-def test_who_lacks_entries_is_not_told_that_it_could_win(no_time_passes, harness) -> None:
+def test_pre_vote_is_refused_to_a_candidate_with_a_shorter_log(no_time_passes, harness) -> None:
     harness.fill(5)
     harness.replica.link_down("n2")
 
@@ -468,7 +468,7 @@ def test_who_lacks_entries_is_not_told_that_it_could_win(no_time_passes, harness
     assert wire.PreVoteGranted(2) in harness.hear("n3", 1, wire.PreVote(2, 5, 1))
 
 
-def test_nobody_but_its_leader_makes_a_member_stand_at_once(no_time_passes, harness) -> None:
+def test_timeout_now_is_obeyed_only_from_the_current_leader(no_time_passes, harness) -> None:
     harness.fill(5)
 
     harness.hear("n3", 1, wire.TimeoutNow(1))

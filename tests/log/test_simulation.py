@@ -44,7 +44,8 @@ SEEDS_TOLD = ("7", "15", "4271756897161")
 CHUNK = 20
 SEEDS_OF_MUTATIONS = 40
 
-# What catches each mutation: a directed history, or seeds tried in order, of the list or of the real machine.
+# The scripted history that catches each mutation. The other mutations are tried on consecutive seeds, with
+# the list machine or, if named below, with the real one.
 CAUGHT_BY_HISTORY = {
     "answer_before_sync": "power_lost_after_answer",
     "forget_vote": "second_vote",
@@ -97,7 +98,7 @@ def play_coordination(seed: int) -> None:
 
 
 def play_each(seeds: list[int], play_one: Callable[[int], None]) -> None:
-    """Names the seed that fails."""
+    """Play each seed, and name the seed in any failure."""
     for seed in seeds:
         try:
             play_one(seed)
@@ -121,26 +122,26 @@ def chunks(every: int = 1) -> list[list[int]]:
     return [seeds[at : at + CHUNK] for at in range(0, len(seeds), CHUNK)]
 
 
-@pytest.mark.no_cover  # lines are counted by the histories told below; here that would take three times the time
+@pytest.mark.no_cover  # the scripted histories below provide the coverage; here it would triple the time
 @pytest.mark.parametrize("seeds", chunks(), ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}")
-def test_nothing_acknowledged_is_lost_and_all_agree(seeds: list[int]) -> None:
+def test_random_faults_lose_no_acknowledged_write_and_members_agree(seeds: list[int]) -> None:
     play_each(seeds, play_seed)
 
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("seeds", chunks(every=10), ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}")
-def test_the_real_machine_keeps_its_rules_whatever_is_wrong_with_the_disks(seeds: list[int]) -> None:
-    """And whoever projects is told the same events in the same order."""
+def test_real_machine_keeps_its_invariants_under_disk_faults(seeds: list[int]) -> None:
+    """All members must also emit the same events in the same order."""
     play_each(seeds, play_coordination)
 
 
 @pytest.mark.parametrize("name", DIRECTED)
-def test_it_survives_the_history(name: str) -> None:
+def test_scripted_history_keeps_all_guarantees(name: str) -> None:
     play(name)
 
 
-def test_a_seed_plays_again_exactly() -> None:
-    """Also in another process, whose sets of strings have another order."""
+def test_seed_replays_identically_across_processes() -> None:
+    """The two processes have different hash seeds, so their sets of strings iterate in different orders."""
     told = [
         subprocess.run(
             [sys.executable, "-m", "tests.log.test_simulation", *SEEDS_TOLD],
@@ -158,7 +159,7 @@ def test_a_seed_plays_again_exactly() -> None:
 
 
 def told_by(seed: int) -> str:
-    """All that came of a seed, in one word."""
+    """Play a seed and return a digest of everything that happened."""
     with World(seed, size_of(seed)) as world:
         (changing_history if seed % 2 else random_history)(world)
         world.judge()
@@ -168,7 +169,7 @@ def told_by(seed: int) -> str:
 
 @pytest.mark.no_cover
 @pytest.mark.parametrize("name", MUTATIONS)
-def test_a_broken_promise_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simulation_catches_the_mutation(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     MUTATIONS[name](monkeypatch)
 
     assert is_caught(name), f"{name} went unnoticed"
@@ -187,7 +188,7 @@ def is_caught(name: str) -> bool:
     return False
 
 
-def test_an_order_that_explains_no_answers_is_noticed() -> None:
+def test_out_of_order_detects_non_linearizable_calls() -> None:
     write, later = Call(0.0, 1.0, 0.5), Call(2.0, 3.0, 1.5)
     stale, fresh, overlapping = Call(4.0, 5.0, 1.0), Call(4.0, 5.0, 2.0), Call(0.5, 2.5, 0.0)
 

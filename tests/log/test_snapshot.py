@@ -32,36 +32,36 @@ def new_disk() -> SimDisk:
     return SimDisk(random.Random(0))
 
 
-def test_it_comes_back_as_it_was() -> None:
+def test_snapshot_survives_encode_and_decode() -> None:
     original = Snapshot(17, 3, b"state " * 1000)
 
     assert decode(encode(original, CLUSTER), CLUSTER) == original
 
 
-def test_an_empty_state_is_a_state() -> None:
+def test_snapshot_of_an_empty_state_survives_encode_and_decode() -> None:
     assert decode(encode(Snapshot(1, 1, b""), CLUSTER), CLUSTER) == Snapshot(1, 1, b"")
 
 
-def test_it_is_refused_when_any_byte_has_changed() -> None:
+def test_snapshot_with_any_changed_byte_is_refused() -> None:
     data = encode(Snapshot(17, 3, b"state"), CLUSTER)
     for at in range(len(data)):
         with pytest.raises(SnapshotDamaged):
             decode(data[:at] + bytes([data[at] ^ 0x40]) + data[at + 1 :], CLUSTER)
 
 
-def test_it_is_refused_when_cut_or_lengthened() -> None:
+def test_truncated_or_extended_snapshot_is_refused() -> None:
     data = encode(Snapshot(17, 3, b"state"), CLUSTER)
     for wrong in [data[:length] for length in range(len(data))] + [data + b"\0"]:
         with pytest.raises(SnapshotDamaged):
             decode(wrong, CLUSTER)
 
 
-def test_it_is_refused_in_another_cluster() -> None:
+def test_snapshot_from_another_cluster_is_refused() -> None:
     with pytest.raises(SnapshotDamaged, match="belongs to cluster"):
         decode(encode(Snapshot(17, 3, b"state"), CLUSTER), bytes(16))
 
 
-def test_it_is_refused_in_a_format_of_another_version(monkeypatch) -> None:
+def test_snapshot_of_another_format_version_is_refused(monkeypatch) -> None:
     with monkeypatch.context() as patch:
         patch.setattr("coordination.log.snapshot.VERSION", 2)
         data = encode(Snapshot(17, 3, b"state"), CLUSTER)
@@ -70,7 +70,7 @@ def test_it_is_refused_in_a_format_of_another_version(monkeypatch) -> None:
         decode(data, CLUSTER)
 
 
-def test_the_newest_are_kept_and_older_ones_removed() -> None:
+def test_store_retains_only_the_newest_snapshots() -> None:
     disk = new_disk()
     snapshots = Snapshots(disk, CLUSTER, retain=2)
 
@@ -80,7 +80,7 @@ def test_the_newest_are_kept_and_older_ones_removed() -> None:
     assert snapshots.positions() == [(20, 1), (30, 1)]
 
 
-def test_one_that_was_just_taken_is_kept_beside_a_damaged_one_ahead_of_it() -> None:
+def test_new_snapshot_is_retained_despite_a_damaged_one_with_a_later_index() -> None:
     disk = new_disk()
     snapshots = Snapshots(disk, CLUSTER, retain=1)
     snapshots.store(20, 1, b"damage")
@@ -90,7 +90,7 @@ def test_one_that_was_just_taken_is_kept_beside_a_damaged_one_ahead_of_it() -> N
     assert snapshots.newest() == Snapshot(10, 1, b"10")
 
 
-def test_a_damaged_newest_one_falls_back_to_the_one_before() -> None:
+def test_damaged_newest_snapshot_falls_back_to_the_previous_one() -> None:
     disk = new_disk()
     snapshots = Snapshots(disk, CLUSTER, retain=2)
     for index in (10, 20):
@@ -101,7 +101,7 @@ def test_a_damaged_newest_one_falls_back_to_the_one_before() -> None:
     assert snapshots.newest() == Snapshot(10, 1, b"10")
 
 
-def test_a_damaged_one_takes_no_whole_ones_place() -> None:
+def test_damaged_snapshots_do_not_count_towards_retention() -> None:
     disk = new_disk()
     snapshots = Snapshots(disk, CLUSTER, retain=2)
     whole = Snapshot(10, 1, b"10")
@@ -113,7 +113,7 @@ def test_a_damaged_one_takes_no_whole_ones_place() -> None:
         assert snapshots.newest() == whole
 
 
-def test_a_snapshot_whose_writing_was_cut_short_is_cleared_away(tmp_path) -> None:
+def test_half_written_snapshot_file_is_deleted_at_startup(tmp_path) -> None:
     (tmp_path / (file_name(30, 1) + ".new")).write_bytes(b"half of it")
 
     folder = DataDirectory(tmp_path)
@@ -135,7 +135,7 @@ class _Silent:
 
 
 def lone(disk: SimDisk) -> tuple[Replica, Items]:
-    """A cluster of one on this disk, elected and caught up."""
+    """Start a cluster of one on this disk, and step it until it leads and has applied its log."""
     machine = Items()
     settings = MemberSettings("n1", Path("/nowhere"), snapshot_entries=10, segment_bytes=300)
     replica = Replica(settings, disk, _Silent(), machine, lambda *_: None)
@@ -155,7 +155,7 @@ def filled() -> tuple[SimDisk, list[bytes]]:
     return disk, machine.items
 
 
-def test_a_member_restarts_from_an_older_snapshot_and_the_journal_when_the_newest_is_damaged() -> None:
+def test_member_recovers_from_an_older_snapshot_if_the_newest_is_damaged() -> None:
     disk, expected = filled()
     newest = max(name for name in disk.names() if name.startswith("snapshot-"))
 
@@ -164,7 +164,7 @@ def test_a_member_restarts_from_an_older_snapshot_and_the_journal_when_the_newes
     assert lone(disk)[1].items == expected
 
 
-def test_a_member_refuses_to_start_when_no_snapshot_reaches_its_journal() -> None:
+def test_member_refuses_to_start_if_no_intact_snapshot_reaches_its_journal() -> None:
     disk, _ = filled()
     for name in [name for name in disk.names() if name.startswith("snapshot-")]:
         disk.files[name] = SimFile(disk, b"damage")
@@ -174,7 +174,10 @@ def test_a_member_refuses_to_start_when_no_snapshot_reaches_its_journal() -> Non
 
 
 def interrupted(work: Callable[[], object], by: Callable[[], object], at: int) -> bool:
-    """Do `work`, and `by` at its step `at`, as another thread might. False if it has not that many steps."""
+    """Run `work`, and interrupt it with `by` at step `at` as another thread might.
+
+    Return False if it has fewer steps.
+    """
     steps = itertools.count()
 
     def step(frame: FrameType, _event: str, _argument: object) -> None:
@@ -193,7 +196,7 @@ def interrupted(work: Callable[[], object], by: Callable[[], object], at: int) -
 @pytest.mark.parametrize(
     ("work", "by"), [("take", "install"), ("install", "take"), ("take", "send"), ("send", "take")]
 )
-def test_one_is_installed_or_sent_at_any_moment_while_another_is_taken(
+def test_taking_a_snapshot_may_interleave_with_installing_or_sending_one(
     tmp_path: Path, work: str, by: str, retain: int
 ) -> None:
     def play(at: int) -> bool:
@@ -218,7 +221,7 @@ def test_one_is_installed_or_sent_at_any_moment_while_another_is_taken(
     assert len(list(itertools.takewhile(play, range(1000)))) in range(10, 1000)
 
 
-def test_copies_that_an_operator_left_beside_the_snapshots_are_neither_read_nor_removed() -> None:
+def test_backup_copies_of_snapshots_are_neither_read_nor_removed() -> None:
     disk, expected = filled()
     copies = {f"{name}.bak": SimFile(disk, disk.read(name)) for name in disk.names() if "snapshot" in name}
     disk.files.update(copies)
@@ -227,7 +230,7 @@ def test_copies_that_an_operator_left_beside_the_snapshots_are_neither_read_nor_
     assert set(copies) <= set(disk.names())
 
 
-def test_chunks_out_of_order_change_nothing() -> None:
+def test_out_of_order_chunk_is_ignored() -> None:
     incoming = IncomingSnapshot()
 
     incoming.add((7, 1), 6, 0, b"abc")
@@ -238,7 +241,7 @@ def test_chunks_out_of_order_change_nothing() -> None:
     assert incoming.add((7, 1), 6, 3, b"def")
 
 
-def test_a_chunk_beyond_the_announced_size_is_not_taken() -> None:
+def test_chunk_beyond_the_announced_size_is_ignored() -> None:
     incoming = IncomingSnapshot()
 
     incoming.add((7, 1), 6, 0, b"abcdefgh")
@@ -247,7 +250,7 @@ def test_a_chunk_beyond_the_announced_size_is_not_taken() -> None:
 
 
 @pytest.mark.parametrize(("position", "total"), [((9, 1), 4), ((9, 1), 6), ((7, 1), 4)])
-def test_another_snapshot_starts_over(position: tuple[int, int], total: int) -> None:
+def test_chunk_of_another_snapshot_restarts_the_transfer(position: tuple[int, int], total: int) -> None:
     incoming = IncomingSnapshot()
     incoming.add((7, 1), 6, 0, b"abc")
 

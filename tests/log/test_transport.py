@@ -21,7 +21,7 @@ SECRET = "a secret that all members share"
 
 
 class Heard:
-    """Remembers what the links report."""
+    """A listener that records the connections and frames that the links report."""
 
     def __init__(self) -> None:
         self.up: list[str] = []
@@ -84,7 +84,7 @@ def two(secret: str = SECRET, silence_s: float = 5.0) -> Iterator[tuple[End, End
 
 @contextmanager
 def stranger(end: End) -> Iterator[socket.socket]:
-    """A raw connection to this end."""
+    """Open a raw, unauthenticated connection to this end."""
     with socket.create_connection(end.links._listening.getsockname(), timeout=5) as connection:
         connection.setblocking(False)
         yield connection
@@ -99,7 +99,7 @@ def is_closed(connection: socket.socket) -> bool:
         return True
 
 
-def test_two_members_find_each_other_and_talk_in_order() -> None:
+def test_peers_connect_and_deliver_frames_in_order() -> None:
     with two() as (first, second):
         poll_until(lambda: first.heard.up and second.heard.up, first, second)
 
@@ -110,7 +110,7 @@ def test_two_members_find_each_other_and_talk_in_order() -> None:
         assert second.heard.frames == [b"%d" % number * 50 for number in range(300)]
 
 
-def test_a_name_that_nobody_answers_for_keeps_no_other_peer_waiting(monkeypatch) -> None:
+def test_hanging_name_lookup_does_not_delay_other_peers(monkeypatch) -> None:
     is_over = threading.Event()
 
     def resolve_but_one(address: str) -> tuple[int, object]:
@@ -129,7 +129,7 @@ def test_a_name_that_nobody_answers_for_keeps_no_other_peer_waiting(monkeypatch)
         poll_until(lambda: first.heard.up, first, second)
 
 
-def test_a_peer_is_dialled_as_soon_as_its_address_is_known(monkeypatch) -> None:
+def test_peer_is_dialled_as_soon_as_its_name_resolves(monkeypatch) -> None:
     is_known = threading.Event()
 
     def resolve_slowly(address: str) -> tuple[int, object]:
@@ -139,14 +139,14 @@ def test_a_peer_is_dialled_as_soon_as_its_address_is_known(monkeypatch) -> None:
     with two() as (first, second):
         monkeypatch.setattr(transport, "resolve", resolve_slowly)
         stands_still = time.monotonic()
-        first.links._clock = second.links._clock = lambda: stands_still  # no timer runs out
+        first.links._clock = second.links._clock = lambda: stands_still  # no timer ever expires
         first.links.poll(0)
         is_known.set()
 
         poll_until(lambda: first.heard.up, first, second)
 
 
-def test_a_frame_of_many_megabytes_arrives() -> None:
+def test_frame_near_the_size_limit_is_delivered() -> None:
     with two() as (first, second):
         poll_until(lambda: first.heard.up and second.heard.up, first, second)
         big = os.urandom(MAX_FRAME_BYTES - 100)
@@ -157,7 +157,7 @@ def test_a_frame_of_many_megabytes_arrives() -> None:
         assert second.heard.frames == [big]
 
 
-def test_another_secret_is_refused_and_counted() -> None:
+def test_peer_with_a_wrong_secret_is_refused_and_counted() -> None:
     with two(secret="not the secret of the others") as (first, second):
         poll_until(lambda: first.links.counters.get("wrong_secret", 0) >= 2, first, second)
 
@@ -165,7 +165,7 @@ def test_another_secret_is_refused_and_counted() -> None:
         assert not first.links.send("n2", b"nothing leaves")
 
 
-def test_a_pickle_bomb_is_refused_unread(tmp_path) -> None:
+def test_pickle_bomb_is_refused_without_being_unpickled(tmp_path) -> None:
     trace = tmp_path / "exploded"
 
     class Bomb:
@@ -184,7 +184,7 @@ def test_a_pickle_bomb_is_refused_unread(tmp_path) -> None:
     assert not trace.exists()
 
 
-def test_an_oversized_frame_is_refused_by_its_length_alone() -> None:
+def test_oversized_frame_is_refused_by_its_length_prefix() -> None:
     with two() as (first, _), stranger(first) as connection:
         connection.send(struct.pack("<I", MAX_HELLO_BYTES + 1))
         poll_until(lambda: is_closed(connection), first)
@@ -192,7 +192,7 @@ def test_an_oversized_frame_is_refused_by_its_length_alone() -> None:
         assert first.links.counters["bad_frame"] == 1
 
 
-def test_a_sealed_connection_is_closed_when_its_bytes_are_changed() -> None:
+def test_tampered_sealed_frame_closes_the_connection() -> None:
     ports = dict(zip(("n1", "n2"), free_ports(2), strict=True))
     acceptor = End("n2", ports)
     try:
@@ -228,9 +228,9 @@ def _prove(connection: socket.socket, dialer: Handshake, acceptor: End) -> None:
     poll_until(lambda: bool(acceptor.heard.up), acceptor)
 
 
-def test_a_newer_connection_takes_the_place_of_the_old_one() -> None:
+def test_new_connection_from_a_peer_replaces_its_old_one() -> None:
     ports = dict(zip(("n1", "n2"), free_ports(2), strict=True))
-    acceptor = End("n2", ports, silence_s=60)  # or its silence would close the old one within the test
+    acceptor = End("n2", ports, silence_s=60)  # so that the old connection does not time out
     try:
         with stranger(acceptor) as old, stranger(acceptor) as new:
             _prove(old, Handshake(SECRET, "n1", dials="n2"), acceptor)
@@ -244,12 +244,12 @@ def test_a_newer_connection_takes_the_place_of_the_old_one() -> None:
         acceptor.links.close()
 
 
-def test_a_second_process_under_one_id_waits_until_the_first_is_gone(monkeypatch, caplog) -> None:
+def test_second_process_with_the_same_id_is_refused_until_the_first_is_gone(monkeypatch, caplog) -> None:
     ports = dict(zip(("n1", "n2", "elsewhere"), free_ports(3), strict=True))
     elsewhere = ports.pop("elsewhere")
     first, second = End("n1", ports, silence_s=60), End("n1", ports | {"n1": elsewhere})
     peer = End("n2", ports, silence_s=60)
-    peer.links.forget("n1")  # so that no two connections cross
+    peer.links.forget("n1")  # so that the two ends do not dial each other at once
     try:
         poll_until(lambda: first.heard.up and peer.heard.up, first, peer)
         monkeypatch.setattr(handshake, "THIS_PROCESS", b"another process.")
@@ -267,7 +267,7 @@ def test_a_second_process_under_one_id_waits_until_the_first_is_gone(monkeypatch
             end.links.close()
 
 
-def test_links_come_back_after_a_reset() -> None:
+def test_peers_reconnect_after_a_dropped_connection() -> None:
     with two() as (first, second):
         poll_until(lambda: first.heard.up and second.heard.up, first, second)
 
@@ -277,17 +277,17 @@ def test_links_come_back_after_a_reset() -> None:
         assert (first.heard.down, second.heard.down) == (["n2"], ["n1"])
 
 
-def test_idle_links_stay_and_a_silent_peer_is_let_go() -> None:
+def test_idle_links_stay_open_and_a_silent_peer_is_disconnected() -> None:
     with two(silence_s=0.3) as (first, second):
         poll_until(lambda: first.heard.up and second.heard.up, first, second)
         idle_until = time.monotonic() + 0.8
         poll_until(lambda: time.monotonic() > idle_until, first, second)
         assert (first.heard.down, second.heard.down) == ([], [])
 
-        poll_until(lambda: first.heard.down == ["n2"], first)  # the second is not polled: it says nothing
+        poll_until(lambda: first.heard.down == ["n2"], first)  # `second` is not polled, so it is silent
 
 
-def test_a_peer_that_does_not_read_is_let_go_when_its_buffer_is_full() -> None:
+def test_peer_that_does_not_read_is_dropped_when_the_send_buffer_fills() -> None:
     with two() as (first, second):
         poll_until(lambda: first.heard.up and second.heard.up, first, second)
         frame = bytes(8 * 1024 * 1024)
@@ -299,7 +299,7 @@ def test_a_peer_that_does_not_read_is_let_go_when_its_buffer_is_full() -> None:
         assert first.heard.down == ["n2"]
 
 
-def test_connections_that_prove_nothing_are_few_and_short(monkeypatch) -> None:
+def test_unauthenticated_connections_are_limited_in_number_and_time(monkeypatch) -> None:
     monkeypatch.setattr("coordination.log.transport.HANDSHAKE_S", 0.3)
     monkeypatch.setattr("coordination.log.transport.MAX_STRANGERS", 2)
     with two() as (first, _), stranger(first) as a, stranger(first) as b, stranger(first) as c:
@@ -309,7 +309,7 @@ def test_connections_that_prove_nothing_are_few_and_short(monkeypatch) -> None:
         poll_until(lambda: is_closed(b) and is_closed(c), first)
 
 
-def test_strangers_who_hold_every_place_keep_no_member_out(monkeypatch) -> None:
+def test_unauthenticated_connections_cannot_lock_out_a_member(monkeypatch) -> None:
     monkeypatch.setattr("coordination.log.transport.HANDSHAKE_S", 60.0)
     monkeypatch.setattr("coordination.log.transport.MAX_STRANGERS", 2)
     with two() as (first, second), ExitStack() as strangers:
@@ -319,8 +319,8 @@ def test_strangers_who_hold_every_place_keep_no_member_out(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("address", ["nonsense", "a..b:7400", "127.0.0.1:99999", "127.0.0.1:²", ":7400"])
-def test_an_address_that_can_be_none_is_noted_and_ends_nobody(address: str) -> None:
-    # The smaller id dials, so this one is dialled.
+def test_invalid_peer_address_counts_as_unreachable_without_crashing(address: str) -> None:
+    # The smaller id dials, so n1 dials the invalid address of n9.
     end = End("n1", {"n1": free_ports(1)[0]}, others=(Peer("n9", address),))
     try:
         poll_until(lambda: end.links.counters.get("unreachable", 0) >= 2, end)
@@ -328,6 +328,6 @@ def test_an_address_that_can_be_none_is_noted_and_ends_nobody(address: str) -> N
         end.links.close()
 
 
-def test_a_short_secret_is_refused_at_the_start() -> None:
+def test_short_secret_is_refused_at_startup() -> None:
     with pytest.raises(ValueError, match="at least 16 characters"):
         End("n1", {"n1": 1, "n2": 2}, secret="short")

@@ -258,7 +258,7 @@ def functions_in(path: str) -> set[str]:
 
 
 @pytest.mark.parametrize(("words", "test"), NAMED, ids=lambda value: value.rpartition("::")[2] or None)
-def test_what_holds_it_off_exists(words: str, test: str) -> None:
+def test_cited_for_a_weakness_exists(words: str, test: str) -> None:
     path, _, name = test.partition("::")
     function, _, case = name.rstrip("]").partition("[")
 
@@ -266,13 +266,13 @@ def test_what_holds_it_off_exists(words: str, test: str) -> None:
     assert not case or case in (DIRECTED if "history" in function else MUTATIONS), f"{words}: no case {case}"
 
 
-def test_every_weakness_is_in_the_documentation() -> None:
+def test_every_pysyncobj_weakness_is_documented() -> None:
     documented = (ROOT / "docs" / "consensus.md").read_text()
 
     assert [words for words in OF_PYSYNCOBJ if words not in documented] == []
 
 
-def test_every_test_that_the_documentation_names_exists() -> None:
+def test_every_test_cited_in_the_docs_exists() -> None:
     paths = {path.name: str(path.relative_to(ROOT / "tests")) for path in (ROOT / "tests").rglob("test_*.py")}
     pages = [page.read_text() for page in (ROOT / "docs").glob("*.md")]
     tests = [found for page in pages for found in re.findall(r"(test_\w+\.py)::(\w+)", page)]

@@ -92,7 +92,8 @@ CORRECTED_STAMP: list[AnyCommand] = [
     commands.StampCorrect(stamp_ms=STAMP_MS - 3_600_000),
     commands.LockRenew(lock_key="k", owner_id="o", fencing_token=2),
 ]
-# One of every command, so that each wire form is fixed below. A new command has a log of its own: these stay.
+# The golden logs contain every command, which pins each wire format. Do not change them: give a new command a
+# log of its own.
 GOLDEN = {
     "golden.json": FIRST,
     "golden_many_at_once.json": MANY_AT_ONCE,
@@ -115,8 +116,8 @@ def golden(log: list[AnyCommand], version: int) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("name", GOLDEN)
-def test_the_golden_log_replays_to_the_golden_bytes(name):
-    """If this fails, logs and snapshots of running clusters no longer mean what they meant."""
+def test_golden_log_replays_to_the_golden_bytes(name):
+    """If this fails, the logs and snapshots of running clusters have changed their meaning."""
     fixed = json.loads((FOLDER / name).read_text())
     machine = Machine()
 
@@ -127,8 +128,8 @@ def test_the_golden_log_replays_to_the_golden_bytes(name):
     assert machine.snapshot().hex() == fixed["snapshot"]
 
 
-def test_a_log_of_an_earlier_version_replays_to_the_same_bytes():
-    """Its sessions could not choose their lease, and its retries named no dependencies."""
+def test_batch_of_an_earlier_version_replays_to_the_same_bytes():
+    """In that version, sessions could not choose their lease and retries named no dependencies."""
     machine, fixed = Machine(), json.loads((FOLDER / "golden.json").read_text())
 
     applied = machine.apply(bytes.fromhex(fixed["earlier_batch"]))
@@ -137,8 +138,8 @@ def test_a_log_of_an_earlier_version_replays_to_the_same_bytes():
     assert machine.snapshot().hex() == fixed["snapshot"]
 
 
-def test_a_snapshot_of_an_earlier_version_is_restored():
-    """It had no memory of requests that changed nothing, and no leases that were chosen."""
+def test_snapshot_of_an_earlier_version_is_restored():
+    """That version did not remember requests that changed nothing, and had no custom leases."""
     machine, fixed = Machine(), json.loads((FOLDER / "golden.json").read_text())
 
     machine.restore(bytes.fromhex(fixed["earlier_snapshot"]))
@@ -158,17 +159,17 @@ def test_commands_encode_to_the_golden_bytes(name):
     assert golden(GOLDEN[name], codec.decode_batch(bytes.fromhex(fixed)).version)["batch"] == fixed
 
 
-def test_the_golden_logs_have_every_command():
+def test_golden_logs_cover_every_command_type():
     assert {type(command) for log in GOLDEN.values() for command in log} == set(AnyCommand.__args__)
 
 
-def test_a_batch_survives_the_wire():
+def test_batch_survives_encode_and_decode():
     batch = Batch(stamp_ms=STAMP_MS, commands=[*FIRST, *MANY_AT_ONCE])
 
     assert codec.decode_batch(codec.encode_batch(batch)) == batch
 
 
-def test_fields_a_later_version_adds_are_left_out():
+def test_extra_fields_from_a_later_version_are_ignored():
     wire = msgspec.msgpack.decode(
         codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[Tick(elapsed_ms=5, term=1)]))
     )
@@ -179,7 +180,7 @@ def test_fields_a_later_version_adds_are_left_out():
     assert batch.commands == [Tick(elapsed_ms=5, term=1)]
 
 
-def test_fields_an_earlier_version_lacks_have_their_defaults():
+def test_fields_missing_in_an_earlier_version_get_their_defaults():
     early = msgspec.msgpack.encode([1, STAMP_MS, [[50, b"", "", "k", "o", 1_000]]])
 
     batch = codec.decode_batch(early)
@@ -188,19 +189,19 @@ def test_fields_an_earlier_version_lacks_have_their_defaults():
 
 
 @pytest.mark.parametrize("union", [commands.AnyCommand, events.AnyEvent])
-def test_no_tag_is_used_twice(union):
+def test_command_and_event_tags_are_unique(union):
     tags = [kind.__struct_config__.tag for kind in union.__args__]
 
     assert len(tags) == len(set(tags))
 
 
-def test_every_event_names_what_it_happened_to():
+def test_every_events_subject_field_is_one_of_its_fields():
     for kind in events.AnyEvent.__args__:
         assert kind.subject_field in ("", *kind.__struct_fields__)
 
 
 @pytest.mark.parametrize("damaged", [b"", b"\xc1", b"\x93\x01\x02", b"\x91\xa1\xff"])
-def test_what_does_not_decode_says_why(damaged):
+def test_damaged_batch_or_snapshot_raises_undecodable(damaged):
     for decode in (codec.decode_batch, codec.decode_snapshot):
         with pytest.raises(codec.Undecodable):
             decode(damaged)

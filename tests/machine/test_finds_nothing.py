@@ -25,7 +25,9 @@ from tests.machine.story import Story
     ],
     ids=["no task", "a task", "of another type", "unfit", "no room", "paused", "pushed", "refused"],
 )
-def test_it_foretells_an_empty_answer(lines: list[str], *, is_nothing: bool) -> None:
+def test_finds_nothing_predicts_whether_a_claim_comes_back_empty(
+    lines: list[str], *, is_nothing: bool
+) -> None:
     story = Story()
     story.tell("register ann max=1 accepts_push=true")
     token = story.machine.state.sessions["id-ann"].lease_token

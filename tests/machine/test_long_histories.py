@@ -16,7 +16,7 @@ STEPS = 1_500
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 4])
-def test_every_rule_holds_through_a_long_history(seed):
+def test_invariants_hold_through_a_long_random_history(seed):
     chance = random.Random(seed)
     history = Histories()
     history.begin()

@@ -41,11 +41,11 @@ from tests.machine.invariants import broken_rules, check_invariants
 from tests.machine.test_long_histories import Histories, _step
 from tests.machine.wishes import STAMP_MS, Wishes
 
-# Total
+# Any input is handled
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_give_a_value_and_change_nothing(payload):
+def test_arbitrary_bytes_yield_outcomes_and_change_nothing(payload):
     machine = Machine()
     before = machine.snapshot()
 
@@ -58,7 +58,7 @@ def test_any_bytes_give_a_value_and_change_nothing(payload):
 
 @st.composite
 def any_commands(draw):
-    """A command whose fields have the right types and any values."""
+    """Generate a command whose fields have the right types and arbitrary values."""
     kind = draw(st.sampled_from(list(commands.AnyCommand.__args__)))
     odd_ints = st.integers(-(2**63), 2**64 - 1) | st.integers(-2, 20)
     texts = st.sampled_from(["", "a", "b", "t1"]) | st.text(max_size=12)
@@ -101,7 +101,7 @@ def any_commands(draw):
 
 @settings(max_examples=30)
 @given(st.lists(any_commands(), max_size=20))
-def test_odd_values_are_refused_and_the_state_stays_sound(wishes):
+def test_commands_with_extreme_values_keep_the_invariants(wishes):
     machine = Machine()
     for wish in wishes:
         machine.apply(codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[wish])))
@@ -111,10 +111,10 @@ def test_odd_values_are_refused_and_the_state_stays_sound(wishes):
 
     assert machine.snapshot() == snapshot
     broken = [rule for rule in broken_rules(machine.state) if "exceed their bound" not in rule]
-    assert not broken  # a policy may set a bound below what is there
+    assert not broken  # a new policy may set a bound below the current size
 
 
-def test_a_command_that_does_not_decode_is_refused_alone():
+def test_undecodable_command_is_rejected_without_affecting_its_batch():
     good = LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000)
     payload = msgspec.msgpack.encode(
         [1, STAMP_MS, [[999, b"", "from a later version"], good, [50, b"", "", 7]]]
@@ -126,13 +126,13 @@ def test_a_command_that_does_not_decode_is_refused_alone():
     assert outcomes[0].code is RejectionCode.UNDECODABLE
 
 
-def test_deep_nesting_is_refused():
+def test_deeply_nested_payload_is_rejected_as_undecodable():
     applied = Machine().apply(b"\x91" * 100_000)
 
     assert applied.outcomes[0].code is RejectionCode.UNDECODABLE
 
 
-def test_a_batch_of_another_version_is_refused():
+def test_batch_of_an_unknown_version_is_rejected():
     applied = Machine().apply(msgspec.msgpack.encode([3, STAMP_MS, []]))
 
     assert "version 1 to 2 expected, 3 found" in applied.outcomes[0].detail
@@ -160,8 +160,8 @@ def test_replaying_a_log_gives_the_same_bytes():
     assert again.snapshot() == history.machine.snapshot()
 
 
-def test_what_is_kept_in_sets_comes_out_in_one_order_on_every_member():
-    """Each process hashes strings in its own way, and so goes through a set in its own order."""
+def test_results_derived_from_sets_have_a_deterministic_order():
+    """Each process hashes strings differently, and so iterates over a set in a different order."""
     names = [f"n{number:02}" for number in range(12)]
     wishes = Wishes()
     token = wishes.register("ann", accepts_push=True, max_concurrent_tasks=len(names))
@@ -186,7 +186,7 @@ def test_what_is_kept_in_sets_comes_out_in_one_order_on_every_member():
     ]
 
 
-def test_a_damaged_snapshot_is_refused_and_the_state_stays():
+def test_damaged_snapshot_is_refused_and_leaves_the_state_unchanged():
     wishes = Wishes()
     wishes.register("ann")
     before = wishes.machine.snapshot()
@@ -198,7 +198,7 @@ def test_a_damaged_snapshot_is_refused_and_the_state_stays():
     assert wishes.machine.snapshot() == before
 
 
-def test_the_stamp_never_runs_backwards():
+def test_wall_clock_stamp_never_runs_backwards():
     wishes = Wishes()
     wishes.apply()
     wishes.stamp_ms -= 5_000
@@ -209,7 +209,7 @@ def test_the_stamp_never_runs_backwards():
     assert wall_ms(wishes.machine.state, 1_000) == STAMP_MS + 1_000
 
 
-def test_a_stamp_that_was_ahead_is_corrected_and_sessions_work_in_their_hours_again():
+def test_correcting_a_future_stamp_reopens_session_time_windows():
     wishes = Wishes()
     token = wishes.register("ann", time_windows=(commands.TimeWindow(end_ms=STAMP_MS + 60_000),))
     wishes.enqueue("t")
@@ -226,8 +226,8 @@ def test_a_stamp_that_was_ahead_is_corrected_and_sessions_work_in_their_hours_ag
 
 
 @pytest.mark.parametrize(("version", "kept_s"), [(1, 2 * 3_600), (2, 120)])
-def test_an_hour_of_elections_keeps_a_dead_sessions_lock_four_leases_longer_at_most(version, kept_s):
-    """In entries of version 1 each of them added one."""
+def test_hour_of_elections_extends_a_dead_owners_lock_by_at_most_four_leases(version, kept_s):
+    """In batches of version 1, every election added one lease."""
     wishes = Wishes(max_elapsed_ms=10_000)
     wishes.version = version
     wishes.ask(LockAcquire(lock_key="k", owner_id="dead", ttl_ms=5_000))
@@ -239,7 +239,7 @@ def test_an_hour_of_elections_keeps_a_dead_sessions_lock_four_leases_longer_at_m
     assert kept_s - 10 <= (state.locks["k"].expires_ms - state.clock_ms) / 1000 <= kept_s + 10
 
 
-def test_after_a_calm_time_a_new_term_adds_a_whole_lease_again():
+def test_new_term_extends_by_a_full_lease_again_after_a_stable_period():
     wishes = Wishes(max_elapsed_ms=30_000)
     wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
     storm = wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 7)))
@@ -250,7 +250,7 @@ def test_after_a_calm_time_a_new_term_adds_a_whole_lease_again():
     assert [one.event.extended_ms // 1000 for one in storm.events + later.events] == [30] * 4 + [0, 0, 30]
 
 
-def test_terms_in_which_nothing_had_a_deadline_use_up_no_extension():
+def test_terms_without_any_deadline_do_not_use_up_the_extension_budget():
     wishes = Wishes()
     wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 9)))
     wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
@@ -260,7 +260,7 @@ def test_terms_in_which_nothing_had_a_deadline_use_up_no_extension():
     assert started.event.extended_ms == 30_000
 
 
-def test_a_deleted_task_is_neither_queued_nor_retried_nor_uncounted_again_by_a_row_that_lags():
+def test_stale_row_cannot_enqueue_retry_or_delete_a_deleted_task():
     wishes = Wishes()
     wishes.enqueue("t")
     wishes.apply(commands.TaskCancel(task_id="t"), commands.TaskDelete(task_id="t"))
@@ -275,7 +275,7 @@ def test_a_deleted_task_is_neither_queued_nor_retried_nor_uncounted_again_by_a_r
     assert [outcome.code for outcome in applied.outcomes] == ["conflict", "not-found", "not-found"]
 
 
-def test_a_deletion_that_is_forgotten_makes_rows_of_before_it_too_old():
+def test_enqueue_from_a_row_older_than_a_forgotten_deletion_is_rejected():
     wishes = Wishes(remembered_finals=1)
     for task_id in ("t", "u"):
         wishes.enqueue(task_id)
@@ -287,7 +287,7 @@ def test_a_deletion_that_is_forgotten_makes_rows_of_before_it_too_old():
 
 
 @pytest.mark.parametrize(("version", "status"), [(1, "failed"), (2, "pending")])
-def test_a_dependency_whose_row_is_completed_counts_so_where_a_backup_has_it_as_cancelled(version, status):
+def test_dependency_completed_in_its_row_overrides_cancelled_in_a_backup(version, status):
     wishes = Wishes()
     wishes.version = version
     wishes.enqueue("a")
@@ -301,7 +301,7 @@ def test_a_dependency_whose_row_is_completed_counts_so_where_a_backup_has_it_as_
 
 
 @pytest.mark.parametrize(("version", "outcome"), [(1, Accepted), (2, Rejected)])
-def test_nor_is_such_a_task_run_a_second_time(version, outcome):
+def test_retry_is_rejected_for_a_task_whose_row_is_completed(version, outcome):
     wishes = Wishes()
     wishes.version = version
     wishes.enqueue("a")
@@ -313,7 +313,7 @@ def test_nor_is_such_a_task_run_a_second_time(version, outcome):
 
 
 @pytest.mark.parametrize(("version", "second"), [(1, Rejected), (2, Accepted)])
-def test_what_was_refused_as_overloaded_succeeds_under_its_id_once_there_is_room(version, second):
+def test_overloaded_request_can_be_retried_with_the_same_id(version, second):
     wishes = Wishes(max_locks=1)
     wishes.version = version
     wishes.ask(LockAcquire(lock_key="other", owner_id="o", ttl_ms=1_000))
@@ -326,14 +326,14 @@ def test_what_was_refused_as_overloaded_succeeds_under_its_id_once_there_is_room
 
 
 @pytest.mark.parametrize("stamp_ms", [0, STAMP_MS, STAMP_MS + 1])
-def test_a_correction_takes_the_stamp_neither_ahead_nor_to_nothing(stamp_ms):
+def test_stamp_correction_to_zero_or_to_no_earlier_time_is_ignored(stamp_ms):
     wishes = Wishes()
 
     assert wishes.apply(commands.StampCorrect(stamp_ms=stamp_ms)).events == []
     assert wishes.machine.state.stamp_ms == STAMP_MS
 
 
-def test_backoff_doubles_within_its_ceiling_and_its_jitter_is_drawn_from_the_request():
+def test_backoff_doubles_up_to_its_ceiling_with_deterministic_jitter():
     policy = Policy(backoff_base_ms=1_000, backoff_max_ms=8_000)
     seeds = [str(number).encode() for number in range(200)]
 
@@ -347,7 +347,7 @@ def test_backoff_doubles_within_its_ceiling_and_its_jitter_is_drawn_from_the_req
 # Exactly once
 
 
-def test_a_repeated_request_is_answered_with_the_first_result_and_applied_once():
+def test_repeated_request_returns_the_first_result_and_is_applied_once():
     wishes = Wishes()
     wishes.enqueue("t")
     token = wishes.register("ann")
@@ -362,7 +362,7 @@ def test_a_repeated_request_is_answered_with_the_first_result_and_applied_once()
     assert wishes.machine.state.revision == revision
 
 
-def test_a_restored_member_remembers_the_requests():
+def test_request_deduplication_survives_a_snapshot_restore():
     wishes, other = Wishes(), Machine()
     register = SessionRegister(request_id=b"r" * 16, session_id="i", session_name="ann")
     first = wishes.ask(register)
@@ -374,7 +374,7 @@ def test_a_restored_member_remembers_the_requests():
     assert again.events == []
 
 
-def test_the_oldest_outcomes_are_forgotten_first():
+def test_oldest_remembered_outcomes_are_evicted_first():
     wishes = Wishes(remembered_outcomes=2)
     keys = [bytes([number]) * 16 for number in range(1, 4)]
     for key in keys:
@@ -383,7 +383,7 @@ def test_the_oldest_outcomes_are_forgotten_first():
     assert list(wishes.machine.state.remembered) == keys[1:]
 
 
-def test_empty_claims_crowd_out_no_grant_and_are_remembered_by_themselves():
+def test_empty_claims_are_remembered_separately_and_evict_no_grant():
     wishes = Wishes(remembered_outcomes=2, remembered_idle=3)
     token = wishes.register("ann")
     wishes.enqueue("t1")
@@ -400,7 +400,7 @@ def test_empty_claims_crowd_out_no_grant_and_are_remembered_by_themselves():
     assert len(wishes.machine.state.remembered_idle) == 3
 
 
-def test_pieces_of_a_snapshot_are_of_its_moment_whatever_changes_meanwhile():
+def test_incremental_snapshot_is_unaffected_by_concurrent_commands():
     wishes = Wishes()
     token = wishes.register("ann", max_concurrent_tasks=1_000)
     for number in range(600):
@@ -419,7 +419,7 @@ def test_pieces_of_a_snapshot_are_of_its_moment_whatever_changes_meanwhile():
     assert not wishes.machine.state.captures
 
 
-def test_a_lock_that_changes_meanwhile_is_in_the_snapshot_as_it_was():
+def test_lock_changed_during_a_snapshot_is_captured_as_it_was():
     wishes = Wishes()
     wishes.ask(LockAcquire(lock_key="k", owner_id="me", ttl_ms=1_000))
     whole = wishes.machine.snapshot()
@@ -431,7 +431,7 @@ def test_a_lock_that_changes_meanwhile_is_in_the_snapshot_as_it_was():
     assert wishes.machine.snapshot() != whole
 
 
-def test_a_snapshot_that_is_given_up_is_forgotten():
+def test_closing_an_unfinished_snapshot_capture_releases_it():
     wishes = Wishes()
     capture = wishes.machine.capture()
     next(capture)
@@ -444,13 +444,13 @@ def test_a_snapshot_that_is_given_up_is_forgotten():
 
 
 @pytest.mark.parametrize("length", [0, 1, 15, 16, 65_535, 65_536, 100_000])
-def test_the_head_of_an_array_is_that_of_msgpack(length):
+def test_array_head_matches_msgpack(length):
     head = array_head(length)
 
     assert msgspec.msgpack.encode([None] * length) == head + b"\xc0" * length
 
 
-def test_a_command_without_request_id_is_not_remembered():
+def test_command_without_a_request_id_is_not_remembered():
     wishes = Wishes()
     token = wishes.register("ann")
 
@@ -465,7 +465,7 @@ def test_a_command_without_request_id_is_not_remembered():
 # Revisions and events
 
 
-def test_only_what_changes_something_makes_a_revision():
+def test_only_state_changes_advance_the_revision():
     wishes = Wishes()
     token = wishes.register("ann")
     refused = LockRelease(lock_key="k", owner_id="o", fencing_token=1)
@@ -477,7 +477,7 @@ def test_only_what_changes_something_makes_a_revision():
     assert [outcome.revision for outcome in applied.outcomes] == [1, 1, 2]
 
 
-def test_a_tick_that_changes_nothing_makes_no_revision():
+def test_idle_tick_advances_the_clock_but_not_the_revision():
     wishes = Wishes()
     wishes.ask(Tick(elapsed_ms=0, term=1))
 
@@ -488,7 +488,7 @@ def test_a_tick_that_changes_nothing_makes_no_revision():
     assert wishes.machine.state.clock_ms == 250
 
 
-def test_the_ring_gives_the_events_after_a_revision_and_says_when_it_cannot():
+def test_events_after_returns_later_events_or_none_once_evicted():
     wishes = Wishes(event_ring=3)
     for number in range(6):
         wishes.ask(
@@ -505,7 +505,7 @@ def test_the_ring_gives_the_events_after_a_revision_and_says_when_it_cannot():
     assert wishes.machine.events_after(2) is None
 
 
-def test_events_after_a_revision_are_those_of_the_moment_they_were_asked_for():
+def test_events_after_result_is_unaffected_by_later_commands():
     wishes = Wishes(event_ring=2)
     wishes.enqueue("first")
 
@@ -516,16 +516,16 @@ def test_events_after_a_revision_are_those_of_the_moment_they_were_asked_for():
     assert [one.event.task_id for one in asked] == ["first"]
 
 
-def test_a_ring_that_lost_part_of_a_revision_does_not_give_the_rest_of_it():
+def test_events_after_returns_none_for_a_partly_evicted_revision():
     wishes = Wishes(event_ring=2)
     token = wishes.register("ann")
     wishes.enqueue("t", lesson_id="L")
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token))  # more than two events
+    wishes.ask(TaskClaim(session_name="ann", lease_token=token))  # a claim emits more than two events
 
     assert wishes.machine.events_after(2) is None
 
 
-def test_events_name_their_kind_subject_and_actor():
+def test_events_carry_their_kind_subject_and_actor():
     wishes = Wishes()
     applied = wishes.apply(
         SessionRegister(session_id="i", session_name="ann", actor="user:1"), Tick(elapsed_ms=0, term=3)
@@ -541,7 +541,7 @@ def test_events_name_their_kind_subject_and_actor():
     assert wishes.machine.state.term == 3
 
 
-def test_outcomes_and_events_survive_the_wire():
+def test_outcomes_and_events_survive_encode_and_decode():
     wishes = Wishes()
     applied = wishes.apply(
         SessionRegister(session_id="i", session_name="ann"),
@@ -557,7 +557,7 @@ def test_outcomes_and_events_survive_the_wire():
 # Time
 
 
-def test_nothing_outstanding_needs_no_tick():
+def test_ticks_are_needed_only_while_a_deadline_is_outstanding():
     wishes = Wishes()
     wishes.enqueue("t")
     assert not has_outstanding(wishes.machine.state)
@@ -569,7 +569,7 @@ def test_nothing_outstanding_needs_no_tick():
     assert not has_outstanding(wishes.machine.state)
 
 
-def test_a_released_lock_is_no_longer_waited_for():
+def test_released_lock_leaves_no_outstanding_deadline():
     wishes = Wishes()
     token = wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=2_000)).value.fencing_token
     wishes.ask(LockRelease(lock_key="k", owner_id="o", fencing_token=token))
@@ -577,7 +577,7 @@ def test_a_released_lock_is_no_longer_waited_for():
     assert not has_outstanding(wishes.machine.state)
 
 
-def test_a_lease_over_that_no_tick_has_come_to_is_over_all_the_same():
+def test_overdue_lease_counts_as_expired_before_a_tick_processes_it():
     wishes = Wishes(max_expiries_per_tick=1, max_elapsed_ms=60_000)
     ann, ben = wishes.register("ann"), wishes.register("ben")
     wishes.enqueue("t")
@@ -597,8 +597,8 @@ def test_a_lease_over_that_no_tick_has_come_to_is_over_all_the_same():
     check_invariants(wishes.machine.state)
 
 
-def test_a_claim_over_that_no_tick_has_come_to_may_still_be_completed():
-    """The token is current until somebody else has it, so the work is not lost."""
+def test_overdue_claim_can_be_completed_before_a_tick_expires_it():
+    """The token stays current until the task is claimed again, so the work is not lost."""
     wishes = Wishes(max_expiries_per_tick=1, max_elapsed_ms=60_000, lease_ms=600_000)
     token = wishes.register("ann")
     wishes.enqueue("t", claim_ttl_ms=1_000)
@@ -611,7 +611,7 @@ def test_a_claim_over_that_no_tick_has_come_to_may_still_be_completed():
     assert completed.value.status is TaskStatus.COMPLETED
 
 
-def test_a_lock_passed_on_twice_within_one_tick_has_two_tokens():
+def test_lock_granted_twice_in_one_tick_gets_increasing_fencing_tokens():
     wishes = Wishes(max_elapsed_ms=60_000)
     wishes.register("ann")
     wishes.register("ben")
@@ -629,7 +629,7 @@ def test_a_lock_passed_on_twice_within_one_tick_has_two_tokens():
 # Bounds
 
 
-def test_a_long_chain_of_dependants_fails_without_recursion():
+def test_failure_cascades_down_a_long_dependency_chain_without_recursion():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("t0", max_retries=0)
@@ -643,8 +643,11 @@ def test_a_long_chain_of_dependants_fails_without_recursion():
     assert wishes.machine.state.finals["t2999"].status is TaskStatus.FAILED
 
 
-def test_a_task_that_fails_with_more_dependants_than_are_remembered_is_answered():
-    """It was looked up among them, and every member ended at this entry, at each start anew."""
+def test_failing_a_task_with_more_dependants_than_remembered_finals_succeeds():
+    """The task is evicted from the finals by its dependants.
+
+    Looking it up there would crash every member on each replay.
+    """
     wishes = Wishes(remembered_finals=10)
     token = wishes.register("ann")
     wishes.enqueue("first", max_retries=0)
@@ -657,7 +660,7 @@ def test_a_task_that_fails_with_more_dependants_than_are_remembered_is_answered(
     assert (answer.status, answer.claim_token) == (TaskStatus.FAILED, claimed.claim_token)
 
 
-def test_a_lock_left_over_changes_hands_though_the_bound_was_lowered():
+def test_expired_lock_changes_hands_even_after_max_locks_was_lowered():
     wishes = Wishes(max_locks=3)
     for key in ("a", "b", "c"):
         wishes.ask(LockAcquire(lock_key=key, owner_id="ann", ttl_ms=1))
@@ -668,7 +671,7 @@ def test_a_lock_left_over_changes_hands_though_the_bound_was_lowered():
     assert wishes.ask(LockAcquire(lock_key="d", owner_id="ben", ttl_ms=1)).code is RejectionCode.OVERLOADED
 
 
-def test_the_machine_is_bounded():
+def test_enqueue_beyond_max_tasks_or_max_dependents_is_overloaded():
     wishes = Wishes(max_tasks=2, max_dependents=1)
     wishes.enqueue("a")
     wishes.enqueue("b", depends_on=("a",))
@@ -678,7 +681,7 @@ def test_the_machine_is_bounded():
     assert wishes.enqueue("c", depends_on=("a",)).code is RejectionCode.OVERLOADED
 
 
-def test_a_retry_beyond_the_bound_of_tasks_waits_in_its_row():
+def test_retry_beyond_max_tasks_is_overloaded():
     wishes = Wishes(max_tasks=1)
     wishes.enqueue("a")
 
@@ -687,7 +690,7 @@ def test_a_retry_beyond_the_bound_of_tasks_waits_in_its_row():
     assert refused.code is RejectionCode.OVERLOADED
 
 
-def test_a_session_with_many_directives_undelivered_keeps_the_first():
+def test_session_keeps_its_oldest_directives_when_over_the_limit():
     wishes = Wishes(max_directives=2)
     token = wishes.register("ann", max_concurrent_tasks=5)
     for number in range(4):
@@ -701,7 +704,7 @@ def test_a_session_with_many_directives_undelivered_keeps_the_first():
     assert [directive.task_id for directive in directives] == ["t0", "t1"]
 
 
-def test_progress_of_a_void_claim_is_answered_with_its_cancellation_once():
+def test_progress_on_a_cancelled_claim_yields_one_cancel_directive_per_heartbeat():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("t")
@@ -716,7 +719,7 @@ def test_progress_of_a_void_claim_is_answered_with_its_cancellation_once():
     assert [d.kind for d in second.value.directives] == ["cancel_task"]
 
 
-def test_progress_renews_the_claim():
+def test_heartbeat_progress_renews_the_claim():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("t", claim_ttl_ms=20_000)
@@ -735,7 +738,7 @@ def test_progress_renews_the_claim():
     assert (task.claim.percent, task.claim.note) == (30, "half")
 
 
-def test_more_progress_than_a_session_can_have_tasks_is_refused():
+def test_heartbeat_with_more_progress_entries_than_the_task_limit_is_rejected():
     wishes = Wishes(max_concurrent_tasks=1)
     token = wishes.register("ann", max_concurrent_tasks=1)
     progress = (
@@ -748,7 +751,7 @@ def test_more_progress_than_a_session_can_have_tasks_is_refused():
     assert refused.code is RejectionCode.VALIDATION
 
 
-def test_a_policy_must_be_possible():
+def test_policy_problems_names_out_of_range_values():
     assert Policy().problems() == []
     assert Policy(tick_slack_ms=0).problems() == []
     assert Policy(failure_threshold=0).problems() == ["failure_threshold must be positive, not 0"]
@@ -770,11 +773,11 @@ def test_a_policy_must_be_possible():
         {"timeout_ms": -1},
     ],
 )
-def test_a_task_that_cannot_be_is_refused(spec):
+def test_invalid_task_spec_is_rejected(spec):
     assert Wishes().enqueue("t", **spec).code is RejectionCode.VALIDATION
 
 
-def test_the_most_that_a_refusal_names_is_allowed():
+def test_values_exactly_at_their_limits_are_accepted():
     wishes, longest, metadata = Wishes(), "x" * 255, "x" * 16_384
     policy = wishes.machine.state.policy
     both = {"lesson_id": longest}
@@ -801,7 +804,7 @@ def test_the_most_that_a_refusal_names_is_allowed():
     assert [outcome for outcome in outcomes if isinstance(outcome, Rejected)] == []
 
 
-def test_a_task_needs_an_id_possible_times_and_possible_dependencies():
+def test_enqueue_and_retry_reject_invalid_ids_delays_and_dependencies():
     wishes = Wishes()
     spec = TaskSpec(task_type="work")
 
@@ -830,7 +833,7 @@ def test_a_task_needs_an_id_possible_times_and_possible_dependencies():
         {"lease_ms": 3_600_001},
     ],
 )
-def test_a_session_that_cannot_be_is_refused(fields):
+def test_invalid_session_registration_is_rejected(fields):
     wish = SessionRegister(session_id="i", session_name="ann", **fields)
 
     assert Wishes().ask(wish).code is RejectionCode.VALIDATION
@@ -839,13 +842,13 @@ def test_a_session_that_cannot_be_is_refused(fields):
 @pytest.mark.parametrize(
     "fields", [{"lock_key": ""}, {"metadata": "x" * 16_385}, {"wait_ms": 600_001}, {"owner_id": ""}]
 )
-def test_a_lock_that_cannot_be_is_refused(fields):
+def test_invalid_lock_request_is_rejected(fields):
     wish = LockAcquire(**({"lock_key": "k", "owner_id": "o", "ttl_ms": 1} | fields))
 
     assert Wishes().ask(wish).code is RejectionCode.VALIDATION
 
 
-def test_other_commands_check_their_values_too():
+def test_claim_renew_lesson_and_other_commands_reject_invalid_values():
     wishes = Wishes()
     token = wishes.register("ann")
     held = wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000)).value.fencing_token
@@ -866,7 +869,7 @@ def test_other_commands_check_their_values_too():
         assert wishes.ask(wish).code is RejectionCode.VALIDATION, wish
 
 
-def test_retries_may_not_be_cut_below_those_used():
+def test_max_retries_cannot_be_lowered_below_the_retries_used():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("t")
@@ -876,7 +879,7 @@ def test_retries_may_not_be_cut_below_those_used():
     assert wishes.ask(commands.TaskUpdate(task_id="t", max_retries=0)).code is RejectionCode.VALIDATION
 
 
-def test_a_new_lease_begins_healthy_idle_and_without_failures():
+def test_reregistered_session_starts_idle_healthy_and_without_failures():
     wishes = Wishes()
     wishes.register("ann")
     wishes.ask(commands.SessionFailure(session_name="ann", reason="test"))
@@ -892,7 +895,7 @@ def test_a_new_lease_begins_healthy_idle_and_without_failures():
     )
 
 
-def test_invariants_name_what_is_broken():
+def test_invariant_checker_names_each_violation():
     wishes = Wishes()
     token = wishes.register("ann", max_concurrent_tasks=1)
     wishes.enqueue("t", lesson_id="L")
@@ -936,7 +939,7 @@ def test_invariants_name_what_is_broken():
         check_invariants(state)
 
 
-def test_invariants_see_dead_holders_doubled_owners_and_bounds():
+def test_invariant_checker_detects_dead_holders_duplicate_owners_and_bounds():
     wishes = Wishes()
     token = wishes.register("ann", max_concurrent_tasks=2)
     wishes.enqueue("t", lesson_id="L")
@@ -966,7 +969,7 @@ def test_invariants_see_dead_holders_doubled_owners_and_bounds():
         assert words in found
 
 
-def test_invariants_see_claims_without_status_and_idle_work():
+def test_invariant_checker_detects_status_mismatches_and_stale_deadlines():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("t")
@@ -996,7 +999,7 @@ def type_of_final():
     return Final
 
 
-def test_the_memory_of_departures_is_bounded():
+def test_departure_list_is_bounded_and_the_longest_offline_session_is_evicted():
     wishes = Wishes(max_sessions=2)
     wishes.register("ben")
     wishes.ask(commands.SessionDeregister(session_name="ben"))
@@ -1009,7 +1012,7 @@ def test_the_memory_of_departures_is_bounded():
     assert [session.session_name for session in wishes.machine.state.sessions.values()] == ["ann", "cay"]
 
 
-def test_a_failover_leaves_healthy_sessions_healthy():
+def test_failover_leaves_healthy_sessions_healthy():
     wishes = Wishes(max_elapsed_ms=60_000)
     wishes.register("ann")
     wishes.ask(Tick(elapsed_ms=14_000, term=0))
@@ -1019,7 +1022,7 @@ def test_a_failover_leaves_healthy_sessions_healthy():
     assert wishes.machine.state.sessions["id-ann"].health is Health.HEALTHY
 
 
-def test_a_chosen_lease_lasts_its_own_time_and_health_keeps_its_pace():
+def test_custom_lease_sets_expiry_heartbeat_interval_and_health_thresholds():
     wishes = Wishes(tick_slack_ms=0)
     wish = SessionRegister(session_id="id-ann", session_name="ann", lease_ms=300_000)
     granted = wishes.ask(wish).value
@@ -1040,7 +1043,7 @@ def test_a_chosen_lease_lasts_its_own_time_and_health_keeps_its_pace():
     assert not session.is_online
 
 
-def test_the_shortest_lease_ends_as_any_other():
+def test_one_millisecond_lease_expires_after_the_tick_slack():
     wishes = Wishes(tick_slack_ms=250)
     wishes.register("ann", lease_ms=1)
 
@@ -1051,7 +1054,7 @@ def test_the_shortest_lease_ends_as_any_other():
     assert not wishes.machine.state.sessions["id-ann"].is_online
 
 
-def test_who_resumes_chooses_the_lease_anew():
+def test_resumed_session_does_not_inherit_its_custom_lease():
     wishes = Wishes(tick_slack_ms=0)
     token = wishes.register("ann", lease_ms=300_000)
 
@@ -1062,7 +1065,7 @@ def test_who_resumes_chooses_the_lease_anew():
     assert not wishes.machine.state.sessions["id-ann"].is_online
 
 
-def test_a_new_term_prolongs_a_chosen_lease_as_all_others():
+def test_new_term_extends_custom_and_default_leases_equally():
     wishes = Wishes(tick_slack_ms=0)
     wishes.register("ann", lease_ms=300_000)
     wishes.register("ben")
@@ -1073,7 +1076,7 @@ def test_a_new_term_prolongs_a_chosen_lease_as_all_others():
     assert leases == [300_000 + 30_000, 30_000 + 30_000]
 
 
-def test_only_failures_in_a_row_stop_a_session():
+def test_only_consecutive_task_failures_fail_a_session():
     wishes = Wishes()
     token = wishes.register("ann")
     for number, kind in enumerate([TaskFail, TaskFail, TaskComplete, TaskFail, TaskFail, TaskFail]):
@@ -1085,7 +1088,7 @@ def test_only_failures_in_a_row_stop_a_session():
     assert wishes.machine.state.sessions["id-ann"].status is SessionStatus.FAILED
 
 
-def test_a_deadline_that_moved_by_a_moment_is_not_due_before_it():
+def test_deadline_moved_by_one_millisecond_is_not_due_early():
     deadlines = Deadlines()
     deadlines.locks.touch("k", 10)
     deadlines.locks.touch("k", 11)
@@ -1096,7 +1099,7 @@ def test_a_deadline_that_moved_by_a_moment_is_not_due_before_it():
     assert deadlines.head(lambda kind, key: 11, 11) is None
 
 
-def test_deadlines_keep_their_order_when_what_is_over_is_dropped():
+def test_deadlines_keep_their_order_when_stale_entries_are_purged():
     deadlines, held = Deadlines(), {"late": 900, "early": 5}
     for key, due_ms in held.items():
         deadlines.locks.touch(key, due_ms)
@@ -1107,8 +1110,8 @@ def test_deadlines_keep_their_order_when_what_is_over_is_dropped():
     assert deadlines.head(lambda kind, key: held.get(key), 5) == (5, DueKind.LOCK, "early")
 
 
-def test_a_tick_looks_at_no_record_whose_time_has_not_come():
-    """Else one tick puts right the deadlines of all that was ever renewed, and the member says nothing meanwhile."""
+def test_tick_inspects_no_deadline_that_is_not_yet_due():
+    """Otherwise one tick would update the deadline of every renewed record, and the member would be silent meanwhile."""
     deadlines = Deadlines()
     for number in range(1_000):
         deadlines.locks.touch(f"k{number}", number)
@@ -1122,7 +1125,7 @@ def test_a_tick_looks_at_no_record_whose_time_has_not_come():
     assert asked == ["k0", "k1", "k2"]
 
 
-def test_work_that_is_over_takes_no_memory_and_what_is_held_meanwhile_ends_in_time():
+def test_finished_work_leaks_no_memory_and_a_held_lock_still_expires_on_time():
     wishes = Wishes(remembered_finals=10, event_ring=10, max_sessions=10)
     wishes.ask(LockAcquire(lock_key="held", owner_id="o", ttl_ms=5_000))
     wishes.enqueue("never claimed", priority=1_000)
@@ -1148,7 +1151,7 @@ def test_work_that_is_over_takes_no_memory_and_what_is_held_meanwhile_ends_in_ti
     assert not wishes.machine.state.locks
 
 
-# Claims, sessions and locks where two rules meet
+# Interactions between the rules for claims, sessions and locks
 
 
 def claim(wishes, name="ann"):
@@ -1157,13 +1160,13 @@ def claim(wishes, name="ann"):
 
 
 def queued(wishes, owner_id, wait_ms):
-    """The answer to a wait for lock k; asked again, how it ended."""
+    """Wait for lock k as `owner_id`, and return the result. Calling it again shows how the wait ended."""
     request_id = owner_id.encode().ljust(16)
     wish = LockAcquire(request_id=request_id, lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=wait_ms)
     return wishes.ask(wish).value
 
 
-def test_progress_under_an_old_token_renews_no_later_claim():
+def test_progress_with_a_stale_token_does_not_renew_a_later_claim():
     wishes = Wishes()
     token, _ = wishes.register("ann"), wishes.register("ben")
     wishes.enqueue("t", claim_ttl_ms=1_000)
@@ -1178,7 +1181,7 @@ def test_progress_under_an_old_token_renews_no_later_claim():
 
 
 @pytest.mark.parametrize(("ttl_ms", "timeout_ms"), [(5_000, 60_000), (60_000, 5_000)])
-def test_a_claim_lasts_the_shorter_of_its_time_and_the_attempts(ttl_ms, timeout_ms):
+def test_claim_ttl_is_the_shorter_of_claim_ttl_and_attempt_timeout(ttl_ms, timeout_ms):
     wishes = Wishes()
     wishes.register("ann")
     wishes.enqueue("t", claim_ttl_ms=ttl_ms, timeout_ms=timeout_ms)
@@ -1199,7 +1202,7 @@ def busy_cluster():
     return wishes
 
 
-def test_a_new_term_prolongs_a_wait_and_neither_limits_an_attempt_nor_lets_a_renewal_shorten_it():
+def test_new_term_extends_lock_waits_and_claims_and_renewal_keeps_the_extension():
     wishes = busy_cluster()
 
     wishes.ask(Tick(elapsed_ms=2_000, term=1))
@@ -1211,7 +1214,7 @@ def test_a_new_term_prolongs_a_wait_and_neither_limits_an_attempt_nor_lets_a_ren
 
 
 @pytest.mark.parametrize("wish", [Tick(elapsed_ms=0, term=1), commands.LessonDelete(lesson_id="L")])
-def test_what_changes_many_records_at_once_is_not_in_a_snapshot_begun_before(wish):
+def test_bulk_change_does_not_leak_into_a_snapshot_begun_before_it(wish):
     wishes = busy_cluster()
     whole, capture = wishes.machine.snapshot(), wishes.machine.capture()
 
@@ -1228,7 +1231,7 @@ def test_what_changes_many_records_at_once_is_not_in_a_snapshot_begun_before(wis
         commands.SessionUpdate(session_name="ben", health=Health.HEALTHY),
     ],
 )
-def test_a_deadline_that_comes_nearer_is_due_as_at_a_restored_member(wish):
+def test_shortened_deadline_is_indexed_as_on_a_restored_member(wish):
     wishes = Wishes()
     wishes.register("ben")
     wishes.ask(commands.SessionUpdate(session_name="ben", health=Health.UNHEALTHY))
@@ -1242,7 +1245,7 @@ def test_a_deadline_that_comes_nearer_is_due_as_at_a_restored_member(wish):
     check_invariants(wishes.machine.state)
 
 
-def test_a_lock_goes_to_the_first_who_still_waits_though_no_tick_has_come_to_it():
+def test_overdue_lock_goes_to_the_first_live_waiter_before_a_tick_expires_it():
     wishes = Wishes(max_expiries_per_tick=1)
     wishes.ask(LockAcquire(lock_key="before", owner_id="o", ttl_ms=1))
     wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=500))
@@ -1256,7 +1259,7 @@ def test_a_lock_goes_to_the_first_who_still_waits_though_no_tick_has_come_to_it(
     assert [queued(wishes, name, 1).state for name in ("ben", "cay", "dan")] == ["expired", "held", "queued"]
 
 
-def test_a_session_that_leaves_ends_its_own_wait_and_not_the_one_before_it():
+def test_deregistering_ends_only_that_sessions_lock_wait():
     wishes = busy_cluster()
     wishes.register("cay")
     queued(wishes, "cay", 1_000)
@@ -1266,7 +1269,7 @@ def test_a_session_that_leaves_ends_its_own_wait_and_not_the_one_before_it():
     assert [queued(wishes, name, 1).state for name in ("ben", "cay")] == ["queued", "expired"]
 
 
-def test_a_failed_session_does_not_free_itself_and_who_resumes_it_clears_its_failures():
+def test_failed_session_recovers_only_by_explicit_transition_to_idle():
     wishes = Wishes(failure_threshold=1)
     token = wishes.register("ann")
     wishes.enqueue("t")
@@ -1281,7 +1284,7 @@ def test_a_failed_session_does_not_free_itself_and_who_resumes_it_clears_its_fai
     assert (session.status, session.consecutive_failures) == (SessionStatus.IDLE, 0)
 
 
-def test_a_session_is_what_its_latest_owner_last_said():
+def test_session_takes_the_attributes_of_its_latest_registration_and_update():
     wishes = Wishes()
     wishes.register("ann", user="first")
     wishes.ask(commands.SessionDeregister(session_name="ann"))
@@ -1293,7 +1296,7 @@ def test_a_session_is_what_its_latest_owner_last_said():
     assert (ann.user, ann.tier, ann.capabilities, ann.accepts_push) == ("second", "manager", ("gpu",), True)
 
 
-def test_a_lesson_or_task_that_is_deleted_takes_nothing_of_another_along():
+def test_deleting_a_lesson_or_task_leaves_other_lessons_intact():
     wishes = Wishes()
     wishes.register("ann", lesson_id="M")
     for task_id in ("L1", "M1", "M2", "M3"):
@@ -1310,7 +1313,7 @@ def test_a_lesson_or_task_that_is_deleted_takes_nothing_of_another_along():
     assert list(state.affinities["id-ann"]) == ["M"]
 
 
-def test_tasks_that_were_pushed_count_towards_the_most_that_a_claim_asks_for():
+def test_pushed_tasks_count_towards_a_claims_max_tasks():
     wishes = Wishes()
     token = wishes.register("ann", accepts_push=True)
     wishes.enqueue("pushed")
@@ -1322,8 +1325,8 @@ def test_tasks_that_were_pushed_count_towards_the_most_that_a_claim_asks_for():
     assert [grant.task_id for grant in answer.grants] == ["pushed"]
 
 
-def test_a_task_is_told_how_many_it_still_waits_for():
-    """A node wakes the claims that wait when that is none."""
+def test_dependency_events_carry_the_number_of_remaining_dependencies():
+    """A node wakes the waiting claims when that number reaches zero."""
     wishes = Wishes()
     wishes.register("ann")
     wishes.enqueue("a")
@@ -1338,7 +1341,7 @@ def test_a_task_is_told_how_many_it_still_waits_for():
     assert waiting == [1, 0]
 
 
-def test_the_time_at_work_is_counted_from_each_claim_however_it_is_completed():
+def test_busy_time_counts_from_the_claim_for_single_and_batch_completion():
     wishes = Wishes()
     wishes.register("ann")
     wishes.enqueue("a")
@@ -1354,7 +1357,7 @@ def test_the_time_at_work_is_counted_from_each_claim_however_it_is_completed():
     assert wishes.machine.state.sessions["id-ann"].busy_ms == 2_000 + 3_000
 
 
-def test_who_is_refused_a_name_or_a_lock_hears_how_long_it_is_still_held():
+def test_name_and_lock_conflicts_report_the_remaining_time():
     wishes = Wishes(tick_slack_ms=0)
     wishes.register("ann", lease_ms=9_000)
     wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=7_000))
@@ -1366,7 +1369,7 @@ def test_who_is_refused_a_name_or_a_lock_hears_how_long_it_is_still_held():
     assert (name.data["lease_expires_in_ms"], lock.data["expires_in_ms"]) == (7_000, 5_000)
 
 
-def test_a_lock_has_the_metadata_that_its_holder_last_gave():
+def test_lock_keeps_the_metadata_last_given_by_its_holder():
     wishes = Wishes(max_waiters_per_lock=1)
 
     def after(owner_id, metadata):
@@ -1380,7 +1383,7 @@ def test_a_lock_has_the_metadata_that_its_holder_last_gave():
     assert wishes.machine.state.locks["k"].metadata == "[4]"
 
 
-def test_failures_in_a_row_are_forgiven_by_health_that_is_set_and_by_no_other_order():
+def test_consecutive_failures_are_reset_only_by_setting_health_to_healthy():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("t")
@@ -1400,8 +1403,8 @@ def test_failures_in_a_row_are_forgiven_by_health_that_is_set_and_by_no_other_or
 @pytest.mark.parametrize(
     "wish", [commands.TaskDelete, partial(commands.TaskRetry, spec=TaskSpec(task_type="work"))]
 )
-def test_a_task_leaves_the_counters_of_the_lesson_that_the_machine_has_it_in(wish):
-    """Its row may be older, and name another."""
+def test_delete_and_retry_adjust_the_counters_of_the_lesson_in_the_machine(wish):
+    """The task's row may be out of date and name another lesson."""
     wishes = Wishes()
     wishes.register("ann")
     for task_id in ("failed", "other"):
@@ -1416,7 +1419,7 @@ def test_a_task_leaves_the_counters_of_the_lesson_that_the_machine_has_it_in(wis
     assert (lesson.tasks_total, lesson.tasks_failed) == (1, 1)
 
 
-def test_a_lesson_without_tasks_is_taken_from_its_sessions_and_affinities():
+def test_deleting_a_lesson_without_tasks_clears_it_from_sessions_and_affinities():
     wishes = Wishes()
     wishes.register("ann", lesson_id="L")
     wishes.ask(commands.AffinitySet(affinity_id="a", session_name="ann", lesson_id="M"))

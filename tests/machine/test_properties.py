@@ -34,14 +34,14 @@ SMALL = Policy(
 )
 names = st.sampled_from(["ann", "ben", "cay", "dan"])
 task_ids = st.sampled_from([f"t{n}" for n in range(12)])
-picks = st.integers(0, 11)  # which of the tasks that have a token
+picks = st.integers(0, 11)  # selects one of the claimed tasks
 lessons = st.sampled_from(["", "L1", "L2", "L3"])
 lock_keys = st.sampled_from(["k1", "k2", "k3", "k4"])
-past = st.sampled_from([0] * 7 + [1, 2])  # how many grants ago a token was current: 0 is the one that counts
+past = st.sampled_from([0] * 7 + [1, 2])  # how many grants ago a token was current; 0 is the current one
 
 
 class Histories(RuleBasedStateMachine):
-    """One machine, a second that is restored from snapshots now and then, and a reader of the events."""
+    """A machine, a replica that is sometimes restored from a snapshot, and a projection of the events."""
 
     @initialize(remembered_finals=st.sampled_from([0, 1, 100_000]))
     def begin(self, remembered_finals: int = SMALL.remembered_finals) -> None:
@@ -50,7 +50,7 @@ class Histories(RuleBasedStateMachine):
         self.rows: Rows = {}
         self.term = 1
         self.requests = 0
-        self.tokens: dict[tuple[str, str], list[int]] = {}  # of each session, task and lock, as granted
+        self.tokens: dict[tuple[str, str], list[int]] = {}  # all tokens granted, per session, task and lock
         self.completed: set[str] = set()
         self.renewed: dict[str, int] = {}
         self.asked: list[tuple[AnyCommand, Outcome]] = []
@@ -83,7 +83,7 @@ class Histories(RuleBasedStateMachine):
             self._forget()
 
     def _forget(self) -> None:
-        """Let go of finished tasks that the machine has forgotten: their ids are new to it."""
+        """Drop the finished tasks that the machine has forgotten, because it treats their ids as new."""
         for key in [("task", task_id) for kind, task_id in self.rows if kind == "task"]:
             if TaskStatus(self.rows[key]["status"]).is_final and key[1] not in self.machine.state.finals:
                 del self.rows[key]
@@ -112,7 +112,7 @@ class Histories(RuleBasedStateMachine):
         granted.append(token)
 
     def _check_time(self, recorded: events.Recorded) -> None:
-        """A lease, claim or lock never ends before what was promised of it."""
+        """Check that no lease or lock expires earlier than promised."""
         match recorded.event:
             case events.SessionRegistered() | events.SessionRenewed() as event:
                 lease_ms = self.rows["session", event.session_name]["lease_ms"] or SMALL.lease_ms
@@ -131,12 +131,12 @@ class Histories(RuleBasedStateMachine):
         return granted[-1 - ago] if ago < len(granted) else 0
 
     def granted_task(self, pick: int) -> str:
-        """A claimed task, if there is one, else any."""
+        """Return the id of a claimed task if there is one, otherwise any task id."""
         claimed = sorted(task.task_id for task in self.machine.state.tasks.values() if task.claim)
         return claimed[pick % len(claimed)] if claimed else f"t{pick}"
 
     def owner_of(self, key: str, owner: str, ago: int) -> str:
-        """Whoever holds a lock when its current token is used."""
+        """Return the lock's actual holder if the current token is to be used, otherwise `owner`."""
         lock = self.machine.state.locks.get(key)
         return owner if ago or lock is None else lock.owner_id
 
@@ -292,7 +292,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(held=st.lists(st.tuples(picks, past), min_size=1, max_size=5))
     def complete_many(self, held):
-        """As one after the other, but for the revisions."""
+        """A batch completion must equal completing the tasks one by one, except for the revisions."""
         tasks = [(self.granted_task(pick), ago) for pick, ago in held]
         tasks = [(task_id, self.token("task", task_id, ago)) for task_id, ago in tasks]
         alone = Machine()
@@ -433,7 +433,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(back=st.integers(1, 10))
     def repeat(self, back):
-        """A request that was decided is answered with the first result and never applied twice."""
+        """A repeated request must return its first result and never be applied twice."""
         if back > len(self.asked):
             return
         command, first = self.asked[-back]
@@ -467,7 +467,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule()
     def end_a_snapshot_in_pieces(self):
-        """Whatever was applied since, it tells of the moment at which it began."""
+        """A snapshot must describe the moment at which it began, whatever was applied since."""
         for capture, taken, whole in self.captured:
             assert b"".join([*taken, *capture]) == whole
         self.captured.clear()

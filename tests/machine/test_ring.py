@@ -22,7 +22,7 @@ def revision_of(events: int, revision: int) -> list[Recorded]:
 
 
 @given(size=sizes, payloads=st.lists(st.lists(steps, max_size=4), max_size=6))
-def test_it_holds_what_a_deque_would_though_its_size_changes_amid_a_payload(size, payloads):
+def test_ring_matches_a_bounded_deque_even_when_resized_mid_payload(size, payloads):
     ring, expected, revision = Ring(size), deque(maxlen=size), 0
     for payload in payloads:
         before, earlier, made = ring.copy(), list(expected), []

@@ -10,5 +10,5 @@ STORIES = sorted((Path(__file__).parent / "scenarios").glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", STORIES, ids=lambda path: path.stem)
-def test_the_story_goes_as_it_is_told(path):
+def test_scenario_produces_its_recorded_output(path):
     run(path)

@@ -38,11 +38,11 @@ NOON = 12 * 60
         (TimeWindow(to_minute=22 * 60 + 13), False),
     ],
 )
-def test_a_window_is_open_from_its_start_until_before_its_end(window, is_open):
+def test_time_window_includes_its_start_and_excludes_its_end(window, is_open):
     assert scoring.is_open(window, STAMP_MS) is is_open
 
 
-def test_a_session_outside_its_windows_takes_nothing_and_any_open_one_is_enough():
+def test_session_claims_tasks_only_while_one_of_its_time_windows_is_open():
     wishes = Wishes()
     shut = TimeWindow(days=127 - TUESDAY)
     token = wishes.register("ann", time_windows=(shut,))
@@ -89,7 +89,7 @@ def test_affinity_counts_only_while_its_window_is_open():
 
 
 @pytest.mark.parametrize(("of_today", "counts"), [({"waits_for_window": True}, [1_000, 500]), ({}, [31, 15])])
-def test_an_affinity_decays_from_when_its_window_opens_and_in_earlier_logs_from_before(of_today, counts):
+def test_affinity_decays_from_when_its_window_opens_except_in_earlier_logs(of_today, counts):
     wishes = Wishes(affinity_half_life_ms=1_000)
     token = wishes.register("ann")
     state = wishes.machine.state
@@ -110,7 +110,7 @@ def test_an_affinity_decays_from_when_its_window_opens_and_in_earlier_logs_from_
     assert found == counts
 
 
-def test_an_affinity_for_any_work_counts_where_there_is_none_for_the_lesson():
+def test_general_affinity_applies_when_there_is_none_for_the_lesson():
     wishes = Wishes()
     wishes.register("ann")
     session = wishes.machine.state.sessions["id-ann"]
@@ -122,7 +122,7 @@ def test_an_affinity_for_any_work_counts_where_there_is_none_for_the_lesson():
     assert counts == [100, 600, 600]
 
 
-def test_an_affinity_for_any_work_sends_a_task_to_its_session_and_is_never_learned_away():
+def test_general_affinity_attracts_tasks_and_is_not_evicted_by_learning():
     wishes = Wishes(max_affinities=1)
     for name in ("ann", "ben"):
         wishes.register(name, accepts_push=True, max_concurrent_tasks=4)
@@ -138,7 +138,7 @@ def test_an_affinity_for_any_work_sends_a_task_to_its_session_and_is_never_learn
     assert list(wishes.machine.state.affinities["id-ben"]) == [""]
 
 
-def test_a_session_takes_the_lesson_it_knows_before_others_that_wait_as_long():
+def test_claim_prefers_a_lesson_with_affinity_among_equally_old_tasks():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.ask(AffinitySet(affinity_id="a", session_name="ann", lesson_id="known"))
@@ -161,9 +161,7 @@ def test_a_session_takes_the_lesson_it_knows_before_others_that_wait_as_long():
         ("", {"window_start_ms": STAMP_MS}, "of the lesson"),
     ],
 )
-def test_a_claim_prefers_the_sessions_lesson_and_one_whose_affinity_is_in_its_window(
-    own_lesson, window, taken
-):
+def test_claim_prefers_the_sessions_lesson_or_an_affinity_with_an_open_window(own_lesson, window, taken):
     wishes = Wishes()
     token = wishes.register("ann", lesson_id=own_lesson)
     wishes.ask(AffinitySet(affinity_id="a", session_name="ann", lesson_id="L", **window))
@@ -175,7 +173,7 @@ def test_a_claim_prefers_the_sessions_lesson_and_one_whose_affinity_is_in_its_wi
     assert grant.task_id == taken
 
 
-def test_an_affinity_that_is_used_keeps_its_id_and_window_and_crowds_out_no_other():
+def test_using_an_affinity_keeps_its_id_and_window_and_evicts_no_other():
     wishes = Wishes(max_affinities=2)
     token = wishes.register("ann")
     window = {"window_start_ms": STAMP_MS - 1, "window_end_ms": STAMP_MS + 1}
@@ -192,7 +190,7 @@ def test_an_affinity_that_is_used_keeps_its_id_and_window_and_crowds_out_no_othe
     ] == [("L", *window.values(), 0), ("M", *window.values(), 1_000)]
 
 
-def test_learning_moves_the_score_towards_the_result():
+def test_affinity_score_rises_on_completion_and_falls_on_failure():
     wishes = Wishes()
     token = wishes.register("ann")
     scores = []
@@ -206,7 +204,7 @@ def test_learning_moves_the_score_towards_the_result():
     assert scores == [562, 616, 539]
 
 
-def test_the_best_session_is_the_one_with_affinity_then_the_freest_then_the_first_by_name():
+def test_assignment_prefers_affinity_then_free_capacity_then_name():
     wishes = Wishes()
     for name in ("cay", "ben", "ann"):
         wishes.register(name, accepts_push=True, max_concurrent_tasks=4)
@@ -234,7 +232,7 @@ def test_reliability_falls_with_failures():
     assert seen == [1_000, 333, 111]
 
 
-def test_tasks_worth_pushing_are_what_each_push_session_would_take_next():
+def test_plan_assigns_each_push_session_the_task_it_would_claim_next():
     wishes = Wishes()
     wishes.register("puller")
     wishes.register("ann", accepts_push=True, capabilities=("gpu",))
@@ -248,7 +246,7 @@ def test_tasks_worth_pushing_are_what_each_push_session_would_take_next():
     assert plan_assignments(wishes.machine.state, 1) == {"chip": "ann"}
 
 
-def test_sessions_that_are_alike_are_planned_a_task_each_and_the_queue_stays_as_it_was():
+def test_plan_gives_identical_sessions_one_task_each_and_leaves_the_queue_intact():
     wishes = Wishes()
     for name in ("ann", "ben", "cay"):
         wishes.register(name, accepts_push=True)
@@ -263,14 +261,14 @@ def test_sessions_that_are_alike_are_planned_a_task_each_and_the_queue_stays_as_
     assert [grant.task_id for grant in grants] == [*planned, "t2", "t4"]
 
 
-def test_nothing_is_worth_pushing_without_tasks():
+def test_plan_is_empty_without_tasks():
     wishes = Wishes()
     wishes.register("ann", accepts_push=True)
 
     assert plan_assignments(wishes.machine.state, 10) == {}
 
 
-def test_a_push_to_a_session_that_may_not_have_the_task_says_why():
+def test_assigning_to_an_ineligible_session_lists_the_reasons():
     wishes = Wishes()
     wishes.register("ann", accepts_push=True)
     wishes.enqueue("t", required_capabilities=("gpu",), tier="manager", target_session="ben")
@@ -281,7 +279,7 @@ def test_a_push_to_a_session_that_may_not_have_the_task_says_why():
     assert refused.detail == "session ann: task is for session ben, task asks for tier manager, lacks gpu"
 
 
-def test_explain_names_the_health_that_the_session_shows():
+def test_explain_reports_a_degraded_session_as_degraded():
     wishes = Wishes()
     wishes.register("ann")
     wishes.enqueue("t")
@@ -292,7 +290,7 @@ def test_explain_names_the_health_that_the_session_shows():
     assert ann.reasons == ("degraded",)
 
 
-def test_explain_does_not_leave_out_the_session_that_a_task_is_for():
+def test_explain_lists_the_target_session_despite_the_candidate_limit():
     wishes = Wishes()
     for name in [*(f"ann-{number}" for number in range(scoring.MAX_CANDIDATES)), "zoe"]:
         wishes.register(name)
@@ -304,7 +302,7 @@ def test_explain_does_not_leave_out_the_session_that_a_task_is_for():
     assert (first.session_name, first.reasons) == ("zoe", ("paused",))
 
 
-def test_explain_says_why_and_gives_the_parts_of_each_score():
+def test_explain_gives_reasons_and_score_components_per_candidate():
     wishes = Wishes()
     wishes.register("ann", lesson_id="L")
     wishes.register("ben")
@@ -320,8 +318,8 @@ def test_explain_says_why_and_gives_the_parts_of_each_score():
     assert scoring.explain(wishes.machine.state, "gone") is None
 
 
-@pytest.mark.parametrize("step", [1, -1])  # each behind the one before, or in front of it
-def test_the_queue_drops_what_was_discarded(step):
+@pytest.mark.parametrize("step", [1, -1])  # each task sorts after, or before, the previous one
+def test_queue_frees_the_memory_of_discarded_tasks(step):
     from coordination.machine.commands import TaskSpec
 
     queue = Queue()
@@ -340,8 +338,8 @@ def test_the_queue_drops_what_was_discarded(step):
     assert not queue._lanes
 
 
-def test_a_lesson_forgets_its_finished_tasks_behind_one_that_nobody_takes():
-    """However many tasks of others wait meanwhile."""
+def test_lesson_index_frees_discarded_tasks_behind_an_unclaimed_one():
+    """This must hold however many tasks outside the lesson are waiting."""
     queue = Queue()
     queue.add("stuck", commands.TaskSpec(task_type="unwanted", lesson_id="L"), 0, 0)
     for number in range(1_000):
@@ -355,7 +353,7 @@ def test_a_lesson_forgets_its_finished_tasks_behind_one_that_nobody_takes():
     assert not queue.lessons
 
 
-def test_a_task_that_left_a_lesson_is_not_found_under_it():
+def test_task_of_a_deleted_lesson_loses_its_lesson_preference():
     wishes = Wishes()
     token = wishes.register("ann", lesson_id="L")
     wishes.enqueue("first", lesson_id="M")
@@ -370,7 +368,7 @@ def test_a_task_that_left_a_lesson_is_not_found_under_it():
     assert [grant.task_id for grant in grants] == ["first", "moved", "stays", "new"]
 
 
-def test_a_claim_of_many_is_given_the_last_task_of_its_kind_once():
+def test_batch_claim_grants_the_last_task_of_each_type_only_once():
     wishes = Wishes()
     token = wishes.register("ann", lesson_id="L")
     wishes.enqueue("t1", task_type="read", lesson_id="L")
@@ -381,7 +379,7 @@ def test_a_claim_of_many_is_given_the_last_task_of_its_kind_once():
     assert [grant.task_id for grant in grants] == ["t1", "t2"]
 
 
-def test_a_claim_is_given_what_fits_as_it_was_last_changed():
+def test_claim_honours_updated_target_and_priority():
     wishes = Wishes()
     token = wishes.register("ann")
     wishes.enqueue("hers but beyond her", target_session="ann", required_capabilities=("gpu",))
@@ -399,8 +397,8 @@ def test_a_claim_is_given_what_fits_as_it_was_last_changed():
 @pytest.mark.parametrize("seed", range(10))
 @pytest.mark.parametrize("task_types", [(), ("a",), ("a", "b", "a", "none")])
 @pytest.mark.parametrize("bonus_ms", [{}, {"L": 3, "M": 1}])
-def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_types, bonus_ms):
-    """A restored member has another history, and must grant the same. The second type comes late, or never."""
+def test_queue_order_equals_sorted_order_whatever_its_history(seed, task_types, bonus_ms):
+    """A restored member's queue has another history, but must grant the same. The second type appears late or never."""
     chance, queue, expected = random.Random(seed), Queue(), {}
     queue.add("anchor", commands.TaskSpec(task_type="a"), -9, 0)
     for number in range(1, 700):
@@ -425,7 +423,7 @@ def test_the_queue_gives_what_sorting_would_whatever_its_history(seed, task_type
 
 
 @pytest.mark.parametrize("task_types", [(), ("review:7",)])
-def test_a_claim_looks_at_one_lane_though_each_task_has_a_type_of_its_own(task_types):
+def test_claim_scans_one_lane_even_if_every_task_has_its_own_type(task_types):
     queue = Queue()
     for number in range(1_000):
         queue.add(f"t{number}", commands.TaskSpec(task_type=f"review:{number}"), 0, number)
@@ -434,7 +432,7 @@ def test_a_claim_looks_at_one_lane_though_each_task_has_a_type_of_its_own(task_t
 
 
 @pytest.mark.parametrize(("sessions", "lessons", "planned"), [(50, 50, 50), (1_000, 1, 50), (1_000, 50, 10)])
-def test_the_more_scores_a_plan_needs_the_sooner_it_ends(sessions, lessons, planned):
+def test_plan_gets_shorter_when_it_needs_many_scores(sessions, lessons, planned):
     wishes = Wishes()
     for number in range(sessions):
         wishes.register(f"s{number}", accepts_push=True)
@@ -445,7 +443,7 @@ def test_the_more_scores_a_plan_needs_the_sooner_it_ends(sessions, lessons, plan
 
 
 @given(st.randoms(use_true_random=True))
-def test_a_plan_names_the_sessions_that_the_rule_would_choose_one_after_the_other(chance):
+def test_plan_matches_assigning_the_tasks_one_by_one(chance):
     wishes, names, lessons, needs = Wishes(), "abcdefgh", ["", "K", "L", "M"], [(), ("gpu",)]
     for name in names:
         wishes.register(
@@ -481,7 +479,7 @@ def test_a_plan_names_the_sessions_that_the_rule_would_choose_one_after_the_othe
     assert all(wishes.ask(TaskAssign(task_id=one)).code is RejectionCode.CONFLICT for one in state.tasks)
 
 
-def test_short_plans_come_to_every_session_in_turn():
+def test_short_plans_rotate_through_all_sessions():
     wishes = Wishes()
     for name in "abc":
         wishes.register(name, accepts_push=True)

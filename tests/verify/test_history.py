@@ -9,7 +9,7 @@ from coordination.verify.history import HistoryDamaged, decode, encode
 from tests.verify.histories import Script
 
 
-def test_operations_come_back_in_the_order_of_their_invocation() -> None:
+def test_decode_returns_operations_in_invocation_order() -> None:
     script = Script()
     script.read(2, 3, 1)
     script.write(0, 5, 1, status=None)
@@ -28,7 +28,7 @@ def test_operations_come_back_in_the_order_of_their_invocation() -> None:
         ({"output": {"value": 1}}, "no status"),
     ],
 )
-def test_a_line_that_is_no_operation_is_refused_by_its_number(change: dict[str, Any], told: str) -> None:
+def test_invalid_history_line_is_refused_with_its_line_number(change: dict[str, Any], told: str) -> None:
     script = Script()
     script.read(2, 3, 1)
     (read,) = script.operations

@@ -16,7 +16,11 @@ seeds = st.integers(0, 2**32)
 
 
 def slow_judgement(found: list[Access]) -> bool:
-    """The definition: some order of all that returned and some that did not keeps real time and explains the reads."""
+    """Decide linearizability by brute force, straight from its definition.
+
+    Some order of all returned operations, and any subset of the others, must respect real time and explain
+    every read.
+    """
     must = [one for one in found if one.returned < math.inf]
     may = [one for one in found if one.returned == math.inf]
     for count in range(len(may) + 1):
@@ -45,11 +49,11 @@ def is_good(operations: list[Operation]) -> bool | None:
     return judge(operations).is_linearizable
 
 
-def test_an_empty_history_is_linearizable() -> None:
+def test_empty_history_is_linearizable() -> None:
     assert is_good([]) is True
 
 
-def test_a_read_may_see_the_old_or_the_new_value_while_a_write_is_under_way() -> None:
+def test_read_concurrent_with_a_write_may_see_the_old_or_new_value() -> None:
     for value in (None, 1):
         script = Script()
         script.write(0, 10, 1)
@@ -58,7 +62,7 @@ def test_a_read_may_see_the_old_or_the_new_value_while_a_write_is_under_way() ->
         assert is_good(script.operations) is True
 
 
-def test_two_reads_during_one_write_do_not_go_back() -> None:
+def test_new_then_old_value_read_during_one_write_is_not_linearizable() -> None:
     script = Script()
     script.write(0, 10, 1)
     script.read(1, 2, 1)
@@ -67,7 +71,7 @@ def test_two_reads_during_one_write_do_not_go_back() -> None:
     assert is_good(script.operations) is False
 
 
-def test_a_stale_read_is_refused() -> None:
+def test_stale_read_is_not_linearizable() -> None:
     script = Script()
     script.write(0, 1, 1)
     script.write(2, 3, 2)
@@ -76,7 +80,7 @@ def test_a_stale_read_is_refused() -> None:
     assert is_good(script.operations) is False
 
 
-def test_a_lost_write_is_refused() -> None:
+def test_lost_write_is_not_linearizable() -> None:
     script = Script()
     script.write(0, 1, 1)
     script.read(2, 3, None)
@@ -84,7 +88,7 @@ def test_a_lost_write_is_refused() -> None:
     assert is_good(script.operations) is False
 
 
-def test_a_refused_write_that_is_read_is_refused() -> None:
+def test_reading_a_refused_write_is_not_linearizable() -> None:
     script = Script()
     script.write(0, 1, 1, status=503)
     script.read(2, 3, 1)
@@ -92,7 +96,7 @@ def test_a_refused_write_that_is_read_is_refused() -> None:
     assert is_good(script.operations) is False
 
 
-def test_an_unknown_write_may_have_happened_late_or_never() -> None:
+def test_write_with_unknown_outcome_may_take_effect_late_or_never() -> None:
     script = Script()
     script.write(0, 1, 1, status=None)
     script.write(2, 3, 2)
@@ -106,7 +110,7 @@ def test_an_unknown_write_may_have_happened_late_or_never() -> None:
     assert is_good(script.operations) is False
 
 
-def test_an_unknown_write_is_not_read_before_it_was_invoked() -> None:
+def test_write_with_unknown_outcome_cannot_be_read_before_its_invocation() -> None:
     script = Script()
     script.read(0, 1, 1)
     script.write(2, 3, 1, status=None)
@@ -115,7 +119,7 @@ def test_an_unknown_write_is_not_read_before_it_was_invoked() -> None:
 
 
 @pytest.mark.parametrize("status", [200, None])
-def test_calls_that_touch_may_have_happened_in_either_order(status: int | None) -> None:
+def test_operations_whose_intervals_touch_may_take_effect_in_either_order(status: int | None) -> None:
     script = Script()
     script.read(0, 1, 1)
     script.write(1, 2, 1, status=status)
@@ -123,7 +127,7 @@ def test_calls_that_touch_may_have_happened_in_either_order(status: int | None) 
     assert is_good(script.operations) is True
 
 
-def test_a_long_call_does_not_let_those_within_it_change_places() -> None:
+def test_long_operation_does_not_let_the_operations_within_it_reorder() -> None:
     script = Script()
     script.read(0, 1, 1)
     script.read(0.5, 10, 1)
@@ -133,7 +137,7 @@ def test_a_long_call_does_not_let_those_within_it_change_places() -> None:
 
 
 @pytest.mark.parametrize("status", [200, None])
-def test_a_write_that_is_applied_twice_is_refused(status: int | None) -> None:
+def test_write_applied_twice_is_not_linearizable(status: int | None) -> None:
     script = Script()
     script.write(0, 10, 1, status=status)
     script.read(1, 2, 1)
@@ -144,7 +148,7 @@ def test_a_write_that_is_applied_twice_is_refused(status: int | None) -> None:
     assert is_good(script.operations) is False
 
 
-def test_the_witness_is_small_and_fails_by_itself() -> None:
+def test_witness_is_small_and_not_linearizable_by_itself() -> None:
     script = Script()
     for number in range(1, 200):
         script.write(number, number + 0.5, number)
@@ -159,7 +163,7 @@ def test_the_witness_is_small_and_fails_by_itself() -> None:
     assert is_good(list(judgement.witness)) is False
 
 
-def test_the_witness_does_not_blame_a_read_of_a_write_that_was_under_way() -> None:
+def test_witness_includes_the_concurrent_write_that_a_read_observed() -> None:
     script = Script()
     script.write(0, 10, 1)
     script.read(1, 2, 1)
@@ -168,7 +172,7 @@ def test_the_witness_does_not_blame_a_read_of_a_write_that_was_under_way() -> No
     assert judge(script.operations).witness == tuple(script.operations)
 
 
-def test_a_search_that_takes_too_long_is_given_up_and_says_so() -> None:
+def test_search_over_its_step_limit_is_undecided() -> None:
     script = Script()
     for number in range(1, 12):
         script.write(0, 100, number)
@@ -177,7 +181,7 @@ def test_a_search_that_takes_too_long_is_given_up_and_says_so() -> None:
     assert judge(script.operations, steps_max=100).is_linearizable is None
 
 
-def test_a_long_history_of_many_processes_is_decided_quickly() -> None:
+def test_long_concurrent_history_is_decided_in_few_steps() -> None:
     operations = overlapping(random.Random(7), 4_000)
 
     judgement = judge(operations)
@@ -189,14 +193,14 @@ def test_a_long_history_of_many_processes_is_decided_quickly() -> None:
 @pytest.mark.no_cover
 @given(seeds)
 @settings(max_examples=150)
-def test_what_a_sequential_model_gives_is_accepted(seed: int) -> None:
+def test_histories_from_a_sequential_model_are_linearizable(seed: int) -> None:
     assert is_good(overlapping(random.Random(seed), 60)) is True
 
 
 @pytest.mark.no_cover
 @given(seeds)
 @settings(max_examples=150)
-def test_the_search_agrees_with_the_definition(seed: int) -> None:
+def test_search_agrees_with_brute_force(seed: int) -> None:
     rng = random.Random(seed)
     script = Script()
     for number in range(1, 6):
@@ -211,7 +215,7 @@ def test_the_search_agrees_with_the_definition(seed: int) -> None:
     assert search(found, None, 1_000_000)[0] is slow_judgement(found)
 
 
-def test_most_single_mutations_of_a_sequential_history_are_refused() -> None:
+def test_most_histories_with_one_corrupted_read_are_not_linearizable() -> None:
     refused = tried = 0
     for seed in range(100):
         rng = random.Random(seed)

@@ -10,7 +10,7 @@ from tests.verify.histories import Script, seen
 
 
 def good() -> Script:
-    """A whole life: a lock changes hands, a session is taken over, a task expires once and is completed."""
+    """Return a valid history: a lock changes hands, a session is taken over, a task expires once and completes."""
     script = Script()
     script.write(0, 1, 1)
     script.read(2, 3, 1)
@@ -51,7 +51,7 @@ def good() -> Script:
 FINAL = {"t": {"status": "completed", "idempotency_key": "T"}}
 
 
-def test_a_good_life_keeps_every_promise() -> None:
+def test_valid_history_passes_every_check() -> None:
     script = good()
     watched = [seen("w1", one.index, one.kind, one.subject) for one in script.events]
 
@@ -76,7 +76,7 @@ def breaks(check: str) -> Callable[[Defect], Defect]:
 
 
 def as_one_process(script: Script) -> None:
-    """The last call was made by the process of the one before it."""
+    """Attribute the last operation to the process that made the one before it."""
     script.operations[-1] = replace(script.operations[-1], process=script.operations[-2].process)
 
 
@@ -317,24 +317,24 @@ def a_process_of_two_minds(script: Script) -> None:
 
 
 @pytest.mark.parametrize(("check", "defect"), DEFECTS, ids=lambda one: getattr(one, "__name__", one))
-def test_a_defect_is_found(check: str, defect: Defect) -> None:
+def test_defect_is_detected_by_its_check(check: str, defect: Defect) -> None:
     script = good()
     defect(script)
 
     assert check in script.broken()
 
 
-def test_there_are_enough_defects() -> None:
+def test_at_least_25_defects_are_registered() -> None:
     assert len(DEFECTS) >= 25
 
 
-def test_a_register_that_the_search_gave_up_on_has_not_held() -> None:
+def test_undecided_register_search_is_a_finding() -> None:
     (finding,) = promises.check_registers(good().record(), steps_max=1).findings
 
     assert finding.detail.startswith("not decided")
 
 
-def test_findings_beyond_the_bound_are_counted() -> None:
+def test_findings_beyond_the_limit_are_summarised_as_a_count() -> None:
     script = good()
     for number in range(promises.FINDINGS_MAX + 2):
         script.enqueue(20, 20.1, "T", f"twin-{number}")
@@ -347,24 +347,24 @@ def test_findings_beyond_the_bound_are_counted() -> None:
 # --- the end of a run ----------------------------------------------------------------------------
 
 
-def test_a_lost_task_is_found() -> None:
+def test_lost_task_is_detected() -> None:
     assert "nothing lost" in good().broken(final={}, is_drained=True)
 
 
-def test_a_lost_task_that_nobody_had_claimed_is_found() -> None:
+def test_lost_task_that_was_never_claimed_is_detected() -> None:
     script = good()
     script.enqueue(20, 20.1, "U", "u")
 
     assert script.broken(final=FINAL) == {"nothing lost"}
 
 
-def test_a_lost_completion_is_found() -> None:
+def test_lost_completion_is_detected() -> None:
     final = {"t": {"status": "pending", "idempotency_key": "T"}}
 
     assert "nothing lost" in good().broken(final=final)
 
 
-def test_a_task_that_nobody_can_work_off_is_found() -> None:
+def test_task_not_completed_after_the_drain_is_detected() -> None:
     script = good()
     script.enqueue(20, 20.1, "U", "u")
     final = FINAL | {"u": {"status": "failed", "idempotency_key": "U"}}
@@ -372,13 +372,13 @@ def test_a_task_that_nobody_can_work_off_is_found() -> None:
     assert "nothing lost" in script.broken(final=final, is_drained=True)
 
 
-def test_a_task_that_is_there_twice_is_found() -> None:
+def test_duplicated_task_is_detected() -> None:
     final = FINAL | {"t2": {"status": "completed", "idempotency_key": "T"}}
 
     assert "nothing lost" in good().broken(final=final)
 
 
-def test_an_unknown_enqueue_may_be_there_or_not() -> None:
+def test_enqueue_with_unknown_outcome_may_be_missing_at_the_end() -> None:
     script = good()
     script.enqueue(20, 20.1, "U", None)
 
@@ -395,26 +395,26 @@ def watched_by(script: Script, *places: int) -> set[str]:
     return script.broken(events=script.events, watched=told)
 
 
-def test_a_watcher_that_missed_an_event_is_found() -> None:
+def test_watcher_that_missed_an_event_is_detected() -> None:
     assert "watchers" in watched_by(good(), 0, 1, 2, 4, 5, 6, 7, 8, 9, 10, 11)
 
 
-def test_a_watcher_that_was_told_in_another_order_is_found() -> None:
+def test_watcher_that_got_events_out_of_order_is_detected() -> None:
     assert "watchers" in watched_by(good(), 0, 1, 3, 2, 4, 5, 6, 7, 8, 9, 10, 11)
 
 
-def test_a_watcher_that_was_told_twice_is_found() -> None:
+def test_watcher_that_got_an_event_twice_is_detected() -> None:
     assert "watchers" in watched_by(good(), 0, 1, 2, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11)
 
 
-def test_a_watcher_that_was_told_something_else_is_found() -> None:
+def test_watcher_that_got_different_event_content_is_detected() -> None:
     script = good()
     told = [seen("w1", one.index, one.kind, one.subject, digest="other") for one in script.events]
 
     assert "watchers" in script.broken(events=script.events, watched=told)
 
 
-def test_a_watcher_that_was_told_too_much_is_found() -> None:
+def test_watcher_that_got_an_extra_event_is_detected() -> None:
     script = good()
     told = [seen("w1", one.index, one.kind, one.subject) for one in script.events]
     told.insert(1, seen("w1", 10, "lock_acquired", "l", sequence=9))
@@ -423,7 +423,7 @@ def test_a_watcher_that_was_told_too_much_is_found() -> None:
 
 
 @pytest.mark.parametrize("index", [40, 39], ids=["twice", "out of order"])
-def test_a_history_of_events_that_is_not_in_order_is_found(index: int) -> None:
+def test_duplicate_or_unordered_event_in_the_history_is_detected(index: int) -> None:
     script = good()
     script.event(index, "session_updated", "s")
 
@@ -431,7 +431,7 @@ def test_a_history_of_events_that_is_not_in_order_is_found(index: int) -> None:
 
 
 @pytest.mark.parametrize("place", range(12))
-def test_an_acknowledged_change_that_is_not_in_the_history_is_found(place: int) -> None:
+def test_acknowledged_change_missing_from_the_event_history_is_detected(place: int) -> None:
     script = good()
     gone = script.events.pop(place)
     told_by_nobody = {"task_requeued", "lock_expired", "lock_released"}
@@ -441,7 +441,7 @@ def test_an_acknowledged_change_that_is_not_in_the_history_is_found(place: int) 
     assert ("facts" in broken) is (gone.kind not in told_by_nobody or gone.kind.startswith("lock_"))
 
 
-def test_a_history_in_which_a_completed_task_goes_on_is_found() -> None:
+def test_task_event_after_the_tasks_completion_is_detected() -> None:
     script = good()
     script.event(50, "task_completed", "t")
 
@@ -458,7 +458,7 @@ def test_a_history_in_which_a_completed_task_goes_on_is_found() -> None:
         ("a:claimed a:completed b:claimed b:completed", {"dependencies"}),
     ],
 )
-def test_a_chain_is_tried_again_in_its_order_and_to_its_end(story: str, broken: set[str]) -> None:
+def test_retried_dependency_chain_must_run_in_order_and_to_its_end(story: str, broken: set[str]) -> None:
     script = Script()
     for index, step in enumerate(story.split()):
         task, what = step.split(":")
@@ -467,15 +467,15 @@ def test_a_chain_is_tried_again_in_its_order_and_to_its_end(story: str, broken: 
     assert script.broken(events=script.events, chains=[["a", "b"]]) == broken
 
 
-def test_a_chain_of_which_no_task_was_taken_is_found() -> None:
+def test_empty_dependency_chain_is_a_finding() -> None:
     assert Script().broken(events=[], chains=[[]]) == {"dependencies"}
 
 
-# --- what must not be called broken --------------------------------------------------------------
+# --- valid histories, without findings -----------------------------------------------------------
 
 
 @pytest.mark.parametrize("status", [409, 503, None], ids=["refused", "not done", "unknown"])
-def test_what_was_not_acknowledged_promises_nothing(status: int | None) -> None:
+def test_unacknowledged_operations_cause_no_finding(status: int | None) -> None:
     script = good()
     answer = None if status is None else {"status": status}
     for op, key, body in [
@@ -497,7 +497,7 @@ def test_what_was_not_acknowledged_promises_nothing(status: int | None) -> None:
     assert script.broken(final=FINAL, is_drained=True, events=script.events) == set()
 
 
-def test_a_process_may_call_again_once_it_is_answered() -> None:
+def test_process_may_invoke_again_as_soon_as_its_call_returns() -> None:
     script = good()
     script.write(20, 21, 2)
     script.read(21, 22, 2)
@@ -506,8 +506,8 @@ def test_a_process_may_call_again_once_it_is_answered() -> None:
     assert script.broken() == set()
 
 
-def test_a_claim_may_come_without_the_data_of_its_task() -> None:
-    """So it does while PostgreSQL is away."""
+def test_claim_without_task_data_is_no_finding() -> None:
+    """Claims come without task data while PostgreSQL is down."""
     script = good()
     script.enqueue(20, 20.1, "U", "u")
     granted = {"id": "u", "claim_token": 60, "attempt": 1, "task_data": None}
@@ -516,7 +516,7 @@ def test_a_claim_may_come_without_the_data_of_its_task() -> None:
     assert script.broken() == set()
 
 
-def test_a_slow_call_may_take_over_once_the_lease_is_over() -> None:
+def test_slow_registration_may_take_over_a_lease_that_expires_meanwhile() -> None:
     script = good()
     script.beat(14, 14.1, 40)
     script.register(19.5, 20.5, 50)
@@ -524,7 +524,7 @@ def test_a_slow_call_may_take_over_once_the_lease_is_over() -> None:
     assert script.broken() == set()
 
 
-def test_a_slow_answer_may_have_a_token_that_was_overtaken_meanwhile() -> None:
+def test_slow_acquire_may_return_a_token_superseded_meanwhile() -> None:
     script = good()
     script.acquire(20, 25, "c", 50)
     script.acquire(24, 24.1, "d", 60)
@@ -532,7 +532,7 @@ def test_a_slow_answer_may_have_a_token_that_was_overtaken_meanwhile() -> None:
     assert script.broken() == set()
 
 
-def test_a_claim_that_waited_may_be_granted_after_one_that_was_invoked_later() -> None:
+def test_waiting_claim_may_be_granted_after_a_claim_invoked_later() -> None:
     script = good()
     script.enqueue(20, 20.1, "U", "u")
     script.claim(20.5, 25, "u", 70, 2)
@@ -541,7 +541,7 @@ def test_a_claim_that_waited_may_be_granted_after_one_that_was_invoked_later() -
     assert script.broken() == set()
 
 
-def test_an_unknown_release_may_have_freed_the_lock() -> None:
+def test_release_with_unknown_outcome_may_have_freed_the_lock() -> None:
     script = good()
     script.acquire(20, 20.1, "c", 50)
     script.release(20.5, 21, "c", 50, status=None)
@@ -550,14 +550,14 @@ def test_an_unknown_release_may_have_freed_the_lock() -> None:
     assert script.broken() == set()
 
 
-def test_a_session_that_resumes_keeps_its_token() -> None:
+def test_resumed_session_may_keep_its_lease_token() -> None:
     script = good()
     script.register(10, 10.1, 40, resume=40)
 
     assert script.broken() == set()
 
 
-def test_an_unknown_acquisition_may_have_moved_the_token() -> None:
+def test_acquire_with_unknown_outcome_may_have_advanced_the_token() -> None:
     script = good()
     script.acquire(20, 20.1, "c", None)
     script.acquire(24, 24.1, "d", 60)
@@ -565,7 +565,7 @@ def test_an_unknown_acquisition_may_have_moved_the_token() -> None:
     assert script.broken() == set()
 
 
-def test_overlapping_calls_may_have_happened_in_either_order() -> None:
+def test_overlapping_acquires_may_take_effect_in_either_order() -> None:
     script = good()
     script.acquire(20, 21, "c", 60)
     script.acquire(20.5, 20.6, "d", 50, ttl_s=0.1)
@@ -573,7 +573,7 @@ def test_overlapping_calls_may_have_happened_in_either_order() -> None:
     assert script.broken() == set()
 
 
-def test_a_claim_of_a_session_that_fell_silent_may_end_early() -> None:
+def test_claim_of_a_session_without_heartbeats_may_end_early() -> None:
     script = good()
     script.enqueue(38, 38.1, "U", "u", ttl_s=30.0)
     script.claim(39, 39.1, "u", 60, 1)
@@ -582,7 +582,7 @@ def test_a_claim_of_a_session_that_fell_silent_may_end_early() -> None:
     assert script.broken() == set()
 
 
-def test_slack_forgives_a_little() -> None:
+def test_slack_tolerates_a_slightly_early_lock_takeover() -> None:
     script = good()
     script.acquire(20, 20.1, "c", 50)
     script.acquire(22.9, 22.95, "d", 60)

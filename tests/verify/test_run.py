@@ -24,11 +24,11 @@ from tests.verify.histories import Script
 
 TIMEOUT_S = 240
 SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "300ms", "RAFT_ELECTION_TIMEOUT": "900ms"}
-"""Two cores are shared with other tests: elections that nothing but load brings about would only cost time."""
+"""Longer timeouts: two cores are shared with other tests, and elections caused by load would only cost time."""
 
 
 def run(*command: str, **settings: str) -> tuple[int, dict[str, Any], str]:
-    """The exit code, the verdict, and what else was written."""
+    """Run a Python command, and return its exit code, its verdict and all its output."""
     done = subprocess.run(
         [sys.executable, *command],
         cwd=ROOT,
@@ -48,7 +48,7 @@ def broken(verdict: dict[str, Any]) -> set[str]:
 
 
 @pytest.mark.timeout(TIMEOUT_S)
-def test_the_system_holds_under_kill_and_pause(tmp_path: Path) -> None:
+def test_verify_passes_under_leader_kills_and_pauses(tmp_path: Path) -> None:
     code, verdict, told = run(
         *("manage.py", "verify", "--nodes", "3", "--minutes", "0.3", "--seed", "35", "--json"),
         *("--faults", "kill-leader,pause,rolling", "--network", "proxies"),
@@ -67,7 +67,7 @@ def test_the_system_holds_under_kill_and_pause(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(TIMEOUT_S)
-def test_an_upgrade_begins_with_the_earlier_version_and_starts_nothing_of_it_again(tmp_path: Path) -> None:
+def test_upgrade_from_starts_the_earlier_version_once_and_never_again(tmp_path: Path) -> None:
     earlier = tmp_path / "earlier"
     python = earlier / ".venv" / "bin" / "python"
     python.parent.mkdir(parents=True)
@@ -87,7 +87,7 @@ def test_an_upgrade_begins_with_the_earlier_version_and_starts_nothing_of_it_aga
     assert started == ["coordination.verify.prepare", "raft_node", "web", "web"]
 
 
-def test_the_env_file_of_the_checkout_does_not_reach_the_throw_away_system(tmp_path: Path) -> None:
+def test_checkouts_env_file_does_not_affect_the_ephemeral_system(tmp_path: Path) -> None:
     (tmp_path / ".env").write_text("ALLOWED_HOSTS=gaia.example\nMETRICS_ADDR=10.0.0.1:7611\n")
     system = EphemeralSystem(Settings(tmp_path, nodes=0), Proxies())
     system._database, system._broker = Mock(url=""), Mock(url="")
@@ -102,13 +102,13 @@ print("127.0.0.1" in found.allowed_hosts, found.metrics_addr)
     assert said.split() == [b"True", b"None"]
 
 
-def test_an_earlier_version_without_an_environment_is_refused(tmp_path: Path) -> None:
+def test_upgrade_from_a_checkout_without_a_venv_is_refused(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match=r"--upgrade-from.*make venv"):
         call_command("verify", "--upgrade-from", str(tmp_path))
 
 
 @pytest.mark.timeout(TIMEOUT_S)
-def test_nodes_that_grant_a_held_lock_are_noticed(tmp_path: Path) -> None:
+def test_verify_detects_nodes_that_grant_a_held_lock(tmp_path: Path) -> None:
     code, verdict, told = run("-m", "tests.verify.bad", "two_holders", "--folder", str(tmp_path))
 
     assert (code, verdict["held"]) == (1, False), told
@@ -117,7 +117,7 @@ def test_nodes_that_grant_a_held_lock_are_noticed(tmp_path: Path) -> None:
     assert any(finding["operations"] for finding in witnesses)
 
 
-def test_a_run_whose_nodes_differed_does_not_hold_when_it_is_checked_again(tmp_path: Path) -> None:
+def test_recheck_keeps_a_failed_convergence_result(tmp_path: Path) -> None:
     script = Script()
     for number in range(10):
         script.write(number / 10, number / 10 + 0.05, number)
@@ -133,8 +133,8 @@ def test_a_run_whose_nodes_differed_does_not_hold_when_it_is_checked_again(tmp_p
     assert (again.held, again.nodes) == (False, 3)
 
 
-def test_a_cluster_of_one_names_the_faults_that_it_cannot_have(tmp_path: Path, monkeypatch) -> None:
-    """The command as it is, around a system in which nothing happens."""
+def test_single_node_run_notes_the_faults_it_did_not_try(tmp_path: Path, monkeypatch) -> None:
+    """This runs the real command around a mocked system in which nothing happens."""
     system = Mock(folder=tmp_path, deaths=[], parts=[], start=AsyncMock(), close=AsyncMock())
     system.network.kind = "proxies"
     faults = Mock(done=[], troubles=[])
@@ -162,13 +162,13 @@ def test_a_cluster_of_one_names_the_faults_that_it_cannot_have(tmp_path: Path, m
     assert list(recheck(tmp_path).notes) == ["not tried in this run: kill, partition"]
 
 
-def test_an_empty_record_does_not_hold(tmp_path: Path) -> None:
+def test_empty_history_fails_the_traffic_check(tmp_path: Path) -> None:
     (tmp_path / "history.jsonl").touch()
 
     assert [result.check for result in recheck(tmp_path).results if not result.held] == ["traffic"]
 
 
-def test_a_new_node_that_never_catches_up_is_a_trouble() -> None:
+def test_added_node_that_never_catches_up_is_reported() -> None:
     system = Mock(version=THIS_VERSION, network=Mock(spec=["add", "address"]))
     system.joining_part.return_value = Mock(is_running=False, end=AsyncMock())
     faults = Faults(system, AsyncMock(), on_done=Mock())
@@ -179,7 +179,7 @@ def test_a_new_node_that_never_catches_up_is_a_trouble() -> None:
     assert "did not catch up" in trouble
 
 
-def test_where_there_is_no_ip_as_in_a_slim_container_it_stays_out_of_namespaces(tmp_path: Path) -> None:
+def test_enter_namespaces_returns_false_without_the_ip_command(tmp_path: Path) -> None:
     asking = "from coordination.verify.network import enter_namespaces; print(enter_namespaces())"
 
     told = subprocess.check_output(

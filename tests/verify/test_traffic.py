@@ -15,8 +15,8 @@ def quiet_traffic() -> Traffic:
 
 
 @pytest.mark.parametrize(("newest", "late"), [(7, set()), (8, {7})], ids=["its own", "overtaken"])
-def test_who_fell_silent_tries_its_lease_only_once_it_is_overtaken(monkeypatch, newest, late) -> None:
-    """Before that its heartbeats would keep the lease alive, and nobody would take over."""
+def test_silent_contender_reuses_its_lease_token_only_after_a_takeover(monkeypatch, newest, late) -> None:
+    """Any earlier, its heartbeats would keep the lease alive and nobody would take over."""
     load = quiet_traffic()
     load.live_sessions[load.names.session("shared", 0)] = newest
     calls = Mock(register=AsyncMock(), beat=AsyncMock(return_value=Mock(is_ok=False, status=409)))
@@ -31,8 +31,8 @@ def test_who_fell_silent_tries_its_lease_only_once_it_is_overtaken(monkeypatch, 
     assert {call.args[2] for call in calls.beat.call_args_list[1:]} == late
 
 
-def test_a_watcher_that_was_given_only_empty_pages_is_a_trouble(monkeypatch) -> None:
-    """It is in no line of the record, so that no check of the record can miss anything of it."""
+def test_watcher_that_received_only_empty_pages_is_reported(monkeypatch) -> None:
+    """Such a watcher appears nowhere in the record, so no check of the record could notice its missing events."""
     load = quiet_traffic()
     load.watched_to |= {"told": 5, "untold": 5}
     load.seen.append(seen("told", 5, "lock_acquired", "l"))

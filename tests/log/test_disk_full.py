@@ -25,7 +25,7 @@ from tests.polling import eventually
 # In the simulation
 
 
-def test_a_leader_whose_disk_is_full_hands_over_and_follows_again_when_there_is_room() -> None:
+def test_leader_with_a_full_disk_hands_over_and_catches_up_once_space_is_freed() -> None:
     with World(1, quiet=True) as world:
         world.until(lambda: world.leader() is not None)
         first = world.leader()
@@ -55,7 +55,7 @@ def _ask(world: World, name: str, outcomes: list[Outcome]) -> None:
     world.members[name].live.propose(b"-1", PendingRequest(outcomes.append, world.now + 1))
 
 
-def test_a_member_that_is_removed_while_its_disk_is_full_is_told() -> None:
+def test_member_with_a_full_disk_learns_of_its_removal() -> None:
     with World(1, quiet=True) as world:
         begin(world)
         elect(world, "n1")
@@ -72,11 +72,11 @@ def test_a_member_that_is_removed_while_its_disk_is_full_is_told() -> None:
 
 
 @pytest.mark.parametrize("is_late", [False, True])
-def test_a_snapshot_that_was_stored_but_found_no_room_for_its_journal_covers_nothing_yet(
-    monkeypatch, is_late
-) -> None:
-    """Another leader then sends the entries themselves, and the member takes a snapshot while it is behind; or has begun
-    one before, which is over only now.
+def test_half_installed_snapshot_does_not_let_compaction_drop_unapplied_entries(monkeypatch, is_late) -> None:
+    """The snapshot is stored, but the disk fills up before the journal is reset.
+
+    Another leader then sends the entries themselves, and the member takes a snapshot of its own while it
+    still lags. With `is_late`, it had started that snapshot earlier and finishes it only now.
     """
     with World(1, quiet=True, retain=1, batch_bytes=12) as world:
         begin(world)
@@ -86,7 +86,7 @@ def test_a_snapshot_that_was_stored_but_found_no_room_for_its_journal_covers_not
         world.run(0.3)
         propose(world, "n1", 10)
         world.run(2 * TICK_S)
-        world.block("n1", "n2")  # which has the last ten, and does not know that they are committed
+        world.block("n1", "n2")  # n2 has the last ten entries, but does not know they are committed
         world.until(lambda: len(world.acked) == 20)
         world.members["n1"].live.forceLogCompaction()
         for other in ("n1", "n2"):
@@ -118,8 +118,8 @@ def test_a_snapshot_that_was_stored_but_found_no_room_for_its_journal_covers_not
         world.judge()
 
 
-def test_a_greeting_leaves_although_the_disk_filled_up_in_the_same_turn() -> None:
-    """It is said once a connection, and without it nothing else is heard."""
+def test_greeting_is_sent_even_if_the_disk_fills_up_in_the_same_step() -> None:
+    """A greeting is sent once per connection, and the peer ignores all other messages without it."""
     harness = ReplicaHarness()
     state = Items().snapshot()
     data = encode(Snapshot(60, 1, state), bytes.fromhex(harness.replica.identity.cluster_id))
@@ -136,7 +136,7 @@ def test_a_greeting_leaves_although_the_disk_filled_up_in_the_same_turn() -> Non
 # The journal
 
 
-def test_a_batch_without_room_is_written_when_there_is_some(tmp_path, monkeypatch) -> None:
+def test_journal_sync_can_be_retried_after_disk_full(tmp_path, monkeypatch) -> None:
     folder = DataDirectory(tmp_path)
     journal = Journal(folder)
     journal.add(b"\0kept", 1, 1)
@@ -159,7 +159,7 @@ def test_a_batch_without_room_is_written_when_there_is_some(tmp_path, monkeypatc
     folder.close()
 
 
-def test_a_segment_without_room_for_the_next_goes_on(tmp_path, monkeypatch) -> None:
+def test_journal_stays_in_its_segment_while_there_is_no_space_for_a_new_one(tmp_path, monkeypatch) -> None:
     folder = DataDirectory(tmp_path)
     journal = Journal(folder, segment_bytes=200)
 
@@ -178,7 +178,7 @@ def test_a_segment_without_room_for_the_next_goes_on(tmp_path, monkeypatch) -> N
     folder.close()
 
 
-def test_a_file_that_finds_no_room_leaves_nothing_behind(tmp_path, monkeypatch) -> None:
+def test_create_on_a_full_disk_leaves_no_file_behind(tmp_path, monkeypatch) -> None:
     folder = DataDirectory(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr("os.pwrite", _no_room)
@@ -200,9 +200,7 @@ def _no_room_to_create(*_: object) -> None:
 # A member with its thread
 
 
-def test_a_member_of_one_refuses_with_the_disk_named_and_goes_on_with_everything(
-    tmp_path, monkeypatch
-) -> None:
+def test_single_member_with_a_full_disk_refuses_requests_then_recovers(tmp_path, monkeypatch) -> None:
     machine, stopped = Items(), []
     member = Member(MemberSettings("n1", tmp_path / "data"), machine, on_stopped=stopped.append)
     member.start()
@@ -231,7 +229,7 @@ def test_a_member_of_one_refuses_with_the_disk_named_and_goes_on_with_everything
         member.stop()
 
 
-def test_a_snapshot_without_room_is_taken_later(tmp_path, monkeypatch) -> None:
+def test_snapshot_that_hit_a_full_disk_is_retried(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("coordination.log.compaction.RETRY_S", 0.1)
     machine = Items()
     member = Member(MemberSettings("n1", tmp_path / "data", snapshot_entries=20), machine)
@@ -254,7 +252,7 @@ def test_a_snapshot_without_room_is_taken_later(tmp_path, monkeypatch) -> None:
 # Real processes on a real small file system
 
 
-def test_a_cluster_goes_on_while_one_real_disk_is_full(tmp_path: Path) -> None:
+def test_cluster_stays_available_while_one_real_disk_is_full(tmp_path: Path) -> None:
     with small_disk(tmp_path / "n1") as disk:
         cluster = Cluster(tmp_path, heartbeat_timeout_s=0.3, election_timeout_s=0.6)
         try:

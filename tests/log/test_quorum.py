@@ -7,7 +7,7 @@ import pytest
 from coordination.log import identity, members, wire
 from coordination.log.contract import FOLLOWER, LEADER, Committed, NotApplied
 from tests.log.test_refusals import FOUNDERS
-from tests.log.test_turn import LAST, Elected, Following, Leading
+from tests.log.test_step import LAST, Elected, Following, Leading
 
 TIME_OUT_S = 1.0
 
@@ -19,7 +19,7 @@ def entry(held: members.Members) -> tuple[bytes, int, int]:
 # ---- votes
 
 
-def test_a_member_stands_only_once_a_majority_would_vote_in_that_term(monkeypatch) -> None:
+def test_member_campaigns_only_after_a_majority_of_pre_votes_for_that_term(monkeypatch) -> None:
     following = Following(monkeypatch, size=5)
     assert following.pass_time(TIME_OUT_S) == [wire.PreVote(2, LAST, 1)]
 
@@ -31,24 +31,24 @@ def test_a_member_stands_only_once_a_majority_would_vote_in_that_term(monkeypatc
     assert following.replica.raftCurrentTerm == 2
 
 
-def test_a_vote_of_an_earlier_term_is_not_granted_again_in_a_later_one(monkeypatch) -> None:
-    """The candidate must show its log anew, and the new vote must be on the disk."""
+def test_vote_is_not_regranted_to_the_same_candidate_in_a_later_term(monkeypatch) -> None:
+    """The candidate's log must be checked again, and the new vote must be persisted."""
     following = Following(monkeypatch)
     following.hear("n3", 2, wire.RequestVote(2, LAST, 1, transfer=True))
 
     assert following.hear("n3", 3, wire.RequestVote(3, LAST - 1, 1, transfer=True)) == []
 
 
-def test_a_leader_votes_for_nobody_else(monkeypatch) -> None:
+def test_leader_ignores_vote_requests_from_a_higher_term(monkeypatch) -> None:
     leading = Leading(monkeypatch)
-    leading.replica._heard -= TIME_OUT_S  # it has heard no other for as long as it leads
+    leading.replica._heard -= TIME_OUT_S  # a leader has not heard from another leader since its election
 
     leading.hear("n3", 3, wire.RequestVote(3, 90, 90, transfer=False))
 
     assert leading.replica.role == LEADER
 
 
-def test_the_vote_of_a_learner_elects_nobody(monkeypatch) -> None:
+def test_learners_vote_does_not_count_in_an_election(monkeypatch) -> None:
     following = Following(monkeypatch)
     with_learner = FOUNDERS.with_learner(LAST + 1, "n4", "n4")
     following.hear("n2", 1, wire.AppendEntries(1, LAST + 1, LAST, 1, 2, [entry(with_learner)]))
@@ -60,7 +60,7 @@ def test_the_vote_of_a_learner_elects_nobody(monkeypatch) -> None:
     assert following.replica.leader_id == ""
 
 
-def test_a_member_that_is_a_learner_again_does_not_stand(monkeypatch) -> None:
+def test_member_readded_as_a_learner_does_not_campaign(monkeypatch) -> None:
     following = Following(monkeypatch)
     demoted = FOUNDERS.without(LAST + 1, "n1").with_learner(LAST + 1, "n1", "n1")
     following.hear("n2", 1, wire.AppendEntries(1, LAST + 1, LAST, 1, 2, [entry(demoted)]))
@@ -70,7 +70,7 @@ def test_a_member_that_is_a_learner_again_does_not_stand(monkeypatch) -> None:
     assert (following.pass_time(TIME_OUT_S), following.replica.raftCurrentTerm) == ([], 1)
 
 
-def test_a_leader_that_is_told_of_its_removal_steps_down(monkeypatch) -> None:
+def test_leader_steps_down_when_told_of_its_removal(monkeypatch) -> None:
     leading = Leading(monkeypatch)
 
     leading.hear("n2", 3, wire.Dismissal(9, removed=True, term=3))
@@ -78,7 +78,7 @@ def test_a_leader_that_is_told_of_its_removal_steps_down(monkeypatch) -> None:
     assert (leading.replica._isLeader(), leading.replica.leader_id) == (False, "")
 
 
-def test_a_dismissal_from_before_its_membership_changes_nothing(monkeypatch) -> None:
+def test_dismissal_older_than_the_current_membership_is_ignored(monkeypatch) -> None:
     leading = Leading(monkeypatch)
 
     leading.hear("n2", 1, wire.Dismissal(9, removed=True, term=1))
@@ -86,10 +86,10 @@ def test_a_dismissal_from_before_its_membership_changes_nothing(monkeypatch) -> 
     assert leading.replica.role == LEADER
 
 
-# ---- answers
+# ---- acknowledgements
 
 
-def test_what_a_directory_that_has_forgotten_holds_commits_nothing(monkeypatch) -> None:
+def test_ack_from_a_wiped_member_does_not_count_towards_commit(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     outcomes = leading.ask(partial(leading.replica.propose, b"ours"))
 
@@ -99,7 +99,7 @@ def test_what_a_directory_that_has_forgotten_holds_commits_nothing(monkeypatch) 
 
 
 @pytest.mark.parametrize("shown_by", ["answer", "greeting"])
-def test_what_a_directory_held_before_it_was_wiped_commits_nothing(monkeypatch, shown_by) -> None:
+def test_ack_from_before_a_member_was_wiped_stops_counting_towards_commit(monkeypatch, shown_by) -> None:
     leading = Leading(monkeypatch, size=5)
     outcomes = leading.ask(partial(leading.replica.propose, b"ours"))
     leading.answered("n2")
@@ -113,7 +113,7 @@ def test_what_a_directory_held_before_it_was_wiped_commits_nothing(monkeypatch, 
     assert outcomes == []
 
 
-def test_what_was_verified_under_one_leader_is_not_so_under_the_next(monkeypatch) -> None:
+def test_follower_resets_its_verified_index_when_the_leader_changes(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.hear("n2", 1, wire.AppendEntries(1, LAST, LAST, 1, 2, [(b"\0open", LAST + 1, 1)]))
 
@@ -122,7 +122,7 @@ def test_what_was_verified_under_one_leader_is_not_so_under_the_next(monkeypatch
     assert (refusal.success, refusal.next_index) == (False, LAST + 1)
 
 
-def test_a_candidate_that_hears_the_leader_of_its_term_follows(monkeypatch) -> None:
+def test_candidate_becomes_follower_on_hearing_the_leader_of_its_term(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.hear("n2", 1, wire.TimeoutNow(1))
 
@@ -131,10 +131,10 @@ def test_a_candidate_that_hears_the_leader_of_its_term_follows(monkeypatch) -> N
     assert following.replica.role == FOLLOWER
 
 
-# ---- changes of the members
+# ---- membership changes
 
 
-def test_a_membership_counts_from_its_entry_on_and_no_longer_when_that_is_cut(monkeypatch) -> None:
+def test_membership_takes_effect_when_appended_and_reverts_when_truncated(monkeypatch) -> None:
     following = Following(monkeypatch)
     without_n3 = FOUNDERS.without(LAST + 1, "n3")
 
@@ -145,7 +145,7 @@ def test_a_membership_counts_from_its_entry_on_and_no_longer_when_that_is_cut(mo
     assert set(following.replica._voters) == {"n2", "n3"}
 
 
-def test_a_new_leader_changes_nothing_before_an_entry_of_its_own_is_committed(monkeypatch) -> None:
+def test_new_leader_refuses_membership_changes_until_it_commits_in_its_term(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     leading.elected_again()
 
@@ -154,7 +154,7 @@ def test_a_new_leader_changes_nothing_before_an_entry_of_its_own_is_committed(mo
     assert "not yet committed an entry of its own" in refusal.reason
 
 
-def test_a_learner_is_promoted_only_when_the_change_before_is_committed(monkeypatch) -> None:
+def test_learner_is_promoted_only_after_the_previous_change_commits(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     held = leading.replica.members
     leading.replica._append_members(held.with_learner(held.index + 1, "n4", "n4"))
@@ -167,7 +167,7 @@ def test_a_learner_is_promoted_only_when_the_change_before_is_committed(monkeypa
     assert "n4" in leading.replica.members.voters
 
 
-def test_who_is_being_removed_hears_its_leader_but_is_not_sent_the_entry(monkeypatch) -> None:
+def test_member_being_removed_gets_heartbeats_but_not_the_removal_entry(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     leading.wire.sent.clear()
 
@@ -177,7 +177,9 @@ def test_who_is_being_removed_hears_its_leader_but_is_not_sent_the_entry(monkeyp
 
 
 @pytest.mark.parametrize("is_connected", [True, False], ids=["silent", "gone"])
-def test_nobody_is_removed_without_whom_too_few_would_be_heard(monkeypatch, is_connected) -> None:
+def test_removal_is_refused_if_the_remaining_voters_have_no_reachable_majority(
+    monkeypatch, is_connected
+) -> None:
     leading = Leading(monkeypatch)
     if is_connected:
         leading.now += TIME_OUT_S
@@ -190,10 +192,10 @@ def test_nobody_is_removed_without_whom_too_few_would_be_heard(monkeypatch, is_c
     assert "too few of the voting members" in refusal.reason
 
 
-# ---- handing over
+# ---- leadership transfer
 
 
-def test_the_heir_is_asked_once_it_has_everything_and_no_command_is_taken_meanwhile(monkeypatch) -> None:
+def test_transfer_waits_for_the_target_to_catch_up_and_holds_back_proposals(monkeypatch) -> None:
     elected = Elected(monkeypatch)
     last = elected.replica.journal.last_index
     outcomes = elected.ask(partial(elected.replica.transfer, "n3"))
@@ -208,7 +210,7 @@ def test_the_heir_is_asked_once_it_has_everything_and_no_command_is_taken_meanwh
     assert outcomes == [Committed("n3")]
 
 
-def test_a_leader_goes_on_when_its_heir_does_not_take_over(monkeypatch) -> None:
+def test_leader_resumes_proposals_when_a_transfer_times_out(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     handed = leading.ask(partial(leading.replica.transfer, "n3"))
     proposed = leading.ask(partial(leading.replica.propose, b"waits"))

@@ -23,7 +23,7 @@ LAST = 3
 
 
 class Following(ReplicaHarness):
-    """The member follows n2 in term 1, and time stands still unless the test moves it."""
+    """A harness whose replica follows n2 in term 1. The clock is frozen unless the test advances it."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
         self.now = 1000.0
@@ -34,14 +34,14 @@ class Following(ReplicaHarness):
         self.fill(LAST)
 
     def ask(self, wish: Callable[[PendingRequest], None]) -> list[Outcome]:
-        """What a caller is answered, once it is."""
+        """Make a request, run one step, and return the list that will receive the outcome."""
         outcomes: list[Outcome] = []
         wish(PendingRequest(outcomes.append, self.now + 1))
         self.replica.step()
         return outcomes
 
     def greeted(self, peer: str, standing: str = identity.MEMBER) -> list[wire.Message]:
-        """A new connection with a peer; what that is told."""
+        """Connect to `peer` and exchange greetings. Return the messages sent to it."""
         self.replica.link_up(peer)
         return self.hear(peer, 0, greeting(self.replica.identity.cluster_id, peer, standing, history=True))
 
@@ -62,7 +62,7 @@ class Following(ReplicaHarness):
 
 
 class Elected(Following):
-    """The member leads term 2, and has committed nothing in it."""
+    """A harness whose replica leads term 2 and has committed nothing in that term."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
         super().__init__(monkeypatch, size)
@@ -72,13 +72,16 @@ class Elected(Following):
         self.replica.step()
 
     def answered(self, peer: str, **other: Any) -> list[wire.Message]:
-        """The peer answers the latest round, and has everything, unless said; what it is told in that turn."""
+        """Have `peer` acknowledge the latest round and all entries, unless `other` overrides those fields.
+
+        Return the messages sent to the peer in that step.
+        """
         answer = wire.AppendAnswer(self.replica.journal.last_index + 1, True, self.replica._round, True, "")
         return self.hear(peer, self.replica.raftCurrentTerm, replace(answer, **other))
 
 
 class Leading(Elected):
-    """The member leads term 2, and a majority has everything."""
+    """A harness whose replica leads term 2 and has committed all its entries."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
         super().__init__(monkeypatch, size)
@@ -89,14 +92,14 @@ class Leading(Elected):
         assert self.replica.raftCommitIndex == self.replica.journal.last_index
 
     def elected_again(self) -> None:
-        """After a term of n2's it leads term 4, and has committed nothing in it."""
+        """Let n2 lead term 3, then elect the replica for term 4, in which it has committed nothing yet."""
         last = self.replica.journal.last_index
         self.hear("n2", 3, wire.AppendEntries(3, last, last, 2, 1, []))
         self.hear("n2", 3, wire.TimeoutNow(3))
         self.hear("n2", 4, wire.VoteGranted(4))
 
     def have_all(self) -> list[wire.Message]:
-        """Peer n2 has synced everything; what n3 is told in that turn."""
+        """Have n2 acknowledge all entries, and return the messages sent to n3 in that step."""
         self.hear("n2", 2, wire.AppendAnswer(self.replica.journal.last_index + 1, True, 1, True, ""))
         return self.told()
 
@@ -113,7 +116,7 @@ def propose(leading: Leading) -> list[Outcome]:
     return outcomes
 
 
-def test_entries_are_on_their_way_while_the_leaders_own_disk_writes_them(leading, monkeypatch) -> None:
+def test_leader_sends_entries_before_its_own_fsync(leading, monkeypatch) -> None:
     leading.wire.sent.clear()
     sent_before_sync: list[wire.Message] = []
     sync = leading.replica.journal.sync
@@ -128,7 +131,7 @@ def test_entries_are_on_their_way_while_the_leaders_own_disk_writes_them(leading
     assert [len(message.entries) for message in sent_before_sync] == [1]
 
 
-def test_a_follower_answers_for_new_entries_before_it_applies_old_ones(monkeypatch) -> None:
+def test_follower_acknowledges_entries_before_applying_them(monkeypatch) -> None:
     harness = ReplicaHarness()
     answered: list[bool] = []
     apply = harness.machine.apply
@@ -143,7 +146,7 @@ def test_a_follower_answers_for_new_entries_before_it_applies_old_ones(monkeypat
     assert answered == [True] * (LAST - 1)
 
 
-def test_news_of_a_commit_waits_a_little_for_entries_to_go_with(leading) -> None:
+def test_commit_notification_is_delayed_briefly_when_there_are_no_new_entries(leading) -> None:
     outcomes = propose(leading)
 
     told_at_once = leading.have_all()
@@ -154,7 +157,7 @@ def test_news_of_a_commit_waits_a_little_for_entries_to_go_with(leading) -> None
     assert [message.commit_index for message in told_later] == [leading.replica.raftCommitIndex]
 
 
-def test_news_of_a_commit_goes_with_the_next_entries(leading) -> None:
+def test_commit_index_is_sent_along_with_the_next_entries(leading) -> None:
     propose(leading)
     leading.have_all()
     committed = leading.replica.raftCommitIndex
@@ -166,7 +169,7 @@ def test_news_of_a_commit_goes_with_the_next_entries(leading) -> None:
     assert [message.commit_index for message in entries] == [committed]
 
 
-def test_a_commit_that_a_caller_elsewhere_waits_for_is_told_at_once(leading) -> None:
+def test_commit_of_a_forwarded_proposal_is_announced_at_once(leading) -> None:
     leading.hear("n3", 2, wire.Forward(1, b"theirs"))
 
     told = leading.have_all()
@@ -174,7 +177,7 @@ def test_a_commit_that_a_caller_elsewhere_waits_for_is_told_at_once(leading) -> 
     assert [message.commit_index for message in told] == [leading.replica.journal.last_index]
 
 
-def test_a_leader_that_hears_no_majority_steps_down() -> None:
+def test_leader_steps_down_when_it_hears_from_no_majority() -> None:
     with World(1, quiet=True) as world:
         world.until(lambda: world.leader() is not None)
         world.run(0.5)
@@ -186,7 +189,7 @@ def test_a_leader_that_hears_no_majority_steps_down() -> None:
         assert world.members[leader].live.role != LEADER
 
 
-def test_a_machine_that_stood_still_elects_nobody_new() -> None:
+def test_stall_of_the_whole_cluster_triggers_no_election() -> None:
     with World(1, quiet=True) as world:
         world.until(lambda: world.leader() is not None)
         world.run(0.5)
@@ -200,7 +203,7 @@ def test_a_machine_that_stood_still_elects_nobody_new() -> None:
         assert all(world.members[name].live.counters.get("terms_ended", 0) == 0 for name in world.names)
 
 
-def test_a_directory_that_waits_for_its_cluster_sleeps_however_long_that_takes(monkeypatch) -> None:
+def test_member_waiting_to_join_does_not_busy_loop_after_the_snapshot_interval(monkeypatch) -> None:
     waiting = ReplicaHarness(are_silent=True)
     later_s = core.monotonicTime() + 2 * waiting.settings.snapshot_interval_s
     monkeypatch.setattr(core, "monotonicTime", lambda: later_s)
@@ -210,8 +213,8 @@ def test_a_directory_that_waits_for_its_cluster_sleeps_however_long_that_takes(m
     assert waiting.replica.next_wakeup() > later_s
 
 
-def test_a_snapshot_that_found_no_room_is_tried_again_after_a_pause(leading, monkeypatch) -> None:
-    """Also where it was the time that had made it due, or an operator."""
+def test_timed_snapshot_that_hit_a_full_disk_is_retried_after_a_pause(leading, monkeypatch) -> None:
+    """The retry must also happen if the snapshot was triggered by the interval or by an operator."""
     with monkeypatch.context() as patch:
         patch.setattr(leading.disk, "replace", Mock(side_effect=DiskFull))
         leading.pass_time(leading.settings.snapshot_interval_s)
@@ -223,14 +226,14 @@ def test_a_snapshot_that_found_no_room_is_tried_again_after_a_pause(leading, mon
     assert leading.replica.snapshot_index == leading.replica.raftLastApplied
 
 
-def test_no_entry_leaves_under_a_term_that_is_not_on_the_disk(monkeypatch) -> None:
-    """The only voter elects itself within a turn. If it fell there, it would begin the same term again."""
+def test_no_message_is_sent_in_a_term_that_is_not_yet_persisted(monkeypatch) -> None:
+    """A sole voter elects itself within one step. If it crashed there, it would start the same term again."""
     with World(1, 1, quiet=True) as world:
         world.until(lambda: world.leader() == "n1")
         world.join("n2", told_of=["n1"])
         world.change("add", "n2")
         world.until(lambda: world.members["n2"].live.leader_id == "n1")
-        world.block("n2", "n1")  # so it stays a learner
+        world.block("n2", "n1")  # so that n2 stays a learner
         disk = world.members["n1"].disk
         disk.full = 1.0
         world.propose("n1")
@@ -241,16 +244,16 @@ def test_no_entry_leaves_under_a_term_that_is_not_on_the_disk(monkeypatch) -> No
         monkeypatch.setattr(
             world, "send", lambda *frame: (sent.append(wire.decode(frame[2]).sender_term), send(*frame))[1]
         )
-        disk.crash_in = 2  # the batch that had no room is the first
+        disk.crash_in = 2  # the first write is the batch that did not fit
         world.until(lambda: world.members["n1"].replica is None)
 
         assert max(sent, default=0) <= Journal(disk).getCurrentTerm()
 
 
-# What another thread reads while a turn goes on
+# Status that another thread reads during a step
 
 
-def test_a_leader_may_be_lost_while_another_thread_asks_for_it(leading, monkeypatch) -> None:
+def test_leader_id_is_safe_when_the_leader_is_cleared_concurrently(leading, monkeypatch) -> None:
     known = iter([leading.replica.selfNode])
     monkeypatch.setattr(type(leading.replica), "_leader", property(lambda _: next(known, None)))
 
@@ -258,7 +261,7 @@ def test_a_leader_may_be_lost_while_another_thread_asks_for_it(leading, monkeypa
     assert leading.replica.leader_id == ""
 
 
-def test_a_peer_that_answers_while_another_thread_looks_is_not_ahead(leading, monkeypatch) -> None:
+def test_peer_lag_is_not_negative_when_it_acks_during_a_status_read(leading, monkeypatch) -> None:
     view = leading.replica._view
 
     def after_a_turn(*arguments):
