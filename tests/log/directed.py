@@ -611,7 +611,9 @@ def leader_removed(world: World) -> None:
     change(world, "remove", "n1")
     assert world.leader() != "n1"
     world.until(lambda: world.members["n1"].live.role == REMOVED)
-    propose(world, world.leader() or "", 5)
+    successor = world.leader()
+    assert successor is not None, "the removal left the cluster without a leader"
+    propose(world, successor, 5)
     world.until(lambda: len(world.acked) == 15)
 
 

@@ -30,7 +30,9 @@ def calm_cluster(tmp_path_factory) -> Iterator[Cluster]:
     cluster = Cluster(tmp_path_factory.mktemp("calm"), heartbeat_timeout_s=0.5, election_timeout_s=1.0)
     try:
         cluster.start()
-        cluster.wait_for_leader()
+        eventually(
+            lambda: all(cluster.status(name).get("leader") for name in cluster.names), "a known leader"
+        )
         yield cluster
     finally:
         cluster.close()

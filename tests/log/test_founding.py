@@ -72,19 +72,18 @@ def cluster(tmp_path) -> Iterator[LocalCluster]:
     cluster.close()
 
 
-def stays(cluster: LocalCluster, name: str, role: str, steps: int = 40) -> None:
-    """Assert that the member keeps this role for several election timeouts."""
-    seen = []
-    eventually(
-        lambda: seen.append(cluster.role(name)) or len(seen) > steps, "some looks", 10.0, pause_s=0.005
-    )
-    assert set(seen) == {role}
+def role_once_greeted(cluster: LocalCluster, name: str, by: str) -> str:
+    """Return the member's role after it has handled the greetings of the peers `by`, which decide on founding."""
+    member = cluster.running[name]
+    eventually(lambda: {node.id for node in list(member._replica._greeted)} >= set(by), "the greetings", 30.0)
+    outcome_of(member.read_index)  # runs in the member's thread, after the handler of the last greeting
+    return cluster.role(name)
 
 
 def test_founding_a_cluster_waits_for_all_founders(cluster) -> None:
     cluster.start("a", "abc")
     cluster.start("b", "abc")
-    stays(cluster, "a", "joining")
+    assert role_once_greeted(cluster, "a", by="b") == "joining"
 
     cluster.start("c", "abc")
 
@@ -108,8 +107,9 @@ def test_founders_with_different_peer_lists_do_not_found_a_cluster(cluster) -> N
     cluster.start("b", "abc")
     cluster.start("c", "abc")
 
-    stays(cluster, "a", "joining")
-    assert {cluster.role(name) for name in "bc"} == {"joining"}
+    assert role_once_greeted(cluster, "a", by="b") == "joining"
+    assert role_once_greeted(cluster, "b", by="ac") == "joining"
+    assert role_once_greeted(cluster, "c", by="ab") == "joining"
 
 
 def test_separately_founded_clusters_never_merge(cluster) -> None:
@@ -130,7 +130,7 @@ def test_separately_founded_clusters_never_merge(cluster) -> None:
 
 def test_empty_directory_that_may_not_found_waits_to_be_added(cluster) -> None:
     cluster.start("d", "d", may_found=False)
-    stays(cluster, "d", "joining")
+    assert role_once_greeted(cluster, "d", by="") == "joining"
     cluster.start("a", "a")
     cluster.leader()
 

@@ -168,11 +168,11 @@ def test_transfer_to_the_current_leader_succeeds_at_once(started) -> None:
 def test_idle_member_uses_almost_no_cpu(started) -> None:
     member = started(Items())
     propose(member, b"once")
-    used, began = time.process_time(), time.monotonic()
+    clock = time.pthread_getcpuclockid(member._thread.ident)  # other tests may have left busy threads
+    used, began = time.clock_gettime(clock), time.monotonic()
     eventually(lambda: time.monotonic() - began > 0.5, "half a second")
 
-    # The polling loop above accounts for about 2 ms of CPU time.
-    assert time.process_time() - used < 0.05
+    assert time.clock_gettime(clock) - used < 0.05
 
 
 def test_payload_over_the_size_limit_is_not_applied(started) -> None:

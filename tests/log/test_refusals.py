@@ -93,6 +93,13 @@ class ReplicaHarness:
         return replica.journal[:], replica.raftCommitIndex, replica.raftLastApplied, list(self.machine.items)
 
 
+@pytest.fixture(autouse=True)
+def no_time_passes(monkeypatch) -> None:
+    """Freeze the clock, so that no election timeout expires between two messages on a busy machine."""
+    now_s = core.monotonicTime()
+    monkeypatch.setattr(core, "monotonicTime", lambda: now_s)
+
+
 @pytest.fixture
 def harness() -> ReplicaHarness:
     return ReplicaHarness()
@@ -320,9 +327,7 @@ def test_senders_term_is_persisted_before_its_snapshot_is_stored(harness, monkey
 
 
 def test_forwarded_payload_over_the_size_limit_is_refused(harness) -> None:
-    said = harness.hear("n2", 0, wire.Forward(3, bytes(5 * 1024 * 1024)))
-    # On a busy machine the election timeout may have expired too, which adds other messages.
-    (answer,) = [message for message in said if isinstance(message, wire.ForwardAnswer)]
+    (answer,) = harness.hear("n2", 0, wire.Forward(3, bytes(5 * 1024 * 1024)))
 
     assert (answer.request_id, answer.error) == (3, 6)
 
@@ -428,13 +433,7 @@ def test_transfer_to_best_is_refused_on_a_follower() -> None:
         assert outcomes == [NotApplied("this member is not the leader")]
 
 
-@pytest.fixture
-def no_time_passes(monkeypatch) -> None:
-    now_s = core.monotonicTime()
-    monkeypatch.setattr(core, "monotonicTime", lambda: now_s)
-
-
-def test_duplicate_vote_counts_once(no_time_passes) -> None:
+def test_duplicate_vote_counts_once() -> None:
     """pysyncobj counts grants rather than voters, so two members out of five could elect a leader."""
     harness = ReplicaHarness(others=("n2", "n3", "n4", "n5"))
     harness.replica._campaign()
@@ -448,7 +447,7 @@ def test_duplicate_vote_counts_once(no_time_passes) -> None:
     assert harness.replica.leader_id == "n1"
 
 
-def test_late_vote_from_an_earlier_term_does_not_reset_duplicate_detection(no_time_passes) -> None:
+def test_late_vote_from_an_earlier_term_does_not_reset_duplicate_detection() -> None:
     harness = ReplicaHarness(others=("n2", "n3", "n4", "n5"))
     for _ in range(2):
         harness.replica._campaign()
@@ -460,7 +459,7 @@ def test_late_vote_from_an_earlier_term_does_not_reset_duplicate_detection(no_ti
     assert harness.replica.leader_id == ""
 
 
-def test_pre_vote_is_refused_to_a_candidate_with_a_shorter_log(no_time_passes, harness) -> None:
+def test_pre_vote_is_refused_to_a_candidate_with_a_shorter_log(harness) -> None:
     harness.fill(5)
     harness.replica.link_down("n2")
 
@@ -468,7 +467,7 @@ def test_pre_vote_is_refused_to_a_candidate_with_a_shorter_log(no_time_passes, h
     assert wire.PreVoteGranted(2) in harness.hear("n3", 1, wire.PreVote(2, 5, 1))
 
 
-def test_timeout_now_is_obeyed_only_from_the_current_leader(no_time_passes, harness) -> None:
+def test_timeout_now_is_obeyed_only_from_the_current_leader(harness) -> None:
     harness.fill(5)
 
     harness.hear("n3", 1, wire.TimeoutNow(1))

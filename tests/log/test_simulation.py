@@ -18,11 +18,12 @@ from pathlib import Path
 
 import pytest
 
+from coordination.log.journal import JournalDamaged
 from tests.log.coordination import Coordinated
 from tests.log.directed import DIRECTED, play
 from tests.log.faults import changing_history, hurt_disks, random_history
 from tests.log.mutations import MUTATIONS
-from tests.log.world import Call, PowerLost, World, out_of_order
+from tests.log.world import Call, World, out_of_order
 
 FRESH_SEEDS = 300
 SEEDS_THAT_FAILED = (
@@ -183,7 +184,7 @@ def is_caught(name: str) -> bool:
             tell = play_coordination if name in CAUGHT_BY_THE_REAL_MACHINE else play_seed
             for seed in range(SEEDS_OF_MUTATIONS):
                 tell(seed)
-    except (Exception, PowerLost):  # noqa: BLE001 - any way of breaking is being caught
+    except (AssertionError, JournalDamaged):  # any other error means that the mutation itself is broken
         return True
     return False
 

@@ -378,11 +378,13 @@ def test_duplicated_task_is_detected() -> None:
     assert "nothing lost" in good().broken(final=final)
 
 
-def test_enqueue_with_unknown_outcome_may_be_missing_at_the_end() -> None:
+def test_enqueue_with_unknown_outcome_may_be_present_or_missing_at_the_end() -> None:
     script = good()
     script.enqueue(20, 20.1, "U", None)
 
     assert script.broken(final=FINAL, is_drained=True) == set()
+    present = FINAL | {"u": {"status": "completed", "idempotency_key": "U"}}
+    assert script.broken(final=present, is_drained=True) == set()
 
 
 # --- events --------------------------------------------------------------------------------------
@@ -434,11 +436,10 @@ def test_duplicate_or_unordered_event_in_the_history_is_detected(index: int) -> 
 def test_acknowledged_change_missing_from_the_event_history_is_detected(place: int) -> None:
     script = good()
     gone = script.events.pop(place)
-    told_by_nobody = {"task_requeued", "lock_expired", "lock_released"}
 
     broken = script.broken(events=script.events)
 
-    assert ("facts" in broken) is (gone.kind not in told_by_nobody or gone.kind.startswith("lock_"))
+    assert ("facts" in broken) is (gone.kind != "task_requeued")
 
 
 def test_task_event_after_the_tasks_completion_is_detected() -> None:
