@@ -40,6 +40,14 @@ class Elections(ReplicaState):
         for node in self._connected & self._others:
             self._outbox.send(node, wire.PreVote(term, self.journal.last_index, self.journal.last_term))
 
+    def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
+        """Return whether pysyncobj's tick may start an election, which is the only thing it asks this for.
+
+        The tick reads the clock again, so the timeout can expire after `_start_pre_vote` has checked it.
+        """
+        is_allowed = self.is_promotable and (self._may_campaign or not self._voters)
+        return is_allowed and bool(super()._SyncObj__connectedToAnyone())
+
     @property
     def is_promotable(self) -> bool:
         """Whether this member may be a candidate: it is an admitted voter and has not been removed."""

@@ -203,6 +203,22 @@ def test_stall_of_the_whole_cluster_triggers_no_election() -> None:
         assert all(world.members[name].live.counters.get("terms_ended", 0) == 0 for name in world.names)
 
 
+def test_election_timeout_that_expires_during_a_step_starts_with_a_pre_vote(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    tick = following.replica._onTick
+
+    def late_tick(wait_s: float) -> None:
+        following.now += 1
+        tick(wait_s)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(following.replica, "_onTick", late_tick)
+        following.replica.step()
+
+    assert following.replica.raftCurrentTerm == 1
+    assert following.pass_time(0) == [wire.PreVote(2, LAST, 1)]
+
+
 def test_member_waiting_to_join_does_not_busy_loop_after_the_snapshot_interval(monkeypatch) -> None:
     waiting = ReplicaHarness(are_silent=True)
     later_s = core.monotonicTime() + 2 * waiting.settings.snapshot_interval_s
