@@ -31,6 +31,16 @@ def test_member_campaigns_only_after_a_majority_of_pre_votes_for_that_term(monke
     assert following.replica.raftCurrentTerm == 2
 
 
+def test_late_pre_vote_starts_no_election_once_the_leader_is_heard_again(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    assert following.pass_time(TIME_OUT_S) == [wire.PreVote(2, LAST, 1)]
+    following.hear("n2", 1, wire.AppendEntries(1, LAST, LAST, 1, 2, []))
+
+    following.hear("n3", 1, wire.PreVoteGranted(2))
+
+    assert (following.replica.raftCurrentTerm, following.replica.leader_id) == (1, "n2")
+
+
 def test_vote_is_not_regranted_to_the_same_candidate_in_a_later_term(monkeypatch) -> None:
     """The candidate's log must be checked again, and the new vote must be persisted."""
     following = Following(monkeypatch)
