@@ -23,22 +23,27 @@ class Elections(ReplicaState):
 
     def _start_pre_vote(self, now: float) -> None:
         """Start a pre-vote if the election timeout has expired. pysyncobj campaigns only if that succeeds."""
-        if self._state == LEADER:
+        if self._state == LEADER or self._deadline >= now:
             return
         if not self.is_promotable:
             self._deadline = math.inf
+            self._forget_leader()
             return
-        if self._deadline >= now or self._may_campaign or not self._voters:
+        if self._may_campaign or not self._voters:
             return
         self._count("pre_votes_asked")
         self._deadline = now + self._SyncObj__generateRaftTimeout()
-        self._leader = None
-        self._forwards_unknown()
-        self._reads_lost()
+        self._forget_leader()
         term = self.raftCurrentTerm + 1
         self._pre_votes = (term, set())
         for node in self._connected & self._others:
             self._outbox.send(node, wire.PreVote(term, self.journal.last_index, self.journal.last_term))
+
+    def _forget_leader(self) -> None:
+        """Give up on a silent leader, and fail the requests that wait for its response."""
+        self._leader = None
+        self._forwards_unknown()
+        self._reads_lost()
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         """Return whether pysyncobj's tick may start an election, which is the only thing it asks this for.

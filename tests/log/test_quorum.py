@@ -80,6 +80,20 @@ def test_member_readded_as_a_learner_does_not_campaign(monkeypatch) -> None:
     assert (following.pass_time(TIME_OUT_S), following.replica.raftCurrentTerm) == ([], 1)
 
 
+def test_joining_member_forgets_a_silent_leader(monkeypatch) -> None:
+    """Otherwise a node that is cut off would report itself ready, and its reads fresh, for ever."""
+    following = Following(monkeypatch)
+    following.replica._become(identity.JOINING, following.replica.identity.cluster_id)
+    following.hear("n2", 1, wire.AppendEntries(1, LAST, LAST, 1, 2, []))
+    following.pass_time(following.settings.append_period_s)
+    assert following.replica.leader_id == "n2"
+
+    assert following.pass_time(TIME_OUT_S) == []
+
+    assert (following.replica.leader_id, following.replica.raftCurrentTerm) == ("", 1)
+    assert following.replica.next_wakeup() > following.now
+
+
 def test_leader_steps_down_when_told_of_its_removal(monkeypatch) -> None:
     leading = Leading(monkeypatch)
 
