@@ -133,16 +133,16 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling):
         now = core.monotonicTime()
         self._extend_timeouts_after_stall(now)
         self._start_pre_vote(now)
-        was_leader = self._state == LEADER
+        was_sole_voter = not self._voters
         self._onTick(0)
         self._watch_members()
         self._advance_changes()
         self._may_campaign = self.campaigns_by_transfer = False
         self._serve_reads()
         self._advance_transfer()
-        # A sole voter elects itself within one step. Its new term is not on disk yet, so nothing may be sent
-        # in that term before the sync.
-        if was_leader or self._state != LEADER:
+        # A sole voter elects itself, and commits a membership change, within one step. Neither the new term
+        # nor that entry is on disk yet, so nothing may be sent before the sync.
+        if not was_sole_voter:
             self._outbox.flush_early()
         self.journal.sync()
         self._outbox.flush()

@@ -17,7 +17,7 @@ from coordination.log.replica import Replica
 from coordination.log.replication import COMMIT_NOTIFY_DELAY_S
 from coordination.log.waiting import PendingRequest
 from tests.log.test_refusals import ReplicaHarness, greeting
-from tests.log.world import World
+from tests.log.world import PowerLost, World
 
 LAST = 3
 
@@ -264,6 +264,35 @@ def test_no_message_is_sent_in_a_term_that_is_not_yet_persisted(monkeypatch) -> 
         world.until(lambda: world.members["n1"].replica is None)
 
         assert max(sent, default=0) <= Journal(disk).getCurrentTerm()
+
+
+def test_sole_voter_announces_no_commit_before_its_own_fsync() -> None:
+    """After a crash, the learner would hold a committed entry that the leader lacks, and would stop."""
+    with World(1, 1, quiet=True) as world:
+        world.until(lambda: world.leader() == "n1")
+        world.join("n2", told_of=["n1"])
+        world.block("n2", "n1")
+        world.change("add", "n2")
+        leader, learner = world.members["n1"].live, world.members["n2"].live
+        world.until(lambda: learner.identity.cluster_id != "")
+        world.release("n2", "n1")
+        for _ in range(20):  # hold back the acknowledgement that would get the learner promoted
+            if learner.raftLastApplied == leader.journal.last_index:
+                break
+            world.release("n2", "n1", 1)
+            world.run(0.1)
+        assert (leader.members.learners, learner.raftLastApplied) == (("n2",), leader.journal.last_index)
+
+        world.change("add", "n3")
+        world.members["n1"].disk.crash_in = 1
+        with pytest.raises(PowerLost):
+            leader.step()
+        world.release("n1", "n2")
+
+        disk = world.members["n1"].disk
+        for file in disk.files.values():
+            file.pending = b""
+        assert learner.raftCommitIndex <= Journal(disk).last_index
 
 
 # Status that another thread reads during a step
