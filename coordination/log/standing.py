@@ -97,6 +97,7 @@ class Admissions(ReplicaState):
         if self._state == LEADER and node in self._match:
             if greeting.standing != identity.MEMBER:
                 self._match[node] = 0  # the entries it acknowledged were lost with its old data directory
+                self._leader_state.progress.pop(node, None)
             self._next[node] = min(self._next[node], max(self._match[node], self.journal.first_index) + 1)
 
     def _learn_addresses(self, node: Node, greeting: wire.Greeting) -> None:

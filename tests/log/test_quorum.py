@@ -191,6 +191,24 @@ def test_learner_is_promoted_only_after_the_previous_change_commits(monkeypatch)
     assert "n4" in leading.replica.members.voters
 
 
+def test_learner_wiped_before_its_promotion_must_catch_up_again(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    held = leading.replica.members
+    leading.replica._append_members(held.with_learner(held.index + 1, "n4", "n4"))
+    leading.greeted("n4", identity.JOINING)
+    leading.answered("n4", counted=False, instance="n4")
+    leading.replica.link_down("n4")
+    leading.replica.link_up("n4")
+    cluster_id = leading.replica.identity.cluster_id
+    leading.hear("n4", 0, wire.Greeting(cluster_id, "wiped", identity.JOINING, False, "", FOUNDERS))
+
+    leading.answered("n2")
+
+    assert leading.replica.members.learners == ("n4",)
+    leading.answered("n4", counted=False, instance="wiped")
+    assert leading.replica.members.find("n4").instance == "wiped"
+
+
 def test_member_being_removed_gets_heartbeats_but_not_the_removal_entry(monkeypatch) -> None:
     leading = Leading(monkeypatch)
     leading.wire.sent.clear()
