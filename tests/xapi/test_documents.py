@@ -10,6 +10,7 @@ import pytest
 from django.db import connections
 
 from tests.xapi.conftest import Store, statement
+from usability.xapi import documents
 from usability.xapi.models import XapiDocument
 
 pytestmark = pytest.mark.django_db
@@ -110,6 +111,53 @@ def test_states_are_listed_and_deleted_together(store: Store) -> None:
     assert store("GET", "activities/state", since="2999-01-01T00:00:00Z", **of_learner).json() == []
     assert store("DELETE", "activities/state", registration=registration, **of_learner).status_code == 204
     assert store("GET", "activities/state", **of_learner).json() == ["a"]
+
+
+def test_listing_has_every_id_even_beyond_the_document_limit(store: Store) -> None:
+    store("PUT", "activities/state", {}, **STATE)
+    fields = XapiDocument.objects.values().get() | {"id": None}
+    names = [str(number) for number in range(5_000)]
+    XapiDocument.objects.bulk_create(XapiDocument(**fields | {"document_id": name}) for name in names)
+
+    listed = store("GET", "activities/state", **STATE | {"stateId": None}).json()
+
+    assert sorted(listed) == sorted([*names, "place"])
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"])
+@pytest.mark.parametrize("resource", RESOURCES)
+def test_full_scope_refuses_new_documents_but_allows_changes(
+    store: Store, monkeypatch: pytest.MonkeyPatch, resource: str, method: str
+) -> None:
+    monkeypatch.setattr(documents, "SCOPE_LIMIT", 2)
+    id_name = "stateId" if resource == "activities/state" else "profileId"
+
+    def send(method: str, name: str | None, body: Any = None, **more: Any) -> Any:
+        return store(method, resource, body, **RESOURCES[resource] | {id_name: name}, **more)
+
+    first, second, third = (send(method, name, {}, headers=NEW) for name in "abc")
+
+    assert (first.status_code, second.status_code, third.status_code) == (204, 204, 403)
+    assert "At most 2 documents" in third.json()["detail"]
+    assert sorted(send("GET", None).json()) == ["a", "b"]
+    assert send(method, "a", {"x": 1}, headers={"If-Match": "*"}).status_code == 204
+    send("DELETE", "b")
+    assert send(method, "c", {}, headers=NEW).status_code == 204
+
+
+def test_document_limit_spans_registrations_but_not_other_scopes(
+    store: Store, other: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(documents, "SCOPE_LIMIT", 1)
+    store("PUT", "activities/state", {}, **STATE)
+
+    def status(client: Store, **changed: Any) -> int:
+        return client("PUT", "activities/state", {}, **STATE | changed).status_code
+
+    assert status(store, registration="ec531277-b57b-4c15-8d91-d292c5b2b8f7") == 403
+    assert status(store, agent=statement("ben")["actor"]) == 204
+    assert status(store, activityId="a:b") == 204
+    assert status(other) == 204
 
 
 def test_what_is_said_to_be_json_is_json(store: Store) -> None:

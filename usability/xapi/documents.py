@@ -20,8 +20,11 @@ from gaia_site.bodies import LIMIT_BYTES, too_large
 from usability.xapi.models import NO_REGISTRATION, XapiDocument
 from usability.xapi.values import InvalidValue
 
-LIST_LIMIT = 5_000
-"""The maximum number of document ids in one listing."""
+SCOPE_LIMIT = 5_000
+"""The maximum number of documents of one owner, over all registrations.
+
+xAPI has no paging for lists of document ids, so this is what bounds a listing.
+"""
 
 JSON = "application/json"
 
@@ -32,6 +35,10 @@ class Exists(Exception):
 
 class Unconditional(Exception):
     """The document does not exist, and the request lacks the precondition required to create it."""
+
+
+class ScopeFull(Exception):
+    """The document does not exist, and its owner already has `SCOPE_LIMIT` documents."""
 
 
 class ConditionFailed(Exception):
@@ -114,39 +121,42 @@ def _name(owner: Owner, document_id: str) -> tuple[object, ...]:
 def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime | None]:
     """Return the ids of the owner's documents changed after `since`, and the time of the latest change.
 
-    Only the `LIST_LIMIT` most recently changed documents are listed. An owner without a registration matches
-    documents with any registration.
+    An owner without a registration matches documents with any registration.
     """
     found = XapiDocument.objects.filter(**_of(owner))
     if owner.registration is not None:
         found = found.filter(registration=owner.registration)
     if since is not None:
         found = found.filter(updated_at__gt=since)
-    rows = list(found.order_by("-updated_at", "-id").values_list("document_id", "updated_at")[:LIST_LIMIT])
+    rows = list(found.order_by("-updated_at", "-id").values_list("document_id", "updated_at"))
     return list(dict.fromkeys(name for name, _ in rows)), rows[0][1] if rows else None
 
 
 def replace(
     owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions
 ) -> None:
-    """Create or replace a document. Raises `Exists`, `Unconditional` or `ConditionFailed`."""
+    """Create or replace a document. Raises `Exists`, `Unconditional`, `ConditionFailed` or `ScopeFull`."""
     with transaction.atomic():
         known = _locked(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=True)
+        if known is None:
+            _check_room(owner)
         _write(owner, document_id, content_type, content)
 
 
 def merge(owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions) -> None:
     """Create a document, or merge a JSON object into the existing one, replacing top-level keys.
 
-    Raises `ConditionFailed`, `InvalidValue` if either is not a JSON object, and payload-too-large if the result
-    exceeds the limit for a request body.
+    Raises `ConditionFailed`, `ScopeFull`, `InvalidValue` if either is not a JSON object, and payload-too-large
+    if the result exceeds the limit for a request body.
     """
     told = object_in(content, "body") if _is_json(content_type) else None
     with transaction.atomic():
         known = _locked(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=False)
-        if known is not None:
+        if known is None:
+            _check_room(owner)
+        else:
             if told is None or not _is_json(known.content_type):
                 raise InvalidValue(
                     ("header", "content-type"),
@@ -181,6 +191,20 @@ def _locked(owner: Owner, document_id: str) -> XapiDocument | None:
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", [name])
     return find(owner, document_id)
+
+
+def _check_room(owner: Owner) -> None:
+    """Raise `ScopeFull` unless the owner may have another document.
+
+    This takes no lock, so concurrent requests can each add one document beyond the limit. Those are listed too.
+    """
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM xapi_document WHERE (app_name, kind, owner_key) = (%s, %s, %s)",
+            [owner.app_name, str(owner.kind), owner.key],
+        )
+        if cursor.fetchone()[0] >= SCOPE_LIMIT:
+            raise ScopeFull
 
 
 def _write(owner: Owner, document_id: str, content_type: str, content: bytes) -> None:

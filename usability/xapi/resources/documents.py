@@ -16,7 +16,7 @@ from gaia_site.problems import Problem
 from usability.ingest.adapters.ids import kept_under
 from usability.xapi import documents, pupils, query_params
 from usability.xapi.actors import identifier_of, pseudonym_of
-from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, Unconditional
+from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, ScopeFull, Unconditional
 from usability.xapi.models import DocumentKind, XapiDocument
 from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
@@ -106,6 +106,12 @@ class Documents(Resource):
             raise Problem(
                 "conflict",
                 "The document already exists. To replace it, read it and send its ETag in If-Match.",
+            ) from error
+        except ScopeFull as error:
+            raise Problem(
+                "permission-denied",
+                f"At most {documents.SCOPE_LIMIT:,} documents can be stored for the same activity and/or agent."
+                " Delete some before you create another.",
             ) from error
         except Unconditional as error:
             raise InvalidValue(
