@@ -22,7 +22,7 @@ def lesson(room) -> Lesson:
     return Lesson(room, (timezone.now() - dt.timedelta(minutes=40)).replace(microsecond=0))
 
 
-def test_nothing_is_read_or_saved_of_a_class_in_which_nothing_happens(lesson):
+def test_idle_class_causes_no_enrollment_query_and_no_checkpoint(lesson):
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
     run_until(worker, clock, lesson.at(5))
@@ -35,7 +35,7 @@ def test_nothing_is_read_or_saved_of_a_class_in_which_nothing_happens(lesson):
     assert not RoomCheckpoint.objects.exists()
 
 
-def test_a_class_that_begins_is_judged_by_what_was_chosen_while_it_was_quiet(room, lesson):
+def test_class_that_becomes_active_uses_a_pause_set_while_it_was_idle(room, lesson):
     lesson.answers("p1", "++------", begin_s=60, item="8")
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
@@ -47,7 +47,7 @@ def test_a_class_that_begins_is_judged_by_what_was_chosen_while_it_was_quiet(roo
     assert not TeacherDashboardAlert.objects.get(alert_type="accuracy").is_interrupting
 
 
-def test_timers_run_without_a_metric_and_between_two_moves_of_all_clocks(lesson, monkeypatch):
+def test_detector_timers_fire_without_new_metrics_or_a_cursor_advance(lesson, monkeypatch):
     monkeypatch.setattr(workers, "CURSOR_EVERY_S", 3600.0)
     lesson.answers("p1", "++-----", every_s=2, item="8")
     clock = Clock(lesson.begin)
@@ -57,7 +57,7 @@ def test_timers_run_without_a_metric_and_between_two_moves_of_all_clocks(lesson,
     assert TeacherDashboardAlert.objects.filter(alert_type="accuracy").exists()
 
 
-def test_snapshots_are_taken_of_classes_that_were_at_work(room, other_room, lesson):
+def test_only_recently_active_classes_are_due_for_snapshots(room, other_room, lesson):
     lesson.answers("p1", "++")
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
@@ -68,7 +68,7 @@ def test_snapshots_are_taken_of_classes_that_were_at_work(room, other_room, less
     assert worker.classrooms_at_work(SNAPSHOTS_FOR_S) == [room.pk]
 
 
-def test_a_class_that_is_deleted_after_its_lesson_is_let_go(room, lesson):
+def test_worker_drops_a_class_that_is_deleted_after_its_lesson(room, lesson):
     lesson.answers("p1", "++")
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
@@ -81,9 +81,7 @@ def test_a_class_that_is_deleted_after_its_lesson_is_let_go(room, lesson):
     assert not worker.rooms
 
 
-def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies_are_read(
-    room, lesson, monkeypatch
-):
+def test_new_worker_sets_up_active_classes_first_when_policies_load_slowly(room, lesson, monkeypatch):
     Classroom.objects.bulk_create(Classroom(school=room.school, name=f"quiet {n}") for n in range(20))
     Classroom.objects.create(pk=0, school=room.school, name="the first by its id")
     lesson.does(55, "p1", "help_request")
@@ -103,10 +101,8 @@ def test_a_successor_takes_the_classes_in_a_lesson_first_however_slowly_policies
     assert list(worker.rooms) == [room.pk]
 
 
-def test_a_class_that_begins_does_not_have_the_policies_of_all_at_work_read_again(
-    room, other_room, lesson, monkeypatch
-):
-    """When a city's lesson begins, each step has such a class."""
+def test_class_that_becomes_active_loads_only_its_own_policy(room, other_room, lesson, monkeypatch):
+    """When lessons begin across a city, some class becomes active in every step."""
     other = Lesson(other_room, lesson.begin)
     lesson.does(10, "p1", "click")
     other.does(10.4, "q0", "click")

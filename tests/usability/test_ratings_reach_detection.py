@@ -53,7 +53,7 @@ def post(alice, secret_of):
 
 
 def details_after(room, post, rating: int) -> dict:
-    """What the event of p1's wrong answers says once the pupil has rated the work."""
+    """Have p1 answer wrongly and send `rating` twice, then return the details of the accuracy event."""
     lesson = Lesson(room, timezone.now() - dt.timedelta(seconds=100))
     lesson.answers("p1", "-------", begin_s=30, every_s=9, item="8").store()
     post(rating)
@@ -63,7 +63,7 @@ def details_after(room, post, rating: int) -> dict:
     return FrustrationEvent.objects.get(event_type="accuracy").details
 
 
-def test_a_low_rating_joins_the_open_episode_and_one_sent_twice_joins_once(room, post):
+def test_low_rating_sent_twice_joins_the_open_episode_as_one_metric(room, post):
     details = details_after(room, post, 2)
 
     (metric,) = UsabilityMetric.objects.filter(metric_type="rating")
@@ -74,12 +74,12 @@ def test_a_low_rating_joins_the_open_episode_and_one_sent_twice_joins_once(room,
     assert metric.classroom_id == room.pk
 
 
-def test_a_good_rating_joins_nothing(room, post):
+def test_good_rating_is_not_added_to_the_open_episode(room, post):
     assert "low_rating" not in json.dumps(details_after(room, post, 4))
     assert stored() == [("p1", 4.0)]
 
 
-def test_the_same_rating_again_is_told_once_and_another_one_again(room):
+def test_repeated_rating_yields_one_metric_and_a_changed_rating_another(room):
     rate(1)
     rate(1)
     rate(3)
@@ -89,14 +89,14 @@ def test_the_same_rating_again_is_told_once_and_another_one_again(room):
     assert stored() == [("p1", 1.0), ("p1", 3.0), ("p1", 1.0)]
 
 
-def test_a_rating_that_is_refused_is_not_told(room):
+def test_invalid_rating_yields_no_metric(room):
     with pytest.raises(services.ratings.Invalid):
         rate(6)
 
     assert stored() == []
 
 
-def test_a_rating_that_is_undone_is_not_told(room):
+def test_rolled_back_rating_yields_no_metric(room):
     from django.db import transaction
 
     with transaction.atomic():
@@ -107,7 +107,7 @@ def test_a_rating_that_is_undone_is_not_told(room):
     assert not SatisfactionRating.objects.exists()
 
 
-def test_detection_is_told_after_the_commit(room, django_capture_on_commit_callbacks):
+def test_detection_is_notified_of_a_rating_only_after_the_commit(room, django_capture_on_commit_callbacks):
     told = []
     with django_capture_on_commit_callbacks(execute=True):
         services.record_rating(
@@ -122,7 +122,7 @@ def test_detection_is_told_after_the_commit(room, django_capture_on_commit_callb
     assert len(told) == 1
 
 
-def test_where_metrics_are_switched_off_a_rating_is_kept_and_nothing_else(room, settings):
+def test_with_metrics_disabled_a_rating_is_stored_without_a_metric(room, settings):
     from dataclasses import replace
 
     settings.GAIA = replace(settings.GAIA, usability_metrics_enabled=False)
@@ -133,7 +133,7 @@ def test_where_metrics_are_switched_off_a_rating_is_kept_and_nothing_else(room, 
 
 
 @pytest.mark.django_db(transaction=True)
-def test_the_same_rating_at_the_same_moment_by_several_is_told_once(committed, room):
+def test_concurrent_identical_ratings_yield_one_metric(committed, room):
     def one(_number: int) -> None:
         try:
             rate(2)
@@ -148,7 +148,7 @@ def test_the_same_rating_at_the_same_moment_by_several_is_told_once(committed, r
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_rating_does_not_wait_for_an_import_that_changes_the_pupil(committed, room):
+def test_rating_does_not_wait_for_an_import_that_updates_the_student(committed, room):
     with transaction.atomic():
         Student.objects.filter(student_id="p1").update(display_name="Ada")
 

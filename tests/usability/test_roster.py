@@ -67,7 +67,7 @@ def manifest(modes: dict[str, str], version: str = "1.2") -> str:
 
 
 def zipped(files: dict[str, str | bytes], mode: str = "bulk", **more: str | bytes) -> bytes:
-    """A zip of these files, with a manifest that names them unless one is given."""
+    """Return a zip of these files. Unless they include a manifest, add one that lists them as `mode`."""
     out = io.BytesIO()
     files = {"manifest": manifest(dict.fromkeys(files, mode)), **files, **more}
     with zipfile.ZipFile(out, "w", zipfile.ZIP_DEFLATED) as archive:
@@ -88,7 +88,7 @@ def written(tmp_path: Path) -> Callable[[bytes], Path]:
 
 @pytest.fixture
 def run(db: None, written: Callable[[bytes], Path]) -> Callable[..., dict[str, Any]]:
-    """Import a zip; gives what `--json` prints."""
+    """Return a function that imports a zip and returns the parsed output of `--json`."""
 
     def go(raw: bytes, *flags: str) -> dict[str, Any]:
         out = io.StringIO()
@@ -99,7 +99,7 @@ def run(db: None, written: Callable[[bytes], Path]) -> Callable[..., dict[str, A
 
 
 def everything() -> dict[str, Any]:
-    """All rows an import may touch, with every column."""
+    """Return all rows that an import may touch, with every column."""
     models = (School, Classroom, Student, Enrollment, ClassroomTeacher, get_user_model())
     return {model.__name__: list(model.objects.order_by("pk").values()) for model in models}
 
@@ -128,8 +128,10 @@ def edited(name: str, old: str, new: str) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("is_in_file", [True, False])
-def test_a_pupil_gets_the_pseudonym_that_an_app_sends(run: Any, admin_user: Any, *, is_in_file: bool) -> None:
-    """The two ways of docs/rosters.md."""
+def test_erased_student_can_be_reimported_under_the_apps_id(
+    run: Any, admin_user: Any, *, is_in_file: bool
+) -> None:
+    """These are the two ways to adopt an app's id in docs/rosters.md."""
     run(zipped(BULK))
     Student.objects.ensure({"app-77": "maths"})
 
@@ -142,8 +144,8 @@ def test_a_pupil_gets_the_pseudonym_that_an_app_sends(run: Any, admin_user: Any,
     assert Student.objects.get(display_name="Amara Obi").student_id == "app-77"
 
 
-def test_no_statement_takes_more_parameters_for_a_larger_roster(run: Any) -> None:
-    """PostgreSQL takes 65,535: 33,000 new pupils were too many, and so was the end of a year of 11,000."""
+def test_sql_parameter_count_does_not_grow_with_the_roster(run: Any) -> None:
+    """PostgreSQL allows 65,535, which 33,000 new students or the end of a year for 11,000 would exceed."""
     counts = []
 
     def counting(execute: Any, sql: str, parameters: Any, *more: Any) -> Any:
@@ -170,15 +172,14 @@ def test_no_statement_takes_more_parameters_for_a_larger_roster(run: Any) -> Non
     assert max(counts) < 40
 
 
-# ---------------------------------------------------------------- while lessons go on
+# ---------------------------------------------------------------- concurrency
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_import_and_an_app_that_name_the_same_pupils_do_not_wait_for_each_other(run: Any) -> None:
-    """PostgreSQL once ended one of them as a deadlock."""
+def test_import_does_not_deadlock_with_an_app_creating_the_same_students(run: Any) -> None:
     with transaction.atomic():
         Student.objects.ensure({"x12": "maths"})
-        importing = beside(run, zipped(edited("users", "S-001", "x99")))  # which names x99 before x12
+        importing = beside(run, zipped(edited("users", "S-001", "x99")))  # This file lists x99 before x12.
         until_waited_for()
 
         Student.objects.ensure({"x99": "maths"})
@@ -191,8 +192,8 @@ def test_an_import_and_an_app_that_name_the_same_pupils_do_not_wait_for_each_oth
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_import_that_fills_classes_keeps_no_new_pupil_waiting(run: Any) -> None:
-    """Help requests waited for seconds, until the last class of a large roster had its teachers."""
+def test_import_busy_with_teachers_does_not_block_an_app_creating_a_student(run: Any) -> None:
+    """Otherwise help requests wait for seconds, until every class of a large roster has its teachers."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("LOCK TABLE usability_classroomteacher IN SHARE MODE")
         importing = beside(run, zipped(BULK))
@@ -206,15 +207,15 @@ def test_an_import_that_fills_classes_keeps_no_new_pupil_waiting(run: Any) -> No
 
 
 @pytest.mark.django_db(transaction=True)
-def test_an_import_takes_classes_in_the_order_of_detection(run: Any) -> None:
-    """PostgreSQL once ended one of them as a deadlock."""
+def test_import_locks_classes_in_the_same_order_as_detection(run: Any) -> None:
+    """Any other order can deadlock."""
     run(zipped(BULK))
     first, second = Classroom.objects.order_by("pk")
     Classroom.objects.filter(pk=first.pk).update(alert_seq=5)
     with connection.cursor() as cursor:
         cursor.execute(
             "ANALYZE usability_classroom"
-        )  # found by no index now, its row comes after the other one
+        )  # The planner now uses no index, and a scan finds the updated first class last.
     renamed = BULK["classes"].replace("7B", "8B").replace("8C", "9C")
     with transaction.atomic():
         take_seq(first.pk)
@@ -229,7 +230,7 @@ def test_an_import_takes_classes_in_the_order_of_detection(run: Any) -> None:
 # ---------------------------------------------------------------- a first import
 
 
-def test_a_bulk_roster_becomes_schools_classes_pupils_and_teachers(run: Any) -> None:
+def test_bulk_import_creates_schools_classes_students_and_teachers(run: Any) -> None:
     told = run(zipped(BULK))
 
     assert told["applied"]
@@ -242,7 +243,7 @@ def test_a_bulk_roster_becomes_schools_classes_pupils_and_teachers(run: Any) -> 
     assert teachers() == {("c1", "ms.novak", "lead"), ("c1", "mr.aide", "assistant")}
 
 
-def test_a_teacher_gets_an_account_nobody_can_sign_in_to_and_no_right_beyond_the_class(
+def test_new_teacher_account_has_no_usable_password_and_no_staff_rights(
     run: Any, django_user_model: Any
 ) -> None:
     run(zipped(BULK))
@@ -254,7 +255,7 @@ def test_a_teacher_gets_an_account_nobody_can_sign_in_to_and_no_right_beyond_the
     assert not account.is_superuser
 
 
-def test_an_account_that_is_there_is_used_and_left_as_it_is(run: Any, django_user_model: Any) -> None:
+def test_existing_teacher_account_is_left_unchanged(run: Any, django_user_model: Any) -> None:
     django_user_model.objects.create_user("ms.novak", first_name="Mine", password="a-password-of-hers")
 
     run(zipped(BULK))
@@ -265,7 +266,7 @@ def test_an_account_that_is_there_is_used_and_left_as_it_is(run: Any, django_use
 
 
 @pytest.mark.parametrize(("first", "last"), [("Nora", "Novak"), ("Nina", "Novakova")])
-def test_who_has_left_gets_no_class_of_a_new_teacher_with_their_username(
+def test_former_teachers_account_gets_no_class_of_a_new_teacher_with_its_username(
     run: Any, first: str, last: str
 ) -> None:
     run(zipped(BULK))
@@ -285,9 +286,7 @@ def test_who_has_left_gets_no_class_of_a_new_teacher_with_their_username(
 @pytest.mark.parametrize(
     ("sourced_id", "name"), [("t1", "Nina,Horvat"), ("t9", "NINA MARIA,Novák-Horvat"), ("t9", ",")]
 )
-def test_a_teacher_stays_who_they_are_by_their_sourced_id_or_their_name(
-    run: Any, sourced_id: str, name: str
-) -> None:
+def test_teacher_is_matched_by_sourced_id_or_by_name(run: Any, sourced_id: str, name: str) -> None:
     run(zipped(BULK))
     anew = {file: text.replace("t1,", f"{sourced_id},") for file, text in BULK.items()}
 
@@ -296,7 +295,7 @@ def test_a_teacher_stays_who_they_are_by_their_sourced_id_or_their_name(
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
-def test_a_class_that_was_given_by_hand_makes_no_account_a_new_teachers(
+def test_manually_assigned_class_does_not_match_an_account_to_a_new_teacher(
     run: Any, django_user_model: Any
 ) -> None:
     run(zipped(without("users", "t1")))
@@ -316,7 +315,7 @@ def test_a_class_that_was_given_by_hand_makes_no_account_a_new_teachers(
     ],
     ids=["she leaves and the other comes", "the other leaves"],
 )
-def test_a_teacher_neither_stays_nor_leaves_by_another_with_her_username(
+def test_delta_does_not_confuse_two_teachers_who_share_a_username(
     run: Any, rows: str, *, stays: bool
 ) -> None:
     run(zipped(BULK))
@@ -327,7 +326,7 @@ def test_a_teacher_neither_stays_nor_leaves_by_another_with_her_username(
     assert (("c1", "ms.novak", "lead") in teachers()) == stays
 
 
-def test_a_teacher_with_one_name_and_a_dot_for_the_other_is_not_taken_for_somebody_else(run: Any) -> None:
+def test_teacher_with_a_dot_as_family_name_is_still_matched_by_name(run: Any) -> None:
     files = edited("users", "Nina,Novak", "Nina,.")
     run(zipped(files))
 
@@ -336,7 +335,7 @@ def test_a_teacher_with_one_name_and_a_dot_for_the_other_is_not_taken_for_somebo
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
-def test_the_name_of_a_pupil_is_its_display_name_and_in_no_other_place(run: Any) -> None:
+def test_students_name_is_stored_only_as_the_display_name_and_never_printed(run: Any) -> None:
     told = run(zipped(BULK))
 
     assert Student.objects.get(student_id="S-001").display_name == "Amara Obi"
@@ -347,9 +346,7 @@ def test_the_name_of_a_pupil_is_its_display_name_and_in_no_other_place(run: Any)
     assert not [name for name in names if name in stored]
 
 
-def test_a_pupil_without_a_usable_id_gets_a_stable_pseudonym_that_needs_the_key(
-    run: Any, settings: Any
-) -> None:
+def test_student_without_a_usable_id_gets_a_stable_keyed_pseudonym(run: Any, settings: Any) -> None:
     run(zipped(BULK))
 
     given_id = Student.objects.get(sourced_id="u3").student_id
@@ -359,7 +356,7 @@ def test_a_pupil_without_a_usable_id_gets_a_stable_pseudonym_that_needs_the_key(
     assert writes_nothing(run(zipped(BULK)))
 
 
-def test_an_id_that_tells_the_name_is_no_pseudonym(run: Any) -> None:
+def test_id_containing_the_students_name_is_not_used_as_pseudonym(run: Any) -> None:
     run(zipped(edited("users", "x12,Bartek", "b.wolski,Bartek")))
 
     assert Student.objects.get(sourced_id="u2").student_id.startswith("p-")
@@ -377,14 +374,16 @@ def test_an_id_that_tells_the_name_is_no_pseudonym(run: Any) -> None:
         "a.yilmaz,Ayşe,Y\u0131lmaz",
     ],
 )
-def test_nor_is_one_that_spells_the_name_without_its_accents(run: Any, user: str) -> None:
+def test_id_spelling_the_name_without_accents_is_not_used_as_pseudonym(run: Any, user: str) -> None:
     run(zipped(edited("users", "x12,Bartek,Wolski", user)))
 
     assert Student.objects.get(sourced_id="u2").student_id == pseudonym_of("u2")
 
 
 @pytest.mark.parametrize("username", ["robert7", "smith7", "bob7", "jones7"])
-def test_nor_is_one_with_the_official_name_of_who_prefers_another(run: Any, username: str) -> None:
+def test_id_containing_the_official_or_preferred_name_is_not_used_as_pseudonym(
+    run: Any, username: str
+) -> None:
     columns = "sourcedId,username,givenName,familyName,preferredGivenName,preferredFamilyName"
 
     run(zipped(BULK | {"users": f"{columns}\nu2,{username},Robert,Smith,Bob,Jones\n"}))
@@ -394,13 +393,13 @@ def test_nor_is_one_with_the_official_name_of_who_prefers_another(run: Any, user
 
 
 @pytest.mark.parametrize("identifier", [".", "..", "7b/../x12"])
-def test_an_id_that_a_browser_would_resolve_is_no_pseudonym(run: Any, identifier: str) -> None:
+def test_id_with_dot_path_segments_is_not_used_as_pseudonym(run: Any, identifier: str) -> None:
     run(zipped(edited("users", "S-001", identifier)))
 
     assert Student.objects.get(sourced_id="u1").student_id == "x11"
 
 
-def test_an_id_two_pupils_have_is_nobodys_pseudonym(run: Any) -> None:
+def test_id_shared_by_two_students_is_not_used_as_pseudonym(run: Any) -> None:
     run(zipped(edited("users", "Wolski,,", "Wolski,S-001,")))
 
     assert {row.sourced_id: row.student_id for row in Student.objects.all()}.items() >= {
@@ -409,7 +408,7 @@ def test_an_id_two_pupils_have_is_nobodys_pseudonym(run: Any) -> None:
     }
 
 
-def test_a_pupil_an_app_has_named_before_is_taken_over(run: Any) -> None:
+def test_import_adopts_a_student_that_an_app_created_earlier(run: Any) -> None:
     Student.objects.ensure({"S-001": "fractions-lab"})
 
     told = run(zipped(BULK))
@@ -431,7 +430,7 @@ def test_a_pseudonym_stays_when_the_identifier_changes(run: Any) -> None:
     assert Student.objects.get(sourced_id="u1").student_id == "S-001"
 
 
-def test_an_identifier_that_is_not_the_pseudonym_is_told(run: Any) -> None:
+def test_identifier_that_differs_from_the_pseudonym_is_reported(run: Any) -> None:
     assert run(zipped(BULK))["skipped"] == []
 
     told = run(zipped(edited("users", "S-001", "S-999")))
@@ -445,11 +444,11 @@ def test_an_identifier_that_is_not_the_pseudonym_is_told(run: Any) -> None:
 
 
 def renumbered(name: str = "Amara,Obi") -> dict[str, str]:
-    """The roster with another sourcedId for the pupil S-001."""
+    """Return the roster with a new sourcedId for the student S-001."""
     return {file: text.replace("u1,", "u7,").replace("Amara,Obi", name) for file, text in BULK.items()}
 
 
-def test_a_pupil_whose_sourced_id_changes_is_known_by_identifier_and_name(run: Any) -> None:
+def test_student_with_a_new_sourced_id_is_matched_by_identifier_and_name(run: Any) -> None:
     run(zipped(BULK))
     before = places()
 
@@ -459,7 +458,7 @@ def test_a_pupil_whose_sourced_id_changes_is_known_by_identifier_and_name(run: A
     assert places() == before
 
 
-def test_who_is_given_the_identifier_of_a_leaver_inherits_nothing(run: Any) -> None:
+def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any) -> None:
     run(zipped(BULK))
 
     run(zipped(renumbered("Zara,Quist")))
@@ -468,7 +467,7 @@ def test_who_is_given_the_identifier_of_a_leaver_inherits_nothing(run: Any) -> N
     assert ("c1", "S-001") not in places()
 
 
-def test_pupils_without_names_are_no_namesakes(run: Any) -> None:
+def test_students_without_names_are_not_matched_by_identifier_alone(run: Any) -> None:
     run(zipped(edited("users", "Amara,Obi", ",")))
 
     run(zipped(renumbered(",")))
@@ -476,7 +475,7 @@ def test_pupils_without_names_are_no_namesakes(run: Any) -> None:
     assert Student.objects.get(student_id="S-001").sourced_id == "u1"
 
 
-def test_a_file_that_gives_the_sourced_id_of_a_pupil_to_another_is_refused(run: Any) -> None:
+def test_file_that_reassigns_a_students_sourced_id_is_refused(run: Any) -> None:
     run(zipped(BULK))
     before = everything()
     shifted = {file: text.replace("u2,", "u1,") for file, text in renumbered().items()}
@@ -487,7 +486,7 @@ def test_a_file_that_gives_the_sourced_id_of_a_pupil_to_another_is_refused(run: 
     assert everything() == before
 
 
-def test_a_namesake_with_the_same_identifier_at_another_school_is_another_pupil(run: Any) -> None:
+def test_same_name_and_identifier_at_another_school_is_a_different_student(run: Any) -> None:
     run(zipped(BULK))
 
     elsewhere = {file: text.replace("o1", "o2").replace("c1", "k1") for file, text in renumbered().items()}
@@ -497,7 +496,7 @@ def test_a_namesake_with_the_same_identifier_at_another_school_is_another_pupil(
     assert Student.objects.get(student_id="S-001").sourced_id == "u1"
 
 
-# ---------------------------------------------------------------- again, and dry
+# ---------------------------------------------------------------- repeated imports and dry runs
 
 
 def test_importing_the_same_file_twice_changes_nothing(run: Any) -> None:
@@ -511,7 +510,7 @@ def test_importing_the_same_file_twice_changes_nothing(run: Any) -> None:
     assert everything() == before
 
 
-def test_a_dry_run_tells_what_would_change_and_writes_nothing(run: Any) -> None:
+def test_dry_run_reports_the_changes_and_writes_nothing(run: Any) -> None:
     before = everything()
 
     told = run(zipped(BULK), "--dry-run")
@@ -521,7 +520,7 @@ def test_a_dry_run_tells_what_would_change_and_writes_nothing(run: Any) -> None:
     assert everything() == before
 
 
-def test_a_dry_run_tells_the_same_as_the_import_after_it(run: Any) -> None:
+def test_dry_run_reports_the_same_changes_as_the_real_import(run: Any) -> None:
     run(zipped(BULK))
     later = zipped(without("enrollments", "e2", "e5"))
 
@@ -532,7 +531,7 @@ def test_a_dry_run_tells_the_same_as_the_import_after_it(run: Any) -> None:
 
 
 def named(row: tuple[str, ...]) -> tuple[str, ...]:
-    """A row to nowhere has an id of its own: an orphan leaves the place that the database has by that id."""
+    """Give an orphan row its own sourcedId, since an orphan leaves a stored enrollment with that id in place."""
     key, room, user, role, end = row
     return (f"x{key}" if room == "c9" or user == "u9" else key, room, user, role, end)
 
@@ -559,7 +558,7 @@ def named(row: tuple[str, ...]) -> tuple[str, ...]:
         max_size=3,
     )
 )
-def test_after_any_rosters_the_last_one_again_changes_nothing_and_the_classes_are_as_it_says(
+def test_last_of_any_bulk_imports_determines_enrollments_and_is_idempotent(
     run: Any, rosters: list[list[tuple[str, ...]]]
 ) -> None:
     header = "sourcedId,classSourcedId,userSourcedId,role,endDate\n"
@@ -583,7 +582,7 @@ def test_after_any_rosters_the_last_one_again_changes_nothing_and_the_classes_ar
 # ---------------------------------------------------------------- what ends and what does not
 
 
-def test_a_pupil_who_is_not_in_the_next_bulk_file_leaves_the_class_and_keeps_the_row(run: Any) -> None:
+def test_enrollment_omitted_from_a_bulk_file_is_ended_but_not_deleted(run: Any) -> None:
     run(zipped(BULK))
 
     told = run(zipped(without("enrollments", "e2")))
@@ -593,7 +592,7 @@ def test_a_pupil_who_is_not_in_the_next_bulk_file_leaves_the_class_and_keeps_the
     assert Student.objects.filter(student_id="x12").exists()
 
 
-def test_a_pupil_who_comes_back_sits_in_no_seat_somebody_else_has_by_now(run: Any) -> None:
+def test_returning_student_loses_a_seat_that_another_student_has_taken(run: Any) -> None:
     run(zipped(BULK))
     Enrollment.objects.filter(sourced_id="e2").update(seat="A1")
     run(zipped(without("enrollments", "e2")))
@@ -605,7 +604,7 @@ def test_a_pupil_who_comes_back_sits_in_no_seat_somebody_else_has_by_now(run: An
     assert (back.ended_on, back.seat) == (None, "")
 
 
-def test_a_file_that_was_cut_off_costs_no_seat(run: Any) -> None:
+def test_student_omitted_by_a_truncated_file_gets_the_seat_back(run: Any) -> None:
     run(zipped(BULK))
     Enrollment.objects.filter(sourced_id="e2").update(seat="A1")
     run(zipped(without("enrollments", "e2")))
@@ -615,7 +614,7 @@ def test_a_file_that_was_cut_off_costs_no_seat(run: Any) -> None:
     assert Enrollment.objects.current().get(sourced_id="e2").seat == "A1"
 
 
-def test_of_two_who_come_back_to_one_seat_the_one_who_left_last_has_it(run: Any) -> None:
+def test_of_two_students_returning_to_one_seat_the_last_to_leave_gets_it(run: Any) -> None:
     run(zipped(BULK))
     for sourced_id, day in (("e1", 1), ("e2", 2)):
         Enrollment.objects.filter(sourced_id=sourced_id).update(seat="A1", ended_on=dt.date(2020, 1, day))
@@ -626,7 +625,7 @@ def test_of_two_who_come_back_to_one_seat_the_one_who_left_last_has_it(run: Any)
     assert (seats["e1"], seats["e2"]) == ("", "A1")
 
 
-def test_an_export_with_new_enrollment_numbers_keeps_every_seat(run: Any) -> None:
+def test_renumbered_enrollment_keeps_its_seat(run: Any) -> None:
     run(zipped(BULK))
     Enrollment.objects.filter(sourced_id="e1").update(seat="A1")
 
@@ -636,7 +635,7 @@ def test_an_export_with_new_enrollment_numbers_keeps_every_seat(run: Any) -> Non
     assert Enrollment.objects.current().get(student_id="S-001").sourced_id == "new1"
 
 
-def test_two_enrollments_that_swap_their_numbers_are_swapped(run: Any) -> None:
+def test_enrollments_can_swap_their_sourced_ids(run: Any) -> None:
     run(zipped(BULK))
     before = places()
     text = BULK["enrollments"].replace("\ne1,", "\ntmp,").replace("\ne2,", "\ne1,").replace("\ntmp,", "\ne2,")
@@ -646,7 +645,7 @@ def test_two_enrollments_that_swap_their_numbers_are_swapped(run: Any) -> None:
     assert places() == before
 
 
-def test_a_teacher_who_is_not_in_the_next_bulk_file_sees_the_class_no_more(run: Any) -> None:
+def test_teacher_omitted_from_a_bulk_file_loses_the_class(run: Any) -> None:
     run(zipped(BULK))
 
     run(zipped(without("enrollments", "e4")))
@@ -654,7 +653,7 @@ def test_a_teacher_who_is_not_in_the_next_bulk_file_sees_the_class_no_more(run: 
     assert teachers() == {("c1", "mr.aide", "assistant")}
 
 
-def test_a_class_that_is_not_in_the_next_bulk_file_is_archived_and_comes_back(run: Any) -> None:
+def test_class_omitted_from_a_bulk_file_is_archived_and_restored_when_it_returns(run: Any) -> None:
     run(zipped(BULK))
 
     told = run(zipped(without("classes", "c2")))
@@ -667,7 +666,7 @@ def test_a_class_that_is_not_in_the_next_bulk_file_is_archived_and_comes_back(ru
     assert "c2" in {room for room, _ in places()}
 
 
-def test_a_class_that_comes_back_by_a_delta_has_no_teacher_whose_enrollment_went_meanwhile(run: Any) -> None:
+def test_class_restored_by_a_delta_omits_a_teacher_whose_enrollment_was_deleted(run: Any) -> None:
     run(zipped(BULK))
     classes = f"sourcedId,status,dateLastModified,title,schoolSourcedId\nc1,{{}},{NOW},7B Maths,o1\n"
     gone = f"{DELTA_ENROLLMENTS}e4,tobedeleted,{NOW},c1,t1,teacher\n"
@@ -679,9 +678,7 @@ def test_a_class_that_comes_back_by_a_delta_has_no_teacher_whose_enrollment_went
     assert teachers() == {("c1", "mr.aide", "assistant")}
 
 
-def test_what_was_made_by_hand_and_what_other_schools_have_stays(
-    run: Any, other_room: Any, room: Any
-) -> None:
+def test_bulk_import_keeps_manual_enrollments_and_other_schools(run: Any, other_room: Any, room: Any) -> None:
     run(zipped(BULK))
     by_hand = Student.objects.get(student_id="p0")
     place = Enrollment.objects.create(student=by_hand, classroom=Classroom.objects.get(sourced_id="c1"))
@@ -700,7 +697,7 @@ def test_what_was_made_by_hand_and_what_other_schools_have_stays(
     assert ("c1", "S-001") in places()
 
 
-def test_a_delta_changes_what_it_names_and_nothing_else(run: Any) -> None:
+def test_delta_changes_only_the_enrollments_it_lists(run: Any) -> None:
     run(zipped(BULK))
     text = DELTA_ENROLLMENTS + f"e2,tobedeleted,{NOW},c1,u2,student\ne9,active,{NOW},c2,u1,student\n"
 
@@ -710,7 +707,7 @@ def test_a_delta_changes_what_it_names_and_nothing_else(run: Any) -> None:
     assert len(teachers()) == 2
 
 
-def test_a_delta_renames_a_pupil_whose_role_and_places_have_not_changed(run: Any) -> None:
+def test_delta_with_only_users_renames_a_student_and_adds_nobody(run: Any) -> None:
     run(zipped(BULK))
     columns = "sourcedId,status,dateLastModified,username,givenName,familyName,identifier"
     rows = f"u1,active,{NOW},x11,Amara,Eze,S-001\np1,active,{NOW},y7,Grace,Eze,\n"
@@ -723,9 +720,7 @@ def test_a_delta_renames_a_pupil_whose_role_and_places_have_not_changed(run: Any
 
 
 @pytest.mark.parametrize("name_and_type", ["Oak Road School,school", ","])
-def test_a_delta_that_deletes_a_school_archives_the_classes_that_do_not_move(
-    run: Any, name_and_type: str
-) -> None:
+def test_delta_deleting_a_school_archives_the_classes_that_do_not_move(run: Any, name_and_type: str) -> None:
     run(zipped(BULK))
     orgs = f"o1,tobedeleted,{NOW},{name_and_type}\no2,active,{NOW},Elm Road School,school\n"
     files = {
@@ -740,7 +735,7 @@ def test_a_delta_that_deletes_a_school_archives_the_classes_that_do_not_move(
     assert places() == {("c2", pseudonym_of("u3"))}
 
 
-def test_a_delta_ends_a_teacher_whose_user_it_names(run: Any) -> None:
+def test_delta_with_the_user_row_ends_a_teachers_enrollment(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"
     users += f"t1,active,{NOW},ms.novak,Nina,Novak\n"
@@ -761,7 +756,7 @@ def test_a_delta_ends_a_teacher_whose_user_it_names(run: Any) -> None:
     [("t3", "c1", "mr.new"), ("t1", "c1", "ms.married"), ("t1", "c2", "ms.novak")],
     ids=["another_teacher", "another_username", "another_class"],
 )
-def test_a_delta_that_gives_an_enrollment_away_takes_the_class_from_who_had_it(
+def test_delta_reassigning_an_enrollment_removes_the_previous_teacher(
     run: Any, user: str, classroom: str, username: str, *, was_kept: bool
 ) -> None:
     run(zipped(BULK))
@@ -791,7 +786,7 @@ DATED_ENROLLMENTS = DELTA_ENROLLMENTS.replace("\n", ",beginDate,endDate\n")
     ],
     ids=["deleted", "over", "another_role", "given_to_one_who_is_disabled"],
 )
-def test_a_delta_ends_a_teachers_enrollment_without_the_user_who_has_not_changed(run: Any, row: str) -> None:
+def test_delta_without_the_user_row_ends_a_teachers_enrollment(run: Any, row: str) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,enabledUser,username,givenName,familyName\n"
     users += f"t3,active,{NOW},false,mr.new,A,B\n"
@@ -812,9 +807,7 @@ def test_a_delta_ends_a_teachers_enrollment_without_the_user_who_has_not_changed
     ],
     ids=["told_again", "numbered_anew"],
 )
-def test_a_delta_without_the_user_leaves_a_teacher_the_class_until_that_enrollment_ends(
-    run: Any, rows: str
-) -> None:
+def test_delta_without_the_user_row_keeps_a_teacher_until_the_enrollment_ends(run: Any, rows: str) -> None:
     run(zipped(BULK))
 
     told = run(zipped({"enrollments": DELTA_ENROLLMENTS + rows}, "delta"))
@@ -834,7 +827,7 @@ def test_a_delta_without_the_user_leaves_a_teacher_the_class_until_that_enrollme
     ],
     ids=["given_away", "replaced"],
 )
-def test_a_teacher_loses_the_class_also_to_one_nobody_can_find(run: Any, rows: str) -> None:
+def test_enrollment_reassigned_to_an_unknown_user_still_removes_the_teacher(run: Any, rows: str) -> None:
     run(zipped(BULK))
 
     told = run(zipped({"enrollments": DELTA_ENROLLMENTS + rows}, "delta"))
@@ -843,7 +836,7 @@ def test_a_teacher_loses_the_class_also_to_one_nobody_can_find(run: Any, rows: s
     assert len(told["orphans"]) == 1
 
 
-def test_an_aide_whose_enrollment_comes_without_the_user_stays_an_assistant(run: Any) -> None:
+def test_aide_stays_an_assistant_when_a_delta_lacks_the_user_row(run: Any) -> None:
     run(zipped(BULK))
 
     told = run(zipped({"enrollments": f"{DELTA_ENROLLMENTS}e5,active,{NOW},c1,t2,teacher\n"}, "delta"))
@@ -851,7 +844,7 @@ def test_an_aide_whose_enrollment_comes_without_the_user_stays_an_assistant(run:
     assert writes_nothing(told)
 
 
-def test_a_bulk_file_that_lacks_the_user_of_one_teacher_tells_it_and_keeps_no_other(run: Any) -> None:
+def test_bulk_file_lacking_a_teachers_user_reports_an_orphan_and_removes_others(run: Any) -> None:
     run(zipped(BULK))
 
     told = run(zipped(without("users", "t1") | {"enrollments": without("enrollments", "e5")["enrollments"]}))
@@ -860,7 +853,7 @@ def test_a_bulk_file_that_lacks_the_user_of_one_teacher_tells_it_and_keeps_no_ot
     assert [row["sourced_id"] for row in told["orphans"]] == ["e4"]
 
 
-def test_a_teacher_whose_deleted_row_has_no_username_sees_no_class_any_more(run: Any) -> None:
+def test_teacher_deleted_by_a_row_without_a_username_loses_all_classes(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"
 
@@ -870,7 +863,7 @@ def test_a_teacher_whose_deleted_row_has_no_username_sees_no_class_any_more(run:
 
 
 @pytest.mark.parametrize("was_kept", [True, False], ids=["kept", "from_before_it_was_kept"])
-def test_the_end_of_another_enrollment_takes_a_class_only_where_nobody_knows_which_gave_it(
+def test_ending_another_enrollment_removes_a_teacher_only_if_none_was_recorded(
     run: Any, *, was_kept: bool
 ) -> None:
     run(zipped(BULK))
@@ -884,8 +877,8 @@ def test_the_end_of_another_enrollment_takes_a_class_only_where_nobody_knows_whi
     assert (("c1", "ms.novak", "lead") in teachers()) is was_kept
 
 
-def test_a_bulk_file_with_the_ended_enrollment_of_a_teacher_who_has_left_is_the_whole_truth(run: Any) -> None:
-    """Exports keep the year's enrollments, and drop the users who have gone."""
+def test_ended_enrollment_of_a_dropped_user_does_not_keep_any_teacher(run: Any) -> None:
+    """Exports keep the year's enrollments but drop the users who have left."""
     run(zipped(BULK))
     ended = without("enrollments", "e5")["enrollments"].replace("teacher,true,,", "teacher,true,,2020-01-01")
 
@@ -894,7 +887,7 @@ def test_a_bulk_file_with_the_ended_enrollment_of_a_teacher_who_has_left_is_the_
     assert teachers() == set()
 
 
-def test_a_delta_that_deletes_a_user_ends_every_place_of_it(run: Any) -> None:
+def test_delta_deleting_a_student_ends_all_their_enrollments(run: Any) -> None:
     run(zipped(BULK))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"
 
@@ -903,7 +896,7 @@ def test_a_delta_that_deletes_a_user_ends_every_place_of_it(run: Any) -> None:
     assert "S-001" not in {student_id for _, student_id in places()}
 
 
-def test_a_pupil_who_is_deleted_takes_no_class_from_an_account_of_the_same_username(run: Any) -> None:
+def test_deleting_a_student_does_not_affect_a_teacher_with_the_same_username(run: Any) -> None:
     run(zipped(edited("users", "x11", "ms.novak")))
     users = "sourcedId,status,dateLastModified,username,givenName,familyName\n"
 
@@ -912,7 +905,7 @@ def test_a_pupil_who_is_deleted_takes_no_class_from_an_account_of_the_same_usern
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
-def test_a_teacher_who_is_disabled_sees_no_class_any_more(run: Any) -> None:
+def test_disabled_teacher_loses_all_classes(run: Any) -> None:
     run(zipped(BULK))
 
     run(zipped(edited("users", "true,ms.novak", "false,ms.novak")))
@@ -926,7 +919,7 @@ def test_a_teacher_who_is_disabled_sees_no_class_any_more(run: Any) -> None:
     ids=["disabled", "not in the file"],
 )
 @pytest.mark.parametrize("is_archived_before", [False, True])
-def test_a_teacher_who_has_left_the_school_keeps_no_archived_class(
+def test_teacher_who_left_the_school_loses_archived_classes(
     run: Any, users: str, *, is_archived_before: bool
 ) -> None:
     run(zipped(BULK))
@@ -953,8 +946,8 @@ def test_a_teacher_who_has_left_the_school_keeps_no_archived_class(
     ],
     ids=["she still teaches there", "a second record of hers is disabled", "she has left another school"],
 )
-def test_a_teacher_who_stays_keeps_an_archived_class(run: Any, later: dict[str, str]) -> None:
-    """No later file would give it back."""
+def test_teacher_who_is_still_at_the_school_keeps_archived_classes(run: Any, later: dict[str, str]) -> None:
+    """No later file would restore the access."""
     run(zipped(BULK))
     run(zipped(without("classes", "c1") | {"enrollments": BULK["enrollments"].replace("c1", "c2")}))
 
@@ -964,7 +957,7 @@ def test_a_teacher_who_stays_keeps_an_archived_class(run: Any, later: dict[str, 
 
 
 def moved_in_the_district() -> dict[str, str]:
-    """The next year: c1 is over, and its teacher is at the second school of the file."""
+    """Return next year's roster: c1 is over, and its teacher has moved to the district's second school."""
     return {
         "orgs": BULK["orgs"] + "o2,,,Elm Lane School,school\n",
         "classes": without("classes", "c1")["classes"],
@@ -974,7 +967,7 @@ def moved_in_the_district() -> dict[str, str]:
     }
 
 
-def test_a_teacher_who_goes_on_at_another_school_of_the_district_keeps_no_archived_class(run: Any) -> None:
+def test_teacher_who_moves_within_the_district_loses_archived_classes(run: Any) -> None:
     run(zipped(BULK))
     later = moved_in_the_district()
     later["classes"] += "k1,,,9A Maths,o2,,,\n"
@@ -1016,10 +1009,10 @@ def test_a_teacher_of_two_schools_keeps_the_archived_classes_of_both(
     ],
     ids=["her class, whose term is over", "a class of the next term", "a class that goes on without her"],
 )
-def test_a_teacher_whom_only_enrollments_tell_to_be_of_two_schools_stays_over_the_holidays(
+def test_past_or_future_class_keeps_a_teachers_archived_classes_at_a_second_school(
     run: Any, enrollment: str, stays: bool
 ) -> None:
-    """Many systems export one org of each user."""
+    """Many systems export only one org per user, so only enrollments show the second school."""
     run(zipped(BULK))
     later = moved_in_the_district()
     later["academicSessions"] = "sourcedId,status,dateLastModified,endDate\ny1,,,2020-07-01\n"
@@ -1032,7 +1025,7 @@ def test_a_teacher_whom_only_enrollments_tell_to_be_of_two_schools_stays_over_th
     assert (("c1", "ms.novak", "lead") in teachers()) is stays
 
 
-def test_a_bulk_file_that_cannot_tell_who_teaches_takes_nobody_away(run: Any) -> None:
+def test_bulk_enrollments_without_a_users_file_remove_nobody(run: Any) -> None:
     run(zipped(BULK))
 
     run(zipped({"enrollments": BULK["enrollments"]}))
@@ -1041,7 +1034,7 @@ def test_a_bulk_file_that_cannot_tell_who_teaches_takes_nobody_away(run: Any) ->
     assert len(places()) == 3
 
 
-def test_orphans_are_told_with_their_line_and_the_rest_is_imported(run: Any) -> None:
+def test_orphans_are_reported_with_their_line_and_the_rest_is_imported(run: Any) -> None:
     more = "o1x,,,c9,o1,u1,student,,,\no2x,,,c1,o1,u9,student,,,\no3x,,,c1,o1,t9,teacher,,,\n"
 
     told = run(zipped(BULK | {"enrollments": BULK["enrollments"] + more}))
@@ -1054,7 +1047,7 @@ def test_orphans_are_told_with_their_line_and_the_rest_is_imported(run: Any) -> 
     assert len(places()) == 3
 
 
-def test_an_enrollment_holds_from_its_first_day_until_the_day_before_its_end(written: Any, db: None) -> None:
+def test_enrollment_begin_date_is_inclusive_and_end_date_exclusive(written: Any, db: None) -> None:
     text = BULK["enrollments"].replace("u1,student,,,", "u1,student,,2026-09-01,2027-07-01")
     roster = parse.read_roster(written(zipped(BULK | {"enrollments": text})))
     seen = {}
@@ -1065,7 +1058,7 @@ def test_an_enrollment_holds_from_its_first_day_until_the_day_before_its_end(wri
     assert list(seen.values()) == [False, True, True, False]
 
 
-def test_a_delta_names_the_first_day_to_come_for_which_a_bulk_file_is_needed(run: Any, written: Any) -> None:
+def test_delta_with_future_dates_reports_when_a_bulk_import_is_needed(run: Any, written: Any) -> None:
     rows = (
         "sourcedId,status,dateLastModified,classSourcedId,userSourcedId,role,beginDate,endDate\n"
         f"e4,active,{NOW},c1,t1,teacher,2020-01-01,2099-02-01\n"
@@ -1085,7 +1078,7 @@ def test_a_delta_names_the_first_day_to_come_for_which_a_bulk_file_is_needed(run
     )
 
 
-def test_the_first_day_of_school_is_the_school_s(run: Any, written: Any) -> None:
+def test_enrollment_begins_on_its_date_in_the_schools_time_zone(run: Any, written: Any) -> None:
     run(zipped(edited("enrollments", "e1,,,c1,o1,u1,student,,,\n", "")))
     School.objects.update(time_zone="Pacific/Auckland")
     text = BULK["enrollments"].replace("u1,student,,,", "u1,student,,2027-02-01,")
@@ -1093,13 +1086,14 @@ def test_the_first_day_of_school_is_the_school_s(run: Any, written: Any) -> None
 
     import_roster(roster, now=dt.datetime(2027, 1, 31, 10, 0, tzinfo=dt.UTC))
     evening_before = places()
-    import_roster(roster, now=dt.datetime(2027, 1, 31, 15, 0, tzinfo=dt.UTC))  # 4:00 on the first of February
+    # 04:00 on 1 February in Auckland.
+    import_roster(roster, now=dt.datetime(2027, 1, 31, 15, 0, tzinfo=dt.UTC))
 
     assert ("c1", "S-001") not in evening_before
     assert ("c1", "S-001") in places()
 
 
-def test_a_class_whose_terms_are_over_is_not_made(run: Any) -> None:
+def test_class_whose_terms_are_over_is_not_created(run: Any) -> None:
     files = edited("classes", "8C Science,o1,,", "8C Science,o1,y1,")
     files["academicSessions"] = "sourcedId,title,endDate\ny1,Last year,2020-07-01\n"
 
@@ -1121,10 +1115,10 @@ def test_a_class_whose_terms_are_over_is_not_made(run: Any) -> None:
     ],
     ids=["alone", "with somebody who leaves", "with somebody who comes", "with a term that goes on"],
 )
-def test_a_delta_that_only_names_a_class_of_past_terms_does_not_bring_it_back(
+def test_delta_restores_an_archived_class_only_with_a_current_term_or_enrollment(
     run: Any, more: dict[str, str], *, is_back: bool
 ) -> None:
-    """Back, it would be nobody's: its teachers would lose it for good."""
+    """A class restored without enrollments would have no teachers, and they would lose it for good."""
     run(zipped(BULK))
     over = {"academicSessions": "sourcedId,title,endDate\ny1,Last year,2020-07-01\n"}
     run(zipped(edited("classes", "7B Maths,o1,,", "7B Maths,o1,y1,") | over))
@@ -1136,10 +1130,10 @@ def test_a_delta_that_only_names_a_class_of_past_terms_does_not_bring_it_back(
     assert is_back or (len(teachers()), told["skipped"][0]["sourced_id"]) == (2, "c1")
 
 
-# ---------------------------------------------------------------- reading
+# ---------------------------------------------------------------- parsing
 
 
-def test_columns_in_any_order_a_byte_order_mark_and_unknown_columns_and_files_are_read(run: Any) -> None:
+def test_import_accepts_any_column_order_a_bom_and_unknown_columns_and_files(run: Any) -> None:
     files = dict(BULK)
     files["orgs"] = b"\xef\xbb\xbf" + b"extra,type,name,sourcedId\r\n,school,Oak Road School,o1\r\n"
     more = {"lineItems": "anything", "__MACOSX/manifest": b"\x00"}
@@ -1150,8 +1144,10 @@ def test_columns_in_any_order_a_byte_order_mark_and_unknown_columns_and_files_ar
 
 
 @pytest.mark.parametrize("spelt", [str.lower, str.upper, lambda name: re.sub("([A-Z])", r"_\1", name)])
-def test_a_column_is_found_however_its_name_is_spelt(written: Any, spelt: Callable[[str], str]) -> None:
-    """Passed over, an `enableduser` would leave a disabled teacher the class, and an `end_date` a pupil who left."""
+def test_column_names_match_regardless_of_case_and_underscores(
+    written: Any, spelt: Callable[[str], str]
+) -> None:
+    """Ignoring `enableduser` would keep a disabled teacher, and ignoring `end_date` a student who has left."""
     files = BULK | {
         "users": BULK["users"].replace("true,ms.novak", "false,ms.novak"),
         "enrollments": BULK["enrollments"].replace("u1,student,,,", "u1,student,,,2026-09-01"),
@@ -1163,13 +1159,13 @@ def test_a_column_is_found_however_its_name_is_spelt(written: Any, spelt: Callab
     assert parse.read_roster(written(zipped(otherwise))) == parse.read_roster(written(zipped(files)))
 
 
-def test_the_empty_columns_that_a_spreadsheet_adds_are_passed_over(written: Any) -> None:
+def test_trailing_empty_columns_are_ignored(written: Any) -> None:
     wider = BULK | {"users": BULK["users"].replace("\n", ",,,\n")}
 
     assert parse.read_roster(written(zipped(wider))) == parse.read_roster(written(zipped(BULK)))
 
 
-def test_version_1_1_has_roles_and_schools_with_its_users(run: Any) -> None:
+def test_oneroster_1_1_takes_roles_and_schools_from_the_users_file(run: Any) -> None:
     users = (
         "sourcedId,enabledUser,orgSourcedIds,role,username,givenName,familyName,identifier\n"
         'u1,true,"o1,d1",student,x11,Amara,Obi,S-001\n'
@@ -1192,7 +1188,7 @@ def test_version_1_1_has_roles_and_schools_with_its_users(run: Any) -> None:
     assert Student.objects.get(sourced_id="u4").display_name == "Dara Quinn"
 
 
-def test_files_that_may_be_missing_may_be_missing(run: Any) -> None:
+def test_import_works_without_the_optional_roles_file(run: Any) -> None:
     files = {name: text for name, text in BULK.items() if name != "roles"}
 
     run(zipped(files))
@@ -1292,7 +1288,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_is_wrong_is_told_by_file_line_and_column_and_nothing_is_written(run: Any, name: str) -> None:
+def test_invalid_roster_reports_file_line_and_column_and_writes_nothing(run: Any, name: str) -> None:
     files, sentence = REFUSED[name]
     out = io.BytesIO()
     with zipfile.ZipFile(out, "w") as archive:
@@ -1309,7 +1305,7 @@ def test_what_is_wrong_is_told_by_file_line_and_column_and_nothing_is_written(ru
     assert everything() == before
 
 
-def test_many_mistakes_are_told_in_one_go_and_bounded(run: Any) -> None:
+def test_import_lists_the_first_20_errors_and_counts_the_rest(run: Any) -> None:
     rows = "".join(f"x{n},,,c1,o1,u1,student,perhaps,,\n" for n in range(50))
 
     with pytest.raises(CommandError) as refused:
@@ -1319,21 +1315,25 @@ def test_many_mistakes_are_told_in_one_go_and_bounded(run: Any) -> None:
     assert "and 30 more" in str(refused.value)
 
 
-def test_a_line_number_counts_lines_inside_quotes(run: Any) -> None:
+def test_error_line_numbers_count_line_breaks_inside_quoted_cells(run: Any) -> None:
     text = BULK["orgs"].replace("Oak Road School", '"Oak\nRoad"') + "x,odd,,Name,school\n"
 
     with pytest.raises(CommandError, match=r"orgs.csv, line 5, column status"):
         run(zipped(BULK | {"orgs": text}))
 
 
-def test_no_more_is_unpacked_than_may_be(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_that_unpacks_beyond_the_size_limit_is_refused(
+    run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(parse, "FILE_LIMIT_BYTES", 100_000)
 
     with pytest.raises(CommandError, match=r"users.csv: unpacks to more than 100000 bytes"):
         run(zipped(BULK | {"users": BULK["users"] + "0" * 5_000_000}))
 
 
-def test_all_files_together_have_a_bound_too(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zip_that_unpacks_beyond_the_total_size_limit_is_refused(
+    run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(parse, "TOTAL_LIMIT_BYTES", 500)
 
     with pytest.raises(CommandError, match=r"unpacks to more than"):
@@ -1341,12 +1341,12 @@ def test_all_files_together_have_a_bound_too(run: Any, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("raw", [b"", b"sourcedId,name", b"PK\x03\x04 and no more"])
-def test_what_is_no_zip_is_refused_in_a_sentence(run: Any, raw: bytes) -> None:
+def test_file_that_is_not_a_zip_is_refused_with_a_clear_error(run: Any, raw: bytes) -> None:
     with pytest.raises(CommandError, match="is not a readable zip file"):
         run(raw)
 
 
-def test_a_damaged_zip_is_refused_in_a_sentence(run: Any) -> None:
+def test_corrupt_zip_is_refused_with_a_clear_error(run: Any) -> None:
     raw = bytearray(zipped(BULK))
     at = raw.index(b"orgs.csv") + 20
     raw[at : at + 8] = bytes(byte ^ 0xFF for byte in raw[at : at + 8])
@@ -1355,7 +1355,7 @@ def test_a_damaged_zip_is_refused_in_a_sentence(run: Any) -> None:
         run(bytes(raw))
 
 
-def test_a_zip_whose_names_are_not_the_utf_8_they_claim_is_refused_in_a_sentence(run: Any) -> None:
+def test_zip_with_invalid_utf_8_file_names_is_refused_with_a_clear_error(run: Any) -> None:
     raw = zipped(BULK | {"\xe9.txt": ""}).replace(b"\xc3\xa9.txt", b"\xff\xff.txt")
 
     with pytest.raises(CommandError, match="is not a readable zip file"):
@@ -1363,7 +1363,7 @@ def test_a_zip_whose_names_are_not_the_utf_8_they_claim_is_refused_in_a_sentence
 
 
 @pytest.mark.parametrize("method", [zipfile.ZIP_BZIP2, zipfile.ZIP_LZMA])
-def test_what_cannot_be_unpacked_within_a_bound_is_not_unpacked(run: Any, method: int) -> None:
+def test_bzip2_and_lzma_zips_are_refused(run: Any, method: int) -> None:
     out = io.BytesIO()
     with zipfile.ZipFile(out, "w", method) as archive:
         archive.writestr("manifest.csv", manifest({}))
@@ -1372,22 +1372,22 @@ def test_what_cannot_be_unpacked_within_a_bound_is_not_unpacked(run: Any, method
         run(out.getvalue())
 
 
-def test_a_header_of_very_many_columns_is_read_in_one_pass(written: Any) -> None:
+def test_header_with_30000_columns_is_parsed_in_linear_time(written: Any) -> None:
     header = "sourcedId,name,type," + ",".join(f"c{number}" for number in range(30_000))
     path = written(zipped({"orgs": header}))
     begun_s = time.process_time()
 
     parse.read_roster(path)
 
-    assert time.process_time() - begun_s < 2  # to the square of their number it is a quarter of a minute
+    assert time.process_time() - begun_s < 2  # Quadratic parsing takes 15 s.
 
 
-def test_a_file_that_is_not_there_is_told(db: None, tmp_path: Path) -> None:
+def test_missing_roster_file_is_reported(db: None, tmp_path: Path) -> None:
     with pytest.raises(CommandError, match="cannot be read"):
         call_command("import_roster", str(tmp_path / "none.zip"))
 
 
-def test_people_read_counts_rows_and_what_was_done(db: None, written: Any) -> None:
+def test_text_output_lists_the_changes_next_steps_and_outcome(db: None, written: Any) -> None:
     path = str(written(zipped(BULK)))
     out = io.StringIO()
 
@@ -1409,7 +1409,7 @@ def test_people_read_counts_rows_and_what_was_done(db: None, written: Any) -> No
     ]
 
 
-def test_an_import_takes_the_same_number_of_statements_for_more_pupils(
+def test_import_of_500_students_takes_a_bounded_number_of_queries(
     db: None, written: Any, django_assert_max_num_queries: Any
 ) -> None:
     pupils = range(500)
@@ -1423,8 +1423,8 @@ def test_an_import_takes_the_same_number_of_statements_for_more_pupils(
     assert len(places()) == 503
 
 
-def test_an_import_changes_any_number_of_pupils_by_one_statement(run: Any) -> None:
-    """Ten thousand once took half a minute, in which no alert of a renamed class came."""
+def test_import_updates_all_changed_students_in_one_statement(run: Any) -> None:
+    """Otherwise ten thousand take half a minute, during which a renamed class gets no alerts."""
     pupils = "".join(f"v{n},,,true,w{n},Ann,Other,,o1\n" for n in range(1_001))
     places = "".join(f"f{n},,,c1,o1,v{n},student,,,\n" for n in range(1_001))
     roster = BULK | {"users": BULK["users"] + pupils, "enrollments": BULK["enrollments"] + places}

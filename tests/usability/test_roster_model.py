@@ -32,7 +32,7 @@ SCHOOLS = ("o1", "o2")
 CLASSES = {"c1": "o1", "c2": "o1", "c3": "o2", "c4": "o2"}
 TEACHERS = {"t1": "o1", "t2": "o1", "t3": "o2"}
 PUPILS = {"u1": "o1", "u2": "o1", "u3": "o2", "u4": "o2"}
-# What an enrollment's `role` and `primary` make of a teacher, the highest first.
+# The `role` and `primary` cells that give a teacher each role, highest first.
 ROLES = {"lead": "teacher,true", "co_teacher": "teacher,false", "assistant": "aide,false"}
 CELLS = ROLES | {"pupil": "student,", "proctor": "proctor,"}
 DAYS = {"holds": ",", "over": ",2020-07-01", "to come": "2099-09-01,"}
@@ -48,7 +48,7 @@ Pair = tuple[str, str]  # a class and a user
 
 
 class Limit(enum.Enum):
-    """Why somebody may lack a class until a bulk file comes, or the enrollment again."""
+    """A documented reason why a user may lack a class until a bulk file or the enrollment is imported again."""
 
     NO_USER = "a delta that gives a teacher a class has to have that user"
     COMES_BACK = "a class or user that comes back has the enrollments that come again"
@@ -75,7 +75,7 @@ class Enrolled:
 
 @dataclass(frozen=True)
 class Export:
-    """`is_bare`: a deleted row has its sourcedId and no more."""
+    """How an export is written. With `is_bare`, a deleted row has only its sourcedId."""
 
     mode: str
     has_unchanged_users: bool = False
@@ -92,7 +92,7 @@ class InformationSystem(RuleBasedStateMachine):
         self.enrollments: dict[str, Enrolled] = {}
         self.changed: set[str] = set()
         self.dice, self.days = random.Random(), 0
-        # As of the last export:
+        # The expected state as of the last export.
         self.held: dict[Pair, set[str]] = {}
         self.archives: set[Pair] = set()
         self.limits: dict[Pair, Limit] = {}
@@ -108,7 +108,7 @@ class InformationSystem(RuleBasedStateMachine):
 
     @initialize()
     def first_day(self) -> None:
-        for key in ("c4", "u4"):  # which come later
+        for key in ("c4", "u4"):  # These are created later.
             self.alter(key, is_deleted=True)
         for room, teacher, pupil in zip(CLASSES, TEACHERS, PUPILS, strict=False):
             self.add(Enrolled(room, teacher, "lead"))
@@ -118,7 +118,11 @@ class InformationSystem(RuleBasedStateMachine):
 
     @rule(seed=st.integers(0, 2**32))
     def a_day_passes(self, seed: int) -> None:
-        """One rule, and even dice: of many rules Hypothesis turns most off, and a short search then meets too little."""
+        """Make a few random changes, then export.
+
+        This is a single rule with its own random generator. Given many rules, Hypothesis disables most of
+        them in each run, and a short search covers too little.
+        """
         self.days += 1
         self.dice.seed(f"{seed} {self.days}")
         changes = [self.enrol, self.enrol_again, self.change_school, self.disable_or_enable]
@@ -136,7 +140,7 @@ class InformationSystem(RuleBasedStateMachine):
         self.add(Enrolled(self.dice.choice(list(CLASSES)), user, self.any_role(user)))
 
     def enrol_again(self) -> None:
-        """Beside the old enrollment, or in its place."""
+        """Add a second enrollment for the same class and user, which may replace the first."""
         key, row = self.any_enrollment()
         self.add(Enrolled(row.room, row.user, self.any_role(row.user)))
         if self.is_by_chance(0.5):
@@ -169,7 +173,7 @@ class InformationSystem(RuleBasedStateMachine):
         self.alter(user, is_enabled=user in disabled)
 
     def delete_or_restore(self) -> None:
-        """A class or a user. Systems differ in what becomes of the enrollments."""
+        """Delete or restore a class or user. Systems differ in what they do with its enrollments."""
         deleted = [key for key, thing in self.things.items() if thing.is_deleted]
         key = self.dice.choice([*deleted, self.dice.choice(list(self.things))])
         fates: list[dict[str, Any]] = [{}, {"is_deleted": True}, {"days": "over"}]
@@ -209,7 +213,7 @@ class InformationSystem(RuleBasedStateMachine):
             self.changed.add(key)
 
     def edit(self, key: str, **fields: Any) -> None:
-        """What is deleted is not edited, nor is anything given to a user who is."""
+        """Change an enrollment, unless it is deleted or would stay active for a deleted user."""
         row = replace(self.enrollments[key], **fields)
         if not self.enrollments[key].is_deleted and (row.is_deleted or not self.things[row.user].is_deleted):
             self.enrollments[key] = row
@@ -227,7 +231,7 @@ class InformationSystem(RuleBasedStateMachine):
             sent |= {row.user for key, row in self.enrollments.items() if key in sent}
         parts = [self.of_school(school, sent) for school in SCHOOLS] if how.is_by_school else [sent]
         if how.mode == "bulk" and any(part.isdisjoint(self.enrollments) for part in parts):
-            return  # refused, as an export that failed
+            return  # The import would refuse this as a failed export.
         for part in parts:
             files = self.files(part, how)
             note("".join(files.values()))
@@ -241,7 +245,7 @@ class InformationSystem(RuleBasedStateMachine):
         self.check()
 
     def all_rows(self) -> set[str]:
-        """Exports keep the enrollments that are over, also those of a user whom they have dropped."""
+        """Return the ids in a bulk export, which keeps ended enrollments even of users that it has dropped."""
         things = {key for key, thing in self.things.items() if not thing.is_deleted}
         return {*SCHOOLS, *things} | {
             key
@@ -285,7 +289,7 @@ class InformationSystem(RuleBasedStateMachine):
     # ------------------------------------------------------------ the oracle, which never reads the database
 
     def is_there(self, key: str) -> bool:
-        """A pupil who may not sign in to the school's system sits in class all the same."""
+        """Return whether a class or user counts. A student whose sign-in is disabled still attends class."""
         thing = self.things[key]
         return not thing.is_deleted and (thing.is_enabled or key in PUPILS)
 
@@ -299,7 +303,8 @@ class InformationSystem(RuleBasedStateMachine):
 
     def expect(self, sent: set[str], *, is_bulk: bool) -> None:
         held = self.rows_in_force("holds")
-        # Who taught a class to its end keeps it, until disabled, deleted or, by a bulk file, of another school.
+        # A teacher keeps a class that they taught until it was archived, unless they are disabled or deleted,
+        # or a bulk file moves them to another school.
         at_school = {(CLASSES[room], user) for room, user in self.rows_in_force("holds", "to come")}
         at_school |= {(self.things[user].school, user) for user in TEACHERS}
         archives = {
@@ -347,7 +352,7 @@ class InformationSystem(RuleBasedStateMachine):
             roles = [one for one in ROLES if any(self.enrollments[key].role == one for key in keys)]
             if keys | {user} <= self.sent:
                 assert role == roles[0]
-            else:  # Limit.TWO_ENROLLMENTS; and by Limit.NO_USER an assistant stays one
+            else:  # See Limit.TWO_ENROLLMENTS. Under Limit.NO_USER, an assistant stays an assistant.
                 assert role in roles or (role == "assistant" and (room, user) in self.assistants)
 
         assert dict(Classroom.objects.values_list("sourced_id", "is_archived")) == {
@@ -357,9 +362,7 @@ class InformationSystem(RuleBasedStateMachine):
         assert all(schools[user] == self.things[user].school for user in PUPILS if self.is_there(user))
 
 
-def test_no_export_gives_anybody_more_than_the_truth_nor_less_but_by_a_stated_limit(
-    db: None, tmp_path: Path
-) -> None:
+def test_random_imports_match_the_model_except_for_documented_limits(db: None, tmp_path: Path) -> None:
     run_state_machine_as_test(
         lambda: InformationSystem(tmp_path / "roster.zip"),
         settings=settings(max_examples=25, stateful_step_count=12, derandomize=True),

@@ -27,7 +27,7 @@ def policy_of(room, **more):
 
 @pytest.fixture
 def tuned(room):
-    """Everybody's profile, the app's and that of the class."""
+    """Create three detector profiles: a global one, one for the app and one for the class."""
     return DetectorProfile.objects.bulk_create(
         [
             DetectorProfile(parameters={"idle": {"warn_s": 100}}),
@@ -37,7 +37,7 @@ def tuned(room):
     )
 
 
-def test_profiles_that_have_not_changed_are_not_made_again(room, other_room, tuned):
+def test_unchanged_profiles_are_served_from_the_cache(room, other_room, tuned):
     for one in (room, other_room):
         first, again = policy_of(one), policy_of(one)
 
@@ -57,7 +57,7 @@ def test_profiles_that_have_not_changed_are_not_made_again(room, other_room, tun
     ],
     ids=lambda changed: next(iter(changed)),
 )
-def test_a_row_that_is_changed_in_place_holds_at_once(room, other_room, tuned, changed):
+def test_profile_row_updated_in_place_takes_effect_at_once(room, other_room, tuned, changed):
     for row in tuned:
         before = [policy_of(room), policy_of(other_room)]
 
@@ -66,26 +66,26 @@ def test_a_row_that_is_changed_in_place_holds_at_once(room, other_room, tuned, c
         assert [policy_of(room), policy_of(other_room)] != before
 
 
-def test_what_is_kept_is_what_the_rows_say(room, other_room, tuned):
+def test_cached_profiles_equal_those_built_from_the_rows(room, other_room, tuned):
     for one in (room, other_room):
         assert policy_of(one).profile == profile_of(holding(one, ""))
         assert policy_of(one).app_profiles == {APP: profile_of(holding(one, APP))}
 
 
-def test_a_profile_that_cannot_be_used_is_logged_once(room, caplog):
+def test_unusable_profile_falls_back_to_the_default_and_is_logged_once(room, caplog):
     row = DetectorProfile.objects.create(classroom=room, parameters={"no_such_detector": {}})
 
     assert [policy_of(room).profile for _ in range(3)] == [DEFAULT] * 3
     assert [one.profile for one in caplog.records if one.msg == "profile_unusable"] == [str(row.pk)]
 
 
-def test_each_class_of_a_full_worker_keeps_a_plan_of_its_own():
+def test_plan_cache_holds_a_plan_for_each_class_of_a_full_worker():
     first, *_ = [engine.plan(Profile(name="own", version=n + 1)) for n in range(CLASSES_KEPT)]
 
     assert engine.plan(Profile(name="own")) is first
 
 
-def test_lessons_of_other_classes_are_read_seldom_and_in_time(room, other_room, charlie):
+def test_lessons_of_other_classes_are_polled_rarely_but_within_the_deadline(room, other_room, charlie):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
     lesson = Lesson(room, (timezone.now() - dt.timedelta(minutes=20)).replace(microsecond=0))
     for second in range(40):
@@ -102,7 +102,7 @@ def test_lessons_of_other_classes_are_read_seldom_and_in_time(room, other_room, 
     assert sum('AS "learners"' in one["sql"] for one in asked) == known_after_s // LESSONS_EVERY_S
 
 
-def test_a_lesson_of_the_class_itself_fetches_its_pupils_back_at_once(room, other_room, alice, charlie):
+def test_own_lesson_brings_students_back_at_once_despite_cached_lessons(room, other_room, alice, charlie):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
     left_at, back_at = (timezone.now() - dt.timedelta(seconds=ago_s) for ago_s in (60, 30))
     services.begin_lesson(other_room.pk, who=charlie, now=left_at)

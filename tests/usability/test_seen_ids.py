@@ -25,7 +25,7 @@ def packed(ids: list[bytes]) -> SeenIds:
     return seen
 
 
-def test_an_id_is_known_after_it_was_packed_and_one_that_differs_by_a_bit_is_not():
+def test_packed_id_is_found_and_an_id_one_bit_apart_is_not():
     known = id_at(1)
     other = known[:-1] + bytes([known[-1] ^ 1])
 
@@ -35,7 +35,7 @@ def test_an_id_is_known_after_it_was_packed_and_one_that_differs_by_a_bit_is_not
     assert other not in seen.slice_of(other)
 
 
-def test_an_id_that_comes_late_joins_those_that_were_packed():
+def test_late_id_is_merged_into_an_already_packed_slice():
     first, late = id_at(1), id_at(1.001)
     seen = packed([first])
 
@@ -45,7 +45,7 @@ def test_an_id_that_comes_late_joins_those_that_were_packed():
     assert seen.since(at(0)) == {first, late}
 
 
-def test_the_ids_since_a_moment_are_those_packed_and_those_in_use():
+def test_since_returns_both_packed_and_unpacked_ids():
     seen = packed([id_at(1), id_at(10), id_at(20)])
     for one in (id_at(2), id_at(30)):
         seen.slice_of(one).add(one)
@@ -53,7 +53,7 @@ def test_the_ids_since_a_moment_are_those_packed_and_those_in_use():
     assert seen.since(at(10)) == {id_at(10), id_at(20), id_at(30)}
 
 
-def test_of_a_long_series_only_the_first_unknown_ids_are_told_and_of_short_ones_all():
+def test_unknown_in_caps_the_ids_of_each_series_separately():
     long, short = [id_at(n) for n in range(1, 7)], [id_at(n) for n in range(11, 17)]
     seen = packed([long[0], long[2], short[1]])
     series = [b"".join(short[:3]), b"".join(long), b"".join(short[3:])]
@@ -63,7 +63,7 @@ def test_of_a_long_series_only_the_first_unknown_ids_are_told_and_of_short_ones_
     assert sorted(unknown) == [long[1], long[3], long[4], short[0], *short[2:]]
 
 
-def test_what_lies_outside_the_time_to_be_kept_is_forgotten_and_its_ends_are_not():
+def test_pack_drops_ids_outside_the_window_and_keeps_its_bounds():
     seen = packed([id_at(-1), id_at(0), id_at(60), id_at(61)])
 
     assert seen.since(at(-10)) == {id_at(0), id_at(60)}

@@ -42,7 +42,7 @@ KEYS = {"student_id": "p1", "app_name": APP, "metric_type": "keypress", "metric_
 
 @pytest.fixture
 def science(other_room):
-    """Charlie's class, which p1 of 7B is in as well. 7B alone names the app."""
+    """Return Charlie's class, with p1 of 7B enrolled in it too. Only 7B lists the app."""
     Enrollment.objects.create(student_id="p1", classroom=other_room)
     return other_room
 
@@ -51,7 +51,7 @@ def ago(**stretch):
     return timezone.now() - dt.timedelta(**stretch)
 
 
-def test_a_lesson_has_its_own_pupils_until_it_is_ended(room, science, charlie):
+def test_lesson_claims_the_students_of_its_class_until_it_ends(room, science, charlie):
     assert classroom_of("p1", APP) == room
 
     services.begin_lesson(science.pk, who=charlie)
@@ -61,7 +61,7 @@ def test_a_lesson_has_its_own_pupils_until_it_is_ended(room, science, charlie):
     assert classroom_of("p1", APP) == room
 
 
-def test_the_next_lesson_takes_them_over(room, science, alice, charlie):
+def test_most_recently_begun_lesson_claims_a_shared_student(room, science, alice, charlie):
     services.begin_lesson(science.pk, who=charlie, now=ago(minutes=50))
     services.begin_lesson(room.pk, who=alice, now=ago(minutes=1))
     assert classroom_of("p1", "another-app") == room
@@ -70,7 +70,7 @@ def test_the_next_lesson_takes_them_over(room, science, alice, charlie):
     assert classroom_of("p1", APP) == science
 
 
-def test_a_lesson_that_nobody_ends_is_over_by_itself(room, science, charlie):
+def test_lesson_that_is_never_ended_expires(room, science, charlie):
     services.begin_lesson(science.pk, who=charlie, now=timezone.now() - LESSON_LENGTH)
 
     assert classroom_of("p1", APP) == room
@@ -78,7 +78,7 @@ def test_a_lesson_that_nobody_ends_is_over_by_itself(room, science, charlie):
 
 
 @pytest.mark.parametrize("has", ["left", "been archived"])
-def test_a_lesson_has_nobody_who_is_no_longer_in_its_class(room, science, charlie, has):
+def test_lesson_does_not_claim_a_student_who_left_or_whose_class_is_archived(room, science, charlie, has):
     services.begin_lesson(science.pk, who=charlie)
     if has == "left":
         Enrollment.objects.filter(classroom=science).update(ended_on=timezone.localdate())
@@ -88,7 +88,7 @@ def test_a_lesson_has_nobody_who_is_no_longer_in_its_class(room, science, charli
     assert classroom_of("p1", APP) == room
 
 
-def test_reports_of_the_past_are_not_of_the_lesson_that_runs(room, science, charlie):
+def test_imported_past_metrics_do_not_count_for_the_running_lesson(room, science, charlie):
     services.begin_lesson(science.pk, who=charlie)
 
     list(import_metrics([(to_ms(ago(hours=3)), KEYS)]))
@@ -96,16 +96,14 @@ def test_reports_of_the_past_are_not_of_the_lesson_that_runs(room, science, char
     assert UsabilityMetric.objects.get().classroom_id == room.pk
 
 
-def test_who_began_it_is_in_the_record_of_each_pupil(science, charlie):
+def test_beginning_a_lesson_is_logged_in_each_students_access_log(science, charlie):
     services.begin_lesson(science.pk, who=charlie)
 
     looks = StudentAccess.objects.filter(action="begin_lesson", user=charlie)
     assert sorted(looks.values_list("student_id", flat=True)) == ["p1", "q0"]
 
 
-def test_the_page_says_who_is_elsewhere_before_the_lesson_and_once_another_has_them(
-    room, science, alice, charlie
-):
+def test_live_class_lists_students_whose_metrics_count_in_another_class(room, science, alice, charlie):
     def elsewhere():
         return [pupil.student_id for pupil in selectors.live_class(science.pk, who=charlie).elsewhere]
 
@@ -121,7 +119,7 @@ def test_the_page_says_who_is_elsewhere_before_the_lesson_and_once_another_has_t
     assert elsewhere() == ["p1"]
 
 
-def test_the_class_that_a_pupil_came_from_is_not_told_of_the_silence(room, science, alice, charlie):
+def test_student_in_another_lesson_raises_no_idle_alert_in_their_usual_class(room, science, alice, charlie):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
     lesson.answers("p1", "+-").answers("p2", "+-")
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
@@ -140,9 +138,9 @@ def alerts_of(classroom):
 
 
 @pytest.mark.parametrize("is_ended", [True, False], ids=["ended", "run out"])
-def test_a_class_whose_lesson_is_over_is_not_told_of_the_silence(science, charlie, is_ended):
+def test_student_who_returns_to_their_usual_class_raises_no_idle_alert(science, charlie, is_ended):
     lesson = Lesson(science, ago(minutes=20).replace(microsecond=0))
-    lesson.answers("p1", "+-").answers("q0", "+++++++-")  # q0 goes on here
+    lesson.answers("p1", "+-").answers("q0", "+++++++-")  # q0 keeps working in this class.
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(0 if is_ended else 20 - 90 * 60))
     clock = Clock(lesson.begin)
     worker, stored = worker_at(clock), arriving(lesson.rows)
@@ -155,7 +153,7 @@ def test_a_class_whose_lesson_is_over_is_not_told_of_the_silence(science, charli
     assert alerts_of(science) == [("q0", "pause", "new")]
 
 
-def test_the_card_of_a_pupil_who_was_called_away_does_not_grow_graver(room, science, charlie):
+def test_alert_does_not_escalate_after_the_student_moves_to_another_lesson(room, science, charlie):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
     lesson.answers("p1", "------").does(46, "p1", "help_request")
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(70))
@@ -166,7 +164,7 @@ def test_the_card_of_a_pupil_who_was_called_away_does_not_grow_graver(room, scie
     assert alerts_of(room) == [("p1", "accuracy", "expired"), ("p1", "help", "new")]
 
 
-def test_who_is_back_from_a_small_group_was_not_idle_meanwhile(room, science, charlie):
+def test_time_in_another_lesson_does_not_count_as_idle_after_the_student_returns(room, science, charlie):
     lesson = Lesson(room, ago(minutes=30).replace(microsecond=0))
     lesson.answers("p1", "+-").answers("p1", "+-", begin_s=800)
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
@@ -182,7 +180,7 @@ def test_who_is_back_from_a_small_group_was_not_idle_meanwhile(room, science, ch
     assert alerts_of(room) == [("p1", "pause", "new")]
 
 
-def test_who_is_fetched_back_after_a_tap_by_mistake_is_still_missed(room, science, alice, charlie):
+def test_idle_alert_is_still_raised_after_a_mistaken_lesson_is_overridden(room, science, alice, charlie):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
     lesson.answers("p1", "+-")
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
@@ -195,7 +193,7 @@ def test_who_is_fetched_back_after_a_tap_by_mistake_is_still_missed(room, scienc
 
 
 @pytest.mark.parametrize("since", ["it was ended", "the next one began"])
-def test_why_not_knows_the_lesson_of_then(room, science, alice, charlie, since):
+def test_why_no_alert_explains_that_the_student_was_in_another_lesson(room, science, alice, charlie, since):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
     lesson.answers("p1", "+-").store()
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
@@ -209,7 +207,7 @@ def test_why_not_knows_the_lesson_of_then(room, science, alice, charlie, since):
     assert {one.status for one in why.explanations} - {"below"} == {"elsewhere"}
 
 
-def test_a_back_test_finds_no_silence_where_there_was_another_lesson(room, science, charlie):
+def test_back_test_raises_no_idle_alert_for_a_student_in_another_lesson(room, science, charlie):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))
     lesson.answers("p1", "+-").answers("p2", "+-").store()
     services.begin_lesson(science.pk, who=charlie, now=lesson.at(30))
@@ -222,7 +220,7 @@ def test_a_back_test_finds_no_silence_where_there_was_another_lesson(room, scien
     assert [one.student_id for one in outcome.raised] == ["p2"]
 
 
-def test_a_class_has_no_snapshot_of_the_lesson_of_another(room, science):
+def test_class_gets_no_snapshot_from_activity_in_another_lesson(room, science):
     lesson = Lesson(science, window_before(ago(minutes=10))[0])
     lesson.answers("p1", "+-").store()
 
@@ -232,13 +230,13 @@ def test_a_class_has_no_snapshot_of_the_lesson_of_another(room, science):
 
 
 def judged(clock, worker):
-    """What has been stored up to now, by a worker whose clock may be ahead already."""
+    """Run the worker until it has processed all stored metrics. Its clock may already be ahead."""
     run_until(worker, clock, max(clock.now, timezone.now()) + dt.timedelta(seconds=4), step_s=2)
 
 
 @pytest.fixture
 def hand_up(room, science):
-    """Has p1 ask for help, which goes to 7B, and gives what has the worker go on."""
+    """Raise a help alert for p1 in 7B, and return a function that runs the worker again."""
     clock = Clock(timezone.now())
     worker = worker_at(clock)
     services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
@@ -247,22 +245,23 @@ def hand_up(room, science):
     return lambda: judged(clock, worker)
 
 
-def test_a_hand_that_went_up_just_before_the_lesson_is_seen_in_it(room, science, charlie, hand_up):
+def test_help_request_made_just_before_a_lesson_is_repeated_in_that_lesson(room, science, charlie, hand_up):
     request = HelpRequest.objects.get()
 
     services.begin_lesson(science.pk, who=charlie)
-    services.begin_lesson(science.pk, who=charlie)  # as a co-teacher would
+    services.begin_lesson(science.pk, who=charlie)  # A co-teacher begins it too.
     hand_up()
 
     (card,) = selectors.live_class(science.pk, who=charlie).signals
     assert (card.kind, card.reason) == ("help", "Asked for help")
     services.on_my_way(card.alert_id, who=charlie)
     assert HelpRequest.objects.get(pk=request.pk).state == "coming"
-    assert alerts_of(room) == [("p1", "help", "new")]  # the tap may have been a mistake
+    # The original alert stays, since the lesson may have been begun by mistake.
+    assert alerts_of(room) == [("p1", "help", "new")]
 
 
-def test_so_is_a_hand_that_had_no_card_yet(room, science, charlie):
-    """As while the worker is behind, or being replaced."""
+def test_help_request_without_an_alert_yet_is_repeated_in_the_new_lesson(room, science, charlie):
+    """This happens while the worker is behind or being replaced."""
     clock = Clock(timezone.now())
     worker = worker_at(clock)
     services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
@@ -273,10 +272,10 @@ def test_so_is_a_hand_that_had_no_card_yet(room, science, charlie):
     assert alerts_of(science) == [("p1", "help", "new")]
 
 
-def test_a_request_without_a_card_stays_where_a_later_one_was_answered(
+def test_help_request_without_an_alert_is_not_repeated_if_a_later_one_was_answered(
     room, science, alice, charlie, hand_up
 ):
-    """Of a button in a loop a card knows the latest requests alone."""
+    """When a help button fires in a loop, the alert is linked to only the latest requests."""
     HelpRequest.objects.create(student_id="p1", classroom=room, app_name=APP, requested_at=ago(minutes=1))
     services.on_my_way(room.alerts.get().pk, who=alice)
 
@@ -287,7 +286,9 @@ def test_a_request_without_a_card_stays_where_a_later_one_was_answered(
 
 
 @pytest.mark.parametrize("it_is", ["of the lesson before", "answered", "taken back", "of another pupil"])
-def test_other_requests_for_help_stay_where_they_are(room, science, alice, charlie, hand_up, it_is):
+def test_old_answered_withdrawn_or_unrelated_help_requests_are_not_repeated(
+    room, science, alice, charlie, hand_up, it_is
+):
     if it_is == "of the lesson before":
         HelpRequest.objects.update(requested_at=ago(minutes=6))
     elif it_is == "answered":
@@ -305,10 +306,10 @@ def test_other_requests_for_help_stay_where_they_are(room, science, alice, charl
 
 
 @pytest.mark.parametrize(("age_ms", "cards"), [(0, 0), (60_000, 1)], ids=["this one", "an earlier one"])
-def test_a_request_that_was_taken_back_in_another_class_is_not_made_again(
+def test_help_request_withdrawn_in_another_class_is_not_repeated(
     room, science, charlie, hand_up, age_ms, cards
 ):
-    """As when the lesson in which it was made is over: its card there does not hear of that."""
+    """This happens once the lesson in which it was made is over: the alert there misses the withdrawal."""
     Classroom.objects.filter(pk=science.pk).update(app_names=[APP])
     taken_back = {"metric_type": "help_request", "metric_value": 0, "metadata": {"age_ms": age_ms}}
     services.record_metrics([KEYS | taken_back])
@@ -321,7 +322,7 @@ def test_a_request_that_was_taken_back_in_another_class_is_not_made_again(
     assert len(alerts_of(science)) == cards
 
 
-def test_the_requests_of_a_button_in_a_loop_are_fetched_as_one(room, science, charlie, hand_up):
+def test_many_help_requests_of_one_alert_move_to_the_lesson_in_one_update(room, science, charlie, hand_up):
     alert = room.alerts.get()
     HelpRequest.objects.bulk_create(
         HelpRequest(student_id="p1", classroom=room, app_name=APP, alert=alert) for _ in range(200)
@@ -335,7 +336,9 @@ def test_the_requests_of_a_button_in_a_loop_are_fetched_as_one(room, science, ch
     assert set(HelpRequest.objects.filter(alert=alert).values_list("classroom", flat=True)) == {science.pk}
 
 
-def test_a_hand_that_is_fetched_back_went_up_once(room, science, alice, charlie, hand_up):
+def test_help_request_moved_back_to_its_first_class_counts_as_one_request(
+    room, science, alice, charlie, hand_up
+):
     request = HelpRequest.objects.get()
     services.begin_lesson(science.pk, who=charlie)
     hand_up()
@@ -349,7 +352,7 @@ def test_a_hand_that_is_fetched_back_went_up_once(room, science, alice, charlie,
     assert HelpRequest.objects.get(pk=request.pk).state == "coming"
 
 
-def test_who_is_back_and_asks_again_is_heard(room, science, alice, charlie, hand_up):
+def test_student_back_from_another_lesson_can_raise_a_new_help_alert(room, science, alice, charlie, hand_up):
     services.begin_lesson(science.pk, who=charlie)
     hand_up()
     services.resolve_alert(room.alerts.get().pk, who=alice)
@@ -363,7 +366,10 @@ def test_who_is_back_and_asks_again_is_heard(room, science, alice, charlie, hand
 
 @pytest.fixture
 def two_lessons(room, science, charlie):
-    """p1 has two right answers in 7B, then three wrong ones in science, with an episode and a rating."""
+    """Give p1 two right answers in 7B, then three wrong ones, an episode and a rating in science.
+
+    Return the time span that covers both.
+    """
     maths = Lesson(room, ago(minutes=4))
     maths.answers("p1", "++").store()
     services.begin_lesson(science.pk, who=charlie, now=maths.at(30))
@@ -377,14 +383,17 @@ def two_lessons(room, science, charlie):
 
 
 def count_the_hours():
-    """Until this hour is read from its counts: a step that finds no row is not the last."""
+    """Roll up metrics until the current hour is served from its counts.
+
+    A step that finds no rows is not necessarily the last.
+    """
     now = timezone.now()
     while hours.whole_hours(now, now + 2 * hours.HOUR) is None:
         hours.count_step(now=now + 3 * hours.HOUR)
 
 
 @pytest.mark.parametrize("bucket_s", [60, 3600])
-def test_a_teacher_sees_nothing_of_the_lesson_of_another(
+def test_student_page_hides_data_from_another_teachers_lesson(
     alice, bob, charlie, operator, two_lessons, bucket_s
 ):
     count_the_hours()
@@ -400,7 +409,7 @@ def test_a_teacher_sees_nothing_of_the_lesson_of_another(
     assert seen_by(operator) == (5, 5, 1, 1)
 
 
-def test_nor_is_a_teacher_told_of_it_by_the_api(room, alice, charlie, client, two_lessons):
+def test_api_hides_student_data_from_another_teachers_lesson(room, alice, charlie, client, two_lessons):
     def told(who):
         client.force_login(who)
         paths = ("students/p1/metrics?metric_type=answer", "students/p1/frustration", "students/p1/ratings")
@@ -415,9 +424,7 @@ def test_nor_is_a_teacher_told_of_it_by_the_api(room, alice, charlie, client, tw
     assert selectors.classroom_metrics(room.pk, who=alice, **two_lessons).average_satisfaction_rating is None
 
 
-def test_the_lesson_of_another_stays_unseen_when_the_pupils_place_there_is_deleted(
-    science, alice, two_lessons
-):
+def test_other_lessons_data_stays_hidden_after_its_enrollment_is_deleted(science, alice, two_lessons):
     Enrollment.objects.filter(classroom=science).delete()
 
     page = selectors.student_page("p1", who=alice, **two_lessons)
@@ -425,7 +432,7 @@ def test_the_lesson_of_another_stays_unseen_when_the_pupils_place_there_is_delet
     assert sum(one.attempts for one in page.buckets) == 2
 
 
-def test_a_strip_has_no_marks_of_the_lesson_of_another(room, science, alice, raised, two_lessons):
+def test_activity_strip_has_no_marks_from_another_lesson(room, science, alice, raised, two_lessons):
     raised()
     typing = Lesson(science, ago(minutes=1))
     typing.does(0, "p1", "keypress", 20), typing.does(0, "p1", "backspace", 20)
@@ -438,7 +445,7 @@ def test_a_strip_has_no_marks_of_the_lesson_of_another(room, science, alice, rai
         assert [mark.kind for mark in page.signals[0].strip.marks] == ["right", "right"]
 
 
-def test_a_seat_does_not_tell_who_is_away_in_the_lesson_of_another(room, science, alice, charlie):
+def test_seat_does_not_reveal_that_a_student_is_away_in_another_lesson(room, science, alice, charlie):
     lesson = Lesson(science, ago(minutes=1))
     lesson.does(0, "p1", "blur")
     lesson.store()
@@ -450,14 +457,14 @@ def test_a_seat_does_not_tell_who_is_away_in_the_lesson_of_another(room, science
     assert selectors.live_class(science.pk, who=charlie).tally.away == 1
 
 
-def test_a_snapshot_has_nothing_of_a_pupil_who_was_called_away(room, two_lessons):
+def test_snapshot_excludes_what_a_student_did_in_another_lesson(room, two_lessons):
     taken = services.take_snapshot(room, APP, two_lessons["since"], two_lessons["until"])
 
     assert (taken.snapshot_data["attempts"], taken.error_rate) == (2, 0)
     assert (taken.struggling_student_count, taken.average_satisfaction_rating) == (0, None)
 
 
-def test_the_answers_of_the_next_lesson_are_no_effect_of_help(room, two_lessons):
+def test_effect_of_help_ignores_answers_from_another_lesson(room, two_lessons):
     helped_at = two_lessons["since"] + dt.timedelta(seconds=30)
 
     (course,) = measured([Stretch(("p1",), APP, helped_at, RIGHT_ANSWERS, room.pk)])
@@ -466,7 +473,7 @@ def test_the_answers_of_the_next_lesson_are_no_effect_of_help(room, two_lessons)
 
 
 @pytest.mark.parametrize("gone", [["p1"], ["p2", "p3"]], ids=["the pupil", "the others"])
-def test_time_in_another_lesson_is_neither_work_nor_silence_after_help(room, science, gone):
+def test_effect_of_help_counts_time_in_another_lesson_as_neither_work_nor_idle(room, science, gone):
     here, there = Lesson(room, ago(minutes=20)), Lesson(science, ago(minutes=18))
     for pupil in ("p1", "p2", "p3"):
         here.answers(pupil, "++++", every_s=30)
@@ -482,7 +489,9 @@ def test_time_in_another_lesson_is_neither_work_nor_silence_after_help(room, sci
 
 
 @pytest.mark.parametrize("has_checkpoint", [True, False], ids=["stopped", "never ran"])
-def test_a_worker_knows_of_a_lesson_that_was_over_before_it_came(room, science, charlie, has_checkpoint):
+def test_new_worker_accounts_for_a_lesson_that_ended_before_it_started(
+    room, science, charlie, has_checkpoint
+):
     lesson = Lesson(room, ago(minutes=30).replace(microsecond=0))
     lesson.answers("p1", "+-").answers("p2", "+-")
     clock, stored = Clock(lesson.begin), arriving(lesson.rows)
@@ -499,18 +508,18 @@ def test_a_worker_knows_of_a_lesson_that_was_over_before_it_came(room, science, 
     assert alerts_of(room) == [("p2", "pause", "new")]
 
 
-def test_a_sitting_that_is_rated_anew_in_the_next_lesson_is_rated_there(room, science, charlie):
+def test_changed_rating_of_a_session_moves_to_the_current_lessons_class(room, science, charlie):
     sitting = {"student_id": "p1", "app_name": APP, "session_id": "all morning", "rating": 4}
     services.record_rating(**sitting)
     services.begin_lesson(science.pk, who=charlie)
 
-    assert services.record_rating(**sitting).classroom_id == room.pk  # only sent twice
+    assert services.record_rating(**sitting).classroom_id == room.pk  # An identical rating is only a retry.
     services.record_rating(**sitting, feedback_text="too fast")
 
     assert access.visible_ratings(charlie).get().feedback_text == "too fast"
 
 
-def test_the_numbers_of_a_class_have_nothing_of_the_lesson_of_another_whoever_asks(
+def test_classroom_metrics_exclude_other_lessons_for_every_caller(
     room, science, alice, bob, operator, two_lessons
 ):
     science.teachers.create(user=bob)
@@ -522,17 +531,17 @@ def test_the_numbers_of_a_class_have_nothing_of_the_lesson_of_another_whoever_as
         assert (found.counts, found.error_rate, found.average_satisfaction_rating) == ({"answer": 2}, 0, None)
 
 
-def test_a_pupil_was_not_last_seen_in_the_lesson_of_another(room, alice, two_lessons):
+def test_last_seen_ignores_activity_in_another_teachers_lesson(room, alice, two_lessons):
     last_here = UsabilityMetric.objects.filter(classroom=room).latest("timestamp")
 
     assert selectors.student_page("p1", who=alice, **two_lessons).last_seen == last_here.received_at
 
 
-def test_who_works_in_the_lesson_of_another_is_not_active_here(alice, charlie, two_lessons):
+def test_student_is_counted_as_active_only_in_the_class_of_their_lesson(alice, charlie, two_lessons):
     assert [selectors.classrooms_of(who)[0].active for who in (alice, charlie)] == [0, 1]
 
 
-def test_the_health_of_an_app_does_not_tell_when_it_was_used_in_another_class(science, alice, charlie):
+def test_app_health_is_not_found_for_an_app_used_only_in_another_class(science, alice, charlie):
     lesson = Lesson(science, ago(minutes=1))
     lesson.does(0, "p1", "keypress", app_name="reading-aid")
     lesson.store()
@@ -543,7 +552,7 @@ def test_the_health_of_an_app_does_not_tell_when_it_was_used_in_another_class(sc
         selectors.app_health("reading-aid", who=alice, **span)
 
 
-def test_help_is_noted_in_ones_own_class_alone(room, science, alice):
+def test_help_can_be_noted_only_for_a_student_of_the_class(room, science, alice):
     services.note_help(room.pk, "p1", who=alice, at=timezone.now())
     with pytest.raises(NotFound):
         services.note_help(room.pk, "q0", who=alice, at=timezone.now())
@@ -551,7 +560,7 @@ def test_help_is_noted_in_ones_own_class_alone(room, science, alice):
     assert Enrollment.objects.exclude(helped_at=None).get().classroom == room
 
 
-def test_a_request_for_help_in_the_lesson_of_another_is_not_found(science, alice, charlie):
+def test_help_request_in_another_teachers_lesson_is_not_found(science, alice, charlie):
     asked = HelpRequest.objects.create(student_id="p1", app_name=APP, classroom=science)
 
     assert selectors.help_request_state(asked.pk, who=charlie) == {"state": "sent"}

@@ -38,7 +38,7 @@ def outside_the_admin(client: Any, room: Any) -> list[int]:
     return [client.get(address).status_code for address in addresses]
 
 
-def test_who_may_keep_the_roster_reaches_no_pupils_page_and_no_fleet(client, clerk, room):
+def test_roster_permissions_give_no_access_to_student_pages_or_the_coordination_api(client, clerk, room):
     clerk.user_permissions.set(permitted("view_student", "change_student", "view_classroom"))
 
     assert client.get(reverse("admin:usability_student_changelist")).status_code == 200
@@ -46,7 +46,7 @@ def test_who_may_keep_the_roster_reaches_no_pupils_page_and_no_fleet(client, cle
     assert client.delete("/api/v1/cluster/members/n2").status_code == 403
 
 
-def test_the_permission_to_operate_holds_by_a_group_too_and_only_for_staff(client, clerk, room):
+def test_operate_permission_works_through_a_group_and_only_for_staff(client, clerk, room):
     operators = Group.objects.create(name="operators")
     operators.permissions.set(permitted("operate"))
     clerk.groups.add(operators)
@@ -57,7 +57,7 @@ def test_the_permission_to_operate_holds_by_a_group_too_and_only_for_staff(clien
     assert outside_the_admin(client, room) == [404, 403]
 
 
-def test_in_the_admin_the_permission_of_a_page_is_enough(client, clerk, raised):
+def test_admin_action_needs_only_the_permissions_of_its_model(client, clerk, raised):
     alert = raised()
     clerk.user_permissions.set(permitted("view_teacherdashboardalert", "change_teacherdashboardalert"))
 
@@ -69,8 +69,8 @@ def test_in_the_admin_the_permission_of_a_page_is_enough(client, clerk, raised):
     assert TeacherDashboardAlert.objects.get().state == "resolved"
 
 
-def test_who_may_only_look_is_offered_no_action_on_any_page(clerk, rf):
-    """But for that of django-axes, which deletes what counts no more."""
+def test_view_only_staff_are_offered_no_admin_actions(clerk, rf):
+    """The exception is django-axes' action, which only deletes expired login attempts."""
     clerk.user_permissions.set(Permission.objects.filter(codename__startswith="view_"))
     request = rf.get("/")
     request.user = clerk
@@ -82,7 +82,7 @@ def test_who_may_only_look_is_offered_no_action_on_any_page(clerk, rf):
 
 
 @pytest.mark.parametrize("step", ["add", "remove", "transfer"])
-def test_who_may_only_look_at_the_cluster_does_not_change_it(client, clerk, step):
+def test_view_only_staff_cannot_change_the_cluster(client, clerk, step):
     clerk.user_permissions.set(permitted("view_projectionstate"))
 
     assert client.post(reverse(f"admin:coordination_cluster_{step}")).status_code == 403
@@ -90,7 +90,7 @@ def test_who_may_only_look_at_the_cluster_does_not_change_it(client, clerk, step
 
 @pytest.mark.parametrize("action", ["export_data", "erase_data"])
 @pytest.mark.parametrize(("may", "status"), [("change_student", 403), ("delete_student", 200)])
-def test_a_pupils_data_is_taken_out_or_erased_by_who_may_delete_pupils(client, clerk, action, may, status):
+def test_exporting_or_erasing_a_student_needs_the_delete_permission(client, clerk, action, may, status):
     clerk.user_permissions.set(permitted("view_student", may))
     pupil = Student.objects.create(student_id="p1")
 
@@ -109,7 +109,7 @@ def without_arguments(patterns: list[URLPattern | URLResolver]) -> Iterator[str]
             yield one.name
 
 
-def test_staff_without_a_permission_see_no_list_and_no_form(client, clerk):
+def test_staff_without_permissions_can_open_no_admin_list_or_form(client, clerk):
     names = set(without_arguments(admin.site.get_urls()))
 
     shown = {name for name in names if client.get(reverse(f"admin:{name}")).status_code == 200}
@@ -118,11 +118,11 @@ def test_staff_without_a_permission_see_no_list_and_no_form(client, clerk):
     assert shown == OPEN_TO_ALL_STAFF
 
 
-def test_nor_does_the_index_count_anything_for_them(client, clerk):
+def test_admin_index_shows_no_counts_to_staff_without_permissions(client, clerk):
     assert client.get(reverse("needs-now")).context["needs"] == []
 
 
-def test_nor_do_they_see_why_a_task_waits(client, clerk):
+def test_staff_without_permissions_cannot_open_the_task_explanation(client, clerk):
     assert client.get(reverse("admin:coordination_task_explain", args=[rows.task().pk])).status_code == 403
 
 
@@ -136,7 +136,7 @@ def test_nor_do_they_see_why_a_task_waits(client, clerk):
         "usability_app",
     ],
 )
-def test_a_list_leads_to_no_page_that_is_refused(client, clerk, page):
+def test_admin_list_links_only_to_pages_the_user_may_open(client, clerk, page):
     App.objects.get_or_create(name="maths")
     clerk.user_permissions.set(permitted(f"view_{page.partition('_')[2]}"))
 
@@ -153,7 +153,7 @@ def ask_for_a_back_test(client: Any, room: Any) -> Any:
     )
 
 
-def test_who_may_ask_for_a_back_test_and_not_see_it_is_told_so(client, clerk, room):
+def test_adding_a_back_test_without_view_permission_names_the_missing_permission(client, clerk, room):
     clerk.user_permissions.set(permitted("add_backtest"))
 
     answer = ask_for_a_back_test(client, room)
@@ -164,7 +164,7 @@ def test_who_may_ask_for_a_back_test_and_not_see_it_is_told_so(client, clerk, ro
 
 
 @pytest.mark.parametrize("page", ["change", "state"])
-def test_and_does_not_find_it_by_its_address(client, clerk, room, page):
+def test_back_test_pages_are_404_without_the_view_permission(client, clerk, room, page):
     clerk.user_permissions.set(permitted("add_backtest"))
     ask_for_a_back_test(client, room)
 
@@ -174,7 +174,7 @@ def test_and_does_not_find_it_by_its_address(client, clerk, room, page):
 
 
 @pytest.mark.parametrize("may_add", [False, True])
-def test_what_a_back_test_tried_is_saved_by_who_may_add_profiles(client, clerk, room, may_add):
+def test_saving_a_back_tests_settings_needs_permission_to_add_profiles(client, clerk, room, may_add):
     clerk.user_permissions.set(permitted("add_backtest", "view_backtest", *["add_detectorprofile"] * may_add))
     ask_for_a_back_test(client, room)
 
@@ -185,13 +185,13 @@ def test_what_a_back_test_tried_is_saved_by_who_may_add_profiles(client, clerk, 
     assert DetectorProfile.objects.exists() is may_add
 
 
-def test_not_even_a_superuser_changes_a_key(admin_client, alice):
+def test_superuser_cannot_edit_an_api_key_in_the_admin(admin_client, alice):
     key, _ = issue_key(name="hers", owner=alice, scopes=["teacher"])
 
     assert admin_client.post(reverse("admin:gaia_site_apikey_change", args=[key.pk])).status_code == 403
 
 
-def test_a_class_with_alerts_is_not_deleted_and_the_page_says_what_to_do(admin_client, room, raised):
+def test_deleting_a_class_with_alerts_is_refused_and_suggests_archiving(admin_client, room, raised):
     raised()
 
     answer = admin_client.post(reverse("admin:usability_classroom_delete", args=[room.pk]), {"post": "yes"})

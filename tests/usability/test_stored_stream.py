@@ -46,7 +46,7 @@ def remembered(stream: StoredStream) -> set[bytes]:
     return stream._seen.since(dt.datetime.fromtimestamp(0, dt.UTC))
 
 
-def test_who_has_work_does_not_wait_at_an_empty_stream(own_redis):
+def test_stream_read_with_zero_block_time_does_not_block(own_redis):
     reader = StreamReader(own_redis.url)
     reader.follow([3])
 
@@ -58,7 +58,7 @@ def test_who_has_work_does_not_wait_at_an_empty_stream(own_redis):
     assert "BLOCK" not in asked
 
 
-def test_one_read_takes_all_that_a_stream_keeps(own_redis, lesson):
+def test_one_read_returns_all_entries_that_the_stream_retains(own_redis, lesson):
     reader = StreamReader(own_redis.url)
     reader.follow([3])
     row, pipeline = lesson.does(1, "p1", "hint"), own_redis.client.pipeline()
@@ -69,7 +69,7 @@ def test_one_read_takes_all_that_a_stream_keeps(own_redis, lesson):
     assert len(reader.read(block_ms=0)) == KEEP_ENTRIES
 
 
-def test_a_row_that_comes_by_both_ways_is_handed_on_once(own_redis, lesson):
+def test_row_in_both_the_stream_and_the_table_is_delivered_once(own_redis, lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
@@ -85,20 +85,20 @@ def test_a_row_that_comes_by_both_ways_is_handed_on_once(own_redis, lesson):
     assert again == []
 
 
-def test_a_row_that_the_stream_brings_long_after_a_sweep_is_not_handed_on_again(own_redis, lesson):
+def test_row_streamed_long_after_a_sweep_found_it_is_not_delivered_again(own_redis, lesson):
     clock = Clock(lesson.at(30))
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     (swept,) = kept([lesson.does(25, "p1", "hint")])
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {swept.id}
-    beside = lesson.does(25, "p2", "hint")  # in no table
+    beside = lesson.does(25, "p2", "hint")  # This row is not stored, so only the stream can deliver it.
     hand_over(own_redis.client, [swept, beside], 1)
     clock.now = lesson.at(55)
 
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {beside.id}
 
 
-def test_a_hand_over_that_was_lost_is_found_in_the_rows(own_redis, lesson):
+def test_row_missing_from_the_stream_is_found_in_the_table(own_redis, lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
@@ -116,7 +116,7 @@ def test_a_hand_over_that_was_lost_is_found_in_the_rows(own_redis, lesson):
     assert len(found) == 3
 
 
-def test_what_a_killed_web_process_did_not_hand_over_is_not_overtaken_by_its_successor(own_redis, lesson):
+def test_row_lost_by_a_killed_web_process_is_delivered_with_its_successors_first(own_redis, lesson):
     clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
@@ -128,9 +128,10 @@ def test_what_a_killed_web_process_did_not_hand_over_is_not_overtaken_by_its_suc
     assert ids(stream.read(classes, clock(), block_ms=0)) == {lost.id, later.id}
 
 
-def test_a_hand_over_that_was_lost_while_the_stream_was_waited_for_is_not_overtaken(own_redis, lesson):
+def test_row_lost_during_a_blocking_read_is_delivered_with_the_next_entry(own_redis, lesson):
     classes = [lesson.classroom.pk]
-    stream = StoredStream(own_redis.url, itertools.count(0.0, 0.1).__next__)  # so long between two looks
+    # The clock advances by 0.1 s each time it is read.
+    stream = StoredStream(own_redis.url, itertools.count(0.0, 0.1).__next__)
     stream.follow([3])
     hand_over(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
     stream.read(classes, lesson.at(29), block_ms=100)
@@ -141,7 +142,7 @@ def test_a_hand_over_that_was_lost_while_the_stream_was_waited_for_is_not_overta
 
 
 @pytest.mark.parametrize("is_emptied", [True, False])
-def test_the_rows_are_asked_at_once_only_if_redis_was_emptied(own_redis, lesson, is_emptied):
+def test_table_is_swept_at_once_only_if_redis_was_flushed(own_redis, lesson, is_emptied):
     clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
     stream, another = (StoredStream(own_redis.url, clock.monotonic_s) for _ in range(2))
     stream.follow([3])
@@ -155,7 +156,7 @@ def test_the_rows_are_asked_at_once_only_if_redis_was_emptied(own_redis, lesson,
     assert ids(stream.read(classes, clock(), block_ms=0)) == ({lost.id} if is_emptied else set())
 
 
-def test_a_row_put_in_by_hand_whose_id_is_no_time_holds_up_no_other(lesson):
+def test_row_whose_id_has_no_timestamp_does_not_block_other_rows(lesson):
     clock = Clock(timezone.now())
     by_hand, other = (lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2))
     by_hand.id = uuid.UUID("f47ac10b-58cc-4372-a567-0e02b2c3d479")
@@ -167,7 +168,7 @@ def test_a_row_put_in_by_hand_whose_id_is_no_time_holds_up_no_other(lesson):
 
 
 class Sweeping:
-    """A stream whose sweep is under way in another thread, which stands still until `go_on`; `lost` is in no entry."""
+    """A stream whose background sweep is blocked until `go_on`. The row `lost` is in the table only."""
 
     def __init__(self, own_redis: OwnRedis, lesson: Lesson, sweeper: ThreadPoolExecutor) -> None:
         self.clock = Clock(lesson.at(30))
@@ -198,7 +199,7 @@ def sweeping(transactional_db, own_redis, lesson) -> Iterator[Sweeping]:
         sweeping.go_on()
 
 
-def test_the_stream_is_read_on_while_a_sweep_is_under_way(sweeping, own_redis, lesson):
+def test_stream_is_still_read_while_a_sweep_is_running(sweeping, own_redis, lesson):
     (streamed,) = kept([lesson.does(33, "p2", "hint")])
     hand_over(own_redis.client, [streamed], 1)
     settled = sweeping.stream.settled
@@ -210,13 +211,13 @@ def test_the_stream_is_read_on_while_a_sweep_is_under_way(sweeping, own_redis, l
     assert sweeping.stream.settled > settled
 
 
-def test_a_sweep_is_waited_for_when_the_next_is_due(sweeping):
+def test_read_waits_for_the_running_sweep_when_the_next_is_due(sweeping):
     threading.Timer(0.1, sweeping.may_go_on.set).start()
 
     assert sweeping.read(after_s=SWEEP_EVERY_S) == {sweeping.lost.id}
 
 
-def test_rows_known_to_be_missing_wait_for_no_sweep_under_way(sweeping, own_redis):
+def test_known_gap_is_filled_without_waiting_for_the_running_sweep(sweeping, own_redis):
     own_redis.client.xadd(key_of(3), {FIELD: b"\xff"})
 
     assert sweeping.read() == {sweeping.lost.id}
@@ -224,7 +225,7 @@ def test_rows_known_to_be_missing_wait_for_no_sweep_under_way(sweeping, own_redi
     assert sweeping.read() == set()
 
 
-def test_a_sweep_leaves_the_rows_of_a_class_that_has_left_the_stream_meanwhile(sweeping):
+def test_sweep_skips_rows_of_a_class_that_was_dropped_while_it_ran(sweeping):
     sweeping.go_on()
     sweeping.classes = []
 
@@ -232,7 +233,7 @@ def test_a_sweep_leaves_the_rows_of_a_class_that_has_left_the_stream_meanwhile(s
     assert sweeping.lost.id.bytes not in remembered(sweeping.stream)
 
 
-def test_when_redis_goes_away_rows_are_polled_and_when_it_comes_back_it_is_read(own_redis, lesson):
+def test_table_is_polled_while_redis_is_down_and_streaming_resumes_afterwards(own_redis, lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
@@ -262,14 +263,14 @@ def test_when_redis_goes_away_rows_are_polled_and_when_it_comes_back_it_is_read(
 @pytest.mark.parametrize(
     ("setting", "reason"), [("maxmemory", "maxmemory"), ("min-replicas-to-write", "NOREPLICAS")]
 )
-def test_rows_are_polled_while_redis_answers_but_takes_no_writes(own_redis, lesson, caplog, setting, reason):
+def test_table_is_polled_while_redis_refuses_writes(own_redis, lesson, caplog, setting, reason):
     clock = Clock(lesson.at(30))
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     stream.read([lesson.classroom.pk], clock(), block_ms=0)
     own_redis.client.config_set(setting, 1)
 
-    for at_s in (31, 32, 33, 34):  # beyond the next try to connect, and before the next sweep
+    for at_s in (31, 32, 33, 34):  # This passes the next reconnection attempt, but not the next sweep.
         (row,) = kept([lesson.does(at_s - 0.5, "p1", "help_request")])
         clock.now = lesson.at(at_s)
         assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
@@ -282,7 +283,7 @@ def test_rows_are_polled_while_redis_answers_but_takes_no_writes(own_redis, less
     assert stream._reader.is_up
 
 
-def test_partitions_taken_while_redis_is_away_are_read_from_it_when_it_comes_back(own_redis, lesson):
+def test_partitions_followed_while_redis_is_down_are_streamed_when_it_returns(own_redis, lesson):
     clock = Clock(timezone.now())
     own_redis.stop()
     stream = StoredStream(own_redis.url, clock.monotonic_s)
@@ -299,9 +300,10 @@ def test_partitions_taken_while_redis_is_away_are_read_from_it_when_it_comes_bac
     assert stream._reader.is_up
 
 
-def test_rows_are_found_although_the_clock_was_set_back(lesson):
+def test_rows_are_found_after_the_clock_is_set_back(lesson):
     now = timezone.now()
-    stream = StoredStream(None, itertools.count(0.0, 10.0).__next__)  # ten seconds go by between two looks
+    # The clock advances by ten seconds each time it is read.
+    stream = StoredStream(None, itertools.count(0.0, 10.0).__next__)
     stream.read([lesson.classroom.pk], now + dt.timedelta(hours=1), block_ms=1)
     rows = kept([lesson.does(20, "p1", "hint")])
 
@@ -310,20 +312,20 @@ def test_rows_are_found_although_the_clock_was_set_back(lesson):
     assert ids(found) == {row.id for row in rows}
 
 
-def test_a_stream_that_was_ahead_of_the_clock_is_read_when_it_has_begun_anew(own_redis, lesson):
+def test_recreated_stream_is_read_although_its_old_entry_ids_were_in_the_future(own_redis, lesson):
     clock = Clock(lesson.at(30))
     own_redis.client.xadd(key_of(3), {FIELD: b""}, id=int(lesson.at(365 * 86_400).timestamp() * 1000))
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     own_redis.client.delete(key_of(3))
     stream.read([lesson.classroom.pk], clock(), block_ms=0)
-    row = lesson.does(31, "p1", "hint")  # in no table
+    row = lesson.does(31, "p1", "hint")  # This row is not stored, so only the stream can deliver it.
     hand_over(own_redis.client, [row], 1)
 
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
 
 
-def test_ids_of_a_clock_that_was_ahead_are_not_kept_until_then(lesson):
+def test_seen_ids_from_the_future_are_dropped_when_the_clock_is_set_back(lesson):
     stream = StoredStream(None, itertools.count().__next__)
     kept([lesson.does(25, "p1", "hint")])
     assert stream.read([lesson.classroom.pk], lesson.at(30), block_ms=0)
@@ -348,7 +350,7 @@ def test_without_redis_every_row_is_polled_once(lesson):
 
 
 @pytest.mark.parametrize("stood_s", [3, 8])
-def test_without_redis_a_worker_that_stood_still_gets_no_row_before_an_earlier_one(lesson, stood_s):
+def test_without_redis_a_stalled_worker_skips_no_earlier_row(lesson, stood_s):
     clock = Clock(lesson.at(30))
     with ThreadPoolExecutor(1) as sweeper:
         stream = StoredStream(None, clock.monotonic_s, sweeper)
@@ -361,7 +363,7 @@ def test_without_redis_a_worker_that_stood_still_gets_no_row_before_an_earlier_o
     assert ids(found) == {row.id for row in rows}
 
 
-def test_without_redis_the_read_that_ends_a_sweep_polls_too(transactional_db, lesson):
+def test_without_redis_the_read_that_collects_a_sweep_also_polls(transactional_db, lesson):
     clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
     with ThreadPoolExecutor(1) as sweeper:
         stream = StoredStream(None, clock.monotonic_s, sweeper)
@@ -374,7 +376,7 @@ def test_without_redis_the_read_that_ends_a_sweep_polls_too(transactional_db, le
         assert ids(stream.read(classes, clock(), block_ms=0)) == {meanwhile.id}
 
 
-def test_an_entry_nobody_can_read_stops_nothing(own_redis, lesson):
+def test_malformed_stream_entry_is_skipped_and_flagged_as_a_gap(own_redis, lesson):
     clock = Clock(timezone.now())
     reader = StreamReader(own_redis.url, clock.monotonic_s)
     reader.follow([3])
@@ -389,7 +391,7 @@ def test_an_entry_nobody_can_read_stops_nothing(own_redis, lesson):
     assert reader.has_gap
 
 
-def test_what_is_remembered_is_forgotten_again(lesson):
+def test_seen_ids_expire(lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(None, clock.monotonic_s)
     kept([lesson.does(25 + n / 100, "p1", "hint") for n in range(50)])
@@ -403,7 +405,7 @@ def test_what_is_remembered_is_forgotten_again(lesson):
     assert remembered(stream) == set()
 
 
-def test_rows_of_other_workers_classes_are_left_to_them(own_redis, lesson, other_room):
+def test_rows_of_another_workers_classes_are_not_delivered(own_redis, lesson, other_room):
     stream = StoredStream(own_redis.url)
     stream.follow([3])
     ours, theirs = kept(
@@ -415,7 +417,7 @@ def test_rows_of_other_workers_classes_are_left_to_them(own_redis, lesson, other
 
 
 @pytest.mark.parametrize("is_streamed", [True, False], ids=["from the stream", "from the rows"])
-def test_of_a_flood_the_beginning_is_read_and_all_beside_and_after_it(
+def test_flood_is_capped_without_dropping_help_requests_classmates_or_later_rows(
     own_redis, lesson, monkeypatch, is_streamed
 ):
     monkeypatch.setattr(floods, "ROWS_A_WINDOW", 10)

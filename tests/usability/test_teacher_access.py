@@ -32,7 +32,7 @@ SETS = {
 
 @pytest.fixture
 def everything(room, other_room, alice, raised):
-    """One of each kind in 7B, about p1 and reported by the fractions lab."""
+    """Create one record of each kind in 7B, about p1 and reported by the fractions lab."""
     now = timezone.now()
     lesson = Lesson(room, now - dt.timedelta(minutes=10))
     lesson.answers("p1", "+")
@@ -48,7 +48,7 @@ def everything(room, other_room, alice, raised):
 
 @pytest.fixture
 def callers(alice, bob, charlie, operator, key_of, everything):
-    """Every kind of caller."""
+    """Return every kind of caller, by name."""
     return {
         "alice": alice,
         "bob": bob,
@@ -70,7 +70,7 @@ def callers(alice, bob, charlie, operator, key_of, everything):
 
 
 def seen_by(who):
-    """The kinds of which this caller sees the one that is in 7B."""
+    """Return the kinds of records that this caller can see. Of the students, only p1 counts."""
     return {
         name
         for name, rows in SETS.items()
@@ -102,11 +102,11 @@ EXPECTED = {
 }
 
 
-def test_each_caller_sees_its_own_and_nothing_else(callers):
+def test_each_kind_of_caller_sees_exactly_its_permitted_records(callers):
     assert {name: seen_by(who) for name, who in callers.items()} == EXPECTED
 
 
-def test_charlie_sees_only_8c(charlie, everything):
+def test_teacher_sees_only_their_own_classes_and_students(charlie, everything):
     assert [room.name for room in access.visible_classrooms(charlie)] == ["8C Science"]
     assert [card.name for card in selectors.classrooms_of(charlie)] == ["8C Science"]
     assert list(access.visible_students(charlie).values_list("student_id", flat=True)) == ["q0"]
@@ -130,7 +130,7 @@ QUESTIONS = {
 
 
 def answered(room, who) -> set[str]:
-    """The questions and settings of that class that this caller is not refused."""
+    """Return the names of the `QUESTIONS` about this class that do not raise `NotFound` for this caller."""
     span = {"since": timezone.now() - dt.timedelta(hours=1), "until": timezone.now()}
     found = set()
     for name, ask in QUESTIONS.items():
@@ -142,25 +142,25 @@ def answered(room, who) -> set[str]:
     return found
 
 
-def test_a_foreign_class_is_not_found(callers, everything):
+def test_every_class_query_and_action_is_not_found_for_outsiders(callers, everything):
     strangers = ("charlie", "nobody", "charlie's teacher key", "agent key", "app's writing key")
     assert {who: answered(everything, callers[who]) for who in strangers} == {
         name: set() for name in strangers
     }
 
 
-def test_ones_own_class_is_answered(callers, everything):
+def test_every_class_query_and_action_works_for_its_teachers_and_operators(callers, everything):
     known = ("alice", "bob", "operator", "alice's teacher key")
     assert {who: answered(everything, callers[who]) for who in known} == {
         name: set(QUESTIONS) for name in known
     }
 
 
-def test_an_app_reads_its_own_records_of_a_pupil_and_no_class(callers, everything):
+def test_app_key_can_read_a_students_records_but_no_class(callers, everything):
     assert answered(everything, callers["app's reading key"]) == {"student", "buckets"}
 
 
-def test_an_app_that_asks_for_the_counts_of_another_is_not_given_its_own(callers, everything):
+def test_app_key_asking_for_another_apps_buckets_gets_none(callers, everything):
     span = {"since": timezone.now() - dt.timedelta(hours=1), "until": timezone.now(), "bucket_s": 60}
     who = callers["app's reading key"]
 
@@ -168,7 +168,7 @@ def test_an_app_that_asks_for_the_counts_of_another_is_not_given_its_own(callers
     assert selectors.student_buckets("p1", who=who, app_name="other-app", **span) == []
 
 
-def test_who_reads_metrics_alone_learns_no_name(alice, secret_of, everything):
+def test_metrics_read_scope_reveals_no_names_or_seats(alice, secret_of, everything):
     pages = ("students/p1/timeline", "students/p1/frustration", "students/p1/ratings", "ratings")
     secret = secret_of(alice, "metrics:read")
 
@@ -184,7 +184,7 @@ def test_who_reads_metrics_alone_learns_no_name(alice, secret_of, everything):
     assert answers[0].json()["pupil"]["seat"] == ""
 
 
-def test_who_reads_metrics_alone_opens_no_class(alice, secret_of, room):
+def test_metrics_read_scope_gets_403_on_class_endpoints(alice, secret_of, room):
     headers = {"Authorization": f"Bearer {secret_of(alice, 'metrics:read')}"}
 
     for part in ("live", "struggling", "metrics", "snapshots"):
@@ -192,7 +192,7 @@ def test_who_reads_metrics_alone_opens_no_class(alice, secret_of, room):
         assert answer.status_code == 403, part
 
 
-def test_a_class_that_does_not_exist_is_refused_in_the_same_words(alice, charlie, everything):
+def test_missing_and_forbidden_classes_give_the_same_error(alice, charlie, everything):
     words = set()
     for classroom_id, who in (
         ("01890000-0000-7000-8000-000000000000", alice),
@@ -205,21 +205,21 @@ def test_a_class_that_does_not_exist_is_refused_in_the_same_words(alice, charlie
     assert len(words) == 1
 
 
-def test_a_pupil_who_left_the_class_is_seen_no_more(alice, everything):
+def test_teacher_cannot_see_a_student_who_left_the_class(alice, everything):
     Enrollment.objects.filter(student_id="p1").update(ended_on=dt.date(2026, 1, 1))
 
     with pytest.raises(NotFound):
         access.get_student(alice, "p1")
 
 
-def test_a_teacher_who_was_deactivated_sees_nothing(alice, everything):
+def test_deactivated_teacher_sees_no_classes(alice, everything):
     alice.is_active = False
     alice.save()
 
     assert not access.visible_classrooms(alice).exists()
 
 
-def test_a_pupils_token_sees_its_own_help_request_and_no_more(room, operator, key_of):
+def test_session_token_sees_only_its_own_help_request(room, operator, key_of):
     key = key_of(operator, "metrics:write", app_name=APP)
     mine = HelpRequest.objects.create(student_id="p1", app_name=APP)
     others = HelpRequest.objects.create(student_id="p2", app_name=APP)
@@ -234,7 +234,7 @@ def test_a_pupils_token_sees_its_own_help_request_and_no_more(room, operator, ke
 
 
 @pytest.mark.parametrize("scopes", [["metrics:write"], ["metrics:write", "metrics:read"]])
-def test_a_key_that_writes_for_every_app_follows_the_requests_it_sent(room, charlie, key_of, scopes):
+def test_write_key_without_an_app_can_poll_help_requests_of_any_app(room, charlie, key_of, scopes):
     asked = HelpRequest.objects.create(student_id="p1", app_name=APP, classroom=room)
 
     assert selectors.help_request_state(asked.pk, who=key_of(charlie, *scopes)) == {"state": "sent"}
@@ -243,7 +243,7 @@ def test_a_key_that_writes_for_every_app_follows_the_requests_it_sent(room, char
             selectors.help_request_state(asked.pk, who=stranger)
 
 
-def test_a_request_for_help_is_seen_by_the_pupils_teachers_and_its_own_app(callers, operator, key_of):
+def test_help_request_is_visible_only_to_the_students_teachers_and_its_own_app(callers, operator, key_of):
     def token(app_name):
         made = services.issue_session_token(
             who=key_of(operator, "metrics:write"), **about | {"app_name": app_name}
@@ -262,7 +262,7 @@ def test_a_request_for_help_is_seen_by_the_pupils_teachers_and_its_own_app(calle
     }
 
 
-def test_an_alert_for_one_teacher_alone_is_not_shown_to_another(room, alice, bob, raised):
+def test_alert_addressed_to_one_teacher_is_hidden_from_a_co_teacher(room, alice, bob, raised):
     began = timezone.now()
     event = services.record_event(
         student_id="p1", app_name=APP, event_type="accuracy", severity="high", details={}, detected_at=began
@@ -284,13 +284,13 @@ def test_an_alert_for_one_teacher_alone_is_not_shown_to_another(room, alice, bob
     assert to_all_sockets.baseline.seats["p1"].state == "silent"
 
 
-def test_a_session_token_is_made_by_the_apps_own_writing_key_alone(alice, operator, key_of, room):
+def test_only_the_apps_write_key_can_issue_a_session_token(alice, operator, key_of, room):
     for who in (alice, key_of(alice, "teacher"), key_of(operator, "metrics:write", app_name="other-app")):
         with pytest.raises(NotPermitted):
             services.issue_session_token(who=who, student_id="p1", app_name=APP)
 
 
-def test_who_taught_an_archived_class_does_not_see_what_its_pupils_do_now(room, alice, everything):
+def test_teacher_of_an_archived_class_keeps_its_alerts_but_not_its_students(room, alice, everything):
     Classroom.objects.filter(pk=room.pk).update(is_archived=True)
 
     seen = {name for name, visible in SETS.items() if visible(alice).exists()}
@@ -300,7 +300,7 @@ def test_who_taught_an_archived_class_does_not_see_what_its_pupils_do_now(room, 
     assert Student.objects.unassigned().count() == 6
 
 
-def test_an_unassigned_pupil_is_seen_by_operators_alone(alice, operator, everything):
+def test_only_operators_see_a_student_without_a_class(alice, operator, everything):
     Student.objects.create(student_id="stray")
 
     assert access.get_student(operator, "stray")
@@ -308,7 +308,7 @@ def test_an_unassigned_pupil_is_seen_by_operators_alone(alice, operator, everyth
         access.get_student(alice, "stray")
 
 
-def test_a_class_of_the_list_is_named_by_the_id_that_its_own_calls_take(alice, secret_of, everything):
+def test_id_in_the_class_list_works_in_the_class_endpoints(alice, secret_of, everything):
     client, headers = Client(), {"Authorization": f"Bearer {secret_of(alice, 'teacher')}"}
 
     (row,) = client.get("/api/v1/usability/classrooms", headers=headers).json()["results"]
@@ -316,7 +316,7 @@ def test_a_class_of_the_list_is_named_by_the_id_that_its_own_calls_take(alice, s
     assert client.get(f"/api/v1/usability/classrooms/{row['id']}/live", headers=headers).status_code == 200
 
 
-def test_what_a_teacher_is_answered_is_what_the_document_says(alice, secret_of, everything):
+def test_teacher_api_responses_match_the_openapi_schema(alice, secret_of, everything):
     client, secret = Client(), secret_of(alice, "teacher", "metrics:read")
     room = f"usability/classrooms/{everything.pk}"
 

@@ -72,7 +72,7 @@ def test_metrics_are_validated_and_stored(room, now):
 
 
 @pytest.mark.operation(54)
-def test_a_students_metrics_of_an_app_since_then_come_oldest_first(lesson):
+def test_metrics_for_student_are_filtered_by_app_and_time_and_come_oldest_first(lesson):
     lesson.does(60, "p1", "error")
     lesson.does(30, "p1", "hint")
     lesson.does(30, "p1", "hint", app_name="other-app")
@@ -86,7 +86,7 @@ def test_a_students_metrics_of_an_app_since_then_come_oldest_first(lesson):
 
 
 @pytest.mark.operation(55)
-def test_classroom_metrics_count_enrolled_pupils_and_nobody_else(lesson, other_room, alice):
+def test_classroom_metrics_count_only_enrolled_students(lesson, other_room, alice):
     lesson.answers("p1", "+--").answers("p2", "++")
     lesson.does(20, "p1", "backspace", 10)
     lesson.does(20, "p1", "keypress", 30)
@@ -104,7 +104,7 @@ def test_classroom_metrics_count_enrolled_pupils_and_nobody_else(lesson, other_r
     assert found.correction_share == pytest.approx(10 / 40)
 
 
-def test_rates_of_nothing_are_unknown_and_not_zero(room, alice, now):
+def test_classroom_rates_without_data_are_none_instead_of_zero(room, alice, now):
     found = selectors.classroom_metrics(room.pk, who=alice, since=now - HOUR, until=now)
 
     assert found.active_students == 0
@@ -113,7 +113,7 @@ def test_rates_of_nothing_are_unknown_and_not_zero(room, alice, now):
 
 
 @pytest.mark.operation(56)
-def test_metrics_of_one_type_since_then(lesson):
+def test_metrics_of_type_are_filtered_by_type_and_time(lesson):
     lesson.does(-600, "p1", "hint")
     lesson.does(10, "p1", "hint")
     lesson.does(20, "p2", "hint")
@@ -129,7 +129,7 @@ def test_metrics_of_one_type_since_then(lesson):
 
 
 @pytest.mark.operation(57)
-def test_there_is_one_open_event_of_a_kind_and_the_worse_severity_stays(room):
+def test_repeated_event_updates_the_open_one_and_keeps_the_worst_severity(room):
     first = event_of(severity="high")
     milder = event_of(severity="low", details={"reason": "milder"})
     worse = event_of(severity="critical", details={"reason": "worse"})
@@ -140,7 +140,7 @@ def test_there_is_one_open_event_of_a_kind_and_the_worse_severity_stays(room):
     assert event_of(event_type="pace").pk != first.pk
 
 
-def test_an_event_of_a_pupil_nobody_knows_is_refused(room):
+def test_event_for_an_unknown_student_is_refused(room):
     with pytest.raises(NotFound):
         event_of("nobody")
 
@@ -171,7 +171,7 @@ def test_a_students_events_come_newest_first(room, now):
 
 
 @pytest.mark.operation(60)
-def test_events_of_one_severity(room):
+def test_events_can_be_filtered_by_severity(room):
     high = event_of("p1", severity="high")
     event_of("p2", severity="low")
 
@@ -179,7 +179,7 @@ def test_events_of_one_severity(room):
 
 
 @pytest.mark.operation(61)
-def test_the_first_who_acknowledges_an_event_is_remembered(room, alice, bob, now):
+def test_event_keeps_its_first_acknowledgement(room, alice, bob, now):
     event = event_of()
 
     services.acknowledge_event(event.pk, who=alice, now=now)
@@ -189,7 +189,7 @@ def test_the_first_who_acknowledges_an_event_is_remembered(room, alice, bob, now
 
 
 @pytest.mark.operation(62)
-def test_resolving_an_event_notes_time_and_person(room, alice, bob, now):
+def test_resolving_an_event_records_the_first_time_and_user(room, alice, bob, now):
     event = services.resolve_event(event_of().pk, who=bob, now=now)
     again = services.resolve_event(event.pk, who=alice, now=now + HOUR)
 
@@ -222,7 +222,7 @@ def test_old_resolved_events_are_deleted_and_open_ones_stay(room, alice, now):
 
 
 @pytest.mark.operation(64)
-def test_a_second_rating_of_the_same_sitting_replaces_the_first(room):
+def test_second_rating_of_a_session_replaces_the_first(room):
     rating_of(rating=2)
     rating_of(rating=5, feedback_text="better now")
     rating_of(rating=1, session_id="s2")
@@ -233,7 +233,7 @@ def test_a_second_rating_of_the_same_sitting_replaces_the_first(room):
 
 
 @pytest.mark.parametrize("rating", [0, 6, -1, 2.5, True, "3"])
-def test_a_rating_that_is_none_is_refused(room, rating):
+def test_rating_that_is_not_an_integer_from_1_to_5_is_refused(room, rating):
     with pytest.raises(Invalid):
         rating_of(rating=rating)
 
@@ -248,7 +248,7 @@ def test_a_students_ratings_come_newest_first(room, now):
 
 
 @pytest.mark.operation(66)
-def test_the_average_of_an_app_is_none_where_nobody_rated(room):
+def test_app_average_rating_is_none_until_the_app_is_rated(room):
     assert SatisfactionRating.objects.average_for_app(APP) is None
     rating_of("p1", 2)
     rating_of("p2", 5)
@@ -267,7 +267,7 @@ def test_recent_ratings_come_newest_first_and_the_limit_is_positive(room, now):
 
 
 @pytest.mark.operation(68)
-def test_a_students_recent_average_is_none_where_there_is_none(room, now):
+def test_students_recent_average_rating_ignores_older_ratings(room, now):
     rating_of(rating=1, session_id="old", now=now - 3 * HOUR)
     assert SatisfactionRating.objects.recent_average_for_student("p1", now - HOUR) is None
     rating_of(rating=4, session_id="new", now=now)
@@ -276,7 +276,7 @@ def test_a_students_recent_average_is_none_where_there_is_none(room, now):
 
 
 @pytest.mark.operation(86)
-def test_feedback_is_ratings_with_a_text_newest_first(room, now):
+def test_feedback_lists_an_apps_ratings_with_text_newest_first(room, now):
     old = rating_of(session_id="a", feedback_text="too fast", now=now - HOUR)
     new = rating_of(session_id="b", feedback_text="good", now=now)
     rating_of(session_id="c", now=now)
@@ -289,7 +289,7 @@ def test_feedback_is_ratings_with_a_text_newest_first(room, now):
 
 
 @pytest.mark.operation(69)
-def test_an_alert_is_routed_numbered_and_told_after_the_commit(
+def test_alert_is_routed_numbered_and_pushed_after_the_commit(
     room, monkeypatch, django_capture_on_commit_callbacks
 ):
     told = []
@@ -310,7 +310,7 @@ def test_an_alert_is_routed_numbered_and_told_after_the_commit(
     assert selectors.cursor_of(room.pk) == later.seq
 
 
-def test_an_alert_nobody_can_be_told_is_refused(room):
+def test_alert_for_an_unknown_or_unassigned_student_is_refused(room):
     from usability.models import Student
 
     Student.objects.create(student_id="stray")
@@ -322,9 +322,7 @@ def test_an_alert_nobody_can_be_told_is_refused(room):
 
 
 @pytest.mark.operation(70)
-def test_a_teacher_has_the_alerts_of_the_classes_this_teacher_has(
-    room, other_room, alice, bob, charlie, raised
-):
+def test_alerts_for_teacher_are_those_of_the_teachers_classes(room, other_room, alice, bob, charlie, raised):
     mine = raised()
 
     assert list(TeacherDashboardAlert.objects.for_teacher(alice)) == [mine]
@@ -342,7 +340,7 @@ def test_unacknowledged_alerts_come_worst_and_oldest_first(alice, raised, now):
 
 
 @pytest.mark.operation(72)
-def test_acknowledging_notes_time_person_and_note(alice, bob, raised, now):
+def test_acknowledging_an_alert_records_the_first_time_user_and_note(alice, bob, raised, now):
     event = event_of()
     alert = raised(event=event)
 
@@ -379,7 +377,7 @@ def test_old_closed_alerts_are_deleted_and_open_ones_stay(alice, raised, now):
 
 
 @pytest.mark.operation(87)
-def test_an_intervention_is_stored_with_who_what_and_when(alice, raised, now):
+def test_intervention_stores_its_teacher_kind_note_and_time(alice, raised, now):
     alert = raised()
 
     kept = services.record_intervention(alert.pk, who=alice, kind="explained", note="with a drawing", now=now)
@@ -407,7 +405,7 @@ def test_an_intervention_of_a_malformed_kind_is_refused(alice, raised, kind):
 
 
 @pytest.mark.operation(85)
-def test_a_snapshot_is_one_a_class_app_and_window(lesson, alice, now):
+def test_snapshot_aggregates_a_window_and_is_replaced_when_retaken(lesson, alice, now):
     lesson.answers("p1", "+---").answers("p2", "++")
     lesson.store()
     event_of("p1", severity="high", detected_at=lesson.at(20))
@@ -429,7 +427,7 @@ def test_a_snapshot_is_one_a_class_app_and_window(lesson, alice, now):
     assert json.loads(json.dumps(first.snapshot_data))["attempts"] == 6
 
 
-def test_what_the_reference_thresholds_say_is_no_struggle_in_a_snapshot(lesson):
+def test_reference_detector_events_do_not_count_in_a_snapshot(lesson):
     lesson.answers("p1", "++")
     lesson.store()
     event_of("p1", event_type="reference", detected_at=lesson.at(20))
@@ -439,7 +437,7 @@ def test_what_the_reference_thresholds_say_is_no_struggle_in_a_snapshot(lesson):
     assert (taken.struggling_student_count, taken.average_frustration_level) == (0, 0)
 
 
-def test_what_the_reference_thresholds_say_is_no_episode_on_the_pupils_page(lesson, alice, now):
+def test_reference_detector_events_are_not_shown_on_the_student_page(lesson, alice, now):
     for family in ("accuracy", "reference"):
         event_of("p1", event_type=family, detected_at=lesson.at(20))
 
@@ -448,7 +446,7 @@ def test_what_the_reference_thresholds_say_is_no_episode_on_the_pupils_page(less
     assert [one.event_type for one in page.episodes] == ["accuracy"]
 
 
-def test_what_the_reference_thresholds_say_is_not_among_a_pupils_struggle_signals(lesson, alice, client):
+def test_reference_detector_events_are_not_in_the_student_frustration_api(lesson, alice, client):
     for family in ("accuracy", "reference"):
         event_of("p1", event_type=family, detected_at=lesson.at(20))
     client.force_login(alice)
@@ -458,14 +456,14 @@ def test_what_the_reference_thresholds_say_is_not_among_a_pupils_struggle_signal
     assert ([one["event_type"] for one in told["results"]], told["open_count"]) == (["accuracy"], 1)
 
 
-def test_a_snapshot_of_nothing_has_no_rates(room, now):
+def test_snapshot_without_activity_has_no_rates(room, now):
     row = services.take_snapshot(room, APP, now - HOUR, now)
 
     assert (row.student_count, row.active_count) == (6, 0)
     assert row.error_rate is row.average_frustration_level is row.completion_rate is None
 
 
-def test_a_step_on_a_closed_alert_is_a_conflict(alice, raised):
+def test_on_my_way_for_a_resolved_alert_is_a_conflict(alice, raised):
     alert = raised()
     services.resolve_alert(alert.pk, who=alice)
     with pytest.raises(Conflict):

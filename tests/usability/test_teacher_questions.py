@@ -33,7 +33,7 @@ MINUTE = dt.timedelta(minutes=1)
 # ---------------------------------------------------------------- live
 
 
-def test_cards_stand_in_the_order_in_which_they_should_be_read(room, alice, raised, now):
+def test_cards_are_ordered_by_help_then_class_wide_then_severity_and_age(room, alice, raised, now):
     mild = raised("p0", details={"severity": "medium"}, detected_at=now - 30 * MINUTE)
     grave_new = raised("p1", details={"severity": "high"}, detected_at=now - 2 * MINUTE)
     grave_old = raised("p2", details={"severity": "high"}, detected_at=now - 9 * MINUTE)
@@ -48,7 +48,7 @@ def test_cards_stand_in_the_order_in_which_they_should_be_read(room, alice, rais
     assert picture.cursor == asked.seq
 
 
-def test_who_has_moved_to_another_class_needs_nobody_here(room, alice, raised, now):
+def test_alert_of_a_student_who_left_the_class_is_not_shown_or_counted(room, alice, raised, now):
     raised("p1")
     moved = room.enrollments.get(student="p1")
     moved.ended_on = now.date()
@@ -59,7 +59,7 @@ def test_who_has_moved_to_another_class_needs_nobody_here(room, alice, raised, n
     assert (live.signals, live.tally.needs_now, card.needs_now) == ((), 0, 0)
 
 
-def test_each_pupil_is_counted_once_in_the_gravest_condition(room, alice, raised, lesson, now):
+def test_tally_counts_each_student_once_in_their_most_severe_state(room, alice, raised, lesson, now):
     raised("p0", details={"severity": "high"})
     raised("p0", alert_type="pace", details={"severity": "low"})
     raised("p1", details={"severity": "medium"})
@@ -75,7 +75,7 @@ def test_each_pupil_is_counted_once_in_the_gravest_condition(room, alice, raised
     assert (tally.working, tally.away, tally.silent) == (1, 1, 1)
 
 
-def test_the_room_keeps_its_shape_and_says_the_condition_of_each_seat(room, alice, raised, now):
+def test_seat_map_keeps_empty_seats_and_shows_each_students_state(room, alice, raised, now):
     raised("p1", details={"severity": "high", "reason": "5 wrong answers in a row"})
     services.set_seats(room.pk, who=alice, seats={"p5": ""})
 
@@ -86,7 +86,7 @@ def test_the_room_keeps_its_shape_and_says_the_condition_of_each_seat(room, alic
     assert seats[1].words == "5 wrong answers in a row"
 
 
-def test_the_news_of_many_classes_take_the_queries_of_one(
+def test_polling_alerts_of_several_classes_takes_a_bounded_number_of_queries(
     room, other_room, raised, django_assert_max_num_queries
 ):
     first, second = raised("p1"), raised("p2")
@@ -102,7 +102,7 @@ def test_the_news_of_many_classes_take_the_queries_of_one(
 
 
 @pytest.mark.parametrize(("read", "queries"), [(poll_alerts, 1), (poll_seats, 4)])
-def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
+def test_batched_poll_matches_single_polls_in_a_fixed_number_of_queries(
     room, other_room, raised, django_assert_num_queries, read, queries
 ):
     classes = [result.baseline for result in read([Baseline(room.pk), Baseline(other_room.pk)])]
@@ -119,7 +119,7 @@ def test_classes_read_together_cost_the_queries_of_one_and_each_gets_its_own(
         assert all(result.is_empty for result in read([ours.baseline, theirs.baseline]))
 
 
-def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_socket(room, alice, raised, now):
+def test_seat_shows_the_worst_unsnoozed_alert_on_the_page_and_the_socket(room, alice, raised, now):
     raised("p1", details={"severity": "medium", "reason": "3 hints in a row"})
     gravest = raised("p1", alert_type="pace", details={"severity": "high", "reason": "slower than usual"})
 
@@ -137,7 +137,7 @@ def test_a_seat_says_the_gravest_that_is_not_snoozed_on_the_page_and_on_the_sock
 
 
 @pytest.mark.parametrize("typed", ["ZZ99", "AB2", "N1", "A13"])
-def test_a_seat_beyond_the_largest_room_is_on_no_map(room, alice, now, typed):
+def test_seat_outside_the_largest_grid_is_left_off_the_seat_map(room, alice, now, typed):
     services.set_seats(room.pk, who=alice, seats={"p5": typed})
 
     picture = selectors.live_class(room.pk, who=alice, now=now)
@@ -146,10 +146,10 @@ def test_a_seat_beyond_the_largest_room_is_on_no_map(room, alice, now, typed):
     assert picture.seats[-1].pupil is None
 
 
-def test_the_delay_of_today_is_that_of_the_school_s_day(room, alice, raised):
+def test_todays_alert_delay_uses_the_schools_time_zone(room, alice, raised):
     room.school.time_zone = "Pacific/Auckland"
     room.school.save()
-    morning = dt.datetime(2026, 3, 4, 20, 0, tzinfo=dt.UTC)  # 9:00 on the fifth
+    morning = dt.datetime(2026, 3, 4, 20, 0, tzinfo=dt.UTC)  # 09:00 on 5 March in Auckland
     raised(details={"delay_s": 0.4}, now=morning)
 
     afternoon = selectors.live_class(room.pk, who=alice, now=morning + dt.timedelta(hours=6))
@@ -158,11 +158,11 @@ def test_the_delay_of_today_is_that_of_the_school_s_day(room, alice, raised):
     assert (afternoon.freshness.delay_s, next_day.freshness.delay_s) == (0.4, None)
 
 
-def test_a_budget_is_tried_on_the_quiet_hours_of_then_also_after_the_clocks_have_changed(room, alice, raised):
+def test_budget_preview_applies_quiet_hours_correctly_across_a_dst_change(room, alice, raised):
     room.school.time_zone = "Europe/Berlin"
     room.school.save()
     settle(room.pk, alice, quiet_hours=quiet("15:00", "16:00"))
-    raised(now=dt.datetime(2026, 10, 23, 13, 30, tzinfo=dt.UTC))  # 15:30 in summer
+    raised(now=dt.datetime(2026, 10, 23, 13, 30, tzinfo=dt.UTC))  # 15:30 summer time
 
     in_winter = dt.datetime(2026, 10, 27, 9, 0, tzinfo=dt.UTC)
     preview = selectors.budget_preview(room.pk, who=alice, alerts_per_10_min=1, burst=3, now=in_winter)
@@ -170,7 +170,7 @@ def test_a_budget_is_tried_on_the_quiet_hours_of_then_also_after_the_clocks_have
     assert (preview.interrupting, preview.waiting) == (0, 1)
 
 
-def test_the_quiet_ones_come_first_among_the_working(room, alice, raised, lesson, now):
+def test_working_students_are_ordered_least_recently_helped_first(room, alice, raised, lesson, now):
     for student_id in ("p0", "p1", "p2"):
         lesson.does(595, student_id, "keypress", 5)
     lesson.store()
@@ -182,7 +182,7 @@ def test_the_quiet_ones_come_first_among_the_working(room, alice, raised, lesson
     assert [one.pupil.student_id for one in working if one.last_seen] == ["p1", "p2", "p0"]
 
 
-def test_what_comes_late_does_not_make_a_pupil_seen_again(room, alice, lesson, now):
+def test_late_metric_does_not_update_last_seen(room, alice, lesson, now):
     lesson.does(400, "p1", "keypress", 5)
     lesson.store()
     before = selectors.live_class(room.pk, who=alice, now=now).working
@@ -194,7 +194,7 @@ def test_what_comes_late_does_not_make_a_pupil_seen_again(room, alice, lesson, n
     assert [one.last_seen for one in after] == [one.last_seen for one in before]
 
 
-def test_no_data_late_data_and_live_data_are_told_apart(room, alice, lesson, now):
+def test_freshness_distinguishes_no_data_late_data_and_live_data(room, alice, lesson, now):
     states = [selectors.live_class(room.pk, who=alice, now=now).freshness.state]
     lesson.does(400, "p1", "keypress", 5)
     lesson.store()
@@ -206,7 +206,7 @@ def test_no_data_late_data_and_live_data_are_told_apart(room, alice, lesson, now
     assert states == ["none", "late", "live"]
 
 
-def test_the_strip_shows_what_was_done_in_the_last_ten_minutes(room, alice, raised, lesson, now):
+def test_activity_strip_shows_the_last_ten_minutes(room, alice, raised, lesson, now):
     raised("p1")
     lesson.does(-5, "p1", "answer", 0)
     lesson.does(60, "p1", "answer", 1)
@@ -214,7 +214,7 @@ def test_the_strip_shows_what_was_done_in_the_last_ten_minutes(room, alice, rais
     lesson.does(180, "p1", "hint")
     lesson.does(240, "p1", "hesitation", 45)
     lesson.does(300, "p1", "keypress", 20)
-    lesson.does(300.5, "p1", "backspace", 20)  # in the same half minute, whatever the second is now
+    lesson.does(300.5, "p1", "backspace", 20)  # This is in the same half minute, whenever the test runs.
     lesson.store()
 
     strip = selectors.live_class(room.pk, who=alice, now=now).signals[0].strip
@@ -224,9 +224,7 @@ def test_the_strip_shows_what_was_done_in_the_last_ten_minutes(room, alice, rais
     assert strip.words == "Last 10 minutes: 1 right, 1 wrong, 1 hint, 1 pause"
 
 
-def test_my_classes_cost_the_same_number_of_queries_however_many(
-    room, alice, raised, django_assert_num_queries
-):
+def test_class_list_takes_a_fixed_number_of_queries(room, alice, raised, django_assert_num_queries):
     raised("p0", details={"severity": "high"})
     for number in range(5):
         more = Classroom.objects.create(school=room.school, name=f"9{number}")
@@ -240,7 +238,7 @@ def test_my_classes_cost_the_same_number_of_queries_however_many(
     assert len(cards) == 6
 
 
-def test_my_classes_and_the_live_class_count_alike(room, alice, raised, now):
+def test_class_list_and_live_class_report_the_same_counts(room, alice, raised, now):
     services.on_my_way(raised("p0", details={"severity": "high"}).pk, who=alice)
     raised("p0", alert_type="pause", details={"severity": "critical"})
     services.on_my_way(raised("p1", details={"severity": "high"}).pk, who=alice)
@@ -254,7 +252,7 @@ def test_my_classes_and_the_live_class_count_alike(room, alice, raised, now):
     assert (card.needs_now, card.asked_for_help) == (tally.needs_now, tally.asked_for_help)
 
 
-def test_two_pupils_with_one_short_name_are_told_apart(room, alice, raised):
+def test_students_with_the_same_short_name_are_shown_with_full_names(room, alice, raised):
     Student.objects.filter(student_id="p1").update(display_name="Amara Okoye")
     raised("p1")
 
@@ -264,7 +262,7 @@ def test_two_pupils_with_one_short_name_are_told_apart(room, alice, raised):
     assert [seat.pupil.short_name for seat in picture.seats[:3]] == ["Amara Obi", "Amara Okoye", "Chiyo S."]
 
 
-def test_a_budget_is_tried_on_the_quiet_hours_that_hold_for_every_class_too(room, alice, raised, now):
+def test_budget_preview_applies_global_quiet_hours(room, alice, raised, now):
     always = {"days": [1, 2, 3, 4, 5, 6, 7], "from": "00:00", "until": "00:00"}
     DetectorProfile.objects.create(quiet_hours=[always])
     raised(now=now - MINUTE)
@@ -274,7 +272,7 @@ def test_a_budget_is_tried_on_the_quiet_hours_that_hold_for_every_class_too(room
     assert (preview.interrupting, preview.waiting) == (0, 1)
 
 
-def test_pupils_stand_as_in_a_register_whatever_their_accents_and_capitals(room, alice):
+def test_students_are_sorted_by_name_ignoring_accents_and_case(room, alice):
     names = ["Zoe Adams", "Élodie Blanc", "anna Berg", "", "Zoë Berg", "Emil Roth"]
     for number, name in enumerate(names):
         Student.objects.filter(student_id=f"p{number}").update(display_name=name)
@@ -286,7 +284,7 @@ def test_pupils_stand_as_in_a_register_whatever_their_accents_and_capitals(room,
     assert [one.name for one in settings.pupils] == register
 
 
-def test_struggling_pupils_are_there_once_with_all_their_reasons(room, alice, raised, now):
+def test_struggling_lists_each_student_once_with_all_reasons(room, alice, raised, now):
     raised(
         "p1",
         details={"severity": "medium", "reason": "slower than usual", "family": "pace"},
@@ -305,17 +303,17 @@ def test_struggling_pupils_are_there_once_with_all_their_reasons(room, alice, ra
     assert selectors.struggling(room.pk, who=alice, app_name="other-app") == []
 
 
-def test_who_has_left_the_class_is_not_among_its_struggling_pupils(room, alice, raised, now):
+def test_struggling_omits_a_student_who_left_the_class(room, alice, raised, now):
     raised("p1")
     room.enrollments.filter(student="p1").update(ended_on=now.date())
 
     assert selectors.struggling(room.pk, who=alice) == []
 
 
-# ---------------------------------------------------------------- one pupil
+# ---------------------------------------------------------------- one student
 
 
-def test_a_pupils_page_has_everything_of_that_stretch(room, alice, raised, lesson, now):
+def test_student_page_shows_all_records_of_the_time_range(room, alice, raised, lesson, now):
     lesson.answers("p1", "+--+").does(100, "p1", "hint", late=True)
     lesson.store()
     event = services.record_event(
@@ -342,7 +340,7 @@ def test_a_pupils_page_has_everything_of_that_stretch(room, alice, raised, lesso
     assert page.last_seen is not None
 
 
-def test_of_too_many_episodes_the_newest_are_shown(room, alice, now, monkeypatch):
+def test_student_page_keeps_the_newest_episodes_at_the_row_limit(room, alice, now, monkeypatch):
     monkeypatch.setattr("usability.selectors.students.ROWS_LIMIT", 2)
     for ago in (90, 30, 20, 10):
         at = now - ago * MINUTE
@@ -356,7 +354,7 @@ def test_of_too_many_episodes_the_newest_are_shown(room, alice, now, monkeypatch
     assert [one.started_at for one in page.episodes] == [now - 20 * MINUTE, now - 10 * MINUTE]
 
 
-def test_buckets_are_aligned_whatever_is_asked(lesson, alice, now):
+def test_bucket_boundaries_do_not_depend_on_the_requested_range(lesson, alice, now):
     lesson.answers("p1", "+" * 40, every_s=10)
     lesson.store()
 
@@ -368,7 +366,7 @@ def test_buckets_are_aligned_whatever_is_asked(lesson, alice, now):
     assert sum(bucket.attempts for bucket in whole) == 40
 
 
-def test_more_buckets_than_anybody_can_look_at_are_refused(room, alice, now):
+def test_request_for_too_many_buckets_is_refused(room, alice, now):
     with pytest.raises(Invalid):
         selectors.student_buckets("p1", who=alice, since=now - dt.timedelta(days=7), until=now, bucket_s=1)
 
@@ -376,7 +374,7 @@ def test_more_buckets_than_anybody_can_look_at_are_refused(room, alice, now):
 # ---------------------------------------------------------------- effects
 
 
-def test_an_effect_is_measured_when_its_time_has_passed(room, alice, raised, now):
+def test_intervention_effect_is_measured_once_its_window_has_passed(room, alice, raised, now):
     lesson = Lesson(room, now - 25 * MINUTE)
     lesson.answers("p1", "-" * 12, begin_s=10, every_s=20)
     lesson.answers("p1", "+" * 12, begin_s=310, every_s=20)
@@ -395,7 +393,7 @@ def test_an_effect_is_measured_when_its_time_has_passed(room, alice, raised, now
     assert recent.effect is None
 
 
-def test_little_data_is_called_that(raised, alice, now):
+def test_effect_without_answers_has_the_verdict_insufficient_data(raised, alice, now):
     services.record_intervention(raised().pk, who=alice, kind="explained", now=now - 30 * MINUTE)
 
     effects.measure_due(now=now)
@@ -403,13 +401,13 @@ def test_little_data_is_called_that(raised, alice, now):
     assert Intervention.objects.get().effect["verdict"] == "insufficient_data"
 
 
-def test_wilsons_interval_is_the_one_of_the_paper():
+def test_wilson_interval_matches_the_published_value():
     low, high = Share(81, 263).interval()
 
     assert (round(low, 4), round(high, 4)) == (0.2553, 0.3662)
 
 
-def test_the_interval_of_a_difference_is_newcombes():
+def test_interval_of_a_difference_matches_newcombes_published_value():
     """56/70 against 48/80: 0.2, from 0.0524 to 0.3339 (Newcombe 1998, table II, method 10)."""
     found = gap(Share(48, 80), Share(56, 70))
 
@@ -417,7 +415,7 @@ def test_the_interval_of_a_difference_is_newcombes():
 
 
 @given(st.integers(5, 200), st.data())
-def test_a_verdict_turned_round_is_its_opposite(n, data):
+def test_swapping_before_and_after_reverses_the_verdict(n, data):
     before, after = (Share(data.draw(st.integers(0, n)), n) for _ in range(2))
     opposite = {"better": "worse", "worse": "better", "unclear": "unclear"}
 
@@ -426,7 +424,7 @@ def test_a_verdict_turned_round_is_its_opposite(n, data):
     assert 0 <= low <= before.value <= high <= 1
 
 
-def test_a_snapshot_is_news_when_it_is_taken_and_not_looked_for_when_a_class_has_rested(room, now):
+def test_seat_poll_reports_a_new_snapshot_once_and_ignores_old_ones(room, now):
     def taken(ended_ago: dt.timedelta):
         end = now - ended_ago
         return snapshots.take_snapshot(room, APP, end - snapshots.WINDOW, end)
@@ -444,7 +442,7 @@ def test_a_snapshot_is_news_when_it_is_taken_and_not_looked_for_when_a_class_has
 # ---------------------------------------------------------------- trends, apps
 
 
-def test_the_last_whole_window_is_taken_once_for_each_app_in_use(room, now):
+def test_last_complete_window_gets_one_snapshot_per_app_in_use(room, now):
     end = snapshots.window_before(now)[1]
     lesson = Lesson(room, end - 3 * MINUTE)
     lesson.does(0, "p1", "keypress", 10)
@@ -455,7 +453,7 @@ def test_the_last_whole_window_is_taken_once_for_each_app_in_use(room, now):
     assert snapshots.take_due([room.pk], now=now) == 0
 
 
-def test_trends_leave_out_groups_that_would_name_a_pupil(room, alice, raised, now):
+def test_trends_omit_groups_small_enough_to_identify_a_student(room, alice, raised, now):
     room.enrollments.update(created_at=now - dt.timedelta(days=300))
     for number in range(6):
         services.record_event(
@@ -502,9 +500,7 @@ def signalled(at: str) -> None:
         ("Pacific/Kiritimati", "day", "2028-02-28T00:00+14", "2028-02-29T00:00+14", ["02-28", "02-29"]),
     ],
 )
-def test_days_and_weeks_of_trends_are_those_of_the_schools_pages(
-    room, alice, zone, step, since, at, starts_on
-):
+def test_trend_days_and_weeks_follow_the_schools_time_zone(room, alice, zone, step, since, at, starts_on):
     School.objects.update(time_zone=zone)
     signalled(at)
     begin, end = dt.datetime.fromisoformat(since), dt.datetime.fromisoformat(at) + MINUTE / 2
@@ -515,7 +511,7 @@ def test_days_and_weeks_of_trends_are_those_of_the_schools_pages(
     assert found.spans[-1].with_signal == 1
 
 
-def test_slight_signals_make_no_trend(room, alice):
+def test_trends_ignore_low_severity_signals(room, alice):
     since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
     signalled("2026-09-08T10:00Z")
     for student_id in ("p1", "p2", "p3"):
@@ -534,7 +530,7 @@ def test_slight_signals_make_no_trend(room, alice):
     assert [one.family for one in found.families] == ["accuracy"]
 
 
-def test_a_week_of_many_lessons_is_no_worse_than_one_of_a_single_lesson(room, alice):
+def test_weekly_trend_does_not_grow_with_the_number_of_lessons(room, alice):
     since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
     for day, student_id, active in ((0, "p0", 6), (7, "p0", 6), (8, "p1", 6), (9, "p2", 6), (12, None, 2)):
         at = since + dt.timedelta(days=day, hours=10)
@@ -557,7 +553,7 @@ def test_a_week_of_many_lessons_is_no_worse_than_one_of_a_single_lesson(room, al
     assert [week.with_signal for week in found.spans] == pytest.approx([1, 0.9])
 
 
-def test_who_joined_later_is_not_among_the_pupils_of_earlier_weeks(room, alice):
+def test_trends_do_not_count_a_student_in_weeks_before_they_joined(room, alice):
     room.enrollments.update(created_at=dt.datetime(2026, 9, 1, tzinfo=dt.UTC))
     room.enrollments.filter(student="p5").update(created_at=dt.datetime(2026, 9, 16, tzinfo=dt.UTC))
     signalled("2026-09-08T10:00Z")
@@ -589,7 +585,7 @@ def test_a_class_keeps_its_trends_when_the_school_year_is_over(room, alice, now)
     assert [(week.with_signal, week.pupils) for week in found.spans if week.share] == [(2, 5)]
 
 
-def test_an_apps_health_is_what_was_counted(room, alice, charlie, other_room, now):
+def test_app_health_summarises_the_stored_counts(room, alice, charlie, other_room, now):
     hour = now.replace(minute=0, second=0)
     for measure, label, count in (
         ("accepted", "", 200),
@@ -610,7 +606,7 @@ def test_an_apps_health_is_what_was_counted(room, alice, charlie, other_room, no
         selectors.app_health(APP, who=charlie, since=hour, until=now)
 
 
-def test_what_a_pupil_makes_up_pushes_no_other_count_out_of_the_health_of_apps(operator, now, monkeypatch):
+def test_made_up_labels_do_not_crowd_out_other_app_health_counts(operator, now, monkeypatch):
     monkeypatch.setattr(apps, "COUNTS_READ", 2 * apps.LABELS_READ)
     hour = now.replace(minute=0, second=0)
     AppHealthCount.objects.create(app_name="piano", hour=hour, measure="accepted", count=1)
@@ -624,7 +620,7 @@ def test_what_a_pupil_makes_up_pushes_no_other_count_out_of_the_health_of_apps(o
     assert list(found[APP].sdk_versions.values()) == list(range(199, 199 - apps.LABELS_READ, -1))
 
 
-def test_a_summary_of_ratings_counts_each_star(room, alice, charlie, other_room):
+def test_ratings_summary_counts_each_star_value(room, alice, charlie, other_room):
     for number, stars in enumerate((5, 5, 2)):
         services.record_rating(student_id=f"p{number}", app_name=APP, session_id="s", rating=stars)
 
@@ -635,7 +631,7 @@ def test_a_summary_of_ratings_counts_each_star(room, alice, charlie, other_room)
     assert selectors.ratings_summary(who=charlie).average is None
 
 
-def test_changes_after_a_cursor_come_in_the_order_of_change(room, alice, raised):
+def test_alerts_after_a_cursor_come_in_order_of_change(room, alice, raised):
     first, second, third = raised("p0"), raised("p1"), raised("p2")
     services.on_my_way(first.pk, who=alice)
 
@@ -647,7 +643,7 @@ def test_changes_after_a_cursor_come_in_the_order_of_change(room, alice, raised)
     assert TeacherDashboardAlert.objects.values("seq").distinct().count() == 3
 
 
-def test_a_pause_that_runs_into_quiet_hours_does_not_promise_that_help_requests_call(room, alice, now):
+def test_pause_reports_quiet_hours_while_the_two_overlap(room, alice, now):
     School.objects.update(time_zone="Asia/Kolkata")
     DetectorProfile.objects.create(
         classroom=room, state="active", quiet_hours=[{"from": "23:55", "until": "00:15"}]

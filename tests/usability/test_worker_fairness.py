@@ -45,7 +45,7 @@ def told(**of: object) -> list[tuple]:
 
 
 def begin_again(worker) -> None:
-    """Nothing is detected yet, and nobody holds anything; the rows stay."""
+    """Stop the worker and delete all events, checkpoints and partition leases. The metrics stay."""
     worker.stop()
     FrustrationEvent.objects.all().delete()
     RoomCheckpoint.objects.all().delete()
@@ -59,7 +59,7 @@ def two_strugglers(room) -> Lesson:
     return lesson
 
 
-def test_how_a_backlog_is_sliced_changes_nothing(room, monkeypatch):
+def test_slice_size_of_a_backlog_does_not_change_the_detected_events(room, monkeypatch):
     lesson = two_strugglers(room)
     stored = list(lesson.rows)
     lesson.store()
@@ -81,7 +81,7 @@ def test_how_a_backlog_is_sliced_changes_nothing(room, monkeypatch):
 
 
 @pytest.mark.usefixtures("committed")
-def test_a_class_that_an_import_has_locked_holds_up_no_other_and_loses_nothing(room, other_room):
+def test_class_locked_by_an_import_blocks_no_other_class_and_loses_no_events(room, other_room):
     lesson = two_strugglers(room)
     lesson.store()
     Lesson(other_room, lesson.begin).answers("q0", "++------").store()
@@ -104,7 +104,7 @@ def test_a_class_that_an_import_has_locked_holds_up_no_other_and_loses_nothing(r
 
 
 @pytest.mark.usefixtures("committed")
-def test_a_pupils_signal_that_a_teacher_has_in_hand_does_not_hold_up_another(room, other_room):
+def test_students_locked_event_in_another_class_does_not_block_a_new_event(room, other_room):
     lesson = two_strugglers(room)
     lesson.store()
     FrustrationEvent.objects.create(
@@ -124,7 +124,7 @@ def test_a_pupils_signal_that_a_teacher_has_in_hand_does_not_hold_up_another(roo
 
 
 @pytest.mark.usefixtures("committed")
-def test_a_locked_class_with_a_backlog_rests_and_goes_on_when_it_is_free(room, monkeypatch):
+def test_locked_class_with_a_backlog_backs_off_and_resumes_when_unlocked(room, monkeypatch):
     monkeypatch.setattr(worker_module, "STEP_ROWS", 5)
     lesson = two_strugglers(room)
     lesson.store()
@@ -140,7 +140,7 @@ def test_a_locked_class_with_a_backlog_rests_and_goes_on_when_it_is_free(room, m
     assert {student_id for _, student_id, *_ in told()} == {"p1", "p2"}
 
 
-def test_a_signal_that_postgresql_refuses_is_left_out_alone(room, other_room, caplog):
+def test_event_rejected_by_postgresql_does_not_block_the_other_events(room, other_room, caplog):
     lesson = two_strugglers(room)
     lesson.store()
     Lesson(other_room, lesson.begin).answers("q0", "++------").store()
@@ -153,7 +153,7 @@ def test_a_signal_that_postgresql_refuses_is_left_out_alone(room, other_room, ca
     assert "decision_refused" in caplog.messages
 
 
-def test_a_signal_that_postgresql_refuses_once_is_written(room):
+def test_event_rejected_once_by_postgresql_is_written_on_retry(room):
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(1, "p1", "help_request")
     lesson.store()
@@ -166,7 +166,7 @@ def test_a_signal_that_postgresql_refuses_once_is_written(room):
     assert told(student_id="p1")
 
 
-def test_the_delay_is_counted_once_of_an_alert_that_is_stored_and_not_of_one_that_is_refused(
+def test_detection_delay_is_observed_once_per_stored_alert_and_not_for_rejected_ones(
     room, django_capture_on_commit_callbacks
 ):
     lesson = Lesson(room, begin_of_lesson())
@@ -185,7 +185,7 @@ def test_the_delay_is_counted_once_of_an_alert_that_is_stored_and_not_of_one_tha
     )
 
 
-def test_the_signals_of_all_classes_are_read_and_written_together(room, other_room):
+def test_events_and_alerts_of_all_classes_are_read_and_written_in_bulk(room, other_room):
     lesson = two_strugglers(room)
     lesson.store()
     Lesson(other_room, lesson.begin).answers("q0", "++------").store()
@@ -199,7 +199,7 @@ def test_the_signals_of_all_classes_are_read_and_written_together(room, other_ro
         assert verbs == ["SELECT"] * reads + ["INSERT"]
 
 
-def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room, monkeypatch):
+def test_flooded_class_does_not_delay_other_classes(room, other_room, monkeypatch):
     monkeypatch.setattr(worker_module, "STEP_ROWS", 400)
     flood = Lesson(room, begin_of_lesson())
     for number in range(6_000):
@@ -225,7 +225,7 @@ def test_a_class_with_a_flood_does_not_keep_the_others_waiting(room, other_room,
 
 
 def busy_class(school, student_id: str, begin: dt.datetime) -> Lesson:
-    """Of one pupil, with a thousand metrics that are not stored yet."""
+    """Return a lesson of a new class with one student and a thousand metrics that are not stored yet."""
     lesson = class_of_one(school, student_id, begin)
     keys(lesson, student_id, 1_000, begin_s=5, within_s=20)
     return lesson
@@ -238,7 +238,7 @@ def class_of_one(school, student_id: str, begin: dt.datetime) -> Lesson:
 
 
 def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID]:
-    """Slices are small, and each takes longer than all turns may; whose they were is added to the list."""
+    """Make slices small, and each slower than a step's time budget. Return a list that collects their class ids."""
     fold, slices = worker_module.room_fold.step, []
 
     def slowly(state, *args, **kwargs):
@@ -251,7 +251,7 @@ def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID
     return slices
 
 
-def test_classes_that_are_behind_take_turns_and_one_that_keeps_up_is_in_every_step(room, monkeypatch):
+def test_lagging_classes_take_turns_while_a_current_class_runs_in_every_step(room, monkeypatch):
     begin = begin_of_lesson()
     for student_id in ("r0", "r1"):
         busy_class(room.school, student_id, begin).store()
@@ -270,11 +270,11 @@ def test_classes_that_are_behind_take_turns_and_one_that_keeps_up_is_in_every_st
 
 
 @pytest.mark.usefixtures("committed")
-def test_classes_that_are_behind_and_locked_leave_the_turns_to_one_that_is_free(room, monkeypatch):
+def test_locked_lagging_classes_yield_their_turns_to_an_unlocked_class(room, monkeypatch):
     begin = begin_of_lesson()
     for student_id in ("r0", "r1", "r2", "r3", "r4"):
         lesson = busy_class(room.school, student_id, begin)
-        lesson.does(8, student_id, "help_request")  # in the second slice
+        lesson.does(8, student_id, "help_request")  # This falls in the second slice.
         lesson.store()
     clock = Clock(lesson.at(70))
     slices, worker = fold_slowly(monkeypatch, clock), worker_at(clock)
@@ -290,7 +290,7 @@ def test_classes_that_are_behind_and_locked_leave_the_turns_to_one_that_is_free(
 
 
 def in_miniature(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every bound on rows at a hundredth."""
+    """Scale all of the worker's row limits down to a hundredth."""
     for name in [
         *(name for name in vars(worker_module) if name.endswith("_ROWS")),
         "WAITING_MAX",
@@ -305,7 +305,7 @@ def keys(lesson: Lesson, student_id: str, count: int, *, begin_s: float, within_
         lesson.does(begin_s + within_s * number / count, student_id, "keypress", 3)
 
 
-def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(room, monkeypatch):
+def test_stored_flood_neither_delays_classmates_nor_buries_a_help_request(room, monkeypatch):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(20, "p1", "help_request")
@@ -326,7 +326,7 @@ def test_classmates_wait_for_no_stored_flood_and_it_buries_no_request_for_help(r
     assert told(student_id="p2")
 
 
-def test_nor_one_that_has_overtaken_the_taking_back_of_an_earlier_one(room, monkeypatch):
+def test_flood_does_not_bury_a_help_request_that_overtook_an_earlier_withdrawal(room, monkeypatch):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     for row in (lesson.does(25, "p0", "help_request"), lesson.does(20, "p0", "help_request", 0, delay_s=6)):
@@ -343,11 +343,11 @@ def test_nor_one_that_has_overtaken_the_taking_back_of_an_earlier_one(room, monk
 
 
 @pytest.mark.parametrize("any_of_them", [False, True])
-def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_room, any_of_them):
+def test_backlog_query_avoids_a_scan_when_one_other_student_fills_the_table(room, other_room, any_of_them):
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 5_000, begin_s=30)
     lesson.store()
-    execute("ANALYZE usability_metrics")  # from now on the planner takes any pupil for that one
+    execute("ANALYZE usability_metrics")  # The planner now expects every student to have that many rows.
     before = rows_read("usability_metrics")
 
     rows = stored_rows.next_rows_of_class(
@@ -364,9 +364,7 @@ def test_a_day_that_is_all_one_pupils_is_not_read_for_another_class(room, other_
     assert rows_read("usability_metrics") - before < 100
 
 
-def test_a_successor_tells_of_a_quiet_class_before_it_has_read_the_backlogs_of_others(
-    room, other_room, monkeypatch
-):
+def test_new_worker_alerts_a_quiet_class_before_reading_other_backlogs(room, other_room, monkeypatch):
     monkeypatch.setattr(worker_module, "FEW_ROWS", 25)
     monkeypatch.setattr(worker_module, "STEP_ROWS", 80)
     begin = begin_of_lesson()
@@ -392,7 +390,7 @@ def test_a_successor_tells_of_a_quiet_class_before_it_has_read_the_backlogs_of_o
 
 
 @pytest.mark.parametrize("is_analysed", [False, True])
-def test_a_successor_does_not_read_the_minutes_in_which_a_late_row_might_lie(room, is_analysed):
+def test_backlog_query_finds_a_late_row_without_scanning_the_lateness_window(room, is_analysed):
     lesson = Lesson(room, begin_of_lesson())
     pupils = ["p0", "p1", "p2"]
     for student_id in pupils:
@@ -413,9 +411,7 @@ def test_a_successor_does_not_read_the_minutes_in_which_a_late_row_might_lie(roo
 
 
 @pytest.mark.parametrize("begins_s", [0, 60], ids=["as it comes", "found at the start"])
-def test_a_class_that_is_far_behind_keeps_no_other_waiting_and_loses_nothing(
-    room, other_room, monkeypatch, begins_s
-):
+def test_class_far_behind_delays_no_other_class_and_loses_no_events(room, other_room, monkeypatch, begins_s):
     lesson = two_strugglers(room)
     lesson.does(54, "p1", "help_request")
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
@@ -441,7 +437,7 @@ def test_a_class_that_is_far_behind_keeps_no_other_waiting_and_loses_nothing(
     assert found == told(classroom=room)
 
 
-def test_a_class_that_never_catches_up_lets_another_do_so(room, other_room, monkeypatch):
+def test_class_that_never_catches_up_does_not_starve_another_class(room, other_room, monkeypatch):
     in_miniature(monkeypatch)
     endless = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
@@ -458,7 +454,7 @@ def test_a_class_that_never_catches_up_lets_another_do_so(room, other_room, monk
     assert told(student_id="q0")
 
 
-def test_an_overfull_worker_reads_on_for_the_classes_that_keep_up(room, other_room, monkeypatch):
+def test_overloaded_worker_keeps_reading_for_classes_that_keep_up(room, other_room, monkeypatch):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 3_500, begin_s=7)
@@ -473,8 +469,8 @@ def test_an_overfull_worker_reads_on_for_the_classes_that_keep_up(room, other_ro
     assert told(student_id="q0")
 
 
-def test_more_than_is_folded_of_many_classes_fills_no_memory_and_loses_nothing(room, monkeypatch):
-    """None of them is far behind. Each step has the time for one slice."""
+def test_overload_across_many_classes_bounds_the_queue_and_loses_no_events(room, monkeypatch):
+    """No single class is far behind, and each step has time for only one slice."""
     begin, lessons = begin_of_lesson(), []
     for student_id in (f"r{number}" for number in range(10)):
         lessons.append(lesson := class_of_one(room.school, student_id, begin))
@@ -504,7 +500,7 @@ def test_more_than_is_folded_of_many_classes_fills_no_memory_and_loses_nothing(r
 
 
 def taking(clock: Clock, is_slow: Callable[[str], bool], *, seconds: float) -> Callable[..., object]:
-    """A wrapper of statements under which some take so long."""
+    """Return an execute wrapper that advances `clock` by `seconds` for each statement that `is_slow` selects."""
 
     def run(send, sql, *more):
         if is_slow(sql):
@@ -514,8 +510,8 @@ def taking(clock: Clock, is_slow: Callable[[str], bool], *, seconds: float) -> C
     return run
 
 
-def test_a_worker_that_stood_still_for_minutes_reads_what_it_has_missed_by_page(room, monkeypatch):
-    """Within a step, as behind a lock that a migration has."""
+def test_worker_stalled_for_minutes_reads_the_missed_rows_in_pages(room, monkeypatch):
+    """The stall is within one step, as when a migration holds a lock."""
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
         keys(lesson, student_id, 200, begin_s=10, within_s=240)
@@ -533,7 +529,7 @@ def test_a_worker_that_stood_still_for_minutes_reads_what_it_has_missed_by_page(
     assert 0 < len(worker.rooms[room.pk].waiting) <= worker_module.PAGE_ROWS
 
 
-def test_a_worker_each_of_whose_sweeps_is_like_standing_still_detects_all_the_same(room, monkeypatch):
+def test_worker_still_detects_when_every_sweep_is_as_slow_as_a_stall(room, monkeypatch):
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 150, begin_s=5)
     lesson.does(8, "p1", "help_request")
@@ -549,7 +545,7 @@ def test_a_worker_each_of_whose_sweeps_is_like_standing_still_detects_all_the_sa
     assert told(student_id="p1", event_type="help")
 
 
-def test_while_a_room_is_behind_its_partition_is_not_said_to_be_judged(room, monkeypatch):
+def test_partition_cursor_does_not_advance_past_a_lagging_class(room, monkeypatch):
     monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
     monkeypatch.setattr(worker_module, "SLICE_MIN", 5)
     lesson = Lesson(room, begin_of_lesson())
@@ -570,7 +566,7 @@ def test_while_a_room_is_behind_its_partition_is_not_said_to_be_judged(room, mon
 
 
 def fail_on_item(monkeypatch: pytest.MonkeyPatch, item: str) -> None:
-    """A detector that fails on what it reads: the fault that rows of this item bring out."""
+    """Make the error streak detector raise on every observation of `item`."""
     kind = type(next(one for one in worker_module.room_fold.DETECTORS if one.name == "error_streak"))
     advance = kind.advance
 
@@ -582,7 +578,7 @@ def fail_on_item(monkeypatch: pytest.MonkeyPatch, item: str) -> None:
     monkeypatch.setattr(kind, "advance", failing)
 
 
-def test_an_observation_that_a_detector_fails_on_is_left_out_alone(room, monkeypatch):
+def test_detector_failure_skips_only_the_observation_that_caused_it(room, monkeypatch):
     lesson = two_strugglers(room)
     clock = Clock(lesson.begin)
     first = worker_at(clock)
@@ -601,9 +597,7 @@ def test_an_observation_that_a_detector_fails_on_is_left_out_alone(room, monkeyp
     assert told(student_id__in=("p1", "p2")) == expected
 
 
-def test_a_room_whose_state_cannot_be_folded_is_built_again_and_the_others_go_on(
-    room, other_room, monkeypatch
-):
+def test_class_whose_fold_fails_is_rebuilt_while_other_classes_continue(room, other_room, monkeypatch):
     step = worker_module.room_fold.step
     broken = {"is": True}
 
@@ -630,7 +624,7 @@ def test_a_room_whose_state_cannot_be_folded_is_built_again_and_the_others_go_on
 
 
 @pytest.mark.parametrize("step_s", [0.2, 10], ids=["paged soon", "paged minutes later"])
-def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypatch, step_s):
+def test_burst_that_moves_a_class_from_streaming_to_paging_is_folded_once(room, monkeypatch, step_s):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
@@ -651,7 +645,7 @@ def test_a_burst_that_takes_a_class_off_the_stream_is_folded_once(room, monkeypa
 
 
 @pytest.mark.parametrize("values", [(1,), (1, 0)], ids=["asked again", "asked and taken back"])
-def test_a_help_button_in_a_loop_takes_no_more_statements_than_one_tap(room, lesson, values):
+def test_help_button_in_a_loop_takes_no_more_queries_than_one_tap(room, lesson, values):
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
     run_until(worker, clock, lesson.at(5))

@@ -27,7 +27,10 @@ STILL_AT_S = 110
 
 
 def work(lesson: Lesson) -> None:
-    """All type now and then. p1 thinks until the worker stands still, and a little longer; p2 goes wrong meanwhile."""
+    """Add a lesson in which everyone types regularly.
+
+    p1 is idle until shortly after the worker stalls, and p2 answers wrongly during the stall.
+    """
     for seconds in range(5, 170, 10):
         for student_id in ("p0", "p2", "p3", "p4", "p5"):
             lesson.does(seconds, student_id, "keypress", 5)
@@ -44,14 +47,17 @@ def told(
     for_s: int = 0,
     is_again: bool = False,
 ) -> tuple[list[Any], bool]:
-    """The events of a worker that stands still after that answer of a server, in one step; and whether it had so many."""
+    """Run a worker that stalls in one step, after reply number `still_after` from PostgreSQL or Redis.
+
+    Return its events, and whether the step had enough replies for the stall to happen.
+    """
     clock, answers = Clock(lesson.begin), itertools.count()
     partition = partition_of(classroom_id=str(lesson.classroom.pk), student_id="")
     store, numbers = arriving(lesson.rows), itertools.count(1)
 
     def ingest(now: dt.datetime) -> None:
         if store(now - dt.timedelta(milliseconds=KEEP_MS)):
-            next(numbers)  # the stream keeps that entry no longer
+            next(numbers)  # Skip a number, since the stream has already trimmed that entry.
         if (rows := store(now)) and broker:
             hand_over(broker.client, rows, next(numbers), partition)
 
@@ -64,7 +70,7 @@ def told(
 
     url = broker.url if broker else None
     worker = Worker("w1", redis_url=url, clock=clock, monotonic_s=clock.monotonic_s, block_ms=1)
-    if is_again:  # it begins anew at its first step, and may not do so a second time
+    if is_again:  # The worker then resets at its first step, and may not reset a second time.
         clock.now = lesson.at(25)
     with transaction.atomic():
         run_until(worker, clock, lesson.at(STILL_AT_S - 10), step_s=25, before_step=ingest)
@@ -92,7 +98,7 @@ def told(
     ("has_redis", "for_s", "is_again"),
     [(True, 25, False), (False, 25, False), (True, 60, False), (True, 60, True)],
 )
-def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(
+def test_stall_at_any_point_of_a_step_does_not_change_the_detected_events(
     lesson, own_redis, has_redis, for_s, is_again
 ):
     broker = own_redis if has_redis else None
@@ -108,7 +114,7 @@ def test_wherever_in_a_step_a_worker_stands_still_it_tells_the_same(
     assert answer > 10
 
 
-def test_without_redis_no_clock_passes_what_came_after_the_last_poll(lesson):
+def test_without_redis_the_class_clock_does_not_pass_an_unpolled_row(lesson):
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
     worker.step()

@@ -32,12 +32,13 @@ APP = "fractions-lab"
 WRONG_FOR_S = 33.0
 CYCLE_S = 60.0
 
-# Start, lesson and judgement may take so long together, and each says by itself what it waited for.
+# This covers start-up, the lesson and the comparison. Each has its own timeout, which says what it waited
+# for.
 pytestmark = pytest.mark.timeout(200 + LESSON_S)
 
 
 class Workers:
-    """Two detection workers of our own beside the system's, killed and replaced."""
+    """Two detection workers in addition to the system's own, which the test kills and replaces."""
 
     def __init__(self, system: Up, chance: random.Random) -> None:
         facts = system.run_file()
@@ -67,7 +68,7 @@ class Workers:
         self.killed += 1
 
     def judge(self, classroom_id: str, since: dt.datetime, until: dt.datetime) -> dict[str, Any]:
-        """What was written, and what an undisturbed fold of the same rows comes to."""
+        """Return the episodes that the workers wrote, and those from an undisturbed fold of the same rows."""
         done = subprocess.run(
             [
                 sys.executable,
@@ -111,7 +112,7 @@ def system() -> Iterator[Up]:
 
 
 def what_pupils_do(students: list[str], at_s: float, chance: random.Random) -> list[dict[str, Any]]:
-    """What happens about `at_s` seconds into the lesson: each pupil fails for a while, then gets on."""
+    """Return the metrics for second `at_s` of the lesson. Each student fails for a while, then recovers."""
     found = []
     for number, student in enumerate(students):
         in_cycle_s = (at_s + number * 4.0) % CYCLE_S
@@ -133,13 +134,13 @@ def what_pupils_do(students: list[str], at_s: float, chance: random.Random) -> l
 
 
 def differences(found: dict[str, Any]) -> str:
-    """The episodes that are only here, only there, or different."""
+    """Describe the episodes in which the written and the recomputed results differ."""
     keys = sorted(found["written"].keys() | found["judged"].keys())
     pairs = {key: (found["written"].get(key), found["judged"].get(key)) for key in keys}
     return "\n".join(f"{key}: written {a}, judged {b}" for key, (a, b) in pairs.items() if a != b)
 
 
-def test_workers_killed_at_random_change_nothing(system):
+def test_killing_workers_at_random_does_not_change_the_detected_episodes(system):
     chance = random.Random(11)
     demo = json.loads((system.data / "demo.json").read_text())
     students = demo["student_ids"][:PUPILS]

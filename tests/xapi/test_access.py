@@ -25,7 +25,7 @@ pytestmark = pytest.mark.django_db
 ABSENT: dict[str, Any] = {"headers": {"Authorization": ""}}
 
 
-def test_nobody_is_told_how_to_say_who_they_are(store: Store) -> None:
+def test_request_without_credentials_gets_401_with_a_basic_challenge(store: Store) -> None:
     answer = store("GET", "statements", **ABSENT)
 
     assert answer.status_code == 401
@@ -35,17 +35,17 @@ def test_nobody_is_told_how_to_say_who_they_are(store: Store) -> None:
 @pytest.mark.parametrize(
     "wrong", ["Basic !!", "Basic " + base64.b64encode(b"no colon").decode(), "Bearer x", "Digest x"]
 )
-def test_what_is_no_key_is_refused(store: Store, wrong: str) -> None:
+def test_malformed_or_unknown_credentials_get_401(store: Store, wrong: str) -> None:
     assert store("GET", "statements", headers={"Authorization": wrong}).status_code == 401
 
 
-def test_callers_without_a_key_have_a_rate_too(store: Store, settings: Any) -> None:
+def test_unauthenticated_requests_are_rate_limited(store: Store, settings: Any) -> None:
     settings.RATE_LIMITS = {"anonymous": (0, 60)}
 
     assert store("GET", "statements", **ABSENT).status_code == 429
 
 
-def test_a_key_is_taken_as_bearer_too(key: Callable[..., str]) -> None:
+def test_api_key_is_accepted_as_a_bearer_token(key: Callable[..., str]) -> None:
     secret = key()
 
     assert (
@@ -53,7 +53,7 @@ def test_a_key_is_taken_as_bearer_too(key: Callable[..., str]) -> None:
     )
 
 
-def test_a_key_does_what_its_scopes_say(key: Callable[..., str]) -> None:
+def test_reading_and_writing_each_need_their_own_scope(key: Callable[..., str]) -> None:
     writer, reader = Store(key("metrics:write")), Store(key("metrics:read"))
 
     assert writer("POST", "statements", statement()).status_code == 200
@@ -66,7 +66,9 @@ def test_a_key_does_what_its_scopes_say(key: Callable[..., str]) -> None:
     assert Store(key("agent"))("GET", "statements").status_code == 403
 
 
-def test_the_store_of_one_app_is_closed_to_another(store: Store, other: Store) -> None:
+def test_app_cannot_read_statements_documents_or_activities_of_another_app(
+    store: Store, other: Store
+) -> None:
     (known,) = store.put(statement(object={"id": "https://a.example/x", "definition": {"name": {"en": "X"}}}))
     place = {"activityId": "a:b", "agent": statement()["actor"], "stateId": "s"}
     store("PUT", "activities/state", {"a": 1}, **place)
@@ -75,13 +77,11 @@ def test_the_store_of_one_app_is_closed_to_another(store: Store, other: Store) -
     assert other.ids() == []
     assert other("GET", "activities/state", **place).status_code == 404
     assert "definition" not in other("GET", "activities", activityId="https://a.example/x").json()
-    # The same id there is another statement.
+    # Each app has its own statement ids, so this is no conflict.
     assert other("PUT", "statements", statement("ben"), statementId=known).status_code == 204
 
 
-def test_the_documents_of_one_app_are_neither_listed_nor_deleted_by_another(
-    store: Store, other: Store
-) -> None:
+def test_app_cannot_list_or_delete_documents_of_another_app(store: Store, other: Store) -> None:
     place = {"activityId": "a:b", "agent": statement()["actor"]}
     store("PUT", "activities/state", {"a": 1}, **place, stateId="s")
 
@@ -91,9 +91,7 @@ def test_the_documents_of_one_app_are_neither_listed_nor_deleted_by_another(
     assert (listed, store("GET", "activities/state", **place).json()) == ([], ["s"])
 
 
-def test_a_statement_of_another_app_is_neither_voided_nor_searched_through_a_pointer(
-    store: Store, other: Store
-) -> None:
+def test_statement_ref_cannot_void_or_search_a_statement_of_another_app(store: Store, other: Store) -> None:
     (known,) = store.put(statement())
 
     other.put(statement("ben", "voided", object={"objectType": "StatementRef", "id": known}, result=None))
@@ -108,7 +106,7 @@ def test_keys_of_one_app_share_its_store(store: Store, key: Callable[..., str]) 
     assert Store(key()).ids() == ids
 
 
-def test_anybody_may_ask_what_is_spoken(store: Store) -> None:
+def test_about_lists_the_supported_versions_without_authentication(store: Store) -> None:
     answer = store("GET", "about", headers={"Authorization": "", "X-Experience-API-Version": ""})
 
     assert answer.status_code == 200
@@ -127,7 +125,7 @@ def test_anybody_may_ask_what_is_spoken(store: Store) -> None:
         ("3.0.0", 400, "1.0.3"),
     ],
 )
-def test_the_answer_is_in_the_version_that_was_asked_for(
+def test_response_uses_the_requested_version_and_unsupported_ones_get_400(
     store: Store, asked: str, status: int, told: str
 ) -> None:
     answer = store("GET", "statements", headers={"X-Experience-API-Version": asked})
@@ -136,7 +134,7 @@ def test_the_answer_is_in_the_version_that_was_asked_for(
     assert answer.headers["X-Experience-API-Version"] == told
 
 
-def test_who_names_no_version_is_refused_in_the_one_they_spoke_last(store: Store) -> None:
+def test_missing_version_header_gets_400_in_the_version_the_key_last_used(store: Store) -> None:
     store("GET", "statements", headers={"X-Experience-API-Version": "2.0.0"})
 
     answer = store("GET", "statements", headers={"X-Experience-API-Version": ""})
@@ -145,7 +143,7 @@ def test_who_names_no_version_is_refused_in_the_one_they_spoke_last(store: Store
     assert answer.headers["X-Experience-API-Version"] == "2.0.0"
 
 
-def test_the_alternate_syntax_carries_all_in_a_form(key: Callable[..., str]) -> None:
+def test_alternate_syntax_takes_headers_parameters_and_body_from_the_form(key: Callable[..., str]) -> None:
     secret, statement_id = key(), str(uuid.uuid4())
 
     form = {
@@ -166,8 +164,8 @@ def test_the_alternate_syntax_carries_all_in_a_form(key: Callable[..., str]) -> 
     assert Store(secret)("GET", "statements", statementId=statement_id).status_code == 200
 
 
-def test_a_header_told_in_a_form_is_one_line(store: Store) -> None:
-    """What was stored with another could not be read again."""
+def test_alternate_syntax_refuses_a_header_field_with_a_line_break(store: Store) -> None:
+    """A document stored with such a content type could never be read back."""
     agent = '{"account": {"homePage": "https://school.example", "name": "ada"}}'
     form = {"activityId": "https://maths.example/a", "agent": agent, "stateId": "s", "content": "x"}
     answer = store(
@@ -181,9 +179,9 @@ def test_a_header_told_in_a_form_is_one_line(store: Store) -> None:
 
 
 @pytest.mark.parametrize(("piece", "status"), [("%", 400), ("é%", 400), ("%41", 401), ("é%41", 401)])
-def test_a_strangers_form_takes_no_longer_than_its_size_says(store: Store, piece: str, status: int) -> None:
+def test_large_unauthenticated_form_is_parsed_in_linear_time(store: Store, piece: str, status: int) -> None:
     form = b"content=" + piece.encode() * (5_000_000 // len(piece.encode()))
-    store("GET", "about")  # the first request of all loads the site
+    store("GET", "about")  # Warm up: the first request loads the site.
     begun_s = time.process_time()
 
     answer = store(
@@ -194,12 +192,12 @@ def test_a_strangers_form_takes_no_longer_than_its_size_says(store: Store, piece
         headers={"Authorization": ""},
     )
 
-    assert time.process_time() - begun_s < 2  # escape by escape it took up to 14 s and a gigabyte
+    assert time.process_time() - begun_s < 2  # Decoding one escape at a time takes up to 14 s and a gigabyte.
     assert answer.status_code == status
 
 
-def test_the_form_of_the_alternate_syntax_is_never_inflated(store: Store) -> None:
-    """It is read before anybody is known: some kilobytes of a stranger would take 0.4 s."""
+def test_alternate_syntax_refuses_a_gzipped_form(store: Store) -> None:
+    """The form is parsed before authentication, so a few kilobytes from anyone would cost 0.4 s."""
     answer = store(
         "POST",
         "/xapi/statements?method=GET",
@@ -212,7 +210,7 @@ def test_the_form_of_the_alternate_syntax_is_never_inflated(store: Store) -> Non
     assert "uncompressed" in answer.json()["errors"][0]["msg"]
 
 
-def test_a_body_is_inflated_for_known_callers_alone(store: Store) -> None:
+def test_gzipped_body_is_decompressed_only_after_authentication(store: Store) -> None:
     packed = {"Content-Encoding": "gzip"}
 
     known = store("POST", "statements", gzip.compress(json.dumps(statement()).encode()), headers=packed)
@@ -224,7 +222,7 @@ def test_a_body_is_inflated_for_known_callers_alone(store: Store) -> None:
 @given(
     st.lists(st.sampled_from([*"&==%+\\xuNa0é😀\n", "%41", "%c3", "%A9", "%ff", "%25", "%5C"])).map("".join)
 )
-def test_a_form_is_read_as_the_standard_library_reads_it(text: str) -> None:
+def test_form_parser_agrees_with_parse_qsl(text: str) -> None:
     try:
         expected = parse_qsl(text, keep_blank_values=True, strict_parsing=bool(text), max_num_fields=50)
     except ValueError:
@@ -241,7 +239,7 @@ def test_version_2_has_no_alternate_syntax(key: Callable[..., str]) -> None:
     assert store("POST", "/xapi/statements?method=GET", b"limit=1", content_type=form).status_code == 400
 
 
-def test_a_method_that_is_not_there_is_refused_with_those_that_are(store: Store) -> None:
+def test_unsupported_method_gets_405_with_an_allow_header(store: Store) -> None:
     answer = store("DELETE", "statements")
 
     assert answer.status_code == 405
@@ -252,7 +250,7 @@ def test_too_many_parameters_are_refused(store: Store) -> None:
     assert store("GET", "/xapi/statements?" + "&".join(f"p{n}=1" for n in range(100))).status_code == 400
 
 
-def test_a_page_may_call_with_a_key_that_lists_it(key: Callable[..., str]) -> None:
+def test_cors_allows_only_the_origins_that_the_key_lists(key: Callable[..., str]) -> None:
     store = Store(key(allowed_origins=["https://maths.example"]))
     asked = {"Origin": "https://maths.example", "Access-Control-Request-Method": "POST"}
 
@@ -269,7 +267,7 @@ def test_a_page_may_call_with_a_key_that_lists_it(key: Callable[..., str]) -> No
     ("resource", "authorization", "status"),
     [("statements", "Bearer revoked", 401), ("statements?method=GET", "", 400), ("about", None, 200)],
 )
-def test_a_listed_page_can_read_what_is_answered_before_a_key_is_known(
+def test_listed_origin_gets_cors_headers_even_when_no_key_is_identified(
     key: Callable[..., str],
     monkeypatch: pytest.MonkeyPatch,
     resource: str,
@@ -290,7 +288,7 @@ def test_a_listed_page_can_read_what_is_answered_before_a_key_is_known(
     assert "Access-Control-Allow-Origin" not in stranger.headers
 
 
-def test_the_admin_lists_the_store_and_a_look_at_a_learner_is_recorded(
+def test_admin_shows_statements_read_only_and_logs_access_to_the_student(
     store: Store, admin_client: Any
 ) -> None:
     from usability.models import Student, StudentAccess

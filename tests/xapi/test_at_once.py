@@ -33,7 +33,7 @@ AUTHORITY = {"objectType": "Agent", "account": {"homePage": "https://x.example",
 
 @contextmanager
 def unfinished(sent: dict[str, Any], app_name: str = "maths") -> Iterator[threading.Event]:
-    """Another writer that has stored `sent` and commits when the event is set."""
+    """Store `sent` in another thread's transaction, which commits when the yielded event is set."""
     is_stored, may_end = threading.Event(), threading.Event()
 
     def write() -> None:
@@ -57,7 +57,7 @@ def through(store: Store) -> dt.datetime:
     return values.moment(answer.headers["X-Experience-API-Consistent-Through"], ())
 
 
-def test_what_is_promised_to_be_readable_ends_before_a_writer_that_has_not_finished(store: Store) -> None:
+def test_consistent_through_stays_before_an_uncommitted_write(store: Store) -> None:
     sent = statement() | {"id": str(uuid.uuid4())}
     with unfinished(sent) as may_end:
         store.put(statement("ben"))
@@ -70,8 +70,8 @@ def test_what_is_promised_to_be_readable_ends_before_a_writer_that_has_not_finis
     assert through(store) > values.moment(stored, ())
 
 
-def test_what_is_promised_to_be_readable_ends_before_a_writer_who_comes_during_the_look() -> None:
-    """A client that asked for what came since then missed the statement for ever."""
+def test_consistent_through_stays_before_a_write_that_begins_during_its_query() -> None:
+    """Otherwise a client that passes this time as `since` would miss the statement for good."""
 
     def slowly(execute: Any, sql: str, *rest: Any) -> Any:
         locks = "(SELECT * FROM pg_locks WHERE pg_sleep(0 * pid + 0.1) IS NOT NULL OFFSET 0)"
@@ -94,13 +94,13 @@ def test_what_is_promised_to_be_readable_ends_before_a_writer_who_comes_during_t
     assert looking.result() <= stored
 
 
-def test_a_writer_of_another_app_holds_nothing_back(store: Store) -> None:
+def test_write_in_another_app_does_not_hold_back_consistent_through(store: Store) -> None:
     before = dt.datetime.now(tz=dt.UTC)
     with unfinished(statement(), app_name="piano"):
         assert through(store) > before
 
 
-def test_a_pointer_that_arrives_with_its_target_finds_it(store: Store) -> None:
+def test_statement_ref_stored_concurrently_with_its_target_matches_its_filters(store: Store) -> None:
     target = statement(did="scored") | {"id": str(uuid.uuid4())}
     pointer = statement("x", "liked", object={"objectType": "StatementRef", "id": target["id"]}, result=None)
     found: list[str] = []
@@ -119,7 +119,7 @@ def test_a_pointer_that_arrives_with_its_target_finds_it(store: Store) -> None:
     assert set(store.ids(verb=VERB + "scored")) == {target["id"], *found}
 
 
-def test_of_many_who_send_the_same_statements_one_stores_them(store: Store) -> None:
+def test_concurrent_identical_batches_are_stored_once(store: Store) -> None:
     from usability.models import UsabilityMetric
 
     batch = [statement() | {"id": str(uuid.uuid4())} for _ in range(30)]
@@ -141,7 +141,7 @@ def test_of_many_who_send_the_same_statements_one_stores_them(store: Store) -> N
     assert UsabilityMetric.objects.count() == 30
 
 
-def test_an_old_document_that_is_written_while_old_ones_go_stays(store: Store) -> None:
+def test_retention_keeps_an_old_document_that_is_updated_concurrently(store: Store) -> None:
     from usability.xapi.models import XapiDocument
 
     profile = {"agent": statement()["actor"], "profileId": "p"}
@@ -157,7 +157,7 @@ def test_an_old_document_that_is_written_while_old_ones_go_stays(store: Store) -
     assert store("GET", "agents/profile", **profile).json() == {"n": 2}
 
 
-def test_an_activity_that_is_named_anew_while_its_last_statement_goes_stays(store: Store) -> None:
+def test_erasure_keeps_an_activity_that_a_concurrent_statement_names(store: Store) -> None:
     item = {"id": "a:item", "definition": {"name": {"en": "Halves"}}}
     store.put(statement("ada", object=item))
     with transaction.atomic():
@@ -169,7 +169,7 @@ def test_an_activity_that_is_named_anew_while_its_last_statement_goes_stays(stor
     assert store("GET", "activities", activityId="a:item").json()["definition"] == item["definition"]
 
 
-def test_an_attachment_that_is_brought_anew_while_its_pupil_is_erased_stays(store: Store) -> None:
+def test_erasure_keeps_an_attachment_that_another_student_sends_concurrently(store: Store) -> None:
     bring(store, "ada", b"worksheet")
     with transaction.atomic():
         bring(store, "ben", b"worksheet")
@@ -180,7 +180,7 @@ def test_an_attachment_that_is_brought_anew_while_its_pupil_is_erased_stays(stor
     assert b"worksheet" in store("GET", "statements", attachments="true").content
 
 
-def test_what_two_have_brought_goes_where_both_are_erased_at_once(store: Store) -> None:
+def test_concurrent_erasures_delete_an_attachment_both_students_shared(store: Store) -> None:
     bring(store, "ada", b"our essay")
     bring(store, "ben", b"our essay")
 
@@ -190,7 +190,7 @@ def test_what_two_have_brought_goes_where_both_are_erased_at_once(store: Store) 
     assert not XapiAttachment.objects.exists()
 
 
-def test_what_a_pupil_brings_while_being_erased_does_not_outlast_its_statement(store: Store) -> None:
+def test_attachment_sent_during_its_students_erasure_is_deleted_too(store: Store) -> None:
     bring(store, "ada", b"essay")
 
     with overtaken(lambda: bring(store, "ada", b"recording"), after="array_agg(id)"):
@@ -199,8 +199,7 @@ def test_what_a_pupil_brings_while_being_erased_does_not_outlast_its_statement(s
     assert not XapiAttachment.objects.exists()
 
 
-def test_an_erasure_and_a_writer_who_changes_two_of_its_statements_both_end(store: Store) -> None:
-    """PostgreSQL once ended one of them as a deadlock."""
+def test_erasure_does_not_deadlock_with_a_writer_updating_the_same_statements(store: Store) -> None:
     first, second = (str(uuid.uuid4()) for _ in range(2))
     for target in (first, second):
         store.put(statement("ada", "liked", object={"objectType": "StatementRef", "id": target}))
@@ -215,7 +214,7 @@ def test_an_erasure_and_a_writer_who_changes_two_of_its_statements_both_end(stor
     assert set(store.ids()) == {first, second}
 
 
-def test_two_requests_of_a_pupil_do_not_both_take_the_last_room(
+def test_concurrent_requests_cannot_exceed_a_students_document_limit(
     key: Callable[..., str], store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pupils, "DOCUMENTS_LIMIT", 1)
@@ -230,7 +229,7 @@ def test_two_requests_of_a_pupil_do_not_both_take_the_last_room(
     assert (first.status_code, second.result().status_code) == (204, 403)
 
 
-def test_two_requests_of_a_pupil_do_not_both_send_the_last_of_a_day(
+def test_concurrent_requests_cannot_exceed_a_students_daily_statement_limit(
     key: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pupils, "DAY_LIMIT", 1)
@@ -255,7 +254,7 @@ def test_two_requests_of_a_pupil_do_not_both_send_the_last_of_a_day(
         ),
     ],
 )
-def test_a_pupils_request_waits_for_her_earlier_one_and_for_nobody_elses(
+def test_students_request_waits_only_for_their_own_earlier_request(
     key: Callable[..., str], monkeypatch: pytest.MonkeyPatch, resource: str, body: Any, status: int
 ) -> None:
     monkeypatch.setattr(throttling, "TURN_WAIT_S", 0)
@@ -276,7 +275,7 @@ def test_a_pupils_request_waits_for_her_earlier_one_and_for_nobody_elses(
     assert asked().status_code == status
 
 
-def test_a_request_waits_for_its_turn_without_a_connection() -> None:
+def test_request_releases_its_database_connection_while_waiting_for_its_turn() -> None:
     wrappers = []
 
     def ask() -> None:
@@ -293,7 +292,7 @@ def test_a_request_waits_for_its_turn_without_a_connection() -> None:
     second.result(WAIT_S)
 
 
-def test_an_id_that_another_writer_is_just_taking_is_a_conflict(store: Store) -> None:
+def test_statement_id_taken_by_a_concurrent_writer_is_a_conflict(store: Store) -> None:
     taken = str(uuid.uuid4())
 
     with transaction.atomic():

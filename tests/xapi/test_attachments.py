@@ -60,7 +60,7 @@ def mixed(body: Any, *parts: Part) -> dict[str, Any]:
     return {"body": whole, "content_type": content_type}
 
 
-def test_an_attachment_comes_back_as_it_was_sent_and_only_when_asked_for(store: Store) -> None:
+def test_attachment_is_returned_unchanged_and_only_on_request(store: Store) -> None:
     sent = statement() | {"attachments": [described(PICTURE)]}
     answer = store("POST", "statements", **mixed([sent, statement("ben")], part(PICTURE)))
 
@@ -87,7 +87,7 @@ def test_an_attachment_comes_back_as_it_was_sent_and_only_when_asked_for(store: 
         ([described(PICTURE)], [Part(b"changed", part(PICTURE).headers)]),
     ],
 )
-def test_parts_and_attachments_must_agree(
+def test_mismatch_between_parts_and_declared_attachments_is_refused(
     store: Store, attachments: list[dict[str, Any]], parts: list[Part]
 ) -> None:
     sent = statement() | {"attachments": attachments}
@@ -98,13 +98,13 @@ def test_parts_and_attachments_must_agree(
     assert not XapiStatement.objects.exists()
 
 
-def test_an_attachment_may_be_elsewhere(store: Store) -> None:
+def test_attachment_with_a_file_url_needs_no_part(store: Store) -> None:
     there = described(PICTURE, fileUrl="https://files.example/p.png")
 
     assert store.put(statement() | {"attachments": [there]})
 
 
-def test_attachments_that_are_elsewhere_do_not_make_a_page_larger_than_its_size(
+def test_file_url_attachments_do_not_push_a_page_over_its_size_limit(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(query, "PAGE_BYTES", 25_000)
@@ -124,7 +124,7 @@ def bring(store: Store, student: str, *contents: bytes) -> None:
     assert store("POST", "statements", **mixed(sent, *map(part, contents))).status_code == 200
 
 
-def test_a_pupils_export_has_what_their_statements_brought_once(store: Store) -> None:
+def test_students_export_contains_each_of_their_attachments_once(store: Store) -> None:
     bring(store, "ada", b"essay", b"worksheet")
     bring(store, "ada", b"essay")
     bring(store, "ben", b"drawing", b"worksheet")
@@ -135,7 +135,7 @@ def test_a_pupils_export_has_what_their_statements_brought_once(store: Store) ->
     assert sorted(told) == [b"essay", b"worksheet"]
 
 
-def test_an_erasure_takes_the_attachments_that_nobody_else_in_the_app_has_brought(
+def test_erasure_deletes_attachments_that_no_other_student_of_the_app_sent(
     store: Store, other: Store
 ) -> None:
     bring(store, "ada", b"essay", b"worksheet")
@@ -149,7 +149,7 @@ def test_an_erasure_takes_the_attachments_that_nobody_else_in_the_app_has_brough
     assert left == {("maths", b"drawing"), ("maths", b"worksheet"), ("piano", b"essay")}
 
 
-def test_a_body_that_is_larger_than_five_mebibytes_is_refused(store: Store) -> None:
+def test_multipart_body_over_5_mib_gets_413(store: Store) -> None:
     content = b"x" * (5 * 1024 * 1024)
     sent = statement() | {"attachments": [described(content)]}
 
@@ -157,7 +157,7 @@ def test_a_body_that_is_larger_than_five_mebibytes_is_refused(store: Store) -> N
 
 
 @given(st.lists(st.binary(max_size=60), min_size=1, max_size=4))
-def test_what_is_put_together_is_taken_apart_again(contents: list[bytes]) -> None:
+def test_multipart_body_round_trips(contents: list[bytes]) -> None:
     content_type, whole = multipart.build_body([Part(one, {"Content-Type": "a/b"}) for one in contents])
 
     found = multipart.parse_parts(whole, multipart.boundary_of(content_type))
@@ -166,7 +166,7 @@ def test_what_is_put_together_is_taken_apart_again(contents: list[bytes]) -> Non
 
 
 @given(st.binary(max_size=200))
-def test_no_bytes_do_more_than_be_refused(body: bytes) -> None:
+def test_multipart_parser_raises_only_invalid_value_on_arbitrary_bytes(body: bytes) -> None:
     with suppress(InvalidValue):
         assert multipart.parse_parts(b"--b\r\n" + body + b"\r\n--b--", "b")
 
@@ -212,7 +212,7 @@ def test_a_signed_statement_is_stored(store: Store) -> None:
     assert store("POST", "statements", **signed(statement(), x5c=[certificate()])).status_code == 200
 
 
-def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypatch: Any) -> None:
+def test_signature_attached_a_thousand_times_is_verified_once(monkeypatch: Any) -> None:
     jws = b"header.payload.signature"
     attachment = described(jws, usageType=SIGNATURE, contentType="application/octet-stream")
     body = processing.Body(
@@ -228,7 +228,7 @@ def test_a_signature_that_is_attached_a_thousand_times_is_checked_once(monkeypat
 
 
 @pytest.mark.parametrize("payload", [statement("ben"), {"no": "statement"}])
-def test_a_wrong_signature_is_read_once_too(monkeypatch: Any, payload: dict[str, Any]) -> None:
+def test_repeated_invalid_signature_is_parsed_once(monkeypatch: Any, payload: dict[str, Any]) -> None:
     sent = signed(statement(), payload=payload)
     one = processing.body_of(sent["content_type"], sent["body"])
     reading = Mock(wraps=processing.signatures.statement)
@@ -243,7 +243,7 @@ def test_a_wrong_signature_is_read_once_too(monkeypatch: Any, payload: dict[str,
     assert reading.call_count == 1
 
 
-def test_a_signature_that_was_refused_is_not_said_to_be_of_another_statement() -> None:
+def test_repeated_invalid_signature_is_reported_as_refused_earlier() -> None:
     sent = signed(statement(), alg="HS256")
     one = processing.body_of(sent["content_type"], sent["body"])
 
@@ -257,7 +257,7 @@ def test_a_signature_that_was_refused_is_not_said_to_be_of_another_statement() -
     assert second.msg == "this signature was refused with an earlier statement"
 
 
-def test_what_was_signed_has_no_more_values_than_a_body_may(store: Store) -> None:
+def test_signed_payload_with_too_many_json_values_gets_413(store: Store) -> None:
     answer = store("POST", "statements", **signed(statement(), payload={"a": [[]] * VALUES_LIMIT}))
 
     assert answer.status_code == 413
@@ -289,7 +289,7 @@ WHOLE = statement(
         {"attachments": None},
     ],
 )
-def test_an_id_a_time_and_attachments_that_were_signed_cannot_be_changed(
+def test_changing_the_signed_id_timestamp_or_attachments_is_refused(
     store: Store, changed: dict[str, Any]
 ) -> None:
     answer = store("POST", "statements", **signed(statement(**WHOLE | changed), payload=WHOLE))
@@ -303,13 +303,13 @@ def test_an_id_a_time_and_attachments_that_were_signed_cannot_be_changed(
     [statement(), WHOLE | {"id": WHOLE["id"].upper(), "timestamp": "2026-03-02T10:00:00.000+01:00"}],
     ids=["added", "written otherwise"],
 )
-def test_a_signed_statement_may_have_come_by_way_of_another_store(
+def test_signature_allows_the_changes_that_a_forwarding_lrs_may_make(
     store: Store, payload: dict[str, Any]
 ) -> None:
     assert store("POST", "statements", **signed(WHOLE, payload=payload)).status_code == 200
 
 
-def test_a_signature_that_is_right_for_one_statement_does_not_pass_for_the_next(store: Store) -> None:
+def test_valid_signature_is_refused_on_a_second_statement_of_the_batch(store: Store) -> None:
     sent = signed(statement())
     body = processing.body_of(sent["content_type"], sent["body"])
     (hers,), (jws,) = body.statements, body.contents.values()
@@ -319,7 +319,7 @@ def test_a_signature_that_is_right_for_one_statement_does_not_pass_for_the_next(
     assert [error["loc"] for error in answer.json()["errors"]] == [["body", 1, "attachments", 0]]
 
 
-def test_a_signature_that_its_certificate_did_not_make_is_refused(store: Store) -> None:
+def test_signature_that_does_not_match_its_certificate_is_refused(store: Store) -> None:
     stranger = rsa.generate_private_key(public_exponent=65537, key_size=2048)
 
     answer = store("POST", "statements", **signed(statement(), key=stranger, x5c=[certificate()]))
@@ -328,7 +328,7 @@ def test_a_signature_that_its_certificate_did_not_make_is_refused(store: Store) 
 
 
 @pytest.mark.parametrize("algorithm", ["none", "HS256", "ES256", 7, ["RS256"]])
-def test_only_rsa_signatures_are_taken(store: Store, algorithm: Any) -> None:
+def test_signature_algorithms_other_than_rsa_are_refused(store: Store, algorithm: Any) -> None:
     assert store("POST", "statements", **signed(statement(), alg=algorithm)).status_code == 400
 
 
@@ -337,7 +337,7 @@ def test_only_rsa_signatures_are_taken(store: Store, algorithm: Any) -> None:
     [("a003020102", "a003020107"), ("2a864886f70d010101", "2a864886f70d012f01")],
     ids=["version", "kind of key"],
 )
-def test_a_certificate_that_nobody_can_read_is_refused(store: Store, usual: str, odd: str) -> None:
+def test_unparsable_certificate_is_refused(store: Store, usual: str, odd: str) -> None:
     changed = base64.b64decode(certificate()).replace(bytes.fromhex(usual), bytes.fromhex(odd))
 
     answer = store("POST", "statements", **signed(statement(), x5c=[base64.b64encode(changed).decode()]))
@@ -345,7 +345,7 @@ def test_a_certificate_that_nobody_can_read_is_refused(store: Store, usual: str,
     assert answer.status_code == 400
 
 
-def test_a_signature_must_be_in_the_request(store: Store) -> None:
+def test_signature_given_only_by_file_url_is_refused(store: Store) -> None:
     there = described(
         b"x", usageType=SIGNATURE, contentType="application/octet-stream", fileUrl="https://a.example/x"
     )
@@ -353,7 +353,7 @@ def test_a_signature_must_be_in_the_request(store: Store) -> None:
     assert store("POST", "statements", statement() | {"attachments": [there]}).status_code == 400
 
 
-def test_who_knows_the_digest_of_another_apps_attachment_is_not_given_it(store: Store, other: Store) -> None:
+def test_app_cannot_fetch_another_apps_attachment_by_its_digest(store: Store, other: Store) -> None:
     store("POST", "statements", **mixed(statement(attachments=[described(PICTURE)]), part(PICTURE)))
     other.put(statement(attachments=[described(PICTURE, fileUrl="https://piano.example/picture")]))
 

@@ -33,7 +33,7 @@ def stamped(minutes_ago: float, did: str = "answered") -> dict[str, Any]:
 
 
 def ages() -> list[int]:
-    """How many minutes before its receipt each metric happened, in the order of their coming."""
+    """Return how many minutes before its receipt each metric is dated, in order of receipt."""
     rows = UsabilityMetric.objects.order_by("received_at", "id")
     return [round((row.received_at - row.timestamp) / dt.timedelta(minutes=1)) for row in rows]
 
@@ -43,13 +43,13 @@ def let_a_minute_pass() -> None:
     XapiStatement.objects.update(stored=F("stored") - minute, timestamp_given=F("timestamp_given") - minute)
 
 
-def test_a_request_from_a_clock_that_is_ahead_ends_at_its_receipt_and_keeps_its_gaps(ada: Store) -> None:
+def test_future_timestamps_shift_back_to_the_receipt_time_and_keep_their_gaps(ada: Store) -> None:
     ada.put([stamped(-4), stamped(-6), statement()])
 
     assert ages() == [2, 0, 0]
 
 
-def test_the_statement_keeps_the_time_it_was_sent_with(ada: Store) -> None:
+def test_clock_correction_does_not_change_the_stored_statement(ada: Store) -> None:
     sent = stamped(-6)
 
     ada.put(sent)
@@ -58,14 +58,14 @@ def test_the_statement_keeps_the_time_it_was_sent_with(ada: Store) -> None:
 
 
 @pytest.mark.parametrize(("minutes_ago", "age"), [(-6, 0), (11, 0), (61, 0), (DAY, DAY)])
-def test_a_request_for_help_is_of_now_unless_it_is_hours_old(ada: Store, minutes_ago: int, age: int) -> None:
+def test_help_request_is_dated_now_unless_it_is_hours_old(ada: Store, minutes_ago: int, age: int) -> None:
     ada.put(stamped(minutes_ago, HELP))
 
     assert ages() == [age]
 
 
 @pytest.mark.parametrize("behind", [4, 3_000 * DAY])
-def test_a_clock_that_stays_behind_by_the_same_is_put_right(ada: Store, behind: int) -> None:
+def test_clock_with_a_constant_lag_is_corrected(ada: Store, behind: int) -> None:
     ada.put(stamped(behind))
     let_a_minute_pass()
 
@@ -74,7 +74,7 @@ def test_a_clock_that_stays_behind_by_the_same_is_put_right(ada: Store, behind: 
     assert ages()[-2:] == [1, 0]
 
 
-def test_yesterdays_queue_stays_yesterdays_however_it_is_sent(ada: Store) -> None:
+def test_yesterdays_queue_keeps_its_timestamps_across_several_requests(ada: Store) -> None:
     ada.put(stamped(DAY + 9))
     ada.put(stamped(DAY + 9))
     let_a_minute_pass()
@@ -84,7 +84,9 @@ def test_yesterdays_queue_stays_yesterdays_however_it_is_sent(ada: Store) -> Non
     assert ages() == [DAY + 9, DAY + 9, DAY + 2, DAY]
 
 
-def test_what_her_apps_server_sent_late_says_nothing_of_her_clock(ada: Store, store: Store) -> None:
+def test_lag_of_statements_sent_with_a_key_does_not_correct_the_students_clock(
+    ada: Store, store: Store
+) -> None:
     store.put(stamped(4))
     let_a_minute_pass()
 
@@ -93,13 +95,13 @@ def test_what_her_apps_server_sent_late_says_nothing_of_her_clock(ada: Store, st
     assert ages() == [4, 4]
 
 
-def test_the_clock_of_a_server_is_trusted(store: Store) -> None:
+def test_timestamps_sent_with_an_api_key_are_not_corrected(store: Store) -> None:
     store.put([stamped(11, HELP), stamped(-4)])
 
     assert ages() == [11, -4]
 
 
-def test_times_that_are_millennia_apart_cost_no_request_for_help(ada: Store) -> None:
+def test_timestamps_millennia_apart_do_not_drop_a_help_request_in_the_batch(ada: Store) -> None:
     ends = [statement(timestamp=f"{year}-06-01T00:00:00Z") for year in ("1000", "9000")]
 
     answer = ada("POST", "statements", [*ends, stamped(0, HELP)])

@@ -52,7 +52,9 @@ def refusal(value: Any, version: Version = Version.V1) -> tuple[Any, ...]:
         (("object", "objectType"), {"verb": {"id": VERB + "voided"}}),
     ],
 )
-def test_what_breaks_a_rule_is_named_by_its_place(place: tuple[Any, ...], changed: dict[str, Any]) -> None:
+def test_validation_error_gives_the_location_of_the_invalid_value(
+    place: tuple[Any, ...], changed: dict[str, Any]
+) -> None:
     assert refusal(statement(**changed)) == ("body", *place)
 
 
@@ -63,13 +65,13 @@ def test_null_is_refused_everywhere_but_in_extensions() -> None:
     assert refusal(statement() | {"context": None}) == ("body", "context")
 
 
-def test_context_agents_belong_to_version_2() -> None:
+def test_context_agents_are_accepted_in_version_2() -> None:
     agents = [{"objectType": "contextAgent", "agent": {"account": ACCOUNT}}]
 
     assert judged(statement(context={"contextAgents": agents}), ("body",), Version.V2)
 
 
-def test_a_substatement_holds_no_other_and_no_id() -> None:
+def test_substatement_cannot_have_an_id_or_a_nested_substatement() -> None:
     inner = statement() | {"objectType": "SubStatement"}
 
     assert judged(statement(object=inner), ("body",), Version.V1)
@@ -101,7 +103,7 @@ PARTS = [
 
 
 @given(st.sampled_from(PARTS), JSON)
-def test_no_value_in_any_part_does_more_than_be_refused(part: str, value: Any) -> None:
+def test_arbitrary_json_in_any_property_is_accepted_or_raises_invalid_value(part: str, value: Any) -> None:
     try:
         found = judged(statement() | {part: value}, ("body",), Version.V2)
     except InvalidValue:
@@ -137,11 +139,11 @@ DEEP = statement(
         },
     ],
 )
-def test_what_may_change_leaves_a_statement_the_same(changed: dict[str, Any]) -> None:
+def test_fingerprint_ignores_insignificant_differences(changed: dict[str, Any]) -> None:
     assert fingerprint.digest(DEEP | changed) == fingerprint.digest(DEEP)
 
 
-def test_context_agents_and_groups_are_compared_as_other_actors_are() -> None:
+def test_fingerprint_normalises_context_agents_and_groups_like_other_actors() -> None:
     def digest(agent: dict[str, str], members: list[dict[str, str]]) -> bytes:
         group = {"objectType": "Group", "member": members}
         context = {
@@ -157,7 +159,7 @@ def test_context_agents_and_groups_are_compared_as_other_actors_are() -> None:
 
 
 @pytest.mark.parametrize("part", ["actor", "verb", "object", "result", "context"])
-def test_what_is_said_makes_a_statement_another(part: str) -> None:
+def test_fingerprint_changes_with_actor_verb_object_result_or_context(part: str) -> None:
     others = {
         "actor": {"mbox": "mailto:x@y.z"},
         "verb": {"id": VERB + "attempted"},
@@ -170,23 +172,23 @@ def test_what_is_said_makes_a_statement_another(part: str) -> None:
 
 
 @given(st.datetimes(min_value=values.dt.datetime(1900, 1, 1), timezones=st.just(values.dt.UTC)))
-def test_a_moment_is_read_as_it_was_written(at: Any) -> None:
+def test_timestamp_round_trips_through_its_text_form(at: Any) -> None:
     if at.year < 9999:
         assert values.moment(values.moment_text(at), ()) == at
 
 
 @pytest.mark.parametrize("text", ["P3Y6M4DT12H30M5S", "PT0.5S", "P1W", "P0D", "PT36H", "P0.5Y"])
-def test_durations_of_iso_8601_are_read(text: str) -> None:
+def test_iso_8601_durations_are_parsed(text: str) -> None:
     assert values.duration_s(text, ()) >= 0
 
 
 @pytest.mark.parametrize("text", ["", "P", "PT", "P1S", "PT1H1Y", "1H", "P1WT1H", "P-1D"])
-def test_other_durations_are_refused(text: str) -> None:
+def test_malformed_durations_are_refused(text: str) -> None:
     with pytest.raises(InvalidValue):
         values.duration_s(text, ())
 
 
-def test_ids_only_names_and_no_more() -> None:
+def test_ids_format_drops_names_and_definitions() -> None:
     whole = shapes.arranged(
         statement(
             actor={"account": ACCOUNT, "name": "Ada"},
@@ -213,7 +215,7 @@ def test_ids_only_names_and_no_more() -> None:
         ("", "en-GB"),
     ],
 )
-def test_one_language_is_chosen_as_the_reader_asks(asked: str, found: str) -> None:
+def test_canonical_format_picks_one_language_by_accept_language(asked: str, found: str) -> None:
     whole = statement(verb={"id": VERB + "answered", "display": {"en-GB": "answered", "de": "antwortete"}})
 
     told = shapes.canonical(whole, {}, shapes.languages_of(asked))
@@ -221,7 +223,7 @@ def test_one_language_is_chosen_as_the_reader_asks(asked: str, found: str) -> No
     assert list(told["verb"]["display"]) == [found]
 
 
-def test_a_reader_is_given_one_of_the_ten_languages_they_want_most() -> None:
+def test_accept_language_keeps_the_first_ten_tags_and_skips_an_overlong_one() -> None:
     asked = ["x" + "-a" * 400, *(f"a{letter}" for letter in "zyxwvutsrqponm")]
 
     assert shapes.languages_of(",".join(asked)) == asked[1:11]

@@ -26,7 +26,7 @@ NEW = {"If-None-Match": "*"}
 
 
 @pytest.mark.parametrize("resource", RESOURCES)
-def test_a_document_lives(store: Store, resource: str) -> None:
+def test_document_can_be_created_read_and_conditionally_deleted(store: Store, resource: str) -> None:
     name = RESOURCES[resource]
     assert store("GET", resource, **name).status_code == 404
 
@@ -45,7 +45,7 @@ def test_a_document_lives(store: Store, resource: str) -> None:
 
 
 @pytest.mark.parametrize("resource", RESOURCES)
-def test_objects_are_joined_one_level_deep(store: Store, resource: str) -> None:
+def test_post_merges_only_the_top_level_keys_of_json_objects(store: Store, resource: str) -> None:
     name = RESOURCES[resource]
     store("POST", resource, {"a": {"x": 1}, "b": 2}, **name)
 
@@ -57,14 +57,14 @@ def test_objects_are_joined_one_level_deep(store: Store, resource: str) -> None:
     assert store("GET", resource, **name).json() == {"a": {"y": 1}, "b": 2, "c": 3}
 
 
-def test_what_is_joined_stays_as_it_was_written(store: Store) -> None:
+def test_merge_preserves_the_text_of_json_numbers(store: Store) -> None:
     for part in (b'{"pi":3.14159265358979323846}', b'{"far":[1E3]}'):
         store("POST", "activities/state", part, content_type="application/json", **STATE)
 
     assert store("GET", "activities/state", **STATE).content == b'{"pi":3.14159265358979323846,"far":[1E3]}'
 
 
-def test_a_type_too_long_to_keep_is_refused_and_not_cut_to_another(store: Store) -> None:
+def test_overlong_content_type_is_refused_instead_of_truncated(store: Store) -> None:
     told = "application/json" + " " * 300 + "x"
 
     answer = store("PUT", "activities/state", b"no JSON", content_type=told, **STATE)
@@ -72,7 +72,7 @@ def test_a_type_too_long_to_keep_is_refused_and_not_cut_to_another(store: Store)
     assert (answer.status_code, answer.json()["errors"][0]["loc"]) == (400, ["header", "content-type"])
 
 
-def test_what_is_joined_is_no_larger_than_what_may_be_sent(store: Store) -> None:
+def test_merge_that_exceeds_the_body_limit_gets_413(store: Store) -> None:
     half = "x" * (3 * 1024 * 1024)
     store("POST", "activities/state", {"a": half}, **STATE)
 
@@ -80,7 +80,7 @@ def test_what_is_joined_is_no_larger_than_what_may_be_sent(store: Store) -> None
     assert list(store("GET", "activities/state", **STATE).json()) == ["a"]
 
 
-def test_a_profile_is_never_replaced_blindly(store: Store) -> None:
+def test_replacing_a_profile_requires_if_match(store: Store) -> None:
     for resource in ("activities/profile", "agents/profile"):
         name = RESOURCES[resource]
         store("PUT", resource, {"a": 1}, headers=NEW, **name)
@@ -92,7 +92,7 @@ def test_a_profile_is_never_replaced_blindly(store: Store) -> None:
         assert store("PUT", resource, {"a": 2}, headers=NEW, **name).status_code == 412
 
 
-def test_a_state_may_be_replaced_blindly_in_1_0_3_and_not_in_2_0(key: Any) -> None:
+def test_replacing_a_state_requires_if_match_in_2_0_but_not_in_1_0_3(key: Any) -> None:
     first, second = Store(key(), "1.0.3"), Store(key(), "2.0.0")
     assert first("PUT", "activities/state", {"a": 1}, **STATE).status_code == 204
 
@@ -100,7 +100,7 @@ def test_a_state_may_be_replaced_blindly_in_1_0_3_and_not_in_2_0(key: Any) -> No
     assert second("PUT", "activities/state", {"a": 3}, **STATE).status_code == 409
 
 
-def test_states_are_listed_and_deleted_together(store: Store) -> None:
+def test_states_are_listed_and_deleted_by_registration(store: Store) -> None:
     registration = "ec531277-b57b-4c15-8d91-d292c5b2b8f7"
     for name, more in (("a", {}), ("b", {"registration": registration})):
         store("PUT", "activities/state", {"x": 1}, **(STATE | {"stateId": name}), **more)
@@ -160,16 +160,16 @@ def test_document_limit_spans_registrations_but_not_other_scopes(
     assert status(other) == 204
 
 
-def test_what_is_said_to_be_json_is_json(store: Store) -> None:
+def test_document_declared_as_json_must_be_valid_json(store: Store) -> None:
     assert store("PUT", "activities/state", b"{", **STATE).status_code == 400
     assert store("PUT", "activities/state", [1, 2], **STATE).status_code == 204
 
 
-def test_a_profile_is_not_deleted_without_its_name(store: Store) -> None:
+def test_deleting_a_profile_requires_a_profile_id(store: Store) -> None:
     assert store("DELETE", "agents/profile", agent=ADA).status_code == 400
 
 
-def test_a_document_of_one_agent_is_not_another_s(store: Store) -> None:
+def test_state_of_one_agent_is_not_found_under_another_agent(store: Store) -> None:
     store("PUT", "activities/state", {"x": 1}, **STATE)
 
     assert (
@@ -177,7 +177,7 @@ def test_a_document_of_one_agent_is_not_another_s(store: Store) -> None:
     )
 
 
-def test_a_document_cannot_act_as_a_page_of_ours(store: Store) -> None:
+def test_html_document_is_served_sandboxed_and_with_nosniff(store: Store) -> None:
     store("PUT", "activities/state", b"<script>alert(1)</script>", content_type="text/html", **STATE)
 
     answer = store("GET", "activities/state", **STATE)
@@ -187,7 +187,7 @@ def test_a_document_cannot_act_as_a_page_of_ours(store: Store) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_of_many_who_make_or_join_at_once_none_is_lost(store: Store) -> None:
+def test_concurrent_creates_have_one_winner_and_concurrent_merges_lose_nothing(store: Store) -> None:
     statuses: list[int] = []
 
     def send(number: int) -> None:

@@ -62,7 +62,9 @@ SECRET = "xylophone quandary mother"
         ("interacted", {"result": None}, ("click", 1.0)),
     ],
 )
-def test_a_statement_is_a_metric(did: str, changed: dict[str, Any], expected: tuple[str, float]) -> None:
+def test_verb_and_result_determine_the_metric_type_and_value(
+    did: str, changed: dict[str, Any], expected: tuple[str, float]
+) -> None:
     made = xapi.metric_of(statement(did=did, **changed), app_name="maths")
 
     assert isinstance(made, dict)
@@ -84,7 +86,7 @@ def test_a_statement_is_a_metric(did: str, changed: dict[str, Any], expected: tu
         ("no_activity", {"object": {"objectType": "Agent", "mbox": "mailto:a@b.c"}}),
     ],
 )
-def test_a_statement_that_is_none_has_a_reason(reason: str, changed: dict[str, Any]) -> None:
+def test_statement_that_yields_no_metric_reports_the_reason(reason: str, changed: dict[str, Any]) -> None:
     made = xapi.metric_of(statement(**changed), app_name="maths")
 
     assert isinstance(made, LeftOut)
@@ -95,14 +97,14 @@ def test_a_statement_that_is_none_has_a_reason(reason: str, changed: dict[str, A
     ("item", "app_name"),
     [("https://maths.example/7", "maths.example"), ("tag:7", "xapi"), ("http://[7", "xapi")],
 )
-def test_without_a_key_of_an_app_the_item_says_which_it_is(item: str, app_name: str) -> None:
+def test_app_name_comes_from_the_activitys_host_when_the_key_has_no_app(item: str, app_name: str) -> None:
     made = xapi.metric_of(statement(object={"id": item}), app_name="")
 
     assert isinstance(made, dict)
     assert made["app_name"] == app_name
 
 
-def test_place_and_pace_come_along() -> None:
+def test_metric_carries_item_skill_session_and_duration() -> None:
     around = {
         "parent": [{"id": "https://maths.example/sets/3"}],
         "grouping": [
@@ -129,7 +131,7 @@ def test_place_and_pace_come_along() -> None:
     }
 
 
-def test_a_pupils_attempt_at_a_quiz_is_no_skill() -> None:
+def test_parent_activity_of_type_attempt_is_not_used_as_the_skill() -> None:
     parents = [
         {"id": "https://maths.example/attempts/5", "definition": {"type": "https://x.example/attempt"}},
         {"id": "https://maths.example/quizzes/2"},
@@ -151,27 +153,25 @@ def test_a_pupils_attempt_at_a_quiz_is_no_skill() -> None:
         ("https://a.example/xylophone%20quandary?id=1", "iri:"),
     ],
 )
-def test_an_item_is_called_by_its_address_and_by_nothing_that_could_be_a_text(
-    iri: str, readable: str
-) -> None:
+def test_item_id_keeps_the_path_and_numeric_ids_but_no_free_text(iri: str, readable: str) -> None:
     assert re.fullmatch(re.escape(readable) + "[0-9a-f]+", item_id(iri))
 
 
-def test_an_address_of_very_many_numbers_takes_no_room_for_each() -> None:
+def test_item_id_of_an_iri_with_many_parameters_uses_bounded_memory() -> None:
     iri = "a:b?" + "id=1&" * 100_000
 
     assert taken_by(lambda: item_id(iri)).most_bytes < 4 * len(iri)
 
 
-def test_items_that_differ_in_what_is_left_out_stay_apart() -> None:
+def test_item_ids_differ_when_only_dropped_query_parameters_differ() -> None:
     assert item_id("https://a.example/halves?part=a") != item_id("https://a.example/halves?part=b")
 
 
-# ---------------------------------------------------------------- stored
+# ---------------------------------------------------------------- stored metrics
 
 
 @pytest.mark.django_db
-def test_a_statement_is_counted_once_however_often_it_is_sent(store: Store) -> None:
+def test_resent_statement_yields_only_one_metric(store: Store) -> None:
     sent = statement() | {"id": str(uuid.uuid4())}
 
     first = store(
@@ -196,7 +196,7 @@ def test_a_refused_request_leaves_no_metric(store: Store) -> None:
 
 
 @pytest.mark.django_db
-def test_an_old_statement_is_kept_and_makes_no_metric(store: Store) -> None:
+def test_old_statement_is_stored_but_yields_no_metric(store: Store) -> None:
     answer = store("POST", "statements", statement(timestamp="2020-01-01T00:00:00Z"))
 
     assert answer.headers["X-Gaia-Metrics"] == "stored=0, too_old=1"
@@ -206,7 +206,7 @@ def test_an_old_statement_is_kept_and_makes_no_metric(store: Store) -> None:
 
 @pytest.mark.django_db
 @pytest.mark.usefixtures("without_store")
-def test_without_the_store_statements_become_metrics_and_nothing_of_them_is_kept(
+def test_with_the_lrs_disabled_statements_yield_metrics_but_are_not_stored(
     key: Callable[..., str],
 ) -> None:
     from usability.xapi.models import XapiStatement
@@ -222,7 +222,7 @@ def test_without_the_store_statements_become_metrics_and_nothing_of_them_is_kept
 
 @pytest.fixture
 def without_store(settings: Any) -> None:
-    import gaia_site.urls  # noqa: F401  a process reads its addresses once: not while there is no store
+    import gaia_site.urls  # noqa: F401  load the URLconf, which is read once, while the LRS is still enabled
 
     settings.GAIA = replace(settings.GAIA, xapi_lrs_enabled=False)
 
@@ -230,7 +230,7 @@ def without_store(settings: Any) -> None:
 @pytest.mark.django_db
 @pytest.mark.usefixtures("without_store")
 @pytest.mark.parametrize("form", ["%Y-%m-%dT%H:%M:%S", "%Y-%m-%dT%H:%M:%S,000Z", "%Y%m%dT%H%M%S+00"])
-def test_without_the_store_every_timestamp_that_is_allowed_dates_a_metric(
+def test_with_the_lrs_disabled_every_valid_timestamp_format_dates_the_metric(
     key: Callable[..., str], form: str
 ) -> None:
     at = dt.datetime.now(tz=dt.UTC).replace(microsecond=0) - dt.timedelta(seconds=30)
@@ -243,8 +243,10 @@ def test_without_the_store_every_timestamp_that_is_allowed_dates_a_metric(
 
 @pytest.mark.django_db
 @pytest.mark.usefixtures("without_store")
-def test_without_the_store_a_statement_counts_once_whatever_it_comes_with(key: Callable[..., str]) -> None:
-    """A queue that has had no answer is sent again with what was added meanwhile."""
+def test_with_the_lrs_disabled_a_statement_resent_in_another_batch_counts_once(
+    key: Callable[..., str],
+) -> None:
+    """A client that gets no response resends its queue, including the statements added since."""
     ada, ben = (statement(name, id=str(uuid.uuid4())) for name in ("ada", "ben"))
     secret = key()
 
@@ -264,7 +266,7 @@ def posted(path: str, body: Any, secret: str, **headers: str) -> Any:
 
 
 @pytest.mark.django_db
-def test_the_address_in_the_api_takes_the_same_statements(key: Callable[..., str]) -> None:
+def test_api_alias_validates_and_stores_statements(key: Callable[..., str]) -> None:
     secret = key()
 
     answer = posted("xapi/statements", statement(), secret)
@@ -283,7 +285,7 @@ def test_the_address_in_the_api_takes_the_same_statements(key: Callable[..., str
 
 
 @pytest.mark.django_db
-def test_a_repeated_answer_names_its_version_and_metrics_as_the_first(key: Callable[..., str]) -> None:
+def test_idempotent_replay_repeats_the_version_and_metrics_headers(key: Callable[..., str]) -> None:
     sent, secret = statement(), key()
 
     first, again = (posted("xapi/statements", sent, secret, **{"Idempotency-Key": "k"}) for _ in range(2))
@@ -293,7 +295,7 @@ def test_a_repeated_answer_names_its_version_and_metrics_as_the_first(key: Calla
         assert again.headers[name] == first.headers[name]
 
 
-def test_the_address_in_the_api_is_the_stores_for_its_clients(store: Store) -> None:
+def test_api_alias_serves_xapi_clients_like_the_statements_resource(store: Store) -> None:
     alias = "/api/v1/usability/xapi/statements"
     first = str(uuid.uuid4())
 
@@ -309,7 +311,7 @@ def test_the_address_in_the_api_is_the_stores_for_its_clients(store: Store) -> N
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_a_learner_typed_is_in_no_metric_and_no_log(
+def test_text_a_student_typed_is_in_no_log_and_no_table_outside_the_lrs(
     store: Store, key: Callable[..., str], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -343,7 +345,7 @@ def test_what_a_learner_typed_is_in_no_metric_and_no_log(
     assert SECRET not in caplog.text
 
 
-# ---------------------------------------------------------------- to an alert
+# ---------------------------------------------------------------- alerts
 
 
 @pytest.fixture
@@ -357,7 +359,7 @@ def room(db: None) -> Classroom:
 
 
 def detected(room: Classroom) -> list[str]:
-    """The kinds of alerts that a worker raises of what is stored, 40 s from now."""
+    """Run a worker for 60 simulated seconds over the stored metrics, and return the types of its alerts."""
     from usability.worker import Worker
 
     class Clock:
@@ -387,7 +389,7 @@ def test_wrong_answers_in_statements_alert_the_teacher(room: Classroom, store: S
 
 
 @pytest.mark.django_db
-def test_a_page_that_is_completed_after_each_wrong_answer_does_not_hide_them(
+def test_failed_page_completions_between_wrong_answers_do_not_prevent_the_alert(
     room: Classroom, store: Store
 ) -> None:
     now = dt.datetime.now(tz=dt.UTC)
@@ -404,7 +406,7 @@ def test_a_page_that_is_completed_after_each_wrong_answer_does_not_hide_them(
 
 
 @pytest.mark.django_db
-def test_right_answers_in_statements_alert_nobody(room: Classroom, store: Store) -> None:
+def test_right_answers_in_statements_raise_no_accuracy_alert(room: Classroom, store: Store) -> None:
     now = dt.datetime.now(tz=dt.UTC)
     moments = [(now - dt.timedelta(seconds=8 * place)).isoformat() for place in range(7, 0, -1)]
     store.put([statement(timestamp=moment, result={"success": True}) for moment in moments])
@@ -414,7 +416,7 @@ def test_right_answers_in_statements_alert_nobody(room: Classroom, store: Store)
 
 @pytest.mark.django_db
 def test_wrong_answers_in_caliper_events_alert_the_teacher(room: Classroom, key: Callable[..., str]) -> None:
-    """A sensor tells that an item is completed before anybody knows whether it is right."""
+    """A sensor reports that an item is completed before the item is graded."""
     now = dt.datetime.now(tz=dt.UTC)
     events = [
         event | {"eventTime": (now - dt.timedelta(seconds=ago_s)).isoformat()}
@@ -427,7 +429,7 @@ def test_wrong_answers_in_caliper_events_alert_the_teacher(room: Classroom, key:
 
 
 @pytest.mark.django_db
-def test_who_asks_for_help_by_a_statement_is_seen(room: Classroom, store: Store) -> None:
+def test_help_request_statement_creates_a_help_request_and_an_alert(room: Classroom, store: Store) -> None:
     store.put(statement(did="requested-help", result=None))
 
     assert HelpRequest.objects.filter(student_id="ada", classroom=room).exists()
@@ -490,7 +492,7 @@ def ranked(selection: Any, **scale: Any) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("kind", "action"), [pair for pair in caliper._MAKERS if pair[0] not in ("GradeEvent", "FeedbackEvent")]
 )
-def test_an_event_is_a_metric_of_its_actor(kind: str, action: str) -> None:
+def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> None:
     made = caliper.meaning_of(simple(kind, action), app_name="maths")
 
     assert isinstance(made, dict)
@@ -498,7 +500,7 @@ def test_an_event_is_a_metric_of_its_actor(kind: str, action: str) -> None:
     assert made["metadata"] == {"item": "maths.example/pages/1"}
 
 
-def test_a_grade_is_an_answer_of_who_attempted() -> None:
+def test_grade_event_becomes_an_answer_by_the_attempts_assignee() -> None:
     wrong = caliper.meaning_of(graded(), app_name="maths")
     right = caliper.meaning_of(graded(generated={"maxScore": 2, "scoreGiven": 2}), app_name="")
 
@@ -509,7 +511,7 @@ def test_a_grade_is_an_answer_of_who_attempted() -> None:
     assert (right["metric_value"], right["app_name"]) == (1.0, "caliper")
 
 
-def test_a_grade_has_its_assessment_as_skill_and_took_as_long_as_its_attempt() -> None:
+def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attempt() -> None:
     item = {"id": "https://maths.example/items/7", "isPartOf": "https://maths.example/halves"}
     times = {"startedAtTime": "2026-03-01T12:00:00.000Z", "endedAtTime": "2026-03-01T12:00:42.500Z"}
     event = graded(object=attempt(assignable=item | {"type": "AssessmentItem"}, **times))
@@ -537,7 +539,7 @@ def test_a_grade_has_its_assessment_as_skill_and_took_as_long_as_its_attempt() -
         ("no_scale", ranked(3, minValue=-(10**400), maxValue=5)),
     ],
 )
-def test_an_event_that_is_kept_out_has_a_reason(reason: str, event: Any) -> None:
+def test_rejected_caliper_event_reports_the_reason(reason: str, event: Any) -> None:
     made = caliper.meaning_of(event, app_name="maths")
 
     assert isinstance(made, LeftOut)
@@ -545,7 +547,7 @@ def test_an_event_that_is_kept_out_has_a_reason(reason: str, event: Any) -> None
 
 
 @pytest.mark.django_db
-def test_an_envelope_is_taken_once_and_says_what_was_kept_out(key: Callable[..., str]) -> None:
+def test_caliper_envelope_is_stored_once_and_lists_its_rejected_events(key: Callable[..., str]) -> None:
     sent = envelope(graded(), {"type": "Person"}, graded(eventTime="2020-01-01T00:00:00Z"))
     secret = key()
 
@@ -561,7 +563,7 @@ def test_an_envelope_is_taken_once_and_says_what_was_kept_out(key: Callable[...,
 
 
 @pytest.mark.django_db
-def test_the_same_envelope_of_another_app_is_no_repetition(key: Callable[..., str]) -> None:
+def test_same_envelope_from_another_app_is_not_a_duplicate(key: Callable[..., str]) -> None:
     sent = envelope(graded())
 
     answers = [posted("caliper", sent, key(app_name=app_name)) for app_name in ("maths", "piano")]
@@ -570,7 +572,7 @@ def test_the_same_envelope_of_another_app_is_no_repetition(key: Callable[..., st
 
 
 @pytest.mark.django_db
-def test_the_clock_of_a_sensor_is_corrected(key: Callable[..., str]) -> None:
+def test_send_time_corrects_a_slow_sensor_clock(key: Callable[..., str]) -> None:
     slow = dt.datetime.now(tz=dt.UTC) - dt.timedelta(days=30)
 
     answer = posted("caliper", envelope(graded(eventTime=slow.isoformat()), sendTime=slow.isoformat()), key())
@@ -582,7 +584,7 @@ def test_the_clock_of_a_sensor_is_corrected(key: Callable[..., str]) -> None:
 
 
 @pytest.mark.django_db
-def test_a_ranking_is_a_rating_from_1_to_5(key: Callable[..., str]) -> None:
+def test_ranked_event_becomes_a_rating_scaled_from_1_to_5(key: Callable[..., str]) -> None:
     event = ranked("3", type="LikertScale", itemValues=["1", "2", "3"])
 
     assert posted("caliper", envelope(event), key()).json()["accepted"] == 1
@@ -600,7 +602,7 @@ def test_a_ranking_is_a_rating_from_1_to_5(key: Callable[..., str]) -> None:
         ("good", ["bad", "fair", "good"], 5),
     ],
 )
-def test_a_scale_of_numbers_goes_by_them_and_one_of_words_by_their_order(
+def test_numeric_scales_rank_by_value_and_word_scales_by_position(
     selection: Any, points: list[Any], rating: int
 ) -> None:
     made = caliper.meaning_of(ranked(selection, type="LikertScale", itemValues=points), app_name="maths")
@@ -615,7 +617,9 @@ def ranked_ago(selection: int, **ago: int) -> dict[str, Any]:
 
 
 @pytest.mark.django_db
-def test_a_ranking_that_comes_late_is_of_its_own_time(key: Callable[..., str]) -> None:
+def test_late_ranking_keeps_its_event_time_and_out_of_range_ones_are_rejected(
+    key: Callable[..., str],
+) -> None:
     sent = envelope(ranked_ago(1, days=3), ranked_ago(2, days=8), ranked_ago(3, days=-1))
 
     answer = posted("caliper", sent, key()).json()
@@ -627,7 +631,7 @@ def test_a_ranking_that_comes_late_is_of_its_own_time(key: Callable[..., str]) -
 
 
 @pytest.mark.django_db
-def test_the_later_ranking_of_a_sitting_holds_wherever_it_stands_in_the_envelope(
+def test_latest_ranking_of_a_session_wins_regardless_of_envelope_order(
     key: Callable[..., str],
 ) -> None:
     posted("caliper", envelope(ranked_ago(5, minutes=1), ranked_ago(1, minutes=2)), key())
@@ -636,7 +640,7 @@ def test_the_later_ranking_of_a_sitting_holds_wherever_it_stands_in_the_envelope
 
 
 @pytest.mark.django_db
-def test_a_ranking_from_before_the_one_that_is_kept_does_not_replace_it(key: Callable[..., str]) -> None:
+def test_older_ranking_does_not_replace_the_stored_rating(key: Callable[..., str]) -> None:
     secret = key()
     posted("caliper", envelope(ranked_ago(5, minutes=1)), secret)
 
@@ -646,7 +650,7 @@ def test_a_ranking_from_before_the_one_that_is_kept_does_not_replace_it(key: Cal
 
 
 @pytest.mark.django_db
-def test_a_ranking_from_between_two_that_came_before_it_replaces_neither(key: Callable[..., str]) -> None:
+def test_latest_of_three_rankings_wins_when_they_arrive_out_of_order(key: Callable[..., str]) -> None:
     secret = key()
 
     for minutes in (3, 1, 2):
@@ -656,8 +660,8 @@ def test_a_ranking_from_between_two_that_came_before_it_replaces_neither(key: Ca
 
 
 @pytest.mark.django_db
-def test_a_ranking_that_is_sent_again_does_not_replace_a_later_one(key: Callable[..., str]) -> None:
-    """With its first `sendTime` it would be dated as if the sensor's clock were slow."""
+def test_resent_ranking_does_not_replace_a_later_one(key: Callable[..., str]) -> None:
+    """Its original `sendTime` would make the sensor's clock look slow, and so date it after the later one."""
     secret, first = key(), envelope(ranked_ago(1))
     posted("caliper", first, secret)
     posted("caliper", envelope(ranked_ago(5)), secret)
@@ -670,7 +674,7 @@ def test_a_ranking_that_is_sent_again_does_not_replace_a_later_one(key: Callable
 
 
 @pytest.mark.django_db
-def test_ratings_cost_as_many_queries_however_many_they_are(key: Callable[..., str]) -> None:
+def test_query_count_does_not_grow_with_the_ratings_in_an_envelope(key: Callable[..., str]) -> None:
     secret, asked = key(), []
     for number in (2, 60):
         rated = ranked("b", itemValues=["a", "b", "c"])
@@ -684,8 +688,7 @@ def test_ratings_cost_as_many_queries_however_many_they_are(key: Callable[..., s
 
 
 @pytest.mark.django_db(transaction=True)
-def test_envelopes_about_the_same_new_pupils_do_not_wait_for_each_other(key: Callable[..., str]) -> None:
-    """PostgreSQL once ended one of them as a deadlock."""
+def test_envelopes_about_the_same_new_students_do_not_deadlock(key: Callable[..., str]) -> None:
 
     def by(student: str) -> dict[str, Any]:
         event = ranked("3", type="LikertScale", itemValues=["1", "2", "3"])
@@ -713,7 +716,7 @@ def test_envelopes_about_the_same_new_pupils_do_not_wait_for_each_other(key: Cal
         (["body", "data"], envelope(data={})),
     ],
 )
-def test_what_is_no_envelope_is_refused_by_its_place(
+def test_invalid_envelope_gets_400_with_the_location_of_the_error(
     key: Callable[..., str], loc: list[Any], body: Any
 ) -> None:
     answer = posted("caliper", body, key())
@@ -722,10 +725,10 @@ def test_what_is_no_envelope_is_refused_by_its_place(
     assert answer.json()["errors"][0]["loc"] == loc
 
 
-# ---------------------------------------------------------------- when PostgreSQL goes
+# ---------------------------------------------------------------- PostgreSQL failures
 
 
-def test_a_connection_that_ends_while_the_metrics_are_copied_is_a_503(
+def test_connection_lost_while_copying_metrics_gets_503_and_stores_nothing(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def ended(_encoded: object) -> bytes:
@@ -739,8 +742,8 @@ def test_a_connection_that_ends_while_the_metrics_are_copied_is_a_503(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_statements_that_are_stored_are_acknowledged_though_they_could_not_be_counted(store: Store) -> None:
-    """Without ids they would be stored again by whoever repeats them."""
+def test_stored_statements_are_acknowledged_even_if_health_counting_fails(store: Store) -> None:
+    """A retry would store statements without ids a second time."""
     with lost_at("INSERT INTO usability_apphealthcount"):
         ids = store.put(statement())
 

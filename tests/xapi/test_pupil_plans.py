@@ -20,7 +20,7 @@ LAG = dt.timedelta(minutes=4)
 
 
 def store_a_lesson(*, ago: dt.timedelta) -> None:
-    """Half an hour of all pupils, whose clocks are slow, that ended so long ago."""
+    """Store half an hour of statements that ended `ago`, from all students, whose clocks are `LAG` slow."""
     execute(
         f"INSERT INTO {TABLE} (app_name, statement_id, stored, student_id, verb, body, digest, timestamp_given, keys,"
         " is_voiding, attachments, size_bytes) SELECT 'maths', gen_random_uuid(), at, 'p' || mod(n, %s), '', %s, '',"
@@ -37,7 +37,7 @@ def store_a_lesson(*, ago: dt.timedelta) -> None:
 
 @pytest.fixture(params=["of an empty table", "of last week", "of now"])
 def in_a_lesson(request: pytest.FixtureRequest) -> Callable[[Callable[[], object]], int]:
-    """Gives the most rows that a call reads, with statistics and a kept plan of another time."""
+    """Return a function that gives the most rows a call reads, with a cached plan and stale or fresh statistics."""
 
     def read_by(call: Callable[[], object]) -> int:
         execute(f"TRUNCATE {TABLE}")
@@ -57,14 +57,14 @@ def lags() -> dict[str, dt.timedelta]:
     return clocks._earlier_lags(ASKING, app_name="maths", account="token:1", now=timezone.now())
 
 
-def test_a_pupils_clock_is_told_by_one_statement(in_a_lesson) -> None:
+def test_clock_lag_lookup_reads_one_statement_per_student(in_a_lesson) -> None:
     read = in_a_lesson(lags)
 
-    assert read <= 2 * len(ASKING)  # the planner may look at the ends of an index
+    assert read <= 2 * len(ASKING)  # The planner may read the ends of an index.
     assert lags() == {"p1": LAG, "p2": LAG}
 
 
-def test_a_pupils_day_is_counted_without_the_statements_of_others(in_a_lesson) -> None:
+def test_daily_limit_check_does_not_read_other_students_statements(in_a_lesson) -> None:
     read = in_a_lesson(lambda: pupils.check_day(app_name="maths", student_ids=ASKING))
 
     assert read <= EACH * len(ASKING)

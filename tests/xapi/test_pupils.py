@@ -59,7 +59,7 @@ def profile(agent: dict[str, Any] = ADA, name: str | None = "taste") -> dict[str
 
 @pytest.fixture(autouse=True)
 def window(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each test has a window of the rate limit to itself, which does not end."""
+    """Freeze the rate limiter's clock at a random time, so that each test has a window of its own."""
     now_s = uuid.uuid4().int % 10**12
     monkeypatch.setattr(
         throttling, "time", SimpleNamespace(time=lambda: now_s, monotonic=throttling.time.monotonic)
@@ -68,11 +68,11 @@ def window(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def ada(key: Callable[..., str]) -> Store:
-    """Ada's page in maths."""
+    """Return a client that uses Ada's session token for the app "maths"."""
     return Store(token_of(key()), "2.0.0")
 
 
-# ---------------------------------------------------------------- the table
+# ---------------------------------------------------------------- permitted requests
 
 CALLS = {
     "asks what is spoken": ("GET", "about", {}, 200),
@@ -117,7 +117,7 @@ CALLS = {
 
 
 @pytest.mark.parametrize("what", CALLS)
-def test_ada(ada: Store, store: Store, what: str) -> None:
+def test_session_token_reaches_only_its_own_students_documents(ada: Store, store: Store, what: str) -> None:
     method, resource, parameters, status = CALLS[what]
     for agent in (ADA, BEN):
         store("POST", STATE, {"page": 1}, **state(agent))
@@ -158,7 +158,7 @@ BEYOND_HER = {
 
 
 @pytest.mark.parametrize("which", BEYOND_HER)
-def test_a_batch_is_refused_whole_for_a_statement(ada: Store, which: str) -> None:
+def test_batch_is_refused_if_one_statement_is_beyond_the_tokens_rights(ada: Store, which: str) -> None:
     fields, part = BEYOND_HER[which]
 
     answer = ada("POST", "statements", [statement(), statement(**fields)])
@@ -169,14 +169,14 @@ def test_a_batch_is_refused_whole_for_a_statement(ada: Store, which: str) -> Non
     assert not XapiStatement.objects.exists()
 
 
-def test_her_signature_is_refused_before_anybody_checks_it(ada: Store) -> None:
+def test_signed_statement_from_a_token_gets_403_before_the_signature_is_checked(ada: Store) -> None:
     assert ada("POST", "statements", **signed(statement(), alg="none")).status_code == 403
 
 
-# ---------------------------------------------------------------- her statements
+# ---------------------------------------------------------------- statements
 
 
-def test_her_statement_is_stored_in_her_app_and_reaches_detection(ada: Store, store: Store) -> None:
+def test_token_statement_is_stored_and_yields_a_metric_in_the_tokens_app(ada: Store, store: Store) -> None:
     context = {
         "registration": SOME_ID,
         "contextActivities": {"grouping": [{"id": COURSE}]},
@@ -189,13 +189,13 @@ def test_her_statement_is_stored_in_her_app_and_reaches_detection(ada: Store, st
     assert list(UsabilityMetric.objects.values_list("student_id", "app_name")) == [("ada", "maths")]
 
 
-def test_its_authority_tells_that_a_token_sent_it_whatever_it_claims(ada: Store) -> None:
+def test_token_statement_gets_the_token_as_authority_whatever_it_claims(ada: Store) -> None:
     ada.put(statement(authority=BEN))
 
     assert XapiStatement.objects.get().body["authority"]["account"]["name"].startswith("token:")
 
 
-def test_its_definitions_stay_in_it_and_change_no_activity(ada: Store, store: Store) -> None:
+def test_definitions_sent_with_a_token_do_not_change_the_activity(ada: Store, store: Store) -> None:
     hers = {"id": COURSE, "definition": {"name": {"en": "Boring"}}}
     store.put(statement("ben", object={"id": COURSE, "definition": {"name": {"en": "Fractions"}}}))
 
@@ -205,15 +205,13 @@ def test_its_definitions_stay_in_it_and_change_no_activity(ada: Store, store: St
     assert store("GET", "statements", statementId=known).json()["object"] == hers
 
 
-def test_it_may_come_again(ada: Store) -> None:
+def test_resending_a_statement_with_a_token_is_idempotent(ada: Store) -> None:
     told = [ada("PUT", "statements", statement(), statementId=SOME_ID).status_code for _ in range(2)]
 
     assert told == [204, 204]
 
 
-def test_the_id_of_bens_statement_neither_replaces_it_nor_tells_what_it_says(
-    ada: Store, store: Store
-) -> None:
+def test_token_cannot_replace_or_probe_a_classmates_statement_by_its_id(ada: Store, store: Store) -> None:
     store.put(statement("ben", id=SOME_ID))
 
     def guesses(student: str) -> set[int]:
@@ -224,7 +222,9 @@ def test_the_id_of_bens_statement_neither_replaces_it_nor_tells_what_it_says(
     assert XapiStatement.objects.get().student_id == "ben"
 
 
-def test_all_she_wrote_is_exported_and_erased_with_her(ada: Store, admin_user: Any) -> None:
+def test_everything_written_with_a_token_is_exported_and_erased_with_the_student(
+    ada: Store, admin_user: Any
+) -> None:
     ada.put(statement(actor=ADA_ELSEWHERE, object={"id": COURSE, "definition": {"name": {"en": "Mine"}}}))
     ada("PUT", STATE, {"page": 1}, **state(ADA_ELSEWHERE))
     ada("PUT", PROFILE, {"audio": "on"}, **profile())
@@ -240,13 +240,13 @@ def test_all_she_wrote_is_exported_and_erased_with_her(ada: Store, admin_user: A
 
 
 @pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
-def test_a_token_is_taken_as_it_is_behind_either_word(key: Callable[..., str], scheme: str) -> None:
+def test_token_is_accepted_verbatim_after_bearer_or_basic(key: Callable[..., str], scheme: str) -> None:
     headers = {"Authorization": f"{scheme} {token_of(key())}"}
 
     assert Store("")("POST", "statements", statement(), headers=headers).status_code == 200
 
 
-def test_a_token_with_another_pupils_name_put_in_is_nobody(key: Callable[..., str]) -> None:
+def test_token_forged_for_another_student_gets_401(key: Callable[..., str]) -> None:
     secret = key()
     forged = token_of(secret, student_id="ben").partition(".")[0] + "." + token_of(secret).partition(".")[2]
 
@@ -255,27 +255,27 @@ def test_a_token_with_another_pupils_name_put_in_is_nobody(key: Callable[..., st
     )
 
 
-def test_a_key_that_cannot_read_makes_no_token_that_can(key: Callable[..., str]) -> None:
+def test_token_cannot_read_if_its_key_cannot(key: Callable[..., str]) -> None:
     page = Store(token_of(key("metrics:write")))
 
     assert page("POST", "statements", statement()).status_code == 200
     assert page("GET", STATE, **state()).status_code == 403
 
 
-def test_a_key_without_an_app_makes_no_token_for_the_store_of_one(key: Callable[..., str]) -> None:
+def test_token_from_a_key_without_an_app_cannot_use_the_lrs(key: Callable[..., str]) -> None:
     page = Store(token_of(key(app_name="")))
 
     assert page("POST", "statements", statement()).status_code == 403
     assert page("GET", STATE, **state()).status_code == 403
 
 
-def test_her_state_in_another_app_is_not_there(ada: Store, other: Store) -> None:
+def test_token_cannot_read_its_students_state_in_another_app(ada: Store, other: Store) -> None:
     other("PUT", STATE, {"page": 1}, **state())
 
     assert ada("GET", STATE, **state()).status_code == 404
 
 
-def test_a_page_reads_that_its_token_is_over_and_goes_on_with_the_next(
+def test_expired_token_gets_401_with_cors_headers_and_a_new_token_resumes(
     key: Callable[..., str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     secret = key(allowed_origins=PAGE.values())
@@ -289,13 +289,13 @@ def test_a_page_reads_that_its_token_is_over_and_goes_on_with_the_next(
     assert Store(token_of(secret))("GET", STATE, headers=PAGE, **state()).json() == {"page": 3}
 
 
-def test_a_token_ends_with_its_key(ada: Store) -> None:
+def test_revoking_a_key_invalidates_its_tokens(ada: Store) -> None:
     revoke_key(ApiKey.objects.get())
 
     assert ada("GET", STATE, **state()).status_code == 401
 
 
-def test_a_page_that_its_key_does_not_list_is_refused(ada: Store) -> None:
+def test_token_is_refused_from_an_origin_its_key_does_not_list(ada: Store) -> None:
     assert ada("POST", "statements", statement(), headers=PAGE).status_code == 403
 
 
@@ -309,7 +309,7 @@ def test_a_page_that_its_key_does_not_list_is_refused(ada: Store) -> None:
         ("statements?method=GET", {}, 403),
     ],
 )
-def test_the_alternate_syntax_opens_no_more(
+def test_alternate_syntax_enforces_the_same_token_restrictions(
     key: Callable[..., str], address: str, form: dict[str, Any], status: int
 ) -> None:
     told = {name: json.dumps(value) if isinstance(value, dict) else value for name, value in form.items()}
@@ -328,7 +328,7 @@ def test_the_alternate_syntax_opens_no_more(
 
 @pytest.mark.parametrize("scheme", ["Bearer", "Basic"])
 @pytest.mark.parametrize("method", ["GET", "POST"])
-def test_the_other_address_of_statements_opens_no_more(
+def test_api_alias_enforces_the_same_token_restrictions(
     key: Callable[..., str], method: str, scheme: str
 ) -> None:
     headers = {"Authorization": f"{scheme} {token_of(key())}"}
@@ -338,10 +338,10 @@ def test_the_other_address_of_statements_opens_no_more(
     assert answer.status_code == 403
 
 
-# ---------------------------------------------------------------- bounds
+# ---------------------------------------------------------------- limits
 
 
-def test_a_page_that_calls_too_often_can_read_how_long_to_wait(
+def test_rate_limited_token_gets_429_with_retry_after_exposed_by_cors(
     key: Callable[..., str], settings: Any
 ) -> None:
     settings.RATE_LIMITS = {"pupil": (1, 10)}
@@ -353,7 +353,7 @@ def test_a_page_that_calls_too_often_can_read_how_long_to_wait(
     assert "Retry-After" in second.headers["Access-Control-Expose-Headers"]
 
 
-def test_bodies_of_very_many_values_use_up_the_window_in_the_store_alone(ada: Store) -> None:
+def test_exhausted_json_value_budget_blocks_lrs_writes_but_not_reads_or_metrics(ada: Store) -> None:
     many = statement(result={"extensions": {"a:b": [0] * 50_000}})
 
     assert ada("POST", "statements", many).status_code == 200
@@ -364,11 +364,11 @@ def test_bodies_of_very_many_values_use_up_the_window_in_the_store_alone(ada: St
     assert ada("GET", STATE, **state()).status_code == 200
     throttling.StudentBudget(
         "metrics", app_name="maths", student_id="ada"
-    )  # a request for help would be taken
+    )  # This would raise if the budget for metrics, such as help requests, were spent too.
 
 
-def test_suspend_data_that_nobody_reads_has_no_values_however_often_it_is_saved(ada: Store) -> None:
-    packed = b"123," * 16_000  # as long as SCORM 2004 allows
+def test_non_json_documents_do_not_spend_the_json_value_budget(ada: Store) -> None:
+    packed = b"123," * 16_000  # The most suspend data that SCORM 2004 allows.
 
     saved = [
         ada("PUT", STATE, packed, content_type="application/octet-stream", **state(name=str(page)))
@@ -379,14 +379,14 @@ def test_suspend_data_that_nobody_reads_has_no_values_however_often_it_is_saved(
     assert ada("POST", "statements", statement(did="completed")).status_code == 200
 
 
-def test_a_body_is_bounded(ada: Store) -> None:
+def test_token_request_over_the_body_limit_gets_413(ada: Store) -> None:
     long = statement(result={"response": "x" * pupils.BODY_LIMIT_BYTES})
 
     assert ada("POST", "statements", long).status_code == 413
 
 
 @pytest.mark.parametrize(("bound", "most"), [("DAY_LIMIT", 1), ("DAY_LIMIT_BYTES", 100)])
-def test_her_statements_of_a_day_are_bounded(
+def test_token_gets_429_at_the_students_daily_statement_limit(
     ada: Store, store: Store, monkeypatch: pytest.MonkeyPatch, bound: str, most: int
 ) -> None:
     monkeypatch.setattr(pupils, bound, most)
@@ -398,7 +398,7 @@ def test_her_statements_of_a_day_are_bounded(
 
 
 @pytest.mark.parametrize(("bound", "most"), [("DOCUMENTS_LIMIT", 1), ("DOCUMENTS_LIMIT_BYTES", 15)])
-def test_her_documents_are_bounded_over_all_home_pages(
+def test_students_document_limits_apply_across_home_pages(
     ada: Store, store: Store, monkeypatch: pytest.MonkeyPatch, bound: str, most: int
 ) -> None:
     monkeypatch.setattr(pupils, bound, most)
@@ -410,13 +410,13 @@ def test_her_documents_are_bounded_over_all_home_pages(
     assert XapiDocument.objects.filter(student_id="ada").count() == 1
 
 
-def test_a_document_does_not_outgrow_a_body_by_additions(ada: Store) -> None:
+def test_token_cannot_grow_a_document_past_the_body_limit_by_merging(ada: Store) -> None:
     half = "x" * (pupils.BODY_LIMIT_BYTES // 2)
 
     assert [ada("POST", STATE, {name: half}, **state()).status_code for name in "ab"] == [204, 403]
 
 
-def test_without_room_she_still_keeps_her_place(
+def test_student_at_the_document_limit_can_still_update_a_document(
     ada: Store, store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pupils, "DOCUMENTS_LIMIT", 0)

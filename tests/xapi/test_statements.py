@@ -34,7 +34,7 @@ def voiding(statement_id: str) -> dict[str, Any]:
     return statement("teacher", "voided", object=ref(statement_id), result=None)
 
 
-def test_what_was_put_is_read_with_what_the_store_adds(store: Store) -> None:
+def test_put_statement_is_returned_with_the_properties_the_lrs_adds(store: Store) -> None:
     statement_id = new_id()
     sent = statement(timestamp="2026-03-01T12:00:00+02:00")
 
@@ -53,13 +53,13 @@ def test_what_was_put_is_read_with_what_the_store_adds(store: Store) -> None:
     assert found.headers["Last-Modified"]
 
 
-def test_an_id_that_the_store_gives_is_one_of_rfc_4122(store: Store) -> None:
+def test_generated_statement_id_is_a_version_4_uuid(store: Store) -> None:
     (given,) = store.put(statement())
 
     assert uuid.UUID(given).version == 4
 
 
-def test_the_same_statement_again_is_acknowledged_and_another_is_a_conflict(store: Store) -> None:
+def test_resent_statement_gets_200_and_a_different_one_with_its_id_gets_409(store: Store) -> None:
     statement_id = new_id()
     sent = statement() | {"id": statement_id}
     store.put(sent)
@@ -75,7 +75,7 @@ def test_the_same_statement_again_is_acknowledged_and_another_is_a_conflict(stor
     assert XapiStatement.objects.count() == 1
 
 
-def test_another_timestamp_makes_another_statement_and_none_does_not(store: Store) -> None:
+def test_resent_statement_conflicts_only_if_it_gives_a_different_timestamp(store: Store) -> None:
     sent = statement(timestamp="2026-03-01T12:00:00Z") | {"id": new_id()}
     store.put(sent)
 
@@ -86,9 +86,7 @@ def test_another_timestamp_makes_another_statement_and_none_does_not(store: Stor
 
 
 @pytest.mark.parametrize("has_older_digest", [False, True])
-def test_the_case_of_a_uuid_in_the_context_makes_no_other_statement(
-    store: Store, has_older_digest: bool
-) -> None:
+def test_case_of_context_uuids_does_not_cause_a_conflict(store: Store, has_older_digest: bool) -> None:
     statement_id, named = new_id(), "ec531277-b57b-4c15-8d91-d292c5b2b8f7"
 
     def naming(text: str) -> dict[str, Any]:
@@ -103,7 +101,7 @@ def test_the_case_of_a_uuid_in_the_context_makes_no_other_statement(
     assert [answer.status_code for answer in answers] == [200, 200, 409]
 
 
-def test_of_a_batch_all_are_stored_or_none_and_every_wrong_one_is_named(store: Store) -> None:
+def test_invalid_batch_stores_nothing_and_reports_every_invalid_statement(store: Store) -> None:
     batch = [statement(), statement(verb={"id": "no iri"}), statement(), statement(actor={"name": "x"})]
 
     answer = store("POST", "statements", batch)
@@ -123,7 +121,7 @@ def test_two_statements_of_one_batch_may_not_share_an_id(store: Store) -> None:
     assert store("POST", "statements", [twice, twice]).json()["errors"][0]["loc"] == ["body", 1, "id"]
 
 
-def test_a_batch_is_bounded(store: Store) -> None:
+def test_batch_of_more_than_500_statements_is_refused(store: Store) -> None:
     assert store("POST", "statements", [statement()] * 501).status_code == 400
 
 
@@ -136,7 +134,7 @@ def test_a_batch_of_500_is_stored_in_a_handful_of_queries(
     assert len(set(ids)) == 500
 
 
-def test_the_order_of_a_batch_is_the_order_of_the_store(store: Store) -> None:
+def test_statements_are_stored_in_batch_order(store: Store) -> None:
     ids = store.put([statement() for _ in range(20)])
 
     assert store.ids(ascending="true") == ids
@@ -144,7 +142,7 @@ def test_the_order_of_a_batch_is_the_order_of_the_store(store: Store) -> None:
 
 
 @pytest.mark.parametrize("ascending", ["true", "false"])
-def test_pages_show_every_statement_once(store: Store, ascending: str) -> None:
+def test_paging_returns_every_statement_once_despite_new_writes(store: Store, ascending: str) -> None:
     ids = store.put([statement() for _ in range(23)])
     seen: list[str] = []
     answer = store("GET", "statements", limit="5", ascending=ascending)
@@ -154,7 +152,7 @@ def test_pages_show_every_statement_once(store: Store, ascending: str) -> None:
         assert len(page["statements"]) <= 5
         if not page["more"]:
             break
-        store.put(statement("late"))  # what comes meanwhile disturbs no page
+        store.put(statement("late"))  # A statement stored between two pages must not shift them.
         answer = store("GET", page["more"])
 
     wanted = ids if ascending == "true" else ids[::-1]
@@ -162,19 +160,21 @@ def test_pages_show_every_statement_once(store: Store, ascending: str) -> None:
     assert len(seen) == len(set(seen))
 
 
-def test_a_page_ends_at_its_size(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_page_ends_at_its_byte_limit(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(query, "PAGE_BYTES", 6_000)
     store.put([statement(result={"response": "x" * 2_000}) for _ in range(5)])
     store.put(statement(result={"response": "x" * 9_000}))
 
     first = store("GET", "statements").json()
 
-    assert len(first["statements"]) == 1  # a single one may be larger
+    assert len(first["statements"]) == 1  # A single statement may exceed the limit.
     assert len(store("GET", first["more"]).json()["statements"]) == 2
 
 
-def test_a_statement_weighs_what_it_is_answered_with(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
-    """PostgreSQL gives 1e308 back with all its digits."""
+def test_page_byte_limit_counts_numbers_as_they_are_returned(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """PostgreSQL returns 1e308 with all its digits."""
     monkeypatch.setattr(query, "PAGE_BYTES", 50_000)
     store.put([statement(result={"extensions": {"a:b": [1e308] * 100}})] * 10)
 
@@ -182,14 +182,16 @@ def test_a_statement_weighs_what_it_is_answered_with(store: Store, monkeypatch: 
 
 
 @pytest.mark.parametrize("number", [1e308, 5e-324])
-def test_numbers_that_come_back_larger_than_any_body_are_refused(store: Store, number: float) -> None:
+def test_numbers_that_expand_beyond_the_body_limit_get_413(store: Store, number: float) -> None:
     answer = store("POST", "statements", [statement(result={"extensions": {"a:b": [number] * 10_000}})] * 2)
 
     assert answer.status_code == 413
     assert not XapiStatement.objects.exists()
 
 
-def test_what_does_not_fit_a_page_is_not_fetched(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_statements_beyond_the_page_byte_limit_are_not_fetched(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(query, "PAGE_BYTES", 1)
     for _ in range(6):
         store.put([statement(result={"response": "x" * 100_000})] * 15)
@@ -201,40 +203,40 @@ def test_what_does_not_fit_a_page_is_not_fetched(store: Store, monkeypatch: pyte
     finally:
         tracemalloc.stop()
 
-    assert most_bytes < 3_000_000  # of 9 MB; other threads are traced too
+    assert most_bytes < 3_000_000  # The statements total 9 MB. Other threads are traced too.
 
 
-def test_the_names_in_a_statement_do_not_stay_in_memory() -> None:
+def test_computing_search_keys_does_not_retain_the_iris_in_memory() -> None:
     def read_many() -> None:
         for number in range(2_000):
             references.keys_of(statement(object={"id": f"a:{number:03000}"}))
 
-    assert taken_by(read_many).kept_bytes < 1_000_000  # of 6 MB
+    assert taken_by(read_many).kept_bytes < 1_000_000  # The IRIs total 6 MB.
 
 
-def test_long_addresses_that_go_wrong_at_their_end_are_refused_at_once(store: Store) -> None:
-    """While a pattern is tried, the whole process stands still."""
+def test_long_urls_invalid_at_their_end_are_refused_in_linear_time(store: Store) -> None:
+    """A regular expression blocks the whole process while it backtracks."""
     actor = {"account": {"homePage": "https://" + "a" * 3_990 + " ", "name": "ada"}}
     store.put(statement())
     begun_s = time.process_time()
 
     assert store("POST", "statements", [statement(actor=actor)] * 20).status_code == 400
-    assert time.process_time() - begun_s < 1  # to the square of their length it is several seconds
+    assert time.process_time() - begun_s < 1  # Quadratic matching takes several seconds.
 
 
-def test_many_definitions_of_one_activity_are_joined_in_one_pass() -> None:
+def test_many_definitions_of_one_activity_are_merged_in_linear_time() -> None:
     told = [{"id": "a:b", "definition": {"name": {f"x-{number}": ""}}} for number in range(50_000)]
     one = records.arrival(statement(context={"contextActivities": {"other": told}}), uuid.uuid4())
     begun_s = time.process_time()
 
     records.store([one], {}, app_name="maths", authority=statement()["actor"], version=Version.V1)
 
-    assert time.process_time() - begun_s < 4  # to the square of their number it is ten seconds
+    assert time.process_time() - begun_s < 4  # Quadratic merging takes ten seconds.
     assert len(XapiActivity.objects.get().definition["name"]) == len(told)
 
 
-def test_a_batch_that_is_refused_for_an_id_leaves_nothing_in_the_index(store: Store) -> None:
-    """What is rolled back is counted by no bound, and no vacuum takes a name out of this index."""
+def test_batch_refused_for_an_id_conflict_does_not_grow_the_key_index(store: Store) -> None:
+    """Rolled-back rows count towards no limit, and vacuum never removes a key from this index."""
 
     def index_bytes() -> int:
         with connection.cursor() as cursor:
@@ -290,7 +292,7 @@ def various() -> dict[str, dict[str, Any]]:
 
 
 @pytest.mark.parametrize("named", FILTERS)
-def test_a_filter_finds_what_it_names_and_nothing_else(store: Store, named: str) -> None:
+def test_statement_filter_returns_exactly_the_matching_statements(store: Store, named: str) -> None:
     filters, expected = FILTERS[named]
     told = various()
     names = dict(zip(store.put(list(told.values())), told, strict=True))
@@ -298,7 +300,7 @@ def test_a_filter_finds_what_it_names_and_nothing_else(store: Store, named: str)
     assert {names[found] for found in store.ids(**filters)} == expected
 
 
-def test_since_leaves_its_moment_out_and_until_keeps_it(store: Store) -> None:
+def test_since_is_exclusive_and_until_is_inclusive(store: Store) -> None:
     ids = store.put([statement() for _ in range(3)])
     stored = store("GET", "statements", statementId=ids[1]).json()["stored"]
 
@@ -306,7 +308,7 @@ def test_since_leaves_its_moment_out_and_until_keeps_it(store: Store) -> None:
     assert store.ids(until=stored) == [ids[1], ids[0]]
 
 
-def test_a_voided_statement_is_told_only_to_who_asks_for_it(store: Store) -> None:
+def test_voided_statement_is_returned_only_by_voided_statement_id(store: Store) -> None:
     (wrong,) = store.put([statement()])
     (void,) = store.put([voiding(wrong)])
 
@@ -314,10 +316,11 @@ def test_a_voided_statement_is_told_only_to_who_asks_for_it(store: Store) -> Non
     assert store("GET", "statements", voidedStatementId=wrong).json()["id"] == wrong
     assert store("GET", "statements", voidedStatementId=void).status_code == 404
     assert store.ids() == [void]
-    assert store.ids(agent=statement()["actor"]) == [void]  # what points to it is found by it
+    # The voiding statement matches through its target.
+    assert store.ids(agent=statement()["actor"]) == [void]
 
 
-def test_it_is_voided_as_well_when_the_voiding_statement_came_first(store: Store) -> None:
+def test_statement_is_voided_even_if_the_voiding_statement_arrived_first(store: Store) -> None:
     later = new_id()
     store.put(voiding(later))
     store.put(statement() | {"id": later})
@@ -335,7 +338,7 @@ def test_a_voiding_statement_cannot_be_voided(store: Store) -> None:
 
 
 @pytest.mark.parametrize("order", [(0, 1, 2), (2, 1, 0), (1, 0, 2), (1, 2, 0)])
-def test_along_a_chain_of_pointers_all_are_found_by_the_end_of_it(
+def test_filters_follow_a_chain_of_statement_refs_stored_in_any_order(
     store: Store, order: tuple[int, ...]
 ) -> None:
     ids = [new_id() for _ in range(3)]
@@ -356,7 +359,7 @@ def naming(activities: int) -> dict[str, Any]:
     return statement() | {"context": {"contextActivities": {"other": others}}}
 
 
-def test_what_names_a_great_many_is_not_passed_on_to_the_hundreds_that_may_point_to_it(store: Store) -> None:
+def test_statement_with_many_search_keys_does_not_pass_them_to_its_referrers(store: Store) -> None:
     (wide,) = store.put([naming(1_000)])
     store.put([statement("x", "liked", object=ref(wide), result=None) for _ in range(3)])
 
@@ -364,7 +367,7 @@ def test_what_names_a_great_many_is_not_passed_on_to_the_hundreds_that_may_point
     assert max(len(one.keys) for one in XapiStatement.objects.exclude(statement_id=wide)) < 20
 
 
-def test_the_statements_of_a_request_name_a_limited_number_together(store: Store) -> None:
+def test_request_naming_over_50000_agents_activities_and_verbs_gets_413(store: Store) -> None:
     answer = store("POST", "statements", [naming(20_000) for _ in range(3)])
 
     assert answer.status_code == 413
@@ -372,14 +375,14 @@ def test_the_statements_of_a_request_name_a_limited_number_together(store: Store
     assert not XapiStatement.objects.exists()
 
 
-def test_pointers_in_a_circle_end(store: Store) -> None:
+def test_cycle_of_statement_refs_terminates(store: Store) -> None:
     ids = [new_id(), new_id()]
     store.put([statement("x", f"v{n}", object=ref(ids[1 - n]), result=None) | {"id": ids[n]} for n in (0, 1)])
 
     assert set(store.ids(verb=VERB + "v0")) == set(ids)
 
 
-def test_what_is_known_of_an_activity_is_gathered(store: Store) -> None:
+def test_activity_definitions_are_merged_across_statements(store: Store) -> None:
     item = "https://maths.example/items/7"
     for definition in (
         {"name": {"en": "Seven"}, "type": "a:b"},
@@ -406,7 +409,7 @@ def test_what_is_known_of_an_activity_is_gathered(store: Store) -> None:
         {"extensions": {"a:b": {"points": 1}}},
     ],
 )
-def test_a_definition_that_says_less_or_in_another_order_is_the_newest_too(
+def test_newer_definition_wins_even_if_it_only_removes_or_reorders_values(
     store: Store, newer: dict[str, Any]
 ) -> None:
     item = "https://maths.example/items/7"
@@ -423,7 +426,7 @@ def test_a_definition_that_says_less_or_in_another_order_is_the_newest_too(
     assert store("GET", "activities", activityId=item).json()["definition"] == first | newer
 
 
-def test_a_long_definition_makes_no_endless_page(store: Store) -> None:
+def test_canonical_format_does_not_repeat_a_large_definition_without_bound(store: Store) -> None:
     item, question = "https://maths.example/items/7", {"format": "canonical", "ascending": "true"}
     long = {"extensions": {"a:b": "x" * 1_000_000}}
     store.put(statement(object={"id": item, "definition": long}))
@@ -437,7 +440,7 @@ def test_a_long_definition_makes_no_endless_page(store: Store) -> None:
     assert second["object"] == {"id": item}
 
 
-def test_what_is_known_of_an_activity_ends_at_the_size_of_a_page(store: Store) -> None:
+def test_merged_activity_definition_stops_growing_at_the_page_byte_limit(store: Store) -> None:
     item = "https://maths.example/items/7"
     for name in "abc":
         definition = {"extensions": {f"a:{name}": "x" * 4_000_000}}
@@ -448,7 +451,7 @@ def test_what_is_known_of_an_activity_ends_at_the_size_of_a_page(store: Store) -
     assert list(known["definition"]["extensions"]) == ["a:a", "a:b"]
 
 
-def test_a_person_is_what_the_question_says_and_no_more(store: Store) -> None:
+def test_agents_resource_returns_only_what_the_request_supplied(store: Store) -> None:
     store.put(statement(actor=statement()["actor"] | {"name": "Ada Lovelace"}))
 
     person = store("GET", "agents", agent=statement()["actor"]).json()
@@ -470,9 +473,7 @@ def test_a_person_is_what_the_question_says_and_no_more(store: Store) -> None:
         {"statementId": "fd41c918-b88b-4b20-a0a5-a4c32391aaa0", "verb": "a:b"},
     ],
 )
-def test_a_question_that_cannot_be_understood_is_refused_by_its_parameter(
-    store: Store, wrong: dict[str, str]
-) -> None:
+def test_invalid_query_parameter_gets_400(store: Store, wrong: dict[str, str]) -> None:
     answer = store("GET", "statements", **wrong)
 
     assert answer.status_code == 400
@@ -489,7 +490,7 @@ def test_head_is_get_without_a_body(store: Store) -> None:
     assert int(answer.headers["Content-Length"]) > 100
 
 
-def test_what_is_older_than_it_is_kept_goes(store: Store) -> None:
+def test_retention_deletes_only_statements_older_than_the_cutoff(store: Store) -> None:
     from usability.xapi.store import delete_older_than
 
     ids = store.put([statement(), statement()])
@@ -508,7 +509,7 @@ def activities() -> set[tuple[str, str]]:
     return set(XapiActivity.objects.values_list("app_name", "iri"))
 
 
-def test_an_activity_goes_with_the_last_statement_of_its_app_that_names_it(
+def test_activity_is_deleted_with_the_last_statement_of_its_app_that_names_it(
     store: Store, other: Store
 ) -> None:
     around = {"contextActivities": {"parent": [defined("a:forum")], "other": [defined("a:thread")]}}
@@ -522,7 +523,7 @@ def test_an_activity_goes_with_the_last_statement_of_its_app_that_names_it(
     assert activities() == {("maths", "a:forum"), ("piano", "a:post")}
 
 
-def test_activities_that_only_a_learner_named_are_erased_with_them(
+def test_erasure_deletes_activities_that_only_that_student_named(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(records, "ERASED_AT_ONCE", 1)
@@ -534,7 +535,7 @@ def test_activities_that_only_a_learner_named_are_erased_with_them(
     assert activities() == {("maths", "a:item")}
 
 
-def test_whether_an_activity_is_still_named_is_not_read_from_all_statements(store: Store) -> None:
+def test_erasure_checks_for_unused_activities_without_scanning_all_statements(store: Store) -> None:
     for _ in range(4):
         store.put([statement("ben", object=defined("a:course")) for _ in range(500)])
     execute("ANALYZE xapi_statement")
@@ -548,7 +549,7 @@ def test_whether_an_activity_is_still_named_is_not_read_from_all_statements(stor
     assert activities() == {("maths", "a:course")}
 
 
-def test_a_learner_is_erased_by_the_pseudonym(store: Store) -> None:
+def test_erasure_deletes_a_students_statements_and_documents_by_pseudonym(store: Store) -> None:
     from usability.xapi.store import delete_student
 
     store.put([statement("ada"), statement("ben")])
@@ -560,7 +561,7 @@ def test_a_learner_is_erased_by_the_pseudonym(store: Store) -> None:
     assert len(store.ids()) == 1
 
 
-def test_a_statement_stays_voided_when_who_voided_it_is_erased(store: Store) -> None:
+def test_statement_stays_voided_after_the_voiding_actor_is_erased(store: Store) -> None:
     from usability.xapi.store import delete_student
 
     wrong, right, void = store.put(
@@ -574,7 +575,7 @@ def test_a_statement_stays_voided_when_who_voided_it_is_erased(store: Store) -> 
     assert store("GET", "statements", voidedStatementId=wrong).json()["id"] == wrong
 
 
-def test_an_account_whose_name_no_metric_may_have_is_erased_all_the_same(store: Store) -> None:
+def test_account_name_that_is_no_valid_student_id_can_still_be_erased(store: Store) -> None:
     from usability.xapi.store import delete_student
 
     store.put([statement("..")])

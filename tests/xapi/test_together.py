@@ -32,7 +32,7 @@ def metrics_and_transactions() -> tuple[int, int]:
         return cursor.fetchone()
 
 
-def test_each_hears_of_its_own_statements_and_metrics(store: Store) -> None:
+def test_grouped_requests_each_get_their_own_ids_and_metrics_header(store: Store) -> None:
     sent = [statement("ada"), statement("ben", "liked", result=None), [statement("cem"), statement("dan")]]
 
     told = answers(partial(store, "POST", "statements"), sent)
@@ -43,7 +43,7 @@ def test_each_hears_of_its_own_statements_and_metrics(store: Store) -> None:
     assert dict(AppHealthCount.objects.values_list("measure", "count")) == {"accepted": 3, "rejected": 1}
 
 
-def test_a_repetition_is_stored_once_and_a_conflict_refused_alone(store: Store) -> None:
+def test_grouped_duplicate_is_stored_once_and_a_conflict_fails_only_its_request(store: Store) -> None:
     (taken,) = store.put(statement("eva"))
     first = statement("ada", id=str(uuid.uuid4()))
     sent = [first, first, [statement("ben"), statement("cem", id=taken)], statement("dan")]
@@ -55,7 +55,7 @@ def test_a_repetition_is_stored_once_and_a_conflict_refused_alone(store: Store) 
     assert sorted(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["ada", "dan", "eva"]
 
 
-def test_who_waits_for_an_import_holds_up_nobody_of_the_group_or_at_the_same_item(store: Store) -> None:
+def test_request_blocked_by_an_import_blocks_neither_its_group_nor_its_activity(store: Store) -> None:
     item = {"id": "https://maths.example/items/7", "definition": {"name": {"en": "Seven"}}}
     ada, ben = statement("ada", object=item), statement("ben", object=item)
     store.put(ben)
@@ -71,7 +71,7 @@ def test_who_waits_for_an_import_holds_up_nobody_of_the_group_or_at_the_same_ite
     assert UsabilityMetric.objects.count() == 4
 
 
-def test_a_repetition_counts_once_without_a_store(store: Store, settings: Any) -> None:
+def test_with_the_lrs_disabled_a_grouped_duplicate_counts_once(store: Store, settings: Any) -> None:
     settings.GAIA = replace(settings.GAIA, xapi_lrs_enabled=False)
     first = statement(id=str(uuid.uuid4()))
 
@@ -80,7 +80,9 @@ def test_a_repetition_counts_once_without_a_store(store: Store, settings: Any) -
     assert metrics_and_transactions() == (3, 1)
 
 
-def test_a_pupils_full_day_is_hers_alone(key: Callable[..., str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_students_daily_limit_fails_only_their_request_in_a_group(
+    key: Callable[..., str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(pupils, "DAY_LIMIT", 1)
     issuer = principal_of(key())
 
@@ -93,7 +95,7 @@ def test_a_pupils_full_day_is_hers_alone(key: Callable[..., str], monkeypatch: p
     assert answers(send, ["ada", "ben", "cem"]) == [200, 429, 200]
 
 
-def test_each_envelope_hears_of_its_own_events(key: Callable[..., str]) -> None:
+def test_grouped_caliper_envelopes_each_get_their_own_result(key: Callable[..., str]) -> None:
     bearer = {"Authorization": f"Bearer {key()}"}
     send = partial(Store(""), "POST", "/api/v1/usability/caliper", headers=bearer)
     first = envelope(graded())
@@ -108,7 +110,7 @@ def test_each_envelope_hears_of_its_own_events(key: Callable[..., str]) -> None:
     assert metrics_and_transactions() == (3, 1)
 
 
-def test_of_two_ratings_of_a_sitting_the_later_stands(key: Callable[..., str]) -> None:
+def test_later_of_two_grouped_ratings_of_a_session_wins(key: Callable[..., str]) -> None:
     bearer = {"Authorization": f"Bearer {key()}"}
     send = partial(Store(""), "POST", "/api/v1/usability/ratings", headers=bearer)
     given = [("ada", 1), ("ben", 2), ("ada", 3)]

@@ -20,7 +20,7 @@ COPIES = 5_000
 
 @pytest.fixture(autouse=True)
 def course(store: Store) -> None:
-    """Ada's answer in a course, and after it many such of Ben."""
+    """Store one answer by Ada in a course, followed by `COPIES` copies of it by Ben."""
     execute(f"TRUNCATE {TABLE}")
     store.put(statement("ada", object={"id": "a:course", "definition": {"name": {"en": "Fractions"}}}))
     execute(
@@ -32,21 +32,21 @@ def course(store: Store) -> None:
     execute(f"ANALYZE {TABLE}")
 
 
-def test_a_page_by_a_common_verb_reads_its_own_statements_however_often_it_is_asked_for() -> None:
+def test_repeated_query_by_a_common_verb_reads_only_about_one_page_of_rows() -> None:
     asked = query.Filter(keys=(key(Role.VERB, VERB + "answered"),))
 
     assert most_read(TABLE, lambda: query.page("maths", asked)) < 2 * query.PAGE_MAX
 
 
 def entries_read() -> int:
-    """Of the index of keys, by this transaction."""
+    """Return how many entries of the search key index this transaction has read."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_stat_get_xact_tuples_returned('statement_by_key'::regclass)")
         return cursor.fetchone()[0]
 
 
-def test_that_a_course_is_still_named_is_known_without_gathering_all_who_name_it() -> None:
-    execute("SET LOCAL enable_seqscan = off")  # as in a store of any size
+def test_erasure_finds_a_common_activity_still_in_use_without_the_key_index() -> None:
+    execute("SET LOCAL enable_seqscan = off")  # Plan as for a large store.
     before = entries_read()
 
     assert delete_student("ada") == 1
@@ -56,7 +56,7 @@ def test_that_a_course_is_still_named_is_known_without_gathering_all_who_name_it
 
 
 def blocks_read(asked: query.Filter) -> int:
-    """Of the index of app and time, for this page."""
+    """Return how many blocks of the (app, time) index it takes to fetch this page."""
     so_far = "SELECT pg_stat_get_xact_blocks_fetched('statement_by_time'::regclass)"
     with connection.cursor() as cursor:
         (before,) = cursor.execute(so_far).fetchone()
@@ -65,11 +65,11 @@ def blocks_read(asked: query.Filter) -> int:
 
 
 @pytest.mark.parametrize(("bound", "order"), [("since", "id"), ("until", "-id")])
-def test_a_late_page_of_a_span_of_time_does_not_pass_the_earlier_ones_again(bound: str, order: str) -> None:
-    execute("DROP INDEX statement_by_age")  # with one app it would serve as well
+def test_late_page_of_a_time_range_does_not_rescan_the_earlier_pages(bound: str, order: str) -> None:
+    execute("DROP INDEX statement_by_age")  # With a single app, the planner could use this index instead.
     places = XapiStatement.objects.order_by(order).values_list("stored", "id")
     asked = query.Filter(limit=1, is_ascending=bound == "since", **{bound: places[0][0]})
 
     early, late = (blocks_read(replace(asked, after=places[at])) for at in (200, COPIES - 200))
 
-    assert 0 < late <= early + 2  # a page may lie across two blocks
+    assert 0 < late <= early + 2  # A page may span two blocks.
