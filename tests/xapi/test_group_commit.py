@@ -15,7 +15,7 @@ from gaia_site.keys import issue_session_token, principal_of
 from tests.locks import beside, in_one_group, until_waited_for
 from tests.polling import eventually
 from tests.xapi.conftest import Store, statement
-from tests.xapi.test_meaning import envelope, graded
+from tests.xapi.test_derived_metrics import envelope, graded
 from usability.models import AppHealthCount, Student, UsabilityMetric
 from usability.xapi import pupils
 
