@@ -191,6 +191,7 @@ def test_late_metric_does_not_update_last_seen(room, alice, lesson, now):
 
     after = selectors.live_class(room.pk, who=alice, now=now).working
 
+    assert any(one.last_seen for one in before)
     assert [one.last_seen for one in after] == [one.last_seen for one in before]
 
 

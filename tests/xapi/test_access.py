@@ -247,7 +247,10 @@ def test_unsupported_method_gets_405_with_an_allow_header(store: Store) -> None:
 
 
 def test_too_many_parameters_are_refused(store: Store) -> None:
-    assert store("GET", "/xapi/statements?" + "&".join(f"p{n}=1" for n in range(100))).status_code == 400
+    answer = store("GET", "/xapi/statements?" + "&".join(f"p{n}=1" for n in range(100)))
+
+    assert answer.status_code == 400
+    assert "at most 50 parameters" in answer.json()["errors"][0]["msg"]
 
 
 def test_cors_allows_only_the_origins_that_the_key_lists(key: Callable[..., str]) -> None:

@@ -103,20 +103,14 @@ def test_write_in_another_app_does_not_hold_back_consistent_through(store: Store
 def test_statement_ref_stored_concurrently_with_its_target_matches_its_filters(store: Store) -> None:
     target = statement(did="scored") | {"id": str(uuid.uuid4())}
     pointer = statement("x", "liked", object={"objectType": "StatementRef", "id": target["id"]}, result=None)
-    found: list[str] = []
 
-    def point() -> None:
-        found.extend(store.put(pointer))
-        connections.close_all()
+    with transaction.atomic():
+        store.put(target)
+        pointing = beside(store.put, pointer)
+        until_waited_for()
 
-    with unfinished(target) as may_end:
-        thread = threading.Thread(target=point)
-        thread.start()
-        thread.join(0.3)
-        may_end.set()
-        thread.join(WAIT_S)
-
-    assert set(store.ids(verb=VERB + "scored")) == {target["id"], *found}
+    (pointer_id,) = pointing.result()
+    assert set(store.ids(verb=VERB + "scored")) == {target["id"], pointer_id}
 
 
 def test_concurrent_identical_batches_are_stored_once(store: Store) -> None:

@@ -177,9 +177,19 @@ def test_timestamp_round_trips_through_its_text_form(at: Any) -> None:
         assert values.moment(values.moment_text(at), ()) == at
 
 
-@pytest.mark.parametrize("text", ["P3Y6M4DT12H30M5S", "PT0.5S", "P1W", "P0D", "PT36H", "P0.5Y"])
-def test_iso_8601_durations_are_parsed(text: str) -> None:
-    assert values.duration_s(text, ()) >= 0
+@pytest.mark.parametrize(
+    ("text", "seconds"),
+    [
+        ("P3Y6M4DT12H30M5S", (3.5 * 365.25 + 4) * 86_400 + 45_005),
+        ("PT0.5S", 0.5),
+        ("P1W", 604_800),
+        ("P0D", 0),
+        ("PT36H", 129_600),
+        ("P0.5Y", 0.5 * 365.25 * 86_400),
+    ],
+)
+def test_iso_8601_durations_are_parsed(text: str, seconds: float) -> None:
+    assert values.duration_s(text, ()) == seconds
 
 
 @pytest.mark.parametrize("text", ["", "P", "PT", "P1S", "PT1H1Y", "1H", "P1WT1H", "P-1D"])

@@ -477,7 +477,7 @@ def test_invalid_query_parameter_gets_400(store: Store, wrong: dict[str, str]) -
     answer = store("GET", "statements", **wrong)
 
     assert answer.status_code == 400
-    assert answer.json()["errors"][0]["loc"][0] == "query"
+    assert answer.json()["errors"][0]["loc"] == ["query", list(wrong)[-1]]
 
 
 def test_head_is_get_without_a_body(store: Store) -> None:
