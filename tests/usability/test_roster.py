@@ -1243,6 +1243,10 @@ REFUSED = {
         BULK | {"enrollments": BULK["enrollments"].splitlines()[0]},
         "enrollments.csv: has a header but no rows",
     ),
+    "a users export that failed": (
+        BULK | {"users": BULK["users"].splitlines()[0]},
+        "users.csv: has a header but no rows",
+    ),
     "semicolons": (
         BULK | {"orgs": BULK["orgs"].replace(",", ";")},
         "orgs.csv, line 1: has semicolons between its cells",

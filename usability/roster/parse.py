@@ -38,9 +38,12 @@ CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 WRONG_BOMS = {b"\xff\xfe": "UTF-16", b"\xfe\xff": "UTF-16"}
 # Separators that spreadsheets export instead of the comma.
 WRONG_SEPARATORS = {";": "semicolons", "\t": "tabs"}
-# As a bulk file without rows, either of these would empty every class. The CSV binding forbids empty files
-# anyway.
-NEVER_EMPTY = frozenset({"classes", "enrollments"})
+# What each of these would do as a bulk file without rows. The CSV binding forbids empty files anyway.
+NEVER_EMPTY = {
+    "classes": "empty every class",
+    "enrollments": "empty every class",
+    "users": "take teachers off their archived classes",
+}
 
 Mode = Literal["bulk", "delta", "absent"]
 R = TypeVar("R")
@@ -507,7 +510,7 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
             file,
             0,
             "",
-            "has a header but no rows, so it would empty every class; check whether the export failed",
+            f"has a header but no rows, so it would {NEVER_EMPTY[name]}; check whether the export failed",
         )
     return Table(mode, rows)
 
