@@ -380,6 +380,19 @@ def test_id_spelling_the_name_without_accents_is_not_used_as_pseudonym(run: Any,
     assert Student.objects.get(sourced_id="u2").student_id == pseudonym_of("u2")
 
 
+@pytest.mark.parametrize("user", ["bo.li,Bo,Li", "libo7,Bo,Li", "Wu_Yu,Yu,Wu"])
+def test_id_spelling_a_full_name_of_two_letter_parts_is_not_used_as_pseudonym(run: Any, user: str) -> None:
+    run(zipped(edited("users", "x12,Bartek,Wolski", user)))
+
+    assert Student.objects.get(sourced_id="u2").student_id == pseudonym_of("u2")
+
+
+def test_id_containing_one_two_letter_name_part_is_still_used_as_pseudonym(run: Any) -> None:
+    run(zipped(edited("users", "x12,Bartek,Wolski", "lisbon-12,Bo,Li")))
+
+    assert Student.objects.get(sourced_id="u2").student_id == "lisbon-12"
+
+
 @pytest.mark.parametrize("username", ["robert7", "smith7", "bob7", "jones7"])
 def test_id_containing_the_official_or_preferred_name_is_not_used_as_pseudonym(
     run: Any, username: str

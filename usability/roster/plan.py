@@ -23,6 +23,7 @@ import unicodedata
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from itertools import permutations
 from typing import Any, Generic, TypeVar
 
 from django.contrib.auth import get_user_model
@@ -813,7 +814,10 @@ def _name_of(user: User) -> str:
 
 def _ids_of(user: User) -> tuple[str, ...]:
     """Return the user's ids that can serve as a pseudonym: well-formed, and not revealing the name."""
-    names = {part for part in _all_names_of(user) if len(part) >= NAME_PART_MIN}
+    parts = _all_names_of(user)
+    names = {part for part in parts if len(part) >= NAME_PART_MIN}
+    # Two short parts together are no coincidence: they can be the whole name, as with Bo Li.
+    pairs = {"".join(pair) for pair in permutations([part for part in parts if len(part) == 2], 2)}
     return tuple(
         value
         for value in dict.fromkeys((user.identifier, user.username))
@@ -821,6 +825,7 @@ def _ids_of(user: User) -> tuple[str, ...]:
         and re.match(ID_PATTERN, value)
         and can_be_linked(value)
         and not any(name in value.casefold() for name in names)
+        and not any(pair in re.sub(r"[\W_]", "", value.casefold()) for pair in pairs)
     )
 
 
