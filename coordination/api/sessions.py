@@ -501,29 +501,24 @@ class Sessions(CoordinationEndpoint):
 class OneSession(CoordinationEndpoint):
     """The base class of the views that act on one session."""
 
-    def check_own_and_current(self, name: str, lease_token: int | None) -> None:
-        """Like `check_own`, for a command that carries no lease token, so that the node cannot check it.
+    def own_request(self, name: str, serializer: type[serializers.Serializer]) -> dict[str, Any]:
+        """Return the validated body, with a `lease_token` of 0 if it has none.
 
-        A lagging row would let a superseded token act on the name's new lease, so this waits for the
-        projection first. Raises NotAvailable if it does not catch up.
+        Raises unless the caller has the session's lease token, owns the session, or is an operator. This is
+        only a first check against rows that may lag. The node decides on the token and on ownership.
         """
-        if lease_token is not None:
-            selectors.wait_until_projected(selectors.linearizable_revision())
-        self.check_own(selectors.session(name), lease_token)
-
-    def check_own(self, session: ClaudeSession, lease_token: int | None) -> None:
-        """Raise unless the caller has the session's lease token, owns the session, or is an operator.
-
-        This is only a first check against rows that may lag. The node makes the final decision on ownership.
-        """
-        if lease_token is not None and not selectors.is_lease_of(session, lease_token):
+        self.only()
+        wish = self.body(serializer)
+        session, lease_token = selectors.session(name), wish.get("lease_token") or 0
+        if lease_token and not selectors.is_lease_of(session, lease_token):
             raise Problem("lease-expired", "This lease_token is not the session's current one.")
         owner_id = self.caller.user.pk if self.caller.user else None
-        is_own = lease_token is not None or (owner_id is not None and owner_id == session.user_id)
+        is_own = lease_token or (owner_id is not None and owner_id == session.user_id)
         if not is_own and not access.may_operate(self.caller):
             raise Problem(
                 "permission-denied", "Use a key of the session's owner, or one with the scope admin."
             )
+        return {**wish, "lease_token": lease_token}
 
 
 class Session(OneSession):
@@ -568,9 +563,7 @@ class Session(OneSession):
     )
     def patch(self, request: Request, name: str) -> Response:
         """Update the session and return it."""
-        self.only()
-        change = self.body(ChangedSessionSerializer)
-        self.check_own_and_current(name, change.pop("lease_token", None))
+        change = self.own_request(name, ChangedSessionSerializer)
         check_lesson(change.get("lesson_id"))
         if "lesson_id" in change:
             change["lesson_id"] = change["lesson_id"] or ""
@@ -609,11 +602,9 @@ class Session(OneSession):
     )
     def delete(self, request: Request, name: str) -> Response:
         """Deregister the session and report what happened to its tasks."""
-        self.only()
-        wish = self.body(ReasonSerializer)
-        self.check_own(selectors.session(name), wish.get("lease_token"))
+        wish = self.own_request(name, ReasonSerializer)
         released = services.deregister_session(
-            name, by=self.by, lease_token=wish.get("lease_token") or 0, reason=wish["reason"]
+            name, by=self.by, lease_token=wish["lease_token"], reason=wish["reason"]
         )
         return self.answer(_released(released, "offline"), revision=released.revision)
 
@@ -689,17 +680,12 @@ class _Transition(OneSession, Step):
     thing = Session
     scopes = {"POST": AGENTS}
 
-    def wish(self, name: str) -> Mapping[str, Any]:
-        """Return the validated body, after checking that the caller may change the session."""
-        self.only()
-        wish = self.body(ReasonSerializer)
-        self.check_own_and_current(name, wish.get("lease_token"))
-        return wish
-
     def changed(self, name: str, to: str) -> Response:
         """Set the session's status to `to` and return the session."""
-        wish = self.wish(name)
-        grant = services.set_session_status(name, to, by=self.by, reason=wish["reason"])
+        wish = self.own_request(name, ReasonSerializer)
+        grant = services.set_session_status(
+            name, to, by=self.by, reason=wish["reason"], lease_token=wish["lease_token"]
+        )
         session = self.as_written(grant.revision, lambda: selectors.session(name))
         shown = SessionSerializer(session).data | {
             "status": grant.status,
@@ -791,8 +777,8 @@ class Fail(_Transition):
     )
     def post(self, request: Request, name: str) -> Response:
         """Fail the session and report what happened to its tasks."""
-        wish = self.wish(name)
-        released = services.fail_session(name, wish["reason"], by=self.by)
+        wish = self.own_request(name, ReasonSerializer)
+        released = services.fail_session(name, wish["reason"], by=self.by, lease_token=wish["lease_token"])
         return self.answer(_released(released, "failed"), revision=released.revision)
 
 

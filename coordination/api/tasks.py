@@ -529,7 +529,8 @@ class RetrySerializer(StrictSerializer):
         required=False,
         allow_blank=True,
         max_length=500,
-        help_text="Accepted but not stored.",
+        default="",
+        help_text="Why the task is retried. It is recorded in the event history.",
     )
 
 
@@ -1041,8 +1042,7 @@ class Retry(CoordinationEndpoint):
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
         """Requeue the task and return its state."""
         self.only()
-        self.body(RetrySerializer)
-        done = services.retry(task_id, by=self.by)
+        done = services.retry(task_id, by=self.by, reason=self.body(RetrySerializer)["reason"])
         return self.answer(task_change(done), revision=done.revision)
 
 

@@ -117,7 +117,10 @@ class SessionHeartbeat(Command, frozen=True, array_like=True, kw_only=True, tag=
 
 
 class SessionUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=12):
-    """Change the fields that are not None. An empty `lesson_id` takes the session out of its lesson."""
+    """Change the fields that are not None. An empty `lesson_id` takes the session out of its lesson.
+
+    `lease_token` must be the session's current one, or 0 to change the session whichever lease it has.
+    """
 
     session_name: str
     max_concurrent_tasks: int | None = None
@@ -127,21 +130,27 @@ class SessionUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=12)
     metadata: str | None = None
     accepts_push: bool | None = None
     health: Health | None = None
+    lease_token: int = 0
 
 
 class SessionTransition(Command, frozen=True, array_like=True, kw_only=True, tag=13):
-    """Pause (`paused`), drain (`draining`) or resume (`idle`) a session."""
+    """Pause (`paused`), drain (`draining`) or resume (`idle`) a session. `lease_token` is as in `SessionUpdate`."""
 
     session_name: str
     to: SessionStatus
     reason: str = ""
+    lease_token: int = 0
 
 
 class SessionFailure(Command, frozen=True, array_like=True, kw_only=True, tag=14):
-    """Fail a session: requeue its claims and release its locks. It takes no work until it is resumed."""
+    """Fail a session: requeue its claims and release its locks. It takes no work until it is resumed.
+
+    `lease_token` is as in `SessionUpdate`.
+    """
 
     session_name: str
     reason: str = ""
+    lease_token: int = 0
 
 
 class SessionDeregister(Command, frozen=True, array_like=True, kw_only=True, tag=15):
@@ -247,6 +256,7 @@ class TaskRetry(Command, frozen=True, array_like=True, kw_only=True, tag=28):
     depends_on: tuple[str, ...] = ()
     done_depends: tuple[str, ...] = ()
     failed_depends: tuple[str, ...] = ()
+    reason: str = ""
 
 
 class TaskUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=29):

@@ -337,6 +337,7 @@ class TaskRetried(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=41)
     order_ms: int
     order_seq: int
     waiting_on: tuple[str, ...] = ()
+    reason: str = ""
 
 
 class TaskDeleted(TaskEvent, frozen=True, array_like=True, kw_only=True, tag=42):

@@ -54,7 +54,7 @@ def has_any_to_check(commands: Sequence[AnyCommand], owners: Sequence[str]) -> b
 
 
 def has_any_without_token(commands: Sequence[AnyCommand]) -> bool:
-    """Return whether a command names its session without a lease token.
+    """Return whether a command may name its session without a lease token.
 
     Checking it needs an up-to-date state, because a lagging one may show a previous owner of that name.
     """
@@ -112,10 +112,11 @@ def _deregister(state: State, command: c.SessionDeregister, owner: str) -> c.Ses
 def _without_token(
     state: State, command: c.SessionUpdate | c.SessionTransition | c.SessionFailure, owner: str
 ) -> AnyCommand:
-    """Check a command that has no token to void, and replace it with an invalid heartbeat if it is not allowed.
+    """Check a command whose token is optional, and replace it with an invalid heartbeat if it is not allowed.
 
-    The heartbeat keeps the request id, so a retry still gets its original outcome. The command is also
-    replaced if the lease has ended, because anyone could take the name before the command is applied.
+    Voiding its token would not do, because members of earlier versions ignore it. The heartbeat keeps the
+    request id, so a retry still gets its original outcome. The command is also replaced if the lease has
+    ended, because anyone could take the name before the command is applied.
     """
     if _own_lease(state, command.session_name, owner):
         return command

@@ -314,6 +314,7 @@ def update_session(
     session_name: str,
     *,
     by: Caller,
+    lease_token: int = 0,
     max_concurrent_tasks: int | None = None,
     lesson_id: uuid.UUID | str | None = None,
     time_windows: tuple[TimeWindow, ...] | None = None,
@@ -321,7 +322,10 @@ def update_session(
     metadata: Mapping[str, Any] | None = None,
     accepts_push: bool | None = None,
 ) -> SessionGrant:
-    """Change the fields that are not None. `lesson_id=""` unbinds the session from its lesson."""
+    """Change the fields that are not None. `lesson_id=""` unbinds the session from its lesson.
+
+    Raises RejectedError `lease-expired` if `lease_token` is neither 0 nor the session's current one.
+    """
     command = commands.SessionUpdate(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
@@ -332,6 +336,7 @@ def update_session(
         capabilities=capabilities,
         metadata=None if metadata is None else metadata_text(metadata),
         accepts_push=accepts_push,
+        lease_token=lease_token,
     )
     return _grant(submit([command], by)[0])
 
@@ -349,7 +354,7 @@ def set_session_health(session_name: str, health: str, *, by: Caller) -> Session
 
 @verb(answers=_grant)
 def set_session_status(
-    session_name: str, to: str, *, by: Caller, reason: str = ""
+    session_name: str, to: str, *, by: Caller, reason: str = "", lease_token: int = 0
 ) -> commands.SessionTransition:
     """Pause (`paused`), drain (`draining`) or resume (`idle`) a session. Other statuses are rejected."""
     return commands.SessionTransition(
@@ -358,19 +363,24 @@ def set_session_status(
         session_name=session_name,
         to=_kind(SessionStatus, to, "status"),
         reason=reason,
+        lease_token=lease_token,
     )
 
 
-def fail_session(session_name: str, reason: str, *, by: Caller) -> Released:
+def fail_session(session_name: str, reason: str, *, by: Caller, lease_token: int = 0) -> Released:
     """Fail a session: requeue its tasks, each using up a retry, and release its locks."""
-    answer, revision = _fail(session_name, reason, by=by)
+    answer, revision = _fail(session_name, reason, by=by, lease_token=lease_token)
     return Released(session_name, answer.requeued, answer.failed, revision)
 
 
 @verb(answers=lambda outcome: accepted(outcome, ReleaseAnswer))
-def _fail(session_name: str, reason: str, *, by: Caller) -> commands.SessionFailure:
+def _fail(session_name: str, reason: str, *, by: Caller, lease_token: int = 0) -> commands.SessionFailure:
     return commands.SessionFailure(
-        request_id=id_or_fresh(by.request_id), actor=by.actor, session_name=session_name, reason=reason
+        request_id=id_or_fresh(by.request_id),
+        actor=by.actor,
+        session_name=session_name,
+        reason=reason,
+        lease_token=lease_token,
     )
 
 

@@ -263,7 +263,7 @@ def _delete_unknown(task_id: uuid.UUID) -> bool:
     return True
 
 
-def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
+def retry(task_id: uuid.UUID, *, by: Caller, reason: str = "") -> TaskChange:
     """Requeue a failed or cancelled task and reset its retry count. It waits for its dependencies again.
 
     Raises RejectedError `conflict` if a dependency that would fail it is itself failed or cancelled.
@@ -271,7 +271,8 @@ def retry(task_id: uuid.UUID, *, by: Caller) -> TaskChange:
     command = _retry_commands([task_id], by.actor).get(task_id)
     if command is None:
         raise NotFound("task", task_id)
-    return _change(submit([msgspec.structs.replace(command, request_id=id_or_fresh(by.request_id))], by)[0])
+    command = msgspec.structs.replace(command, request_id=id_or_fresh(by.request_id), reason=reason)
+    return _change(submit([command], by)[0])
 
 
 def retry_many(task_ids: Sequence[uuid.UUID], *, by: Caller) -> list[TaskChange | CoordinationError]:

@@ -455,6 +455,18 @@ def test_failed_task_is_retried_until_max_retries_and_an_admin_can_requeue_it(si
     assert (retried.json()["status"], retried.json()["retry_count"]) == (PENDING, 0), retried.body
 
 
+def test_reason_for_a_retry_is_recorded_in_the_event_history(site, name):
+    task = site.task(name("t"))
+    site.admin("POST", f"tasks/{task['id']}/cancel")
+
+    index = site.admin("POST", f"tasks/{task['id']}/retry", {"reason": "the build is fixed"}).index
+
+    (event,) = site.agent("GET", f"events?after_index={index - 1}&min_index={index}&limit=1").json()[
+        "results"
+    ]
+    assert (event["kind"], event["data"]["reason"]) == ("task_retried", "the build is fixed")
+
+
 def test_non_retryable_failure_fails_the_task_at_once(site, name):
     session, kind = site.session(name("s")), name("t")
     made = site.task(kind)

@@ -5,7 +5,6 @@ Knowing the tokens is not enough, because they are not secret.
 
 from __future__ import annotations
 
-from concurrent.futures import wait
 from dataclasses import dataclass
 
 import pytest
@@ -17,7 +16,6 @@ from gaia_site.keys import principal_of
 from tests.api.conftest import Api
 from tests.api.live import Caller
 from tests.cluster import projected
-from tests.locks import beside
 
 DONE = "done"
 
@@ -201,8 +199,7 @@ def test_superseded_lease_token_is_refused_while_the_projection_lags(site, name,
         lock_watermark(cursor)  # so that the row keeps showing the old lease
         site.agent("DELETE", address, stale)
         site.session(old["session_name"])
-        late = beside(site.agent, method, address + step, stale)
-        wait([late], timeout=0.5)
+        late = site.agent(method, address + step, stale)
 
-    assert told(late.result(20)) == "409 lease-expired"
+    assert told(late) == "409 lease-expired"
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"

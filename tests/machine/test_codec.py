@@ -92,8 +92,8 @@ CORRECTED_STAMP: list[AnyCommand] = [
     commands.StampCorrect(stamp_ms=STAMP_MS - 3_600_000),
     commands.LockRenew(lock_key="k", owner_id="o", fencing_token=2),
 ]
-# The golden logs contain every command, which pins each wire format. Do not change them: give a new command a
-# log of its own.
+# The golden logs contain every command, which pins each wire format. Give a new command a log of its own. Only an
+# appended field may change the stored bytes, and the old bytes must still decode to the same values.
 GOLDEN = {
     "golden.json": FIRST,
     "golden_many_at_once.json": MANY_AT_ONCE,

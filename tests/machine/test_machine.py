@@ -1284,6 +1284,27 @@ def test_failed_session_recovers_only_by_explicit_transition_to_idle():
     assert (session.status, session.consecutive_failures) == (SessionStatus.IDLE, 0)
 
 
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [
+        (commands.SessionUpdate, {"max_concurrent_tasks": 9}),
+        (commands.SessionTransition, {"to": SessionStatus.PAUSED}),
+        (commands.SessionFailure, {}),
+    ],
+)
+def test_session_command_with_a_superseded_lease_token_is_rejected(kind, fields):
+    wishes = Wishes()
+    superseded = wishes.register("ann")
+    wishes.ask(commands.SessionDeregister(session_name="ann"))
+    current = wishes.register("ann")
+
+    refused = wishes.ask(kind(session_name="ann", lease_token=superseded, **fields))
+    accepted = wishes.ask(kind(session_name="ann", lease_token=current, **fields))
+
+    assert refused.code is RejectionCode.LEASE_EXPIRED
+    assert (refused.revision, accepted.revision) == (current, current + 1)
+
+
 def test_session_takes_the_attributes_of_its_latest_registration_and_update():
     wishes = Wishes()
     wishes.register("ann", user="first")

@@ -200,9 +200,9 @@ def _cancel(progress: TaskProgress) -> Directive:
 
 def update(state: State, command: SessionUpdate) -> Decision:
     """Change the fields that the command sets."""
-    session = state.session_named(command.session_name)
-    if session is None:
-        return no_session(command.session_name)
+    session = _addressed(state, command)
+    if isinstance(session, Refusal):
+        return session
     problem = _why_invalid(state, command)
     if problem:
         return invalid(problem)
@@ -240,9 +240,9 @@ def _updated(session: Session, command: SessionUpdate) -> SessionUpdated:
 
 def transition(state: State, command: SessionTransition) -> Decision:
     """Pause, drain or resume a session. Requesting its current status changes nothing."""
-    session = state.session_named(command.session_name)
-    if session is None:
-        return no_session(command.session_name)
+    session = _addressed(state, command)
+    if isinstance(session, Refusal):
+        return session
     sources = _TRANSITIONS.get(command.to)
     if sources is None:
         return invalid(f"a session cannot be asked to be {command.to}")
@@ -265,9 +265,9 @@ def transition(state: State, command: SessionTransition) -> Decision:
 
 def fail(state: State, command: SessionFailure) -> Decision:
     """Fail a session: requeue its claims and pass its locks to their waiters."""
-    session = state.session_named(command.session_name)
-    if session is None:
-        return no_session(command.session_name)
+    session = _addressed(state, command)
+    if isinstance(session, Refusal):
+        return session
     if not session.is_online:
         return _offline(session)
     if session.status is SessionStatus.FAILED:
@@ -293,6 +293,18 @@ def _released(state: State, session: Session, consequences: Consequences) -> Dec
     yield from consequences
     requeued = sum(1 for task_id in held if task_id in state.tasks)
     return ReleaseAnswer(session_id=session.session_id, requeued=requeued, failed=len(held) - requeued)
+
+
+def _addressed(
+    state: State, command: SessionUpdate | SessionTransition | SessionFailure
+) -> Session | Refusal:
+    """Return the named session, or a rejection if the command carries a token that is not its current one."""
+    session = state.session_named(command.session_name)
+    if session is None:
+        return no_session(command.session_name)
+    if command.lease_token and command.lease_token != session.lease_token:
+        return _foreign_lease(session)
+    return session
 
 
 def leased(state: State, session_name: str, lease_token: int) -> Session | Refusal:

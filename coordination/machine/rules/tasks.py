@@ -243,6 +243,7 @@ def retry(state: State, command: TaskRetry) -> Decision:
         order_ms=order_ms(state, command.spec.priority, state.clock_ms),
         order_seq=state.at,
         waiting_on=waiting_on,
+        reason=command.reason[:MAX_TEXT],
     )
     yield from uncount_final(state, final.lesson_id if final else command.spec.lesson_id, status)
     yield from count_lesson(state, command.spec.lesson_id, total=1)
