@@ -135,7 +135,10 @@ class Handshake:
         names = hello[FIXED.size :]
         if len(names) != me_bytes + whom_bytes:
             raise Refused(BAD_FRAME, "the node ids in the hello do not match their declared lengths")
-        who, whom = (part.decode("utf-8", "replace") for part in (names[:me_bytes], names[me_bytes:]))
+        try:
+            who, whom = names[:me_bytes].decode(), names[me_bytes:].decode()
+        except UnicodeDecodeError as error:
+            raise Refused(BAD_FRAME, "the node ids in the hello are not UTF-8") from error
         if whom != self._node_id or who in ("", self._node_id) or (self._dials and who != self.peer):
             raise Refused(NOT_A_PEER, f"{who!r} greets {whom!r}; this is {self._node_id!r}")
         return who

@@ -129,6 +129,14 @@ def test_hello_of_the_wrong_length_is_refused_as_a_bad_frame() -> None:
             Handshake(SECRET, "n2").receive(wrong)
 
 
+def test_hello_whose_sender_id_is_not_utf_8_is_refused_as_a_bad_frame() -> None:
+    """With replacement characters, the id would be too long for our reply, and that error would stop the member."""
+    hello = Handshake(SECRET, "?" * 100, dials="n2").hello().replace(b"?" * 100, b"\xff" * 100)
+
+    with pytest.raises(Refused, match=handshake.BAD_FRAME):
+        Handshake(SECRET, "n2").receive(hello)
+
+
 def test_replayed_sealed_frame_is_refused() -> None:
     sender, receiver = pair()
     frame = sender.seal(b"once")
