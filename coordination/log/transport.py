@@ -111,10 +111,14 @@ class _Dial:
     resolving: "Future[tuple[int, object]] | None" = None
 
 
-def resolve(address: str) -> tuple[int, object]:
-    """Return the (address family, socket address) for `host:port`. This can block indefinitely."""
+def resolve(address: str, turn: int = 0) -> tuple[int, object]:
+    """Return the (address family, socket address) for `host:port`. This can block indefinitely.
+
+    `turn` rotates through the host's addresses, because a peer may listen on only one, such as its IPv4 address.
+    """
     host, port = split_address(address)
-    family, _, _, _, found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
+    choices = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    family, _, _, _, found = choices[turn % len(choices)]
     return family, found
 
 
@@ -310,8 +314,8 @@ class PeerLinks:
             self._resolver = ThreadPoolExecutor(RESOLVERS, "resolver")
         if dial.resolving is None:
             peer = self._listed.get(dial.peer.node_id, dial.peer) if dial.tries % 2 else dial.peer
+            dial.resolving = self._resolver.submit(resolve, peer.address, dial.tries // 2)
             dial.tries += 1
-            dial.resolving = self._resolver.submit(resolve, peer.address)
             dial.resolving.add_done_callback(lambda _: self.wake())
         if not dial.resolving.done():
             dial.due = now + LAST_RETRY_S

@@ -113,7 +113,7 @@ def test_peers_connect_and_deliver_frames_in_order() -> None:
 def test_hanging_name_lookup_does_not_delay_other_peers(monkeypatch) -> None:
     is_over = threading.Event()
 
-    def resolve_but_one(address: str) -> tuple[int, object]:
+    def resolve_but_one(address: str, turn: int = 0) -> tuple[int, object]:
         if address == "gone:1":
             is_over.wait()
         return resolve(address)
@@ -132,7 +132,7 @@ def test_hanging_name_lookup_does_not_delay_other_peers(monkeypatch) -> None:
 def test_peer_is_dialled_as_soon_as_its_name_resolves(monkeypatch) -> None:
     is_known = threading.Event()
 
-    def resolve_slowly(address: str) -> tuple[int, object]:
+    def resolve_slowly(address: str, turn: int = 0) -> tuple[int, object]:
         is_known.wait(10)
         return resolve(address)
 
@@ -144,6 +144,19 @@ def test_peer_is_dialled_as_soon_as_its_name_resolves(monkeypatch) -> None:
         is_known.set()
 
         poll_until(lambda: first.heard.up, first, second)
+
+
+def test_peer_that_listens_only_on_the_second_address_of_its_name_is_reached(monkeypatch) -> None:
+    """On a dual-stack network, a name's IPv6 address comes first, and a node bound to 0.0.0.0 is not there."""
+    look_up = socket.getaddrinfo
+
+    def two_addresses(host: str, port: int, **options: int) -> list:
+        return look_up("127.0.0.2", port, **options) + look_up(host, port, **options)
+
+    with two() as (first, second):
+        monkeypatch.setattr(socket, "getaddrinfo", two_addresses)
+
+        poll_until(lambda: first.heard.up and second.heard.up, first, second)
 
 
 def test_frame_near_the_size_limit_is_delivered() -> None:
