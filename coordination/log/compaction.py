@@ -91,7 +91,10 @@ class Compaction(ReplicaState):
         outgoing = self._leader_state.outgoing.get(node)
         if outgoing is None:
             newest = self._snapshots.newest_bytes()
-            if newest is None:
+            if newest is None or newest[0][0] < self.journal.first_index:
+                # The snapshot that the journal continues is damaged. Take another, even if nothing was
+                # applied since.
+                self.snapshot_index = 0
                 self.forceLogCompaction()
                 return
             outgoing = self._leader_state.outgoing[node] = OutgoingSnapshot(*newest)

@@ -120,6 +120,28 @@ def test_chunk_request_confirms_the_leader_for_reads_only_from_a_current_voter(
     assert bool(outcomes) is is_confirmed
 
 
+@pytest.mark.parametrize("has_older", [False, True], ids=["the only one", "the other predates the journal"])
+def test_idle_leader_replaces_a_damaged_snapshot_that_a_follower_needs(monkeypatch, has_older) -> None:
+    leading = Leading(monkeypatch)
+    replica = leading.replica
+    for _ in range(1 + has_older):
+        leading.ask(partial(replica.propose, b"ours"))
+        leading.have_all()
+        replica.forceLogCompaction()
+        replica.step()
+    last = replica.journal.last_index
+    replica.journal.reset(last, 2)  # as after installing that snapshot
+    leading.disk.files[snapshot.file_name(last, 2)].durable = b"damaged"
+    leading.answered("n3", success=False, next_index=2)
+
+    for _ in range(2):
+        leading.have_all()
+        told = leading.pass_time(leading.settings.append_period_s * 1.1)
+
+    assert [chunk.index for chunk in told] == [last]
+    assert snapshot.decode(told[0].data, replica._cluster_id()).state == leading.machine.snapshot()
+
+
 def test_journal_growth_past_snapshot_bytes_triggers_one_snapshot(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.replica._settings = replace(following.settings, snapshot_bytes=1000)
