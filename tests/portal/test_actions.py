@@ -9,6 +9,7 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
+from tests.portal.test_pages import at_work
 from usability import services
 from usability.models import Classroom, ClassroomTeacher, Intervention
 from usability.portal.views import ALSO_MAX
@@ -77,6 +78,29 @@ def test_a_snoozed_card_leaves_the_list(as_alice, classroom, alert):
 
     assert f'data-card="{alert.student_id}"' not in fragment
     assert "Snoozed: Bartek W." in fragment
+
+
+def test_snoozed_student_is_counted_as_snoozed_and_not_as_working(as_alice, classroom, alert):
+    for student_id in ("s-0", "s-1"):
+        at_work(student_id, classroom)
+
+    tap(as_alice, classroom, alert, "snooze")
+
+    page = live(as_alice, classroom)
+    assert "<dt>working</dt><dd>1</dd>" in page
+    assert "<dt>snoozed</dt><dd>1</dd>" in page
+    assert "1 of 3 are working" in page
+    assert "seat B3, snoozed" in page
+    assert "I helped Noor A." in page
+    assert "I helped Bartek W." not in page
+
+
+def test_snoozed_student_with_a_new_signal_is_counted_under_that_signal(as_alice, classroom, alert, other):
+    tap(as_alice, classroom, alert, "snooze")
+
+    page = live(as_alice, classroom)
+    assert "<dt>rising</dt><dd>1</dd>" in page
+    assert "<dt>snoozed</dt>" not in page
 
 
 def test_undo_puts_it_back(as_alice, classroom, alert):

@@ -201,10 +201,11 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "place": "The column and row, such as `A1`.",
             "state": (
                 "`help` (asked for help), `helping` (a teacher is on the way), `needs` (a high or "
-                "critical signal), `warn` (a lesser signal), `working`, `away` (the app is not in "
-                "front), `silent` (no data for five minutes) or `empty`."
+                "critical signal), `warn` (a lesser signal), `snoozed` (only snoozed signals), "
+                "`working`, `away` (the app is not in front), `silent` (no data for five minutes) or "
+                "`empty`."
             ),
-            "since": "When this state began. Null for `working`, `silent` and `empty`.",
+            "since": "When this state began. Null for `snoozed`, `working`, `silent` and `empty`.",
             "words": "The state as the portal words it.",
         },
     ),
@@ -280,6 +281,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "asked_for_help": "Pupils with a help request that no teacher is on the way to.",
             "rising": "Pupils with a low or medium signal.",
             "being_helped": "Pupils to whom a teacher is on the way.",
+            "snoozed": "Pupils whose signals are all snoozed.",
             "working": "Active pupils without a signal.",
             "away": "Pupils whose app has not been in front for over 30 seconds.",
             "silent": "Pupils with no data for five minutes.",

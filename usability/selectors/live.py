@@ -129,13 +129,15 @@ def condition_of(
 ) -> tuple[str, dt.datetime | None, str]:
     """Return a student's most urgent condition as (state, since, description).
 
-    The state is any state of a `Seat` except "empty". Snoozed signals are ignored.
+    The state is any state of a `Seat` except "empty". A snoozed signal counts only if no other signal does.
     """
     waking = [one for one in signals if not _is_snoozed(one, now)]
     for state, holds in _CONDITIONS if waking else ():
         found = in_order(one for one in waking if holds(one))
         if found:
             return state, min(one.since for one in found), _STATE_WORDS.get(state, found[0].reason)
+    if any(_is_snoozed(one, now) and one.family != "recovery" for one in signals):
+        return "snoozed", None, _STATE_WORDS["snoozed"]
     if presence is None or now - presence.last_seen > SILENT_AFTER:
         # The time last seen is deliberately not part of the condition, which would otherwise keep changing.
         return "silent", None, _STATE_WORDS["silent"]
@@ -162,6 +164,7 @@ def _tally(
         asked_for_help=states.count("help"),
         rising=states.count("warn"),
         being_helped=states.count("helping"),
+        snoozed=states.count("snoozed"),
         working=states.count("working"),
         away=states.count("away"),
         silent=states.count("silent"),
@@ -178,6 +181,7 @@ _CONDITIONS = (
 _STATE_WORDS = {
     "help": "asked for help",
     "helping": "being helped",
+    "snoozed": "snoozed",
     "away": "app not in front",
     "working": "working",
     "silent": "no data",

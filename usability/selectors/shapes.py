@@ -93,6 +93,7 @@ class Tally:
     asked_for_help: int
     rising: int
     being_helped: int
+    snoozed: int
     working: int
     away: int
     silent: int
@@ -100,7 +101,7 @@ class Tally:
 
 @dataclass(frozen=True, slots=True)
 class Seat:
-    """One seat on the seat map. `state` is needs, warn, help, helping, away, working, silent or empty."""
+    """One seat on the map. `state` is needs, warn, help, helping, snoozed, away, working, silent or empty."""
 
     place: str
     pupil: Pupil | None
