@@ -311,7 +311,7 @@ function announce() {
   const stillWaits = (call) => (early.get(call.id)?.alert.state ?? "new") === "new";
   const all = [...calls.filter(stillWaits), ...earlyCalls()];
   const waiting = cardsOf(all).size;
-  const title = waiting > 0 ? `(${waiting}) ${TITLE}` : TITLE;
+  const title = waiting > 0 && !announcer.hidden ? `(${waiting}) ${TITLE}` : TITLE;
   if (document.title !== title) document.title = title;
   if (announcer.hidden) return; // projector mode: calls that still wait are announced when it ends
   const news = all.filter((call) => !announced.has(call.id));
@@ -483,7 +483,7 @@ function stopAtSeat() {
   for (const seat of document.querySelectorAll("#map .seats a")) seat.tabIndex = seat === document.activeElement ? 0 : -1;
 }
 
-// ---- projector mode: hides all names while it is on in this tab, also across reloads
+// ---- projector mode: hides all names and the counts of signals while it is on in this tab, also across reloads
 
 const projector = document.getElementById("projector");
 const projected = kept("sessionStorage", "projected");
@@ -498,6 +498,7 @@ function project(on) {
   // Set `hidden` as well as the class, in case the style sheet has failed to load.
   for (const named of [document.getElementById("with-names"), announcer, toasts]) named.hidden = on;
   document.getElementById("without-names").hidden = !on;
+  announce();
 }
 
 setInterval(() => { showMinutes(); showFreshness(); letGo(); announce(); }, 1000);

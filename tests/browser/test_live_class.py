@@ -1171,6 +1171,23 @@ def test_projector_mode_speaks_no_name_and_tells_afterwards_who_waits(teacher: P
     expect(page.locator("#announcer")).to_contain_text(name)
 
 
+def test_projector_mode_hides_the_help_request_count_on_page_and_in_title(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    asking(page, demo, demo.student_ids[0])
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
+    switch = page.get_by_role("switch", name="Projector mode")
+
+    switch.click()
+    demo.asks_for_help(demo.student_ids[1])
+
+    expect(page.locator(".tally__help dd")).to_have_text("2")
+    assert "asked for help" not in page.locator("body").inner_text()
+    assert not page.title().startswith("(")
+    switch.click()
+    expect(page.locator(".tally__help")).to_be_visible()
+    expect(page).to_have_title(re.compile(r"^\(2\) "))
+
+
 def test_projector_mode_hides_the_toast_of_the_last_tap(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[0])
