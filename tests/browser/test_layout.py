@@ -42,6 +42,19 @@ def test_the_words_of_the_counts_stand_in_one_line_though_one_number_is_larger(
     assert len(set(bottoms)) == 1
 
 
+@pytest.mark.parametrize("width", [768, 900, 1280])
+def test_header_controls_do_not_squeeze_the_class_name(teacher: Page, demo: Demo, width: int) -> None:
+    teacher.set_viewport_size({"width": width, "height": 900})
+    page = opened(teacher, demo)
+
+    name, subtitle, header = (
+        page.locator(one).bounding_box() for one in ("h1", ".class-bar p", ".class-bar")
+    )
+
+    assert name["height"] < 40, "the name fits on one line"
+    assert subtitle["width"] == header["width"]
+
+
 def test_the_foot_of_a_page_begins_where_the_page_does(teacher: Page) -> None:
     teacher.set_viewport_size(UPRIGHT)
 
