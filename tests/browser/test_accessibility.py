@@ -10,10 +10,10 @@ from tests.browser.conftest import Demo, signed_in
 
 RULES = {
     "runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa", "wcag22aa", "best-practice"],
-    "resultTypes": ["violations"],  # what passes is not described and not brought over
+    "resultTypes": ["violations"],  # Details of passing rules are not collected or transferred.
 }
 COLOURS = RULES | {"runOnly": {"type": "rule", "values": ["color-contrast"]}}
-"""What a dark scheme can break alone."""
+"""The only rule that the dark scheme can break on its own."""
 
 
 def broken_rules(page: Page) -> list[str]:
@@ -35,19 +35,19 @@ def page(request, chromium: Browser, demo: Demo):
     context.close()
 
 
-def test_the_sign_in_page(page: Page) -> None:
+def test_sign_in_page_has_no_axe_violations(page: Page) -> None:
     page.goto("/sign-in/")
 
     assert broken_rules(page) == []
 
 
-def test_my_classes(page: Page, demo: Demo) -> None:
+def test_my_classes_page_has_no_axe_violations(page: Page, demo: Demo) -> None:
     page = signed_in(page.context, demo, "teacher")
 
     assert broken_rules(page) == []
 
 
-def test_the_live_class_with_signals(page: Page, demo: Demo) -> None:
+def test_live_page_with_signals_has_no_axe_violations(page: Page, demo: Demo) -> None:
     demo.asks_for_help(demo.student_ids[8])
     page = signed_in(page.context, demo, "teacher")
     page.goto(demo.live_path)
@@ -56,7 +56,7 @@ def test_the_live_class_with_signals(page: Page, demo: Demo) -> None:
     assert broken_rules(page) == []
 
 
-def test_the_page_of_a_pupil(page: Page, demo: Demo) -> None:
+def test_student_page_has_no_axe_violations(page: Page, demo: Demo) -> None:
     demo.answers(demo.student_ids[9], [1, 0, 0, 1])
     page = signed_in(page.context, demo, "teacher")
     page.goto(f"{demo.live_path}students/{demo.student_ids[9]}/")
@@ -64,7 +64,7 @@ def test_the_page_of_a_pupil(page: Page, demo: Demo) -> None:
     assert broken_rules(page) == []
 
 
-def test_why_there_was_no_alert_at_a_minute(page: Page, demo: Demo) -> None:
+def test_why_no_alert_answer_and_form_error_have_no_axe_violations(page: Page, demo: Demo) -> None:
     demo.answers(demo.student_ids[11], [0, 0, 1])
     page = signed_in(page.context, demo, "teacher")
     page.goto(f"{demo.live_path}students/{demo.student_ids[11]}/")
@@ -82,13 +82,13 @@ def test_why_there_was_no_alert_at_a_minute(page: Page, demo: Demo) -> None:
     assert broken_rules(page) == []
 
 
-def test_the_page_that_is_not_there(page: Page) -> None:
+def test_404_page_has_no_axe_violations(page: Page) -> None:
     page.goto("/no-such-page/")
 
     assert broken_rules(page) == []
 
 
-def test_no_page_calls_another_host(page: Page, demo: Demo) -> None:
+def test_sign_in_and_live_page_make_no_third_party_requests(page: Page, demo: Demo) -> None:
     asked: list[str] = []
     page.context.on("request", lambda request: asked.append(request.url))
     page = signed_in(page.context, demo, "teacher")

@@ -33,12 +33,15 @@ PAGES = [
 ONE_CALL_OPEN = """document.querySelectorAll("main details").forEach((call, at) => {
   if (at) call.replaceChildren(call.querySelector("summary")); else call.open = true;
 })"""
-"""What the other calls hide looks the same, and axe-core would walk for minutes through its 19,000 elements."""
+"""Keeps the body of one API call only.
+
+The others look the same, and axe-core would take minutes for their 19,000 elements.
+"""
 
 
 @pytest.fixture(scope="module")
 def cookies(chromium: Browser, demo: Demo) -> list[Any]:
-    """An operator's sign-in through the admin's own form, shared by the tests here."""
+    """Sign in as an operator through the admin's form, and return the cookies for this module's tests to share."""
     context = chromium.new_context(base_url=demo.url)
     page = context.new_page()
     page.goto("/admin/login/?next=/admin/")
@@ -53,19 +56,19 @@ def cookies(chromium: Browser, demo: Demo) -> list[Any]:
 
 @pytest.fixture(params=["light", "dark"])
 def page(request: Any, chromium: Browser, demo: Demo, cookies: list[Any]) -> Iterator[Page]:
-    """Both schemes, on a tablet."""
+    """Provide an operator's page on a tablet, in each colour scheme."""
     yield from opened(chromium, demo, cookies, scheme=request.param, width=820, height=1180)
 
 
 @pytest.fixture
 def desk(chromium: Browser, demo: Demo, cookies: list[Any]) -> Iterator[Page]:
-    """An operator's screen."""
+    """Provide an operator's page on a desktop screen."""
     yield from opened(chromium, demo, cookies, scheme="light", width=1366, height=900)
 
 
 @pytest.fixture
 def phone(chromium: Browser, demo: Demo, cookies: list[Any]) -> Iterator[Page]:
-    """An operator who is called out of bed."""
+    """Provide an operator's page on a phone, in dark mode."""
     yield from opened(chromium, demo, cookies, scheme="dark", width=390, height=844)
 
 
@@ -85,7 +88,7 @@ def opened(
 
 
 def answer(demo: Demo, path: str) -> tuple[int, dict[str, Any]]:
-    """Status and body of the public API, as an agent reads them."""
+    """GET a path of the public API with the agent's key, and return the status and body."""
     got = urllib3.request(
         "GET",
         f"{demo.url}/api/v1/{path}",
@@ -120,7 +123,7 @@ def a_task(demo: Demo) -> str:
 
 
 def choose(page: Page, model: str, asked: str, action: str) -> None:
-    """Searches the list, ticks the one row there and asks for the action; its answer is another page."""
+    """Search a change list, tick its only row, run the action and wait for the next page."""
     eventually(lambda: is_listed(page, model, asked))
     page.locator("input.action-select").check()
     page.get_by_label("Action:").select_option(action)
@@ -139,7 +142,7 @@ def give_reason(page: Page, verb: str) -> None:
     page.locator(".messagelist .success").wait_for()
 
 
-def test_the_pages_of_an_operator(page: Page, demo: Demo) -> None:
+def test_admin_pages_load_cleanly_pass_axe_and_fit_a_tablet(page: Page, demo: Demo) -> None:
     name, task = a_session(demo), a_task(demo)
     demo.post(f"locks/{name}/acquire", {"owner_id": name, "ttl_s": 60}, key="agent")
     eventually(lambda: is_listed(page, "distributedtask", task))
@@ -154,7 +157,7 @@ def test_the_pages_of_an_operator(page: Page, demo: Demo) -> None:
     ]:
         failures.clear()
         page.goto(address)
-        if failures:  # while it loads: axe-core then tries things on the page that the policy may refuse
+        if failures:  # Check before axe-core runs, because it does things that the CSP may block.
             broken[address] = list(failures)
         if address == DOCUMENTATION:
             page.evaluate(ONE_CALL_OPEN)
@@ -166,7 +169,7 @@ def test_the_pages_of_an_operator(page: Page, demo: Demo) -> None:
     assert broken == {}
 
 
-def test_the_fields_of_an_operators_forms_have_names(desk: Page, demo: Demo) -> None:
+def test_classroom_and_api_key_forms_have_no_axe_violations(desk: Page, demo: Demo) -> None:
     for address in (
         f"/admin/usability/classroom/{demo.classroom_id}/change/",
         "/admin/gaia_site/apikey/add/",
@@ -176,14 +179,14 @@ def test_the_fields_of_an_operators_forms_have_names(desk: Page, demo: Demo) -> 
         assert broken_rules(desk) == [], address
 
 
-def test_the_sign_in_of_an_operator(chromium: Browser, demo: Demo) -> None:
+def test_admin_login_page_has_no_axe_violations(chromium: Browser, demo: Demo) -> None:
     for page in opened(chromium, demo, [], scheme="light", width=820, height=1180):
         page.goto("/admin/login/")
 
         assert broken_rules(page) == []
 
 
-def test_the_index_does_not_stay_healthy_while_nobody_answers(desk: Page) -> None:
+def test_admin_index_shows_no_answer_instead_of_healthy_while_polls_fail(desk: Page) -> None:
     desk.goto("/admin/")
     part = desk.locator("#needs-now")
 
@@ -195,7 +198,7 @@ def test_the_index_does_not_stay_healthy_while_nobody_answers(desk: Page) -> Non
     expect(part).to_contain_text("tasks wait")
 
 
-def test_the_fleet_says_so_while_nobody_answers(desk: Page) -> None:
+def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:
     desk.goto(f"{ADMIN}claudesession/")
     part = desk.locator("#fleet-counts")
 
@@ -207,7 +210,7 @@ def test_the_fleet_says_so_while_nobody_answers(desk: Page) -> None:
     expect(part).to_contain_text("idle")
 
 
-def test_no_cell_of_the_fleet_writes_over_the_next(desk: Page, demo: Demo) -> None:
+def test_load_cell_in_the_session_list_does_not_overflow(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
     eventually(lambda: is_listed(desk, "claudesession", name))
     desk.goto(f"{ADMIN}claudesession/")
@@ -216,7 +219,7 @@ def test_no_cell_of_the_fleet_writes_over_the_next(desk: Page, demo: Demo) -> No
     assert cell.evaluate("cell => cell.scrollWidth <= cell.clientWidth")
 
 
-def test_long_words_push_no_column_of_a_task_out_of_sight(desk: Page, demo: Demo) -> None:
+def test_long_names_do_not_overflow_the_task_tables(desk: Page, demo: Demo) -> None:
     key = a_name()
     demo.post("sessions", {"session_name": key * 20, "tier": "worker", "provider": "claude"}, key="agent")
     wish = {"task_type": key * 8, "idempotency_key": key, "required_capabilities": ["nobody"]}
@@ -231,7 +234,7 @@ def test_long_words_push_no_column_of_a_task_out_of_sight(desk: Page, demo: Demo
     assert desk.locator(".results").evaluate(fits)
 
 
-def test_on_a_phone_a_list_stands_above_the_fold_and_its_filters_are_unfolded_by_a_tap(phone: Page) -> None:
+def test_admin_list_on_a_phone_is_above_the_fold_with_filters_collapsed(phone: Page) -> None:
     phone.goto(f"{ADMIN}distributedtask/?status__exact=pending")
     chosen = phone.get_by_role("link", name="pending", exact=True)
     other = phone.get_by_role("link", name="completed", exact=True)
@@ -243,7 +246,7 @@ def test_on_a_phone_a_list_stands_above_the_fold_and_its_filters_are_unfolded_by
     assert broken_rules(phone) == []
 
 
-def test_an_operator_pauses_and_resumes_a_session(desk: Page, demo: Demo) -> None:
+def test_operator_pauses_and_resumes_a_session(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
 
     choose(desk, "claudesession", name, "pause")
@@ -255,7 +258,7 @@ def test_an_operator_pauses_and_resumes_a_session(desk: Page, demo: Demo) -> Non
     eventually(lambda: answer(demo, f"sessions/{name}")[1]["status"] == "idle")
 
 
-def test_an_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, demo: Demo) -> None:
+def test_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, demo: Demo) -> None:
     task = a_task(demo)
 
     choose(desk, "distributedtask", task, "cancel")
@@ -268,9 +271,7 @@ def test_an_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, de
     eventually(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "pending")
 
 
-def test_an_operator_cancels_a_task_on_its_own_page_and_finds_that_in_its_history(
-    desk: Page, demo: Demo
-) -> None:
+def test_cancelling_a_task_on_its_page_records_the_reason_in_its_history(desk: Page, demo: Demo) -> None:
     task = a_task(demo)
     eventually(lambda: is_listed(desk, "distributedtask", task))
     desk.goto(f"{ADMIN}distributedtask/{task}/change/")
@@ -284,7 +285,7 @@ def test_an_operator_cancels_a_task_on_its_own_page_and_finds_that_in_its_histor
     expect(desk.get_by_role("row", name="task_cancelled")).to_contain_text("Said so in the browser")
 
 
-def test_an_operator_takes_a_lock_from_its_holder_with_a_reason(desk: Page, demo: Demo) -> None:
+def test_operator_force_releases_a_lock_with_a_reason(desk: Page, demo: Demo) -> None:
     key = f"browser-{a_name()}"
     demo.post(f"locks/{key}/acquire", {"owner_id": "somebody", "ttl_s": 120}, key="agent")
 

@@ -48,7 +48,7 @@ def as_admin(request: Any, chromium: Browser, demo: Demo) -> Iterator[Page]:
 
 
 def refusals(page: Page) -> list[str]:
-    """What the browser refuses or complains of, from now on. To be looked at before axe, which styles inline."""
+    """Collect console errors from now on. Check them before running axe-core, which adds inline styles."""
     heard: list[str] = []
     page.on("console", lambda message: heard.append(message.text) if message.type == "error" else None)
     return heard
@@ -61,7 +61,7 @@ def fits(page: Page) -> bool:
 # ---------------------------------------------------------------- the teacher's pages
 
 
-def test_trends_and_their_periods(as_teacher: Page, demo: Demo) -> None:
+def test_trends_page_switches_period_passes_axe_and_fits_the_screen(as_teacher: Page, demo: Demo) -> None:
     heard = refusals(as_teacher)
     as_teacher.goto(f"{demo.live_path}trends/")
     as_teacher.get_by_role("link", name="2 weeks, by day").click()
@@ -75,7 +75,7 @@ def test_trends_and_their_periods(as_teacher: Page, demo: Demo) -> None:
     assert fits(as_teacher)
 
 
-def test_the_keyboard_stays_at_the_period_it_chose(teacher: Page, demo: Demo) -> None:
+def test_chosen_trends_period_keeps_the_keyboard_focus(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}trends/")
     year = teacher.get_by_role("link", name="School year")
 
@@ -86,7 +86,7 @@ def test_the_keyboard_stays_at_the_period_it_chose(teacher: Page, demo: Demo) ->
 
 
 def a_full_year() -> str:
-    """The trends of a class that has something for every chart, with the longest names."""
+    """Render the trends of a class that has data for every chart, with the longest labels."""
     effect = Effect("better", 0.3, 50, 0.2, 0.45, 0.9, 50, 0.8, 1.0, 600)
     found = replace(
         trends(*range(16, 8, -1)),
@@ -102,7 +102,7 @@ def a_full_year() -> str:
 
 
 @pytest.mark.parametrize("width", [360, 1280])
-def test_what_is_compared_in_the_trends_is_whole_at_any_width(teacher: Page, demo: Demo, width: int) -> None:
+def test_trend_charts_are_to_scale_and_uncropped_at_any_width(teacher: Page, demo: Demo, width: int) -> None:
     teacher.set_viewport_size({"width": width, "height": 9000})
     teacher.goto(f"{demo.live_path}trends/")
 
@@ -117,9 +117,7 @@ def test_what_is_compared_in_the_trends_is_whole_at_any_width(teacher: Page, dem
     assert broken_rules(teacher) == []
 
 
-def test_on_a_phone_the_newest_of_a_pupils_hour_stands_beside_the_names_of_its_rows(
-    teacher: Page, demo: Demo
-) -> None:
+def test_student_timeline_on_a_phone_shows_row_labels_and_the_newest_data(teacher: Page, demo: Demo) -> None:
     pupil = demo.student_ids[20]
     demo.answers(pupil, [1, 0, 1])
     teacher.set_viewport_size({"width": 390, "height": 844})
@@ -127,14 +125,14 @@ def test_on_a_phone_the_newest_of_a_pupils_hour_stands_beside_the_names_of_its_r
 
     chart = teacher.locator(".chart-room")
 
-    # Not in what scrolls: there WebKit lays them over the newest.
+    # The labels must be outside the scrolling area, where WebKit would draw them over the newest data.
     expect(teacher.locator(":not(.chart-room) > .chart-names").get_by_text("Corrections")).to_be_in_viewport()
     expect(chart.locator(".c-now")).to_be_in_viewport()
     assert chart.evaluate("room => room.scrollWidth > room.clientWidth"), "it is drawn too small to read"
     assert fits(teacher)
 
 
-def test_the_settings(as_teacher: Page, demo: Demo) -> None:
+def test_settings_page_loads_cleanly_passes_axe_and_fits_the_screen(as_teacher: Page, demo: Demo) -> None:
     heard = refusals(as_teacher)
     as_teacher.goto(f"{demo.live_path}settings/")
     for more in as_teacher.locator("details.more > summary").all():
@@ -145,7 +143,7 @@ def test_the_settings(as_teacher: Page, demo: Demo) -> None:
     assert fits(as_teacher)
 
 
-def test_errors_of_the_settings(as_teacher: Page, demo: Demo) -> None:
+def test_settings_page_with_errors_has_no_axe_violations(as_teacher: Page, demo: Demo) -> None:
     as_teacher.goto(f"{demo.live_path}settings/")
     as_teacher.get_by_label("Alerts", exact=True).fill("99")
     as_teacher.get_by_role("button", name="Save changes").click()
@@ -154,7 +152,7 @@ def test_errors_of_the_settings(as_teacher: Page, demo: Demo) -> None:
     assert broken_rules(as_teacher) == []
 
 
-def test_a_budget_is_told_while_it_is_typed(teacher: Page, demo: Demo) -> None:
+def test_budget_preview_updates_while_typing(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
 
     teacher.get_by_label("at most at once").fill("")
@@ -162,7 +160,7 @@ def test_a_budget_is_told_while_it_is_typed(teacher: Page, demo: Demo) -> None:
     expect(teacher.locator("#budget-hint")).to_contain_text("Three numbers are needed")
 
 
-def test_a_pupil_is_seated_by_keyboard_alone_and_it_is_said(teacher: Page, demo: Demo) -> None:
+def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=A1]")
     name = (seat.get_attribute("aria-label") or "").split(",")[0]
@@ -182,7 +180,7 @@ def test_a_pupil_is_seated_by_keyboard_alone_and_it_is_said(teacher: Page, demo:
     assert (teacher.locator(f"[data-place=A{row}]").get_attribute("aria-label") or "").startswith(name)
 
 
-def test_pupils_are_swapped_by_dragging_and_one_let_go_elsewhere_stays(teacher: Page, demo: Demo) -> None:
+def test_dragging_swaps_seats_and_dropping_outside_the_map_changes_nothing(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     one, other = teacher.locator("[data-place=B1]"), teacher.locator("[data-place=C1]")
     name = (one.get_attribute("aria-label") or "").split(",")[0]
@@ -199,7 +197,7 @@ def test_pupils_are_swapped_by_dragging_and_one_let_go_elsewhere_stays(teacher: 
     expect(other).to_have_attribute("aria-label", f"{name}, C1")
 
 
-def test_escape_puts_a_pupil_back_and_delete_takes_one_off_the_map(teacher: Page, demo: Demo) -> None:
+def test_escape_cancels_a_seat_move_and_delete_unseats_the_student(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=B1]")
     name = (seat.get_attribute("aria-label") or "").split(",")[0]
@@ -227,7 +225,7 @@ def test_escape_puts_a_pupil_back_and_delete_takes_one_off_the_map(teacher: Page
         "/admin/usability/detectorprofile/add/",
     ],
 )
-def test_a_page_of_the_admin(path: str, as_admin: Page) -> None:
+def test_backtest_and_profile_admin_pages_load_cleanly_and_pass_axe(path: str, as_admin: Page) -> None:
     heard = refusals(as_admin)
     as_admin.goto(path)
     as_admin.wait_for_load_state("networkidle")
@@ -236,7 +234,7 @@ def test_a_page_of_the_admin(path: str, as_admin: Page) -> None:
     assert broken_rules(as_admin) == []
 
 
-def test_a_back_test_is_asked_for_runs_beside_a_worker_and_is_kept(as_admin: Page, demo: Demo) -> None:
+def test_backtest_is_requested_run_by_a_worker_and_saved_as_a_profile(as_admin: Page, demo: Demo) -> None:
     heard = refusals(as_admin)
     demo.answers(demo.student_ids[10], [0, 0, 0, 0, 0, 1])
     as_admin.goto("/admin/usability/backtest/add/")

@@ -15,7 +15,7 @@ VALUES ('hedy', '!', false, false, true, '', '', '', now())
 CHOSEN = "a few unrelated words"
 
 
-def test_a_teacher_chooses_her_password_by_a_link_that_is_in_no_address(
+def test_invitation_sets_a_password_once_and_its_token_is_in_no_request_url(
     tablet: BrowserContext, demo: Demo
 ) -> None:
     with psycopg.connect(demo.database_url) as connection:
@@ -45,10 +45,10 @@ def test_a_teacher_chooses_her_password_by_a_link_that_is_in_no_address(
     assert not any(link.partition("#")[2] in one for one in asked)
 
 
-def test_who_skips_to_the_content_is_not_told_of_a_used_link(tablet: BrowserContext) -> None:
+def test_skip_link_on_the_invitation_page_shows_no_used_link_error(tablet: BrowserContext) -> None:
     page = tablet.new_page()
     page.goto("/account/invitation/")
-    # The page's own listener was there first, and has run by then.
+    # The page's own listener was added first, so it has run by the time this one does.
     page.evaluate("addEventListener('hashchange', () => { window.skippedTo = location.hash; })")
 
     page.get_by_role("link", name="Skip to content").press("Enter")

@@ -15,7 +15,7 @@ UPRIGHT, ACROSS = {"width": 820, "height": 1180}, {"width": 1180, "height": 820}
 
 @pytest.fixture
 def demo(demo: Demo) -> Iterator[Demo]:
-    """Each test has a class of its own."""
+    """Give each test its own class."""
     with demo.with_new_class() as own:
         yield own
 
@@ -26,9 +26,7 @@ def edges(page: Page, selector: str, edge: str) -> list[float]:
     )
 
 
-def test_the_words_of_the_counts_stand_in_one_line_though_one_number_is_larger(
-    teacher: Page, demo: Demo
-) -> None:
+def test_count_labels_share_a_baseline_when_one_number_is_larger(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size(UPRIGHT)
     page = opened(teacher, demo)
 
@@ -55,13 +53,13 @@ def test_header_controls_do_not_squeeze_the_class_name(teacher: Page, demo: Demo
     assert subtitle["width"] == header["width"]
 
 
-def test_the_foot_of_a_page_begins_where_the_page_does(teacher: Page) -> None:
+def test_footer_is_left_aligned_with_the_page_heading(teacher: Page) -> None:
     teacher.set_viewport_size(UPRIGHT)
 
     assert edges(teacher, ".footer span", "left")[0] == edges(teacher, "h1", "left")[0]
 
 
-def test_the_name_on_a_request_for_help_has_the_room_above_its_buttons(teacher: Page, demo: Demo) -> None:
+def test_name_on_a_help_card_can_use_the_space_above_the_buttons(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size(ACROSS)
     page = opened(teacher, demo)
 
@@ -70,7 +68,7 @@ def test_the_name_on_a_request_for_help_has_the_room_above_its_buttons(teacher: 
     assert edges(page, ".signal__who", "right") > edges(page, "[data-verb=on-my-way]", "right")
 
 
-def test_who_is_snoozed_stands_apart_from_the_last_card(teacher: Page, demo: Demo) -> None:
+def test_snoozed_line_is_spaced_from_the_last_card(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
 
     apart = page.evaluate(
@@ -84,7 +82,7 @@ def test_who_is_snoozed_stands_apart_from_the_last_card(teacher: Page, demo: Dem
     assert apart >= 8
 
 
-def test_in_the_table_of_seats_a_name_is_level_with_its_field(teacher: Page, demo: Demo) -> None:
+def test_names_in_the_seat_table_are_centred_on_their_fields(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
 
     teacher.get_by_text("Seats as a table").click()

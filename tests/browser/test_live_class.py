@@ -29,7 +29,7 @@ for (const [count, { prototype }, name] of [["tones", OscillatorNode, "start"], 
 
 @pytest.fixture
 def demo(demo: Demo) -> Iterator[Demo]:
-    """Each test has a class of its own."""
+    """Give each test its own class."""
     with demo.with_new_class() as own:
         yield own
 
@@ -39,12 +39,12 @@ def card_of(page: Page, name: str):
 
 
 def name_of(page: Page, demo: Demo, student_id: str) -> str:
-    """The short name on the seat of a pupil, as this teacher's page has it."""
+    """Return the student's short name as the seat map shows it."""
     return page.locator(f'#map a[href$="/students/{student_id}/"] span').first.inner_text()
 
 
 def asking(page: Page, demo: Demo, student_id: str) -> str:
-    """The short name of a pupil who asks for help, once the card on the page says so."""
+    """Send a help request, wait for its card and return the student's short name."""
     name = name_of(page, demo, student_id)
     demo.asks_for_help(student_id)
     expect(card_of(page, name)).to_contain_text("Asked for help")
@@ -57,9 +57,9 @@ def opened(page: Page, demo: Demo) -> Page:
     return page
 
 
-def test_a_help_request_comes_up_without_a_reload_and_within_two_seconds(teacher: Page, demo: Demo) -> None:
+def test_help_request_appears_within_four_seconds_without_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
-    asking(page, demo, demo.student_ids[1])  # the worker has found the class
+    asking(page, demo, demo.student_ids[1])  # Warm up, so that the worker has found the class.
     pupil = demo.student_ids[0]
     name = name_of(page, demo, pupil)
 
@@ -68,9 +68,7 @@ def test_a_help_request_comes_up_without_a_reload_and_within_two_seconds(teacher
     expect(card_of(page, name)).to_contain_text("Asked for help", timeout=4 * SECONDS)
 
 
-def test_a_pupil_whose_signals_go_to_another_class_is_called_by_beginning_the_lesson(
-    teacher: Page, demo: Demo
-) -> None:
+def test_begin_lesson_brings_in_help_requests_that_went_to_another_class(teacher: Page, demo: Demo) -> None:
     pupil = demo.student_ids[0]
     with demo.with_new_class() as newer, psycopg.connect(demo.database_url, autocommit=True) as connection:
         connection.execute(
@@ -89,7 +87,7 @@ def test_a_pupil_whose_signals_go_to_another_class_is_called_by_beginning_the_le
         expect(page.locator("#lesson")).to_be_hidden()
 
 
-def test_who_is_elsewhere_is_spoken_and_is_projected_without_a_name(teacher: Page, demo: Demo) -> None:
+def test_other_class_note_is_announced_and_has_no_name_in_projector_mode(teacher: Page, demo: Demo) -> None:
     pupil = demo.student_ids[0]
     with demo.with_new_class() as newer, psycopg.connect(demo.database_url, autocommit=True) as connection:
         connection.execute(
@@ -110,7 +108,7 @@ def test_who_is_elsewhere_is_spoken_and_is_projected_without_a_name(teacher: Pag
         expect(page.locator("#without-names")).to_be_visible()
 
 
-def test_a_single_pause_is_not_headed_as_a_pupil_who_needs_the_teacher(teacher: Page, demo: Demo) -> None:
+def test_single_pause_is_headed_worth_a_look_instead_of_needs_you_now(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     heading = page.locator("#now-h")
     ended = datetime.now(UTC) - timedelta(seconds=25)
@@ -123,9 +121,7 @@ def test_a_single_pause_is_not_headed_as_a_pupil_who_needs_the_teacher(teacher: 
     expect(heading).to_have_accessible_name("Needs you now")
 
 
-def test_a_card_does_not_wait_for_its_picture_and_stays_in_one_that_is_older(
-    teacher: Page, demo: Demo
-) -> None:
+def test_pushed_card_shows_at_once_and_survives_an_older_fragment(teacher: Page, demo: Demo) -> None:
     pictures: list[Route] = []
     teacher.route("**/fragment/", lambda one: pictures.append(one))  # noqa: PLW0108  a builtin cannot be a handler
     with teacher.expect_request("**/fragment/"):
@@ -146,7 +142,7 @@ def test_a_card_does_not_wait_for_its_picture_and_stays_in_one_that_is_older(
 
 
 def told(page: Page, card: Locator, *, cursor: int, rank: int) -> None:
-    """The socket brings a card like this one, of a pupil's alert that is in no picture yet."""
+    """Simulate a socket message with a copy of `card`, for a student's alert that no fragment includes yet."""
     page.evaluate(
         """([html, cursor, rank]) => {
           const card = parsed(html);
@@ -158,9 +154,7 @@ def told(page: Page, card: Locator, *, cursor: int, rank: int) -> None:
     )
 
 
-def test_a_card_stays_in_an_older_picture_though_its_alert_has_changed_again(
-    teacher: Page, demo: Demo
-) -> None:
+def test_pushed_card_survives_an_older_fragment_after_a_second_update(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     older = page.request.get(f"{demo.live_path}fragment/").text()
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
@@ -173,7 +167,7 @@ def test_a_card_stays_in_an_older_picture_though_its_alert_has_changed_again(
     expect(card).to_be_visible()
 
 
-def test_a_card_goes_whose_alert_a_failover_has_lost(teacher: Page, demo: Demo) -> None:
+def test_pushed_card_is_removed_when_a_failover_has_lost_its_alert(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.route("**/fragment/", lambda one: one.abort())
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
@@ -188,7 +182,7 @@ def test_a_card_goes_whose_alert_a_failover_has_lost(teacher: Page, demo: Demo) 
     expect(card).to_be_hidden()
 
 
-def test_a_graver_card_does_not_hide_that_somebody_is_on_the_way(teacher: Page, demo: Demo) -> None:
+def test_more_severe_pushed_card_does_not_replace_a_helping_card(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     card.locator("[data-verb=on-my-way]").dispatch_event("click")
@@ -200,7 +194,7 @@ def test_a_graver_card_does_not_hide_that_somebody_is_on_the_way(teacher: Page, 
     expect(card).to_contain_class("signal-helping")
 
 
-def test_my_classes_follow_without_a_reload_and_an_old_picture_is_not_called_live(
+def test_my_classes_page_refreshes_itself_and_hides_live_badge_when_offline(
     teacher: Page, demo: Demo
 ) -> None:
     card = teacher.locator(f"#class-{demo.classroom_id}")
@@ -220,7 +214,7 @@ def test_my_classes_follow_without_a_reload_and_an_old_picture_is_not_called_liv
 
 
 @pytest.mark.parametrize("minutes", [-10, 10])
-def test_a_tablet_whose_clock_is_wrong_tells_how_long_it_has_been(
+def test_signal_age_is_correct_when_the_device_clock_is_wrong(
     teacher: Page, demo: Demo, minutes: int
 ) -> None:
     teacher.add_init_script(f"const real = Date.now; Date.now = () => real() + {minutes} * 60000;")
@@ -232,7 +226,7 @@ def test_a_tablet_whose_clock_is_wrong_tells_how_long_it_has_been(
     expect(since).to_have_text(re.compile(r"^([1-9]\d? s|[1-5] min)$"))
 
 
-def test_two_browsers_see_the_same_step(chromium: Browser, demo: Demo, teacher: Page) -> None:
+def test_on_my_way_appears_in_a_second_browser(chromium: Browser, demo: Demo, teacher: Page) -> None:
     one = opened(teacher, demo)
     context = chromium.new_context(base_url=demo.url, reduced_motion="reduce")
     two = opened(signed_in(context, demo, "teacher"), demo)
@@ -243,12 +237,13 @@ def test_two_browsers_see_the_same_step(chromium: Browser, demo: Demo, teacher: 
 
     card_of(one, name).get_by_role("button", name="On my way").click()
 
-    expect(one.locator("#toasts")).to_contain_text("You are on your way")  # first: it goes after some seconds
+    # Check the toast first, because it expires.
+    expect(one.locator("#toasts")).to_contain_text("You are on your way")
     expect(card_of(two, name)).to_contain_text("Helping")
     context.close()
 
 
-def test_undo_takes_a_step_back(teacher: Page, demo: Demo) -> None:
+def test_undo_reverts_on_my_way(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[2]
     name = asking(page, demo, pupil)
@@ -260,7 +255,7 @@ def test_undo_takes_a_step_back(teacher: Page, demo: Demo) -> None:
     expect(card_of(page, name)).to_contain_text("Asked for help")
 
 
-def test_undo_shows_on_the_card_while_the_pointer_rests_on_the_list(teacher: Page, demo: Demo) -> None:
+def test_undo_updates_the_card_while_the_pointer_is_over_the_list(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[9]
     name = asking(page, demo, pupil)
@@ -273,7 +268,7 @@ def test_undo_shows_on_the_card_while_the_pointer_rests_on_the_list(teacher: Pag
     expect(card_of(page, name)).to_contain_text("Asked for help")
 
 
-def test_help_that_worked_can_be_noted_though_its_signal_is_over(teacher: Page, demo: Demo) -> None:
+def test_help_can_be_recorded_after_the_signal_has_ended(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     card = card_of(page, asking(page, demo, pupil))
     card.get_by_role("button", name="On my way").click()
@@ -289,7 +284,7 @@ def test_help_that_worked_can_be_noted_though_its_signal_is_over(teacher: Page, 
     expect(page.locator("#rest li").filter(has_not_text="not helped yet")).to_have_count(1)
 
 
-def test_help_without_a_signal_is_noted_by_one_tap_and_undone_by_another(teacher: Page, demo: Demo) -> None:
+def test_help_without_a_signal_moves_the_student_last_and_undo_reverts_it(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     names = page.locator("#rest .strong")
     name = names.first.inner_text()
@@ -301,7 +296,7 @@ def test_help_without_a_signal_is_noted_by_one_tap_and_undone_by_another(teacher
     expect(names.first).to_have_text(name)
 
 
-def test_a_double_tap_notes_no_help_for_the_pupil_who_moves_up(teacher: Page, demo: Demo) -> None:
+def test_double_tap_on_i_helped_does_not_also_mark_the_next_student(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     names, button = page.locator("#rest .strong"), page.locator("#rest button").first
     name, asked = names.first.inner_text(), []
@@ -315,16 +310,16 @@ def test_a_double_tap_notes_no_help_for_the_pupil_who_moves_up(teacher: Page, de
     page.get_by_role("button", name="Undo").first.click()
 
     expect(names.first).to_have_text(name)
-    assert sum("/helped/" in url for url in asked) == 2  # the tap and its undo
+    assert sum("/helped/" in url for url in asked) == 2  # One request is the tap, and the other is its undo.
 
 
-def test_the_focus_stays_with_the_pupil_whose_signal_ends_in_a_visit(teacher: Page, demo: Demo) -> None:
+def test_focus_moves_to_the_did_you_help_card_when_the_signal_ends(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     card = card_of(page, asking(page, demo, pupil))
     asking(page, demo, demo.student_ids[1])
     card.press("w")
     expect(card).to_contain_text("On the way")
-    page.evaluate("movedAt = 0")  # the teacher has left the keyboard
+    page.evaluate("movedAt = 0")  # The teacher has stopped using the keyboard.
 
     demo.answers(pupil, [1, 1, 1])
 
@@ -332,7 +327,7 @@ def test_the_focus_stays_with_the_pupil_whose_signal_ends_in_a_visit(teacher: Pa
     expect(card).to_be_focused()
 
 
-def test_i_helped_closes_the_card_and_is_on_the_pupils_page(teacher: Page, demo: Demo) -> None:
+def test_i_helped_closes_the_card_and_appears_on_the_student_page(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[3]
     name = name_of(page, demo, pupil)
@@ -349,7 +344,7 @@ def test_i_helped_closes_the_card_and_is_on_the_pupils_page(teacher: Page, demo:
     expect(page.locator("main")).to_contain_text("Explained")
 
 
-def test_a_tap_on_the_page_of_a_pupil_shows_there(teacher: Page, demo: Demo) -> None:
+def test_actions_on_the_student_page_update_it_without_a_reload(teacher: Page, demo: Demo) -> None:
     pupil = demo.student_ids[8]
     name = name_of(opened(teacher, demo), demo, pupil)
     demo.asks_for_help(pupil)
@@ -367,7 +362,7 @@ def test_a_tap_on_the_page_of_a_pupil_shows_there(teacher: Page, demo: Demo) -> 
 
 @pytest.fixture
 def page_of_pupil(teacher: Page, demo: Demo) -> Page:
-    """The page of a pupil who has just asked for help."""
+    """Open the page of a student who has just asked for help."""
     pupil = demo.student_ids[10]
     name = name_of(opened(teacher, demo), demo, pupil)
     demo.asks_for_help(pupil)
@@ -377,10 +372,10 @@ def page_of_pupil(teacher: Page, demo: Demo) -> Page:
 
 
 def held_back(request: Route) -> None:
-    """Waits, as a request does on a slow network, until `unroute` lets it go on."""
+    """Leave the request pending, as on a slow network, until `unroute` releases it."""
 
 
-def test_an_undo_on_the_page_of_a_pupil_replaces_a_picture_that_is_still_on_its_way(
+def test_undo_on_the_student_page_aborts_a_pending_fragment_request(
     page_of_pupil: Page,
 ) -> None:
     page = page_of_pupil
@@ -395,7 +390,7 @@ def test_an_undo_on_the_page_of_a_pupil_replaces_a_picture_that_is_still_on_its_
     expect(page.locator("#now").get_by_role("button", name="On my way")).to_be_visible()
 
 
-def test_a_menu_on_the_page_of_a_pupil_stays_open_while_the_card_is_drawn_anew(page_of_pupil: Page) -> None:
+def test_menu_on_the_student_page_stays_open_when_the_card_refreshes(page_of_pupil: Page) -> None:
     page = page_of_pupil
     page.route("**/fragment/**", held_back)
     with page.expect_request("**/fragment/**"):
@@ -409,7 +404,7 @@ def test_a_menu_on_the_page_of_a_pupil_stays_open_while_the_card_is_drawn_anew(p
     expect(page.locator("#now summary")).to_be_focused()
 
 
-def test_a_tap_after_the_login_is_over_leads_to_the_sign_in_and_back(page_of_pupil: Page) -> None:
+def test_tap_after_session_expiry_redirects_to_sign_in_with_next_url(page_of_pupil: Page) -> None:
     page = page_of_pupil
     path = urlsplit(page.url).path
     page.context.clear_cookies(name="sessionid")
@@ -419,7 +414,7 @@ def test_a_tap_after_the_login_is_over_leads_to_the_sign_in_and_back(page_of_pup
     page.wait_for_url(f"**/sign-in/?next={path}")
 
 
-def test_a_tap_on_a_card_that_is_drawn_anew_before_its_answer_shows_too(page_of_pupil: Page) -> None:
+def test_student_page_shows_a_tap_whose_card_refreshed_before_the_response(page_of_pupil: Page) -> None:
     page = page_of_pupil
     page.route("**/dismiss/", held_back)
     page.get_by_role("button", name="Not a problem").click()
@@ -431,7 +426,7 @@ def test_a_tap_on_a_card_that_is_drawn_anew_before_its_answer_shows_too(page_of_
     expect(page.locator("#now")).to_be_empty()
 
 
-def test_the_keyboard_stays_at_the_card_of_a_pupil(page_of_pupil: Page) -> None:
+def test_focus_stays_on_the_student_page_card_after_an_action(page_of_pupil: Page) -> None:
     page = page_of_pupil
 
     page.get_by_role("button", name="On my way").press("Enter")
@@ -443,14 +438,14 @@ def test_the_keyboard_stays_at_the_card_of_a_pupil(page_of_pupil: Page) -> None:
 
 
 def ways_of_helping(part: Locator) -> tuple[float, float]:
-    """Where the menu below "I helped" begins and ends, from the left edge of the screen."""
+    """Open the "I helped" menu and return the x coordinates of its left and right edges."""
     part.get_by_text("I helped").click()
     menu = part.locator(".menu__list").bounding_box()
     return menu["x"], menu["x"] + menu["width"]
 
 
 @pytest.mark.parametrize("width", [1024, 390])
-def test_the_ways_of_helping_are_on_the_screen(page_of_pupil: Page, demo: Demo, width: int) -> None:
+def test_i_helped_menu_fits_within_the_screen_width(page_of_pupil: Page, demo: Demo, width: int) -> None:
     page = page_of_pupil
     page.set_viewport_size({"width": width, "height": 900})
     name = page.locator(".crumbs [aria-current]").inner_text()
@@ -466,7 +461,7 @@ def test_the_ways_of_helping_are_on_the_screen(page_of_pupil: Page, demo: Demo, 
     assert max(right for _, right in places) <= width
 
 
-def test_a_card_that_a_co_teacher_closed_goes_with_the_refused_tap(page_of_pupil: Page) -> None:
+def test_tap_on_a_card_closed_elsewhere_shows_the_409_and_removes_the_card(page_of_pupil: Page) -> None:
     page = page_of_pupil
     other = page.context.new_page()
     other.goto(page.url)
@@ -481,13 +476,13 @@ def test_a_card_that_a_co_teacher_closed_goes_with_the_refused_tap(page_of_pupil
     expect(page.locator("#now")).to_be_empty()
 
 
-def test_a_refusal_is_said_where_the_card_has_gone_before_it(teacher: Page, demo: Demo) -> None:
+def test_conflict_toast_appears_even_if_the_card_has_already_gone(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[10]
     name = name_of(page, demo, pupil)
     demo.asks_for_help(pupil)
     page.route("**/on-my-way/", held_back)
-    # Without a pointer or the focus on the list, as after a tap in Safari on a tablet.
+    # Leave neither the pointer nor the focus on the list, as after a tap in Safari on a tablet.
     card_of(page, name).get_by_role("button", name="On my way").dispatch_event("click")
     other = page.context.new_page()
     other.goto(f"{demo.live_path}students/{pupil}/")
@@ -499,7 +494,7 @@ def test_a_refusal_is_said_where_the_card_has_gone_before_it(teacher: Page, demo
     expect(page.locator("#toasts")).to_contain_text("The alert was already dismissed")
 
 
-def test_a_tap_that_worked_is_not_called_failed_where_only_the_new_picture_is_missing(
+def test_successful_tap_shows_no_error_when_only_the_refresh_fails(
     page_of_pupil: Page,
 ) -> None:
     page = page_of_pupil
@@ -512,7 +507,7 @@ def test_a_tap_that_worked_is_not_called_failed_where_only_the_new_picture_is_mi
     expect(page.locator("#toasts")).to_contain_text("You are on your way")
 
 
-def test_nothing_moves_under_a_finger(teacher: Page, demo: Demo) -> None:
+def test_list_is_frozen_while_the_pointer_is_over_it(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     first, second = demo.student_ids[4], demo.student_ids[5]
     names = [name_of(page, demo, pupil) for pupil in (first, second)]
@@ -528,7 +523,7 @@ def test_nothing_moves_under_a_finger(teacher: Page, demo: Demo) -> None:
     expect(page.locator("#signals")).to_contain_text(names[1])
 
 
-def test_a_note_above_the_list_waits_for_the_finger_too(teacher: Page, demo: Demo) -> None:
+def test_note_above_the_list_is_held_back_while_the_list_is_frozen(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     card.hover()
@@ -544,7 +539,7 @@ def test_a_note_above_the_list_waits_for_the_finger_too(teacher: Page, demo: Dem
     expect(page.locator("#elsewhere")).to_be_visible()
 
 
-def test_the_list_goes_on_once_nobody_touches_it(teacher: Page, demo: Demo) -> None:
+def test_list_unfreezes_after_inactivity_or_when_the_pointer_leaves(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     newcomer = demo.student_ids[10]
     name = name_of(page, demo, newcomer)
@@ -552,21 +547,21 @@ def test_the_list_goes_on_once_nobody_touches_it(teacher: Page, demo: Demo) -> N
     demo.asks_for_help(newcomer)
     expect(page.locator("#updates")).to_be_visible()
 
-    page.evaluate("movedAt -= ASIDE_MS")  # as on a tablet that was put down
+    page.evaluate("movedAt -= ASIDE_MS")  # Simulate a tablet that has been put down.
 
     expect(page.locator("#signals")).to_contain_text(name)
     card_of(page, name).get_by_role("button", name="On my way").click()
     expect(card_of(page, name)).to_contain_text("Helping")
-    page.mouse.move(5, 5)  # the focus stays where the click was
+    page.mouse.move(5, 5)  # The focus stays on the clicked element.
     assert page.evaluate("frozen()") is False
 
 
-def test_news_does_not_move_who_reads_further_down_nor_take_the_focus(teacher: Page, demo: Demo) -> None:
+def test_new_card_keeps_scroll_position_and_focus_below_the_list(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 820, "height": 600})
     page = opened(teacher, demo)
     newcomer = name_of(page, demo, demo.student_ids[10])
     page.locator("#rest a").filter(has_not_text=newcomer).last.focus()
-    # At one stroke: each picture replaces the element.
+    # Read both in one call, because a refresh may replace the element.
     focused = "[document.activeElement.innerText, document.activeElement.getBoundingClientRect().y]"
     told, y = page.evaluate(focused)
 
@@ -576,7 +571,9 @@ def test_news_does_not_move_who_reads_further_down_nor_take_the_focus(teacher: P
     assert page.evaluate(focused) == [told, pytest.approx(y, abs=2)]
 
 
-def test_by_keyboard_the_updates_are_reached_and_lead_back_to_the_cards(teacher: Page, demo: Demo) -> None:
+def test_updates_button_is_keyboard_reachable_and_returns_focus_to_the_cards(
+    teacher: Page, demo: Demo
+) -> None:
     page = opened(teacher, demo)
     asking(page, demo, demo.student_ids[11])
     newcomer = demo.student_ids[10]
@@ -594,13 +591,13 @@ def test_by_keyboard_the_updates_are_reached_and_lead_back_to_the_cards(teacher:
 
 
 def drawn_anew_after_a_while(page: Page, demo: Demo) -> None:
-    """As for somebody who listens or thinks, and presses no key. Whatever takes the focus meanwhile is read out."""
+    """Refresh the page while the user presses no key. `readOut` counts focus changes, which a screen reader speaks."""
     page.evaluate("movedAt -= ASIDE_MS; window.readOut = 0; addEventListener('focusin', () => readOut++)")
     asking(page, demo, demo.student_ids[20])
     expect(page.locator("#map .seat-help")).to_have_count(2)
 
 
-def test_a_new_picture_leaves_the_focus_where_it_is_in_a_card(teacher: Page, demo: Demo) -> None:
+def test_refresh_keeps_the_focus_inside_an_open_card_menu(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     card.focus()
@@ -613,7 +610,7 @@ def test_a_new_picture_leaves_the_focus_where_it_is_in_a_card(teacher: Page, dem
     assert page.evaluate("readOut") == 0
 
 
-def test_a_new_picture_leaves_the_focus_on_its_seat_and_the_map_one_stop(teacher: Page, demo: Demo) -> None:
+def test_refresh_keeps_the_focused_seat_as_the_only_tab_stop_of_the_map(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     asking(page, demo, demo.student_ids[5])
     page.locator("#map a").first.focus()
@@ -625,7 +622,7 @@ def test_a_new_picture_leaves_the_focus_on_its_seat_and_the_map_one_stop(teacher
     assert page.evaluate("readOut") == 0
 
 
-def test_a_card_that_changes_its_place_keeps_the_focus(teacher: Page, demo: Demo) -> None:
+def test_card_keeps_the_focus_when_the_list_is_reordered(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     first, second = (asking(page, demo, pupil) for pupil in demo.student_ids[:2])
     expect(page.locator("#map .seat-help")).to_have_count(2)
@@ -645,7 +642,7 @@ def test_a_card_that_changes_its_place_keeps_the_focus(teacher: Page, demo: Demo
     expect(link).to_be_focused()
 
 
-def test_a_menu_opened_while_an_answer_is_on_its_way_stays_open(teacher: Page, demo: Demo) -> None:
+def test_menu_opened_during_a_pending_refresh_stays_open(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[13]
     name = asking(page, demo, pupil)
@@ -663,7 +660,7 @@ def test_a_menu_opened_while_an_answer_is_on_its_way_stays_open(teacher: Page, d
     expect(card_of(page, name).get_by_role("button", name="Explained it")).to_be_visible()
 
 
-def test_a_lost_connection_is_said_and_made_good(teacher: Page, demo: Demo) -> None:
+def test_page_shows_offline_note_and_catches_up_after_reconnecting(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[6]
     name = name_of(page, demo, pupil)
@@ -678,15 +675,13 @@ def test_a_lost_connection_is_said_and_made_good(teacher: Page, demo: Demo) -> N
     expect(page.locator("#note-offline")).to_be_hidden()
 
 
-def test_a_pause_that_a_co_teacher_begins_and_ends_is_said_without_a_reload(
-    teacher: Page, demo: Demo
-) -> None:
+def test_pause_and_resume_by_a_co_teacher_appear_without_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     other = opened(teacher.context.new_page(), demo)
 
     other.get_by_role("button", name="Pause alerts").click()
     expect(other.get_by_role("button", name="Resume alerts")).to_be_visible()
-    page.evaluate("void refresh()")  # as it does by itself within some seconds
+    page.evaluate("void refresh()")  # The page would do this by itself within seconds.
     expect(page.locator("#pause")).to_contain_text("Alerts rest until")
     expect(page.locator("#pause")).to_be_visible()
     expect(page.get_by_role("button", name="Pause alerts")).to_be_hidden()
@@ -698,7 +693,7 @@ def test_a_pause_that_a_co_teacher_begins_and_ends_is_said_without_a_reload(
     expect(page.locator("#pause")).to_be_hidden()
 
 
-def test_who_is_snoozed_is_named_without_a_reload(teacher: Page, demo: Demo) -> None:
+def test_snoozed_line_appears_without_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#snoozed")).to_be_hidden()
 
@@ -711,10 +706,10 @@ def test_who_is_snoozed_is_named_without_a_reload(teacher: Page, demo: Demo) -> 
     page.evaluate("void refresh()")
 
     expect(page.locator("#snoozed")).to_have_text("Snoozed: Ada B.")
-    page.unroute_all(behavior="ignoreErrors")  # a picture still on its way would fail the next test
+    page.unroute_all(behavior="ignoreErrors")  # A fragment request still in flight would fail the next test.
 
 
-def test_a_class_that_no_worker_has_does_not_look_live(teacher: Page, demo: Demo) -> None:
+def test_halted_detection_hides_the_live_badge_and_the_empty_list_message(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#halted")).to_be_hidden()
     picture = page.request.get(f"{demo.live_path}fragment/").text()
@@ -728,7 +723,7 @@ def test_a_class_that_no_worker_has_does_not_look_live(teacher: Page, demo: Demo
     expect(page.locator("#signals .empty")).to_be_hidden()
 
 
-def test_a_socket_that_is_still_open_does_not_hide_that_nobody_answers(teacher: Page, demo: Demo) -> None:
+def test_failed_refresh_shows_offline_even_while_the_socket_is_open(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.route("**/fragment/", lambda picture: picture.abort())
 
@@ -740,7 +735,7 @@ def test_a_socket_that_is_still_open_does_not_hide_that_nobody_answers(teacher: 
     expect(page.locator("#fresh")).to_have_attribute("data-state", "live")
 
 
-def test_a_tap_that_nobody_answers_is_told(page_of_pupil: Page) -> None:
+def test_tap_that_times_out_shows_a_no_answer_toast(page_of_pupil: Page) -> None:
     page = page_of_pupil
     page.evaluate("htmx.config.timeout = 100")
     page.route("**/on-my-way/", held_back)
@@ -751,7 +746,9 @@ def test_a_tap_that_nobody_answers_is_told(page_of_pupil: Page) -> None:
 
 
 @pytest.mark.parametrize("status", [None, 504], ids=["lost", "proxy"])
-def test_a_tap_whose_answer_is_lost_may_have_been_taken(page_of_pupil: Page, status: int | None) -> None:
+def test_tap_with_a_lost_response_or_504_shows_a_no_answer_toast(
+    page_of_pupil: Page, status: int | None
+) -> None:
     page = page_of_pupil
     page.route("**/on-my-way/", lambda tap: tap.fulfill(status=status) if status else tap.abort())
 
@@ -760,7 +757,7 @@ def test_a_tap_whose_answer_is_lost_may_have_been_taken(page_of_pupil: Page, sta
     expect(page.locator("#toasts")).to_contain_text("has not answered")
 
 
-def test_a_tap_is_no_longer_called_unanswered_once_it_is_tried_again(page_of_pupil: Page) -> None:
+def test_successful_retry_replaces_the_no_answer_toast(page_of_pupil: Page) -> None:
     page, said = page_of_pupil, page_of_pupil.locator("#toasts .toast")
     page.route("**/on-my-way/", lambda tap: tap.abort(), times=1)
     page.route("**/fragment/**", held_back)
@@ -774,16 +771,16 @@ def test_a_tap_is_no_longer_called_unanswered_once_it_is_tried_again(page_of_pup
 
 
 def on_its_way(button: Locator, address: str) -> Route:
-    """The request of a tap on the button, which the network keeps for as long as the test likes."""
+    """Tap the button and return its request, which stays pending until the test releases it."""
     page, kept = button.page, []
     page.evaluate("htmx.config.timeout = 0")
     page.route(address, lambda request: kept.append(request))  # noqa: PLW0108  Playwright marks its handlers
-    button.dispatch_event("click")  # without the focus, as after a tap in Safari on a tablet
+    button.dispatch_event("click")  # This does not move the focus, like a tap in Safari on a tablet.
     eventually(lambda: page.evaluate("true") and kept, address, 15)
     return kept[0]
 
 
-def test_a_lost_tap_is_told_though_its_card_has_gone(teacher: Page, demo: Demo) -> None:
+def test_lost_tap_shows_a_toast_even_if_its_card_has_gone(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     card = card_of(page, asking(page, demo, pupil))
     tap = on_its_way(card.locator("[name=kind]").first, "**/helped/")
@@ -795,7 +792,7 @@ def test_a_lost_tap_is_told_though_its_card_has_gone(teacher: Page, demo: Demo) 
     expect(page.locator("#toasts")).to_contain_text("has not answered")
 
 
-def test_a_toast_waits_for_the_answer_to_its_undo(page_of_pupil: Page) -> None:
+def test_toast_does_not_expire_while_its_undo_is_pending(page_of_pupil: Page) -> None:
     page = page_of_pupil
     page.clock.install()
     page.get_by_role("button", name="On my way").click()
@@ -807,14 +804,14 @@ def test_a_toast_waits_for_the_answer_to_its_undo(page_of_pupil: Page) -> None:
     expect(page.locator("#toasts")).to_contain_text("Undone")
 
 
-def test_an_answer_that_was_overtaken_leaves_the_toast_of_the_later_step(teacher: Page, demo: Demo) -> None:
+def test_late_response_does_not_replace_the_toast_of_a_later_action(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     tap = on_its_way(card.get_by_role("button", name="On my way"), "**/on-my-way/")
     answer = tap.fetch()
     expect(card).to_contain_text("On the way")
     card.locator("[name=kind]").first.dispatch_event("click")
-    page.locator(".toast").hover()  # it stays
+    page.locator(".toast").hover()  # Hovering keeps the toast from expiring.
     page.evaluate("toasts.addEventListener('told', () => { window.isTold = true; })")
 
     tap.fulfill(response=answer)
@@ -823,7 +820,9 @@ def test_an_answer_that_was_overtaken_leaves_the_toast_of_the_later_step(teacher
     expect(page.locator(".toast")).to_have_text([re.compile("you helped")])
 
 
-def test_without_scripts_it_says_how_old_it_is_and_loads_anew(chromium: Browser, demo: Demo) -> None:
+def test_live_page_without_javascript_shows_its_time_and_reloads_itself(
+    chromium: Browser, demo: Demo
+) -> None:
     context = chromium.new_context(base_url=demo.url, java_script_enabled=False)
     page = signed_in(context, demo, "teacher")
 
@@ -836,7 +835,7 @@ def test_without_scripts_it_says_how_old_it_is_and_loads_anew(chromium: Browser,
     context.close()
 
 
-def test_a_class_that_is_no_longer_mine_does_not_stay_on_the_screen(teacher: Page, demo: Demo) -> None:
+def test_live_page_reloads_when_its_fragment_returns_404(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.route("**/fragment/", lambda picture: picture.fulfill(status=404), times=1)
 
@@ -844,7 +843,7 @@ def test_a_class_that_is_no_longer_mine_does_not_stay_on_the_screen(teacher: Pag
         page.evaluate("void refresh()")
 
 
-def test_it_can_be_worked_by_keyboard_alone(teacher: Page, demo: Demo) -> None:
+def test_w_key_sets_on_my_way_and_u_key_undoes_it(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     pupil = demo.student_ids[7]
     name = asking(page, demo, pupil)
@@ -857,7 +856,7 @@ def test_it_can_be_worked_by_keyboard_alone(teacher: Page, demo: Demo) -> None:
     expect(page.locator("#toasts")).to_contain_text("Undone")
 
 
-def test_by_keyboard_the_next_card_follows_the_one_that_was_dealt_with(teacher: Page, demo: Demo) -> None:
+def test_focus_stays_in_the_page_after_closing_a_card_by_keyboard(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[10])
     card_of(page, name).focus()
@@ -872,19 +871,19 @@ def test_by_keyboard_the_next_card_follows_the_one_that_was_dealt_with(teacher: 
     expect(page.locator("#toasts .toast")).to_have_text([re.compile(f"you helped {re.escape(name)}")])
 
 
-def test_a_key_that_is_still_held_down_does_nothing_to_the_next_card(teacher: Page, demo: Demo) -> None:
+def test_key_auto_repeat_does_not_act_on_the_next_card(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[0])
     page.evaluate("window.taps = 0; addEventListener('click', () => { taps += 1; })")
     page.keyboard.down("w")
-    card_of(page, name).focus()  # as when the card before it has gone
+    card_of(page, name).focus()  # The focus moves like this when the previous card closes.
 
-    page.keyboard.down("w")  # the keyboard repeats it
+    page.keyboard.down("w")  # This is the keyboard's auto-repeat.
 
     assert page.evaluate("taps") == 0
 
 
-def test_each_request_for_help_is_said_by_name_and_once(teacher: Page, demo: Demo) -> None:
+def test_each_help_request_is_announced_once_with_the_student_name(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.evaluate(
         """() => {
@@ -899,12 +898,12 @@ def test_each_request_for_help_is_said_by_name_and_once(teacher: Page, demo: Dem
     card_of(page, name).get_by_role("button", name="On my way").click()
 
     expect(card_of(page, name)).to_contain_text("Helping")
-    # Other tests change the seating of this class.
+    # Other tests change the seating of the demo class, of which this class is a copy.
     said = [re.sub(r"seat [A-Z]\d+", "seat N", one) for one in page.evaluate("said")]
     assert said == ["Ada B., seat N: Asked for help.", "Ben O., seat N: Asked for help."]
 
 
-def test_what_interrupts_is_heard_and_seen_and_counts_in_the_title_until_it_is_answered(
+def test_interrupting_alert_chimes_flashes_and_counts_in_title_until_answered(
     teacher: Page, demo: Demo
 ) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
@@ -928,7 +927,7 @@ def test_what_interrupts_is_heard_and_seen_and_counts_in_the_title_until_it_is_a
 
 
 @pytest.mark.parametrize(("rest", "before_the_picture"), [("paused", [5, 1]), ("quiet_hours", [2, 0])])
-def test_a_hand_is_heard_with_its_card_and_not_again_with_its_picture(
+def test_help_request_chimes_once_across_its_pushed_card_and_the_refresh(
     teacher: Page, demo: Demo, rest: str, before_the_picture: list[int]
 ) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
@@ -947,7 +946,7 @@ def test_a_hand_is_heard_with_its_card_and_not_again_with_its_picture(
     assert page.evaluate("[tones, lit]") == [5, 1]
 
 
-def test_a_late_picture_does_not_call_again_for_a_hand_that_is_down(teacher: Page, demo: Demo) -> None:
+def test_stale_fragment_does_not_announce_a_withdrawn_help_request_again(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
     teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
     page, pupil = opened(teacher, demo), demo.student_ids[0]
@@ -962,9 +961,7 @@ def test_a_late_picture_does_not_call_again_for_a_hand_that_is_down(teacher: Pag
     assert page.evaluate("[calls.length, lit, document.title === TITLE]") == [1, 1, True]
 
 
-def test_a_hand_that_is_raised_again_and_again_is_seen_each_time_and_heard_once_a_minute(
-    teacher: Page, demo: Demo
-) -> None:
+def test_repeated_help_requests_flash_each_time_but_chime_once_a_minute(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     page.get_by_role("switch", name="Sound").click()
@@ -983,9 +980,7 @@ def test_a_hand_that_is_raised_again_and_again_is_seen_each_time_and_heard_once_
     assert tones_and_lights_after_a_hand() == [8, 3]
 
 
-def test_a_card_that_waited_behind_a_frozen_list_lights_up_when_it_is_shown(
-    teacher: Page, demo: Demo
-) -> None:
+def test_card_held_back_by_a_frozen_list_flashes_when_it_appears(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
@@ -1000,11 +995,11 @@ def test_a_card_that_waited_behind_a_frozen_list_lights_up_when_it_is_shown(
     assert page.evaluate("lit") == 2
 
 
-def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) -> None:
+def test_signal_soon_after_an_announcement_is_announced_later(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
     page.route("**/fragment/", lambda one: one.abort())
-    page.wait_for_function("() => !loading")  # a picture on its way would bring its own calls
+    page.wait_for_function("() => !loading")  # A fragment in flight would overwrite `calls`.
 
     page.evaluate("calls = [{ id: 'new', isHelp: false, words: 'Ben O.: 5 wrong answers.' }]; announce()")
 
@@ -1012,7 +1007,7 @@ def test_a_signal_soon_after_another_is_said_later(teacher: Page, demo: Demo) ->
     expect(page.locator("#announcer")).to_have_text("Ben O.: 5 wrong answers.")
 
 
-def test_after_an_undo_the_keyboard_is_at_the_card_again(teacher: Page, demo: Demo) -> None:
+def test_undo_by_keyboard_returns_the_focus_to_the_card(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     card.press("h")
@@ -1024,7 +1019,7 @@ def test_after_an_undo_the_keyboard_is_at_the_card_again(teacher: Page, demo: De
     expect(card).to_be_focused()
 
 
-def test_at_four_times_the_size_no_toast_covers_what_has_the_focus(teacher: Page, demo: Demo) -> None:
+def test_toast_does_not_cover_the_focused_element_at_400_percent_zoom(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 320, "height": 200})
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
@@ -1038,7 +1033,7 @@ def test_at_four_times_the_size_no_toast_covers_what_has_the_focus(teacher: Page
         assert focused["y"] + focused["height"] / 2 < toast["y"]
 
 
-def test_a_phone_shows_every_count(teacher: Page, demo: Demo) -> None:
+def test_every_count_is_visible_on_a_phone(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 390, "height": 844})
     page = opened(teacher, demo)
     tally = page.locator("#tally").bounding_box()
@@ -1048,13 +1043,13 @@ def test_a_phone_shows_every_count(teacher: Page, demo: Demo) -> None:
     assert all(one["x"] + one["width"] <= tally["x"] + tally["width"] for one in counts)
 
 
-def test_on_a_small_phone_the_rest_stays_within_its_card(teacher: Page, demo: Demo) -> None:
+def test_without_a_signal_list_does_not_overflow_on_a_small_phone(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 320, "height": 640})
 
     assert not opened(teacher, demo).locator("#rest ul").evaluate(IS_CUT)
 
 
-def test_a_phone_cuts_neither_names_nor_minutes_on_the_seats(teacher: Page, demo: Demo) -> None:
+def test_seat_names_and_durations_are_not_clipped_on_a_phone(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 390, "height": 844})
     page = opened(teacher, demo)
     asking(page, demo, demo.student_ids[9])
@@ -1071,7 +1066,7 @@ def test_a_phone_cuts_neither_names_nor_minutes_on_the_seats(teacher: Page, demo
     )
 
 
-def test_projector_mode_hides_every_name_also_when_the_page_is_loaded_anew(teacher: Page, demo: Demo) -> None:
+def test_projector_mode_hides_names_and_survives_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = name_of(page, demo, demo.student_ids[0])
 
@@ -1089,9 +1084,7 @@ for (const name of ["localStorage", "sessionStorage"]) {
 }"""
 
 
-def test_a_browser_that_forbids_storage_has_alerts_sound_and_projector_mode(
-    teacher: Page, demo: Demo
-) -> None:
+def test_alerts_sound_and_projector_mode_work_without_web_storage(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(WITHOUT_STORAGE)
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[0])
@@ -1106,7 +1099,9 @@ def test_a_browser_that_forbids_storage_has_alerts_sound_and_projector_mode(
 
 
 @pytest.mark.parametrize("links", [["Skip to content"], ["Trends", "Live class"]], ids=", ".join)
-def test_projector_mode_without_storage_outlasts_links(teacher: Page, demo: Demo, links: list[str]) -> None:
+def test_projector_mode_survives_navigation_without_web_storage(
+    teacher: Page, demo: Demo, links: list[str]
+) -> None:
     teacher.add_init_script(WITHOUT_STORAGE)
     page = opened(teacher, demo)
     page.get_by_role("switch", name="Projector mode").click()
@@ -1119,9 +1114,7 @@ def test_projector_mode_without_storage_outlasts_links(teacher: Page, demo: Demo
     expect(page.get_by_role("switch", name="Projector mode")).to_be_checked()
 
 
-def test_sound_that_was_switched_on_while_storage_was_full_can_be_switched_off(
-    teacher: Page, demo: Demo
-) -> None:
+def test_sound_switched_on_while_storage_fails_can_be_switched_off(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     sound = page.get_by_role("switch", name="Sound")
     page.evaluate("() => { window.set = Storage.prototype.setItem; Storage.prototype.setItem = null; }")
@@ -1134,7 +1127,7 @@ def test_sound_that_was_switched_on_while_storage_was_full_can_be_switched_off(
     expect(sound).not_to_be_checked()
 
 
-def test_projector_mode_shows_no_name_before_the_pages_script_has_come(teacher: Page, demo: Demo) -> None:
+def test_projector_mode_hides_names_before_the_live_script_loads(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = name_of(page, demo, demo.student_ids[0])
     page.get_by_role("switch", name="Projector mode").click()
@@ -1145,7 +1138,7 @@ def test_projector_mode_shows_no_name_before_the_pages_script_has_come(teacher: 
     assert name not in page.locator("body").inner_text()
 
 
-def test_projector_mode_hides_who_needs_help_also_without_the_style_sheet(teacher: Page, demo: Demo) -> None:
+def test_projector_mode_hides_names_without_the_style_sheet(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     page.get_by_role("switch", name="Projector mode").click()
     page.route("**/look/portal*.css", lambda route: route.fulfill(content_type="text/css", body=""))
@@ -1156,7 +1149,7 @@ def test_projector_mode_hides_who_needs_help_also_without_the_style_sheet(teache
     expect(page.locator("#with-names")).to_be_hidden()
 
 
-def test_projector_mode_speaks_no_name_and_tells_afterwards_who_waits(teacher: Page, demo: Demo) -> None:
+def test_projector_mode_defers_announcements_until_it_is_switched_off(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     expect(page.locator("#announcer")).to_contain_text(asking(page, demo, demo.student_ids[0]))
     name = name_of(page, demo, demo.student_ids[1])
@@ -1188,7 +1181,7 @@ def test_projector_mode_hides_the_help_request_count_on_page_and_in_title(teache
     expect(page).to_have_title(re.compile(r"^\(2\) "))
 
 
-def test_projector_mode_hides_the_toast_of_the_last_tap(teacher: Page, demo: Demo) -> None:
+def test_projector_mode_hides_toasts_that_name_a_student(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[0])
     card_of(page, name).get_by_role("button", name="On my way").click()
@@ -1199,7 +1192,7 @@ def test_projector_mode_hides_the_toast_of_the_last_tap(teacher: Page, demo: Dem
     assert name not in page.locator("body").inner_text()
 
 
-def test_another_teacher_sees_nothing_of_it(tablet, demo: Demo) -> None:
+def test_live_page_of_another_teachers_class_returns_404(tablet, demo: Demo) -> None:
     page = signed_in(tablet, demo, "other_teacher")
 
     answer = page.goto(demo.live_path)
@@ -1208,7 +1201,7 @@ def test_another_teacher_sees_nothing_of_it(tablet, demo: Demo) -> None:
     assert answer.status == 404
 
 
-def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Page, demo: Demo) -> None:
+def test_routine_refreshes_may_be_deferred_but_alert_refreshes_may_not(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script("const real = Date.now; Date.now = () => real() + (window.passed ?? 0);")
     teacher.route(
         "**/fragment/",
@@ -1219,7 +1212,8 @@ def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Pag
 
     asking(page, demo, demo.student_ids[0])
 
-    expect(page.locator("#tally")).not_to_have_text(counts)  # the card alone comes by the socket
+    # The counts need a fragment: the socket sends only the card.
+    expect(page.locator("#tally")).not_to_have_text(counts)
     with page.expect_response(lambda answer: answer.status == 204):
         page.evaluate("window.passed = 15000")
     expect(page.locator("#note-offline")).to_be_hidden()
@@ -1227,7 +1221,7 @@ def test_a_busy_server_may_put_off_a_picture_but_none_with_an_alert(teacher: Pag
         page.evaluate("window.passed += 30000")
 
 
-def test_a_page_whose_socket_is_late_says_so(teacher: Page, demo: Demo) -> None:
+def test_page_shows_polling_while_the_server_reports_delayed_delivery(teacher: Page, demo: Demo) -> None:
     polling = ["true"]
 
     def late(one: WebSocketRoute) -> None:

@@ -13,12 +13,12 @@ from tests.browser.test_live_class import asking, card_of, opened
 
 @pytest.fixture
 def demo(demo: Demo) -> Iterator[Demo]:
-    """Each test has a class of its own."""
+    """Give each test its own class."""
     with demo.with_new_class() as own:
         yield own
 
 
-def test_a_tap_beside_a_menu_shuts_it(teacher: Page, demo: Demo) -> None:
+def test_tap_outside_a_menu_closes_it(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     card.get_by_text("I helped").click()
@@ -29,7 +29,7 @@ def test_a_tap_beside_a_menu_shuts_it(teacher: Page, demo: Demo) -> None:
     expect(card.get_by_role("button", name="Explained it")).to_be_hidden()
 
 
-def test_escape_shuts_a_menu_on_any_page(teacher: Page) -> None:
+def test_escape_closes_the_account_menu_and_focuses_its_button(teacher: Page) -> None:
     teacher.locator(".masthead summary").press("Enter")
 
     teacher.get_by_role("button", name="Sign out").press("Escape")
@@ -38,7 +38,7 @@ def test_escape_shuts_a_menu_on_any_page(teacher: Page) -> None:
     expect(teacher.locator(".masthead summary")).to_be_focused()
 
 
-def test_a_menu_that_is_opened_shuts_the_one_before(teacher: Page, demo: Demo) -> None:
+def test_opening_a_menu_closes_the_previous_one(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
     page.locator(".masthead summary").press("Enter")
@@ -50,7 +50,7 @@ def test_a_menu_that_is_opened_shuts_the_one_before(teacher: Page, demo: Demo) -
 
 
 @pytest.mark.parametrize("room_below", [10, 400])
-def test_the_ways_of_helping_are_seen_wherever_the_card_is(
+def test_i_helped_menu_opens_inside_the_viewport_without_moving_its_button(
     teacher: Page, demo: Demo, room_below: int
 ) -> None:
     page = opened(teacher, demo)
@@ -59,7 +59,7 @@ def test_the_ways_of_helping_are_seen_wherever_the_card_is(
     place = button.bounding_box()
     page.set_viewport_size({"width": 1024, "height": round(place["y"] + place["height"]) + room_below})
 
-    page.mouse.click(place["x"] + 10, place["y"] + 10)  # a locator would scroll first
+    page.mouse.click(place["x"] + 10, place["y"] + 10)  # A locator's click would scroll first.
 
     expect(card.locator(".menu__list")).to_be_in_viewport(ratio=1)
     assert button.bounding_box() == place, "nothing moves under a finger"

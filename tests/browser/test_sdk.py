@@ -29,7 +29,7 @@ STORED_S = 20
 
 @pytest.fixture(scope="module")
 def app(demo: Demo) -> Iterator[AppSite]:
-    """The app's own origin, with a key that may only write, and only from there."""
+    """Serve the sample app on its own origin, with a write-only key restricted to that origin."""
     server = serve(demo.url)
     origin = f"http://127.0.0.1:{server.server_port}"
     key = new_key(demo, "--scope", "metrics:write", "--app", APP, "--origin", origin)
@@ -47,7 +47,7 @@ def context(chromium: Browser) -> Iterator[BrowserContext]:
 
 
 def comes_to(app: AppSite, student: str, expected: dict[str, float], within_s: float = STORED_S) -> None:
-    """Polls the database until these sums are there; then they are exactly these."""
+    """Poll the database until the student's metric sums equal `expected`. A missing type counts as 0."""
     deadline = time.monotonic() + within_s
     while True:
         found = {name: app.stored(student).get(name, 0) for name in expected}
@@ -58,7 +58,7 @@ def comes_to(app: AppSite, student: str, expected: dict[str, float], within_s: f
 
 
 def posts(page: Page) -> list[Request]:
-    """The metrics requests a page makes from now on."""
+    """Return a list that collects the page's metrics requests from now on."""
     seen: list[Request] = []
 
     def note(request: Request) -> None:
@@ -70,7 +70,7 @@ def posts(page: Page) -> list[Request]:
 
 
 def settled(page: Page) -> None:
-    """Until nothing waits to be sent."""
+    """Flush the SDK and wait until its queue is empty."""
     page.evaluate("GAIA.flush()")
     until(page, "GAIA.status().queued === 0")
 
@@ -78,7 +78,7 @@ def settled(page: Page) -> None:
 # ---------------------------------------------------------------- the file
 
 
-def test_the_file_is_small_and_is_made_of_its_source() -> None:
+def test_built_sdk_is_under_5_kb_gzipped_and_matches_its_source() -> None:
     built = (FOLDER / "gaia.js").read_bytes()
     source = (FOLDER / "gaia.src.js").read_bytes()
 
@@ -89,7 +89,7 @@ def test_the_file_is_small_and_is_made_of_its_source() -> None:
     assert b'"%s"' % version[1] in built
 
 
-def test_the_source_reads_no_text_no_value_and_no_address() -> None:
+def test_sdk_source_reads_no_text_field_values_or_urls() -> None:
     source = (FOLDER / "gaia.src.js").read_text()
 
     for never in ("innerText", "innerHTML", ".value", "event.data", "event.code", "clipboardData", "location", "cookie",
@@ -101,10 +101,10 @@ def test_the_source_reads_no_text_no_value_and_no_address() -> None:
     assert len(reads) == source.count("event.key")
     assert (
         source.count("textContent") == 1
-    )  # the label of a clicked button, which is compared with a list of words
+    )  # The one use compares a clicked button's label with a list of words.
 
 
-def test_the_source_itself_runs_as_well(app: AppSite, context: BrowserContext) -> None:
+def test_unminified_sdk_source_sends_metrics(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student, document="source.html")
 
@@ -114,7 +114,7 @@ def test_the_source_itself_runs_as_well(app: AppSite, context: BrowserContext) -
     comes_to(app, student, {"keypress": 5})
 
 
-def test_a_module_exports_the_same(app: AppSite, context: BrowserContext) -> None:
+def test_es_module_exports_the_global_sdk_object(app: AppSite, context: BrowserContext) -> None:
     page = context.new_page()
     page.goto(f"{app.origin}/app.html")
 
@@ -135,7 +135,9 @@ def test_a_module_exports_the_same(app: AppSite, context: BrowserContext) -> Non
         ({"token": ""}, "token or key"),
     ],
 )
-def test_a_wrong_option_is_named(app: AppSite, context: BrowserContext, options: Any, named: str) -> None:
+def test_init_error_names_the_invalid_option(
+    app: AppSite, context: BrowserContext, options: Any, named: str
+) -> None:
     page = context.new_page()
     page.goto(f"{app.origin}/app.html")
 
@@ -150,7 +152,9 @@ def test_a_wrong_option_is_named(app: AppSite, context: BrowserContext, options:
 # ---------------------------------------------------------------- what is counted
 
 
-def test_keys_are_counted_and_a_password_is_not(app: AppSite, context: BrowserContext) -> None:
+def test_keys_are_counted_except_in_password_and_opted_out_fields(
+    app: AppSite, context: BrowserContext
+) -> None:
     student = pupil()
     page = app.open(context, student)
 
@@ -169,7 +173,7 @@ def test_keys_are_counted_and_a_password_is_not(app: AppSite, context: BrowserCo
 
 
 @pytest.mark.parametrize("is_decoration", [False, True])
-def test_watching_a_film_is_doing_something(
+def test_playing_video_counts_as_activity_unless_it_loops(
     app: AppSite, context: BrowserContext, is_decoration: bool
 ) -> None:
     student = pupil()
@@ -194,9 +198,7 @@ def test_watching_a_film_is_doing_something(
     assert ("navigation" in app.stored(student)) is not is_decoration
 
 
-def test_a_keyboard_on_the_screen_is_counted_by_what_it_changes(
-    app: AppSite, context: BrowserContext
-) -> None:
+def test_on_screen_keyboard_is_counted_from_input_events(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
 
@@ -223,7 +225,7 @@ def test_a_keyboard_on_the_screen_is_counted_by_what_it_changes(
     ],
     ids=["as WebKit tells it", "as Firefox tells it"],
 )
-def test_a_letter_composed_of_two_keys_is_two_keys_and_no_correction(
+def test_composed_character_counts_as_two_keys_and_no_correction(
     app: AppSite, context: BrowserContext, keys: list[list[str]]
 ) -> None:
     student = pupil()
@@ -246,7 +248,7 @@ def test_a_letter_composed_of_two_keys_is_two_keys_and_no_correction(
     comes_to(app, student, {"keypress": 2, "backspace": 0})
 
 
-def test_ten_thousand_keystrokes_are_few_requests(app: AppSite, context: BrowserContext) -> None:
+def test_ten_thousand_keystrokes_are_batched_into_few_requests(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
     seen = posts(page)
@@ -267,7 +269,7 @@ def test_ten_thousand_keystrokes_are_few_requests(app: AppSite, context: Browser
     assert sum(len(request.post_data or "") for request in seen) < 16_000
 
 
-def test_only_the_first_batch_needs_a_preflight(app: AppSite, context: BrowserContext) -> None:
+def test_only_the_first_batch_needs_a_cors_preflight(app: AppSite, context: BrowserContext) -> None:
     page = app.open(context, pupil(), auto=False)
     preflights = set()
 
@@ -279,7 +281,9 @@ def test_only_the_first_batch_needs_a_preflight(app: AppSite, context: BrowserCo
     assert len(preflights) == 1
 
 
-def test_movement_is_distance_and_scrolling_a_count(app: AppSite, context: BrowserContext) -> None:
+def test_mouse_movement_is_sent_as_distance_and_scrolling_as_a_count(
+    app: AppSite, context: BrowserContext
+) -> None:
     student = pupil()
     page = app.open(context, student)
 
@@ -295,9 +299,7 @@ def test_movement_is_distance_and_scrolling_a_count(app: AppSite, context: Brows
     assert 1 <= found["scrolling"] <= 20
 
 
-def test_what_an_app_tells_arrives_with_its_details_and_nothing_else(
-    app: AppSite, context: BrowserContext
-) -> None:
+def test_app_events_are_stored_with_valid_known_metadata_only(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student, auto=False)
 
@@ -339,7 +341,7 @@ def test_what_an_app_tells_arrives_with_its_details_and_nothing_else(
         'document.documentElement.setAttribute("data-gaia-off", "")',
     ],
 )
-def test_who_does_not_want_to_be_watched_is_not_but_may_ask_for_help(
+def test_opt_out_disables_tracking_but_still_allows_help_requests(
     app: AppSite, context: BrowserContext, wish: str
 ) -> None:
     student = pupil()
@@ -369,7 +371,7 @@ def clicks(selector: str, times: int, delay_ms: int = 60) -> Act:
 
 
 def selecting(selector: str) -> Act:
-    """One click of three, with which a browser selects a paragraph or all of a field."""
+    """Return an action that triple-clicks, which selects a paragraph or a whole field."""
     return lambda page: page.mouse.click(*middle(page, selector), click_count=3, delay=30)
 
 
@@ -385,7 +387,7 @@ def apart(page: Page) -> None:
 
 
 def leafing(page: Page) -> None:
-    """Three clicks in one place, each of which scrolls the page before the next comes."""
+    """Click three times in one place, and scroll the page after each click."""
     at, began_s = middle(page, "#nothing"), time.time()
     for number in range(3):
         click_in_time(page, *at, times=1, apart_ms=0, began_s=began_s + number / 10)
@@ -446,7 +448,7 @@ ERRORS: dict[str, tuple[Act, int]] = {
     [("rage_click", RAGE, 0), ("dead_click", DEAD, 2_700), ("error_click", ERRORS, 0)],
     ids=["rage", "dead", "error"],
 )
-def test_clicks_are_judged_by_the_rules(
+def test_rage_dead_and_error_clicks_are_classified_correctly(
     app: AppSite, context: BrowserContext, kind: str, cases: dict[str, tuple[Act, int]], rest_ms: int
 ) -> None:
     students = {name: pupil() for name in cases}
@@ -466,7 +468,7 @@ def test_clicks_are_judged_by_the_rules(
         page.close()
 
 
-def test_a_dead_click_says_where(app: AppSite, context: BrowserContext) -> None:
+def test_dead_click_records_its_item_and_element(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
     page.locator("#nothing").click()
@@ -482,7 +484,7 @@ def test_a_dead_click_says_where(app: AppSite, context: BrowserContext) -> None:
 # ---------------------------------------------------------------- the network, the tab, the server, the clock
 
 
-def test_the_network_cut_and_back_loses_nothing_and_doubles_nothing(
+def test_going_offline_and_back_loses_and_duplicates_no_metrics(
     app: AppSite, context: BrowserContext
 ) -> None:
     student = pupil()
@@ -505,7 +507,7 @@ def test_the_network_cut_and_back_loses_nothing_and_doubles_nothing(
     assert page.evaluate("GAIA.status().dropped") == 0
 
 
-def test_what_was_kept_without_a_network_goes_in_few_batches(app: AppSite, context: BrowserContext) -> None:
+def test_metrics_queued_offline_are_persisted_in_few_batches(app: AppSite, context: BrowserContext) -> None:
     student, page = pupil(), context.new_page()
     page.clock.install()
     settled(app.open(context, student, page=page, auto=False))
@@ -524,16 +526,14 @@ def test_what_was_kept_without_a_network_goes_in_few_batches(app: AppSite, conte
     comes_to(app, student, {"answer": 60})
 
 
-def test_an_answer_that_never_came_back_is_sent_again_and_stored_once(
-    app: AppSite, context: BrowserContext
-) -> None:
+def test_batch_with_a_lost_response_is_retried_and_stored_once(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
     lost: list[str] = []
 
     def swallow(route: Any) -> None:
         if route.request.method == "POST" and len(lost) < 2:
-            route.fetch()  # it reaches the server, and the answer reaches nobody
+            route.fetch()  # The request reaches the server, but the response is lost.
             lost.append(route.request.post_data or "")
             route.abort()
         else:
@@ -551,7 +551,7 @@ def test_an_answer_that_never_came_back_is_sent_again_and_stored_once(
     assert first[1] == second[1]
 
 
-def test_a_hidden_tab_hands_over_at_once(app: AppSite, context: BrowserContext) -> None:
+def test_hidden_tab_sends_its_metrics_immediately(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
     settled(page)
@@ -582,10 +582,10 @@ def test_a_hidden_tab_hands_over_at_once(app: AppSite, context: BrowserContext) 
     assert any("?key=" in request.url for request in seen)
 
 
-def test_leaving_is_told_after_what_was_counted_and_coming_back_not_at_once(
+def test_blur_is_sent_after_pending_counts_and_focus_is_delayed(
     app: AppSite, context: BrowserContext
 ) -> None:
-    """A count after the blur would bring the pupil back; the blur of another tab must not overtake the focus."""
+    """A count after the blur would mark the student as back, and another tab's blur must not overtake the focus."""
     student = pupil()
     page = app.open(context, student)
     settled(page)
@@ -609,7 +609,7 @@ def test_leaving_is_told_after_what_was_counted_and_coming_back_not_at_once(
     assert told == ["keypress", "blur", "blur", "hint", "focus"]
 
 
-def test_a_page_that_is_left_hands_over_and_the_next_one_doubles_nothing(
+def test_leaving_a_page_sends_its_metrics_and_the_next_page_adds_no_duplicates(
     app: AppSite, context: BrowserContext
 ) -> None:
     student = pupil()
@@ -627,14 +627,14 @@ def test_a_page_that_is_left_hands_over_and_the_next_one_doubles_nothing(
 @pytest.mark.parametrize(
     "lack",
     [
-        # The beacons of a page that keeps its address to itself are refused where WebKit or Firefox sends them: they
-        # say `Origin: null`.
+        # In WebKit and Firefox, a page that withholds its referrer sends beacons with `Origin: null`, which
+        # are refused.
         "navigator.sendBeacon = () => true;",
         "delete Request.prototype.keepalive; window.fetch = () => new Promise(() => {});",
     ],
     ids=["beacons are refused", "requests end with the page"],
 )
-def test_a_page_that_is_left_hands_over_in_the_way_that_works(
+def test_leaving_a_page_sends_metrics_if_either_beacon_or_keepalive_works(
     app: AppSite, context: BrowserContext, lack: str
 ) -> None:
     student = pupil()
@@ -646,12 +646,15 @@ def test_a_page_that_is_left_hands_over_in_the_way_that_works(
     comes_to(app, student, {"answer": 1})
 
 
-def test_a_request_that_hangs_is_given_up_in_safari_15_too(app: AppSite, context: BrowserContext) -> None:
+def test_hanging_request_is_retried_without_abort_signal_timeout(
+    app: AppSite, context: BrowserContext
+) -> None:
     student = pupil()
     page = context.new_page()
     page.clock.install()
     settled(app.open(context, student, page=page))
-    page.evaluate("delete AbortSignal.timeout")  # only now: the false clock brings its own
+    # Delete it only now, because the fake clock installs its own.
+    page.evaluate("delete AbortSignal.timeout")
     tries = itertools.count()
     page.route("**/usability/metrics", lambda route: route.continue_() if next(tries) else None)
     with page.expect_request("**/usability/metrics"):
@@ -667,7 +670,7 @@ def test_a_request_that_hangs_is_given_up_in_safari_15_too(app: AppSite, context
     "trouble",
     ["new Promise(() => {})", "'<html>\\n<h1>502 Bad Gateway</h1>'", "'Unauthorized'", "Promise.reject()"],
 )
-def test_nothing_is_lost_while_the_apps_server_gives_no_token(
+def test_no_metrics_are_lost_while_the_token_callback_fails(
     app: AppSite, context: BrowserContext, trouble: str
 ) -> None:
     student, page = pupil(), context.new_page()
@@ -689,13 +692,13 @@ def test_nothing_is_lost_while_the_apps_server_gives_no_token(
     comes_to(app, student, {"answer": 1})
 
 
-def test_a_page_closed_without_a_network_is_sent_by_the_next_one(
+def test_metrics_of_a_page_closed_offline_are_sent_by_the_same_students_next_page(
     app: AppSite, context: BrowserContext
 ) -> None:
     student, other = pupil(), pupil()
     page = app.open(context, student)
     settled(page)
-    # Taken away in the page: Chromium gives a closing page its network back before it has gone.
+    # Cut the network inside the page, because Chromium restores a closing page's network before it has gone.
     page.evaluate(
         "() => { navigator.sendBeacon = () => true; window.fetch = async () => { throw new TypeError('away'); }; }"
     )
@@ -712,7 +715,9 @@ def test_a_page_closed_without_a_network_is_sent_by_the_next_one(
     comes_to(app, student, {"keypress": 6, "answer": 1})
 
 
-def test_damaged_and_outlived_batches_go_and_block_nothing(app: AppSite, context: BrowserContext) -> None:
+def test_corrupt_and_expired_stored_batches_are_discarded_without_blocking(
+    app: AppSite, context: BrowserContext
+) -> None:
     student = pupil()
     page = context.new_page()
     page.goto(f"{app.origin}/app.html")
@@ -733,7 +738,7 @@ def test_damaged_and_outlived_batches_go_and_block_nothing(app: AppSite, context
     assert page.evaluate("Object.keys(localStorage).filter((key) => key.startsWith('gaia|'))") == []
 
 
-def test_what_waits_is_bounded_and_what_was_dropped_is_counted(app: AppSite, context: BrowserContext) -> None:
+def test_offline_queue_is_bounded_and_counts_dropped_metrics(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student, auto=False)
     page.route("**/usability/**", lambda route: route.abort())
@@ -752,7 +757,9 @@ def test_what_waits_is_bounded_and_what_was_dropped_is_counted(app: AppSite, con
     assert 1_000 < dropped < 5_000
 
 
-def test_a_server_that_is_killed_is_waited_for(app: AppSite, demo: Demo, context: BrowserContext) -> None:
+def test_metrics_are_delivered_once_after_the_server_is_killed_and_restarts(
+    app: AppSite, demo: Demo, context: BrowserContext
+) -> None:
     student = pupil()
     page = app.open(context, student)
     settled(page)
@@ -769,7 +776,7 @@ def test_a_server_that_is_killed_is_waited_for(app: AppSite, demo: Demo, context
     page.evaluate("GAIA.attempt({ correct: true })")
     page.evaluate("GAIA.flush()")
 
-    # The pause between two tries is a matter of chance, and up to a minute from when the server is back.
+    # The retry delay is random, and can last up to a minute after the server is back.
     eventually(lambda: status_of(f"{demo.url}/healthz") == 200, "a new web process", 60)
     comes_to(app, student, {"keypress": 25, "answer": 1}, within_s=60)
     settled(page)
@@ -777,7 +784,7 @@ def test_a_server_that_is_killed_is_waited_for(app: AppSite, demo: Demo, context
 
 
 @pytest.mark.parametrize("hours", [-5, 3])
-def test_a_clock_that_is_wrong_by_hours_does_not_matter(
+def test_timestamps_are_correct_when_the_device_clock_is_hours_off(
     app: AppSite, context: BrowserContext, hours: int
 ) -> None:
     student = pupil()
@@ -801,7 +808,7 @@ def test_a_clock_that_is_wrong_by_hours_does_not_matter(
     assert 2.5 < age_s < 30
 
 
-def test_retry_after_is_obeyed_and_a_refusal_is_not_repeated(app: AppSite, context: BrowserContext) -> None:
+def test_sdk_obeys_retry_after_and_does_not_retry_a_400(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student, auto=False)
     settled(page)
@@ -829,7 +836,7 @@ def test_retry_after_is_obeyed_and_a_refusal_is_not_repeated(app: AppSite, conte
     assert page.evaluate("GAIA.status()")["queued"] == 0
 
 
-def test_a_token_that_is_over_is_asked_for_anew(app: AppSite, context: BrowserContext) -> None:
+def test_expired_token_is_replaced_through_the_callback(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     tokens = [app.token(student, ttl_s=1), app.token(student)]
     time.sleep(1.2)
@@ -842,7 +849,7 @@ def test_a_token_that_is_over_is_asked_for_anew(app: AppSite, context: BrowserCo
     assert page.evaluate("GAIA.status().rejected") == 0
 
 
-def test_stop_ends_the_listening_and_hands_over(app: AppSite, context: BrowserContext) -> None:
+def test_stop_sends_pending_metrics_and_ends_tracking(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
     page.locator("#answer").press_sequentially("abc")
@@ -863,7 +870,7 @@ def lesson(demo: Demo) -> Iterator[Demo]:
         yield own
 
 
-def test_the_pupil_learns_that_the_teacher_saw_the_request(
+def test_help_request_reports_sent_seen_coming_and_done_to_the_app(
     app: AppSite, demo: Demo, lesson: Demo, context: BrowserContext, teacher: Page
 ) -> None:
     student = lesson.student_ids[0]
@@ -900,7 +907,7 @@ def test_the_pupil_learns_that_the_teacher_saw_the_request(
 
 
 def hang(page: Page, told: str) -> None:
-    """The batch with what is `told` is under way until the page calls `fail()`."""
+    """Run the JavaScript `told`, and keep its batch in flight until the page calls `fail()`."""
     settled(page)
     page.evaluate(
         f"""() => {{
@@ -913,9 +920,7 @@ def hang(page: Page, told: str) -> None:
     until(page, "'fail' in window")
 
 
-def test_a_request_for_help_does_not_wait_for_a_batch_that_hangs(
-    app: AppSite, context: BrowserContext
-) -> None:
+def test_help_request_does_not_wait_for_a_hanging_batch(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student, auto=False)
     hang(page, "GAIA.attempt({ correct: true })")
@@ -928,7 +933,7 @@ def test_a_request_for_help_does_not_wait_for_a_batch_that_hangs(
     comes_to(app, student, {"help_request": 1, "answer": 1})
 
 
-def test_a_request_for_help_waits_for_the_taking_back_of_an_earlier_one(
+def test_help_request_waits_for_a_pending_withdrawal_of_an_earlier_one(
     app: AppSite, context: BrowserContext
 ) -> None:
     page = app.open(context, pupil(), auto=False)
@@ -940,7 +945,9 @@ def test_a_request_for_help_waits_for_the_taking_back_of_an_earlier_one(
     assert page.evaluate("calls") == 0
 
 
-def test_help_nobody_can_answer_is_told_so(app: AppSite, context: BrowserContext) -> None:
+def test_help_request_resolves_to_null_when_its_status_returns_404(
+    app: AppSite, context: BrowserContext
+) -> None:
     student = pupil()
     page = app.open(context, student)
     page.route("**/usability/help-requests/**", lambda route: route.fulfill(
@@ -949,7 +956,9 @@ def test_help_nobody_can_answer_is_told_so(app: AppSite, context: BrowserContext
     assert page.evaluate("GAIA.helpPlease()") is None
 
 
-def test_a_pupil_in_no_class_learns_that_nobody_will_answer(app: AppSite, context: BrowserContext) -> None:
+def test_help_request_of_a_student_without_a_class_ends_as_null(
+    app: AppSite, context: BrowserContext
+) -> None:
     page = app.open(context, pupil())
 
     page.evaluate("window.told = []; void GAIA.helpPlease((state) => told.push(state))")
@@ -958,20 +967,21 @@ def test_a_pupil_in_no_class_learns_that_nobody_will_answer(app: AppSite, contex
     assert page.evaluate("told") == ["sent", None]
 
 
-def test_a_page_whose_callback_fails_goes_on_sending(app: AppSite, context: BrowserContext) -> None:
+def test_sdk_keeps_sending_after_a_help_callback_throws(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
     page.route("**/usability/metrics", lambda route: route.fulfill(
         status=400, headers={"Access-Control-Allow-Origin": "*"}, json={}), times=1)  # fmt: skip
 
-    page.evaluate("void GAIA.helpPlease((state) => state.length)")  # it hears null: nobody will answer
+    # The callback gets null (nobody will answer) and throws.
+    page.evaluate("void GAIA.helpPlease((state) => state.length)")
     page.evaluate("GAIA.attempt({ correct: true })")
 
-    settled(page)  # the refusal above is given while this waits
+    settled(page)  # The 400 above is served during this wait.
     comes_to(app, student, {"answer": 1})
 
 
-def test_a_rating_is_stored_and_a_second_one_replaces_it(app: AppSite, context: BrowserContext) -> None:
+def test_second_rating_in_a_session_replaces_the_first(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
 
@@ -991,7 +1001,7 @@ def ratings_of(app: AppSite, student: str) -> list[int]:
     return [rating for (rating,) in rows]
 
 
-def test_a_rating_given_at_the_sign_out_is_handed_over(app: AppSite, context: BrowserContext) -> None:
+def test_rating_given_just_before_stop_is_sent(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
 
@@ -1000,19 +1010,20 @@ def test_a_rating_given_at_the_sign_out_is_handed_over(app: AppSite, context: Br
     comes_to(app, student, {"answer": 1, "rating": 2})
 
 
-def test_of_two_ratings_that_wait_the_later_alone_is_sent(app: AppSite, context: BrowserContext) -> None:
-    """When the page goes both would be under way at once, and the earlier might arrive last."""
+def test_only_the_later_of_two_queued_ratings_is_sent(app: AppSite, context: BrowserContext) -> None:
+    """Otherwise both would be in flight when the page closes, and the earlier one might arrive last."""
     student = pupil()
     page = app.open(context, student)
 
-    # In one turn, behind a request that is under way: a rating that is first in the queue leaves at once.
+    # Queue both in one turn, behind a request in flight, because a rating at the head of the queue is sent at
+    # once.
     page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.rate(2); GAIA.rate(5)")
     settled(page)
 
     comes_to(app, student, {"answer": 1, "rating": 5})
 
 
-def test_who_comes_back_after_another_pupil_begins_a_new_sitting(
+def test_student_returning_after_another_student_starts_a_new_session(
     app: AppSite, context: BrowserContext
 ) -> None:
     student, page = pupil(), context.new_page()
@@ -1024,7 +1035,7 @@ def test_who_comes_back_after_another_pupil_begins_a_new_sitting(
     assert ratings_of(app, student) == [2, 5]
 
 
-def test_the_token_of_who_signed_in_in_another_tab_stores_nothing_and_is_not_kept(
+def test_token_of_another_student_stores_nothing_and_is_discarded(
     app: AppSite, context: BrowserContext
 ) -> None:
     student, other = pupil(), pupil()
@@ -1042,7 +1053,7 @@ def test_the_token_of_who_signed_in_in_another_tab_stores_nothing_and_is_not_kep
 # ---------------------------------------------------------------- origins
 
 
-def test_a_page_of_an_origin_that_the_key_does_not_list_stores_nothing(
+def test_page_on_an_origin_the_key_does_not_allow_stores_nothing(
     app: AppSite, demo: Demo, context: BrowserContext
 ) -> None:
     student = pupil()
@@ -1052,7 +1063,7 @@ def test_a_page_of_an_origin_that_the_key_does_not_list_stores_nothing(
 
     page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush()")
     page.wait_for_timeout(1_000)
-    page.goto("about:blank")  # a beacon asks nobody before it goes
+    page.goto("about:blank")  # Leaving sends a beacon, which has no preflight.
     here = app.open(context, student, key=app.key)
     here.evaluate("GAIA.attempt({ correct: true })")
     settled(here)
@@ -1062,7 +1073,7 @@ def test_a_page_of_an_origin_that_the_key_does_not_list_stores_nothing(
     elsewhere.server_close()
 
 
-def test_the_policy_of_the_page_was_never_broken(app: AppSite, context: BrowserContext) -> None:
+def test_sdk_causes_no_csp_violations(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = context.new_page()
     page.add_init_script(
@@ -1079,7 +1090,7 @@ def test_the_policy_of_the_page_was_never_broken(app: AppSite, context: BrowserC
 # ---------------------------------------------------------------- the sample of the documentation
 
 
-def test_the_sample_page_works_as_it_stands(app: AppSite, lesson: Demo, context: BrowserContext) -> None:
+def test_documented_sample_page_works_unmodified(app: AppSite, lesson: Demo, context: BrowserContext) -> None:
     student = lesson.student_ids[0]
     page = context.new_page()
     page.add_init_script("addEventListener('securitypolicyviolation', () => { window.isBroken = true; })")

@@ -44,11 +44,11 @@ def app(demo: Demo) -> Iterator[AppSite]:
 
 
 def everything_kept(demo: Demo) -> str:
-    """All rows, all stream entries, all lines of the log, all labels of metrics."""
+    """Return all database rows, stream entries, log lines and Prometheus metrics as one text."""
     running = json.loads((demo.data / "run.json").read_text())
     parts: list[str] = []
     with psycopg.connect(running["database_url"]) as connection:
-        connection.execute("SET bytea_output = escape")  # as hex no secret would be found in a checkpoint
+        connection.execute("SET bytea_output = escape")  # Hex output would hide a secret in a checkpoint.
         tables = connection.execute(
             "SELECT relname FROM pg_class WHERE relkind IN ('r', 'p') AND relnamespace = 'public'::regnamespace"
         ).fetchall()
@@ -65,7 +65,7 @@ def everything_kept(demo: Demo) -> str:
 
 
 def use_the_page(page: Page) -> None:
-    """A pupil writes, pastes, drops, clicks and makes mistakes; a careless app hands text to the SDK."""
+    """Type, paste, drop and click as a student would, and pass text to the SDK as a careless app would."""
     page.locator("#answer").press_sequentially(SECRETS["typed"])
     page.locator("#essay").press_sequentially(SECRETS["essay"])
     page.locator("#password").press_sequentially(SECRETS["password"])
@@ -104,14 +104,12 @@ def use_the_page(page: Page) -> None:
     box = page.locator("#nothing").bounding_box()
     assert box is not None
     click_in_time(page, box["x"] + 8, box["y"] + 8, times=3, apart_ms=60)
-    page.wait_for_timeout(300)  # a focus that moves at once counts as an answer to the click
+    page.wait_for_timeout(300)  # An immediate focus change would count as a response to the click.
     page.locator("#fails").click()
     page.wait_for_timeout(2_700)
 
 
-def test_what_a_pupil_writes_leaves_the_page_in_no_request_and_is_kept_nowhere(
-    app: AppSite, demo: Demo, chromium: Browser
-) -> None:
+def test_student_text_reaches_no_request_storage_or_log(app: AppSite, demo: Demo, chromium: Browser) -> None:
     student = pupil()
     context = chromium.new_context(user_agent=f"Mozilla/5.0 {SECRETS['query']}")
     context.set_default_timeout(15_000)

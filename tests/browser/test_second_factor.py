@@ -9,7 +9,8 @@ from tests.account.phone import Phone
 from tests.browser.conftest import Demo
 from tests.browser.test_accessibility import broken_rules
 
-# A login of her own with the teacher's password: an enrolment would end the one that other tests share.
+# A separate account with the teacher's password. Enrolling the teacher would end the session that other tests
+# share.
 NEW_TEACHER = """
 INSERT INTO auth_user (username, password, is_superuser, is_staff, is_active, first_name, last_name, email, date_joined)
 SELECT 'grace', password, false, false, true, '', '', '', now() FROM auth_user WHERE username = %s
@@ -28,7 +29,7 @@ def check(page: Page, heading: str) -> None:
     assert broken_rules(page) == []
 
 
-def test_a_teacher_sets_one_up_and_signs_in_with_it(tablet: BrowserContext, demo: Demo) -> None:
+def test_teacher_sets_up_a_second_factor_and_signs_in_with_it(tablet: BrowserContext, demo: Demo) -> None:
     teacher = demo.logins["teacher"]
     with psycopg.connect(demo.database_url) as connection:
         connection.execute(NEW_TEACHER, [teacher["username"]])

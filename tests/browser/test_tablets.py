@@ -12,7 +12,7 @@ from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import until
 from tests.browser.test_live_class import asking, card_of, opened
 
-# The page's socket stays open and hears no more; those that it opens later are sound.
+# A socket marked `isDead` stays open but delivers no messages. Sockets opened later work normally.
 SOCKETS_CAN_DIE = """
 window.sockets = [];
 window.WebSocket = class extends WebSocket {
@@ -50,23 +50,23 @@ WakeLock.prototype.request = async () => {
 
 @pytest.fixture
 def demo(demo: Demo) -> Iterator[Demo]:
-    """Each test has a class of its own."""
+    """Give each test its own class."""
     with demo.with_new_class() as own:
         yield own
 
 
 @pytest.fixture
 def live(teacher: Page, demo: Demo) -> Page:
-    """The live class, once its socket has had the first picture fetched."""
+    """Open the live page and wait for the first fragment, which it fetches when its socket connects."""
     teacher.add_init_script(SOCKETS_CAN_DIE)
     with teacher.expect_response("**/fragment/"):
         return opened(teacher, demo)
 
 
-def test_a_tablet_that_wakes_does_not_trust_its_socket(live: Page, demo: Demo) -> None:
+def test_waking_tablet_replaces_its_socket(live: Page, demo: Demo) -> None:
     live.route(
         "**/fragment/", lambda picture: picture.fulfill(status=204)
-    )  # a card comes by a socket or not at all
+    )  # Now a card can only arrive through the socket.
     live.evaluate("socket.isDead = true")
 
     live.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
@@ -76,13 +76,14 @@ def test_a_tablet_that_wakes_does_not_trust_its_socket(live: Page, demo: Demo) -
 
 
 @pytest.mark.parametrize(("is_dead", "sockets"), [(True, 2), (False, 1)])
-def test_a_socket_is_replaced_where_a_picture_knows_more(
+def test_socket_is_replaced_only_if_it_stays_behind_the_fragment_cursor(
     live: Page, demo: Demo, *, is_dead: bool, sockets: int
 ) -> None:
     live.evaluate("(is) => { socket.isDead = is; }", is_dead)
     demo.asks_for_help(demo.student_ids[0])
     until(live, "refresh().then(() => document.querySelector('.tally__help') !== null)")
-    until(live, "socket.isDead || socketCursor >= Number(cursor)")  # a picture may overtake a sound one too
+    # A fragment can briefly overtake a healthy socket too.
+    until(live, "socket.isDead || socketCursor >= Number(cursor)")
     until(live, "!loading && timer === null")
 
     with live.expect_request("**/fragment/"):
@@ -91,20 +92,20 @@ def test_a_socket_is_replaced_where_a_picture_knows_more(
     assert live.evaluate("sockets.length") == sockets
 
 
-def test_a_dead_socket_is_replaced_though_a_picture_comes_every_five_seconds(live: Page, demo: Demo) -> None:
+def test_dead_socket_is_replaced_even_while_polling_every_five_seconds(live: Page, demo: Demo) -> None:
     live.evaluate("window.stands = Date.now(), Date.now = () => stands, socket.isDead = true")
     demo.asks_for_help(demo.student_ids[0])
     until(live, "refresh().then(() => document.querySelector('.tally__help') !== null)")
     until(live, "!loading && timer === null")
 
-    with live.expect_request("**/fragment/"):  # the last one took half a second
+    with live.expect_request("**/fragment/"):  # Pretend that the last fetch took half a second.
         live.evaluate("isBehind = true, pictureAt = asked + 500, stands = asked + POLL_MS")
 
     assert live.evaluate("sockets.length") == 2
 
 
 @pytest.mark.parametrize("is_reworded", [True, False])
-def test_new_words_wait_for_the_next_routine_picture(live: Page, *, is_reworded: bool) -> None:
+def test_reworded_alert_waits_for_the_next_routine_refresh(live: Page, *, is_reworded: bool) -> None:
     hearing = """(reworded) => {
       [timer, isBehind] = [null, false];
       const data = JSON.stringify({ type: "alert.updated", cursor: socketCursor, alert: { id: "a" }, reworded });
@@ -115,7 +116,7 @@ def test_new_words_wait_for_the_next_routine_picture(live: Page, *, is_reworded:
     assert live.evaluate(hearing, is_reworded) == {"isAsking": not is_reworded, "isBehind": is_reworded}
 
 
-def test_a_page_asks_while_its_socket_is_silent_and_takes_another_in_the_end(live: Page) -> None:
+def test_silent_socket_triggers_polling_and_is_replaced_after_a_minute(live: Page) -> None:
     live.evaluate("socket.isDead = true")
 
     with live.expect_request("**/fragment/", timeout=5000):
@@ -128,7 +129,7 @@ def test_a_page_asks_while_its_socket_is_silent_and_takes_another_in_the_end(liv
     assert live.evaluate("sockets.length") == 2
 
 
-def test_last_nights_picture_is_not_live_though_a_socket_is(live: Page) -> None:
+def test_stale_page_is_not_shown_as_live_even_with_a_live_socket(live: Page) -> None:
     live.evaluate("void (window.fetch = () => new Promise(() => { window.isAsking = true; }))")
     until(live, "void refresh(), window.isAsking")
 
@@ -139,7 +140,7 @@ def test_last_nights_picture_is_not_live_though_a_socket_is(live: Page) -> None:
     assert badge.startswith("polling · 15 h 3")
 
 
-def test_a_tablet_that_wakes_without_network_says_when_its_picture_was_made(live: Page) -> None:
+def test_offline_badge_shows_when_the_last_fragment_was_rendered(live: Page) -> None:
     picture = live.request.get(f"{live.url}fragment/").text()
     picture = re.sub(r'data-when="\d+ \w+ \d\d:\d\d"', 'data-when="3 Nov 15:40"', picture)
     live.route("**/fragment/", lambda one: one.abort())
@@ -151,10 +152,10 @@ def test_a_tablet_that_wakes_without_network_says_when_its_picture_was_made(live
 
 
 @pytest.mark.parametrize("is_live", [True, False], ids=["live", "classes"])
-def test_a_page_that_slept_through_a_new_sign_in_can_sign_out(
+def test_page_reloads_after_a_new_sign_in_so_that_sign_out_works(
     tablet: BrowserContext, demo: Demo, *, is_live: bool
 ) -> None:
-    demo.cookies = {}  # logins of its own, for one is ended
+    demo.cookies = {}  # Use separate sessions, because this test ends one.
     page = signed_in(tablet, demo, "teacher")
     page.add_init_script(
         "const real = fetch; window.fetch = (...wish) => window.isAwake ? real(...wish) : Promise.reject();"
@@ -175,7 +176,7 @@ def test_a_page_that_slept_through_a_new_sign_in_can_sign_out(
 @pytest.mark.parametrize(
     ("is_live", "file"), [(True, "live.*.js"), (True, "tokens.*.css"), (False, "classes.*.js")]
 )
-def test_a_page_that_lacks_one_of_its_files_loads_anew(
+def test_page_reloads_when_a_script_or_style_sheet_fails_to_load(
     teacher: Page, demo: Demo, file: str, *, is_live: bool
 ) -> None:
     teacher.route(f"**/static/*/{file}", lambda asked: asked.fulfill(status=404), times=1)
@@ -187,7 +188,7 @@ def test_a_page_that_lacks_one_of_its_files_loads_anew(
         teacher.clock.fast_forward(5_000)
 
 
-def test_a_page_that_lacks_a_file_is_not_given_up_for_a_proxys_page_of_errors(
+def test_page_with_a_failed_script_does_not_reload_while_the_proxy_returns_502(
     teacher: Page, demo: Demo
 ) -> None:
     teacher.route("**/static/*/live.*.js", lambda asked: asked.fulfill(status=502))
@@ -202,7 +203,7 @@ def test_a_page_that_lacks_a_file_is_not_given_up_for_a_proxys_page_of_errors(
 
 
 @pytest.mark.parametrize("is_live", [True, False])
-def test_between_servers_of_two_versions_a_page_loads_anew_once_a_minute(
+def test_version_mismatch_reloads_the_page_at_most_once_a_minute(
     teacher: Page, demo: Demo, *, is_live: bool
 ) -> None:
     def is_leaving_at(age_ms: int) -> bool:
@@ -216,7 +217,7 @@ def test_between_servers_of_two_versions_a_page_loads_anew_once_a_minute(
     assert [is_leaving_at(59_000), is_leaving_at(61_000)] == [False, True]
 
 
-def test_the_screen_stays_on_for_as_long_as_the_sound_is(teacher: Page, demo: Demo) -> None:
+def test_wake_lock_is_held_while_sound_is_on(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(SCREEN_IS_LOCKED)
     page = opened(teacher, demo)
     assert page.evaluate("locks.size") == 0
@@ -224,14 +225,15 @@ def test_the_screen_stays_on_for_as_long_as_the_sound_is(teacher: Page, demo: De
     page.get_by_role("switch", name="Sound").click()
     until(page, "locks.size === 1")
 
-    page.evaluate("locks.clear(), document.dispatchEvent(new Event('visibilitychange'))")  # was out of sight
+    # The tab was hidden.
+    page.evaluate("locks.clear(), document.dispatchEvent(new Event('visibilitychange'))")
     until(page, "locks.size === 1")
 
     page.get_by_role("switch", name="Sound").click()
     until(page, "locks.size === 0")
 
 
-def test_a_pupils_page_that_comes_into_sight_after_a_sign_out_is_gone(
+def test_student_page_shows_sign_in_when_it_becomes_visible_after_sign_out(
     tablet: BrowserContext, demo: Demo
 ) -> None:
     page = signed_in(tablet, demo, "teacher")
@@ -243,7 +245,7 @@ def test_a_pupils_page_that_comes_into_sight_after_a_sign_out_is_gone(
     expect(page.get_by_label("Password")).to_be_visible()
 
 
-def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, demo: Demo) -> None:
+def test_refreshes_continue_after_the_device_clock_is_set_back(live: Page, demo: Demo) -> None:
     until(live, "!loading && timer === null")
     live.evaluate("window.passed = -3600000")
 
@@ -252,7 +254,7 @@ def test_pictures_go_on_when_the_clock_of_the_tablet_is_set_back(live: Page, dem
     expect(live.locator(".tally__help")).to_be_visible()
 
 
-def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
+def test_socket_is_replaced_when_the_network_returns(live: Page) -> None:
     live.route("**/fragment/", lambda picture: picture.abort())
     live.evaluate("void refresh()")
     expect(live.locator("#note-offline")).to_be_visible()
@@ -264,7 +266,7 @@ def test_a_socket_is_replaced_when_the_network_is_back(live: Page) -> None:
     assert live.evaluate("sockets.length") == 2
 
 
-def test_sockets_that_open_and_close_at_once_are_tried_ever_more_slowly(teacher: Page, demo: Demo) -> None:
+def test_sockets_that_close_right_after_opening_count_towards_backoff(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(
         """window.WebSocket = class extends WebSocket {
           constructor(url) { super(url.replace("after=", "after=no")); }
@@ -277,7 +279,7 @@ def test_sockets_that_open_and_close_at_once_are_tried_ever_more_slowly(teacher:
 
 
 @pytest.mark.parametrize(("who", "path"), [("teacher", "/"), ("admin", "/admin/")])
-def test_a_page_that_the_browser_kept_is_not_shown_after_the_sign_out(
+def test_page_restored_from_bfcache_is_hidden_after_sign_out(
     tablet: BrowserContext, demo: Demo, who: str, path: str
 ) -> None:
     page = signed_in(tablet, demo, who)
@@ -292,7 +294,7 @@ def test_a_page_that_the_browser_kept_is_not_shown_after_the_sign_out(
     expect(page.get_by_label("Password")).to_be_visible()
 
 
-def test_a_toast_goes_though_a_finger_has_touched_it(chromium: Browser, demo: Demo) -> None:
+def test_toast_expires_even_after_being_touched(chromium: Browser, demo: Demo) -> None:
     with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
         page = opened(signed_in(context, demo, "teacher"), demo)
         page.clock.install()
@@ -305,9 +307,7 @@ def test_a_toast_goes_though_a_finger_has_touched_it(chromium: Browser, demo: De
         expect(page.locator(".toast")).to_have_count(0, timeout=1000)
 
 
-def test_the_list_stands_for_a_second_tap_and_not_until_the_tablet_is_put_down(
-    chromium: Browser, demo: Demo
-) -> None:
+def test_touch_freezes_the_list_only_briefly(chromium: Browser, demo: Demo) -> None:
     with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
         page = opened(signed_in(context, demo, "teacher"), demo)
         page.evaluate("window.now = Date.now(); Date.now = () => now")
@@ -320,7 +320,7 @@ def test_the_list_stands_for_a_second_tap_and_not_until_the_tablet_is_put_down(
         expect(page.locator("#signals")).to_contain_text("Asked for help")
 
 
-def test_the_live_class_needs_no_timeout_that_safari_15_lacks(teacher: Page, demo: Demo) -> None:
+def test_live_page_works_without_abort_signal_timeout_as_in_safari_15(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script("delete AbortSignal.timeout")
     page = opened(teacher, demo)
 
@@ -331,12 +331,12 @@ def test_the_live_class_needs_no_timeout_that_safari_15_lacks(teacher: Page, dem
 
 
 def as_safari_15(sheet: Route) -> None:
-    """What it does not know is made unknown: container queries, and words for a reader beside `content`."""
+    """Serve a style sheet without what Safari 15 lacks: container queries and alternative text in `content`."""
     text = sheet.fetch().text().replace("@container", "@unknown")
     sheet.fulfill(content_type="text/css", body=re.sub(r'content: "[^"]*" / ""', "content: unknown", text))
 
 
-def test_safari_15_on_a_phone_has_room_for_a_card_and_parts_the_crumbs(teacher: Page, demo: Demo) -> None:
+def test_cards_and_breadcrumbs_lay_out_correctly_in_safari_15_on_a_phone(teacher: Page, demo: Demo) -> None:
     teacher.route("**/static/look/*.css", as_safari_15)
     teacher.set_viewport_size({"width": 375, "height": 667})
     page = opened(teacher, demo)

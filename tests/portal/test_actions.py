@@ -27,7 +27,7 @@ def state_of(alert):
     return alert.state
 
 
-def test_on_my_way_is_seen_by_co_teachers(as_alice, classroom, alert, bob, client):
+def test_on_my_way_is_visible_to_co_teachers(as_alice, classroom, alert, bob, client):
     answer = tap(as_alice, classroom, alert, "on-my-way")
     client.force_login(bob)
     page = client.get(reverse("portal:live", args=[classroom.pk])).content.decode()
@@ -39,7 +39,9 @@ def test_on_my_way_is_seen_by_co_teachers(as_alice, classroom, alert, bob, clien
 
 
 @pytest.mark.parametrize(("name", "pupil"), [("live", ()), ("student", ("s-0",))])
-def test_not_now_is_offered_to_who_is_on_the_way_alone(as_alice, alice, bob, classroom, alert, name, pupil):
+def test_not_now_is_offered_only_to_the_teacher_on_the_way(
+    as_alice, alice, bob, classroom, alert, name, pupil
+):
     def is_offered_after(who):
         services.on_my_way(alert.pk, who=who)
         page = as_alice.get(reverse(f"portal:{name}", args=[classroom.pk, *pupil]))
@@ -50,7 +52,7 @@ def test_not_now_is_offered_to_who_is_on_the_way_alone(as_alice, alice, bob, cla
     assert not is_offered_after(bob)
 
 
-def test_who_comes_second_is_told_who_is_on_the_way(as_alice, classroom, alert, bob):
+def test_second_on_my_way_names_the_first_teacher_and_offers_no_undo(as_alice, classroom, alert, bob):
     services.on_my_way(alert.pk, who=bob)
 
     toast = tap(as_alice, classroom, alert, "on-my-way").content.decode()
@@ -59,20 +61,20 @@ def test_who_comes_second_is_told_who_is_on_the_way(as_alice, classroom, alert, 
     assert "undo" not in toast
 
 
-def test_i_helped_notes_how(as_alice, classroom, alert):
+def test_i_helped_resolves_the_alert_and_records_the_kind_of_help(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "helped", kind="explained")
 
     assert state_of(alert) == "resolved"
     assert Intervention.objects.get(alert=alert).kind == "explained"
 
 
-def test_not_a_problem_is_kept_as_a_label(as_alice, classroom, alert):
+def test_not_a_problem_marks_the_alert_as_dismissed(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "dismiss")
 
     assert state_of(alert) == "dismissed"
 
 
-def test_a_snoozed_card_leaves_the_list(as_alice, classroom, alert):
+def test_snoozed_card_moves_from_the_list_to_the_snoozed_line(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "snooze")
     fragment = as_alice.get(reverse("portal:live-fragment", args=[classroom.pk])).content.decode()
 
@@ -103,7 +105,7 @@ def test_snoozed_student_with_a_new_signal_is_counted_under_that_signal(as_alice
     assert "<dt>snoozed</dt>" not in page
 
 
-def test_undo_puts_it_back(as_alice, classroom, alert):
+def test_undo_reopens_a_dismissed_alert(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "dismiss")
 
     tap(as_alice, classroom, alert, "undo")
@@ -111,7 +113,9 @@ def test_undo_puts_it_back(as_alice, classroom, alert):
     assert state_of(alert) == "new"
 
 
-def test_what_a_co_teacher_has_closed_is_told_by_the_school_s_clock(as_alice, classroom, alert, bob):
+def test_action_on_a_closed_alert_returns_409_with_the_time_in_the_school_zone(
+    as_alice, classroom, alert, bob
+):
     classroom.school.time_zone = "Pacific/Auckland"
     classroom.school.save()
     closed = services.dismiss_alert(alert.pk, who=bob)
@@ -125,23 +129,23 @@ def test_what_a_co_teacher_has_closed_is_told_by_the_school_s_clock(as_alice, cl
     )
 
 
-def test_without_script_it_comes_back_to_the_page(as_alice, classroom, alert):
+def test_action_without_htmx_redirects_to_the_live_page(as_alice, classroom, alert):
     answer = as_alice.post(reverse("portal:act", args=[classroom.pk, alert.pk, "on-my-way"]))
 
     assert answer.status_code == 302
     assert answer["Location"] == reverse("portal:live", args=[classroom.pk])
 
 
-def test_somebody_elses_alert_is_not_found_and_unchanged(as_charlie, classroom, alert):
+def test_action_on_another_teachers_alert_returns_404_and_changes_nothing(as_charlie, classroom, alert):
     assert tap(as_charlie, classroom, alert, "dismiss").status_code == 404
     assert state_of(alert) == "new"
 
 
-def test_an_unknown_verb_is_not_found(as_alice, classroom, alert):
+def test_unknown_action_verb_returns_404(as_alice, classroom, alert):
     assert tap(as_alice, classroom, alert, "promote").status_code == 404
 
 
-def test_a_lesson_is_begun_by_a_form_of_its_own_teachers_alone(alice, charlie, classroom):
+def test_begin_lesson_requires_a_post_with_csrf_token_by_the_class_teacher(alice, charlie, classroom):
     where = reverse("portal:lesson", args=[classroom.pk])
     forged, stranger = Client(enforce_csrf_checks=True), Client()
     forged.force_login(alice)
@@ -154,7 +158,7 @@ def test_a_lesson_is_begun_by_a_form_of_its_own_teachers_alone(alice, charlie, c
     assert classroom.lesson_begun_at is None
 
 
-def test_pause_lets_alerts_rest_and_resume_wakes_them(as_alice, classroom):
+def test_pause_sets_paused_until_and_resume_clears_it(as_alice, classroom):
     where = reverse("portal:pause", args=[classroom.pk])
 
     as_alice.post(where, {"minutes": "10"})
@@ -168,7 +172,7 @@ def test_pause_lets_alerts_rest_and_resume_wakes_them(as_alice, classroom):
 
 
 @pytest.mark.parametrize("minutes", ["", "-5", "ten", "9" * 5_000])
-def test_a_pause_of_what_is_no_number_of_minutes_is_none(as_alice, classroom, minutes):
+def test_pause_with_invalid_minutes_does_not_pause(as_alice, classroom, minutes):
     answer = as_alice.post(reverse("portal:pause", args=[classroom.pk]), {"minutes": minutes})
 
     classroom.refresh_from_db()
@@ -176,14 +180,14 @@ def test_a_pause_of_what_is_no_number_of_minutes_is_none(as_alice, classroom, mi
     assert classroom.paused_until is None
 
 
-def test_a_theme_is_remembered_and_a_foreign_address_is_not_followed(client):
+def test_theme_is_stored_in_a_cookie_and_an_external_next_url_is_ignored(client):
     answer = client.post("/theme/", {"theme": "dark", "next": "https://elsewhere.example/"})
 
     assert answer["Location"] == "/"
     assert answer.cookies["theme"].value == "dark"
 
 
-def test_the_menu_marks_the_theme_that_is_chosen(as_alice):
+def test_menu_marks_the_chosen_theme(as_alice):
     as_alice.post("/theme/", {"theme": "dark"})
 
     page = as_alice.get("/").text
@@ -193,7 +197,7 @@ def test_the_menu_marks_the_theme_that_is_chosen(as_alice):
 
 @pytest.fixture
 def other(classroom):
-    """Another signal about the pupil of `alert`."""
+    """Raise a second alert about the same student as `alert`."""
     return services.raise_alert(
         classroom=classroom,
         student_id="s-0",
@@ -208,7 +212,7 @@ def live(client, classroom):
     return client.get(reverse("portal:live-fragment", args=[classroom.pk])).content.decode()
 
 
-def test_a_pupil_with_two_signals_has_one_card_with_both_reasons(as_alice, classroom, alert, other):
+def test_student_with_two_signals_has_one_card_with_both_reasons(as_alice, classroom, alert, other):
     page = live(as_alice, classroom)
 
     assert page.count("data-card=") == 1
@@ -216,7 +220,7 @@ def test_a_pupil_with_two_signals_has_one_card_with_both_reasons(as_alice, class
     assert "46 % of key presses are corrections" in page
 
 
-def test_the_card_is_another_once_either_signal_changes(as_alice, bob, classroom, alert, other):
+def test_card_version_changes_when_its_secondary_signal_changes(as_alice, bob, classroom, alert, other):
     def version():
         return live(as_alice, classroom).partition('data-version="')[2].partition('"')[0]
 
@@ -234,9 +238,7 @@ def test_the_card_is_another_once_either_signal_changes(as_alice, bob, classroom
         ("dismiss", ("dismissed", "dismissed")),
     ],
 )
-def test_a_tap_is_about_all_that_the_card_says_and_so_is_its_undo(
-    as_alice, classroom, alert, other, verb, states
-):
+def test_action_and_undo_apply_to_all_signals_on_the_card(as_alice, classroom, alert, other, verb, states):
     toast = tap(as_alice, classroom, alert, verb, also=[other.pk]).content.decode()
     after = state_of(alert), state_of(other)
     tap(as_alice, classroom, alert, "undo", also=[other.pk])
@@ -246,7 +248,7 @@ def test_a_tap_is_about_all_that_the_card_says_and_so_is_its_undo(
     assert (state_of(alert), state_of(other)) == ("new", "new")
 
 
-def test_a_snoozed_card_wakes_whole(as_alice, classroom, alert, other):
+def test_snooze_and_undo_apply_to_all_signals_on_the_card(as_alice, classroom, alert, other):
     tap(as_alice, classroom, alert, "snooze", also=[other.pk])
     asleep = live(as_alice, classroom)
     tap(as_alice, classroom, alert, "undo", also=[other.pk])
@@ -255,25 +257,25 @@ def test_a_snoozed_card_wakes_whole(as_alice, classroom, alert, other):
     assert "46 % of key presses are corrections" in live(as_alice, classroom)
 
 
-def test_a_tap_is_about_no_more_alerts_than_a_card_can_say(as_alice, classroom, alert, other):
+def test_action_ignores_alerts_beyond_the_also_limit(as_alice, classroom, alert, other):
     tap(as_alice, classroom, alert, "dismiss", also=[alert.pk] * ALSO_MAX + [other.pk])
 
     assert (state_of(alert), state_of(other)) == ("dismissed", "new")
 
 
-def test_one_visit_is_one_help_however_many_signals_it_was_about(as_alice, classroom, alert, other):
+def test_helping_with_several_signals_records_one_intervention(as_alice, classroom, alert, other):
     tap(as_alice, classroom, alert, "helped", kind="explained", also=[other.pk])
 
     assert Intervention.objects.get().alert_id == alert.pk
 
 
-def test_a_signal_that_came_in_since_the_card_was_drawn_stays(as_alice, classroom, alert, other):
+def test_action_leaves_a_signal_raised_after_the_card_was_rendered(as_alice, classroom, alert, other):
     tap(as_alice, classroom, alert, "dismiss")
 
     assert (state_of(alert), state_of(other)) == ("dismissed", "new")
 
 
-def test_a_signal_that_ended_meanwhile_does_not_hold_up_the_other(as_alice, bob, classroom, alert, other):
+def test_action_skips_a_closed_signal_and_applies_to_the_rest(as_alice, bob, classroom, alert, other):
     services.resolve_alert(alert.pk, who=bob)
 
     answer = tap(as_alice, classroom, alert, "on-my-way", also=[other.pk])
@@ -282,7 +284,7 @@ def test_a_signal_that_ended_meanwhile_does_not_hold_up_the_other(as_alice, bob,
     assert reverse("portal:act", args=[classroom.pk, other.pk, "undo"]) in answer.content.decode()
 
 
-def test_undo_leaves_what_the_tap_did_not_change(as_alice, classroom, alert, other):
+def test_undo_covers_only_the_alerts_that_the_action_changed(as_alice, classroom, alert, other):
     tap(as_alice, classroom, other, "on-my-way")
 
     toast = tap(as_alice, classroom, alert, "on-my-way", also=[other.pk]).content.decode()
@@ -291,7 +293,7 @@ def test_undo_leaves_what_the_tap_did_not_change(as_alice, classroom, alert, oth
     assert str(other.pk) not in toast
 
 
-def test_a_tap_is_about_one_pupil(as_alice, classroom, alert):
+def test_action_on_alerts_of_two_students_returns_404(as_alice, classroom, alert):
     neighbour = services.raise_alert(
         classroom=classroom,
         student_id="s-1",
@@ -305,7 +307,7 @@ def test_a_tap_is_about_one_pupil(as_alice, classroom, alert):
     assert (state_of(alert), state_of(neighbour)) == ("new", "new")
 
 
-def test_a_hand_comes_before_what_is_under_way_and_good_news_after_all_else(
+def test_help_request_leads_the_card_and_recovery_is_hidden_by_other_signals(
     as_alice, alice, classroom, alert, other
 ):
     services.on_my_way(alert.pk, who=alice)
@@ -328,7 +330,7 @@ def test_a_hand_comes_before_what_is_under_way_and_good_news_after_all_else(
     assert "right again" not in page
 
 
-def test_a_help_card_says_what_the_pupil_was_working_on(as_alice, classroom):
+def test_help_card_shows_the_item_the_student_was_working_on(as_alice, classroom):
     services.raise_alert(
         classroom=classroom,
         student_id="s-0",
@@ -341,9 +343,7 @@ def test_a_help_card_says_what_the_pupil_was_working_on(as_alice, classroom):
     assert ">Asked for help 2 times on item 8. The pupil’s screen says" in live(as_alice, classroom)
 
 
-def test_the_page_of_a_pupil_acts_on_a_signal_from_another_class_of_the_teacher(
-    as_alice, alice, classroom, alert
-):
+def test_action_works_on_an_alert_from_another_class_of_the_same_teacher(as_alice, alice, classroom, alert):
     club = Classroom.objects.create(school=classroom.school, name="Maths club")
     ClassroomTeacher.objects.create(classroom=club, user=alice)
 
@@ -352,7 +352,7 @@ def test_the_page_of_a_pupil_acts_on_a_signal_from_another_class_of_the_teacher(
     assert state_of(alert) == "helping"
 
 
-def test_the_page_of_a_pupil_says_all_there_is_in_one_note(as_alice, classroom, alert, other):
+def test_student_page_combines_all_signals_in_one_note(as_alice, classroom, alert, other):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
     assert page.count("Struggle signal for") == 1
@@ -367,7 +367,7 @@ def test_the_page_of_a_pupil_says_all_there_is_in_one_note(as_alice, classroom, 
         ("help", "help", "Asked for help", r"Hand up for \d+\ss"),
     ],
 )
-def test_good_news_or_a_raised_hand_on_the_page_of_a_pupil_is_no_struggle(
+def test_student_page_does_not_label_recovery_or_help_request_as_struggle(
     as_alice, classroom, alert_type, family, reason, words
 ):
     services.raise_alert(
@@ -385,7 +385,7 @@ def test_good_news_or_a_raised_hand_on_the_page_of_a_pupil_is_no_struggle(
     assert "Struggle signal for" not in page
 
 
-def test_a_tap_after_the_login_is_over_loads_the_page_anew(client, classroom, alert):
+def test_htmx_action_after_session_expiry_returns_401_and_reloads(client, classroom, alert):
     answer = tap(client, classroom, alert, "on-my-way")
 
     assert answer.status_code == 401
@@ -393,7 +393,7 @@ def test_a_tap_after_the_login_is_over_loads_the_page_anew(client, classroom, al
     assert state_of(alert) == "new"
 
 
-def test_a_form_sent_after_the_login_is_over_leads_back_to_its_page(client, classroom):
+def test_form_post_after_session_expiry_returns_to_its_page_after_sign_in(client, classroom):
     page = reverse("portal:live", args=[classroom.pk])
 
     answer = client.post(
@@ -405,7 +405,7 @@ def test_a_form_sent_after_the_login_is_over_leads_back_to_its_page(client, clas
     assert answer["Location"] == f"/sign-in/?next={page}"
 
 
-def test_a_tap_on_a_class_that_is_no_longer_mine_loads_the_page_anew(as_charlie, classroom, alert):
+def test_htmx_action_on_an_inaccessible_class_returns_404_and_reloads(as_charlie, classroom, alert):
     answer = tap(as_charlie, classroom, alert, "on-my-way")
 
     assert answer.status_code == 404
@@ -414,7 +414,7 @@ def test_a_tap_on_a_class_that_is_no_longer_mine_loads_the_page_anew(as_charlie,
 
 
 def form_with(page, words):
-    """Address and fields of the form whose button says so, for `client.post`."""
+    """Return the URL and fields of the form whose button reads `words`, as arguments for `client.post`."""
     form = next(one for one in page.split("<form")[1:] if f"{words}</button></form>" in one)
     fields = {}
     for name, value in re.findall(r'name="(\w+)" value="([^"]*)"', form.partition("</form>")[0]):
@@ -423,7 +423,7 @@ def form_with(page, words):
 
 
 @pytest.mark.parametrize("verb", ["helped", "dismiss", "snooze"])
-def test_an_undo_that_is_sent_again_leaves_the_step_before(as_alice, classroom, alert, other, verb):
+def test_resent_undo_does_not_undo_the_previous_step(as_alice, classroom, alert, other, verb):
     tap(as_alice, classroom, alert, "on-my-way", also=[other.pk])
     undo = form_with(tap(as_alice, classroom, alert, verb, also=[other.pk]).content.decode(), "Undo")
 
@@ -433,7 +433,7 @@ def test_an_undo_that_is_sent_again_leaves_the_step_before(as_alice, classroom, 
     assert (state_of(alert), state_of(other), alert.snoozed_until) == ("helping", "helping", None)
 
 
-def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classroom, alert, monkeypatch):
+def test_late_undo_of_a_snooze_returns_409_and_keeps_on_my_way(as_alice, classroom, alert, monkeypatch):
     tap(as_alice, classroom, alert, "on-my-way")
     undo = form_with(tap(as_alice, classroom, alert, "snooze").content.decode(), "Undo")
     later = timezone.now() + timedelta(minutes=1)
@@ -444,7 +444,7 @@ def test_an_undo_that_is_too_late_for_a_snooze_leaves_the_visit(as_alice, classr
     assert (answer.status_code, state_of(alert)) == (409, "helping")
 
 
-def test_a_snooze_that_was_sent_twice_is_undone_at_once(as_alice, classroom, alert):
+def test_one_undo_reverts_a_snooze_that_was_sent_twice(as_alice, classroom, alert):
     snooze = form_with(live(as_alice, classroom), "Snooze 10 min")
     as_alice.post(*snooze, headers=HTMX)
     undo = form_with(as_alice.post(*snooze, headers=HTMX).content.decode(), "Undo")
@@ -455,7 +455,7 @@ def test_a_snooze_that_was_sent_twice_is_undone_at_once(as_alice, classroom, ale
     assert not classroom.enrollments.exclude(snoozed_until=None).exists()
 
 
-def test_not_now_that_is_sent_again_is_done(as_alice, classroom, alert):
+def test_not_now_is_idempotent(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "on-my-way")
     not_now = form_with(live(as_alice, classroom), "Not now")
 
@@ -464,7 +464,7 @@ def test_not_now_that_is_sent_again_is_done(as_alice, classroom, alert):
     assert (answers, state_of(alert)) == ([200, 200], "new")
 
 
-def test_help_that_is_sent_again_after_a_co_teachers_counts_once(as_alice, alice, bob, classroom, alert):
+def test_resent_help_counts_once_even_after_a_co_teacher_helped(as_alice, alice, bob, classroom, alert):
     address, fields = form_with(live(as_alice, classroom), "Something else")
     as_alice.post(address, fields, headers=HTMX)
     services.helped(alert.pk, who=bob, category="hinted")
@@ -474,7 +474,7 @@ def test_help_that_is_sent_again_after_a_co_teachers_counts_once(as_alice, alice
     assert [one.teacher for one in Intervention.objects.order_by("at")] == [alice, bob]
 
 
-def test_the_undo_of_a_tap_that_was_sent_again_leaves_an_earlier_visit(as_alice, classroom, alert, other):
+def test_undo_of_a_resent_action_keeps_an_earlier_on_my_way(as_alice, classroom, alert, other):
     tap(as_alice, classroom, other, "on-my-way")
     other.refresh_from_db()
     seen = f"{alert.seq}.{other.seq}"
@@ -485,7 +485,7 @@ def test_the_undo_of_a_tap_that_was_sent_again_leaves_an_earlier_visit(as_alice,
     assert (state_of(alert), state_of(other)) == ("new", "helping")
 
 
-def test_not_now_that_comes_late_leaves_a_later_visit(as_alice, classroom, alert):
+def test_delayed_not_now_does_not_undo_a_later_on_my_way(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "on-my-way")
     not_now = form_with(live(as_alice, classroom), "Not now")
     as_alice.post(*not_now, headers=HTMX)
@@ -496,7 +496,7 @@ def test_not_now_that_comes_late_leaves_a_later_visit(as_alice, classroom, alert
     assert state_of(alert) == "helping"
 
 
-def test_who_finds_it_done_by_a_co_teacher_is_offered_no_undo(as_alice, bob, classroom, alert):
+def test_no_undo_is_offered_if_a_co_teacher_already_took_the_action(as_alice, bob, classroom, alert):
     services.dismiss_alert(alert.pk, who=bob)
 
     assert "Undo" not in tap(as_alice, classroom, alert, "dismiss").content.decode()

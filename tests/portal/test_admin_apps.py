@@ -34,7 +34,7 @@ def page(client, name, *args, **query):
     return client.get(reverse(f"admin:{name}", args=args), query)
 
 
-def test_every_app_is_listed_with_the_refused_first(operator, counts):
+def test_health_list_shows_every_app_with_rejections_first(operator, counts):
     text = page(operator, "usability_apps_health").content.decode()
 
     assert text.index("maths") < text.index("piano") < text.index("quiet-app")
@@ -43,7 +43,7 @@ def test_every_app_is_listed_with_the_refused_first(operator, counts):
     assert reverse("admin:usability_app_health", args=["maths"]) in text
 
 
-def test_an_app_says_what_to_do_and_where(operator, counts):
+def test_app_health_page_shows_advice_items_and_sdk_versions(operator, counts):
     text = page(operator, "usability_app_health", "maths", span="week").content.decode()
 
     assert ADVICE["bad_id"] in text
@@ -53,7 +53,7 @@ def test_an_app_says_what_to_do_and_where(operator, counts):
     assert "validate_only=1" in text
 
 
-def test_the_pages_say_since_when_and_what_they_count(operator, counts):
+def test_health_pages_show_their_start_hour_capped_counts_and_scope(operator, counts):
     hour = AppHealthCount.objects.first().hour
     for measure, label in (("rejected", "unknown_verb"), *(("dead_click", f"i-{n}") for n in range(30))):
         AppHealthCount.objects.create(app_name="piano", hour=hour, measure=measure, label=label, count=1)
@@ -69,7 +69,7 @@ def test_the_pages_say_since_when_and_what_they_count(operator, counts):
     assert "Not counted here" in page(operator, "usability_app_health", "quiet-app").content.decode()
 
 
-def test_the_lists_lead_there(operator, counts):
+def test_change_lists_link_to_the_health_pages(operator, counts):
     assert (
         reverse("admin:usability_apps_health")
         in page(operator, "usability_apphealthcount_changelist").content.decode()
@@ -80,7 +80,9 @@ def test_the_lists_lead_there(operator, counts):
     )
 
 
-def test_an_app_nobody_knows_is_not_found_and_a_stranger_sees_nothing(operator, counts, django_user_model):
+def test_health_page_returns_404_for_unknown_app_and_403_without_permission(
+    operator, counts, django_user_model
+):
     assert page(operator, "usability_app_health", "nothing").status_code == 404
     stranger = Client()
     stranger.force_login(django_user_model.objects.create_user("clerk", is_staff=True))
@@ -89,7 +91,7 @@ def test_an_app_nobody_knows_is_not_found_and_a_stranger_sees_nothing(operator, 
     assert page(stranger, "usability_app_health", "maths").status_code == 403
 
 
-def test_every_reason_that_ingest_counts_has_its_advice():
+def test_every_ingest_rejection_reason_has_advice():
     import re
 
     from tests.running import ROOT
@@ -107,11 +109,11 @@ def test_every_reason_that_ingest_counts_has_its_advice():
         ("drag\r\ndrop", ["drag", "drop"]),
         ('[{"name":"drag"}]', None),
         ("x" * 101, None),
-        ("rating", None),  # detection would read it as so many of five stars
+        ("rating", None),  # Detection would read it as a rating out of five stars.
     ],
 )
-def test_the_types_of_an_app_are_written_one_a_line(operator, written, kept):
-    """Any JSON was taken, and one that ingest could not read ended the metrics of every app."""
+def test_app_metric_types_are_entered_one_per_line_and_validated(operator, written, kept):
+    """A value that ingest cannot read would stop the metrics of every app."""
     answer = operator.post(reverse("admin:usability_app_add"), {"name": "lab", "metric_types": written})
 
     assert answer.status_code == (200 if kept is None else 302)
@@ -120,7 +122,7 @@ def test_the_types_of_an_app_are_written_one_a_line(operator, written, kept):
 
 
 @pytest.mark.parametrize(("kept", "shown"), [(["drag", "drop"], "drag\ndrop"), (5, "5"), ([{}], "{}")])
-def test_an_app_shows_its_types_whatever_was_stored(operator, kept, shown):
+def test_app_form_shows_metric_types_even_if_the_stored_value_is_malformed(operator, kept, shown):
     app = App.objects.create(name="lab", metric_types=kept)
 
     assert (

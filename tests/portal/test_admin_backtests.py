@@ -30,7 +30,7 @@ ADD = "admin:usability_backtest_add"
 
 @pytest.fixture
 def wrong_answers(classroom):
-    """Ten wrong answers of one pupil in the last minutes."""
+    """Store ten wrong answers by one student in the last four minutes, and return the current time."""
     now = timezone.now()
     ensure_partitions(now.date())
     begin = now - dt.timedelta(minutes=4)
@@ -62,7 +62,7 @@ def asked(classroom, now, **changed):
     }
 
 
-def test_a_back_test_is_asked_for_run_and_shown(operator, classroom, wrong_answers):
+def test_backtest_is_queued_run_and_its_result_shown(operator, classroom, wrong_answers):
     answer = operator.post(reverse(ADD), asked(classroom, wrong_answers))
     row = BackTest.objects.get()
     assert answer["Location"] == reverse("admin:usability_backtest_change", args=[row.pk])
@@ -92,7 +92,9 @@ def test_a_back_test_is_asked_for_run_and_shown(operator, classroom, wrong_answe
         ("profile", "boldest", "boldest"),
     ],
 )
-def test_wrong_input_is_told_at_its_field(operator, classroom, wrong_answers, field, value, said):
+def test_invalid_backtest_input_shows_an_error_at_its_field(
+    operator, classroom, wrong_answers, field, value, said
+):
     answer = operator.post(reverse(ADD), asked(classroom, wrong_answers, **{field: value}))
 
     assert answer.status_code == 200
@@ -102,7 +104,7 @@ def test_wrong_input_is_told_at_its_field(operator, classroom, wrong_answers, fi
     assert not BackTest.objects.exists()
 
 
-def test_an_alert_that_would_come_sooner_is_told_in_words(operator, classroom, wrong_answers):
+def test_backtest_result_describes_an_alert_that_would_come_earlier(operator, classroom, wrong_answers):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     queue.run_next(processes=1)
     row = BackTest.objects.get()
@@ -116,7 +118,7 @@ def test_an_alert_that_would_come_sooner_is_told_in_words(operator, classroom, w
     assert "1 alert would start interrupting" in page
 
 
-def test_the_candidate_is_kept_as_a_version(operator, classroom, wrong_answers):
+def test_backtest_candidate_is_saved_as_a_profile_version(operator, classroom, wrong_answers):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     queue.run_next(processes=1)
     row = BackTest.objects.get()
@@ -133,7 +135,9 @@ def test_the_candidate_is_kept_as_a_version(operator, classroom, wrong_answers):
 
 
 @pytest.mark.parametrize("given", [" ", "7b"])
-def test_no_version_is_kept_for_what_is_no_class(operator, classroom, wrong_answers, given):
+def test_saving_a_candidate_for_an_invalid_class_creates_no_version(
+    operator, classroom, wrong_answers, given
+):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
 
@@ -143,13 +147,13 @@ def test_no_version_is_kept_for_what_is_no_class(operator, classroom, wrong_answ
     assert not DetectorProfile.objects.exists()
 
 
-def test_back_tests_are_for_operators(as_alice, classroom, wrong_answers):
+def test_teacher_cannot_open_or_request_a_backtest(as_alice, classroom, wrong_answers):
     assert as_alice.get(reverse(ADD)).status_code == 302
     assert as_alice.post(reverse(ADD), asked(classroom, wrong_answers)).status_code == 302
     assert not BackTest.objects.exists()
 
 
-def test_too_many_that_wait_are_refused_with_the_reason(operator, classroom, wrong_answers):
+def test_backtest_is_refused_when_ten_are_already_queued(operator, classroom, wrong_answers):
     for _ in range(10):
         operator.post(reverse(ADD), asked(classroom, wrong_answers))
 
@@ -175,7 +179,7 @@ def a_profile(**changed):
     }
 
 
-def test_a_profile_is_a_version_with_its_author(operator, classroom):
+def test_each_profile_save_creates_a_version_with_its_author(operator, classroom):
     for _ in range(2):
         operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(classroom=str(classroom.pk)))
 
@@ -187,7 +191,7 @@ def test_a_profile_is_a_version_with_its_author(operator, classroom):
 
 
 @pytest.mark.parametrize("state", ["active", "shadow"])
-def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
+def test_new_version_retires_the_previous_one_in_the_same_state(operator, state):
     for _ in range(2):
         operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(state=state))
 
@@ -215,7 +219,7 @@ def test_a_new_version_takes_the_place_of_the_one_in_its_state(operator, state):
         ("alerts_per_10_min", "20.5", "less than or equal to 20"),
     ],
 )
-def test_a_profile_that_detection_would_refuse_is_told_at_its_field(operator, field, value, said):
+def test_invalid_profile_shows_an_error_at_its_field(operator, field, value, said):
     answer = operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(**{field: value}))
 
     assert answer.status_code == 200
@@ -225,7 +229,7 @@ def test_a_profile_that_detection_would_refuse_is_told_at_its_field(operator, fi
     assert not DetectorProfile.objects.exists()
 
 
-def test_the_parameters_that_are_listed_below_a_profile_are_those_it_takes(operator):
+def test_profile_form_lists_only_the_parameters_it_accepts(operator):
     page = operator.get(reverse("admin:usability_detectorprofile_add")).text
 
     assert "<code>episodes.hold_s</code>" in page
@@ -233,7 +237,7 @@ def test_the_parameters_that_are_listed_below_a_profile_are_those_it_takes(opera
 
 
 def quiet_lines(*lines):
-    """As a browser sends them: each is from, until and the days that are ticked."""
+    """Return the form data for lines of quiet hours, each given as (from, until, ticked days)."""
     ticked = {f"quiet_hours_{line}_{day}": "on" for line, one in enumerate(lines, 1) for day in one[2]}
     return {
         "quiet_hours_from": [one[0] for one in lines],
@@ -242,7 +246,7 @@ def quiet_lines(*lines):
     }
 
 
-def test_quiet_hours_are_lines_of_times_and_days(operator):
+def test_quiet_hours_are_saved_from_lines_of_times_and_days(operator):
     lines = quiet_lines(("12:00", "13:00", [1, 5]), ("", "", [1, 2]), ("22:00", "06:00", [7]))
 
     operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(**lines))
@@ -262,7 +266,7 @@ def test_quiet_hours_are_lines_of_times_and_days(operator):
         (("12:00", "13:00", [8]), "Line 2 needs at least one day"),
     ],
 )
-def test_a_line_of_quiet_hours_that_is_not_whole_is_told_and_nothing_typed_is_lost(operator, line, said):
+def test_incomplete_quiet_hours_line_shows_an_error_and_keeps_the_input(operator, line, said):
     lines = quiet_lines(("09:30", "09:50", [3]), line)
 
     answer = operator.post(reverse("admin:usability_detectorprofile_add"), a_profile(**lines))
@@ -277,7 +281,7 @@ def test_a_line_of_quiet_hours_that_is_not_whole_is_told_and_nothing_typed_is_lo
 @pytest.mark.parametrize(
     ("days", "ticked"), [({"days": [2, 6]}, "26"), ({"days": []}, "1234567"), ({}, "1234567")]
 )
-def test_a_new_version_begins_with_the_quiet_hours_of_the_other(operator, days, ticked):
+def test_new_version_form_is_prefilled_with_the_source_quiet_hours(operator, days, ticked):
     row = DetectorProfile.objects.create(quiet_hours=[{"from": "12:00", "until": "13:00", **days}])
 
     page = link_on_the_page_of(operator, row, "New version from this one").content.decode()
@@ -286,7 +290,7 @@ def test_a_new_version_begins_with_the_quiet_hours_of_the_other(operator, days, 
     assert "".join(re.findall(r'name="quiet_hours_1_(\d)" checked', page)) == ticked
 
 
-def test_a_version_is_shown_in_words_and_moved_by_an_action(operator, classroom, alice):
+def test_shadow_version_shows_its_changes_and_counts_and_can_be_activated(operator, classroom, alice):
     row = save_version(
         who=alice,
         classroom=classroom,
@@ -325,7 +329,7 @@ def link_on_the_page_of(operator, row, words):
 
 
 @pytest.mark.parametrize("state", ["active", "retired"])
-def test_a_version_is_back_tested_where_it_holds(operator, classroom, state):
+def test_backtest_link_preselects_the_class_app_and_version(operator, classroom, state):
     App.objects.create(name="piano")
     row = DetectorProfile.objects.create(classroom=classroom, app_name="piano", state=state)
 
@@ -336,7 +340,7 @@ def test_a_version_is_back_tested_where_it_holds(operator, classroom, state):
     assert answer.status_code == 302
 
 
-def test_the_back_test_of_a_version_that_these_detectors_do_not_accept_is_told_so(operator, classroom):
+def test_backtest_of_a_version_with_unknown_parameters_shows_an_error(operator, classroom):
     row = DetectorProfile.objects.create(state="retired", parameters={"error_streak": {"of_old": 1}})
 
     answer = operator.post(reverse(ADD), asked(classroom, timezone.now(), profile=str(row.pk)))
@@ -344,7 +348,7 @@ def test_the_back_test_of_a_version_that_these_detectors_do_not_accept_is_told_s
     assert "of_old" in str(answer.context["adminform"].form.errors["profile"])
 
 
-def test_the_version_of_an_app_that_is_not_registered_is_back_tested_for_that_app(operator, classroom):
+def test_version_for_an_unregistered_app_is_backtested_for_that_app(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom, app_name="piano")
 
     form = link_on_the_page_of(operator, row, "Back-test it").text
@@ -354,7 +358,7 @@ def test_the_version_of_an_app_that_is_not_registered_is_back_tested_for_that_ap
     assert BackTest.objects.get().wish["app_name"] == "piano"
 
 
-def test_a_version_goes_through_its_states_on_its_own_page(operator, classroom):
+def test_version_page_offers_the_state_changes_valid_for_each_state(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom, state="draft")
     address = reverse("admin:usability_detectorprofile_change", args=[row.pk])
 
@@ -369,7 +373,7 @@ def test_a_version_goes_through_its_states_on_its_own_page(operator, classroom):
         assert [verb.action for verb in page.context["verbs"]] == offered
 
 
-def test_a_draft_tells_all_that_differs_and_promises_no_counts(operator):
+def test_draft_page_lists_non_default_values_and_promises_no_shadow_counts(operator):
     row = DetectorProfile.objects.create(state="draft", parameters={"late_s": 60})
 
     page = operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).content.decode()
@@ -378,7 +382,7 @@ def test_a_draft_tells_all_that_differs_and_promises_no_counts(operator):
     assert "is counted when it is over" not in page
 
 
-def test_a_new_version_from_that_of_an_archived_class_is_not_for_every_class(operator, classroom):
+def test_new_version_of_an_archived_class_profile_keeps_that_class(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom)
     classroom.is_archived = True
     classroom.save()
@@ -400,7 +404,7 @@ def saved_from(operator, page, **changed):
 
 
 @pytest.mark.parametrize("state", ["active", "draft"])
-def test_a_new_version_is_held_back_once_for_a_change_made_meanwhile(operator, classroom, alice, state):
+def test_new_version_warns_once_about_a_concurrent_change(operator, classroom, alice, state):
     page = operator.get(reverse("admin:usability_detectorprofile_add"))
     hers = save_version(who=alice, classroom=classroom, changes={"alert_burst": 1})
 
@@ -412,7 +416,7 @@ def test_a_new_version_is_held_back_once_for_a_change_made_meanwhile(operator, c
     assert saved_from(operator, warned, classroom=classroom.pk, state=state).status_code == 302
 
 
-def test_a_change_made_before_or_elsewhere_holds_back_no_version(operator, classroom, alice):
+def test_earlier_or_unrelated_versions_cause_no_concurrent_change_warning(operator, classroom, alice):
     save_version(who=alice, classroom=classroom, changes={})
     page = operator.get(reverse("admin:usability_detectorprofile_add"))
     save_version(who=alice, classroom=classroom, app_name="piano", changes={})
@@ -422,7 +426,7 @@ def test_a_change_made_before_or_elsewhere_holds_back_no_version(operator, class
 
 
 @pytest.mark.parametrize("states", [("draft", "active"), ("active", "draft")])
-def test_who_makes_a_draft_active_is_told_of_a_change_made_meanwhile(operator, classroom, alice, states):
+def test_activating_a_draft_warns_if_it_retires_a_newer_version(operator, classroom, alice, states):
     rows = {state: save_version(who=alice, classroom=classroom, state=state, changes={}) for state in states}
 
     page = operator.post(
@@ -434,7 +438,7 @@ def test_who_makes_a_draft_active_is_told_of_a_change_made_meanwhile(operator, c
     assert ("The linked version is retired now" in page.text) is (states[0] == "draft")
 
 
-def test_a_new_version_begins_from_another(operator, classroom, alice):
+def test_new_version_form_copies_its_source_and_ignores_an_invalid_id(operator, classroom, alice):
     row = save_version(
         who=alice,
         classroom=classroom,
@@ -454,7 +458,7 @@ def test_a_new_version_begins_from_another(operator, classroom, alice):
 # ---------------------------------------------------------------- pages of single rows
 
 
-def test_the_page_of_an_alert_and_its_help_speak_in_words(operator, classroom, alert, alice):
+def test_alert_and_intervention_pages_describe_reason_and_effect_in_words(operator, classroom, alert, alice):
     given = services.record_intervention(alert.pk, who=alice, kind="explained")
     given.effect = {
         "before": {"share": 0.2, "n": 10},
@@ -473,8 +477,8 @@ def test_the_page_of_an_alert_and_its_help_speak_in_words(operator, classroom, a
     assert "not proof of what helped" in of_help.content.decode()
 
 
-def test_an_alert_that_interrupted_has_no_reason_why_it_did_not(operator, alert):
-    alert.details["held_back"] = "already_told"  # as after each further wrong answer
+def test_page_of_an_interrupting_alert_shows_no_held_back_reason(operator, alert):
+    alert.details["held_back"] = "already_told"  # Detection sets this after each further wrong answer.
     alert.save()
 
     page = operator.get(reverse("admin:usability_teacherdashboardalert_change", args=[alert.pk]))
@@ -483,7 +487,7 @@ def test_an_alert_that_interrupted_has_no_reason_why_it_did_not(operator, alert)
     assert "already told" not in page.content.decode()
 
 
-def test_the_page_of_an_event_tells_numbers_with_their_thresholds(operator, classroom):
+def test_event_page_shows_findings_with_their_thresholds(operator, classroom):
     event = services.record_event(
         student_id="s-0",
         app_name="fractions-lab",
@@ -509,7 +513,7 @@ def test_the_page_of_an_event_tells_numbers_with_their_thresholds(operator, clas
     assert json.dumps("error_streak") not in page.split("As stored")[0]
 
 
-def test_a_profile_of_every_app_has_a_word_in_the_filter(admin_client: Client) -> None:
+def test_profile_filter_labels_the_empty_app_name_as_every_app(admin_client: Client) -> None:
     for version, app_name in enumerate(("", "fractions-lab"), start=1):
         DetectorProfile.objects.create(app_name=app_name, version=version, parameters={})
 
@@ -519,7 +523,7 @@ def test_a_profile_of_every_app_has_a_word_in_the_filter(admin_client: Client) -
 
 
 @pytest.mark.django_db(transaction=True)
-def test_no_profile_changes_its_state_without_a_line_in_its_history(operator, classroom):
+def test_profile_state_change_rolls_back_if_its_history_entry_fails(operator, classroom):
     row = save_version(who=None, classroom=classroom, state="draft", changes={})
 
     with lost_at('INSERT INTO "django_admin_log"'), pytest.raises(OperationalError):
@@ -532,7 +536,7 @@ def test_no_profile_changes_its_state_without_a_line_in_its_history(operator, cl
 
 
 @pytest.mark.django_db(transaction=True)
-def test_no_candidate_is_kept_without_a_line_in_the_history(operator, classroom, wrong_answers):
+def test_saving_a_candidate_rolls_back_if_its_history_entry_fails(operator, classroom, wrong_answers):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
 
@@ -542,7 +546,7 @@ def test_no_candidate_is_kept_without_a_line_in_the_history(operator, classroom,
     assert not DetectorProfile.objects.exists()
 
 
-def test_a_back_test_that_no_worker_will_run_says_what_does(operator, classroom, settings):
+def test_backtest_page_names_the_command_to_run_when_detection_is_off(operator, classroom, settings):
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False)
 
     page = operator.post(reverse(ADD), asked(classroom, timezone.now()), follow=True).content.decode()
@@ -551,7 +555,7 @@ def test_a_back_test_that_no_worker_will_run_says_what_does(operator, classroom,
     assert "within seconds" not in page
 
 
-def test_results_and_events_are_shown_where_the_teachers_pages_are_off(
+def test_backtest_and_event_pages_render_with_the_teacher_dashboard_off(
     operator, classroom, wrong_answers, settings
 ):
     result = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
@@ -567,7 +571,8 @@ def test_results_and_events_are_shown_where_the_teachers_pages_are_off(
     FrustrationEvent.objects.filter(pk=event.pk).update(classroom=classroom)
     settings.GAIA = replace(settings.GAIA, teacher_dashboard_enabled=False)
     without = ModuleType("urls")
-    vars(without).update(runpy.run_path(urls.__file__))  # the addresses are made once, by the switch
+    # The setting is read only when the URLconf is loaded.
+    vars(without).update(runpy.run_path(urls.__file__))
     settings.ROOT_URLCONF = without
 
     for address in (result, reverse("admin:usability_frustrationevent_change", args=[event.pk])):

@@ -23,7 +23,7 @@ def form_of(row) -> str:
     return reverse(f"admin:{row._meta.app_label}_{row._meta.model_name}_change", args=[row.pk])
 
 
-def test_a_class_costs_as_many_queries_with_many_pupils_and_teachers(operator, classroom, django_user_model):
+def test_classroom_form_queries_do_not_grow_with_students_or_teachers(operator, classroom, django_user_model):
     def one_more(number: int) -> None:
         pupil = Student.objects.create(school=classroom.school, student_id=f"new-{number}")
         Enrollment.objects.create(classroom=classroom, student=pupil)
@@ -41,7 +41,7 @@ def test_a_class_costs_as_many_queries_with_many_pupils_and_teachers(operator, c
 
 
 @pytest.mark.parametrize("given", [" ", "alice"])
-def test_a_teacher_who_is_nobody_is_told_at_the_field(operator, classroom, given):
+def test_invalid_teacher_id_shows_a_field_error(operator, classroom, given):
     rows = {"teachers-TOTAL_FORMS": 1, "teachers-INITIAL_FORMS": 0, "teachers-0-user": given}
 
     page = operator.post(form_of(classroom), rows)
@@ -49,7 +49,7 @@ def test_a_teacher_who_is_nobody_is_told_at_the_field(operator, classroom, given
     assert "Select a valid choice" in page.text
 
 
-def test_a_session_costs_as_many_queries_with_many_attempts_and_lessons(operator):
+def test_session_form_queries_do_not_grow_with_attempts_or_lessons(operator):
     session = ClaudeSession.objects.create(session_name="east/1", tier="worker", provider="claude")
     project = Project.objects.create(name="gaia")
 
@@ -72,7 +72,7 @@ def test_a_session_costs_as_many_queries_with_many_attempts_and_lessons(operator
     assert queries_of(operator, form_of(session)) <= few
 
 
-def test_an_alert_costs_as_many_queries_with_many_interventions(operator, alert, django_user_model):
+def test_alert_form_queries_do_not_grow_with_interventions(operator, alert, django_user_model):
     def one_more(number: int) -> None:
         teacher = django_user_model.objects.create_user(f"new-{number}")
         Intervention.objects.create(alert=alert, teacher=teacher, kind="helped", at=timezone.now())
@@ -91,7 +91,7 @@ def chosen_pupils(answer) -> list[str]:
     return [re.search(r'<option value="([^"]+)" selected>', str(row["student"]))[1] for row in rows]
 
 
-def test_each_row_shows_its_pupil_also_after_one_was_exchanged_and_refused(operator, classroom):
+def test_enrollment_rows_show_the_selected_student_after_a_validation_error(operator, classroom):
     Student.objects.create(school=classroom.school, student_id="new")
     first = classroom.enrollments.get(student_id="s-0")
 
@@ -99,7 +99,7 @@ def test_each_row_shows_its_pupil_also_after_one_was_exchanged_and_refused(opera
     after = operator.post(
         form_of(classroom),
         {
-            "name": "",  # refused, so the form comes back
+            "name": "",  # The name is invalid, so the form is shown again.
             "teachers-TOTAL_FORMS": 0,
             "teachers-INITIAL_FORMS": 0,
             "enrollments-TOTAL_FORMS": 1,
@@ -115,7 +115,7 @@ def test_each_row_shows_its_pupil_also_after_one_was_exchanged_and_refused(opera
 
 
 def renamed(classroom) -> dict[str, object]:
-    """What the form sends where only the name was changed."""
+    """Return the form data of a classroom in which only the name has changed."""
     inlines = {
         f"{rows}-{forms}_FORMS": 0 for rows in ("teachers", "enrollments") for forms in ("TOTAL", "INITIAL")
     }
@@ -123,7 +123,7 @@ def renamed(classroom) -> dict[str, object]:
 
 
 @pytest.mark.parametrize(("days", "status"), [(0, 302), (1, 200)])
-def test_a_place_cannot_end_on_a_day_to_come_for_it_would_end_at_once(operator, classroom, days, status):
+def test_enrollment_cannot_end_on_a_future_date(operator, classroom, days, status):
     place = classroom.enrollments.get(student_id="s-0")
     last = timezone.localdate() + dt.timedelta(days=days)
     row = {"id": place.pk, "classroom": classroom.pk, "student": "s-0", "seat": "B3", "ended_on": last}
@@ -140,7 +140,7 @@ def test_a_place_cannot_end_on_a_day_to_come_for_it_would_end_at_once(operator, 
     assert place.ended_on == (last if status == 302 else None)
 
 
-def test_a_class_is_added_with_its_pupils(operator, classroom):
+def test_classroom_can_be_added_with_its_students(operator, classroom):
     answer = operator.post(
         reverse("admin:usability_classroom_add"),
         renamed(classroom) | {"enrollments-TOTAL_FORMS": 1, "enrollments-0-student": "s-0"},
@@ -150,7 +150,7 @@ def test_a_class_is_added_with_its_pupils(operator, classroom):
     assert Enrollment.objects.filter(classroom__name="7C Maths", student_id="s-0").exists()
 
 
-def test_the_apps_of_a_class_are_written_one_a_line(operator, classroom):
+def test_classroom_apps_are_entered_one_per_line_and_validated(operator, classroom):
     sent = [
         operator.post(form_of(classroom), renamed(classroom) | {"app_names": names})
         for names in ("fractions-lab\r\nreading", '["fractions-lab"]')
@@ -162,7 +162,7 @@ def test_the_apps_of_a_class_are_written_one_a_line(operator, classroom):
     assert "fractions-lab\nreading</textarea>" in operator.get(form_of(classroom)).content.decode()
 
 
-def test_a_form_that_was_opened_before_a_pause_does_not_end_it(operator, classroom, alice):
+def test_stale_classroom_form_does_not_end_a_pause(operator, classroom, alice):
     services.pause_class(classroom.pk, who=alice, minutes=45)
 
     answer = operator.post(
@@ -175,8 +175,8 @@ def test_a_form_that_was_opened_before_a_pause_does_not_end_it(operator, classro
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_class_that_is_renamed_while_an_alert_is_raised_goes_on_numbering(operator, classroom):
-    """The whole row was once written as it had been read: the next alert got a number that was taken."""
+def test_renaming_a_class_during_an_alert_does_not_reset_the_alert_sequence(operator, classroom):
+    """Writing back the whole row as it was read would give the next alert a number that is already taken."""
 
     def raised() -> TeacherDashboardAlert:
         about = {
@@ -197,7 +197,7 @@ def test_a_class_that_is_renamed_while_an_alert_is_raised_goes_on_numbering(oper
 
 
 def as_opened(client, row) -> dict[str, str]:
-    """What a browser sends of that form where nothing is changed."""
+    """Return the data that a browser would submit for the row's unchanged form."""
     page = re.sub(r"<[^>]*__prefix__[^>]*>", "", client.get(form_of(row)).text)
     inputs = [dict(re.findall(r'(\w+)(?:="([^"]*)")?', tag)) for tag in re.findall(r"<input[^>]*>", page)]
     sent = [one for one in inputs if one["type"] in ("text", "hidden")]
@@ -208,11 +208,11 @@ def as_opened(client, row) -> dict[str, str]:
 
 
 def row_of(sent: dict[str, str], chosen: object) -> str:
-    """What the names of that pupil's or teacher's fields begin with."""
+    """Return the field name prefix of the inline row for `chosen`, an enrollment or a teacher."""
     return next(name.removesuffix("id") for name, value in sent.items() if value == str(chosen.pk))
 
 
-def test_a_form_takes_nothing_back_that_was_changed_since_it_was_opened(operator, classroom, alice):
+def test_stale_classroom_form_keeps_concurrent_changes_to_other_fields(operator, classroom, alice):
     sent = as_opened(operator, classroom)
     left = classroom.enrollments.get(student_id="s-0")
     classroom.enrollments.filter(pk=left.pk).update(ended_on=dt.date(2026, 1, 1))
@@ -228,7 +228,7 @@ def test_a_form_takes_nothing_back_that_was_changed_since_it_was_opened(operator
     assert classroom.enrollments.get(student_id="s-1").seat == "F6"
 
 
-def test_a_form_takes_back_neither_apps_nor_a_time_zone(operator, classroom):
+def test_stale_forms_keep_concurrent_changes_to_apps_and_time_zone(operator, classroom):
     school = classroom.school
     opened = {row: as_opened(operator, row) for row in (classroom, school)}
     type(classroom).objects.update(app_names=["fractions-lab"])
@@ -242,7 +242,7 @@ def test_a_form_takes_back_neither_apps_nor_a_time_zone(operator, classroom):
     assert (school.name, school.time_zone) == ("New", "Asia/Tokyo")
 
 
-def test_a_form_takes_back_no_metric_type_of_an_app(operator):
+def test_stale_app_form_keeps_concurrent_changes_to_metric_types(operator):
     app = App.objects.create(name="lab")
     sent = as_opened(operator, app)
     App.objects.update(metric_types=["drag"])
@@ -253,7 +253,7 @@ def test_a_form_takes_back_no_metric_type_of_an_app(operator):
     assert (app.title, app.metric_types) == ("Lab", ["drag"])
 
 
-def test_a_seat_that_was_given_away_since_the_form_was_opened_is_refused(operator, classroom, alice):
+def test_stale_classroom_form_is_refused_if_the_seat_was_taken_meanwhile(operator, classroom, alice):
     sent = as_opened(operator, classroom)
     services.set_seats(classroom.pk, who=alice, seats={"s-1": "F6"})
     seat = row_of(sent, classroom.enrollments.get(student_id="s-0")) + "seat"
@@ -265,7 +265,7 @@ def test_a_seat_that_was_given_away_since_the_form_was_opened_is_refused(operato
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_teacher_who_is_removed_while_the_role_is_saved_does_not_come_back(operator, classroom, alice):
+def test_saving_a_role_does_not_restore_a_concurrently_removed_teacher(operator, classroom, alice):
     sent, teaching = as_opened(operator, classroom), classroom.teachers.get(user=alice)
     sent[f"{row_of(sent, teaching)}role"] = "co_teacher"
 
@@ -276,14 +276,14 @@ def test_a_teacher_who_is_removed_while_the_role_is_saved_does_not_come_back(ope
     assert not classroom.teachers.filter(user=alice).exists()
 
 
-def test_a_new_school_is_not_put_into_the_first_zone_of_the_alphabet(admin_client) -> None:
+def test_new_school_form_defaults_to_utc(admin_client) -> None:
     page = admin_client.get("/admin/usability/school/add/")
 
     assert '<option value="UTC" selected>' in page.text
 
 
-def test_a_pseudonym_is_given_once(operator, classroom):
-    """Another one ended in a 500, or left what had been reported where no export or erasure would find it."""
+def test_student_pseudonym_cannot_be_changed_after_creation(operator, classroom):
+    """A change would cause a 500, or leave the student's data where no export or erasure finds it."""
     operator.post(reverse("admin:usability_student_add"), {"student_id": "new-1"})
 
     for student_id in ("s-0", "new-1"):
@@ -295,7 +295,7 @@ def test_a_pseudonym_is_given_once(operator, classroom):
 
 
 @pytest.mark.parametrize("student_id", [".", "..", "7b/../s-0"])
-def test_no_pseudonym_is_given_whose_link_would_lead_elsewhere(operator, student_id):
+def test_pseudonym_with_dot_path_segments_is_refused(operator, student_id):
     answer = operator.post(reverse("admin:usability_student_add"), {"student_id": student_id})
 
     assert not Student.objects.exists()

@@ -38,7 +38,7 @@ QUERIES_MAX = 25
 
 
 def add_rows(classroom, user, number: int) -> None:
-    """One more of what lists show with the names of others beside it."""
+    """Add one row to each model whose list shows the names of related rows."""
     lesson = Lesson.objects.create(
         project=Project.objects.create(name=f"project {number}"), title=f"lesson {number}"
     )
@@ -77,7 +77,7 @@ def queries_of(client: Client, address: str) -> int:
 
 
 @pytest.mark.parametrize("label", LISTS)
-def test_a_list_asks_the_database_a_bounded_number_of_times(label, operator, classroom, alice):
+def test_admin_list_query_count_is_bounded_and_independent_of_rows(label, operator, classroom, alice):
     address = reverse(f"admin:{label.replace('.', '_')}_changelist")
     add_rows(classroom, alice, 0)
     few = queries_of(operator, address)
@@ -97,7 +97,7 @@ def test_a_list_asks_the_database_a_bounded_number_of_times(label, operator, cla
         ("studentaccess", "usability_studentaccess"),
     ],
 )
-def test_a_list_of_a_school_year_never_reads_all_of_it(label, table, operator, classroom, alice, monkeypatch):
+def test_lists_of_large_tables_run_no_unbounded_query(label, table, operator, classroom, alice, monkeypatch):
     monkeypatch.setattr("gaia_site.window.Window.list_per_page", 1)
     for number in range(2):
         add_rows(classroom, alice, number)
@@ -129,7 +129,7 @@ def test_a_list_of_a_school_year_never_reads_all_of_it(label, table, operator, c
         ("xapistatement", "no-id-and-nobody", 0),
     ],
 )
-def test_a_list_is_searched_by_whom_it_is_about(label, term, number, operator, classroom, alice):
+def test_lists_are_searchable_by_student_class_or_user(label, term, number, operator, classroom, alice):
     for one in range(2):
         add_rows(classroom, alice, one)
 
@@ -139,7 +139,7 @@ def test_a_list_is_searched_by_whom_it_is_about(label, term, number, operator, c
 
 
 @pytest.mark.parametrize("label", ["distributedtask", "taskattempt"])
-def test_a_list_reads_no_payloads(label, operator, classroom, alice):
+def test_task_lists_do_not_load_payloads_or_results(label, operator, classroom, alice):
     add_rows(classroom, alice, 0)
 
     with CaptureQueriesContext(connection) as asked:
@@ -148,9 +148,7 @@ def test_a_list_reads_no_payloads(label, operator, classroom, alice):
     assert not [one for one in asked if "task_data" in one["sql"] or '"result"' in one["sql"]]
 
 
-def test_classes_are_listed_without_pairing_each_pupil_with_each_alert_of_the_year(
-    operator, classroom, alice
-):
+def test_classroom_list_counts_students_and_alerts_without_joining_alerts(operator, classroom, alice):
     add_rows(classroom, alice, 0)
     add_rows(classroom, alice, 1)
 
@@ -161,7 +159,7 @@ def test_classes_are_listed_without_pairing_each_pupil_with_each_alert_of_the_ye
     assert not [one for one in asked if 'JOIN "teacher_dashboard_alerts"' in one["sql"]]
 
 
-def test_no_page_of_a_row_shows_what_is_missing_as_none(operator, classroom, alice):
+def test_no_change_page_shows_a_missing_value_as_none(operator, classroom, alice):
     add_rows(classroom, alice, 0)
     snapshots.take_snapshot(classroom, "fractions-lab", *snapshots.window_before(timezone.now()))
     rows = [row for model in admin.site._registry if (row := model.objects.first())]
@@ -176,14 +174,14 @@ def test_no_page_of_a_row_shows_what_is_missing_as_none(operator, classroom, ali
 
 
 @pytest.mark.parametrize("label", LISTS)
-def test_a_list_is_named_in_words(label):
+def test_model_verbose_names_are_readable(label):
     model = next(model for model in admin.site._registry if model._meta.label_lower == label)
 
     assert "claude" not in model._meta.verbose_name
     assert not str(model._meta.verbose_name_plural).endswith(("itys", "chs", "sss"))
 
 
-def test_the_index_says_what_needs_an_operator_now(operator, classroom, alice):
+def test_admin_index_counts_critical_alerts_and_waiting_tasks(operator, classroom, alice):
     add_rows(classroom, alice, 0)
 
     page = operator.get("/admin/").content.decode()
@@ -193,8 +191,8 @@ def test_the_index_says_what_needs_an_operator_now(operator, classroom, alice):
     assert "<b>1</b>critical alerts open" in operator.get("/admin/needs-now/").content.decode()
 
 
-def test_who_has_left_is_not_counted_among_the_pupils_on_no_roster(operator, classroom):
-    """After the first leaver the counter was red for a year, and a wrong pseudonym one among many."""
+def test_students_who_left_are_not_counted_as_on_no_roster(operator, classroom):
+    """Otherwise one leaver would keep the counter red for a year and hide a wrong pseudonym among the rest."""
     Student.objects.ensure({"stranger": "maths"})
     Student.objects.create(student_id="without-maths", sourced_id="u1")
     classroom.enrollments.filter(student="s-0").update(ended_on=timezone.now().date())
@@ -209,17 +207,17 @@ def test_who_has_left_is_not_counted_among_the_pupils_on_no_roster(operator, cla
     assert listed("unassigned") == ["s-0", "stranger", "without-maths"]
 
 
-def test_what_needs_an_operator_is_for_staff(client):
+def test_needs_now_fragment_requires_sign_in(client):
     assert client.get("/admin/needs-now/").status_code == 302
 
 
-def test_a_part_that_is_asked_for_after_the_login_is_over_loads_its_page_anew(client):
+def test_admin_fragment_after_session_expiry_returns_401_and_reloads(client):
     answer = client.get("/admin/needs-now/", headers={"HX-Request": "true"}, follow=True)
 
     assert (answer.status_code, answer["HX-Refresh"]) == (401, "true")
 
 
-def test_that_an_alert_only_stands_in_the_list_is_said_in_words(admin_client, alert):
+def test_alert_list_shows_interruption_in_words_instead_of_an_icon(admin_client, alert):
     page = admin_client.get(reverse("admin:usability_teacherdashboardalert_changelist")).content.decode()
 
     assert "calls the teacher" in page
@@ -236,9 +234,7 @@ def test_that_an_alert_only_stands_in_the_list_is_said_in_words(admin_client, al
         ("usability_satisfactionrating", "view_ratings"),
     ],
 )
-def test_an_operators_look_at_one_pupil_is_recorded_and_a_list_of_many_is_not(
-    label, look, operator, classroom, alice
-):
+def test_viewing_one_student_is_logged_but_listing_many_is_not(label, look, operator, classroom, alice):
     for number in (0, 1):
         about = {"student_id": f"s-{number}", "app_name": "fractions-lab"}
         services.record_rating(**about, session_id="s", rating=2, feedback_text="It went too fast")
@@ -257,7 +253,7 @@ def test_an_operators_look_at_one_pupil_is_recorded_and_a_list_of_many_is_not(
     assert looks.count() == 2
 
 
-def test_a_search_for_a_pupil_is_recorded_though_the_pseudonym_is_part_of_another(operator, classroom):
+def test_student_search_is_logged_even_if_the_id_is_a_prefix_of_another(operator, classroom):
     for student_id in ("s-1", "s-10"):
         services.record_rating(student_id=student_id, app_name="fractions-lab", session_id="s", rating=2)
 
@@ -267,7 +263,7 @@ def test_a_search_for_a_pupil_is_recorded_though_the_pseudonym_is_part_of_anothe
 
 
 @pytest.mark.parametrize(("action", "state"), [("resolve", "resolved"), ("dismiss", "dismissed")])
-def test_an_alert_is_closed_on_its_own_page_and_no_other_with_it(action, state, operator, classroom, alice):
+def test_closing_an_alert_on_its_page_affects_no_other_alert(action, state, operator, classroom, alice):
     for number in range(2):
         add_rows(classroom, alice, number)
     alert, other = classroom.alerts.order_by("student_id")
@@ -290,9 +286,7 @@ def test_an_alert_is_closed_on_its_own_page_and_no_other_with_it(action, state, 
         ("delete_user", "auth.user", "delete_selected"),
     ],
 )
-def test_no_button_works_for_somebody_who_may_not_see_the_row(
-    permission, label, action, client, classroom, alice
-):
+def test_row_action_returns_403_without_view_permission(permission, label, action, client, classroom, alice):
     DetectorProfile.objects.create(classroom=classroom, state="draft")
     Student.objects.get_or_create(student_id="s-0")
     row = apps.get_model(label).objects.first()
@@ -309,7 +303,7 @@ def test_no_button_works_for_somebody_who_may_not_see_the_row(
 
 
 @pytest.mark.parametrize(("field", "status"), [("student_id", 200), ("display_name", 403)])
-def test_a_button_takes_the_pupil_whom_the_address_names_by_pseudonym(field, status, operator):
+def test_row_action_accepts_to_field_for_the_pseudonym_but_not_the_name(field, status, operator):
     pupil = Student.objects.create(student_id="by-pseudonym", display_name="Named")
     address = reverse("admin:usability_student_change", args=[getattr(pupil, field)])
 
@@ -319,7 +313,7 @@ def test_a_button_takes_the_pupil_whom_the_address_names_by_pseudonym(field, sta
     assert status == 403 or answer.context["rows"] == [pupil]
 
 
-def test_a_person_has_the_buttons_that_can_do_something(operator, alice):
+def test_user_page_offers_only_the_applicable_actions(operator, alice):
     def buttons(user):
         page = operator.get(reverse("admin:auth_user_change", args=[user.pk]))
         return [verb.action for verb in page.context["verbs"]]
@@ -330,7 +324,7 @@ def test_a_person_has_the_buttons_that_can_do_something(operator, alice):
 
 
 @pytest.mark.parametrize(("lasted_s", "words"), [(42, "42 s"), (3 * 86_400, "3\N{NO-BREAK SPACE}days")])
-def test_a_signal_is_seen_and_then_resolved_on_its_own_page(lasted_s, words, operator, classroom):
+def test_event_can_be_acknowledged_and_resolved_on_its_page(lasted_s, words, operator, classroom):
     now = timezone.now()
     event = services.record_event(
         student_id="s-0",
@@ -350,9 +344,7 @@ def test_a_signal_is_seen_and_then_resolved_on_its_own_page(lasted_s, words, ope
     assert f">{words}<" in page.text
 
 
-def test_an_alert_that_was_ticked_is_meant_also_where_it_has_left_the_lists_filter(
-    operator, classroom, alice
-):
+def test_action_applies_to_a_selected_alert_that_has_left_the_list_filter(operator, classroom, alice):
     add_rows(classroom, alice, 0)
     alert = classroom.alerts.get()
     services.acknowledge_alert(alert.pk, who=alice)
@@ -374,7 +366,7 @@ def test_an_alert_that_was_ticked_is_meant_also_where_it_has_left_the_lists_filt
         ("auth_group", "delete_selected"),
     ],
 )
-def test_an_action_on_what_can_be_no_row_is_refused(operator, page, action, key):
+def test_action_with_a_malformed_primary_key_returns_400(operator, page, action, key):
     answer = operator.post(reverse(f"admin:{page}_changelist"), {"action": action, "_selected_action": [key]})
 
     assert answer.status_code == 400
@@ -383,7 +375,7 @@ def test_an_action_on_what_can_be_no_row_is_refused(operator, page, action, key)
 @pytest.mark.parametrize(
     ("across", "status", "resolved"), [(" ", 400, 0), ("", 302, 1), ("0", 302, 1), ("1", 302, 2)]
 )
-def test_an_action_is_for_all_rows_only_where_that_is_said(
+def test_action_applies_to_all_rows_only_when_select_across_is_1(
     operator, classroom, alice, across, status, resolved
 ):
     for number in range(2):
@@ -407,11 +399,11 @@ def test_an_action_is_for_all_rows_only_where_that_is_said(
         "autocomplete/?app_label=usability&model_name=enrollment&field_name=student&term=%00",
     ],
 )
-def test_nul_in_a_search_or_filter_is_answered(operator, address):
+def test_nul_character_in_a_search_or_filter_returns_200(operator, address):
     assert operator.get(f"/admin/{address}").status_code == 200
 
 
-def test_a_search_for_nul_finds_nothing(operator):
+def test_search_with_a_nul_character_finds_nothing(operator):
     pages = [operator.get("/admin/auth/user/", {"q": text}) for text in ("operator", "operator\0", "\0")]
 
     assert [page.context["cl"].result_count for page in pages] == [1, 0, 0]

@@ -24,23 +24,23 @@ def strip(*marks: Mark, usual: tuple[float, float] | None = None) -> Strip:
     return Strip(ends_at=NOON, length_s=600, marks=marks, usual_low=low, usual_high=high)
 
 
-def test_the_end_of_a_strip_is_on_the_right_and_ten_minutes_ago_on_the_left():
+def test_strip_runs_from_ten_minutes_ago_on_the_left_to_now_on_the_right():
     placed = charts.placed_on_strip(strip(Mark("right", 0), Mark("wrong", 600)))
 
     assert [(one.kind, one.x) for one in placed] == [("right", 268.0), ("wrong", 4.0)]
 
 
-def test_answers_of_one_moment_stand_side_by_side_in_their_order():
+def test_simultaneous_answers_are_drawn_side_by_side_in_order():
     placed = charts.placed_on_strip(strip(Mark("right", 0), Mark("wrong", 0), Mark("wrong", 0)))
 
     assert [(one.kind, one.x) for one in placed] == [("right", 260.0), ("wrong", 264.0), ("wrong", 268.0)]
 
 
-def test_what_is_older_than_the_strip_is_left_out():
+def test_marks_older_than_the_strip_are_omitted():
     assert charts.placed_on_strip(strip(Mark("wrong", 601))) == ()
 
 
-def test_a_pause_ends_where_it_ended_and_never_begins_before_the_strip():
+def test_pause_mark_ends_at_its_time_and_is_clipped_to_the_strip():
     (inside,) = charts.placed_on_strip(strip(Mark("pause", 60, 120)))
     (over,) = charts.placed_on_strip(strip(Mark("pause", 540, 300)))
 
@@ -49,7 +49,7 @@ def test_a_pause_ends_where_it_ended_and_never_begins_before_the_strip():
     assert over.x == 4.0
 
 
-def test_corrections_above_the_usual_are_drawn_beside_answers_and_usual_ones_are_not():
+def test_only_corrections_above_the_usual_range_are_drawn_beside_answers():
     usual = strip(Mark("right", 10), Mark("corrections", 30, 0.1), usual=(0.05, 0.2))
     above = strip(Mark("right", 10), Mark("corrections", 30, 0.5), usual=(0.05, 0.2))
 
@@ -57,7 +57,7 @@ def test_corrections_above_the_usual_are_drawn_beside_answers_and_usual_ones_are
     assert [one.kind for one in charts.placed_on_strip(above)] == ["right", "over"]
 
 
-def test_a_bar_of_corrections_covers_no_answer():
+def test_corrections_bar_is_drawn_behind_the_answers():
     both = strip(Mark("right", 12), Mark("corrections", 10, 0.5), usual=(0.05, 0.2))
 
     drawn = render_to_string("portal/_strip.html", {"strip": both})
@@ -65,19 +65,19 @@ def test_a_bar_of_corrections_covers_no_answer():
     assert drawn.index("c-over") < drawn.index("c-right")
 
 
-def test_the_band_of_the_usual_is_drawn_where_it_is_known():
+def test_usual_range_band_is_drawn_only_when_known():
     top, height = charts.band_on_strip(strip(usual=(0.1, 0.2)))
 
     assert (top, height) == (19.0, 6.0)
     assert charts.band_on_strip(strip()) is None
 
 
-def test_a_band_above_the_strip_has_no_height_below_zero():
+def test_band_above_the_strip_has_zero_height():
     assert charts.band_on_strip(strip(usual=(0.6, 0.8))) == (1.0, 0.0)
 
 
 @pytest.mark.parametrize(("hours", "step"), [(1, 10), (24, 240), (24 * 7, 1440)])
-def test_an_axis_has_at_most_ten_round_ticks(hours, step):
+def test_axis_has_at_most_ten_round_ticks(hours, step):
     axis = charts.axis(NOON - dt.timedelta(hours=hours, minutes=7), NOON)
 
     assert 2 <= len(axis.ticks) <= 10
@@ -93,14 +93,14 @@ def test_an_axis_has_at_most_ten_round_ticks(hours, step):
         ("Europe/Berlin", 7, ["18 00:00", "19 00:00", "20 00:00", "21 00:00"]),
     ],
 )
-def test_an_axis_is_marked_by_the_clock_of_the_school(zone, days, ticks):
+def test_axis_ticks_follow_the_school_time_zone(zone, days, ticks):
     with timezone.override(zone):
         axis = charts.axis(NOON - dt.timedelta(days=days), NOON)
 
     assert [f"{moment:%d %H:%M}" for _, moment in axis.ticks][:4] == ticks
 
 
-def test_days_begin_at_midnight_also_after_the_clocks_have_changed():
+def test_day_ticks_stay_at_midnight_across_a_dst_change():
     with timezone.override("Europe/Berlin"):
         axis = charts.axis(dt.datetime(2026, 10, 23, tzinfo=dt.UTC), dt.datetime(2026, 10, 28, tzinfo=dt.UTC))
 
@@ -114,7 +114,7 @@ def test_days_begin_at_midnight_also_after_the_clocks_have_changed():
         ("2026-10-25T01:25Z", ["02:30", "02:40", "02:50", "02:00", "02:10", "02:20"]),
     ],
 )
-def test_the_hour_in_which_the_clocks_change_is_marked_as_they_showed_it(end, ticks):
+def test_ticks_during_a_dst_change_show_wall_clock_times(end, ticks):
     until = dt.datetime.fromisoformat(end)
     with timezone.override("Europe/Berlin"):
         axis = charts.axis(until - dt.timedelta(hours=1), until)
@@ -122,31 +122,31 @@ def test_the_hour_in_which_the_clocks_change_is_marked_as_they_showed_it(end, ti
     assert [f"{moment:%H:%M}" for _, moment in axis.ticks] == ticks
 
 
-def test_a_tick_at_the_edge_whose_words_would_be_cut_off_is_left_out():
+def test_edge_tick_is_omitted_if_its_label_would_be_clipped():
     axis = charts.axis(NOON - dt.timedelta(minutes=61), NOON)
 
     assert [f"{moment:%H:%M}" for _, moment in axis.ticks][:2] == ["11:10", "11:20"]
 
 
-def test_a_moment_outside_an_axis_stays_on_its_edge():
+def test_time_outside_the_axis_is_clamped_to_its_edge():
     axis = charts.axis(NOON - dt.timedelta(hours=1), NOON)
 
     assert axis.x(NOON - dt.timedelta(days=1)) == charts.TIMELINE_LEFT
     assert axis.x(NOON + dt.timedelta(days=1)) == charts.TIMELINE_RIGHT
 
 
-def test_the_scale_of_the_shares_has_round_numbers():
+def test_share_chart_scale_uses_round_percentages():
     chart = trend_charts.share_chart(trends(5, 5))
 
     assert [row.words for row in chart.rows] == ["0 %", "15 %", "30 %", "45 %", "60 %"]
 
 
-def test_an_unknown_span_is_the_shortest():
+def test_unknown_timeline_span_defaults_to_an_hour():
     assert timeline.span_of("century").key == "hour"
 
 
 def trends(*with_signal: int) -> Trends:
-    """Weeks of a class of twenty, the last of which has only begun."""
+    """Return weekly trends for a class of twenty, in which the last week has only just begun."""
     monday = dt.date(2026, 11, 23)
     spans = []
     for back, n in enumerate(reversed(with_signal)):
@@ -157,7 +157,7 @@ def trends(*with_signal: int) -> Trends:
     return Trends(uuid4(), "7B", NOON, NOON, "week", 20, 0.0, tuple(reversed(spans)), **nothing)
 
 
-def test_a_week_that_has_only_begun_is_no_trend():
+def test_incomplete_week_is_excluded_from_the_trend():
     chart = trend_charts.share_chart(trends(15, 15, 14, 16, 0))
 
     assert chart.finding == "No clear change in how many pupils had a signal"
@@ -176,7 +176,7 @@ def test_a_week_that_has_only_begun_is_no_trend():
         ("unclear", "No clear change in right answers after help"),
     ],
 )
-def test_a_title_says_more_were_right_only_where_they_were(verdict, finding):
+def test_help_chart_title_matches_the_effect_verdict(verdict, finding):
     effect = Effect(verdict, 0.5, 50, 0.4, 0.6, 0.6, 50, 0.5, 0.7, 600, compared="more_than_without_help")
 
     (chart,) = trend_charts.help_charts(replace(trends(1), help_kinds=(HelpKind("hinted", 12, effect),)))
@@ -184,23 +184,23 @@ def test_a_title_says_more_were_right_only_where_they_were(verdict, finding):
     assert chart.finding == finding
 
 
-def test_weeks_that_are_over_are_compared():
+def test_drop_across_completed_weeks_is_reported_as_a_trend():
     chart = trend_charts.share_chart(trends(15, 14, 3, 2, 15))
 
     assert chart.finding == "Fewer pupils had a signal than at first"
 
 
-def test_three_weeks_do_not_show_how_much_weeks_differ():
+def test_three_completed_weeks_are_too_few_for_a_trend():
     assert trend_charts.share_chart(trends(15, 14, 2, 0)).finding == "Too little data for a trend"
 
 
-def test_one_hard_week_at_the_end_is_no_trend():
+def test_one_outlier_week_at_the_end_is_not_a_trend():
     chart = trend_charts.share_chart(trends(5, 7, 6, 5, 4, 14, 0))
 
     assert chart.finding == "No clear change in how many pupils had a signal"
 
 
-def test_a_change_too_small_for_two_weeks_shows_over_many():
+def test_small_change_is_reported_as_a_trend_over_many_weeks():
     chart = trend_charts.share_chart(trends(*[10] * 6, *[6] * 6, 0))
 
     assert chart.finding == "Fewer pupils had a signal than at first"
@@ -210,12 +210,12 @@ def test_a_change_too_small_for_two_weeks_shows_over_many():
 @pytest.mark.parametrize(
     ("period", "begins"), [("days", "2026-11-12T00:00:00+13:00"), ("weeks", "2026-10-05T00:00:00+13:00")]
 )
-def test_a_period_begins_with_a_whole_day_or_week_of_the_school(period, begins):
+def test_period_starts_at_a_day_or_week_boundary_in_the_school_zone(period, begins):
     with timezone.override("Pacific/Auckland"):
         assert trend_charts.period_of(period).since(NOON).isoformat() == begins
 
 
-def test_two_weeks_are_fourteen_days_also_when_the_clocks_have_changed():
+def test_two_week_period_spans_fourteen_days_across_a_dst_change():
     with timezone.override("Europe/Berlin"):
         since = trend_charts.period_of("days").since(dt.datetime.fromisoformat("2026-10-27T22:30Z"))
 
@@ -230,7 +230,7 @@ def rendered(template: str, **values: object) -> str:
     ("seconds", "said"),
     [(None, "–"), (40, "40 s"), (60, "1 min"), (3599, "59 min"), (7500, "2 h 5 min"), (-3, "0 s")],
 )
-def test_a_duration_is_said_as_a_teacher_reads_it(seconds, said):
+def test_minutes_filter_formats_seconds_minutes_and_hours(seconds, said):
     assert rendered("{{ span|minutes }}", span=seconds) == said
 
 
@@ -238,7 +238,7 @@ def test_a_duration_is_said_as_a_teacher_reads_it(seconds, said):
     ("place", "corner"),
     [("A1", "(-1, -1)"), ("C2", "(9, 4)"), ("F5", "(24, 19)"), ("", "None"), ("G1", "None"), ("A6", "None")],
 )
-def test_a_seat_has_its_place_on_the_locator_if_that_is_large_enough(place, corner):
+def test_seat_locator_has_a_position_only_for_seats_within_its_grid(place, corner):
     assert rendered("{% seat_corner place as corner %}{{ corner }}", place=place) == corner
 
 
@@ -246,13 +246,13 @@ def effect(verdict: str, before: float | None = 0.4, after: float | None = 0.8) 
     return Effect(verdict, before, 10, 0.2, 0.6, after, 5, 0.5, 0.9, 600)
 
 
-def test_what_came_after_help_is_said_with_its_counts():
+def test_effect_description_includes_shares_and_answer_counts():
     said = rendered("{{ effect|in_words }}", effect=effect("better"))
 
     assert said == "more right after: 40 % right before (10 answers), 80 % after (5)"
 
 
-def test_too_little_data_says_so():
+def test_effect_without_enough_data_is_described_as_too_little_data():
     assert (
         rendered("{{ effect|in_words }}", effect=effect("unclear", before=None)) == "too little data to say"
     )

@@ -46,7 +46,7 @@ def page_of(client, classroom, name, **query):
 
 @pytest.fixture
 def history(classroom, alice):
-    """Four more pupils; five weeks of signals, help with its effect, ratings and snapshots."""
+    """Add four more students, and five weeks of signals, interventions with effects, ratings and snapshots."""
     for number in range(3, 7):
         pupil = Student.objects.create(student_id=f"s-{number}", display_name=f"Pupil {number}")
         Enrollment.objects.create(student=pupil, classroom=classroom)
@@ -126,24 +126,24 @@ def history(classroom, alice):
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_of_somebody_elses_class_is_not_found(name, as_charlie, classroom):
+def test_class_pages_return_404_to_another_teacher(name, as_charlie, classroom):
     assert page_of(as_charlie, classroom, name).status_code == 404
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_asks_for_a_sign_in(name, client, classroom):
+def test_class_pages_require_sign_in(name, client, classroom):
     assert page_of(client, classroom, name).status_code == 302
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_opens_for_both_teachers_of_the_class(name, client, classroom, alice, bob, history):
+def test_class_pages_open_for_teacher_and_co_teacher(name, client, classroom, alice, bob, history):
     for who in (alice, bob):
         client.force_login(who)
         assert page_of(client, classroom, name).status_code == 200
 
 
 @pytest.mark.parametrize("part", ["rules", "seats", "pause"])
-def test_nothing_of_somebody_elses_class_is_set(part, as_charlie, classroom):
+def test_settings_post_by_another_teacher_returns_404_and_changes_nothing(part, as_charlie, classroom):
     answer = as_charlie.post(
         reverse("portal:settings", args=[classroom.pk]), {"part": part, "minutes": "10", "seat:s-0": "A1"}
     )
@@ -156,7 +156,7 @@ def test_nothing_of_somebody_elses_class_is_set(part, as_charlie, classroom):
 # ---------------------------------------------------------------- trends
 
 
-def test_trends_say_how_it_went_and_with_what_certainty(as_alice, classroom, history):
+def test_trends_show_findings_with_caveats_and_name_no_teacher(as_alice, classroom, history):
     page = page_of(as_alice, classroom, "trends").content.decode()
 
     assert "No clear change in how many pupils had a signal" in page
@@ -168,7 +168,7 @@ def test_trends_say_how_it_went_and_with_what_certainty(as_alice, classroom, his
     assert "Alice" not in re.sub(r"<header.*?</header>", "", page, flags=re.DOTALL)
 
 
-def test_a_period_is_chosen_as_a_fragment(as_alice, classroom, history):
+def test_htmx_trends_request_returns_a_fragment_for_the_period(as_alice, classroom, history):
     fragment = as_alice.get(
         reverse("portal:trends", args=[classroom.pk]), {"period": "days"}, headers=HTMX
     ).content.decode()
@@ -178,21 +178,21 @@ def test_a_period_is_chosen_as_a_fragment(as_alice, classroom, history):
     assert "in a day" in fragment
 
 
-def test_trends_without_data_tick_nothing_off_and_warn_of_nothing_that_is_not_shown(as_alice, classroom):
+def test_trends_without_data_show_no_check_mark_or_caveat(as_alice, classroom):
     page = page_of(as_alice, classroom, "trends").content.decode()
 
     assert "#i-check" not in page
     assert "with care" not in page
 
 
-def test_trends_of_a_class_without_data_say_unknown(as_alice, classroom):
+def test_trends_without_data_show_empty_state_messages(as_alice, classroom):
     page = page_of(as_alice, classroom, "trends").content.decode()
 
     assert "Nothing to draw yet" in page
     assert "Too few ratings to show" in page
 
 
-def test_the_periods_of_an_archived_class_end_with_its_last_lesson(as_alice, classroom, history):
+def test_trend_periods_of_an_archived_class_end_with_its_last_lesson(as_alice, classroom, history):
     long_ago = 320 * DAY
     ClassroomMetricsSnapshot.objects.update(
         window_start=F("window_start") - long_ago, window_end=F("window_end") - long_ago
@@ -207,16 +207,14 @@ def test_the_periods_of_an_archived_class_end_with_its_last_lesson(as_alice, cla
     assert (found.class_hours, len(lines)) == (2.5, 1 + 15)
 
 
-def test_few_ratings_are_not_shown_and_enough_are(as_alice, classroom, history):
+def test_ratings_are_shown_only_when_there_are_enough(as_alice, classroom, history):
     assert "3.3 of 5 on average, 15 ratings" in page_of(as_alice, classroom, "trends").content.decode()
 
     SatisfactionRating.objects.exclude(session_id="0").delete()
     assert "Too few ratings to show" in page_of(as_alice, classroom, "trends").content.decode()
 
 
-def test_trends_ask_the_database_a_fixed_number_of_times(
-    as_alice, classroom, history, django_assert_max_num_queries
-):
+def test_trends_page_makes_at_most_20_queries(as_alice, classroom, history, django_assert_max_num_queries):
     with django_assert_max_num_queries(20):
         page_of(as_alice, classroom, "trends")
 
@@ -224,7 +222,7 @@ def test_trends_ask_the_database_a_fixed_number_of_times(
 # ---------------------------------------------------------------- the signals as a table
 
 
-def test_signals_are_exported_and_the_look_at_each_pupil_is_recorded(as_alice, classroom, history):
+def test_csv_export_lists_signals_and_logs_access_to_each_student(as_alice, classroom, history):
     answer = page_of(as_alice, classroom, "signals-csv", period="weeks")
     rows = list(csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig"))))
 
@@ -237,7 +235,7 @@ def test_signals_are_exported_and_the_look_at_each_pupil_is_recorded(as_alice, c
     assert set(looks.values_list("student_id", flat=True)) == {"s-0", "s-1", "s-2"}
 
 
-def test_of_too_many_signals_the_latest_are_exported_and_the_name_says_so(
+def test_truncated_export_keeps_the_latest_signals_and_says_so_in_its_name(
     as_alice, classroom, history, monkeypatch
 ):
     whole = page_of(as_alice, classroom, "signals-csv")
@@ -253,7 +251,7 @@ def test_of_too_many_signals_the_latest_are_exported_and_the_name_says_so(
     assert "signals-7B-Maths-latest-4-" in cut["Content-Disposition"]
 
 
-def test_the_times_of_exported_signals_are_the_school_s(as_alice, classroom, history):
+def test_csv_export_uses_the_school_time_zone(as_alice, classroom, history):
     classroom.school.time_zone = "Asia/Kolkata"
     classroom.school.save()
     today = timezone.localdate(timezone=ZoneInfo("Asia/Kolkata"))
@@ -266,7 +264,7 @@ def test_the_times_of_exported_signals_are_the_school_s(as_alice, classroom, his
     assert f"-{today}.csv" in answer["Content-Disposition"]
 
 
-def test_of_several_visits_the_first_is_when_help_came(as_alice, alice, classroom, alert):
+def test_csv_export_gives_the_time_of_the_first_of_several_interventions(as_alice, alice, classroom, alert):
     first = timezone.now()
     services.record_intervention(alert.pk, who=alice, kind="paired", now=first + dt.timedelta(minutes=5))
     services.record_intervention(alert.pk, who=alice, kind="hinted", now=first)
@@ -277,7 +275,7 @@ def test_of_several_visits_the_first_is_when_help_came(as_alice, alice, classroo
     assert (row["help"], row["helped_at"]) == ("hinted, paired", first.isoformat(timespec="seconds"))
 
 
-def test_a_cell_is_never_a_formula(as_alice, classroom, history):
+def test_csv_export_escapes_a_cell_that_starts_a_formula(as_alice, classroom, history):
     rows = csv.DictReader(
         io.StringIO(page_of(as_alice, classroom, "signals-csv").content.decode("utf-8-sig"))
     )
@@ -285,7 +283,7 @@ def test_a_cell_is_never_a_formula(as_alice, classroom, history):
     assert {row["reason"] for row in rows} == {"'=5 wrong answers in a row"}
 
 
-def test_nor_is_a_part_of_one_where_cells_end_at_semicolons(as_alice, classroom, history):
+def test_csv_export_escapes_a_formula_after_a_semicolon(as_alice, classroom, history):
     Student.objects.filter(student_id="s-0").update(display_name="Bartek;=1+1;")
 
     text = page_of(as_alice, classroom, "signals-csv").content.decode()
@@ -317,7 +315,7 @@ def save(client, classroom, **changed):
     return client.post(reverse("portal:settings", args=[classroom.pk]), rules(**changed))
 
 
-def test_all_rules_are_one_version_and_the_page_says_who_made_it(as_alice, alice, classroom):
+def test_saving_settings_creates_one_version_and_shows_its_changes(as_alice, alice, classroom):
     answer = save(as_alice, classroom)
 
     assert answer["Location"].endswith("?saved=rules")
@@ -332,20 +330,20 @@ def test_all_rules_are_one_version_and_the_page_says_who_made_it(as_alice, alice
     assert "Saved at" in page
 
 
-def test_a_save_that_is_sent_again_is_no_conflict(as_alice, classroom):
+def test_resent_settings_save_is_idempotent(as_alice, classroom):
     answers = [save(as_alice, classroom).status_code for _ in range(2)]
 
     assert (answers, DetectorProfile.objects.count()) == ([302, 302], 1)
 
 
-def test_saving_what_holds_already_makes_no_version(as_alice, classroom):
+def test_saving_unchanged_settings_creates_no_version(as_alice, classroom):
     save(as_alice, classroom)
     save(as_alice, classroom, version="1")
 
     assert DetectorProfile.objects.count() == 1
 
 
-def test_saving_what_holds_for_every_class_leaves_the_class_to_follow_it(as_alice, classroom):
+def test_saving_the_inherited_global_settings_creates_no_class_profile(as_alice, classroom):
     save_version(who=None, classroom=None, changes={"parameters": {"error_streak": {"warn": 4}}})
 
     answer = save(as_alice, classroom, alerts="1", burst="3", preset="balanced", detectors=OFFERED, quiet="")
@@ -354,7 +352,7 @@ def test_saving_what_holds_for_every_class_leaves_the_class_to_follow_it(as_alic
     assert not classroom.profiles.exists()
 
 
-def test_so_does_saving_the_defaults_before_an_admin_has_set_anything(as_alice, classroom):
+def test_saving_the_built_in_defaults_creates_no_class_profile(as_alice, classroom):
     answer = save(as_alice, classroom, alerts="1", burst="3", preset="balanced", detectors=OFFERED, quiet="")
 
     assert answer.status_code == 302
@@ -371,7 +369,7 @@ def test_so_does_saving_the_defaults_before_an_admin_has_set_anything(as_alice, 
         {"parameters": {"episodes": {}}},
     ],
 )
-def test_settings_that_are_saved_as_they_are_shown_make_no_version(as_alice, classroom, changes):
+def test_saving_the_settings_form_as_displayed_creates_no_version(as_alice, classroom, changes):
     save_version(who=None, classroom=None, changes=changes)
     shown = page_of(as_alice, classroom, "settings").context["form"].initial
 
@@ -379,7 +377,7 @@ def test_settings_that_are_saved_as_they_are_shown_make_no_version(as_alice, cla
     assert not classroom.profiles.exists()
 
 
-def test_a_corrected_form_does_not_overwrite_a_co_teacher_either(as_alice, classroom, bob):
+def test_resubmitting_after_a_validation_error_still_detects_a_conflict(as_alice, classroom, bob):
     def version_on(answer):
         return re.search(r'name="version" value="(\d+)"', answer.content.decode())[1]
 
@@ -393,7 +391,9 @@ def test_a_corrected_form_does_not_overwrite_a_co_teacher_either(as_alice, class
 
 
 @pytest.mark.parametrize(("is_activated", "status"), [(True, 409), (False, 302)])
-def test_a_draft_is_in_the_way_of_a_save_once_it_holds(as_alice, bob, classroom, is_activated, status):
+def test_draft_conflicts_with_a_save_only_once_it_is_activated(
+    as_alice, bob, classroom, is_activated, status
+):
     draft = save_version(who=None, classroom=classroom, state="draft", changes={"alert_burst": 9})
     version = page_of(as_alice, classroom, "settings").context["form"].initial["version"]
     if is_activated:
@@ -407,7 +407,7 @@ def test_a_draft_is_in_the_way_of_a_save_once_it_holds(as_alice, bob, classroom,
     assert ("Bob has changed these settings" in answer.content.decode()) == is_activated
 
 
-def test_what_a_co_teacher_changed_meanwhile_is_not_overwritten(as_alice, classroom, bob):
+def test_settings_changed_by_a_co_teacher_meanwhile_return_409(as_alice, classroom, bob):
     services.profiles.save_version(who=bob, classroom=classroom, changes={"alerts_per_10_min": 3})
 
     answer = save(as_alice, classroom)
@@ -430,7 +430,7 @@ def test_what_a_co_teacher_changed_meanwhile_is_not_overwritten(as_alice, classr
         ("detectors", ["mood"], "mood"),
     ],
 )
-def test_a_wrong_value_is_told_and_nothing_is_saved(as_alice, classroom, field, value, said):
+def test_invalid_setting_returns_422_and_saves_nothing(as_alice, classroom, field, value, said):
     answer = save(as_alice, classroom, **{field: value})
 
     assert answer.status_code == 422
@@ -438,7 +438,7 @@ def test_a_wrong_value_is_told_and_nothing_is_saved(as_alice, classroom, field, 
     assert not DetectorProfile.objects.exists()
 
 
-def test_what_an_admin_has_tuned_stays_when_a_teacher_saves(as_alice, alice, classroom):
+def test_teacher_save_keeps_parameters_tuned_by_an_admin(as_alice, alice, classroom):
     services.profiles.save_version(
         who=alice,
         classroom=classroom,
@@ -454,7 +454,7 @@ def test_what_an_admin_has_tuned_stays_when_a_teacher_saves(as_alice, alice, cla
     assert row.parameters["detectors"] == {"error_streak": {"warn": 4}, "idle": {"enabled": False}}
 
 
-def test_the_signals_that_are_ticked_are_on(as_alice, classroom):
+def test_ticked_detectors_are_enabled_in_the_default_profile(as_alice, classroom):
     ticked = re.findall(
         r'name="detectors" value="(\w+)" checked', page_of(as_alice, classroom, "settings").text
     )
@@ -463,7 +463,7 @@ def test_the_signals_that_are_ticked_are_on(as_alice, classroom):
     assert set(ticked) <= signals_on(DetectorProfile())
 
 
-def test_a_signal_that_an_admin_has_turned_on_stays_on_when_a_teacher_saves(as_alice, classroom):
+def test_teacher_save_keeps_a_detector_enabled_by_an_admin(as_alice, classroom):
     save_version(who=None, classroom=None, changes={"parameters": {"shift": {"enabled": True}}})
 
     save(as_alice, classroom)
@@ -476,12 +476,14 @@ def signals_on(row):
 
 
 def told(client, classroom):
-    """What each version is said to have changed, the newest first."""
+    """Return the changes that the settings page lists for each version, newest first."""
     return [changes for _version, changes in page_of(client, classroom, "settings").context["history"]]
 
 
 @pytest.mark.parametrize("state", ["draft", "shadow"])
-def test_a_version_is_told_against_what_held_and_not_against_a_trial(as_alice, bob, classroom, state):
+def test_history_compares_with_the_last_active_version_and_not_a_draft_or_shadow(
+    as_alice, bob, classroom, state
+):
     save(as_alice, classroom)
     for burst in (8, 9):
         services.profiles.save_version(
@@ -493,7 +495,7 @@ def test_a_version_is_told_against_what_held_and_not_against_a_trial(as_alice, b
     assert told(as_alice, classroom)[0] == ["Signals: Earlier"]
 
 
-def test_what_a_teacher_changed_stays_when_the_rules_for_every_class_change(as_alice, bob, classroom):
+def test_history_entry_is_unaffected_by_later_global_profile_changes(as_alice, bob, classroom):
     services.profiles.save_version(
         who=bob, classroom=None, changes={"alerts_per_10_min": 2, "alert_burst": 4}
     )
@@ -504,7 +506,7 @@ def test_what_a_teacher_changed_stays_when_the_rules_for_every_class_change(as_a
     assert told(as_alice, classroom) == [["Signals: Later and surer"]]
 
 
-def test_drafts_are_not_what_holds_however_many_there_are(as_alice, bob, classroom):
+def test_settings_page_shows_the_active_version_despite_many_drafts(as_alice, bob, classroom):
     save(as_alice, classroom)
     for _ in range(9):
         services.profiles.save_version(who=bob, classroom=classroom, state="draft", changes={})
@@ -515,7 +517,7 @@ def test_drafts_are_not_what_holds_however_many_there_are(as_alice, bob, classro
     assert "Version 1 of this class" in page.content.decode()
 
 
-def test_a_preset_that_is_chosen_beside_a_tuned_detector_is_shown(as_alice, bob, classroom):
+def test_preset_is_shown_and_saved_alongside_a_tuned_detector(as_alice, bob, classroom):
     tuned = {"detectors": {"error_streak": {"warn": 4}}}
     services.profiles.save_version(who=bob, classroom=classroom, changes={"parameters": tuned})
 
@@ -527,14 +529,14 @@ def test_a_preset_that_is_chosen_beside_a_tuned_detector_is_shown(as_alice, bob,
 
 
 @pytest.mark.parametrize(("alerts", "status"), [("10", 302), ("11", 422)])
-def test_no_budget_is_saved_that_detection_would_cut(as_alice, classroom, alerts, status):
+def test_budget_above_the_detection_limit_is_refused(as_alice, classroom, alerts, status):
     answer = save(as_alice, classroom, alerts=alerts, per_minutes="5")
 
     assert answer.status_code == status
     assert ("At most 20 in 10 min." in answer.content.decode()) == (status == 422)
 
 
-def test_quiet_hours_are_told_with_their_days(as_alice, operator, classroom):
+def test_quiet_hours_are_described_with_their_days(as_alice, operator, classroom):
     save(as_alice, classroom)
     save(as_alice, classroom, version="1", days=list("1234567"))
 
@@ -548,7 +550,7 @@ def test_quiet_hours_are_told_with_their_days(as_alice, operator, classroom):
 
 
 @pytest.mark.parametrize("days", [{}, {"days": []}, {"days": None}])
-def test_quiet_hours_that_an_admin_has_set_for_every_day_stay(as_alice, alice, classroom, days):
+def test_teacher_save_keeps_every_day_quiet_hours_added_by_an_admin(as_alice, alice, classroom, days):
     stretches = [{"from": "12:00", "until": "13:00"}, {"from": "16:00", "until": "07:00", **days}]
     save_version(who=alice, classroom=None, changes={"quiet_hours": stretches})
 
@@ -557,7 +559,7 @@ def test_quiet_hours_that_an_admin_has_set_for_every_day_stay(as_alice, alice, c
     assert kept == {"days": [1, 2, 3, 4, 5, 6, 7], "from": "16:00", "until": "07:00"}
 
 
-def test_quiet_hours_beyond_the_one_stretch_of_the_form_are_told(as_alice, alice, classroom):
+def test_settings_page_lists_additional_quiet_hours_set_by_an_admin(as_alice, alice, classroom):
     address = reverse("portal:settings", args=[classroom.pk])
     stretches = [{"from": "12:00", "until": "13:00"}, {"days": [1, 5], "from": "16:00", "until": "07:00"}]
     without = as_alice.get(address).content.decode()
@@ -570,12 +572,12 @@ def test_quiet_hours_beyond_the_one_stretch_of_the_form_are_told(as_alice, alice
     )
 
 
-def test_a_budget_of_next_to_nothing_is_the_least_there_is(as_alice, classroom):
+def test_tiny_budget_is_clamped_to_the_longest_interval(as_alice, classroom):
     assert save(as_alice, classroom, alerts="1e-310").status_code == 302
     assert profile_of(DetectorProfile.objects.get()).budget.interval_s == LONGEST_INTERVAL_S
 
 
-def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classroom):
+def test_seat_editor_uses_full_names_when_short_names_collide(as_alice, classroom):
     Student.objects.filter(student_id="s-1").update(display_name="Bartek Wozniak")
 
     page = page_of(as_alice, classroom, "settings").content.decode()
@@ -583,7 +585,7 @@ def test_who_shares_a_short_name_is_told_apart_on_the_seat_map(as_alice, classro
     assert re.findall(r'data-short="([^"]+)"', page) == ["Bartek Wolski", "Bartek Wozniak", "Thandi Z."]
 
 
-def test_seats_are_saved_and_a_taken_one_is_told_by_name(as_alice, classroom):
+def test_seats_can_be_swapped_and_a_taken_seat_error_names_its_occupant(as_alice, classroom):
     where = reverse("portal:settings", args=[classroom.pk])
 
     swapped = as_alice.post(where, {"part": "seats", "seat:s-0": "c2", "seat:s-1": "B3"})
@@ -595,7 +597,7 @@ def test_seats_are_saved_and_a_taken_one_is_told_by_name(as_alice, classroom):
     assert "seat D4 is taken by" in taken.content.decode().lower().replace("seat d4", "seat D4")
 
 
-def test_seats_that_a_co_teacher_has_changed_meanwhile_stay(as_alice, classroom, bob):
+def test_saving_seats_keeps_a_co_teachers_concurrent_change(as_alice, classroom, bob):
     page = page_of(as_alice, classroom, "settings").content.decode()
     table = dict(re.findall(r'name="((?:seat|was):[^"]+)" value="([^"]*)"', page))
     services.set_seats(classroom.pk, who=bob, seats={"s-0": "A1"})
@@ -608,7 +610,7 @@ def test_seats_that_a_co_teacher_has_changed_meanwhile_stay(as_alice, classroom,
     assert seats == {"s-0": "A1", "s-1": "E5", "s-2": "D4"}
 
 
-def test_a_pause_is_set_and_ended_here_too(as_alice, classroom):
+def test_pause_can_be_set_and_ended_on_the_settings_page(as_alice, classroom):
     where = reverse("portal:settings", args=[classroom.pk])
 
     as_alice.post(where, {"part": "pause", "minutes": "45"})
@@ -621,7 +623,7 @@ def test_a_pause_is_set_and_ended_here_too(as_alice, classroom):
     assert classroom.paused_until is None
 
 
-def test_a_budget_is_tried_on_the_last_two_weeks(as_alice, classroom, history):
+def test_budget_preview_replays_the_last_two_weeks(as_alice, classroom, history):
     little = page_of(as_alice, classroom, "budget-preview", alerts="0", per_minutes="10", burst="0")
     much = page_of(as_alice, classroom, "budget-preview", alerts="20", per_minutes="5", burst="20")
     wrong = page_of(as_alice, classroom, "budget-preview", alerts="x", per_minutes="10", burst="0")
@@ -632,7 +634,7 @@ def test_a_budget_is_tried_on_the_last_two_weeks(as_alice, classroom, history):
 
 
 @pytest.mark.parametrize(("class_hours", "rate"), [(1 / 12, None), (2.0, 1.5)])
-def test_minutes_of_work_make_no_rate_an_hour(class_hours, rate):
+def test_budget_preview_omits_the_hourly_rate_for_minutes_of_data(class_hours, rate):
     preview = BudgetPreview(interrupting=3, waiting=1, class_hours=class_hours)
 
     page = render_to_string("portal/_budget_preview.html", {"preview": preview})
@@ -644,7 +646,7 @@ def test_minutes_of_work_make_no_rate_an_hour(class_hours, rate):
 # ---------------------------------------------------------------- the pupil's page
 
 
-def test_a_pupils_page_tells_an_effect_in_words(as_alice, classroom, history):
+def test_student_page_describes_the_effect_of_help(as_alice, classroom, history):
     page = as_alice.get(
         reverse("portal:student", args=[classroom.pk, "s-0"]), {"span": "week"}
     ).content.decode()
@@ -653,7 +655,7 @@ def test_a_pupils_page_tells_an_effect_in_words(as_alice, classroom, history):
     assert "Too few moments without help to compare with." in page
 
 
-def test_a_pupils_page_looks_back_from_a_moment(as_alice, classroom, history):
+def test_student_page_shows_history_up_to_the_until_parameter(as_alice, classroom, history):
     where = reverse("portal:student", args=[classroom.pk, "s-0"])
     then = (timezone.now() - 29 * DAY + dt.timedelta(minutes=20)).isoformat()
 
@@ -661,7 +663,7 @@ def test_a_pupils_page_looks_back_from_a_moment(as_alice, classroom, history):
     assert as_alice.get(where, {"until": "whenever"}).status_code == 200
 
 
-def test_a_page_that_looks_back_is_drawn_anew_for_the_same_time(as_alice, classroom, history):
+def test_student_fragment_url_keeps_the_until_parameter(as_alice, classroom, history):
     then = (timezone.now() - 29 * DAY + dt.timedelta(minutes=20)).isoformat()
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"]), {"until": then})
 

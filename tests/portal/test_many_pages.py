@@ -25,7 +25,7 @@ ROUTINE = {"Prefer": "wait=0"}
 
 
 class Pages:
-    """Ask one paced view, in which the picture of `/slow` is being drawn until `may_end`."""
+    """Sends requests to one paced view, in which rendering `/slow` blocks until `may_end` is set."""
 
     def __init__(self, rf, threads):
         self._rf, self._threads = rf, threads
@@ -58,7 +58,7 @@ def pages(rf, monkeypatch):
         made.may_end.set()
 
 
-def test_a_picture_with_an_alert_waits_for_its_turn_and_one_without_is_put_off(pages):
+def test_busy_server_queues_urgent_fragments_and_defers_routine_ones_with_204(pages):
     pages.keep_busy()
 
     urgent = pages.ask()
@@ -69,7 +69,7 @@ def test_a_picture_with_an_alert_waits_for_its_turn_and_one_without_is_put_off(p
     assert pages.ask(headers=ROUTINE).result(SOON_S).status_code == 200
 
 
-def test_a_class_that_takes_long_does_not_hold_up_the_others(pages, monkeypatch):
+def test_slow_fragment_does_not_block_other_classes(pages, monkeypatch):
     monkeypatch.setattr(pacing, "TURN_S", 0.05)
     pages.keep_busy()
 
@@ -77,7 +77,7 @@ def test_a_class_that_takes_long_does_not_hold_up_the_others(pages, monkeypatch)
 
 
 @pytest.mark.parametrize(("backlog", "is_first"), [(20, True), (math.inf, False)])
-async def test_the_event_loop_goes_first_but_not_for_ever(rf, monkeypatch, backlog, is_first):
+async def test_rendering_yields_to_a_busy_event_loop_for_a_bounded_time(rf, monkeypatch, backlog, is_first):
     monkeypatch.setattr(pacing, "GIVE_WAY_S", SOON_S if is_first else 0.05)
     request, done = rf.get("/"), []
     request.user = User()
@@ -97,13 +97,13 @@ async def test_the_event_loop_goes_first_but_not_for_ever(rf, monkeypatch, backl
     assert (done_before == backlog) is is_first
 
 
-def test_strangers_take_no_turn(pages):
+def test_anonymous_requests_take_no_rendering_slot(pages):
     pages.keep_busy(AnonymousUser)
 
     assert pages.ask(headers=ROUTINE).result(SOON_S).status_code == 200
 
 
-def test_whose_turn_does_not_come_is_told_to_ask_again(pages, monkeypatch):
+def test_fragment_that_waits_too_long_returns_503_with_retry_after(pages, monkeypatch):
     monkeypatch.setattr(pacing, "WAIT_S", 0.05)
     pages.keep_busy()
 
@@ -113,7 +113,7 @@ def test_whose_turn_does_not_come_is_told_to_ask_again(pages, monkeypatch):
 
 
 @pytest.mark.django_db
-def test_only_the_pupil_who_has_changed_is_drawn_again(as_alice, classroom):
+def test_only_the_changed_student_is_rendered_again(as_alice, classroom):
     path = reverse("portal:live-fragment", args=[classroom.pk])
     as_alice.get(path)
     seated = classroom.enrollments.exclude(seat="").first()
@@ -122,10 +122,10 @@ def test_only_the_pupil_who_has_changed_is_drawn_again(as_alice, classroom):
     again = as_alice.get(path)
 
     assert [one.name for one in again.templates[1:]] == ["portal/_seat.html", "portal/_working.html"]
-    assert again.text.count("&lt;Renamed&gt;") == 3  # seat, list, and the list's button
+    assert again.text.count("&lt;Renamed&gt;") == 3  # The seat, the list entry and its button.
 
 
-def test_a_part_is_drawn_anew_for_another_time_zone():
+def test_cached_template_part_is_rendered_again_for_another_time_zone():
     page = Template(
         '{% load gaia %}{% part "portal/_working.html" classroom_id=id pupil=pupil last_helped=at %}'
     )

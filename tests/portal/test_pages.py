@@ -44,7 +44,7 @@ from usability.stream_partition import partition_of
 pytestmark = pytest.mark.django_db
 
 
-def test_an_address_that_is_cut_short_leads_to_the_page_above(as_alice, classroom):
+def test_truncated_url_redirects_to_the_parent_page(as_alice, classroom):
     of_class = f"/classes/{classroom.pk}/"
     cut = ("/classes", "/classes/", of_class[:-1], f"{of_class}students", f"{of_class}students/")
 
@@ -62,20 +62,20 @@ def test_an_address_that_is_cut_short_leads_to_the_page_above(as_alice, classroo
         ("/%2Felsewhere.example", None),
     ],
 )
-def test_a_page_is_found_without_its_last_slash(client, address, led_to):
+def test_known_url_without_trailing_slash_redirects_and_unknown_returns_404(client, address, led_to):
     answer = client.get(address)
 
     assert (answer.status_code, answer.get("Location")) == (302 if led_to else 404, led_to)
 
 
-def test_it_asks_for_a_sign_in(client):
+def test_home_page_redirects_anonymous_users_to_sign_in(client):
     answer = client.get("/")
 
     assert answer.status_code == 302
     assert answer["Location"].startswith("/sign-in/")
 
 
-def test_it_signs_a_teacher_in_for_eight_hours(client, alice, classroom):
+def test_teacher_sign_in_creates_an_eight_hour_http_only_session(client, alice, classroom):
     answer = client.post("/sign-in/", {"username": "alice", "password": "a-long-password-1"}, follow=True)
 
     assert answer.redirect_chain[-1][0] == "/"
@@ -86,9 +86,7 @@ def test_it_signs_a_teacher_in_for_eight_hours(client, alice, classroom):
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("name", ["nobody", "alice"])
-def test_a_sign_in_leaves_the_database_to_others_while_the_password_is_hashed(
-    client, alice, settings, monkeypatch, name
-):
+def test_sign_in_releases_the_database_connection_while_hashing(client, alice, settings, monkeypatch, name):
     settings.PASSWORD_HASHERS = PASSWORD_HASHERS
     alice.set_password("another-password")
     alice.save()
@@ -104,7 +102,7 @@ def test_a_sign_in_leaves_the_database_to_others_while_the_password_is_hashed(
 
 
 @pytest.mark.parametrize("asks", [Backend().authenticate, async_to_sync(Backend().aauthenticate)])
-def test_a_hash_that_is_made_anew_undoes_no_lock_out_of_that_moment(alice, settings, asks):
+def test_password_rehash_does_not_undo_a_concurrent_lock_out(alice, settings, asks):
     settings.PASSWORD_HASHERS = PASSWORD_HASHERS
     alice.password = PBKDF2PasswordHasher().encode("a-long-password-1", "some-salt", iterations=1)
     alice.save()
@@ -122,7 +120,7 @@ def test_a_hash_that_is_made_anew_undoes_no_lock_out_of_that_moment(alice, setti
     assert not alice.has_usable_password()
 
 
-def test_a_password_of_an_earlier_version_signs_in_and_is_hashed_anew(client, alice, settings):
+def test_pbkdf2_password_signs_in_and_is_rehashed_with_argon2(client, alice, settings):
     settings.PASSWORD_HASHERS = PASSWORD_HASHERS
     alice.password = PBKDF2PasswordHasher().encode("a-long-password-1", "some-salt", iterations=1)
     alice.save()
@@ -134,8 +132,8 @@ def test_a_password_of_an_earlier_version_signs_in_and_is_hashed_anew(client, al
     assert alice.password.startswith("argon2$argon2id$v=19$m=47104,t=1,p=1$")
 
 
-def test_a_pupil_who_tries_passwords_shuts_no_teacher_out(alice, bob):
-    """All in a school have one address."""
+def test_password_guessing_does_not_lock_out_a_teachers_known_browser(alice, bob):
+    """Everyone in a school shares one IP address."""
     hers, right = Client(), {"username": "alice", "password": "a-long-password-1"}
     hers.post("/sign-in/", right)
     hers.post("/sign-out/")
@@ -149,7 +147,7 @@ def test_a_pupil_who_tries_passwords_shuts_no_teacher_out(alice, bob):
 
 
 def known_browser(name, password):
-    """The cookie of a browser in which that name has signed in."""
+    """Sign in as `name` and return the resulting known-browser cookie."""
     answer = Client().post("/sign-in/", {"username": name, "password": password})
     return answer.cookies[sign_in.BROWSER_COOKIE].value
 
@@ -161,7 +159,7 @@ def showing(cookie):
 
 
 @pytest.mark.parametrize("cookie_is", ["another's", "made up"])
-def test_no_cookie_but_one_of_her_own_sign_in_gives_more_tries_at_her_password(alice, bob, cookie_is):
+def test_foreign_or_forged_browser_cookie_does_not_bypass_the_lockout(alice, bob, cookie_is):
     right = {"username": "alice", "password": "a-long-password-1"}
     cookie = {
         "another's": known_browser("bob", "a-long-password-2"),
@@ -173,8 +171,8 @@ def test_no_cookie_but_one_of_her_own_sign_in_gives_more_tries_at_her_password(a
     assert showing(cookie).post("/sign-in/", right).status_code == 429
 
 
-def test_who_goes_on_trying_makes_no_row_longer(client):
-    """Each try writes the row anew, and it stays for as long as they come."""
+def test_repeated_failed_sign_ins_do_not_grow_the_attempt_row(client):
+    """Each attempt rewrites the row, which is kept for as long as attempts continue."""
     sizes = set()
     for _ in range(12):
         client.post(
@@ -186,7 +184,7 @@ def test_who_goes_on_trying_makes_no_row_longer(client):
     assert (len(sizes), row.failures_since_start) == (1, 12)
 
 
-def test_nor_an_operator_out_of_the_admin(operator):
+def test_password_guessing_does_not_lock_out_an_operators_known_browser(operator):
     theirs, right = Client(), {"username": "operator", "password": "a-long-password-9"}
     theirs.post("/admin/login/", right)
     theirs.post("/admin/logout/")
@@ -199,7 +197,7 @@ def test_nor_an_operator_out_of_the_admin(operator):
 @pytest.mark.parametrize(
     ("addresses", "status"), [("2001:db8::{}", 429), ("2001:db8:{}::1", 200), ("::ffff:192.0.2.{}", 200)]
 )
-def test_the_addresses_of_one_ipv6_network_are_one_place_for_wrong_passwords(alice, addresses, status):
+def test_failed_sign_ins_from_one_ipv6_network_share_a_limit(alice, addresses, status):
     guess = {"username": "alice", "password": "guess"}
 
     answers = [Client(REMOTE_ADDR=addresses.format(number)).post("/sign-in/", guess) for number in range(10)]
@@ -210,11 +208,12 @@ def test_the_addresses_of_one_ipv6_network_are_one_place_for_wrong_passwords(ali
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("page", ["/sign-in/", "/admin/login/"])
 @pytest.mark.parametrize("is_known", [False, True])
-def test_passwords_of_a_name_are_tried_one_after_the_other(alice, monkeypatch, page, is_known):
-    """Those that are tried together are all tried before the first counts as wrong, however many are allowed."""
+def test_password_checks_for_one_username_are_serialised(alice, monkeypatch, page, is_known):
+    """Concurrent guesses would all be checked before the first counts as a failure, whatever the limit."""
     both, met = Barrier(2), []
     cookie = known_browser("alice", "a-long-password-1") if is_known else ""
-    monkeypatch.setattr(sign_in, "_strangers_cores", Semaphore(2))  # on two cores they take turns anyway
+    # With two cores they would be serialised anyway.
+    monkeypatch.setattr(sign_in, "_strangers_cores", Semaphore(2))
 
     def tried(*_arguments, **_given):
         with suppress(BrokenBarrierError):
@@ -234,8 +233,8 @@ def test_passwords_of_a_name_are_tried_one_after_the_other(alice, monkeypatch, p
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_flood_of_passwords_keeps_no_teacher_out(alice, monkeypatch):
-    """Each takes a core for a while, also when its sender has hung up."""
+def test_sign_in_flood_does_not_block_a_teachers_known_browser(alice, monkeypatch):
+    """Each password check occupies a core for a while, even if its sender has disconnected."""
     hers, right = Client(), {"username": "alice", "password": "a-long-password-1"}
     hers.post("/sign-in/", right)
     hers.post("/sign-out/")
@@ -268,38 +267,38 @@ def test_a_flood_of_passwords_keeps_no_teacher_out(alice, monkeypatch):
     assert begun == 1
 
 
-def test_an_operator_is_signed_in_for_no_longer(client, operator):
+def test_admin_session_lasts_eight_hours(client, operator):
     client.post("/admin/login/", {"username": "operator", "password": "a-long-password-9"})
 
     assert client.session.get_expiry_age() == 8 * 3600
 
 
 @pytest.mark.parametrize("page", ["/", "/admin/", "/account/second-factor/"])
-def test_a_page_allows_nothing_inline_or_from_elsewhere_and_stands_in_no_frame(operator, page):
+def test_csp_forbids_inline_and_external_content_and_framing(operator, page):
     policy = set(operator.get(page)["Content-Security-Policy"].split("; "))
 
     assert {"default-src 'self'", "script-src 'self'", "style-src 'self'", "frame-ancestors 'none'"} <= policy
 
 
-def test_a_browser_keeps_no_page_of_a_class_for_who_goes_back_after_the_sign_out(as_alice, classroom):
+def test_live_page_is_sent_with_cache_control_no_store(as_alice, classroom):
     assert "no-store" in as_alice.get(f"/classes/{classroom.pk}/")["Cache-Control"]
 
 
-def test_an_english_page_says_so_to_a_browser_that_prefers_german(as_alice, classroom):
+def test_page_declares_english_to_a_browser_that_prefers_german(as_alice, classroom):
     page = as_alice.get("/", headers={"Accept-Language": "de"})
 
     assert b'<html lang="en"' in page.content
 
 
-def test_it_says_that_a_password_is_wrong_without_saying_which_part(client, alice):
+def test_sign_in_error_is_the_same_for_wrong_password_and_unknown_user(client, alice):
     answer = client.post("/sign-in/", {"username": "alice", "password": "nope"})
 
     assert answer.status_code == 200
     assert b"sign-in-error" in answer.content
 
 
-def test_no_report_of_a_pupil_hides_the_pupils_page(as_alice, classroom):
-    """The longest pause that an app may report goes farther back than there were dates."""
+def test_student_page_renders_after_an_extremely_long_reported_pause(as_alice, classroom):
+    """The longest pause that an app may report would begin before the earliest representable date."""
     told = {"student_id": "s-0", "app_name": "fractions-lab", "metric_type": "pause", "metric_value": 1e15}
     assert services.record_metrics([told]).accepted == 1
 
@@ -310,7 +309,7 @@ def test_no_report_of_a_pupil_hides_the_pupils_page(as_alice, classroom):
 
 @pytest.fixture
 def browser():
-    """One that is asked for the token of its forms."""
+    """Provide a client that enforces CSRF checks."""
     return Client(enforce_csrf_checks=True)
 
 
@@ -318,7 +317,7 @@ def token_of(page):
     return re.search(r'name="csrfmiddlewaretoken" value="([^"]+)"', page.content.decode())[1]
 
 
-def test_a_tap_on_a_page_from_before_the_last_sign_in_loads_it_anew(browser, alice, classroom):
+def test_htmx_csrf_failure_returns_403_and_reloads(browser, alice, classroom):
     browser.force_login(alice)
 
     answer = browser.post(f"/classes/{classroom.pk}/", headers={"HX-Request": "true"})
@@ -326,7 +325,7 @@ def test_a_tap_on_a_page_from_before_the_last_sign_in_loads_it_anew(browser, ali
     assert (answer.status_code, answer["HX-Refresh"]) == (403, "true")
 
 
-def test_a_second_tab_that_still_asks_for_a_sign_in_goes_on_as_well(browser, alice, classroom):
+def test_stale_sign_in_form_in_a_second_tab_redirects_to_next(browser, alice, classroom):
     fields = {"username": "alice", "password": "a-long-password-1", "next": f"/classes/{classroom.pk}/"}
     first, second = (token_of(browser.get("/sign-in/")) for _tab in range(2))
     browser.post("/sign-in/", fields | {"csrfmiddlewaretoken": first})
@@ -337,14 +336,14 @@ def test_a_second_tab_that_still_asks_for_a_sign_in_goes_on_as_well(browser, ali
     assert answer["Location"] == f"/classes/{classroom.pk}/"
 
 
-def test_a_sign_in_from_elsewhere_is_refused(browser, alice):
+def test_sign_in_without_csrf_token_is_refused(browser, alice):
     answer = browser.post("/sign-in/", {"username": "alice", "password": "a-long-password-1"})
 
     assert answer.status_code == 403
     assert "_auth_user_id" not in browser.session
 
 
-def test_a_form_from_before_the_last_sign_in_says_what_to_do(browser, alice, classroom):
+def test_csrf_failure_page_tells_the_user_to_reload(browser, alice, classroom):
     browser.force_login(alice)
 
     answer = browser.post(reverse("portal:settings", args=[classroom.pk]), {"part": "seats"})
@@ -361,11 +360,11 @@ def test_a_form_from_before_the_last_sign_in_says_what_to_do(browser, alice, cla
     ],
     ids=["500", "403"],
 )
-def test_a_failure_says_what_to_do(rf, answer_of, words):
+def test_error_pages_tell_the_user_what_to_do(rf, answer_of, words):
     assert words in answer_of(rf.get("/")).content.decode()
 
 
-def test_it_lists_my_classes_only(as_alice, as_charlie, classroom):
+def test_my_classes_lists_only_the_teachers_own_classes(as_alice, as_charlie, classroom):
     assert b"7B Maths" in as_alice.get("/").content
 
     nothing = as_charlie.get("/")
@@ -374,8 +373,8 @@ def test_it_lists_my_classes_only(as_alice, as_charlie, classroom):
     assert b"No class is assigned to you" in nothing.content
 
 
-def test_the_classes_of_a_city_come_a_page_at_a_time(operator, classroom, monkeypatch):
-    """The page is read again every ten seconds, and of 1,500 classes that took four."""
+def test_my_classes_page_is_paginated(operator, classroom, monkeypatch):
+    """The page refreshes every ten seconds, and rendering 1,500 classes takes four."""
     monkeypatch.setattr("usability.portal.views.CLASSES_A_PAGE", 1)
     Classroom.objects.create(school=classroom.school, name="9A Art")
 
@@ -387,7 +386,7 @@ def test_the_classes_of_a_city_come_a_page_at_a_time(operator, classroom, monkey
     assert "9A Art" in second
 
 
-def test_the_trends_of_a_class_are_found_when_the_school_year_is_over(as_alice, classroom, operator):
+def test_my_classes_links_to_the_trends_of_archived_classes(as_alice, classroom, operator):
     classroom.enrollments.update(ended_on=dt.date(2026, 7, 10))
     classroom.is_archived = True
     classroom.save()
@@ -396,10 +395,10 @@ def test_the_trends_of_a_class_are_found_when_the_school_year_is_over(as_alice, 
 
     trends = reverse("portal:trends", args=[classroom.pk])
     assert f'<a href="{trends}?period=year">7B Maths (Jul 2026)</a>' in page
-    assert "Trends of past classes" not in operator.get("/").content.decode()  # who taught none of them
+    assert "Trends of past classes" not in operator.get("/").content.decode()  # The operator taught none.
 
 
-def test_it_shows_who_needs_me_and_why(as_alice, classroom, alert):
+def test_live_page_shows_a_card_with_its_reason_and_the_cursor(as_alice, classroom, alert):
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     assert "5 wrong answers in a row on item 8" in page
@@ -407,7 +406,7 @@ def test_it_shows_who_needs_me_and_why(as_alice, classroom, alert):
     assert 'data-cursor="1"' in page
 
 
-def test_good_news_asks_for_no_way_to_the_pupil(as_alice, classroom):
+def test_recovery_card_offers_dismiss_but_not_on_my_way(as_alice, classroom):
     services.raise_alert(
         classroom=classroom,
         student_id="s-0",
@@ -424,7 +423,7 @@ def test_good_news_asks_for_no_way_to_the_pupil(as_alice, classroom):
     assert 'data-verb="on-my-way"' not in page
 
 
-def test_a_hand_that_is_up_is_not_called_calm(as_alice, classroom):
+def test_class_with_a_help_request_is_not_shown_as_calm(as_alice, classroom):
     services.raise_alert(
         classroom=classroom,
         student_id="s-0",
@@ -442,7 +441,7 @@ def test_a_hand_that_is_up_is_not_called_calm(as_alice, classroom):
     assert "class-card-help" in classes
 
 
-def test_a_class_without_data_is_unknown_and_not_calm(as_alice, classroom):
+def test_class_without_data_is_shown_as_unknown_and_not_calm(as_alice, classroom):
     live = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     assert "No app has sent anything in the last hour" in live
@@ -450,7 +449,7 @@ def test_a_class_without_data_is_unknown_and_not_calm(as_alice, classroom):
     assert "0 of 3 are working" in live
 
 
-def test_a_class_without_pupils_and_seats_says_what_to_do(as_alice, classroom):
+def test_live_page_of_an_empty_class_says_what_to_do(as_alice, classroom):
     classroom.enrollments.all().delete()
 
     live = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
@@ -459,7 +458,7 @@ def test_a_class_without_pupils_and_seats_says_what_to_do(as_alice, classroom):
     assert f'href="{reverse("portal:settings", args=[classroom.pk])}#seats-form"' in live
 
 
-def test_quiet_hours_of_a_whole_day_say_that_a_request_for_help_waits_too(as_alice, classroom):
+def test_all_day_quiet_hours_note_says_that_help_requests_wait_too(as_alice, classroom):
     always = {"days": [1, 2, 3, 4, 5, 6, 7], "from": "00:00", "until": "00:00"}
     DetectorProfile.objects.create(classroom=classroom, quiet_hours=[always])
 
@@ -470,7 +469,7 @@ def test_quiet_hours_of_a_whole_day_say_that_a_request_for_help_waits_too(as_ali
     assert "help requests still call you" not in page
 
 
-def test_a_class_that_is_archived_says_so_also_where_its_page_is_open(as_alice, classroom):
+def test_live_fragment_shows_a_note_once_the_class_is_archived(as_alice, classroom):
     said = re.compile(r'id="archived"( hidden)?>')
     fragment = reverse("portal:live-fragment", args=[classroom.pk])
 
@@ -486,7 +485,7 @@ def test_a_class_that_is_archived_says_so_also_where_its_page_is_open(as_alice, 
 @pytest.mark.parametrize(
     "changed", ["static/portal/live.js", "static/look/portal.css", "templates/portal/_signal.html"]
 )
-def test_an_open_page_is_told_of_another_version_and_not_of_another_server(
+def test_page_fingerprint_depends_on_file_contents_and_not_their_location(
     as_alice, classroom, settings, tmp_path, changed
 ):
     def mark_of(project):
@@ -503,12 +502,12 @@ def test_an_open_page_is_told_of_another_version_and_not_of_another_server(
     assert mark_of(ours) == mark_of(same) != mark_of(newer)
 
 
-def test_the_keyboard_reaches_the_seats_where_nobody_sits_in_the_first(as_alice, classroom):
+def test_first_occupied_seat_is_the_tab_stop_of_the_seat_map(as_alice, classroom):
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     reached = re.findall(r'<a class="seat[^>]*tabindex="0"><span>([^<]+)', page)
 
-    assert reached == ["Noor A."]  # C2, the first that is taken
+    assert reached == ["Noor A."]  # C2 is the first occupied seat.
 
 
 def said(client, classroom):
@@ -516,7 +515,7 @@ def said(client, classroom):
     return [one["words"] for one in json.loads(calls)]
 
 
-def test_a_pupil_is_announced_with_a_seat_only_where_there_is_one(as_alice, classroom, alert):
+def test_announcement_includes_the_seat_only_if_the_student_has_one(as_alice, classroom, alert):
     seated = said(as_alice, classroom)
     classroom.enrollments.update(seat="")
 
@@ -524,14 +523,14 @@ def test_a_pupil_is_announced_with_a_seat_only_where_there_is_one(as_alice, clas
     assert said(as_alice, classroom) == ["Bartek W.: 5 wrong answers in a row on item 8."]
 
 
-def test_what_waits_in_the_list_is_not_announced(as_alice, classroom, alert):
+def test_non_interrupting_alert_is_not_announced(as_alice, classroom, alert):
     alert.is_interrupting = False
     alert.save()
 
     assert said(as_alice, classroom) == []
 
 
-def test_in_a_pause_nothing_calls_but_a_request_for_help(as_alice, classroom, alert):
+def test_only_help_requests_are_announced_during_a_pause(as_alice, classroom, alert):
     services.raise_alert(
         student_id="s-1", app_name="maths", alert_type="help", severity="warning", details={"reason": "Asked"}
     )
@@ -552,7 +551,7 @@ def at_work(student_id, counts_in):
     )
 
 
-def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, classroom):
+def test_live_page_names_students_whose_work_counts_in_another_class(as_alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     for student_id, counts_in in (("s-0", science), ("s-1", classroom)):
         at_work(student_id, counts_in)
@@ -562,7 +561,7 @@ def test_the_page_names_pupils_whose_work_counts_in_another_class(as_alice, clas
     assert "go to another of their classes: Bartek W.</b>" in page
 
 
-def test_a_class_whose_work_all_counts_in_another_is_not_called_well(as_alice, classroom):
+def test_class_whose_activity_all_counts_elsewhere_is_not_shown_as_calm(as_alice, classroom):
     at_work("s-0", Classroom.objects.create(school=classroom.school, name="7B Science"))
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
@@ -571,7 +570,7 @@ def test_a_class_whose_work_all_counts_in_another_is_not_called_well(as_alice, c
     assert "tally__none" not in page
 
 
-def test_a_lesson_can_be_ended_while_a_pupil_is_in_another(as_alice, alice, classroom):
+def test_end_lesson_is_offered_while_a_student_works_in_another_class(as_alice, alice, classroom):
     services.begin_lesson(classroom.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=10))
     at_work("s-0", Classroom.objects.create(school=classroom.school, name="7B Science"))
 
@@ -582,7 +581,7 @@ def test_a_lesson_can_be_ended_while_a_pupil_is_in_another(as_alice, alice, clas
     assert "All signals come here" not in page
 
 
-def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
+def test_more_than_five_students_in_another_class_are_counted_and_not_named(as_alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     for number in range(6):
         pupil = Student.objects.create(student_id=f"more-{number}")
@@ -598,14 +597,16 @@ def test_of_more_than_five_such_pupils_it_says_how_many(as_alice, classroom):
     ("lease_s", "judged_s", "is_said"),
     [
         (600, None, False),
-        (None, 120, False),  # being taken over
-        (86_400, 86_400, True),  # the clock was set back
+        (None, 120, False),  # The partition is being taken over.
+        (86_400, 86_400, True),  # The clock was set back.
         (-3600, -3600, True),
         (None, -3600, True),
         (None, None, True),
     ],
 )
-def test_a_class_that_no_worker_has_says_so(as_alice, classroom, monkeypatch, lease_s, judged_s, is_said):
+def test_halted_note_is_shown_when_no_worker_owns_the_class(
+    as_alice, classroom, monkeypatch, lease_s, judged_s, is_said
+):
     monkeypatch.setattr("usability.ownership.LEASE", dt.timedelta(minutes=10))
     until, judged = (one and timezone.now() + dt.timedelta(seconds=one) for one in (lease_s, judged_s))
     partition = partition_of(classroom_id=str(classroom.pk), student_id="")
@@ -616,9 +617,7 @@ def test_a_class_that_no_worker_has_says_so(as_alice, classroom, monkeypatch, le
     assert ('id="halted" role="alert">' in page) is is_said
 
 
-def test_where_detection_is_switched_off_the_live_class_says_that_nothing_comes(
-    as_alice, classroom, settings
-):
+def test_halted_note_is_shown_when_detection_is_disabled(as_alice, classroom, settings):
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False)
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
@@ -626,7 +625,7 @@ def test_where_detection_is_switched_off_the_live_class_says_that_nothing_comes(
     assert 'id="halted" role="alert">' in page
 
 
-def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):
+def test_live_fragment_and_page_show_the_same_card(as_alice, classroom, alert):
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
     fragment = as_alice.get(reverse("portal:live-fragment", args=[classroom.pk])).content.decode()
@@ -638,22 +637,22 @@ def test_the_fragment_is_what_the_page_shows(as_alice, classroom, alert):
 
 
 @pytest.mark.parametrize("name", ["live", "live-fragment"])
-def test_somebody_elses_class_is_not_found(as_charlie, classroom, name):
+def test_live_page_and_fragment_return_404_to_another_teacher(as_charlie, classroom, name):
     assert as_charlie.get(reverse(f"portal:{name}", args=[classroom.pk])).status_code == 404
 
 
-def test_somebody_elses_pupil_is_not_found(as_charlie, classroom):
+def test_student_page_returns_404_to_another_teacher(as_charlie, classroom):
     assert as_charlie.get(reverse("portal:student", args=[classroom.pk, "s-0"])).status_code == 404
 
 
-def test_it_shows_one_pupil(as_alice, classroom, alert):
+def test_student_page_shows_the_name_and_open_signal(as_alice, classroom, alert):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
     assert "Bartek Wolski" in page
     assert "5 wrong answers in a row on item 8" in page
 
 
-def test_help_is_called_the_same_in_the_table_as_beside_it(as_alice, alice, classroom, alert):
+def test_student_timeline_table_uses_the_portal_label_for_the_kind_of_help(as_alice, alice, classroom, alert):
     services.helped(alert.pk, who=alice, category="technical")
 
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
@@ -661,7 +660,7 @@ def test_help_is_called_the_same_in_the_table_as_beside_it(as_alice, alice, clas
     assert "Device or app, Alice" in page
 
 
-def test_a_pupil_of_two_classes_has_the_seat_of_the_class_one_looks_at(as_alice, alice, classroom):
+def test_student_in_two_classes_shows_the_seat_of_the_viewed_class(as_alice, alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     ClassroomTeacher.objects.create(classroom=science, user=alice)
     Enrollment.objects.create(classroom=science, student_id="s-0", seat="E5")
@@ -671,32 +670,30 @@ def test_a_pupil_of_two_classes_has_the_seat_of_the_class_one_looks_at(as_alice,
     assert [page.context["page"].pupil.seat for page in pages] == ["B3", "E5"]
 
 
-def test_a_pupil_is_not_found_under_another_class_of_the_same_teacher(as_alice, alice, classroom):
+def test_student_page_returns_404_under_a_class_the_student_is_not_in(as_alice, alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="8C Science")
     ClassroomTeacher.objects.create(classroom=science, user=alice)
 
     assert as_alice.get(reverse("portal:student", args=[science.pk, "s-0"])).status_code == 404
 
 
-def test_a_pupil_of_no_class_is_not_found(as_alice, classroom):
+def test_student_page_returns_404_for_an_unknown_student(as_alice, classroom):
     assert as_alice.get(reverse("portal:student", args=[classroom.pk, "s-99"])).status_code == 404
 
 
-def test_what_can_be_no_pupils_id_is_not_found(as_alice, classroom):
-    """PostgreSQL takes no NUL character."""
+def test_student_id_with_a_nul_character_returns_404(as_alice, classroom):
+    """PostgreSQL does not accept NUL characters."""
     address = reverse("portal:student", args=[classroom.pk, "s-0"])
 
     assert as_alice.get(address.replace("s-0", "%00")).status_code == 404
 
 
-def test_the_live_page_asks_the_database_a_fixed_number_of_times(
-    as_alice, classroom, alert, django_assert_max_num_queries
-):
+def test_live_page_makes_at_most_25_queries(as_alice, classroom, alert, django_assert_max_num_queries):
     with django_assert_max_num_queries(25):
         as_alice.get(reverse("portal:live", args=[classroom.pk]))
 
 
-def test_what_a_pupil_wrote_to_a_rating_is_on_the_pupils_page(as_alice, classroom):
+def test_student_page_shows_rating_feedback_escaped(as_alice, classroom):
     services.record_rating(
         student_id="s-0", app_name="fractions-lab", session_id="s", rating=2, feedback_text="<b>Too fast"
     )
@@ -706,7 +703,7 @@ def test_what_a_pupil_wrote_to_a_rating_is_on_the_pupils_page(as_alice, classroo
     assert "&lt;b&gt;Too fast" in page
 
 
-def test_a_look_at_a_pupil_is_recorded_and_the_page_says_so(as_alice, alice, classroom):
+def test_student_page_view_is_logged_and_the_page_says_so(as_alice, alice, classroom):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
     assert "Views of this page are recorded" in page
@@ -715,20 +712,20 @@ def test_a_look_at_a_pupil_is_recorded_and_the_page_says_so(as_alice, alice, cla
 
 
 @pytest.mark.parametrize("until", ["0001-01-01T00:00:00Z", "9999-12-31T23:59:59-14:00", "2026-02-30", "x"])
-def test_a_moment_that_is_none_is_now(as_alice, classroom, until):
+def test_invalid_or_out_of_range_until_parameter_defaults_to_now(as_alice, classroom, until):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"]), {"until": until})
 
     assert page.status_code == 200
     assert b"Up to now" not in page.content
 
 
-def test_a_look_that_was_refused_is_no_look(as_charlie, classroom):
+def test_refused_student_page_view_is_not_logged(as_charlie, classroom):
     as_charlie.get(reverse("portal:student", args=[classroom.pk, "s-0"]))
 
     assert not StudentAccess.objects.exists()
 
 
-def test_what_a_tap_changes_is_drawn_anew_within_the_same_look(as_alice, classroom, alert):
+def test_student_fragment_after_the_page_adds_no_access_log_entry(as_alice, classroom, alert):
     as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"]))
 
     part = as_alice.get(reverse("portal:student-fragment", args=[classroom.pk, "s-0"])).content.decode()
@@ -740,7 +737,7 @@ def test_what_a_tap_changes_is_drawn_anew_within_the_same_look(as_alice, classro
     assert StudentAccess.objects.count() == 1
 
 
-def test_asked_for_without_the_page_it_is_a_look_of_its_own(as_alice, alice, bob, classroom):
+def test_student_fragment_without_a_recent_page_view_is_logged_once(as_alice, alice, bob, classroom):
     earlier = {"user": alice, "student_id": "s-0", "action": "view_timeline"}
     for other in (
         {"user": bob},
@@ -756,12 +753,14 @@ def test_asked_for_without_the_page_it_is_a_look_of_its_own(as_alice, alice, bob
     assert StudentAccess.objects.filter(**earlier).count() == 2
 
 
-def test_the_part_that_is_drawn_anew_is_for_those_who_may_see_the_pupil(as_alice, as_charlie, classroom):
+def test_student_fragment_returns_404_to_another_teacher_or_for_unknown_student(
+    as_alice, as_charlie, classroom
+):
     assert as_charlie.get(reverse("portal:student-fragment", args=[classroom.pk, "s-0"])).status_code == 404
     assert as_alice.get(reverse("portal:student-fragment", args=[classroom.pk, "s-99"])).status_code == 404
 
 
-def test_times_are_those_of_the_school_and_the_page_names_its_zone(as_alice, alice, classroom, alert):
+def test_live_page_uses_and_names_the_school_time_zone(as_alice, alice, classroom, alert):
     classroom.school.time_zone = "Pacific/Auckland"
     classroom.school.save()
     there = alert.detected_at.astimezone(ZoneInfo("Pacific/Auckland"))
@@ -773,7 +772,7 @@ def test_times_are_those_of_the_school_and_the_page_names_its_zone(as_alice, ali
     assert f">{there:%H:%M}</time>" in card_html(classroom, live_signal(alert.pk, who=alice))
 
 
-def test_an_operator_sets_a_schools_zone_from_those_there_are(client, django_user_model, classroom):
+def test_school_form_accepts_only_known_time_zones(client, django_user_model, classroom):
     client.force_login(django_user_model.objects.create_superuser("olga"))
     address = reverse("admin:usability_school_change", args=[classroom.school_id])
 
@@ -785,7 +784,7 @@ def test_an_operator_sets_a_schools_zone_from_those_there_are(client, django_use
     assert classroom.school.time_zone == "Europe/Zurich"
 
 
-def test_every_span_of_an_earlier_moment_ends_there(as_alice, classroom):
+def test_span_links_and_why_form_keep_the_until_parameter(as_alice, classroom):
     address = reverse("portal:student", args=[classroom.pk, "s-0"])
 
     page = as_alice.get(
@@ -798,7 +797,7 @@ def test_every_span_of_an_earlier_moment_ends_there(as_alice, classroom):
     assert 'href="?span=hour"' in page
 
 
-def test_a_pupil_who_has_only_clicked_is_not_said_to_have_not_started(as_alice, classroom):
+def test_student_with_only_clicks_is_not_shown_as_not_started(as_alice, classroom):
     address = reverse("portal:student", args=[classroom.pk, "s-0"])
     before = as_alice.get(address).content.decode()
     at = timezone.now() - dt.timedelta(minutes=2)
@@ -813,7 +812,7 @@ def test_a_pupil_who_has_only_clicked_is_not_said_to_have_not_started(as_alice, 
     assert "The app was open" in page
 
 
-def test_a_pupils_page_of_now_names_no_moment(as_alice, classroom):
+def test_student_page_for_the_present_has_no_until_field_or_label(as_alice, classroom):
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
     assert 'name="until"' not in page

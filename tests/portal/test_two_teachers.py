@@ -40,7 +40,10 @@ VERBS = {
 
 @dataclass
 class Form:
-    """`left` are the steps that its tap has left, also in an undo, which may take back none but `meant`."""
+    """A rendered form. `left` holds the steps that its tap created, and an undo form inherits them.
+
+    An undo may take back only the steps in `meant`.
+    """
 
     teacher: int
     address: str
@@ -70,7 +73,7 @@ def standing(**which):
 
 
 def one_of(some, number):
-    """The latest for 0, which is where a failing example shrinks to."""
+    """Pick an item, counting from the end, so that a failing example shrinks towards the latest one."""
     return some[-1 - number % len(some)]
 
 
@@ -106,7 +109,7 @@ class Lesson(RuleBasedStateMachine):
 
     @rule(number=ANY, is_over=st.booleans())
     def an_episode_ends_or_goes_on(self, number, is_over):
-        """What `decisions` writes: it closes an open alert, and brings back one that a teacher has resolved."""
+        """Write what `decisions` would: close an open alert, or reopen one that a teacher has resolved."""
         alert = one_of(list(TeacherDashboardAlert.objects.order_by("first_seq")), number)
         row, now = TeacherDashboardAlert.objects.filter(pk=alert.pk), timezone.now()
         if alert.event.ended_at is not None:
@@ -167,7 +170,7 @@ class Lesson(RuleBasedStateMachine):
         twice = {one.alert_id for one in taken} & {one.alert_id for one in form.left & steps}
         assert not twice, "a tap that is sent again counts once"
         form.left |= taken
-        # An equal tap in another tab is this one too.
+        # The same tap from another tab counts as this tap too.
         meant = standing(actor=who, verb__in=VERBS[form.address.split("/")[-2]])
         undos = forms_on(answer.content.decode(), form.teacher, meant, form.left & standing())
         assert undos or not taken
@@ -197,7 +200,7 @@ class Lesson(RuleBasedStateMachine):
 
 
 class Clock:
-    """Goes on by a little whenever it is read, so that no two steps are of one moment."""
+    """A clock that advances on every read, so that no two steps have the same time."""
 
     def __init__(self):
         self.now = dt.datetime.now(dt.UTC)
@@ -207,7 +210,7 @@ class Clock:
         return self.now
 
 
-def test_whatever_two_teachers_tap_and_send_again(alice, bob, classroom, monkeypatch):
+def test_invariants_hold_for_any_taps_undos_and_resends_by_two_teachers(alice, bob, classroom, monkeypatch):
     clients = [(alice, Client()), (bob, Client())]
     for who, client in clients:
         client.force_login(who)

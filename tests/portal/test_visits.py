@@ -36,7 +36,9 @@ def ends(*alerts):
 
 
 @pytest.mark.parametrize("student_id", ["s-0", None], ids=["pupil", "class"])
-def test_who_set_out_is_asked_until_the_help_is_noted(as_alice, bob, classroom, student_id):
+def test_only_the_visiting_teacher_is_asked_did_you_help_until_it_is_recorded(
+    as_alice, bob, classroom, student_id
+):
     alert, as_bob = raised(classroom, student_id), Client()
     as_bob.force_login(bob)
     tap(as_alice, classroom, alert, "on-my-way")
@@ -50,7 +52,7 @@ def test_who_set_out_is_asked_until_the_help_is_noted(as_alice, bob, classroom, 
     assert Intervention.objects.get().alert == alert
 
 
-def test_a_visit_that_did_not_happen_leaves_a_moment_without_help(as_alice, alice, classroom, alert):
+def test_answering_i_did_not_clears_the_visit_and_the_question(as_alice, alice, classroom, alert):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=2))
     ends(alert)
 
@@ -63,7 +65,7 @@ def test_a_visit_that_did_not_happen_leaves_a_moment_without_help(as_alice, alic
 
 @pytest.mark.parametrize("step", [services.snooze_alert, services.acknowledge_alert])
 @pytest.mark.parametrize(("is_over", "state"), [(True, "resolved"), (False, "acknowledged")])
-def test_a_visit_is_taken_back_whatever_a_co_teacher_did_since(
+def test_visit_can_be_undone_without_affecting_a_co_teachers_later_step(
     as_alice, alice, bob, classroom, alert, step, is_over, state
 ):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=2))
@@ -81,7 +83,7 @@ def test_a_visit_is_taken_back_whatever_a_co_teacher_did_since(
     assert (undone.state, undone.helping_by, undone.snoozed_until) == (state, None, None)
 
 
-def test_an_undo_that_is_too_late_for_noted_help_does_not_take_back_its_visit(alice, alert):
+def test_late_undo_of_recorded_help_does_not_undo_the_visit(alice, alert):
     set_out = timezone.now() - dt.timedelta(minutes=2)
     services.on_my_way(alert.pk, who=alice, now=set_out)
     ends(alert)
@@ -94,7 +96,7 @@ def test_an_undo_that_is_too_late_for_noted_help_does_not_take_back_its_visit(al
     assert alert.helping_at == set_out
 
 
-def test_a_visit_is_not_taken_back_once_its_intervention_is_recorded(alice, alert):
+def test_visit_cannot_be_undone_once_its_intervention_is_recorded(alice, alert):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=2))
     services.record_intervention(alert.pk, who=alice, kind="hinted")
 
@@ -102,7 +104,7 @@ def test_a_visit_is_not_taken_back_once_its_intervention_is_recorded(alice, aler
         services.undo(alert.pk, who=alice)
 
 
-def test_a_co_teacher_who_came_second_can_go_when_the_first_does_not(alice, bob, alert):
+def test_co_teacher_can_take_over_after_the_first_undoes_on_my_way(alice, bob, alert):
     services.on_my_way(alert.pk, who=alice)
     services.acknowledge_alert(alert.pk, who=bob)
     services.on_my_way(alert.pk, who=bob)
@@ -111,14 +113,14 @@ def test_a_co_teacher_who_came_second_can_go_when_the_first_does_not(alice, bob,
     assert services.on_my_way(alert.pk, who=bob).helping_by == bob
 
 
-def test_nobody_is_asked_when_help_would_no_longer_count_from_the_visit(as_alice, alice, classroom, alert):
+def test_did_you_help_is_not_asked_more_than_ten_minutes_after_on_my_way(as_alice, alice, classroom, alert):
     services.on_my_way(alert.pk, who=alice, now=timezone.now() - dt.timedelta(minutes=11))
     ends(alert)
 
     assert QUESTION not in live(as_alice, classroom)
 
 
-def test_a_visit_about_two_signals_is_asked_about_once_when_both_are_over(as_alice, classroom, alert):
+def test_visit_for_two_signals_is_asked_about_once_after_both_end(as_alice, classroom, alert):
     other = raised(classroom)
     tap(as_alice, classroom, alert, "on-my-way", also=other.pk)
 
@@ -130,7 +132,7 @@ def test_a_visit_about_two_signals_is_asked_about_once_when_both_are_over(as_ali
     assert QUESTION not in live(as_alice, classroom)
 
 
-def test_a_new_signal_of_that_pupil_has_a_card_beside_the_question(as_alice, classroom, alert):
+def test_new_signal_gets_its_own_card_above_the_did_you_help_question(as_alice, classroom, alert):
     tap(as_alice, classroom, alert, "on-my-way")
     ends(alert)
     raised(classroom)
@@ -145,7 +147,7 @@ def helps(client, classroom, student_id):
 
 
 @pytest.mark.parametrize("before", [None, dt.datetime(2026, 1, 12, 9, 30, 0, 123456, tzinfo=dt.UTC)])
-def test_help_without_a_signal_moves_the_pupil_down_the_list_until_it_is_undone(
+def test_help_without_a_signal_moves_the_student_down_the_list_until_undone(
     as_alice, alice, bob, classroom, before
 ):
     def listed():
@@ -168,7 +170,7 @@ def test_help_without_a_signal_moves_the_pupil_down_the_list_until_it_is_undone(
     assert Enrollment.objects.get(student="s-0").helped_at == before
 
 
-def test_help_is_noted_for_ones_own_pupils_alone(as_alice, as_charlie, classroom):
+def test_help_without_a_signal_returns_404_for_other_or_former_students(as_alice, as_charlie, classroom):
     Enrollment.objects.filter(student="s-1").update(ended_on=dt.date(2026, 1, 1))
 
     assert helps(as_charlie, classroom, "s-0").status_code == 404
@@ -180,7 +182,7 @@ def undo_of(toast):
     return unescape(re.search(r'hx-post="([^"]+)"', toast.content.decode())[1])
 
 
-def test_an_undo_leaves_the_help_that_a_co_teacher_has_noted_since(as_alice, bob, classroom):
+def test_undo_returns_409_if_a_co_teacher_has_recorded_help_since(as_alice, bob, classroom):
     undo = undo_of(helps(as_alice, classroom, "s-0"))
     services.note_help(classroom.pk, "s-0", who=bob, at=(then := timezone.now()))
 
@@ -188,7 +190,7 @@ def test_an_undo_leaves_the_help_that_a_co_teacher_has_noted_since(as_alice, bob
     assert Enrollment.objects.get(student="s-0").helped_at == then
 
 
-def test_the_undo_of_help_without_a_signal_may_be_sent_again(as_alice, classroom):
+def test_undo_of_help_without_a_signal_is_idempotent(as_alice, classroom):
     undo = undo_of(helps(as_alice, classroom, "s-0"))
 
     assert [as_alice.post(undo, headers=HTMX).status_code for _ in range(2)] == [200, 200]

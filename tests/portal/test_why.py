@@ -28,7 +28,7 @@ MOMENT = dt.datetime(2026, 3, 2, 10, 42, tzinfo=dt.UTC)
 
 @pytest.fixture
 def lesson(classroom) -> dt.datetime:
-    """Five wrong answers in a row by s-0, from ten minutes ago on; gives the minute at whose end they stand."""
+    """Store five wrong answers by s-0 within one minute, ten minutes ago, and return the start of that minute."""
     begin = (timezone.now() - dt.timedelta(minutes=10)).replace(second=0, microsecond=0)
     ensure_partitions(begin.date())
     for number in range(5):
@@ -58,7 +58,7 @@ def words_of(found: why.Answers) -> str:
     return " ".join(sentence for one in found.answers for sentence in (one.title, *one.sentences))
 
 
-def test_the_form_is_there_and_nothing_is_judged_before_it_is_sent(as_alice, classroom, monkeypatch):
+def test_why_form_is_shown_without_computing_an_explanation(as_alice, classroom, monkeypatch):
     monkeypatch.setattr("usability.selectors.student_why", None)
 
     page = asked(as_alice, classroom, None).content.decode()
@@ -67,7 +67,7 @@ def test_the_form_is_there_and_nothing_is_judged_before_it_is_sent(as_alice, cla
     assert "At the end" not in page
 
 
-def test_a_minute_is_explained_with_its_rules_and_numbers(as_alice, classroom, lesson):
+def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classroom, lesson):
     answer = asked(as_alice, classroom, lesson)
 
     page = answer.content.decode()
@@ -80,23 +80,23 @@ def test_a_minute_is_explained_with_its_rules_and_numbers(as_alice, classroom, l
     assert f'value="{lesson:%Y-%m-%dT%H:%M}"' in page
 
 
-def test_a_moment_with_its_offset_is_taken_from_a_link(as_alice, classroom, lesson):
+def test_why_parameter_accepts_a_time_with_a_utc_offset(as_alice, classroom, lesson):
     page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}Z").content.decode()
 
     assert "5 wrong answers in a row" in page
 
 
-def test_the_earliest_minute_can_be_asked_for(as_alice, classroom):
+def test_explanation_for_the_unix_epoch_returns_200(as_alice, classroom):
     assert asked(as_alice, classroom, "1970-01-01T00:00").status_code == 200
 
 
-def test_the_present_minute_can_be_asked_for(as_alice, classroom, lesson):
+def test_current_minute_can_be_explained(as_alice, classroom, lesson):
     page = asked(as_alice, classroom, timezone.now()).content.decode()
 
     assert 'id="why-error"' not in page
 
 
-def test_a_pause_of_now_is_told(as_alice, classroom, lesson):
+def test_explanation_of_the_current_minute_mentions_an_active_pause(as_alice, classroom, lesson):
     Classroom.objects.filter(pk=classroom.pk).update(paused_until=timezone.now() + dt.timedelta(minutes=5))
 
     page = asked(as_alice, classroom, timezone.now()).content.decode()
@@ -105,20 +105,20 @@ def test_a_pause_of_now_is_told(as_alice, classroom, lesson):
 
 
 @pytest.mark.parametrize("text", ["", "10:42", "tomorrow", "2026-13-40T99:99", "0001-01-01T00:00"])
-def test_what_is_no_minute_is_told_at_the_field(as_alice, classroom, text):
+def test_invalid_minute_shows_a_field_error(as_alice, classroom, text):
     page = asked(as_alice, classroom, text).content.decode()
 
     assert 'aria-invalid="true"' in page
     assert "Enter a day and a time" in page
 
 
-def test_a_minute_to_come_is_told_at_the_field(as_alice, classroom):
+def test_future_minute_shows_a_field_error(as_alice, classroom):
     page = asked(as_alice, classroom, timezone.now() + dt.timedelta(minutes=5)).content.decode()
 
     assert "still to come" in page
 
 
-def test_a_class_that_takes_too_long_is_told_and_the_page_stands(as_alice, classroom, monkeypatch):
+def test_overloaded_explanation_shows_a_retry_message_on_a_200_page(as_alice, classroom, monkeypatch):
     def too_long(*_args, **_kwargs):
         raise UsabilityError("overloaded", "too long")
 
@@ -130,7 +130,7 @@ def test_a_class_that_takes_too_long_is_told_and_the_page_stands(as_alice, class
     assert "Try again in a minute" in answer.content.decode()
 
 
-def test_asking_is_recorded_as_a_look(as_alice, alice, as_charlie, classroom, lesson):
+def test_explanation_is_recorded_in_the_access_log(as_alice, alice, as_charlie, classroom, lesson):
     asked(as_alice, classroom, lesson)
     assert asked(as_charlie, classroom, lesson).status_code == 404
 
@@ -139,7 +139,7 @@ def test_asking_is_recorded_as_a_look(as_alice, alice, as_charlie, classroom, le
 
 
 @pytest.mark.parametrize("may_operate", [True, False])
-def test_the_admin_leads_from_an_event_to_its_minute_whom_that_page_lets_in(
+def test_admin_event_page_links_to_the_explanation_only_for_operators(
     classroom, client, django_user_model, may_operate
 ):
     clerk = django_user_model.objects.create_user("clerk", is_staff=True)
@@ -163,7 +163,7 @@ def test_the_admin_leads_from_an_event_to_its_minute_whom_that_page_lets_in(
     assert (f'{link}?why={event.created_at:%Y-%m-%dT%H:%M}Z#why"' in page) == may_operate
 
 
-def test_the_link_holds_when_the_pupil_has_moved_since(classroom, admin_client, lesson):
+def test_explanation_works_after_the_student_has_left_the_class(classroom, admin_client, lesson):
     Enrollment.objects.filter(student_id="s-0").update(ended_on=timezone.now().date())
 
     page = asked(admin_client, classroom, lesson)
@@ -172,7 +172,7 @@ def test_the_link_holds_when_the_pupil_has_moved_since(classroom, admin_client, 
     assert "5 wrong answers in a row" in page.content.decode()
 
 
-def test_a_minute_after_the_pupil_has_left_the_class_is_told_as_that(classroom, admin_client, lesson):
+def test_minute_after_the_student_left_the_class_is_explained_as_such(classroom, admin_client, lesson):
     Enrollment.objects.filter(student_id="s-0").update(ended_on=lesson.date() - dt.timedelta(days=2))
 
     page = asked(admin_client, classroom, lesson)
@@ -221,11 +221,11 @@ def explained(status: str, **changed) -> why.Answers:
         ("unknown", "", "had not started, or worked on paper or in another class"),
     ],
 )
-def test_every_reason_has_words(status, held_back, said):
+def test_every_status_and_held_back_reason_has_a_sentence(status, held_back, said):
     assert said in words_of(explained(status, held_back=held_back))
 
 
-def test_of_a_minute_whose_reports_are_deleted_nothing_is_guessed():
+def test_minute_with_deleted_metrics_gives_no_guessed_answer():
     unknown = Why("unknown", "", "", "", "", None, None, "", {}, {})
 
     found = why.answers_of(ClassWhy(uuid.uuid4(), MOMENT, 0, (), ("deleted_rows",), (unknown,)))
@@ -234,7 +234,7 @@ def test_of_a_minute_whose_reports_are_deleted_nothing_is_guessed():
     assert "have been deleted" in found.not_known[0]
 
 
-def test_what_a_teacher_did_about_it_is_told():
+def test_explanation_mentions_the_stored_alert_and_its_dismissal():
     recorded = Recorded(uuid.uuid4(), MOMENT, interrupted=False, held_back="budget", closed_as="dismissed")
 
     said = words_of(explained("listed", held_back="budget", recorded=recorded))
@@ -252,12 +252,12 @@ def test_only_a_stored_alert_is_said_to_have_interrupted():
     assert "It interrupted" not in words_of(explained("interrupted"))
 
 
-def test_comparison_signals_are_not_for_teachers():
+def test_reference_signals_are_omitted_from_explanations():
     assert explained("listed", family="reference", held_back="comparison").answers == ()
 
 
 def below_after(pupil: Pupil) -> dict[str, str]:
-    """By rule, what the page says ten seconds after the pupil did that."""
+    """Return the page's sentence for each rule below its threshold, ten seconds after the last observation."""
     until_s = (pupil.observations[-1].at_ms - START_MS) / 1000 + 10
     state, _ = run(pupil, until_s=until_s)
     return {
@@ -271,7 +271,7 @@ def below_after(pupil: Pupil) -> dict[str, str]:
     }
 
 
-def test_each_rule_with_numbers_has_a_sentence_that_takes_them():
+def test_each_below_threshold_sentence_is_filled_with_its_numbers():
     pupil = Pupil().does(1, "hint")
     for click in ("dead_click", "error_click", "rage_click"):
         pupil.does(395, click)
@@ -299,11 +299,11 @@ def test_each_rule_with_numbers_has_a_sentence_that_takes_them():
         ("+++-+-", "wheel_spin_risk", "three right in a row at the skill already"),
     ],
 )
-def test_a_rule_that_is_silent_gives_its_true_reason(marks, rule, said):
+def test_rule_below_its_threshold_gives_the_actual_reason(marks, rule, said):
     assert said in below_after(Pupil().answers(marks, item="7", skill="ratios"))[rule]
 
 
-def test_a_rule_without_a_sentence_is_told_by_its_numbers():
+def test_rule_without_a_sentence_falls_back_to_its_raw_numbers():
     found = explained("below", detector="brand_new", numbers={"odd_things": 2.0}, thresholds={"most": 3.0})
 
     assert found.below[0].found == "odd things 2; counts by most 3"
