@@ -594,7 +594,7 @@ def test_seats_can_be_swapped_and_a_taken_seat_error_names_its_occupant(as_alice
     assert swapped["Location"].endswith("?saved=seats")
     assert Enrollment.objects.get(student_id="s-0").seat == "C2"
     assert taken.status_code == 422
-    assert "seat D4 is taken by" in taken.content.decode().lower().replace("seat d4", "seat D4")
+    assert taken.context["seat_error"] == ("s-0", "seat D4 is taken by Thandi Zulu")
 
 
 def test_saving_seats_keeps_a_co_teachers_concurrent_change(as_alice, classroom, bob):

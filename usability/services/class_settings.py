@@ -216,8 +216,8 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
         if unknown := sorted(seats.keys() - rows.keys()):
             raise NotFound(f"{unknown[0]} is not in this class.")
         plan = {student_id: seats.get(student_id, row.seat) for student_id, row in rows.items()}
-        _check_places(plan)
         moved = [row for student_id, row in rows.items() if plan[student_id] != row.seat]
+        _check_places(plan, moved={row.student_id for row in moved})
         # Clear the old seats first, so that two students can swap without violating uniqueness.
         Enrollment.objects.filter(pk__in=[row.pk for row in moved]).update(seat="")
         for row in moved:
@@ -227,9 +227,10 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
     return plan
 
 
-def _check_places(plan: Mapping[str, str]) -> None:
+def _check_places(plan: Mapping[str, str], *, moved: set[str]) -> None:
+    """Raise `Invalid` if two students share a seat. The error is for the one who moved and names the other."""
     taken: dict[str, str] = {}
-    for student_id, place in sorted(plan.items()):
+    for student_id, place in sorted(plan.items(), key=lambda one: (one[0] in moved, one[0])):
         if place and place in taken:
             raise Invalid(student_id, f"seat {place} is taken by {taken[place]}")
         taken[place] = student_id
