@@ -99,9 +99,8 @@ def test_sdk_source_reads_no_text_field_values_or_urls() -> None:
         r'event\.key(?: &&|\.length === 1| === "(?:Unidentified|Process|Backspace|Delete)")', source
     )
     assert len(reads) == source.count("event.key")
-    assert (
-        source.count("textContent") == 1
-    )  # The one use compares a clicked button's label with a list of words.
+    # The one use compares a clicked button's label with a list of words.
+    assert source.count("textContent") == 1
 
 
 def test_unminified_sdk_source_sends_metrics(app: AppSite, context: BrowserContext) -> None:
@@ -856,7 +855,7 @@ def test_stop_sends_pending_metrics_and_ends_tracking(app: AppSite, context: Bro
 
     page.evaluate("GAIA.stop()")
     page.locator("#answer").press_sequentially("defgh")
-    page.evaluate("GAIA.attempt({ correct: true })")
+    assert page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush(); GAIA.status().queued") == 0
 
     comes_to(app, student, {"keypress": 3, "answer": 0})
 

@@ -31,6 +31,15 @@ SECRETS = {
     "cookie": "qzxinacookie",
     "storage": "qzxinstorage",
 }
+# The SDK deletes a batch from storage once it is sent, so record what it writes.
+WRITES_ARE_RECORDED = """{
+  const real = Storage.prototype.setItem;
+  window.written = [];
+  Storage.prototype.setItem = function (key, value) {
+    if (key.startsWith("gaia|")) written.push(key, value);
+    real.call(this, key, value);
+  };
+}"""
 
 
 @pytest.fixture(scope="module")
@@ -114,6 +123,7 @@ def test_student_text_reaches_no_request_storage_or_log(app: AppSite, demo: Demo
     context = chromium.new_context(user_agent=f"Mozilla/5.0 {SECRETS['query']}")
     context.set_default_timeout(15_000)
     page = context.new_page()
+    page.add_init_script(WRITES_ARE_RECORDED)
     requests: list[Request] = []
     page.on("request", lambda request: requests.append(request) if request.url.startswith(demo.url) else None)
     app.open(context, student, page=page)
@@ -124,13 +134,14 @@ def test_student_text_reaches_no_request_storage_or_log(app: AppSite, demo: Demo
     use_the_page(page)
     page.evaluate("GAIA.flush()")
     until(page, "GAIA.status().queued === 0")
-    queued = page.evaluate("Object.entries(localStorage).filter(([key]) => key.startsWith('gaia|')).join()")
+    queued = page.evaluate("written.join()")
     page.goto("about:blank")
     context.close()
 
     sent = [request for request in requests if "/usability/" in request.url]
     told = "\n".join(f"{one.url} {one.post_data or ''} {one.headers.get('referer', '')}" for one in sent)
     assert len(sent) > 3
+    assert "keypress" in queued
     assert [name for name, secret in SECRETS.items() if secret in told or secret in queued] == []
     expected = {"keypress", "rage_click", "dead_click", "error_click"}
     eventually(

@@ -64,9 +64,8 @@ def live(teacher: Page, demo: Demo) -> Page:
 
 
 def test_waking_tablet_replaces_its_socket(live: Page, demo: Demo) -> None:
-    live.route(
-        "**/fragment/", lambda picture: picture.fulfill(status=204)
-    )  # Now a card can only arrive through the socket.
+    # Without fragments, a card can only arrive through the socket.
+    live.route("**/fragment/", lambda picture: picture.fulfill(status=204))
     live.evaluate("socket.isDead = true")
 
     live.evaluate("document.dispatchEvent(new Event('visibilitychange'))")

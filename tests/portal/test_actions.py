@@ -168,7 +168,7 @@ def test_pause_sets_paused_until_and_resume_clears_it(as_alice, classroom):
     classroom.refresh_from_db()
 
     assert paused is not None
-    assert classroom.paused_until is None or classroom.paused_until < paused
+    assert classroom.paused_until is None
 
 
 @pytest.mark.parametrize("minutes", ["", "-5", "ten", "9" * 5_000])

@@ -290,11 +290,13 @@ def test_page_declares_english_to_a_browser_that_prefers_german(as_alice, classr
     assert b'<html lang="en"' in page.content
 
 
-def test_sign_in_error_is_the_same_for_wrong_password_and_unknown_user(client, alice):
-    answer = client.post("/sign-in/", {"username": "alice", "password": "nope"})
+@pytest.mark.parametrize("name", ["alice", "nobody"])
+def test_sign_in_error_is_the_same_for_wrong_password_and_unknown_user(client, alice, name):
+    answer = client.post("/sign-in/", {"username": name, "password": "nope"})
 
     assert answer.status_code == 200
-    assert b"sign-in-error" in answer.content
+    assert "sign-in-error" in answer.text
+    assert "User name or password is wrong." in answer.text
 
 
 def test_student_page_renders_after_an_extremely_long_reported_pause(as_alice, classroom):
@@ -424,6 +426,8 @@ def test_recovery_card_offers_dismiss_but_not_on_my_way(as_alice, classroom):
 
 
 def test_class_with_a_help_request_is_not_shown_as_calm(as_alice, classroom):
+    at_work("s-1", classroom)
+    assert "tally__none" in as_alice.get(reverse("portal:live", args=[classroom.pk])).text
     services.raise_alert(
         classroom=classroom,
         student_id="s-0",
@@ -617,12 +621,14 @@ def test_halted_note_is_shown_when_no_worker_owns_the_class(
     assert ('id="halted" role="alert">' in page) is is_said
 
 
-def test_halted_note_is_shown_when_detection_is_disabled(as_alice, classroom, settings):
+def test_halted_note_is_shown_when_detection_is_disabled(as_alice, classroom, settings, monkeypatch):
+    monkeypatch.setattr("usability.portal.views.is_detection_halted", lambda _: False)
+    address = reverse("portal:live", args=[classroom.pk])
+    assert 'id="halted" role="alert" hidden>' in as_alice.get(address).text
+
     settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False)
 
-    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
-
-    assert 'id="halted" role="alert">' in page
+    assert 'id="halted" role="alert">' in as_alice.get(address).text
 
 
 def test_live_fragment_and_page_show_the_same_card(as_alice, classroom, alert):
