@@ -405,6 +405,12 @@ def test_form_post_after_session_expiry_returns_to_its_page_after_sign_in(client
     assert answer["Location"] == f"/sign-in/?next={page}"
 
 
+def test_form_post_after_session_expiry_ignores_a_malformed_referer(client, classroom):
+    answer = client.post(reverse("portal:pause", args=[classroom.pk]), headers={"Referer": "http://["})
+
+    assert answer["Location"] == "/sign-in/?next=/"
+
+
 def test_htmx_action_on_an_inaccessible_class_returns_404_and_reloads(as_charlie, classroom, alert):
     answer = tap(as_charlie, classroom, alert, "on-my-way")
 

@@ -59,10 +59,17 @@ def teacher_page(view: View) -> View:
         # The POST is not repeated after signing in, and its URL has no page to show. Return to the page that
         # it came from instead.
         if request.method == "POST" and not request.user.is_authenticated:
-            return redirect_to_login(urlsplit(request.headers.get("Referer", "")).path or "/")
+            return redirect_to_login(_referring_path(request))
         return login_required(guarded)(request, *args, **kwargs)
 
     return never_cache(signed_in)
+
+
+def _referring_path(request: HttpRequest) -> str:
+    try:
+        return urlsplit(request.headers.get("Referer", "")).path or "/"
+    except ValueError:
+        return "/"
 
 
 def _first_zone(request: HttpRequest) -> str:
