@@ -22,7 +22,7 @@ from tests.running import free_port
 SEEN = {"health_status": "healthy", "current_task_count": 1, "max_concurrent_tasks": 5}
 
 
-def test_it_needs_nothing_but_python_3_9():
+def test_client_needs_only_the_python_3_9_standard_library():
     tree = ast.parse(CLIENT.read_text(), feature_version=(3, 9))
 
     imported = {
@@ -37,7 +37,7 @@ def test_it_needs_nothing_but_python_3_9():
     assert imported <= sys.stdlib_module_names
 
 
-def test_its_help_names_every_command_and_exit_status():
+def test_help_lists_every_command_and_exit_status():
     told = subprocess.run(
         [sys.executable, str(CLIENT), "--help"], capture_output=True, text=True, check=True
     ).stdout
@@ -48,13 +48,13 @@ def test_its_help_names_every_command_and_exit_status():
         assert f"{status} " in told
 
 
-def test_its_help_can_be_read_where_the_terminal_knows_few_signs(agent):
+def test_help_can_be_printed_on_an_ascii_terminal(agent):
     agent.environment["PYTHONIOENCODING"] = "ascii"
 
     assert "gaia-agent run -- CMD" in agent("--help").stdout
 
 
-def test_it_waits_as_long_as_the_server_says_and_repeats_under_the_same_key(server, agent):
+def test_retry_honours_retry_after_and_reuses_the_idempotency_key(server, agent):
     server.on(
         "POST sessions",
         problem(503, "no-leader", Retry_After="1"),
@@ -72,7 +72,7 @@ def test_it_waits_as_long_as_the_server_says_and_repeats_under_the_same_key(serv
     assert server.heard("POST sessions")[0].headers["Authorization"] == "Bearer secret"
 
 
-def test_two_calls_have_two_keys(server, agent):
+def test_separate_calls_use_different_idempotency_keys(server, agent):
     server.on("POST sessions", (201, {}, GRANTED))
 
     agent("register")
@@ -81,7 +81,7 @@ def test_two_calls_have_two_keys(server, agent):
     assert len({request.key for request in server.heard("POST sessions")}) == 2
 
 
-def test_it_waits_for_a_server_that_is_not_there_yet(tmp_path):
+def test_client_retries_until_the_server_is_up(tmp_path):
     port = free_port()
     running = Agent(f"http://127.0.0.1:{port}", tmp_path).begin("register", "--json")
     time.sleep(1.0)
@@ -94,14 +94,14 @@ def test_it_waits_for_a_server_that_is_not_there_yet(tmp_path):
     assert json.loads(out)["lease_token"] == 7
 
 
-def test_it_gives_up_when_its_patience_is_over(tmp_path):
+def test_client_exits_unreached_after_the_retry_deadline(tmp_path):
     done = Agent("http://127.0.0.1:9", tmp_path)("register", "--retry-s", "0.5")
 
     assert done.returncode == gaia_agent.UNREACHED
     assert "could not reach" in done.stderr
 
 
-def test_a_server_error_is_repeated_a_few_times_only(server, agent):
+def test_500_is_retried_three_times(server, agent):
     server.on("POST sessions", problem(500, "internal-error"))
 
     done = agent("register")
@@ -110,8 +110,8 @@ def test_a_server_error_is_repeated_a_few_times_only(server, agent):
     assert len(server.heard("POST sessions")) == 4
 
 
-def test_a_server_error_for_whose_repetition_there_is_no_time_is_no_last_word(server, agent):
-    """A heartbeat has little time, and a worker ends at a last word."""
+def test_500_with_no_time_left_to_retry_counts_as_unreached(server, agent):
+    """A heartbeat has a short deadline, and a final error would stop the worker."""
     server.on("POST sessions", problem(500, "internal-error"))
 
     assert agent("register", "--retry-s", "0").returncode == gaia_agent.UNREACHED
@@ -130,7 +130,7 @@ def test_a_server_error_for_whose_repetition_there_is_no_time_is_no_last_word(se
         (422, "idempotency-mismatch", gaia_agent.INVALID),
     ],
 )
-def test_a_refusal_is_not_repeated_and_its_exit_status_says_what_it_was(server, agent, status, slug, code):
+def test_4xx_is_not_retried_and_maps_to_its_exit_status(server, agent, status, slug, code):
     server.on("POST sessions", problem(status, slug))
 
     done = agent("register", "--json")
@@ -140,14 +140,14 @@ def test_a_refusal_is_not_repeated_and_its_exit_status_says_what_it_was(server, 
     assert json.loads(done.stdout)["error"]["type"] == slug
 
 
-def test_an_invalid_value_is_named(server, agent):
+def test_validation_error_names_the_invalid_field(server, agent):
     body = {"detail": "invalid", "errors": [{"loc": ["body", "tier"], "msg": "unknown"}]}
     server.on("POST sessions", (400, {}, body))
 
     assert "body.tier: unknown" in agent("register").stderr
 
 
-def test_a_page_that_is_no_json_is_shown(server, agent):
+def test_non_json_error_page_is_shown(server, agent):
     server.on("POST sessions", (404, {}, b"<html>a proxy</html>"))
 
     assert "a proxy" in agent("register").stderr
@@ -160,7 +160,7 @@ def test_a_page_that_is_no_json_is_shown(server, agent):
         ((200, {}, b"<title>Log in to the network</title>"), "the response is not from GAIA"),
     ],
 )
-def test_what_others_answer_in_place_of_gaia_is_no_answer(server, agent, answer, told):
+def test_redirect_or_captive_portal_counts_as_unreached(server, agent, answer, told):
     server.on("POST sessions", answer)
 
     done = agent("register", "--retry-s", "0")
@@ -171,7 +171,7 @@ def test_what_others_answer_in_place_of_gaia_is_no_answer(server, agent, answer,
 
 
 @pytest.mark.parametrize("page", [b"404 page not found", {"message": "no Route matched with those values"}])
-def test_the_404_of_a_gateway_does_not_end_a_claim(server, agent, page):
+def test_gateway_404_is_retried_and_keeps_the_saved_claim(server, agent, page):
     server.works(task(1)).on("POST tasks/t1/complete", *[(404, {}, page)] * 2, {"status": "completed"})
     agent.register()
     agent("claim")
@@ -181,7 +181,7 @@ def test_the_404_of_a_gateway_does_not_end_a_claim(server, agent, page):
     assert (hasty.returncode, patient.returncode) == (gaia_agent.UNREACHED, gaia_agent.DONE)
 
 
-def test_it_goes_through_the_proxy_of_the_environment(server, agent):
+def test_client_uses_the_proxy_from_the_environment(server, agent):
     server.on("GET http://gaia.example/api/v1/sessions/ann", {"status": "idle"} | SEEN)
     agent.environment |= {"GAIA_URL": "http://gaia.example/", "http_proxy": server.url, "no_proxy": ""}
 
@@ -192,7 +192,7 @@ def test_it_goes_through_the_proxy_of_the_environment(server, agent):
     ("scheme", "verb"),
     [("http", "GET http://gaia.example/api/v1/sessions/ann"), ("https", "CONNECT gaia.example:443")],
 )
-def test_a_proxy_is_told_its_password_and_of_a_secure_site_no_key(server, agent, scheme, verb):
+def test_proxy_gets_its_credentials_but_not_the_key_of_an_https_site(server, agent, scheme, verb):
     proxy = server.url.replace("//", "//ann:p%40ss@")
     server.on(verb, problem(403, "permission-denied"))
     agent.environment |= {"GAIA_URL": f"{scheme}://gaia.example", f"{scheme}_proxy": proxy, "no_proxy": ""}
@@ -204,7 +204,7 @@ def test_a_proxy_is_told_its_password_and_of_a_secure_site_no_key(server, agent,
     assert ("Authorization" in heard.headers) == (scheme == "http")
 
 
-def test_a_password_of_a_proxy_need_not_be_escaped(server, agent):
+def test_proxy_password_may_contain_unescaped_special_characters(server, agent):
     server.on("GET http://gaia.example/api/v1/sessions/ann", {"status": "idle"} | SEEN)
     proxy = server.url.replace("//", "//ann:a/b#c?[d@")
     agent.environment |= {"GAIA_URL": "http://gaia.example", "http_proxy": proxy, "no_proxy": ""}
@@ -215,7 +215,7 @@ def test_a_password_of_a_proxy_need_not_be_escaped(server, agent):
     assert base64.b64decode(heard.headers["Proxy-Authorization"].split()[1]) == b"ann:a/b#c?[d"
 
 
-def test_a_proxy_that_is_in_the_way_is_named_without_its_password(server, agent):
+def test_unreachable_proxy_is_named_without_its_password(server, agent):
     agent.environment |= {"http_proxy": "http://ann:a-password@127.0.0.1:9", "no_proxy": ""}
 
     done = agent("status", "--retry-s", "0")
@@ -224,7 +224,7 @@ def test_a_proxy_that_is_in_the_way_is_named_without_its_password(server, agent)
     assert "a-password" not in done.stderr
 
 
-def test_a_site_that_is_exempt_is_reached_without_the_proxy(server, agent):
+def test_no_proxy_bypasses_the_proxy(server, agent):
     server.on("GET sessions/ann", {"status": "idle"} | SEEN)
     agent.environment |= {"http_proxy": "http://127.0.0.1:9", "no_proxy": "127.0.0.1"}
 
@@ -246,7 +246,7 @@ def test_calls_share_a_connection_until_the_server_ends_it_or_it_is_old(server, 
     assert len({first, after_the_end, later}) == 3
 
 
-def test_a_connection_is_kept_beside_a_thousand_open_files(server):
+def test_connection_is_reused_with_more_than_1024_open_files(server):
     """`run` has a connection and two pipes for each of up to 1,000 tasks."""
     client = gaia_agent.Client(server.url, "secret", retry_s=0, log=print)
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -263,14 +263,14 @@ def test_a_connection_is_kept_beside_a_thousand_open_files(server):
     assert first.connection is second.connection
 
 
-def test_the_site_may_live_below_a_path(server, agent):
+def test_site_url_may_have_a_path_prefix(server, agent):
     server.on("GET /team/gaia/api/v1/sessions/ann", {"status": "idle"} | SEEN)
     agent.environment["GAIA_URL"] = f"{server.url}/team/gaia/"
 
     assert agent("status").returncode == 0
 
 
-def test_the_lease_is_remembered_for_its_owner_only_and_resumed(server, agent):
+def test_lease_token_is_saved_privately_and_resumed_on_register(server, agent):
     server.on("POST sessions", (201, {}, GRANTED))
 
     agent.register()
@@ -285,7 +285,7 @@ def test_the_lease_is_remembered_for_its_owner_only_and_resumed(server, agent):
 
 
 @pytest.mark.parametrize("words", [["register"], ["run", "--", "true"]])
-def test_it_says_which_folder_it_cannot_write_in(server, agent, words):
+def test_unwritable_state_dir_is_named_in_the_error(server, agent, words):
     server.works()
     agent.environment["GAIA_STATE_DIR"] = "/dev/null/state"
 
@@ -297,7 +297,7 @@ def test_it_says_which_folder_it_cannot_write_in(server, agent, words):
     )
 
 
-def test_a_damaged_memory_is_no_memory(server, agent):
+def test_corrupt_state_file_is_ignored(server, agent):
     server.on("POST sessions", (201, {}, GRANTED))
     agent.register()
     (kept,) = (agent.folder / "state").glob("*.json")
@@ -308,7 +308,7 @@ def test_a_damaged_memory_is_no_memory(server, agent):
     assert "lease_token" not in server.heard("POST sessions")[1].body
 
 
-def test_what_a_session_says_of_itself_is_sent(server, agent):
+def test_register_sends_all_session_options(server, agent):
     server.on("POST sessions", (201, {}, GRANTED))
 
     agent(
@@ -328,7 +328,7 @@ def test_what_a_session_says_of_itself_is_sent(server, agent):
     }
 
 
-def test_claimed_tasks_are_completed_and_failed_with_their_remembered_tokens(server, agent):
+def test_complete_and_fail_use_the_saved_claim_tokens(server, agent):
     server.on("POST sessions", (201, {}, GRANTED)).on("POST tasks/claim", {"tasks": [task(1), task(2)]})
     server.on("POST tasks/t2/fail", {"status": "failed", "retry_count": 0})
     agent.register()
@@ -357,7 +357,7 @@ def test_claimed_tasks_are_completed_and_failed_with_their_remembered_tokens(ser
     assert "no saved claim on task t1" in again.stderr
 
 
-def test_a_task_is_printed_with_its_data_or_not_at_all(server, agent):
+def test_claim_prints_a_task_only_if_its_data_can_be_fetched(server, agent):
     server.works(task(1, task_data=None), task(2, task_data=None))
     server.on("GET tasks/t1", task(1)).on("GET tasks/t2", problem(404, "not-found"))
     agent.register()
@@ -368,7 +368,7 @@ def test_a_task_is_printed_with_its_data_or_not_at_all(server, agent):
 
 
 @pytest.mark.parametrize(("encoding", "read"), [("utf-8", "Ü 你"), ("latin-1", r"\u00dc \u4f60")])
-def test_an_assistant_reads_a_task_in_its_own_letters_where_none_is_lost(server, agent, encoding, read):
+def test_task_data_is_escaped_only_if_stdout_is_not_utf_8(server, agent, encoding, read):
     server.works(*(task(number, task_data={"say": "Ü 你"}) for number in (1, 2)))
     agent.environment["PYTHONIOENCODING"] = encoding
     agent.register()
@@ -380,7 +380,7 @@ def test_an_assistant_reads_a_task_in_its_own_letters_where_none_is_lost(server,
     assert read in server.heard("POST tasks/t2/complete")[0].body["result"]["output"]
 
 
-def test_nothing_to_claim_has_its_own_exit_status(server, agent):
+def test_empty_claim_has_its_own_exit_status(server, agent):
     server.works()
     agent.register()
 
@@ -390,7 +390,7 @@ def test_nothing_to_claim_has_its_own_exit_status(server, agent):
     assert "nothing_pending" in done.stdout
 
 
-def test_a_void_claim_is_forgotten(server, agent):
+def test_stale_claim_token_is_forgotten(server, agent):
     server.works(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
     agent.register()
     agent("claim")
@@ -400,7 +400,7 @@ def test_a_void_claim_is_forgotten(server, agent):
     assert (first.returncode, second.returncode) == (gaia_agent.STALE, gaia_agent.USAGE)
 
 
-def test_a_wrong_token_does_not_cost_the_remembered_one(server, agent):
+def test_rejected_explicit_token_does_not_discard_the_saved_one(server, agent):
     server.works(task(1)).on("POST tasks/t1/fail", problem(412, "stale-token"))
     agent.register()
     agent("claim")
@@ -410,7 +410,7 @@ def test_a_wrong_token_does_not_cost_the_remembered_one(server, agent):
     assert (wrong.returncode, right.returncode) == (gaia_agent.STALE, gaia_agent.DONE)
 
 
-def test_heartbeat_tells_progress_and_prints_directives(server, agent):
+def test_heartbeat_sends_progress_and_prints_directives(server, agent):
     server.works(task(1))
     server.on(
         "POST sessions/ann/heartbeat",
@@ -431,7 +431,7 @@ def test_heartbeat_tells_progress_and_prints_directives(server, agent):
     assert agent("heartbeat", "--progress", "t1:²").returncode == gaia_agent.USAGE
 
 
-def test_status_and_goodbye(server, agent):
+def test_status_prints_the_session_and_goodbye_forgets_its_lease(server, agent):
     server.works().on(
         "GET sessions/ann",
         {"status": "idle"} | SEEN,
@@ -449,7 +449,9 @@ def test_status_and_goodbye(server, agent):
 @pytest.mark.parametrize(
     ("status", "slug", "files"), [(409, "lease-expired", 0), (404, "not-found", 0), (503, "no-leader", 1)]
 )
-def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agent, status, slug, files):
+def test_failed_goodbye_keeps_the_state_file_only_if_the_lease_may_be_valid(
+    server, agent, status, slug, files
+):
     server.works().on("DELETE sessions/ann", problem(status, slug))
     agent.register()
 
@@ -496,14 +498,14 @@ def test_a_goodbye_that_fails_keeps_only_tokens_that_may_still_hold(server, agen
         (["lock", "acquire", "k", "--owner", ""], "--owner is empty"),
     ],
 )
-def test_wrong_usage_is_explained(agent, words, told):
+def test_usage_error_exits_2_with_an_explanation(agent, words, told):
     done = agent(*words)
 
     assert done.returncode == gaia_agent.USAGE
     assert told in done.stderr
 
 
-def test_a_wait_may_be_without_end(server, agent):
+def test_wait_and_retry_durations_accept_inf(server, agent):
     server.works(task(1))
     agent.register()
 
@@ -511,7 +513,7 @@ def test_a_wait_may_be_without_end(server, agent):
 
 
 @pytest.mark.parametrize("key", ["“gaia_secret”", "made:\ngaia_secret"])
-def test_a_key_that_no_header_can_hold_is_refused_and_not_shown(agent, key):
+def test_key_that_is_invalid_in_a_header_is_rejected_and_not_shown(agent, key):
     agent.environment["GAIA_KEY"] = key
 
     done = agent("status")
@@ -523,7 +525,7 @@ def test_a_key_that_no_header_can_hold_is_refused_and_not_shown(agent, key):
 @pytest.mark.parametrize(
     ("variable", "code"), [("GAIA_URL", gaia_agent.USAGE), ("GAIA_KEY", gaia_agent.DENIED)]
 )
-def test_it_says_where_url_and_key_belong(agent, variable, code):
+def test_missing_url_or_key_error_names_the_variable(agent, variable, code):
     agent.environment[variable] = ""
 
     done = agent("register")
@@ -531,7 +533,7 @@ def test_it_says_where_url_and_key_belong(agent, variable, code):
     assert (done.returncode, f"set {variable}, or give --" in done.stderr) == (code, True)
 
 
-def test_it_says_what_to_do_about_a_lease_that_is_over(server, agent):
+def test_expired_lease_error_advises_registering_again(server, agent):
     server.works().on("POST tasks/claim", problem(409, "lease-expired"))
     agent.register()
 
@@ -551,7 +553,7 @@ def test_it_says_what_to_do_about_a_lease_that_is_over(server, agent):
         (b"x" * 100_000, {"output": "x" * 64_000}),
     ],
 )
-def test_output_is_json_if_it_parses_else_the_end_of_the_text(output, result):
+def test_result_is_parsed_json_or_else_the_tail_of_the_output(output, result):
     assert gaia_agent.result_of(output) == result
 
 
@@ -563,7 +565,7 @@ def test_a_tail_keeps_the_last_bytes():
     assert tail.content == b"defgh"
 
 
-def test_patience_doubles_heeds_the_server_and_ends():
+def test_backoff_doubles_honours_retry_after_and_has_a_deadline():
     patience = gaia_agent.Patience(100.0)
 
     pauses = [patience.next_pause_s(0.0) for _ in range(12)]
@@ -573,8 +575,8 @@ def test_patience_doubles_heeds_the_server_and_ends():
     assert patience.next_pause_s(101.0) is None
 
 
-def test_patience_lasts_for_as_long_as_a_pause_fits():
-    """It ended with the first pause that was drawn too long: a lock of a minute counted as lost with 25 s left."""
+def test_backoff_shortens_pauses_to_fit_the_deadline():
+    """Giving up at the first random pause that is too long would count a 60 s lock as lost with 25 s left."""
     patience = gaia_agent.Patience(5.0)
 
     pauses = [patience.next_pause_s(0.0) for _ in range(100)]
@@ -583,14 +585,14 @@ def test_patience_lasts_for_as_long_as_a_pause_fits():
     assert max(pauses) <= 5.0
 
 
-def test_who_waits_for_ever_still_does_after_a_night_without_a_server():
+def test_unlimited_backoff_does_not_overflow_after_many_retries():
     patience = gaia_agent.Patience(float("inf"))
 
     assert max(patience.next_pause_s(0.0) for _ in range(6_000)) <= gaia_agent.BACKOFF_MAX_S
 
 
-def test_a_sandbox_without_network_is_told_of_at_once(monkeypatch):
-    """Codex's: the model read a minute of repetitions, and nothing of what would help."""
+def test_codex_sandbox_without_network_fails_at_once_with_advice(monkeypatch):
+    """Otherwise the model would read a minute of retries, and nothing that helps it."""
 
     def refuse(*_):
         raise PermissionError(1, "Operation not permitted")
@@ -608,13 +610,13 @@ def test_a_sandbox_without_network_is_told_of_at_once(monkeypatch):
     assert (refused.value.code, repeated) == (gaia_agent.UNREACHED, [])
 
 
-def test_who_cannot_remember_a_claim_makes_none(server, agent):
-    """As in Codex's sandbox, where the lease that a hook wrote down can only be read."""
+def test_claim_is_not_sent_if_the_state_dir_is_unwritable(server, agent):
+    """This happens in Codex's sandbox, where the lease that a hook saved is read-only."""
     server.works(task(1))
     agent.register()
     changing = agent.folder / "state" / "changing"
     changing.unlink()
-    changing.mkdir()  # root writes in spite of modes
+    changing.mkdir()  # root would ignore a read-only mode
 
     done = agent("claim")
 

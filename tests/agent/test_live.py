@@ -18,7 +18,7 @@ from tests.polling import eventually
 
 @pytest.fixture
 def live(site, name, tmp_path):
-    """An agent of its own on the live site, with a task type nobody else works on."""
+    """An agent on the live site, with its own session name and a task type that no other test uses."""
     unique = uuid.uuid4().hex[:8]
     agent = Agent(site.url, tmp_path, name=name(f"agent/{unique}"), key=site.secrets["agent"])
     agent.task_type = f"type-{unique}"
@@ -42,7 +42,7 @@ def test_the_site_serves_the_client(site):
     assert served.data == CLIENT.read_bytes()
 
 
-def test_the_steps_by_hand(live):
+def test_register_claim_heartbeat_and_complete_work_end_to_end(live):
     task_id = enqueue(live, 1, task_data={"path": "a"})
 
     registered = live("register", "--json", "--capability", "python")
@@ -64,7 +64,7 @@ def test_the_steps_by_hand(live):
     assert seen(live, task_id)["result"] == {"lines": 3}
 
 
-def test_a_worker_takes_no_task_before_its_window_opens(live):
+def test_worker_claims_nothing_outside_its_time_windows(live):
     task_id = enqueue(live, 1)
     work = ("run", "--task-type", live.task_type, "--max-tasks", "1", "--time-windows")
 
@@ -78,7 +78,7 @@ def test_a_worker_takes_no_task_before_its_window_opens(live):
     assert (always.returncode, seen(live, task_id)["status"]) == (0, "completed")
 
 
-def test_a_claim_says_how_long_it_lasts_to_who_has_another_clock(live):
+def test_claim_reports_its_lifetime_as_a_duration(live):
     enqueue(live, 1, claim_ttl_s=45)
     live.register()
 
@@ -88,10 +88,10 @@ def test_a_claim_says_how_long_it_lasts_to_who_has_another_clock(live):
 
 
 @pytest.mark.parametrize(("is_over", "status"), [(True, gaia_agent.STALE), (False, gaia_agent.DONE)])
-def test_a_claim_whose_answer_came_late_is_printed_only_where_it_holds(
+def test_late_claim_response_is_printed_only_if_the_claim_is_still_valid(
     live, monkeypatch, capsys, is_over, status
 ):
-    """A call that is repeated gets the first answer, however old. A claim also ends with its lease."""
+    """A retried request returns the original response, however old. A claim also ends with its lease."""
     task_id, claim = enqueue(live, 1), gaia_agent.Session.claim
     live.register()
 
@@ -109,7 +109,7 @@ def test_a_claim_whose_answer_came_late_is_printed_only_where_it_holds(
     assert (task_id in capsys.readouterr().out) is not is_over
 
 
-def test_another_name_is_advised_only_where_the_name_is_taken(live, tmp_path):
+def test_register_suggests_another_name_only_if_the_name_is_taken(live, tmp_path):
     live.register()
     for number in range(2):
         enqueue(live, number)
@@ -128,14 +128,14 @@ def test_another_name_is_advised_only_where_the_name_is_taken(live, tmp_path):
     assert "a different --name" in taken.stderr
 
 
-def test_heartbeats_without_a_lease_do_not_end_as_if_they_were_sent(live):
+def test_heartbeat_while_without_a_lease_is_a_usage_error(live):
     done = live("heartbeat", "--while", "1")
 
     assert done.returncode == gaia_agent.USAGE
     assert "register" in done.stderr
 
 
-def test_a_worker_works_off_the_queue(live):
+def test_worker_completes_the_queued_tasks_and_signs_off(live):
     ids = [enqueue(live, number, task_data={"n": number}) for number in range(3)]
     program = "import json, sys; print(json.dumps({'twice': 2 * json.load(sys.stdin)['task_data']['n']}))"
 
@@ -162,7 +162,7 @@ def test_a_failing_command_fails_its_task(live):
     assert "no such file" in task["error_message"]
 
 
-def test_a_worker_that_is_stopped_hands_its_task_back(live, tmp_path):
+def test_stopped_worker_hands_its_task_back_without_a_retry(live, tmp_path):
     task_id = enqueue(live, 1)
     started = tmp_path / "started"
     program = f"import time; open({str(started)!r}, 'w').close(); time.sleep(60)"
@@ -179,7 +179,7 @@ def test_a_worker_that_is_stopped_hands_its_task_back(live, tmp_path):
     assert (task["status"], task["retry_count"]) == ("pending", 0)
 
 
-def test_a_worker_ends_when_its_session_drains_and_stops_a_cancelled_task(live, tmp_path):
+def test_worker_stops_a_cancelled_task_and_exits_when_drained(live, tmp_path):
     task_id = enqueue(live, 1)
     started = tmp_path / "started"
     program = f"import time; open({str(started)!r}, 'w').close(); time.sleep(60)"
@@ -214,7 +214,7 @@ def test_two_commands_under_one_lock_do_not_overlap(live, tmp_path):
     assert live.site.agent("GET", f"locks/{key}?consistency=linearizable").status == 404
 
 
-def test_a_lock_by_hand(live):
+def test_lock_acquire_renew_and_release_work_end_to_end(live):
     key = f"app/[id]/Übung #2 at 50%?{uuid.uuid4().hex}"
 
     held = json.loads(live("lock", "acquire", key, "--ttl", "3600", "--json").stdout)
@@ -232,7 +232,7 @@ def test_a_lock_by_hand(live):
     assert (released.returncode, again.returncode) == (0, gaia_agent.STALE)
 
 
-def test_a_key_without_the_scope_is_denied(live):
+def test_key_without_the_agent_scope_is_denied(live):
     live.environment["GAIA_KEY"] = live.site.secrets["teacher"]
 
     assert live("register").returncode == gaia_agent.DENIED

@@ -48,7 +48,7 @@ async def over_stdio(site, key):
 
 
 class Assistant:
-    """A conversation that calls tools; `refusal` is what it reads of one that failed."""
+    """A caller of MCP tools. Calling it expects success; `refusal` expects an error and returns its text."""
 
     def __init__(self, client):
         self._client = client
@@ -81,7 +81,7 @@ def send(site, tool, arguments, **how):
 
 
 def message_for(site, tool, arguments, *, is_modern=True, timeout_s=TIMEOUT_S, **headers):
-    """One call as it goes over the wire, for what the protocol's own client does not do."""
+    """Post a raw `tools/call` and return the JSON-RPC response, for cases that the official client cannot send."""
     params = {"name": tool, "arguments": arguments}
     named = {
         "Authorization": f"Bearer {site.secrets['agent']}",
@@ -98,7 +98,7 @@ def message_for(site, tool, arguments, *, is_modern=True, timeout_s=TIMEOUT_S, *
 
 @pytest.mark.parametrize("over", [over_http, over_stdio])
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
-def test_an_assistant_works_off_a_task(site, name, over, mode):
+def test_assistant_adds_claims_and_completes_a_task(site, name, over, mode):
     unique = uuid.uuid4().hex[:8]
     me, kind = name(f"mcp/{unique}"), f"mcp-{unique}"
 
@@ -126,7 +126,7 @@ def test_an_assistant_works_off_a_task(site, name, over, mode):
     assert site.agent("GET", f"tasks/{task['id']}?consistency=linearizable").json()["result"] == {"lines": 3}
 
 
-def test_a_model_is_not_told_to_drop_the_task_that_it_is_given(site, name):
+def test_claim_omits_the_cancel_directive_for_a_task_it_grants_again(site, name):
     kind, me = name("again"), name("mcp")
     again, gone = (site.task(name("t"), task_type=kind)["id"] for _ in range(2))
 
@@ -146,7 +146,7 @@ def test_a_model_is_not_told_to_drop_the_task_that_it_is_given(site, name):
     assert [(one["kind"], one["task_id"]) for one in claimed["directives"]] == [("cancel_task", gone)]
 
 
-def test_an_assistant_says_whom_a_task_is_for(site, name):
+def test_add_task_passes_on_capabilities_lesson_and_target_session(site, name):
     target = site.session(name("s"))["session_name"]
     lesson = site.agent("POST", "lessons", {"title": "Parser"}).json()["id"]
     projected(site.cluster.client())
@@ -161,7 +161,7 @@ def test_an_assistant_says_whom_a_task_is_for(site, name):
     assert {field: task[field] for field in whom} == whom
 
 
-def test_an_assistant_whose_session_failed_reads_the_way_back(site, name):
+def test_claim_by_a_failed_session_explains_how_to_recover(site, name):
     kind, me = name("back"), name("mcp")
     made = site.task(name("t"), task_type=kind)
 
@@ -186,14 +186,14 @@ def test_an_assistant_whose_session_failed_reads_the_way_back(site, name):
     assert "advice" not in again
 
 
-async def test_an_assistant_is_told_not_to_begin_a_task_without_its_data(monkeypatch):
+async def test_claim_without_task_data_advises_calling_get_task(monkeypatch):
     answers = [{"directives": []}, {"tasks": [{"id": "t1", "task_data": None}]}]
     monkeypatch.setattr("coordination.agent.mcp._call", AsyncMock(side_effect=answers))
 
     assert "get_task" in (await claim_tasks("ann", 7))["advice"]
 
 
-def test_who_finds_a_lock_taken_reads_who_has_it(site):
+def test_lock_conflict_names_the_holder(site):
     key = f"app/(shop)/[id]/100%25 Übung?#{uuid.uuid4().hex[:8]}.tsx"
 
     async def conversation(call, _):
@@ -210,7 +210,7 @@ def test_who_finds_a_lock_taken_reads_who_has_it(site):
     assert (after["lock_key"], after["owner_id"]) == (key, "ben")
 
 
-def test_what_is_wrong_is_named_as_by_the_api(site):
+def test_tool_errors_carry_the_api_problem_type_or_field(site):
     async def conversation(call, _):
         return (
             await call.refusal("get_task", task_id=str(uuid.uuid4())),
@@ -225,7 +225,7 @@ def test_what_is_wrong_is_named_as_by_the_api(site):
     assert "lease-expired" in expired or "not-found" in expired
 
 
-def test_every_tool_says_what_it_does_and_which_only_read(site):
+def test_every_tool_has_a_description_and_a_correct_read_only_hint(site):
     async def conversation(_, client):
         return (await client.list_tools()).tools
 
@@ -236,8 +236,8 @@ def test_every_tool_says_what_it_does_and_which_only_read(site):
     assert all(tool.description for tool in tools)
 
 
-def test_only_the_tool_that_sets_others_to_work_needs_an_approval(site):
-    """As Codex reads the hints: one that is missing counts as true."""
+def test_only_add_task_is_annotated_as_needing_approval(site):
+    """This reads the hints as Codex does: a missing hint counts as true."""
 
     async def conversation(_, client):
         return {tool.name: tool.annotations for tool in (await client.list_tools()).tools}
@@ -251,8 +251,8 @@ def test_only_the_tool_that_sets_others_to_work_needs_an_approval(site):
     } == {"add_task"}
 
 
-def test_the_first_line_of_the_instructions_stands_alone(site):
-    """Codex shows its model no more until that looks for the tools."""
+def test_first_line_of_the_instructions_is_a_complete_sentence(site):
+    """Codex shows its model only this line until the model searches for the tools."""
 
     async def conversation(_, client):
         return client.instructions
@@ -263,7 +263,7 @@ def test_the_first_line_of_the_instructions_stands_alone(site):
 
 
 @pytest.mark.parametrize("key", ["none", "metrics"])
-def test_without_an_agents_key_there_are_no_tools(site, key):
+def test_mcp_endpoint_requires_a_key_with_the_agent_scope(site, key):
     headers = {} if key == "none" else {"Authorization": f"Bearer {site.secrets[key]}"}
     answer = httpx2.post(f"{site.url}/mcp", json={}, headers=headers, timeout=TIMEOUT_S)
 
@@ -272,7 +272,7 @@ def test_without_an_agents_key_there_are_no_tools(site, key):
 
 
 @pytest.mark.parametrize("method", ["GET", "DELETE"])
-def test_no_stream_is_opened_and_no_conversation_ended(site, method):
+def test_mcp_endpoint_returns_405_for_get_and_delete(site, method):
     headers = {"Accept": "text/event-stream"}
     answer = httpx2.request(method, f"{site.url}/mcp", headers=headers, timeout=TIMEOUT_S)
 
@@ -280,7 +280,7 @@ def test_no_stream_is_opened_and_no_conversation_ended(site, method):
 
 
 def ask_the_bridge(*messages):
-    """What `gaia-agent mcp` answers while there is no server."""
+    """Send `messages` to `gaia-agent mcp` while no server is running, and return its error messages by id."""
     words = [
         sys.executable,
         str(CLIENT),
@@ -297,14 +297,14 @@ def ask_the_bridge(*messages):
     return {answer["id"]: answer["error"]["message"] for answer in map(json.loads, ended.stdout.splitlines())}
 
 
-def test_an_assistant_is_told_that_the_server_is_away():
+def test_bridge_returns_an_error_if_the_server_is_unreachable():
     told = ask_the_bridge({"jsonrpc": "2.0", "id": 1, "method": "tools/list"})
 
     assert "could not reach" in told[1]
 
 
-def test_an_assistant_has_an_answer_to_whatever_it_asks():
-    """Also where no header can hold the name of a tool that it made up."""
+def test_bridge_answers_even_malformed_requests():
+    """That includes a made-up tool name that cannot be sent in a header."""
     asked = {"jsonrpc": "2.0", "method": "tools/call"}
 
     told = ask_the_bridge(
@@ -315,8 +315,8 @@ def test_an_assistant_has_an_answer_to_whatever_it_asks():
     assert told.keys() == {1, 2}
 
 
-def test_a_bridge_whose_assistant_was_killed_waits_for_no_answer(server, agent):
-    """Else the claim that it waits for would take a task."""
+def test_bridge_exits_at_once_when_its_assistant_is_killed(server, agent):
+    """Otherwise its pending long poll could claim a task that nobody works on."""
     is_over = threading.Event()
     server.on("POST /mcp", lambda _: (200, {}, {"waited": is_over.wait(TIMEOUT_S)}))
     command = [sys.executable, str(CLIENT), "mcp"]
@@ -336,12 +336,12 @@ def test_a_bridge_whose_assistant_was_killed_waits_for_no_answer(server, agent):
 
 
 def registered(site, session_name):
-    """What proves a session to the tools."""
+    """Register a session, and return the arguments that identify it to the tools."""
     lease = site.session(session_name)
     return {"session_name": session_name, "lease_token": lease["lease_token"]}
 
 
-def test_a_claim_that_is_repeated_after_a_lost_answer_takes_no_second_task(site, name):
+def test_retried_claim_with_the_same_idempotency_key_takes_no_second_task(site, name):
     unique = uuid.uuid4().hex[:8]
     for number in range(2):
         site.task(f"{unique}-{number}", task_type=f"mcp-{unique}")
@@ -355,10 +355,11 @@ def test_a_claim_that_is_repeated_after_a_lost_answer_takes_no_second_task(site,
 
 @pytest.mark.parametrize("is_modern", [True, False])
 @pytest.mark.parametrize("after_s", [0.1, 0.6])
-def test_a_claim_of_an_assistant_that_hung_up_takes_no_task(site, name, is_modern, after_s):
+def test_claim_of_a_disconnected_assistant_takes_no_task(site, name, is_modern, after_s):
     kind = name("mcp")
     arguments = registered(site, name("mcp")) | {"task_types": [kind]}
-    send(site, "claim_tasks", arguments, is_modern=is_modern)  # the first call of all takes longer
+    # A warm-up, because the very first call is slow.
+    send(site, "claim_tasks", arguments, is_modern=is_modern)
     with pytest.raises(httpx2.ReadTimeout):
         send(site, "claim_tasks", arguments | {"wait_s": 20}, is_modern=is_modern, timeout_s=after_s)
     eventually(
@@ -374,13 +375,13 @@ def test_a_claim_of_an_assistant_that_hung_up_takes_no_task(site, name, is_moder
 
 @pytest.mark.parametrize("over", [over_http, over_stdio])
 @pytest.mark.parametrize("mode", ["auto", "legacy"])
-def test_a_claim_that_an_assistant_cancels_takes_no_task(site, name, over, mode):
-    """Its connection stays: until 2026 the protocol tells of it by a message of its own."""
+def test_cancelled_claim_takes_no_task(site, name, over, mode):
+    """The connection stays open: protocol revisions before 2026 cancel with a separate message."""
     kind = name("mcp")
     arguments = registered(site, name("mcp")) | {"task_types": [kind]}
 
     async def conversation(call, _):
-        await call("claim_tasks", **arguments)  # the first call of all takes longer
+        await call("claim_tasks", **arguments)  # a warm-up, because the very first call is slow
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1):
                 await call("claim_tasks", **arguments, wait_s=20)
@@ -395,7 +396,7 @@ def test_a_claim_that_an_assistant_cancels_takes_no_task(site, name, over, mode)
     assert [task["id"] for task in claimed["tasks"]] == [made["id"]]
 
 
-def test_a_call_is_given_up_whichever_web_process_is_told(site, node_process, name):
+def test_cancellation_works_through_another_web_process(site, node_process, name):
     arguments = registered(site, name("mcp")) | {"task_types": [name("mcp")], "wait_s": 20}
     claim = {"id": 1, "method": "tools/call", "params": {"name": "claim_tasks", "arguments": arguments}}
     cancelled = {"method": "notifications/cancelled", "params": {"requestId": 1}}
@@ -419,7 +420,7 @@ def test_a_call_is_given_up_whichever_web_process_is_told(site, node_process, na
         other.close()
 
 
-def test_as_many_tasks_are_found_as_are_asked_for_however_long_their_data(site):
+def test_find_tasks_fills_its_limit_even_with_large_task_data(site):
     kind = f"mcp-{uuid.uuid4().hex[:8]}"
 
     async def conversation(call, _):
@@ -431,7 +432,7 @@ def test_as_many_tasks_are_found_as_are_asked_for_however_long_their_data(site):
     assert len(converse(site, conversation)["results"]) == 35
 
 
-def test_lists_leave_out_what_may_be_long(site):
+def test_list_tools_omit_large_fields(site):
     unique = uuid.uuid4().hex[:8]
 
     async def conversation(call, _):
@@ -450,11 +451,11 @@ def test_lists_leave_out_what_may_be_long(site):
     assert len(whole["task_data"]["text"]) == 100_000
 
 
-def test_the_agents_that_were_heard_last_stand_first(site, name):
-    """Most names come once: the first sessions that there were have left long ago."""
+def test_find_sessions_lists_the_most_recently_active_first(site, name):
+    """Most session names are used only once, so the oldest sessions left long ago."""
     clear(site.cluster.client())  # sessions of other tests change when they miss their heartbeats
     _, last, _ = (registered(site, name("mcp")) for _ in range(3))
-    projected(site.cluster.client())  # rows of one transaction have one time
+    projected(site.cluster.client())  # rows written in one transaction share a timestamp
     heard = site.agent(
         "POST", f"sessions/{last['session_name']}/heartbeat", {"lease_token": last["lease_token"]}
     )
@@ -467,8 +468,8 @@ def test_the_agents_that_were_heard_last_stand_first(site, name):
     assert found["session_name"] == last["session_name"]
 
 
-def test_arguments_that_a_tool_does_not_have_are_refused(site):
-    """As unknown fields are by the API: `ttl` would be forgotten, and the lock last for ten minutes."""
+def test_unknown_tool_arguments_are_rejected(site):
+    """The API rejects unknown fields too. If `ttl` were ignored, the lock would last for ten minutes."""
 
     async def conversation(call, _):
         return await call.refusal("acquire_lock", lock_key="mcp", owner_id="ann", ttl=30)
@@ -477,14 +478,14 @@ def test_arguments_that_a_tool_does_not_have_are_refused(site):
 
 
 @pytest.mark.parametrize("ttl_s", ["nan", "inf"])
-def test_a_time_that_is_no_number_is_refused_by_its_name(site, ttl_s):
+def test_nan_or_infinite_ttl_is_rejected_by_name(site, ttl_s):
     answer = send(site, "acquire_lock", {"lock_key": "mcp", "owner_id": "ann", "ttl_s": ttl_s})
 
     assert answer["isError"]
     assert "ttl_s" in answer["content"][0]["text"]
 
 
-def test_the_argument_that_gemini_adds_to_every_tool_is_not_refused(site, name):
+def test_geminis_wait_for_previous_argument_is_accepted(site, name):
     wish = {"lock_key": name("mcp"), "owner_id": "ann", "wait_for_previous": True}
 
     answer = send(site, "acquire_lock", wish, is_modern=False)
@@ -492,14 +493,14 @@ def test_the_argument_that_gemini_adds_to_every_tool_is_not_refused(site, name):
     assert not answer["isError"], answer["content"]
 
 
-def test_arguments_do_not_lead_to_other_addresses_of_the_api(site):
+def test_tool_arguments_cannot_redirect_to_other_api_paths(site):
     async def conversation(call, _):
         return (
-            await call.refusal("get_task", task_id=""),  # all tasks
+            await call.refusal("get_task", task_id=""),  # would list all tasks
             await call.refusal("get_task", task_id=f"{uuid.uuid4()}/explain"),
             await call.refusal(
                 "claim_tasks", session_name="x" * 100_000, lease_token=1
-            ),  # longer than any address
+            ),  # longer than any URL
         )
 
     everything, explanation, endless = converse(site, conversation)
@@ -509,7 +510,7 @@ def test_arguments_do_not_lead_to_other_addresses_of_the_api(site):
     assert "session_name\n  String should have at most 255 characters" in endless
 
 
-def test_what_cannot_be_stored_is_refused_with_the_reason(site):
+def test_nan_in_task_data_is_rejected_with_the_reason(site):
     wish = {"idempotency_key": "x", "task_type": "x", "task_data": {"text": float("nan")}}
 
     answer = send(site, "add_task", wish)
@@ -519,7 +520,7 @@ def test_what_cannot_be_stored_is_refused_with_the_reason(site):
 
 
 @pytest.mark.parametrize("is_modern", [True, False])
-def test_a_text_that_was_cut_in_an_emoji_is_refused_by_its_place(site, is_modern):
+def test_lone_surrogate_is_rejected_with_its_location(site, is_modern):
     wish = {"idempotency_key": "x", "task_type": "x", "task_data": {"text": "\ud83d"}}
 
     answer = message_for(site, "add_task", wish, is_modern=is_modern)
@@ -528,11 +529,11 @@ def test_a_text_that_was_cut_in_an_emoji_is_refused_by_its_place(site, is_modern
     assert (answer["id"], answer["error"]) == (1, {"code": -32700, "message": reason})
 
 
-def test_a_message_has_no_more_values_than_any_body(site):
+def test_mcp_message_with_too_many_json_values_gets_413(site):
     assert site.agent("POST", "/mcp", [[]] * VALUES_LIMIT, Accept="application/json").status == 413
 
 
-def test_an_assistant_of_another_owner_is_refused_a_session_whose_token_it_knows(site, name):
+def test_another_owners_key_cannot_use_a_session_even_with_its_token(site, name):
     session = site.session(name("own"))
     lease = {"session_name": session["session_name"], "lease_token": session["lease_token"]}
 

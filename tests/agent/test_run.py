@@ -29,10 +29,11 @@ ECHO = [
 
 
 def slow(path, seconds=30):
-    """A command that writes its process id, then works for long."""
+    """Return a command that writes its pid to `path` and then sleeps."""
     program = (
         "import os, pathlib, sys, time; new = pathlib.Path(sys.argv[1] + '.new'); new.write_text(str(os.getpid()));"
-        f" new.rename(sys.argv[1]); time.sleep({seconds})"  # some tests stop it as soon as the file is there
+        # The rename is atomic, because some tests stop the command as soon as the file exists.
+        f" new.rename(sys.argv[1]); time.sleep({seconds})"
     )
     return [sys.executable, "-c", program, str(path)]
 
@@ -46,11 +47,11 @@ def kinds(events):
 
 
 def running_pid(path):
-    """The process id that the command of `slow` has written, once it has."""
+    """Wait until the command has written its pid to `path`, and return that pid."""
     return int(eventually(lambda: path.exists() and path.read_text(), "a command that runs"))
 
 
-def test_it_works_off_tasks_and_leaves(server, agent):
+def test_run_completes_max_tasks_and_signs_off(server, agent):
     server.works(task(1), task(2))
 
     events = agent.begin("run", "--json", "--max-tasks", "2", "--", *ECHO).events()
@@ -66,7 +67,7 @@ def test_it_works_off_tasks_and_leaves(server, agent):
     assert server.heard("DELETE sessions/ann")[0].body == {"lease_token": 7}
 
 
-def test_a_command_is_told_a_type_that_the_locale_cannot_spell(server, agent):
+def test_command_gets_a_non_ascii_task_type_in_the_c_locale(server, agent):
     server.works(task(1, task_type="обзор"))
     agent.environment |= {"LC_ALL": "C", "PYTHONUTF8": "0"}
 
@@ -75,7 +76,7 @@ def test_a_command_is_told_a_type_that_the_locale_cannot_spell(server, agent):
     assert server.heard("POST tasks/t1/complete")[0].body["result"] == {"output": "обзор\n"}
 
 
-def test_a_task_that_came_without_its_data_waits_for_it(server, agent):
+def test_run_fetches_missing_task_data_before_starting_the_command(server, agent):
     server.works(task(1, task_data=None)).on("GET tasks/t1", problem(503, "overloaded"), task(1))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
@@ -83,7 +84,7 @@ def test_a_task_that_came_without_its_data_waits_for_it(server, agent):
     assert [request.body["result"] for request in server.heard("POST tasks/t1/complete")] == [{"n": 1}]
 
 
-def test_the_command_finds_its_task_in_the_environment(server, agent):
+def test_command_gets_its_task_details_in_the_environment(server, agent):
     server.works(task(1, lesson_id="L"))
     program = (
         "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if k.startswith('GAIA_')}))"
@@ -101,7 +102,7 @@ def test_the_command_finds_its_task_in_the_environment(server, agent):
     assert told["GAIA_PROGRESS_FILE"]
 
 
-def test_a_command_may_leave_something_beside_its_progress(server, agent):
+def test_run_tolerates_extra_files_next_to_the_progress_file(server, agent):
     server.works(task(1))
 
     done = agent("run", "--max-tasks", "1", "--", "sh", "-c", 'mkdir "$GAIA_PROGRESS_FILE.parts"')
@@ -110,7 +111,7 @@ def test_a_command_may_leave_something_beside_its_progress(server, agent):
 
 
 @pytest.mark.parametrize(("status", "retryable"), [(3, True), (100, False)])
-def test_a_command_that_fails_fails_its_task_with_its_words(server, agent, status, retryable):
+def test_failing_command_fails_its_task_with_its_status_and_stderr(server, agent, status, retryable):
     server.works(task(1))
     program = f"import sys; print('what went wrong', file=sys.stderr); sys.exit({status})"
 
@@ -128,7 +129,7 @@ def test_a_command_that_fails_fails_its_task_with_its_words(server, agent, statu
 NOT_NOW = ("sh", "-c", "echo 'rate limit' >&2; exit 75")
 
 
-def test_a_command_that_says_not_now_runs_again_under_the_same_claim(server, agent, tmp_path):
+def test_exit_75_reruns_the_command_under_the_same_claim(server, agent, tmp_path):
     server.works(task(1))
     third_time = f"echo >> {tmp_path}/runs; [ $(wc -l < {tmp_path}/runs) = 3 ] && cat || exit 75"
 
@@ -139,7 +140,7 @@ def test_a_command_that_says_not_now_runs_again_under_the_same_claim(server, age
     assert (complete.body["claim_token"], complete.body["result"]["id"]) == (101, "t1")
 
 
-def test_an_outage_that_does_not_end_fails_the_task_with_a_retry(server, agent):
+def test_exit_75_past_the_outage_limit_fails_the_task_with_a_retry(server, agent):
     server.works(task(1))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--outage-s", "0.5", "--", *NOT_NOW).events()
@@ -148,7 +149,7 @@ def test_an_outage_that_does_not_end_fails_the_task_with_a_retry(server, agent):
     assert (failed.body["error_message"], failed.body["retryable"]) == ("exit status 75: rate limit", True)
 
 
-def test_a_task_that_waits_says_why_and_is_handed_back_when_the_worker_ends(server, agent):
+def test_waiting_task_reports_why_and_is_handed_back_on_shutdown(server, agent):
     server.works(task(1))
     worker = agent.begin("run", "--json", "--drain-s", "600", "--", *NOT_NOW)
 
@@ -163,8 +164,8 @@ def test_a_task_that_waits_says_why_and_is_handed_back_when_the_worker_ends(serv
     assert not server.heard("POST tasks/t1/fail")
 
 
-def test_a_task_that_waits_keeps_its_claim_while_a_draining_worker_finishes_another(server, agent, tmp_path):
-    """Only the goodbye hands it back. Before that, a claim that is not renewed runs out and counts as a failure."""
+def test_waiting_task_keeps_its_claim_while_a_draining_worker_finishes_another(server, agent, tmp_path):
+    """Only the goodbye hands it back. Until then, a claim that is not renewed would expire and count as a failure."""
     server.works(task(1), task(2))
     script = f"[ $GAIA_TASK_ID = t1 ] && exit 75; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
     worker = agent.begin("run", "--json", "--parallel", "2", "--", "sh", "-c", script)
@@ -180,8 +181,10 @@ def test_a_task_that_waits_keeps_its_claim_while_a_draining_worker_finishes_anot
     assert not server.heard("POST tasks/t1/fail")
 
 
-def test_a_task_that_comes_again_while_its_last_attempt_runs_is_another_work(server, agent, tmp_path):
-    """As after `timeout_s`: a free thread has it anew before a heartbeat tells that the first claim is over."""
+def test_cancelling_an_old_attempt_spares_the_new_attempt_at_the_same_task(server, agent, tmp_path):
+    """After `timeout_s`, a free thread can claim the task again before a heartbeat reports the end of the
+    first claim.
+    """
 
     def beat(request):
         cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
@@ -206,7 +209,7 @@ def test_a_task_that_comes_again_while_its_last_attempt_runs_is_another_work(ser
     assert not gaia_agent.is_running(second)
 
 
-def test_a_task_that_runs_again_no_longer_says_that_it_waits(server, agent, tmp_path):
+def test_rerun_replaces_the_waiting_note_in_the_tasks_progress(server, agent, tmp_path):
     server.works(task(1))
     script = f"cd {tmp_path}; mkdir ran 2>&- && echo 529 && exit 75; until [ -e go ]; do sleep 0.05; done"
     worker = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", script)
@@ -222,7 +225,7 @@ def test_a_task_that_runs_again_no_longer_says_that_it_waits(server, agent, tmp_
         worker.events()
 
 
-def test_a_command_that_does_not_exist_ends_the_worker_and_not_the_task(server, agent):
+def test_missing_command_stops_the_worker_without_failing_the_task(server, agent):
     server.works(task(1))
 
     status, _, err = agent.begin("run", "--", "/does/not/exist").end()
@@ -233,7 +236,7 @@ def test_a_command_that_does_not_exist_ends_the_worker_and_not_the_task(server, 
     assert server.heard("DELETE sessions/ann")
 
 
-def test_a_result_the_server_refuses_fails_the_task(server, agent):
+def test_rejected_result_fails_the_task_without_a_retry(server, agent):
     server.works(task(1)).on("POST tasks/t1/complete", problem(400, "validation-error"))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
@@ -252,8 +255,8 @@ def test_a_result_the_server_refuses_fails_the_task(server, agent):
         ("'[info] done\\n' * 500_000", False),
     ],
 )
-def test_json_too_long_to_be_kept_fails_the_task_and_is_not_taken_for_text(server, agent, written, is_json):
-    """One of 2 MiB was refused by the server, and one of 5 MiB completed its task with a scrap of itself."""
+def test_oversized_json_output_fails_the_task_instead_of_becoming_text(server, agent, written, is_json):
+    """The server rejects 2 MiB of JSON, so 5 MiB must not complete the task with a truncated fragment."""
     server.works(task(1))
     command = [sys.executable, "-c", f"import json; print({written})"]
 
@@ -267,7 +270,7 @@ def test_json_too_long_to_be_kept_fails_the_task_and_is_not_taken_for_text(serve
     assert (failures, lengths) == (([refused], []) if is_json else ([], [64_000]))
 
 
-def test_a_claim_that_became_void_is_not_worked_on(server, agent):
+def test_task_is_skipped_if_its_claim_is_stale_at_start(server, agent):
     server.works(task(1)).on("POST tasks/t1/start", problem(412, "stale-token"))
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
@@ -276,7 +279,7 @@ def test_a_claim_that_became_void_is_not_worked_on(server, agent):
     assert not server.heard("POST tasks/t1/complete") + server.heard("POST tasks/t1/fail")
 
 
-def test_a_claim_that_is_shorter_than_the_pause_between_heartbeats_is_renewed(server, agent, tmp_path):
+def test_claim_shorter_than_the_heartbeat_interval_is_renewed_in_time(server, agent, tmp_path):
     server.works(task(1, claim_expires_in_s=0.5))
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))
     worker = agent.begin("run", "--json", "--max-tasks", "1", "--", *until_there_is(tmp_path / "go"))
@@ -299,7 +302,7 @@ def test_a_claim_that_is_shorter_than_the_pause_between_heartbeats_is_renewed(se
         ("40 3.5 MB left", (40, "3.5 MB left")),
     ],
 )
-def test_no_part_of_a_percentage_becomes_its_note(tmp_path, line, told):
+def test_progress_line_is_split_into_percent_and_note(tmp_path, line, told):
     work = gaia_agent.Work(task(1), tmp_path)
     Path(work.environment("ann", is_alone=True)["GAIA_PROGRESS_FILE"]).write_text(line, encoding="utf-8")
 
@@ -309,14 +312,14 @@ def test_no_part_of_a_percentage_becomes_its_note(tmp_path, line, told):
 
 
 @pytest.mark.parametrize("line", ["1234 rows read", "2026-01-31 begun"])
-def test_a_longer_number_is_no_percentage(tmp_path, line):
+def test_progress_line_starting_with_a_long_number_is_ignored(tmp_path, line):
     work = gaia_agent.Work(task(1), tmp_path)
     Path(work.environment("ann", is_alone=True)["GAIA_PROGRESS_FILE"]).write_text(line, encoding="utf-8")
 
     assert work.progress() == {"task_id": "t1", "claim_token": 101}
 
 
-def test_it_beats_with_progress_while_a_command_works(server, agent):
+def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent):
     server.works(task(1))
     program = (
         "import os, time\n"
@@ -333,8 +336,8 @@ def test_it_beats_with_progress_while_a_command_works(server, agent):
 @pytest.mark.parametrize(
     ("status", "verb", "field"), [(0, "complete", "result"), (3, "fail", "error_message")]
 )
-def test_a_command_may_write_what_no_server_takes(server, agent, status, verb, field):
-    """As `find -print0` does: the report was refused for a NUL, and a heartbeat that was ended the worker."""
+def test_nul_bytes_in_output_and_progress_are_replaced(server, agent, status, verb, field):
+    """`find -print0` writes NULs. The server rejects them, and a rejected heartbeat would stop the worker."""
     server.works(task(1))
     program = (
         "import os, sys, time\n"
@@ -358,8 +361,8 @@ def test_a_command_may_write_what_no_server_takes(server, agent, status, verb, f
 @pytest.mark.parametrize(
     "script", ["echo API Error: 400", "seq 5000; echo API Error: 400", "(seq 5000; echo API Error: 400) >&2"]
 )
-def test_the_last_words_of_a_command_that_fails_are_reported(server, agent, script):
-    """`claude -p` says on standard output why it failed; `codex exec` at the end of all that it did."""
+def test_failure_message_ends_with_the_commands_last_output(server, agent, script):
+    """`claude -p` reports its error on standard output, and `codex exec` at the end of a long transcript."""
     server.works(task(1))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", f"{script}; exit 1").events()
@@ -369,8 +372,8 @@ def test_the_last_words_of_a_command_that_fails_are_reported(server, agent, scri
     assert told.endswith("API Error: 400")
 
 
-def test_a_cancelled_task_ends_what_its_command_runs_in_other_process_groups(server, agent, tmp_path):
-    """As Gemini CLI runs its shell commands, which it may leave behind on SIGTERM."""
+def test_cancel_also_stops_descendants_in_other_process_groups(server, agent, tmp_path):
+    """Gemini CLI runs its shell commands in their own groups, and may leave them running after SIGTERM."""
     written = tmp_path / "pid"
     cancel = ALIVE | {"directives": [{"kind": "cancel_task", "task_id": "t1", "claim_token": 101}]}
     server.works(task(1))
@@ -390,7 +393,7 @@ def watchdog():
         yield started
 
 
-def test_a_watchdog_spares_the_groups_it_was_told_to_forget(watchdog):
+def test_watchdog_kills_watched_groups_and_spares_forgotten_ones(watchdog):
     watched, forgotten = (subprocess.Popen(["sleep", "30"], start_new_session=True) for _ in range(2))
     watchdog.watch(watched.pid)
     watchdog.watch(forgotten.pid)
@@ -405,7 +408,7 @@ def test_a_watchdog_spares_the_groups_it_was_told_to_forget(watchdog):
 def assistant_with_tool(
     tool: str, written: Path, watchdog: gaia_agent.Watchdog, *, at_sigterm: str
 ) -> gaia_agent.Child:
-    """It runs the script in a group of its own, again and again."""
+    """Start a stand-in assistant that runs the script `tool` over and over, each time in a new process group."""
     program = (
         f"import os, signal, subprocess; signal.signal(signal.SIGTERM, {at_sigterm})\n"
         f"while True: subprocess.run(['sh', '-c', {tool!r}, {str(written)!r}], start_new_session=True)"
@@ -413,7 +416,7 @@ def assistant_with_tool(
     return gaia_agent.Child([sys.executable, "-c", program], {}, None, watchdog)
 
 
-def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path, watchdog):
+def test_descendant_in_another_process_group_gets_the_grace_period_too(tmp_path, watchdog):
     written = tmp_path / "pid"
     tool = 'trap "sleep 0.3; rm $0; exit" TERM; echo $$ > $0; while :; do sleep 0.05; done'
     child = assistant_with_tool(tool, written, watchdog, at_sigterm="signal.SIG_DFL")
@@ -424,9 +427,9 @@ def test_what_a_command_leaves_in_another_group_has_the_grace_too(tmp_path, watc
     assert not written.exists()
 
 
-def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypatch, watchdog):
+def test_subprocess_started_during_the_grace_period_is_also_stopped(tmp_path, monkeypatch, watchdog):
     def as_on_a_busy_machine(groups, number, tell=gaia_agent.signal_groups):
-        time.sleep(0.2)  # enough to answer the signal before with another tool
+        time.sleep(0.2)  # long enough for the assistant to start another tool after the previous signal
         return tell(groups, number)
 
     monkeypatch.setattr(gaia_agent, "signal_groups", as_on_a_busy_machine)
@@ -443,10 +446,8 @@ def test_what_a_command_begins_during_the_grace_ends_with_it(tmp_path, monkeypat
 
 
 @pytest.mark.parametrize("listed", ["PID USER TIME COMMAND", "$OWN 1 0\n77777777 $OWN 77777777"])
-def test_a_ps_that_does_not_know_the_command_names_nobody_to_be_stopped(
-    tmp_path, monkeypatch, watchdog, listed
-):
-    """As in a container that sees the processes of its host."""
+def test_stop_signals_no_other_group_if_ps_does_not_list_the_command(tmp_path, monkeypatch, watchdog, listed):
+    """This happens in a container whose `ps` shows the processes of its host."""
     child, told = gaia_agent.Child(["sleep", "60"], {}, None, watchdog), set()
     (tmp_path / "ps").write_text(f'#!/bin/sh\necho "{listed}"\n')
     (tmp_path / "ps").chmod(0o755)
@@ -459,7 +460,7 @@ def test_a_ps_that_does_not_know_the_command_names_nobody_to_be_stopped(
     assert told == {child._process.pid}
 
 
-def test_a_log_on_a_full_disk_stops_nobody(server, agent):
+def test_run_completes_its_task_when_stderr_is_on_a_full_disk(server, agent):
     server.works(task(1))
     program = "import sys; sys.stderr.write('x' * 300_000); print(1)"
     command = [sys.executable, str(CLIENT), "run", "--max-tasks", "1", "--", sys.executable, "-c", program]
@@ -475,7 +476,7 @@ def test_a_log_on_a_full_disk_stops_nobody(server, agent):
     assert server.heard("DELETE sessions/ann")
 
 
-def test_a_worker_that_cannot_remember_a_claim_hands_it_back_and_says_so(server, agent, tmp_path):
+def test_run_exits_with_an_error_if_a_claim_cannot_be_saved(server, agent, tmp_path):
     server.works(task(1), task(2))
     state = tmp_path / "state"
     program = f"import pathlib, shutil; shutil.rmtree({str(state)!r}); pathlib.Path({str(state)!r}).touch()"
@@ -487,7 +488,7 @@ def test_a_worker_that_cannot_remember_a_claim_hands_it_back_and_says_so(server,
     assert not server.heard("POST tasks/t2/start")
 
 
-def test_it_ends_when_idle_for_long(server, agent):
+def test_run_exits_after_the_idle_exit_time(server, agent):
     server.works()
 
     events = agent.begin("run", "--json", "--idle-exit", "0.5", "--", *ECHO).events()
@@ -495,7 +496,7 @@ def test_it_ends_when_idle_for_long(server, agent):
     assert kinds(events) == ["registered", "idle", "goodbye"]
 
 
-def test_a_cancelled_task_is_stopped_and_not_reported(server, agent, tmp_path):
+def test_cancelled_task_is_stopped_and_not_reported(server, agent, tmp_path):
     pid = tmp_path / "pid"
 
     def beat(request):
@@ -514,7 +515,7 @@ def test_a_cancelled_task_is_stopped_and_not_reported(server, agent, tmp_path):
 @pytest.mark.parametrize(
     ("command", "verb", "told"), [("true", "complete", "completed"), ("false", "fail", "failed")]
 )
-def test_a_claim_that_its_own_report_has_ended_is_not_told_as_cancelled(server, agent, command, verb, told):
+def test_claim_ended_by_its_own_report_is_not_logged_as_cancelled(server, agent, command, verb, told):
     beat = "POST sessions/ann/heartbeat"
 
     def answered_after_a_heartbeat(request):
@@ -531,7 +532,7 @@ def test_a_claim_that_its_own_report_has_ended_is_not_told_as_cancelled(server, 
     assert kinds(events) == ["registered", "claimed", told, "goodbye"]
 
 
-def test_a_command_that_ignores_the_request_to_end_is_ended_after_the_grace(server, agent, tmp_path):
+def test_command_that_ignores_sigterm_is_killed_after_the_grace_period(server, agent, tmp_path):
     pid = tmp_path / "pid"
     program = (
         "import os, signal, subprocess, sys, time\n"
@@ -554,7 +555,10 @@ def test_a_command_that_ignores_the_request_to_end_is_ended_after_the_grace(serv
 
 
 def begin_slow_to_end(agent, folder, count):
-    """A worker that was told to end, whose commands note each request in a file of their own and wait for `go`."""
+    """Start a worker with `count` commands, and send it SIGTERM.
+
+    Each command appends a line to its own file for every SIGTERM, and exits only once the file `go` exists.
+    """
     program = (
         f"cd {folder}; trap 'echo >> asked-$GAIA_TASK_ID' TERM; : > runs-$GAIA_TASK_ID\n"
         "until [ -e go ]; do sleep 0.02; done"
@@ -566,7 +570,7 @@ def begin_slow_to_end(agent, folder, count):
     return running
 
 
-def test_all_commands_have_the_same_grace_and_are_asked_once(server, agent, tmp_path):
+def test_shutdown_sends_each_command_one_sigterm_in_parallel(server, agent, tmp_path):
     server.works(*map(task, range(3)))
     running = begin_slow_to_end(agent, tmp_path, 3)
     try:
@@ -580,7 +584,7 @@ def test_all_commands_have_the_same_grace_and_are_asked_once(server, agent, tmp_
 
 
 @pytest.mark.parametrize(("interval_s", "claim_s"), [(0.2, 3600), (3600, 0.5)], ids=["lease", "claim"])
-def test_what_runs_out_first_is_kept_during_the_grace(server, agent, tmp_path, interval_s, claim_s):
+def test_lease_and_claims_are_renewed_during_the_grace_period(server, agent, tmp_path, interval_s, claim_s):
     server.works(task(0, claim_expires_in_s=claim_s))
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": interval_s}))
     running = begin_slow_to_end(agent, tmp_path, 1)
@@ -596,7 +600,10 @@ def test_what_runs_out_first_is_kept_during_the_grace(server, agent, tmp_path, i
 
 
 def ended_within(agent, place, *, held_most_s):
-    """The events of a worker that is told to end while a thread of it is held up before `place`, as on a busy machine."""
+    """Return the events of a worker that gets SIGTERM while a thread is held up just before the method `place`.
+
+    The delay imitates a busy machine.
+    """
     program = f"""
 import json, os, signal, sys, threading, time
 sys.path.insert(0, {str(CLIENT.parent)!r})
@@ -623,7 +630,7 @@ sys.exit(main())
     return kinds(Running([sys.executable, "-c", program, *words], agent.environment).events())
 
 
-def test_a_command_that_has_only_just_begun_is_asked_to_end_before_its_task_is_handed_back(server, agent):
+def test_just_started_command_is_stopped_before_its_task_is_handed_back(server, agent):
     server.works(task(0))
 
     events = ended_within(agent, "Watchdog.watch", held_most_s=1)
@@ -632,7 +639,7 @@ def test_a_command_that_has_only_just_begun_is_asked_to_end_before_its_task_is_h
 
 
 @pytest.mark.parametrize("place", ["Work.__init__", "Work.environment"])
-def test_no_command_begins_while_its_task_is_handed_back(server, agent, place):
+def test_no_command_starts_once_shutdown_has_begun(server, agent, place):
     server.works(task(0))
 
     events = ended_within(agent, place, held_most_s=20)
@@ -641,7 +648,7 @@ def test_no_command_begins_while_its_task_is_handed_back(server, agent, place):
     assert events[-1] == "goodbye"
 
 
-def test_a_draining_session_finishes_its_task_and_leaves(server, agent, tmp_path):
+def test_draining_worker_finishes_its_task_and_signs_off(server, agent, tmp_path):
     beat = "POST sessions/ann/heartbeat"
     server.works(task(1), task(2))
     worker = agent.begin("run", "--json", "--", *until_there_is(tmp_path / "go"))
@@ -657,7 +664,7 @@ def test_a_draining_session_finishes_its_task_and_leaves(server, agent, tmp_path
     assert kinds(worker.events()) == ["registered", "claimed", "draining", "completed", "goodbye"]
 
 
-def test_a_draining_session_that_is_resumed_works_on(server, agent, tmp_path):
+def test_draining_worker_keeps_working_after_a_resume(server, agent, tmp_path):
     beat = "POST sessions/ann/heartbeat"
     server.works(task(1), task(2))
     worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *until_there_is(tmp_path / "go"))
@@ -680,7 +687,7 @@ def test_a_draining_session_that_is_resumed_works_on(server, agent, tmp_path):
     ]
 
 
-def test_a_draining_session_that_is_resumed_and_paused_between_two_heartbeats_stays(server, agent, tmp_path):
+def test_draining_worker_stays_if_resumed_and_paused_between_heartbeats(server, agent, tmp_path):
     beat = "POST sessions/ann/heartbeat"
     server.works(task(1), task(2))
     worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *until_there_is(tmp_path / "go"))
@@ -704,7 +711,7 @@ def test_a_draining_session_that_is_resumed_and_paused_between_two_heartbeats_st
     assert kinds(worker.events()).count("completed") == 2
 
 
-def test_a_draining_session_that_loses_its_lease_stops_its_task(server, agent, tmp_path):
+def test_draining_worker_that_loses_its_lease_stops_its_task(server, agent, tmp_path):
     server.works(task(1))
     worker = agent.begin("run", "--json", "--", *slow(tmp_path / "pid"))
     running_pid(tmp_path / "pid")
@@ -715,8 +722,8 @@ def test_a_draining_session_that_loses_its_lease_stops_its_task(server, agent, t
     assert len(server.heard("POST sessions")) == 1
 
 
-def test_a_worker_whose_key_is_revoked_stops_its_task(server, agent, tmp_path):
-    """Its lease runs out unseen: the command worked on beside the one of whoever got the task next."""
+def test_worker_with_a_revoked_key_stops_its_task(server, agent, tmp_path):
+    """Its lease expires unnoticed, so the command would otherwise run alongside that of the task's next holder."""
     pid = tmp_path / "pid"
     server.works(task(1))
     revoked = problem(401, "not-authenticated")
@@ -729,7 +736,7 @@ def test_a_worker_whose_key_is_revoked_stops_its_task(server, agent, tmp_path):
     assert not server.heard("POST tasks/t1/complete")
 
 
-def test_who_claims_by_hand_for_a_failed_session_reads_the_way_back(server, agent):
+def test_claim_for_a_failed_session_explains_how_to_recover(server, agent):
     server.works().on("POST tasks/claim", {"tasks": [], "reason": "failed"})
     agent.register()
 
@@ -739,7 +746,7 @@ def test_who_claims_by_hand_for_a_failed_session_reads_the_way_back(server, agen
     assert "`goodbye` and `register`" in done.stderr
 
 
-def test_a_paused_session_claims_nothing_until_it_is_resumed(server, agent):
+def test_paused_worker_claims_nothing_until_it_is_resumed(server, agent):
     server.works(task(1)).on("POST sessions", (201, {}, GRANTED | {"status": "paused"}))
     server.on("POST sessions/ann/heartbeat", *[ALIVE | {"status": "paused"}] * 3, ALIVE | {"status": "idle"})
 
@@ -750,8 +757,8 @@ def test_a_paused_session_claims_nothing_until_it_is_resumed(server, agent):
 
 
 @pytest.mark.parametrize(("status", "verb"), [("paused", "pause"), ("failed", "fail")])
-def test_a_worker_that_was_stood_down_stays_so_under_its_next_lease(server, agent, status, verb):
-    """As a laptop that slept: to the cluster a new lease is a new beginning."""
+def test_paused_or_failed_worker_stays_so_under_a_new_lease(server, agent, status, verb):
+    """A lease can expire while a laptop sleeps, and the cluster starts every new lease as idle."""
     server.works(task(1))
     server.on(
         "POST sessions", (201, {}, GRANTED | {"status": status}), (201, {}, GRANTED | {"lease_token": 50})
@@ -775,7 +782,7 @@ def test_sigterm_lets_the_task_finish(server, agent, tmp_path):
     assert kinds(running.events()) == ["registered", "claimed", "completed", "goodbye"]
 
 
-def test_a_task_that_does_not_finish_in_time_is_handed_back(server, agent, tmp_path):
+def test_task_that_outlasts_the_drain_time_is_handed_back(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1))
     running = agent.begin("run", "--json", "--drain-s", "0.3", "--", *slow(pid))
@@ -788,7 +795,7 @@ def test_a_task_that_does_not_finish_in_time_is_handed_back(server, agent, tmp_p
     assert not gaia_agent.is_running(int(pid.read_text()))
 
 
-def test_a_service_whose_processes_are_all_asked_to_end_hands_its_task_back(server, agent, tmp_path):
+def test_task_is_handed_back_if_worker_and_command_both_get_sigterm(server, agent, tmp_path):
     server.works(task(1))
     running = agent.begin("run", "--", *slow(tmp_path / "pid"))
     pid = running_pid(tmp_path / "pid")
@@ -803,7 +810,7 @@ def test_a_service_whose_processes_are_all_asked_to_end_hands_its_task_back(serv
 
 
 @pytest.mark.usefixtures("hears_of_the_terminal")
-def test_a_terminal_that_closes_leaves_no_command_behind(server, agent, tmp_path):
+def test_sighup_stops_the_command_and_signs_off(server, agent, tmp_path):
     server.works(task(1))
     running = agent.begin("run", "--drain-s", "0", "--", *slow(tmp_path / "pid"))
     pid = running_pid(tmp_path / "pid")
@@ -815,7 +822,7 @@ def test_a_terminal_that_closes_leaves_no_command_behind(server, agent, tmp_path
     assert server.heard("DELETE sessions/ann")
 
 
-def test_a_second_signal_does_not_wait_however_many_come_at_once(server, agent, tmp_path):
+def test_repeated_signals_skip_the_drain_time_without_deadlock(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1))
     running = agent.begin("run", "--json", "--drain-s", "60", "--", *slow(pid))
@@ -828,7 +835,7 @@ def test_a_second_signal_does_not_wait_however_many_come_at_once(server, agent, 
     assert kinds(running.events())[-2:] == ["handed_back", "goodbye"]
 
 
-def test_a_worker_that_waits_for_a_task_ends_at_once(server, agent):
+def test_idle_worker_exits_at_once_on_sigterm(server, agent):
     server.works()
     running = agent.begin("run", "--json", "--", *ECHO)
     eventually(lambda: server.heard("POST tasks/claim"), "a claim")
@@ -838,8 +845,8 @@ def test_a_worker_that_waits_for_a_task_ends_at_once(server, agent):
     assert kinds(running.events()) == ["registered", "goodbye"]
 
 
-def test_an_answer_that_takes_longer_than_the_pause_between_heartbeats_is_heard(server, agent):
-    """With a pause of 100 ms, which may be set, a worker far from its site was never told anything."""
+def test_heartbeat_response_slower_than_the_interval_is_still_received(server, agent):
+    """The interval may be as short as 100 ms, and a distant worker must still receive its directives."""
 
     def from_afar(_request):
         time.sleep(1.5 * GRANTED["heartbeat_interval_s"])
@@ -850,9 +857,9 @@ def test_an_answer_that_takes_longer_than_the_pause_between_heartbeats_is_heard(
     assert "draining" in kinds(agent.begin("run", "--json", "--", *ECHO).events())
 
 
-def test_a_new_lease_is_renewed_at_its_own_pace(server, agent):
-    """The operator has shortened the times: at the old pace this lease would be lost as well."""
-    # Not at the first claim: the old pause shall have begun.
+def test_new_lease_uses_its_own_heartbeat_interval(server, agent):
+    """If the operator has shortened the timeouts, the old interval would lose the new lease as well."""
+    # The lease expires at the second claim, so that the wait under the old interval has already begun.
     server.works().on("POST tasks/claim", server.nothing, problem(409, "lease-expired"), server.nothing)
     slow, quick = GRANTED | {"heartbeat_interval_s": 3600}, GRANTED | {"lease_token": 50}
     server.on("POST sessions", (201, {}, slow), (201, {}, quick))
@@ -867,7 +874,7 @@ def test_a_new_lease_is_renewed_at_its_own_pace(server, agent):
     assert beat.body["lease_token"] == 50
 
 
-def test_a_lost_lease_stops_the_work_and_registers_anew(server, agent, tmp_path):
+def test_lost_lease_stops_the_command_and_registers_again(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1), task(2, task_data={"n": 2}))
     server.on("POST sessions", (201, {}, GRANTED), (201, {}, GRANTED | {"lease_token": 50}))
@@ -892,7 +899,7 @@ def test_a_lost_lease_stops_the_work_and_registers_anew(server, agent, tmp_path)
     assert server.heard("POST tasks/claim")[-1].body["lease_token"] == 50
 
 
-def test_a_second_worker_of_the_same_name_does_not_share_its_lease(server, agent, tmp_path):
+def test_second_worker_with_the_same_name_is_refused(server, agent, tmp_path):
     server.works(task(1))
     first = agent.begin("run", "--drain-s", "0", "--", *slow(tmp_path / "pid"))
     running_pid(tmp_path / "pid")
@@ -906,7 +913,7 @@ def test_a_second_worker_of_the_same_name_does_not_share_its_lease(server, agent
     first.end()
 
 
-def test_workers_that_ended_leave_no_files(server, agent, tmp_path):
+def test_workers_leave_no_state_files_after_exiting(server, agent, tmp_path):
     server.works()
 
     for name in ("ann", "bob"):
@@ -915,7 +922,7 @@ def test_workers_that_ended_leave_no_files(server, agent, tmp_path):
     assert {path.name for path in (tmp_path / "state").iterdir()} == {"alive", "changing"}
 
 
-def test_a_worker_that_was_killed_is_followed_by_one_that_begins_free(server, agent, tmp_path):
+def test_worker_first_ends_the_session_of_a_killed_predecessor(server, agent, tmp_path):
     server.works(task(1))
     killed = agent.begin("run", "--", *slow(tmp_path / "pid", seconds=3))
     running_pid(tmp_path / "pid")
@@ -926,12 +933,12 @@ def test_a_worker_that_was_killed_is_followed_by_one_that_begins_free(server, ag
 
     verbs = [request.verb for request in server.requests if request.verb.endswith(" sessions/ann")]
     registrations = server.heard("POST sessions")
-    assert verbs == ["DELETE sessions/ann"] * 2  # what was left, then its own goodbye
+    assert verbs == ["DELETE sessions/ann"] * 2  # the killed worker's session, then its own
     assert "lease_token" not in registrations[-1].body
 
 
 @pytest.mark.parametrize("words", [["run"], ["lock", "k", "--ttl", "6"]], ids=["run", "lock"])
-def test_a_command_ends_with_an_agent_that_is_killed(server, agent, tmp_path, words):
+def test_command_dies_when_the_agent_is_killed(server, agent, tmp_path, words):
     server.works(task(1)).on("POST locks/k/acquire", HELD)
     script = f"exec >&- 2>&-; sleep 30 & echo $! > {tmp_path}/pid; wait"
     killed = agent.begin(*words, "--", "sh", "-c", script)
@@ -946,17 +953,17 @@ def test_a_command_ends_with_an_agent_that_is_killed(server, agent, tmp_path, wo
 
 
 @pytest.mark.parametrize("words", [["run", "--max-tasks", "1"], ["lock", "k"]], ids=["run", "lock"])
-def test_ctrl_z_does_not_suspend_an_agent_whose_command_would_work_on(server, agent, words):
+def test_run_and_lock_ignore_ctrl_z(server, agent, words):
     server.works(task(1)).on("POST locks/k/acquire", HELD)
     command = [sys.executable, str(CLIENT), *words, "--", "sh", "-c", "kill -TSTP $PPID"]
 
-    # A group of its own, as a shell gives to a job: the kernel drops this signal in a group without a parent.
+    # Use a new process group, as a shell does for a job: the kernel discards SIGTSTP in an orphaned group.
     done = subprocess.run(command, env=agent.environment, process_group=0, timeout=15, check=False)
 
     assert done.returncode == 0
 
 
-def test_a_name_somebody_else_took_ends_the_worker(server, agent):
+def test_worker_exits_if_its_name_was_taken_after_a_lost_lease(server, agent):
     server.works().on("POST sessions", (201, {}, GRANTED), problem(409, "conflict"))
     server.on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
 
@@ -966,7 +973,7 @@ def test_a_name_somebody_else_took_ends_the_worker(server, agent):
     assert "conflict it is" in err
 
 
-def test_it_survives_a_server_that_is_away_for_a_while(server, agent):
+def test_run_retries_claim_and_complete_through_an_outage(server, agent):
     later = problem(503, "no-leader", Retry_After="1")
     server.works().on("POST tasks/claim", later, {"tasks": [task(1)]}).on(
         "POST tasks/t1/complete", later, {"status": "completed"}
@@ -991,7 +998,7 @@ def test_it_survives_a_server_that_is_away_for_a_while(server, agent):
         page(408),
     ],
 )
-def test_it_works_on_while_a_gateway_answers_in_place_of_the_server(server, agent, tmp_path, answer):
+def test_run_keeps_working_while_a_gateway_returns_its_own_pages(server, agent, tmp_path, answer):
     server.works(task(1)).on("POST sessions/ann/heartbeat", *[answer] * 6, ALIVE)
     until_back = f"until [ -e {tmp_path}/back ]; do sleep 0.05; done"
     running = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", until_back)
@@ -1006,7 +1013,7 @@ def test_it_works_on_while_a_gateway_answers_in_place_of_the_server(server, agen
 
 
 @pytest.mark.parametrize("verb", ["POST tasks/claim", "POST sessions/ann/heartbeat"])
-def test_a_worker_one_of_whose_threads_fails_leaves_and_does_not_call_that_done(server, agent, verb):
+def test_exception_in_a_worker_thread_signs_off_and_exits_1(server, agent, verb):
     server.works().on(verb, {"neither": "tasks nor a status"})
 
     status, _, said = agent.begin("run", "--", "true").end()
@@ -1016,7 +1023,7 @@ def test_a_worker_one_of_whose_threads_fails_leaves_and_does_not_call_that_done(
     assert server.heard("DELETE sessions/ann")
 
 
-def test_a_result_waits_for_the_server_as_long_as_the_claim_lives(server, agent):
+def test_result_is_retried_beyond_retry_s_while_the_claim_lasts(server, agent):
     away = problem(503, "no-leader", Retry_After="1")
     server.works(task(1)).on("POST tasks/t1/complete", away, away, {"status": "completed"})
 
@@ -1026,7 +1033,7 @@ def test_a_result_waits_for_the_server_as_long_as_the_claim_lives(server, agent)
 
 
 @pytest.mark.parametrize("statuses", [(502, 502, 502, 500), (408,) * 4, (403,), (412,)], ids=str)
-def test_a_result_outlasts_error_pages(server, agent, statuses):
+def test_result_is_retried_through_gateway_error_pages(server, agent, statuses):
     server.works(task(1)).on("POST tasks/t1/complete", *map(page, statuses), {"status": "completed"})
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
@@ -1035,7 +1042,7 @@ def test_a_result_outlasts_error_pages(server, agent, statuses):
 
 
 @pytest.mark.parametrize("refusal", [page(403), page(412), page(413), problem(500, "internal-error")])
-def test_a_task_whose_result_does_not_get_through_is_failed_with_a_retry(server, agent, refusal):
+def test_undeliverable_result_fails_the_task_with_a_retry(server, agent, refusal):
     server.works(task(1)).on("POST tasks/t1/complete", refusal)
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
@@ -1050,7 +1057,7 @@ def test_a_task_whose_result_does_not_get_through_is_failed_with_a_retry(server,
     ]
 
 
-def test_a_worker_goes_on_where_a_task_cannot_be_failed_either(server, agent):
+def test_worker_continues_if_both_complete_and_fail_are_blocked(server, agent):
     server.works(task(1), task(2)).on("POST tasks/t1/complete", page(403)).on("POST tasks/t1/fail", page(403))
 
     events = agent.begin("run", "--json", "--max-tasks", "2", "--", *ECHO).events()
@@ -1058,7 +1065,7 @@ def test_a_worker_goes_on_where_a_task_cannot_be_failed_either(server, agent):
     assert kinds(events)[-3:] == ["claimed", "completed", "goodbye"]
 
 
-def test_a_server_that_cannot_answer_is_not_an_empty_queue_and_asked_no_sooner_than_it_says(server, agent):
+def test_outage_does_not_count_as_idle_and_retry_after_is_honoured(server, agent):
     away = problem(503, "no-leader", Retry_After="2")
     server.works(task(1)).on("POST tasks/claim", away, {"tasks": [task(1)]}, server.nothing)
 
@@ -1068,7 +1075,7 @@ def test_a_server_that_cannot_answer_is_not_an_empty_queue_and_asked_no_sooner_t
     assert len(server.heard("POST tasks/claim")) <= 5
 
 
-def test_several_tasks_at_once(server, agent, tmp_path):
+def test_parallel_runs_several_tasks_at_once(server, agent, tmp_path):
     server.works(task(1), task(2))
     program = (
         "import json, os, sys, time\n"
@@ -1094,7 +1101,7 @@ def test_several_tasks_at_once(server, agent, tmp_path):
 HELD = {"lock_key": "k", "owner_id": "ann", "fencing_token": 33, "expires_at": "2030-01-01T00:00:00Z"}
 
 
-def test_a_lock_by_hand(server, agent):
+def test_lock_acquire_renew_and_release_print_the_fencing_token(server, agent):
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", HELD).on(
         "POST locks/k/release", {"released": True}
     )
@@ -1111,7 +1118,7 @@ def test_a_lock_by_hand(server, agent):
 
 
 @pytest.mark.parametrize(("parallel", "owners"), [("1", {"ann"}), ("2", {"ann/t1/1", "ann/t2/1"})])
-def test_commands_that_may_run_side_by_side_lock_as_owners_of_their_own(server, agent, parallel, owners):
+def test_parallel_commands_get_distinct_lock_owners(server, agent, parallel, owners):
     server.works(task(1), task(2)).on("POST locks/k/acquire", HELD)
     program = shlex.join([sys.executable, str(CLIENT)])
     script = f"{program} lock acquire k; {program} lock release k --token 33"
@@ -1122,7 +1129,7 @@ def test_commands_that_may_run_side_by_side_lock_as_owners_of_their_own(server, 
         assert {request.body["owner_id"] for request in server.heard(f"POST locks/k/{verb}")} == owners
 
 
-def test_a_command_that_names_another_session_locks_as_that(server, agent):
+def test_lock_with_another_session_name_uses_that_name_as_owner(server, agent):
     server.works(task(1)).on("POST locks/k/acquire", HELD)
     command = [sys.executable, str(CLIENT), "lock", "acquire", "k", "--name", "ben"]
 
@@ -1134,7 +1141,7 @@ def test_a_command_that_names_another_session_locks_as_that(server, agent):
 @pytest.mark.parametrize(
     ("other", "inherited"), [("ann/2", "ann/2"), ("ann/2", "ann/2/t1/1"), ("ann/gpu/2", "ann/gpu/2")]
 )
-def test_a_session_inherits_no_owner_from_one_whose_name_begins_with_its_own(server, agent, other, inherited):
+def test_lock_owner_is_not_inherited_from_a_session_with_a_longer_name(server, agent, other, inherited):
     server.on("POST locks/k/acquire", HELD)
     agent.environment |= {"GAIA_SESSION": other, "GAIA_LOCK_OWNER": inherited}
 
@@ -1143,7 +1150,7 @@ def test_a_session_inherits_no_owner_from_one_whose_name_begins_with_its_own(ser
     assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
 
 
-def test_nor_where_the_command_names_its_session_by_the_variable(server, agent):
+def test_lock_owner_is_not_inherited_if_the_command_changes_gaia_session(server, agent):
     server.works(task(1)).on("POST locks/k/acquire", HELD)
     server.on("DELETE sessions/ann/gpu/2", {})
     command = ["env", "GAIA_SESSION=ann", sys.executable, str(CLIENT), "lock", "acquire", "k"]
@@ -1153,7 +1160,7 @@ def test_nor_where_the_command_names_its_session_by_the_variable(server, agent):
     assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
 
 
-def test_the_command_of_a_worker_of_an_earlier_version_keeps_its_own_owner(server, agent):
+def test_lock_owner_from_an_older_worker_version_is_honoured(server, agent):
     server.on("POST locks/k/acquire", HELD)
     agent.environment |= {"GAIA_SESSION": "ann", "GAIA_LOCK_OWNER": "ann/t1/1"}
 
@@ -1162,7 +1169,7 @@ def test_the_command_of_a_worker_of_an_earlier_version_keeps_its_own_owner(serve
     assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann/t1/1"
 
 
-def test_a_command_runs_under_a_lock_and_its_exit_status_is_ours(server, agent):
+def test_lock_passes_the_token_to_its_command_and_returns_its_exit_status(server, agent):
     server.on("POST locks/k/acquire", HELD)
     program = "import os, sys; sys.exit(int(os.environ['GAIA_FENCING_TOKEN']))"
 
@@ -1174,7 +1181,7 @@ def test_a_command_runs_under_a_lock_and_its_exit_status_is_ours(server, agent):
     assert acquired.body["owner_id"].startswith("ann/")
 
 
-def test_a_held_lock_is_refused_and_the_command_does_not_run(server, agent, tmp_path):
+def test_command_does_not_run_if_the_lock_is_held(server, agent, tmp_path):
     server.on("POST locks/k/acquire", problem(409, "conflict"))
 
     done = agent("lock", "k", "--json", "--", "touch", str(tmp_path / "ran"))
@@ -1185,14 +1192,14 @@ def test_a_held_lock_is_refused_and_the_command_does_not_run(server, agent, tmp_
 
 
 @pytest.mark.parametrize("words", [["k", "--wait", "30", "--", "true"], ["acquire", "k", "--wait", "30"]])
-def test_it_queues_again_while_it_may_wait(server, agent, words):
+def test_lock_queues_again_until_its_wait_time_is_over(server, agent, words):
     server.on("POST locks/k/acquire", problem(409, "conflict"), HELD)
 
     assert agent("lock", *words).returncode == 0
     assert server.heard("POST locks/k/acquire")[0].body["wait_s"] == pytest.approx(20.0)
 
 
-def test_it_asks_again_before_its_place_in_the_queue_is_lost(server, monkeypatch):
+def test_lock_wait_requests_overlap_to_keep_the_place_in_the_queue(server, monkeypatch):
     monkeypatch.setattr(gaia_agent, "LONG_POLL_S", 1.0)
     monkeypatch.setattr(gaia_agent, "LOCK_OVERLAP_S", 0.5)
     asked = []
@@ -1216,8 +1223,8 @@ LOST_ANSWER = problem(504, "timeout", Retry_After="1")
 
 
 @pytest.mark.parametrize("words", [["acquire", "k"], ["k", "--", "printenv", "GAIA_FENCING_TOKEN"]])
-def test_a_lock_that_was_over_when_its_grant_came_is_acquired_anew(server, agent, words):
-    """A call that is repeated gets the first answer, however old that is."""
+def test_lock_that_expired_before_its_grant_arrived_is_acquired_again(server, agent, words):
+    """A retried request returns the original response, however old."""
     anew = HELD | {"fencing_token": 44}
     server.on("POST locks/k/acquire", LOST_ANSWER, HELD, anew).on("POST locks/k/renew", STALE, anew)
 
@@ -1227,14 +1234,14 @@ def test_a_lock_that_was_over_when_its_grant_came_is_acquired_anew(server, agent
     assert len({request.key for request in server.heard("POST locks/k/acquire")}) == 2
 
 
-def test_a_lock_whose_grant_came_late_is_renewed_before_it_is_told(server, agent):
+def test_late_lock_grant_is_renewed_before_it_is_printed(server, agent):
     renewed = HELD | {"expires_at": "2031-01-01T00:00:00Z"}
     server.on("POST locks/k/acquire", LOST_ANSWER, HELD).on("POST locks/k/renew", renewed)
 
     assert json.loads(agent("lock", "acquire", "k", "--ttl", "3", "--json").stdout) == renewed
 
 
-def test_no_command_runs_under_a_lock_that_is_shorter_than_a_call(server, agent):
+def test_command_does_not_run_if_the_ttl_is_shorter_than_a_request(server, agent):
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", HELD)
 
     done = agent("lock", "k", "--ttl", "0.000001", "--", "echo", "ran")
@@ -1256,15 +1263,15 @@ AWAY = problem(503, "no-leader")
 @pytest.mark.parametrize(
     ("renewals", "ttl_s", "work_s"), [((AWAY, AWAY, HELD), "3", "2.7"), ((AWAY,), "6", "2.4")]
 )
-def test_a_lock_outlives_a_server_that_is_away_for_most_of_its_time(server, agent, renewals, ttl_s, work_s):
-    """Its first renewal is due after a third of its time, and it counts as lost when a sixth is left."""
+def test_lock_survives_an_outage_for_most_of_its_ttl(server, agent, renewals, ttl_s, work_s):
+    """The first renewal is due after a third of the TTL, and the lock counts as lost when a sixth is left."""
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", *renewals)
 
     assert agent("lock", "k", "--ttl", ttl_s, "--", "sleep", work_s).returncode == 0
     assert server.heard("POST locks/k/renew")
 
 
-def test_what_renews_has_no_key_that_the_server_must_note_in_its_database_first(server, agent):
+def test_heartbeats_and_lock_renewals_send_no_idempotency_key(server, agent):
     server.works().on("POST locks/k/renew", HELD)
     agent.register()
 
@@ -1275,7 +1282,7 @@ def test_what_renews_has_no_key_that_the_server_must_note_in_its_database_first(
     assert (beat.key, renewal.key) == ("", "")
 
 
-def test_a_lock_that_is_lost_stops_the_command(server, agent, tmp_path):
+def test_lost_lock_stops_the_command(server, agent, tmp_path):
     server.on("POST locks/k/acquire", HELD)
     running = agent.begin("lock", "k", "--ttl", "3", "--", *slow(tmp_path / "pid"))
     pid = running_pid(tmp_path / "pid")
@@ -1287,14 +1294,14 @@ def test_a_lock_that_is_lost_stops_the_command(server, agent, tmp_path):
 
 
 @pytest.mark.parametrize(("answer", "status"), [(STALE, gaia_agent.STALE), (page(412), 0)])
-def test_a_lock_that_turns_out_at_its_release_to_be_gone_was_lost(server, agent, answer, status):
+def test_stale_token_at_release_means_the_lock_was_lost(server, agent, answer, status):
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/release", answer)
 
     assert agent("lock", "k", "--", "true").returncode == status
 
 
 def begin_stubborn_under_lock(agent, folder):
-    """A command that notes a request to end, and goes on."""
+    """Start a command under a lock. On SIGTERM it creates the file `asked` and keeps running."""
     script = f"cd {folder}; trap ': > asked' TERM; echo $$ > pid; for _ in $(seq 300); do sleep 0.1; done"
     running = agent.begin("lock", "k", "--ttl", "3", "--grace-s", "600", "--", "sh", "-c", script)
     running_pid(folder / "pid")
@@ -1302,7 +1309,7 @@ def begin_stubborn_under_lock(agent, folder):
 
 
 @pytest.mark.parametrize("answer", [STALE, AWAY], ids=["gone", "runs out"])
-def test_the_grace_does_not_outlast_the_lock(server, agent, tmp_path, answer):
+def test_grace_period_does_not_outlast_the_lock(server, agent, tmp_path, answer):
     server.on("POST locks/k/acquire", HELD)
     running = begin_stubborn_under_lock(agent, tmp_path)
 
@@ -1311,7 +1318,7 @@ def test_the_grace_does_not_outlast_the_lock(server, agent, tmp_path, answer):
     assert running.end()[0] == gaia_agent.STALE
 
 
-def test_the_grace_after_a_signal_lasts_while_the_lock_is_renewed(server, agent, tmp_path):
+def test_grace_period_after_a_signal_lasts_while_the_lock_is_renewed(server, agent, tmp_path):
     server.on("POST locks/k/acquire", HELD)
     running = begin_stubborn_under_lock(agent, tmp_path)
     running.signal()
@@ -1334,7 +1341,7 @@ def lock(server):
 
 
 def sleep_the_machine(monkeypatch, seconds):
-    """The wall clock goes on meanwhile, and the monotonic one does not."""
+    """Simulate a suspended machine: the wall clock advances, and the monotonic clock does not."""
     monkeypatch.setattr(time, "time", lambda now=time.time: now() + seconds)
 
 
@@ -1348,9 +1355,7 @@ def test_a_lock_is_renewed_as_soon_as_the_machine_wakes(server, lock, monkeypatc
     assert not lock.is_lost.is_set()
 
 
-def test_a_lock_that_ran_out_while_the_machine_slept_was_lost_though_no_server_says_so(
-    server, lock, monkeypatch
-):
+def test_lock_that_expired_during_suspend_counts_as_lost_without_the_server(server, lock, monkeypatch):
     server.on("POST locks/k/release", problem(503, "no-leader", Retry_After="60"))
     sleep_the_machine(monkeypatch, 601)
 
@@ -1360,15 +1365,13 @@ def test_a_lock_that_ran_out_while_the_machine_slept_was_lost_though_no_server_s
 
 
 @pytest.mark.parametrize(("slept_s", "is_given_up"), [(490, False), (510, True)])
-def test_a_lock_is_given_up_in_its_last_sixth_though_no_renewal_has_failed(
-    lock, monkeypatch, slept_s, is_given_up
-):
+def test_lock_is_given_up_in_the_last_sixth_of_its_ttl(lock, monkeypatch, slept_s, is_given_up):
     sleep_the_machine(monkeypatch, slept_s)
 
     assert lock.is_given_up() is is_given_up
 
 
-def test_no_command_begins_under_a_lock_that_would_be_given_up_at_once(server, lock, monkeypatch):
+def test_nearly_expired_grant_is_acquired_again(server, lock, monkeypatch):
     def late(_request):
         sleep_the_machine(monkeypatch, 510)
         return 200, {}, HELD
@@ -1380,7 +1383,7 @@ def test_no_command_begins_under_a_lock_that_would_be_given_up_at_once(server, l
     assert not lock.is_given_up()
 
 
-def test_a_lock_that_runs_out_while_it_is_given_back_was_not_lost(server, lock, monkeypatch):
+def test_lock_that_expires_during_its_release_does_not_count_as_lost(server, lock, monkeypatch):
     def late(_request):
         sleep_the_machine(monkeypatch, 601)
         return STALE
@@ -1392,7 +1395,7 @@ def test_a_lock_that_runs_out_while_it_is_given_back_was_not_lost(server, lock, 
     assert not lock.is_lost.is_set()
 
 
-def test_a_signal_ends_the_command_and_frees_the_lock(server, agent, tmp_path):
+def test_sigterm_stops_the_command_and_releases_the_lock(server, agent, tmp_path):
     server.on("POST locks/k/acquire", HELD)
     pid = tmp_path / "pid"
     running = agent.begin("lock", "k", "--", *slow(pid))
@@ -1404,7 +1407,7 @@ def test_a_signal_ends_the_command_and_frees_the_lock(server, agent, tmp_path):
     assert server.heard("POST locks/k/release")
 
 
-def test_a_command_that_cannot_be_run_frees_the_lock(server, agent):
+def test_lock_is_released_if_the_command_cannot_be_started(server, agent):
     server.on("POST locks/k/acquire", HELD)
 
     assert agent("lock", "k", "--", "/does/not/exist").returncode == gaia_agent.USAGE
@@ -1415,7 +1418,7 @@ def test_a_command_that_cannot_be_run_frees_the_lock(server, agent):
 
 
 def converse(agent, *calls, given="{}"):
-    """What each call printed, all of them made by one shell: the assistant, to the hooks."""
+    """Run `calls` from one shell, which the hooks take for the assistant, and return what each printed."""
     program = shlex.join([sys.executable, str(CLIENT)])
     script = "\n".join(
         f"printf %s {shlex.quote(given)} | {program} {call}; echo; echo ====" for call in calls
@@ -1431,7 +1434,7 @@ def converse(agent, *calls, given="{}"):
     return [told.strip() for told in done.stdout.split("====\n")][:-1]
 
 
-def test_the_settings_call_this_file_at_each_event(agent):
+def test_hook_settings_run_the_client_for_every_event(agent):
     settings = json.loads(agent("hook", "settings").stdout)
 
     assert set(settings["hooks"]) == set(gaia_agent.HOOK_EVENTS)
@@ -1440,7 +1443,7 @@ def test_the_settings_call_this_file_at_each_event(agent):
         assert hook["command"].endswith(f"gaia_agent.py hook {event}")
 
 
-def test_the_settings_are_right_in_a_folder_with_a_name_of_two_words(tmp_path):
+def test_hook_settings_quote_a_path_with_special_characters(tmp_path):
     copy = tmp_path / "Ada's tools; new" / "gaia_agent.py"
     copy.parent.mkdir()
     shutil.copy(gaia_agent.__file__, copy)
@@ -1451,7 +1454,7 @@ def test_the_settings_are_right_in_a_folder_with_a_name_of_two_words(tmp_path):
     assert shlex.split(command) == ["exec", "python3", str(copy), "hook", "Stop"]
 
 
-def test_the_settings_keep_what_they_were_told_of_the_session(agent):
+def test_hook_settings_include_the_session_options(agent):
     profile = ["--tier", "manager", "--capability", "go", "--capability", "c", "--lesson", "L"]
     profile += ["--time-windows", '[{"days": ["sat"]}]']
     told = agent("hook", "settings", *profile, "--max-concurrent", "2", "--metadata", '{"of": "Ada\'s"}')
@@ -1470,7 +1473,7 @@ def test_the_settings_keep_what_they_were_told_of_the_session(agent):
     }
 
 
-def test_the_settings_say_which_options_they_leave_out(agent):
+def test_hook_settings_warn_that_url_and_key_are_left_out(agent):
     plain = agent("hook", "settings")
     told = agent("hook", "settings", "--url", "https://gaia.example", "--key", "hush")
 
@@ -1478,14 +1481,14 @@ def test_the_settings_say_which_options_they_leave_out(agent):
     assert re.findall(r"GAIA_\w+", told.stderr) == ["GAIA_URL", "GAIA_KEY"]
 
 
-def test_no_settings_are_printed_with_which_no_session_could_register(agent):
+def test_hook_settings_reject_invalid_session_options(agent):
     told = agent("hook", "settings", "--metadata", "{of: Ada}")
 
     assert (told.returncode, told.stdout) == (gaia_agent.USAGE, "")
     assert "--metadata must be JSON" in told.stderr
 
 
-def test_the_settings_for_codex_have_its_events_and_its_name(agent):
+def test_hook_settings_for_codex_have_its_events_provider_and_timeout(agent):
     hooks = json.loads(agent("hook", "settings", "--provider", "codex").stdout)["hooks"]
 
     assert list(hooks) == ["SessionStart", "PostToolUse", "Stop", "SessionEnd"]
@@ -1498,7 +1501,7 @@ def test_the_settings_for_codex_have_its_events_and_its_name(agent):
     [{"GAIA_SESSION": ""}, {"GAIA_SESSION": "ann", "GAIA_CONVERSATION": "00893aaf"}],
     ids=["by itself", "begun by Claude Code"],
 )
-def test_the_commands_of_codex_claim_for_the_session_of_its_hooks(server, agent, inherited):
+def test_commands_under_codex_use_the_session_of_its_hooks(server, agent, inherited):
     conversation = "01a2b0a4-3420-7cd1-b4d7-533da35f984e"
     server.works(task(1))
     agent.environment |= inherited
@@ -1515,7 +1518,7 @@ def test_the_commands_of_codex_claim_for_the_session_of_its_hooks(server, agent,
 IN_A_CODEX_BEGUN_BY_CLAUDE_CODE = {"GAIA_CONVERSATION": "00893aaf", "CODEX_SESSION_ID": "533da35f984e"}
 
 
-def test_the_command_of_a_worker_that_codex_began_speaks_for_that_worker(server, agent):
+def test_worker_started_by_codex_passes_its_own_session_to_its_command(server, agent):
     server.works(task(1))
     agent.environment |= IN_A_CODEX_BEGUN_BY_CLAUDE_CODE
     program = (
@@ -1527,7 +1530,7 @@ def test_the_command_of_a_worker_that_codex_began_speaks_for_that_worker(server,
     assert "bob" in json.dumps(server.heard("POST tasks/t1/complete")[0].body["result"])
 
 
-def test_a_conversation_that_codex_began_is_kept_alive_under_its_own_name(server, agent):
+def test_conversation_started_by_codex_is_kept_alive_under_its_own_name(server, agent):
     server.works()
     agent.environment |= IN_A_CODEX_BEGUN_BY_CLAUDE_CODE
 
@@ -1537,7 +1540,7 @@ def test_a_conversation_that_codex_began_is_kept_alive_under_its_own_name(server
     eventually(lambda: server.heard(f"DELETE sessions/{name}"), "a goodbye of what the assistant left")
 
 
-def test_a_conversation_registers_lives_completes_and_leaves(server, agent):
+def test_hooks_register_heartbeat_complete_and_sign_off_a_conversation(server, agent):
     agent.environment["GAIA_SESSION"] = ""
     told = json.dumps({"session_id": "2345-abcdef01", "hook_event_name": "any"})
     name = f"{gaia_agent.default_name()}/abcdef01"
@@ -1560,11 +1563,11 @@ def test_a_conversation_registers_lives_completes_and_leaves(server, agent):
     assert server.heard(f"DELETE sessions/{name}")[0].body == {"lease_token": 7}
 
 
-def test_the_commands_of_a_conversation_know_its_name(server, agent, tmp_path):
+def test_session_start_hook_exports_the_session_name_to_commands(server, agent, tmp_path):
     agent.environment |= {"GAIA_SESSION": "", "CLAUDE_ENV_FILE": str(tmp_path / "variables")}
     server.on(
         "POST sessions", problem(403, "permission-denied")
-    )  # they need it also where it registers later
+    )  # commands need the name even if the session only registers later
 
     converse(agent, "hook SessionStart", given='{"session_id": "2345-abcdef01"}')
 
@@ -1573,7 +1576,7 @@ def test_the_commands_of_a_conversation_know_its_name(server, agent, tmp_path):
     assert told == f"export GAIA_SESSION={name} GAIA_CONVERSATION=abcdef01\nunset CODEX_SESSION_ID\n"
 
 
-def test_a_conversation_that_another_one_begins_is_a_session_of_its_own(server, agent):
+def test_nested_conversation_gets_its_own_session(server, agent):
     server.works()
     agent.environment["GAIA_CONVERSATION"] = "00893aaf"
 
@@ -1583,7 +1586,7 @@ def test_a_conversation_that_another_one_begins_is_a_session_of_its_own(server, 
     assert server.heard("POST sessions")[0].body["session_name"] == name
 
 
-def test_a_conversation_lives_while_no_hook_runs_and_ends_with_its_assistant(server, agent, tmp_path):
+def test_lease_is_renewed_between_hooks_and_ends_with_the_assistant(server, agent, tmp_path):
     def beat(_request):
         (tmp_path / "heard").touch()
         return 200, {}, ALIVE
@@ -1596,7 +1599,7 @@ def test_a_conversation_lives_while_no_hook_runs_and_ends_with_its_assistant(ser
     eventually(lambda: server.heard("DELETE sessions/ann"), "a goodbye of what the assistant left")
 
 
-def test_a_conversation_that_registered_by_hand_lives_while_no_hook_runs(server, agent):
+def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
     server.works()
 
     converse(agent, "register; sleep 0.1", "hook PostToolUse")
@@ -1604,7 +1607,7 @@ def test_a_conversation_that_registered_by_hand_lives_while_no_hook_runs(server,
     eventually(lambda: server.heard("DELETE sessions/ann"), "a goodbye of what the assistant left")
 
 
-def test_heartbeats_of_hooks_are_not_sent_more_often_than_needed(server, agent):
+def test_tool_hook_sends_no_heartbeat_before_one_is_due(server, agent):
     server.works(task(1)).on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 60}))
 
     converse(agent, "hook SessionStart", "claim", "hook PostToolUse")
@@ -1612,7 +1615,7 @@ def test_heartbeats_of_hooks_are_not_sent_more_often_than_needed(server, agent):
     assert all(request.body["progress"] == [] for request in server.heard("POST sessions/ann/heartbeat"))
 
 
-def test_an_assistant_is_told_once_that_a_claim_is_over(server, agent):
+def test_tool_hook_reports_an_ended_claim_only_once(server, agent):
     cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
     server.works(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
     agent.register()
@@ -1627,17 +1630,19 @@ def test_an_assistant_is_told_once_that_a_claim_is_over(server, agent):
 
 @pytest.fixture
 def cancelled(server, agent):
-    """A session whose next hook will hear that its claim is over."""
+    """A session with a claim on t1, whose next heartbeat will report that the claim has ended."""
     cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
     server.works(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
-    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))  # the next one is due
+    # A heartbeat is always due.
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))
     agent.register()
     agent("claim")
-    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():  # so no hook begins to
+    # Hold the keep-alive lock, so that no hook starts a background heartbeat.
+    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
         yield
 
 
-def test_a_tool_that_failed_renews_claims_and_tells_of_them_too(agent, cancelled):
+def test_failed_tool_hook_also_reports_an_ended_claim(agent, cancelled):
     (told,) = converse(agent, "hook PostToolUseFailure", given='{"error": "Exit code 1"}')
 
     output = json.loads(told)["hookSpecificOutput"]
@@ -1645,7 +1650,7 @@ def test_a_tool_that_failed_renews_claims_and_tells_of_them_too(agent, cancelled
     assert "claim on task t1 has ended" in output["additionalContext"]
 
 
-def test_what_a_subagent_is_told_the_assistant_is_told_as_well(agent, cancelled):
+def test_ended_claim_seen_by_a_subagent_is_also_reported_to_the_assistant(agent, cancelled):
     subagent = '{"agent_id": "a3bfcc2fc4b22036d", "agent_type": "general-purpose"}'
 
     told = [converse(agent, "hook PostToolUse", given=given)[0] for given in (subagent, subagent, "{}", "{}")]
@@ -1653,7 +1658,7 @@ def test_what_a_subagent_is_told_the_assistant_is_told_as_well(agent, cancelled)
     assert ["claim on task t1 has ended" in one for one in told] == [True, False, True, False]
 
 
-def test_the_assistant_is_not_told_to_stop_a_task_that_was_claimed_again(server, agent, cancelled):
+def test_ended_claim_is_not_reported_if_the_task_was_claimed_again(server, agent, cancelled):
     converse(agent, "hook PostToolUse", given='{"agent_id": "a3bfcc2fc4b22036d"}')
     server.works(task(1, claim_token=202)).on("POST sessions/ann/heartbeat", ALIVE)
     agent("claim")
@@ -1662,7 +1667,7 @@ def test_the_assistant_is_not_told_to_stop_a_task_that_was_claimed_again(server,
 
 
 @pytest.mark.parametrize("step", ["hook PostToolUse", "heartbeat"])
-def test_the_end_of_an_earlier_claim_does_not_end_the_next_on_the_same_task(server, agent, cancelled, step):
+def test_directive_for_an_old_claim_does_not_end_a_new_claim_on_the_task(server, agent, cancelled, step):
     server.on("POST tasks/claim", {"tasks": [task(1, claim_token=202)]})
     agent("claim")
 
@@ -1674,7 +1679,7 @@ def test_the_end_of_an_earlier_claim_does_not_end_the_next_on_the_same_task(serv
     assert [request.body["claim_token"] for request in server.heard("POST tasks/t1/complete")] == [202]
 
 
-def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(server, agent):
+def test_tool_hook_registers_again_after_lease_expiry_and_reports_lost_claims(server, agent):
     server.works(task(1)).on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
     agent.register()
 
@@ -1696,8 +1701,8 @@ def test_a_hook_whose_lease_is_over_registers_again_and_says_what_was_lost(serve
     ],
     ids=str,
 )
-def test_register_without_options_says_of_a_conversation_what_its_hooks_said(server, agent, steps, profile):
-    """An assistant is advised to do so after a lost lease, and after `goodbye` where its session has failed."""
+def test_register_without_options_reuses_the_options_of_the_hooks(server, agent, steps, profile):
+    """An assistant is advised to register after a lost lease, and after `goodbye` if its session has failed."""
     server.works()
 
     with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
@@ -1707,7 +1712,7 @@ def test_register_without_options_says_of_a_conversation_what_its_hooks_said(ser
     assert (again.body["tier"], again.body["capabilities"]) == profile
 
 
-def test_the_hooks_of_an_assistant_that_a_worker_runs_leave_its_task_alone(server, agent):
+def test_hooks_do_nothing_in_an_assistant_started_by_a_worker(server, agent):
     server.works(task(1))
     program = shlex.join([sys.executable, str(CLIENT)])
     assistant = (
@@ -1721,7 +1726,7 @@ def test_the_hooks_of_an_assistant_that_a_worker_runs_leave_its_task_alone(serve
     assert len(server.heard("DELETE sessions/ann")) == 1
 
 
-def test_a_stop_with_a_void_claim_forgets_it(server, agent):
+def test_stop_hook_forgets_a_stale_claim(server, agent):
     server.works(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
     agent.register()
     agent("claim")
@@ -1730,7 +1735,7 @@ def test_a_stop_with_a_void_claim_forgets_it(server, agent):
     assert len(server.heard("POST tasks/t1/complete")) == 1
 
 
-def test_a_turn_that_ends_while_work_goes_on_in_the_background_completes_nothing(server, agent):
+def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
     server.works(task(1))
     agent.register()
     agent("claim")
@@ -1745,8 +1750,8 @@ def test_a_turn_that_ends_while_work_goes_on_in_the_background_completes_nothing
 
 
 @pytest.mark.parametrize(("is_recurring", "completions"), [(False, 0), (True, 1)])
-def test_a_turn_that_ends_until_a_wake_up_completes_nothing(server, agent, is_recurring, completions):
-    """What recurs is always there, and says nothing of this turn."""
+def test_stop_hook_completes_nothing_before_a_one_off_wake_up(server, agent, is_recurring, completions):
+    """A recurring wake-up is always listed, so it says nothing about this turn."""
     server.works(task(1))
     agent.register()
     agent("claim")
@@ -1757,7 +1762,7 @@ def test_a_turn_that_ends_until_a_wake_up_completes_nothing(server, agent, is_re
     assert len(server.heard("POST tasks/t1/complete")) == completions
 
 
-def test_a_hook_never_stands_in_the_way_and_the_user_is_told(server, agent):
+def test_failed_hook_exits_0_and_shows_the_user_a_message(server, agent):
     server.on("POST sessions", problem(403, "permission-denied"))
 
     done = agent("hook", "SessionStart", given="not json")
@@ -1766,12 +1771,13 @@ def test_a_hook_never_stands_in_the_way_and_the_user_is_told(server, agent):
     assert json.loads(done.stdout) == {"systemMessage": "GAIA: permission-denied it is"}
 
 
-def test_a_server_that_hangs_holds_up_a_tool_for_seconds_and_the_next_ones_not_at_all(server, agent):
+def test_hung_server_delays_one_tool_hook_briefly_and_later_ones_not_at_all(server, agent):
     def hangs(request):
         time.sleep(30)
 
     server.works().on("POST sessions/ann/heartbeat", hangs)
-    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))  # the next one is due
+    # A heartbeat is always due.
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))
     agent.register()
 
     told, took_s = [], []
@@ -1780,6 +1786,6 @@ def test_a_server_that_hangs_holds_up_a_tool_for_seconds_and_the_next_ones_not_a
         told.append(agent("hook", "PostToolUse").stdout)
         took_s.append(time.monotonic() - begun)
 
-    assert sum(took_s) - 3 * min(took_s) < 9  # the quickest shows what a start takes on this machine
+    assert sum(took_s) - 3 * min(took_s) < 9  # the fastest run measures the start-up time on this machine
     assert told == ["", "", ""]
     assert len(server.heard("POST sessions/ann/heartbeat")) <= 2

@@ -30,7 +30,7 @@ def answer(sql, *parameters):
 
 
 @given(st.datetimes(timezones=st.just(dt.UTC)))
-def test_a_moment_comes_back_as_it_went_and_in_utc(moment):
+def test_timestamp_round_trips_unchanged_and_in_utc(moment):
     found = answer("SELECT %s", moment)
 
     assert (found, found.tzinfo) == (moment, dt.UTC)
@@ -38,20 +38,20 @@ def test_a_moment_comes_back_as_it_went_and_in_utc(moment):
 
 
 @pytest.mark.parametrize("text", ["infinity", "10000-01-01", "0044-03-15 BC"])
-def test_a_moment_that_python_has_not_is_an_error_of_the_data(text):
+def test_timestamp_outside_pythons_range_raises_data_error(text):
     with pytest.raises(DataError):
         answer("SELECT %s::timestamptz", text)
 
 
 @given(st.lists(DOCUMENTS, max_size=4))
-def test_an_array_of_json_arrives_the_same_as_a_parameter_and_in_the_statement(documents):
+def test_jsonb_array_is_the_same_bound_as_a_parameter_or_inlined_in_sql(documents):
     sql, array = "SELECT to_jsonb(%s::jsonb[])", [None, *map(Jsonb, documents)]
 
     assert json.loads(answer(sql, array)) == [None, *documents]
     assert json.loads(answer(connection.ops.compose_sql(sql, [array]))) == [None, *documents]
 
 
-def test_the_cursors_of_django_take_those_ways():
+def test_django_cursors_use_the_fast_adapters():
     with connection.cursor() as cursor:
         transformer, oid = Transformer(cursor.cursor), cursor.adapters.types["timestamptz"].oid
 

@@ -22,7 +22,7 @@ from gaia_site.problems import Problem
 
 
 class Site:
-    """Admission in front of views that end when they are told to."""
+    """Admission control in front of stub views that finish only when the test calls `end`."""
 
     def __init__(self):
         self.begun, self.calls, self.may_end = [], [], asyncio.Semaphore(0)
@@ -41,7 +41,7 @@ class Site:
         await self.may_end.acquire()
 
     async def ask(self, callers, path="/api/v1/tasks", method="POST", key="", shows=None, **body):
-        """A request for each letter; what the last of them reads from."""
+        """Send one request for each item of `callers`, and return the receive queue of the last request."""
         for caller in callers:
             messages = asyncio.Queue()
             messages.put_nowait({"type": "http.request", **body})
@@ -55,7 +55,7 @@ class Site:
     async def end(self, views):
         for _ in range(views):
             self.may_end.release()
-        for _ in range(200):  # turns of the loop, more than all that follows takes
+        for _ in range(200):  # more event loop iterations than the resulting work needs
             await asyncio.sleep(0)
 
 
@@ -69,14 +69,14 @@ async def site(monkeypatch):
     await asyncio.gather(*site.calls, return_exceptions=True)
 
 
-async def test_a_flood_of_one_caller_has_three_seats_and_keeps_nobody_waiting(site):
+async def test_flooding_caller_gets_three_seats_and_does_not_block_others(site):
     await site.ask("a" * 500 + "b")
     await site.ask("a", method="GET")
 
     assert "".join(site.begun) == "aaaba"
 
 
-async def test_callers_take_turns_and_the_portal_waits_for_none_of_them(site):
+async def test_callers_take_turns_and_the_portal_has_its_own_queue(site):
     await site.ask("a" * 100 + "b" * 100 + "c")
     await site.ask("t", "/classes/")
     assert "".join(site.begun) == "aaabbbt"
@@ -87,13 +87,13 @@ async def test_callers_take_turns_and_the_portal_waits_for_none_of_them(site):
 
 
 @pytest.mark.parametrize(("path", "begun"), [("/api/waits", 32), ("/api/streams", 50)])
-async def test_a_request_that_waits_for_something_else_leaves_its_seat(site, path, begun):
+async def test_long_poll_or_stream_gives_up_its_seat(site, path, begun):
     await site.ask("a" * 50, path)
 
     assert len(site.begun) == begun
 
 
-async def test_a_request_that_takes_long_leaves_its_seat(site, monkeypatch):
+async def test_slow_request_gives_up_its_seat(site, monkeypatch):
     monkeypatch.setattr(admission, "SEATED_MAX_S", 0)
 
     await site.ask("a" * 10)
@@ -101,7 +101,7 @@ async def test_a_request_that_takes_long_leaves_its_seat(site, monkeypatch):
     assert len(site.begun) == 10
 
 
-async def test_a_staff_room_that_signs_in_keeps_no_dashboard_of_its_school_waiting(site):
+async def test_sign_in_burst_does_not_block_dashboards_at_the_same_address(site):
     await site.ask("a" * 100, reverse("portal:sign-in"))
     signing_in = len(site.begun)
 
@@ -110,14 +110,14 @@ async def test_a_staff_room_that_signs_in_keeps_no_dashboard_of_its_school_waiti
     assert len(site.begun) == signing_in + 1
 
 
-async def test_who_sends_slowly_has_no_seat(site):
+async def test_request_holds_no_seat_while_its_body_is_still_arriving(site):
     await site.ask("abcdefgh", more_body=True)
     await site.ask("a")
 
     assert site.begun == ["a"]
 
 
-async def test_nothing_is_begun_for_who_has_hung_up(site):
+async def test_queued_request_is_dropped_when_its_client_disconnects(site):
     (await site.ask("aaaa")).put_nowait({"type": "http.disconnect"})
 
     await site.end(3)
@@ -129,7 +129,9 @@ async def test_nothing_is_begun_for_who_has_hung_up(site):
 @pytest.mark.parametrize(
     ("requests", "size_bytes", "wait_s"), [(4, 0, 0), (1_004, 0, 60), (10, 10_000_000, 60)]
 )
-async def test_waiting_is_bounded_in_time_number_and_bytes(site, monkeypatch, requests, size_bytes, wait_s):
+async def test_queue_is_bounded_in_wait_time_request_count_and_bytes(
+    site, monkeypatch, requests, size_bytes, wait_s
+):
     monkeypatch.setattr(admission, "WAIT_MAX_S", wait_s)
     monkeypatch.setattr(admission, "REFUSED_AFTER_S", 0)
 
@@ -140,9 +142,9 @@ async def test_waiting_is_bounded_in_time_number_and_bytes(site, monkeypatch, re
     assert (refusal.slug, len(site.begun)) == ("overloaded", 3)
 
 
-async def test_who_finds_no_room_is_not_told_at_once_and_its_body_is_not_kept_meanwhile(site):
+async def test_full_queue_delays_the_rejection_and_frees_the_body_at_once(site):
     class Body(bytearray):
-        """One that can be referred to weakly."""
+        """A subclass, because a plain bytearray cannot be weakly referenced."""
 
     body = Body(1_000 * admission.PLACE_BYTES)
     kept = weakref.ref(body)
@@ -154,7 +156,7 @@ async def test_who_finds_no_room_is_not_told_at_once_and_its_body_is_not_kept_me
     assert kept() is None
 
 
-async def test_who_finds_no_room_and_hangs_up_is_forgotten_at_once(site):
+async def test_delayed_rejection_ends_as_soon_as_the_client_disconnects(site):
     messages = await site.ask("a", body=bytes(1_000 * admission.PLACE_BYTES))
 
     messages.put_nowait({"type": "http.disconnect"})
@@ -163,7 +165,7 @@ async def test_who_finds_no_room_and_hangs_up_is_forgotten_at_once(site):
     assert isinstance(site.calls[0].exception(), Problem)
 
 
-async def test_credentials_that_are_made_up_for_each_request_leave_room_for_other_addresses():
+async def test_flood_of_made_up_credentials_leaves_room_for_other_addresses():
     gate = Gate()
     for number in range(5_000):
         gate.enter(Ticket(("there", number), asyncio.Future()), 1)
@@ -178,7 +180,7 @@ def known_key(admin_user):
     return secret
 
 
-async def test_keys_that_are_made_up_keep_none_waiting_that_is_known_to_be_good(site, known_key):
+async def test_flood_of_made_up_keys_does_not_block_a_known_good_key(site, known_key):
     for number in range(40):
         await site.ask("abc", key=f"{known_key}{number}", body=bytes(100 * admission.PLACE_BYTES))
     flood = len(site.begun)
@@ -188,7 +190,7 @@ async def test_keys_that_are_made_up_keep_none_waiting_that_is_known_to_be_good(
     assert len(site.begun) == flood + 1
 
 
-async def test_a_good_key_buys_no_seat_where_keys_open_nothing(site, known_key):
+async def test_good_api_key_gets_no_priority_on_the_sign_in_page(site, known_key):
     await site.ask("ab" * 3, reverse("portal:sign-in"))
 
     await site.ask("c", reverse("portal:sign-in"), key=known_key)
@@ -198,7 +200,7 @@ async def test_a_good_key_buys_no_seat_where_keys_open_nothing(site, known_key):
 
 @pytest.fixture
 def credentials(admin_user, admin_client, settings):
-    """Headers that this process can tell to be good, and some that look like them."""
+    """Request headers by kind: credentials that this process knows to be valid, and invalid lookalikes."""
     _, secret = issue_key(name="k", owner=admin_user, scopes=["metrics:write"])
     pupil = partial(issue_session_token, principal_of(secret), student_id="s", app_name="maths", ttl_s=60)
     token, old = pupil()[0], pupil(now=timezone.now() - timedelta(minutes=2))[0]
@@ -224,7 +226,7 @@ def credentials(admin_user, admin_client, settings):
     }
 
 
-async def test_good_credentials_of_every_kind_pass_a_crowd_and_others_do_not(site, credentials):
+async def test_only_valid_credentials_bypass_a_full_anonymous_queue(site, credentials):
     for path in ("/xapi/statements", "/classes/", reverse("portal:sign-in")):
         await site.ask("ab" * 3, path)
         for kind, shows in credentials.items():
@@ -236,7 +238,7 @@ async def test_good_credentials_of_every_kind_pass_a_crowd_and_others_do_not(sit
     ]
 
 
-async def test_pupils_keep_no_key_waiting(site, credentials):
+async def test_student_tokens_do_not_block_api_keys(site, credentials):
     await site.ask("ab" * 3, "/xapi/statements", shows=credentials["token"])
 
     await site.ask("c", "/xapi/statements", shows=credentials["basic"])
@@ -245,7 +247,7 @@ async def test_pupils_keep_no_key_waiting(site, credentials):
 
 
 @pytest.mark.parametrize("order", [list, sorted], ids=["together", "one after the other"])
-async def test_callers_who_take_every_place_they_get_leave_room_for_a_newcomer(order):
+async def test_callers_that_fill_the_queue_leave_room_for_a_newcomer(order):
     gate = Gate()
     for number in order([*range(12)] * 1_000):
         gate.enter(Ticket(("there", number), asyncio.Future()), 1)
@@ -258,7 +260,7 @@ async def test_callers_who_take_every_place_they_get_leave_room_for_a_newcomer(o
         st.tuples(st.sampled_from(["enter", "enter", "stand", "leave"]), st.integers(0, 99)), min_size=30
     )
 )
-def test_no_seat_is_given_twice_or_lost_and_nothing_is_kept_of_callers_that_left(steps):
+def test_gate_respects_seat_limits_and_keeps_no_state_after_callers_leave(steps):
     async def play():
         gate, tickets = Gate(), []
         for verb, number in steps:

@@ -20,7 +20,7 @@ from django.core.management import CommandError, get_commands, load_command_clas
         *(f"replay_metrics recording --{name}" for name in ("url", "key", "class")),
     ],
 )
-def test_an_empty_option_is_refused_where_leaving_it_out_does_something_else(line: str) -> None:
+def test_empty_option_is_rejected_instead_of_treated_as_omitted(line: str) -> None:
     name, *words = line.split()
     parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
 
@@ -33,14 +33,14 @@ def test_an_empty_option_is_refused_where_leaving_it_out_does_something_else(lin
     "name",
     sorted(name for name, app in get_commands().items() if app in ("gaia_site", "coordination", "usability")),
 )
-def test_the_help_of_a_command_can_be_printed(name: str) -> None:
-    """argparse reads a % in it as a format, and only when the help is asked for."""
+def test_help_of_every_command_can_be_printed(name: str) -> None:
+    """Argparse treats a % in a help text as a format specifier, and fails only when the help is printed."""
     parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
 
     assert f"manage.py {name}" in parser.format_help()
 
 
-def test_a_list_in_the_help_keeps_its_lines() -> None:
+def test_lists_in_help_text_keep_their_line_breaks() -> None:
     parser = load_command_class("coordination", "verify").create_parser("manage.py", "verify")
 
     assert "\nexit status:\n  0 " in parser.format_help()

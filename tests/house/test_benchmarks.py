@@ -17,7 +17,7 @@ from bench.workers import Heard, waits
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_every_benchmark_can_be_loaded() -> None:
+def test_every_benchmark_can_be_imported() -> None:
     names = [
         f"bench.{path.stem}" for path in sorted((ROOT / "bench").glob("*.py")) if path.stem != "__main__"
     ]
@@ -36,7 +36,7 @@ def test_every_benchmark_can_be_loaded() -> None:
     assert loaded.returncode == 0, loaded.stderr
 
 
-async def test_it_reports_the_waits_of_one_round_only(capsys: pytest.CaptureFixture[str]) -> None:
+async def test_alert_latency_report_counts_only_the_current_round(capsys: pytest.CaptureFixture[str]) -> None:
     city = SimpleNamespace(on_socket=Stopwatch())
 
     async def asking(student_id: str) -> Heard:

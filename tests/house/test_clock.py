@@ -12,34 +12,34 @@ START = dt.datetime(2027, 3, 1, tzinfo=dt.UTC)
 
 
 def believed(*days: float) -> list[bool]:
-    """What is said of a clock that shows so many days after the start, one after the other."""
+    """Return whether the clock is trusted at each of a series of readings, given in days after START."""
     return [is_believed(START + dt.timedelta(days=day)) for day in days]
 
 
-def test_a_clock_that_goes_on_is_believed():
+def test_steadily_advancing_clock_is_trusted():
     assert all(believed(0, 0.9, 1.8, 2.7, 2.6))
 
 
 @pytest.mark.parametrize("to", [365, -365])
-def test_a_leap_is_believed_a_day_later(to):
+def test_clock_jump_is_trusted_after_a_day(to):
     assert believed(0, to, to + 0.9, to + 1, to + 1.1) == [True, False, False, True, True]
 
 
-def test_a_clock_that_is_put_right_is_believed_at_once_and_its_next_leap_is_not():
+def test_corrected_clock_is_trusted_at_once_but_its_next_jump_is_not():
     assert believed(0, 365, 0.1, 367) == [True, False, True, False]
 
 
-def test_a_clock_that_is_put_right_after_the_holidays_does_not_wait_for_the_wrong_day():
+def test_clock_corrected_after_a_long_shutdown_is_trusted_a_day_later():
     assert believed(0, 365, 42, 43) == [True, False, False, True]
 
 
-def test_a_far_greater_leap_on_the_day_after_a_weekend_waits_for_its_own_day():
+def test_much_larger_second_jump_restarts_the_one_day_wait():
     assert believed(0, 3, 368, 368.9, 369) == [True, False, False, False, True]
 
 
-def test_a_system_that_runs_seldom_and_irregularly_is_still_believed():
+def test_clock_of_a_rarely_and_irregularly_run_system_is_eventually_trusted():
     assert believed(0, 2, 30, 60) == [True, False, False, True]
 
 
-def test_a_system_that_runs_for_an_hour_a_week_is_believed_every_second_time():
+def test_clock_of_a_system_run_once_a_week_is_trusted_every_second_run():
     assert believed(0, 7, 14, 21, 28) == [True, False, True, False, True]

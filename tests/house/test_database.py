@@ -31,7 +31,7 @@ def servers() -> Iterator[Servers]:
 
 @pytest.fixture
 def own(servers: Servers, django_db_blocker: Any) -> Iterator[Any]:
-    """Django's way to that PostgreSQL, with less patience for one connection."""
+    """A pooled Django connection to `servers`, which waits at most 1 s for a connection from the pool."""
     database: dict[str, Any] = _database(servers.postgres.url)
     database["OPTIONS"]["pool"] = database["OPTIONS"]["pool"] | {"timeout": 1}
     connection = ConnectionHandler({"default": {}, "own": database})["own"]
@@ -51,10 +51,10 @@ def answers(connection: Any) -> bool:
     return True
 
 
-def test_an_outage_does_not_last_longer_here_than_there(servers: Servers, own: Any) -> None:
+def test_pool_reconnects_promptly_after_a_long_postgresql_outage(servers: Servers, own: Any) -> None:
     assert answers(own)
     servers.stop()
-    # The pool's own pauses double: after a try at some 15 s the next would come at some 31.
+    # The pool's own back-off doubles: after an attempt at about 15 s, the next would come at about 31 s.
     outage_ends_s = time.monotonic() + 20
     eventually(lambda: answers(own) or time.monotonic() >= outage_ends_s, "the outage to end", 40)
     assert not answers(own)
@@ -66,7 +66,7 @@ def test_an_outage_does_not_last_longer_here_than_there(servers: Servers, own: A
     assert time.monotonic() - back_s < 8
 
 
-def test_a_host_that_vanished_is_given_up_within_half_a_minute() -> None:
+def test_tcp_keepalives_detect_a_vanished_host_within_30_seconds() -> None:
     options: dict[str, Any] = _database("postgresql://gaia@db.example/gaia?connect_timeout=3")["OPTIONS"]
     wait_s = int(options["keepalives_idle"]) + int(options["keepalives_interval"]) * int(
         options["keepalives_count"]
@@ -74,4 +74,4 @@ def test_a_host_that_vanished_is_given_up_within_half_a_minute() -> None:
 
     assert wait_s <= 30
     assert int(options["tcp_user_timeout"]) <= 30_000
-    assert options["connect_timeout"] == "3"  # whoever knows better says so in DATABASE_URL
+    assert options["connect_timeout"] == "3"  # an option in DATABASE_URL overrides the default

@@ -32,11 +32,11 @@ URL = "http://127.0.0.1:8000"
 
 @pytest.fixture
 def made(db: None) -> dict[str, Any]:
-    """A demonstration made from nothing."""
+    """The content of demo.json after setting up the demo in an empty database."""
     return setting.prepare({}, url=URL)
 
 
-def test_its_file_has_the_agreed_shape(made: dict[str, Any]) -> None:
+def test_demo_json_has_the_expected_fields(made: dict[str, Any]) -> None:
     assert set(made) == {"url", "logins", "keys", "classroom_id", "student_ids"}
     assert set(made["logins"]) == {"admin", "teacher", "other_teacher"}
     assert all(set(login) == {"username", "password"} for login in made["logins"].values())
@@ -44,7 +44,7 @@ def test_its_file_has_the_agreed_shape(made: dict[str, Any]) -> None:
     assert len(made["student_ids"]) == 28
 
 
-def test_its_logins_work_and_the_admin_alone_is_staff(made: dict[str, Any]) -> None:
+def test_demo_logins_work_and_only_admin_is_staff(made: dict[str, Any]) -> None:
     users = {user.username: user for user in User.objects.all()}
 
     assert all(
@@ -53,7 +53,7 @@ def test_its_logins_work_and_the_admin_alone_is_staff(made: dict[str, Any]) -> N
     assert {name for name, user in users.items() if user.is_staff} == {"admin"}
 
 
-def test_its_keys_have_the_scopes_of_their_names(made: dict[str, Any]) -> None:
+def test_demo_keys_have_the_scopes_their_names_imply(made: dict[str, Any]) -> None:
     scopes = {name: principal_of(secret).scopes for name, secret in made["keys"].items()}
 
     assert scopes["agent"] == {"agent"}
@@ -63,7 +63,7 @@ def test_its_keys_have_the_scopes_of_their_names(made: dict[str, Any]) -> None:
     assert principal_of(made["keys"]["teacher"]).user.get_username() == "teacher"
 
 
-def test_each_teacher_has_a_class_of_their_own(made: dict[str, Any]) -> None:
+def test_each_demo_teacher_has_a_separate_class(made: dict[str, Any]) -> None:
     taught = {
         name: set(Classroom.objects.filter(teachers__user__username=name).values_list("id", flat=True))
         for name in ("teacher", "other_teacher")
@@ -76,7 +76,7 @@ def test_each_teacher_has_a_class_of_their_own(made: dict[str, Any]) -> None:
     assert "simulated" in Classroom.objects.get(pk=made["classroom_id"]).name
 
 
-def test_made_again_it_changes_nothing(made: dict[str, Any]) -> None:
+def test_demo_setup_is_idempotent(made: dict[str, Any]) -> None:
     counts = [model.objects.count() for model in (User, ApiKey, Classroom, Student, Enrollment)]
 
     again = setting.prepare(made, url=URL)
@@ -85,14 +85,14 @@ def test_made_again_it_changes_nothing(made: dict[str, Any]) -> None:
     assert [model.objects.count() for model in (User, ApiKey, Classroom, Student, Enrollment)] == counts
 
 
-def test_a_later_class_of_the_same_name_does_not_keep_it_from_starting(made: dict[str, Any]) -> None:
+def test_demo_setup_tolerates_a_second_class_with_the_same_name(made: dict[str, Any]) -> None:
     first = Classroom.objects.get(pk=made["classroom_id"])
     Classroom.objects.create(school=first.school, name=first.name)
 
     assert setting.prepare(made, url=URL) == made
 
 
-def test_after_its_file_was_lost_new_secrets_replace_the_old_ones(made: dict[str, Any]) -> None:
+def test_demo_setup_replaces_its_keys_if_demo_json_was_lost(made: dict[str, Any]) -> None:
     again = setting.prepare({}, url=URL)
 
     assert again["student_ids"] == made["student_ids"]
@@ -103,8 +103,8 @@ def test_after_its_file_was_lost_new_secrets_replace_the_old_ones(made: dict[str
 
 
 @pytest.mark.django_db
-def test_it_takes_over_nobodys_account() -> None:
-    """`up` beside a school's own database makes a demonstration unless told not to, and prints its passwords."""
+def test_demo_setup_refuses_to_take_over_an_existing_user() -> None:
+    """By default `up` sets up the demo and prints its passwords, even on a school's real database."""
     own = User.objects.create_user("admin", password="a-long-password-1", is_active=False)
 
     with pytest.raises(setting.NotOurs, match="DEMO=0"):
@@ -115,7 +115,7 @@ def test_it_takes_over_nobodys_account() -> None:
     assert not own.is_active
 
 
-def test_a_shell_can_read_what_it_needs(made: dict[str, Any], tmp_path: Path) -> None:
+def test_demo_env_can_be_sourced_by_a_shell(made: dict[str, Any], tmp_path: Path) -> None:
     file = tmp_path / "demo.env"
     file.write_text(setting.as_shell_variables(made))
 
@@ -130,7 +130,7 @@ def test_a_shell_can_read_what_it_needs(made: dict[str, Any], tmp_path: Path) ->
 
 
 @pytest.mark.django_db
-def test_the_command_writes_files_that_nobody_else_may_read(settings: Any, tmp_path: Path) -> None:
+def test_demo_setup_writes_files_readable_only_by_their_owner(settings: Any, tmp_path: Path) -> None:
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path / "data")
 
     call_command("demo_setup", url=URL)
@@ -151,14 +151,14 @@ def run_script(task: Any) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_an_errand_takes_its_task_from_stdin_and_leaves_its_result_on_stdout() -> None:
+def test_demo_task_reads_stdin_and_writes_its_result_to_stdout() -> None:
     done = run_script({"task_type": "checksum", "task_data": {"path": "LICENSE"}})
 
     expected = hashlib.sha256((ROOT / "LICENSE").read_bytes()).hexdigest()
     assert (done.returncode, json.loads(done.stdout)["sha256"]) == (0, expected)
 
 
-def test_an_errand_that_cannot_be_done_fails_with_its_reason() -> None:
+def test_demo_task_outside_the_checkout_exits_1_with_the_reason() -> None:
     done = run_script({"task_type": "checksum", "task_data": {"path": "../../etc/passwd"}})
 
     assert done.returncode == 1
@@ -167,7 +167,7 @@ def test_an_errand_that_cannot_be_done_fails_with_its_reason() -> None:
 
 @pytest.fixture
 def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A checkout with one module."""
+    """A small Python module, the only file in a temporary checkout."""
     monkeypatch.setattr(run_task, "ROOT", tmp_path)
     (tmp_path / "module.py").write_text("# why\n\ndef f():\n    return 1\n\n\nclass C:\n    pass\n")
     return tmp_path / "module.py"
@@ -181,15 +181,17 @@ def module(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("find_long_functions", {"longest": [{"name": "f", "lines": 2}]}),
     ],
 )
-def test_errands_are_real_work(module: Path, task_type: str, result: dict[str, Any]) -> None:
+def test_demo_tasks_compute_real_results_from_the_file(
+    module: Path, task_type: str, result: dict[str, Any]
+) -> None:
     assert run_task.run({"task_type": task_type, "task_data": {"path": module.name}}) == result
 
 
-def test_a_survey_looks_at_a_whole_folder(module: Path) -> None:
+def test_survey_task_counts_the_files_and_lines_of_a_folder(module: Path) -> None:
     assert run_task.run({"task_type": "survey", "task_data": {"folder": "."}}) == {"files": 1, "lines": 8}
 
 
-def test_a_module_that_does_not_parse_fails_its_errand(module: Path) -> None:
+def test_syntax_check_task_fails_on_a_module_that_does_not_parse(module: Path) -> None:
     module.write_text("def f(:\n")
 
     with pytest.raises(SyntaxError):
@@ -205,19 +207,19 @@ def test_a_module_that_does_not_parse_fails_its_errand(module: Path) -> None:
         {"task_type": "survey", "task_data": {"folder": ".."}},
     ],
 )
-def test_what_is_no_errand_here_is_refused(module: Path, task: dict[str, Any]) -> None:
+def test_unknown_task_type_or_invalid_path_is_rejected(module: Path, task: dict[str, Any]) -> None:
     with pytest.raises(WrongErrand):
         run_task.run(task)
 
 
-def test_one_round_goes_over_every_file_once() -> None:
+def test_demo_lesson_plans_cover_each_file_once() -> None:
     paths = [path for one in workload.lesson_plans() for path in one.paths]
 
     assert len(paths) == len(set(paths)) > 50
     assert all((ROOT / path).is_file() for path in paths)
 
 
-def test_a_lesson_ends_with_a_survey_that_waits_for_all_the_rest() -> None:
+def test_demo_lesson_ends_with_a_survey_that_depends_on_its_other_tasks() -> None:
     first = next(workload.lesson_plans())
     tasks = first.tasks("lesson-1")
 
@@ -232,7 +234,7 @@ def test_a_lesson_ends_with_a_survey_that_waits_for_all_the_rest() -> None:
     assert {task["lesson_id"] for task in [*tasks, survey]} == {"lesson-1"}
 
 
-def test_the_agents_take_every_errand_and_nothing_else() -> None:
+def test_demo_agents_claim_exactly_the_demo_task_types() -> None:
     first = next(workload.lesson_plans())
     given = {task["task_type"] for task in [*first.tasks("lesson-1"), first.survey("lesson-1", [])]}
 
@@ -242,7 +244,7 @@ def test_the_agents_take_every_errand_and_nothing_else() -> None:
 
 
 class Answers:
-    """The API's end of the wire, as a list of what was posted; with `refusing` no answer comes back."""
+    """A stub API client that records what is posted. While `refusing` is set, requests time out."""
 
     def __init__(self) -> None:
         self.posted: list[tuple[str, Any]] = []
@@ -260,7 +262,7 @@ class Answers:
         )
 
 
-def test_what_the_class_did_while_the_site_was_away_is_sent_later() -> None:
+def test_simulated_class_sends_its_metrics_after_an_outage() -> None:
     answers = Answers()
     lesson = load.SimulatedClass(answers, ["demo-01", "demo-02"], now_ms=load.wall_clock_ms())
 
@@ -275,7 +277,7 @@ def test_what_the_class_did_while_the_site_was_away_is_sent_later() -> None:
     assert len({body["batch_id"] for _, body in answers.posted}) == len(answers.posted)
 
 
-def test_what_the_class_did_before_comes_pupil_by_pupil_and_looks_like_no_pause() -> None:
+def test_simulated_backlog_is_sent_student_by_student_to_avoid_false_pauses() -> None:
     answers = Answers()
     pupils = [f"demo-{number:02}" for number in range(28)]
 
@@ -286,7 +288,7 @@ def test_what_the_class_did_before_comes_pupil_by_pupil_and_looks_like_no_pause(
     assert [student_id for student_id, _ in itertools.groupby(sent)] == pupils
 
 
-def test_a_class_that_was_at_work_a_minute_ago_goes_on_from_there() -> None:
+def test_simulated_class_resumes_where_its_last_run_ended() -> None:
     answers, now_ms = Answers(), load.wall_clock_ms()
     pupils = [f"demo-{number:02}" for number in range(28)]
 
@@ -296,7 +298,7 @@ def test_a_class_that_was_at_work_a_minute_ago_goes_on_from_there() -> None:
     assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < 61_000
 
 
-def test_the_hours_in_which_a_laptop_slept_are_not_played() -> None:
+def test_simulated_class_skips_the_hours_that_the_machine_slept() -> None:
     answers, now_ms = Answers(), load.wall_clock_ms()
 
     load.SimulatedClass(answers, ["demo-01", "demo-02"], now_ms=now_ms - 3 * 3_600_000).send()
@@ -305,7 +307,7 @@ def test_the_hours_in_which_a_laptop_slept_are_not_played() -> None:
     assert now_ms - datetime.fromisoformat(first).timestamp() * 1000 < load.ALREADY_AT_WORK_MS + 1000
 
 
-def test_each_errand_of_a_lesson_is_given_before_its_survey() -> None:
+def test_producer_enqueues_a_lessons_tasks_before_its_survey() -> None:
     answers = Answers()
 
     load.TaskProducer(answers).enqueue_lesson()
@@ -315,7 +317,7 @@ def test_each_errand_of_a_lesson_is_given_before_its_survey() -> None:
     assert survey["depends_on"] == [f"task-{index}" for index in range(len(tasks))]
 
 
-def test_an_activity_that_fails_is_tried_again_when_it_is_due() -> None:
+def test_failed_demo_activity_is_retried_at_its_next_interval() -> None:
     tried = []
 
     def fail() -> None:
@@ -329,7 +331,7 @@ def test_an_activity_that_fails_is_tried_again_when_it_is_due() -> None:
 
 
 @pytest.mark.django_db
-def test_the_command_names_the_system_that_runs(settings: Any, tmp_path: Path) -> None:
+def test_demo_setup_takes_the_url_from_the_running_system(settings: Any, tmp_path: Path) -> None:
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path)
     (tmp_path / "run.json").write_text(json.dumps({"url": "http://127.0.0.1:8135"}))
 
@@ -338,7 +340,7 @@ def test_the_command_names_the_system_that_runs(settings: Any, tmp_path: Path) -
     assert json.loads((tmp_path / "demo.json").read_text())["url"] == "http://127.0.0.1:8135"
 
 
-def test_a_data_folder_that_is_a_file_is_named(settings: Any, tmp_path: Path) -> None:
+def test_demo_command_reports_a_data_dir_that_is_a_file(settings: Any, tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     settings.GAIA = dataclasses.replace(settings.GAIA, data_dir=tmp_path / "file")
 

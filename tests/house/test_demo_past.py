@@ -25,7 +25,7 @@ KINDS_OF_ROWS = (UsabilityMetric, FrustrationEvent, TeacherDashboardAlert, Inter
 
 @pytest.fixture
 def classroom(db: None, monkeypatch: pytest.MonkeyPatch) -> Classroom:
-    """The small class, and three weeks."""
+    """The demo's smaller class, with the generated history limited to three weeks."""
     monkeypatch.setattr(past, "STRUGGLES", (6, 5, 4))
     setting.prepare({}, url="http://127.0.0.1:8000")
     return Classroom.objects.get(name=setting.OTHER_CLASS)
@@ -36,7 +36,9 @@ def teacher(classroom: Classroom) -> User:
     return User.objects.get(username="other_teacher")
 
 
-def test_each_week_has_its_share_and_each_help_its_effect(classroom: Classroom, teacher: User) -> None:
+def test_history_gives_each_past_week_a_trend_and_each_intervention_an_effect(
+    classroom: Classroom, teacher: User
+) -> None:
     now = timezone.now()
 
     past.fill_in(classroom.pk, teacher, now=now)
@@ -50,7 +52,9 @@ def test_each_week_has_its_share_and_each_help_its_effect(classroom: Classroom, 
     assert found.help_times == Intervention.objects.filter(effect__isnull=False).count() > 0
 
 
-def test_it_leaves_no_card_and_ends_no_episode_of_today(classroom: Classroom, teacher: User) -> None:
+def test_history_leaves_no_open_alert_and_closes_none_of_todays_episodes(
+    classroom: Classroom, teacher: User
+) -> None:
     todays = FrustrationEvent.objects.bulk_create(
         FrustrationEvent(
             student_id=student_id,
@@ -70,9 +74,7 @@ def test_it_leaves_no_card_and_ends_no_episode_of_today(classroom: Classroom, te
     assert selectors.live_class(classroom.pk, who=teacher).signals == ()
 
 
-def test_a_lesson_that_was_broken_off_is_completed_and_nothing_doubled(
-    classroom: Classroom, teacher: User
-) -> None:
+def test_interrupted_history_is_completed_without_duplicates(classroom: Classroom, teacher: User) -> None:
     past.fill_in(classroom.pk, teacher, now=timezone.now())
     whole = [model.objects.count() for model in KINDS_OF_ROWS]
     ClassroomMetricsSnapshot.objects.all().delete()
@@ -84,7 +86,7 @@ def test_a_lesson_that_was_broken_off_is_completed_and_nothing_doubled(
     assert [model.objects.count() for model in KINDS_OF_ROWS] == whole
 
 
-def test_a_class_that_is_old_gets_none(classroom: Classroom, teacher: User) -> None:
+def test_no_history_is_generated_for_an_old_class(classroom: Classroom, teacher: User) -> None:
     past.fill_in(classroom.pk, teacher, now=timezone.now() + timedelta(days=400))
 
     assert not UsabilityMetric.objects.exists()

@@ -32,7 +32,7 @@ COUNTING = (
 
 @dataclass(frozen=True)
 class Process:
-    """What follows `manage.py`, and the environment."""
+    """A deployed process: its arguments to `manage.py`, and its environment."""
 
     arguments: list[str]
     environment: dict[str, str]
@@ -64,7 +64,8 @@ def of_kubernetes() -> list[Process]:
         for number in range(item["spec"].get("replicas", 1)):
             environment = of_the_image() | config | SECRETS | {"DATABASE_URL": "postgresql://db/gaia"}
             for one in container.get("env", ()):
-                value = one.get("value", f"{item['metadata']['name']}-{number}")  # else the pod's name
+                # Without a literal value, the variable is the pod's name.
+                value = one.get("value", f"{item['metadata']['name']}-{number}")
                 environment[one["name"]] = Template(re.sub(r"\((\w+)\)", r"{\1}", value)).substitute(
                     environment
                 )
@@ -73,7 +74,7 @@ def of_kubernetes() -> list[Process]:
 
 
 def of_systemd() -> list[Process]:
-    """The first of three machines."""
+    """Return the processes on the first of the three machines."""
     given = dotenv_values(DEPLOY / "systemd" / "gaia.env.example") | SECRETS
     found = []
     for unit in (DEPLOY / "systemd").glob("*.service"):
@@ -97,13 +98,13 @@ def loaded(process: Process, folder: Path) -> env.Environment:
         return env.load(folder)
 
 
-def test_every_process_is_there_and_its_command_is_understood(processes: list[Process]) -> None:
+def test_deployment_runs_every_kind_of_process_with_valid_arguments(processes: list[Process]) -> None:
     assert {one.arguments[0] for one in processes} >= {"prepare", "web", "raft_node", "usability_worker"}
     for name, *options in (one.arguments for one in processes):
         load_command_class(get_commands()[name], name).create_parser("manage.py", name).parse_args(options)
 
 
-def test_every_variable_is_a_setting_with_a_value_that_is_allowed(
+def test_deployment_sets_only_declared_variables_with_valid_values(
     processes: list[Process], tmp_path: Path
 ) -> None:
     for process in processes:
@@ -114,22 +115,22 @@ def test_every_variable_is_a_setting_with_a_value_that_is_allowed(
             settings.require("METRICS_ADDR")
 
 
-def test_staff_need_a_second_factor(processes: list[Process], tmp_path: Path) -> None:
+def test_deployment_requires_a_second_factor_for_staff(processes: list[Process], tmp_path: Path) -> None:
     assert all(loaded(one, tmp_path).staff_second_factor for one in processes if one.arguments[0] == "web")
 
 
-def test_the_cookie_of_a_login_is_this_hosts_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_https_only_restricts_the_session_cookie_to_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_ONLY", "true")
 
     found = runpy.run_path(str(ROOT / "gaia_site" / "settings.py"))
 
     assert found["SESSION_COOKIE_NAME"].startswith("__Host-")
-    # Browsers drop a cookie of that name with anything else.
+    # Browsers reject a `__Host-` cookie that is not Secure, or that has a Domain or another Path.
     assert found["SESSION_COOKIE_SECURE"]
     assert not found.keys() & {"SESSION_COOKIE_DOMAIN", "SESSION_COOKIE_PATH"}
 
 
-def test_each_node_is_one_of_three_founders_and_web_knows_where(
+def test_each_node_is_one_of_three_founders_and_is_listed_in_node_urls(
     processes: list[Process], tmp_path: Path
 ) -> None:
     (web, *_) = [loaded(one, tmp_path) for one in processes if one.arguments[0] == "web"]
@@ -142,8 +143,8 @@ def test_each_node_is_one_of_three_founders_and_web_knows_where(
         assert f"http://{host}:{port}" in web.cluster_node_urls
 
 
-def test_the_command_by_hand_under_systemd_has_the_folder_of_the_node() -> None:
-    """Else a backup is restored into a folder that no node reads."""
+def test_documented_systemd_run_command_uses_the_nodes_data_dir() -> None:
+    """Otherwise a backup would be restored into a folder that no node reads."""
     unit = (DEPLOY / "systemd" / "gaia-node.service").read_text()
     (command,) = re.findall(
         r"^systemd-run .*?manage\.py", (ROOT / "docs/deploying.md").read_text(), re.MULTILINE | re.DOTALL
@@ -152,7 +153,7 @@ def test_the_command_by_hand_under_systemd_has_the_folder_of_the_node() -> None:
     assert set(re.findall(r"^(?:Environment|StateDirectory).*", unit, re.MULTILINE)) <= set(command.split())
 
 
-def test_every_query_asks_a_job_that_is_scraped() -> None:
+def test_every_monitoring_query_selects_a_scraped_job() -> None:
     scraped = yaml.safe_load((monitoring.FOLDER / "prometheus.yml").read_text())["scrape_configs"]
 
     assert {one["job_name"] for one in scraped} == {"gaia-web", "gaia-node", "gaia-worker"}
@@ -164,8 +165,8 @@ def test_every_query_asks_a_job_that_is_scraped() -> None:
             )
 
 
-def test_every_label_of_a_query_is_one_that_its_metrics_have() -> None:
-    """That the processes have the metrics is seen on a running system, in test_up.py."""
+def test_monitoring_queries_use_only_labels_that_their_metrics_have() -> None:
+    """That each process exports these metrics is checked on a running system, in test_up.py."""
     for module in COUNTING:
         importlib.import_module(module)
 
@@ -183,14 +184,14 @@ def test_every_label_of_a_query_is_one_that_its_metrics_have() -> None:
         assert set(named) <= set().union(*(labels_of(name) for name, _ in selectors)), expression
 
 
-def test_the_alert_about_partitions_knows_how_many_there_are() -> None:
+def test_unowned_partitions_alert_uses_the_real_partition_count() -> None:
     (rule,) = [one for one in monitoring.rules() if one["alert"] == "GaiaPartitionsUnowned"]
 
     assert rule["expr"].endswith(f"< {PARTITIONS}")
 
 
 @pytest.mark.parametrize("path", ["docs/monitoring.md", "deploy/monitoring/alerts.test.yml"])
-def test_every_alert_has_its_advice_and_its_test(path: str) -> None:
+def test_every_alert_rule_has_a_runbook_entry_and_a_promtool_test(path: str) -> None:
     named = set(re.findall(r"\bGaia[A-Z]\w+", (ROOT / path).read_text()))
 
     assert named == {rule["alert"] for rule in monitoring.rules()}

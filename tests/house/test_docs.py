@@ -20,22 +20,23 @@ from tests.running import ROOT, UNMEASURED, Up, inherited
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
 BLOCK = re.compile(r"^```sh\n(.*?)^```$", re.MULTILINE | re.DOTALL)
-# What a whole run of its own proves: `manage.py up` by test_up.py, the rest by being what runs this test.
+# These blocks are not run here: test_up.py covers `manage.py up`, and the other targets are whole runs of
+# their own.
 RUN_ELSEWHERE = {"make run", "make test", "make bench", "make check"}
-LIMIT_S = 240  # against a hang: `bench machine` computes for 20 s, and has a share of one core
+LIMIT_S = 240  # Only a guard against hangs: `bench machine` computes for 20 s, on a share of one core.
 
 pytestmark = pytest.mark.timeout(300)
 
 
 @dataclass(frozen=True)
 class Reader:
-    """Somebody who pastes one command after another into one shell, beside a running system."""
+    """A reader who pastes the documentation's commands into a shell, next to a running system."""
 
     data: Path
     home: Path
 
     def paste(self, block: str) -> subprocess.CompletedProcess[str]:
-        """The block as it stands; only the data folder is another than that of a checkout."""
+        """Run the block as written, except that `.gaia/` is replaced with the test's data folder."""
         told = block.replace(" .gaia/", f" {self.data}/")
         script = f"set -eu\ntest -f '{self.data}/demo.env' && . '{self.data}/demo.env'\n{told}"
         environment = inherited()
@@ -67,7 +68,7 @@ def blocks_of(page: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_command_of_a_page_works_when_pasted(page: Path, reader: Reader) -> None:
+def test_every_sh_block_in_the_docs_works_when_pasted(page: Path, reader: Reader) -> None:
     for block in blocks_of(page):
         done = reader.paste(block)
 
@@ -81,19 +82,19 @@ def test_every_command_of_a_page_works_when_pasted(page: Path, reader: Reader) -
             assert not (isinstance(problem, int) and problem >= 400), f"{block}\n{answer}"
 
 
-def test_the_readme_shows_the_two_commands_first() -> None:
+def test_readme_starts_with_make_run_and_make_test() -> None:
     commands = [block.strip() for block in BLOCK.findall((ROOT / "README.md").read_text())]
 
     assert commands[:2] == ["make run", "make test"]
 
 
-def test_make_run_is_the_command_that_the_tests_start() -> None:
+def test_make_run_calls_manage_py_up() -> None:
     shown = subprocess.run(["make", "-n", "run"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
 
     assert "manage.py up" in shown
 
 
-def test_make_run_hands_on_the_settings_it_is_given_and_hides_no_others(tmp_path: Path) -> None:
+def test_make_run_exports_only_the_settings_it_is_given(tmp_path: Path) -> None:
     (tmp_path / "python").write_text("#!/bin/sh\nenv\n")
     (tmp_path / "python").chmod(0o700)
     command = ["make", "-o", "venv", "run", f"BIN={tmp_path}", "NODES=3"]
@@ -105,7 +106,7 @@ def test_make_run_hands_on_the_settings_it_is_given_and_hides_no_others(tmp_path
     assert re.findall(r"^(?:PORT|NODES|DEMO|PG)=.*", done.stdout, re.MULTILINE) == ["NODES=3"]
 
 
-def test_make_run_hands_on_no_settings_module_of_another_project(tmp_path: Path) -> None:
+def test_make_run_drops_an_inherited_django_settings_module(tmp_path: Path) -> None:
     (tmp_path / "python").write_text("#!/bin/sh\nenv\n")
     (tmp_path / "python").chmod(0o700)
     command = ["make", "-o", "venv", "run", f"BIN={tmp_path}"]
@@ -134,7 +135,7 @@ def test_every_setting_is_documented_with_its_default() -> None:
 
 
 def anchors_of(page: Path) -> set[str]:
-    """Of its headings, as GitHub makes them."""
+    """Return the anchors that GitHub generates for the page's headings."""
     prose = re.sub(r"^```.*?^```$", "", page.read_text(), flags=re.MULTILINE | re.DOTALL)
     headings = re.findall(r"^#+ (.*)", prose, re.MULTILINE)
     return {re.sub(r"[^\w -]", "", heading.lower()).replace(" ", "-") for heading in headings}
@@ -143,7 +144,7 @@ def anchors_of(page: Path) -> set[str]:
 @pytest.mark.parametrize(
     "page", sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]), ids=lambda page: page.name
 )
-def test_every_link_of_a_page_leads_to_a_file_and_to_a_heading_of_it(page: Path) -> None:
+def test_every_relative_link_resolves_to_a_file_and_heading(page: Path) -> None:
     def leads_somewhere(link: str) -> bool:
         path, _, anchor = link.partition("#")
         target = page.parent / (path or page.name)
@@ -154,7 +155,7 @@ def test_every_link_of_a_page_leads_to_a_file_and_to_a_heading_of_it(page: Path)
     assert [link for link in links if not leads_somewhere(link)] == []
 
 
-def test_the_readme_leads_to_every_page() -> None:
+def test_readme_links_to_every_docs_page() -> None:
     readme = (ROOT / "README.md").read_text()
 
     assert [page.name for page in ROOT.glob("docs/*.md") if f"(docs/{page.name})" not in readme] == []

@@ -1,4 +1,4 @@
-"""Architecture rules: the imports allowed between layers ("doors"), pure packages, and who may write rows."""
+"""Architecture rules: the imports allowed between layers, pure packages, and who may write rows."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ CLOCK_CHANCE_AND_OUTSIDE = frozenset(
         *("select", "selectors", "sys", "platform", "locale", "warnings"),
     }
 )
-"""Modules of the standard library that a pure package has no use for."""
+"""Standard library modules that a pure package must not import."""
 
 CALLS_OUT = frozenset(
     {"open", "print", "input", "exec", "eval", "hash", "id", "globals", "__import__", "uuid1", "uuid4"}
 )
-"""Built-in functions whose effect or result depends on more than their arguments (`hash` of text, `id`)."""
+"""Functions whose effect or result depends on more than their arguments, such as `hash` of a string or `id`."""
 
 READS_THE_CLOCK_OR_CHANCE = frozenset({"now", "utcnow", "today", "uuid1", "uuid4"})
 
@@ -52,11 +52,11 @@ WRITES_ROWS = frozenset(
         *("get_or_create", "update_or_create"),
     }
 )
-"""Each has a twin for event loops, with an `a` before its name."""
+"""Django's methods that write rows. Each also has an async variant, prefixed with `a`."""
 SAVES_A_FORM = "save_changed"
-"""The one function that writes what somebody changed in the form of a roster, or in a row within it."""
+"""The only function in a view layer that may write rows: it saves a changed roster form or one of its inline rows."""
 
-# Who may not import whom. Each rule: the importing modules, what they may not import, the sentence it enforces.
+# Each rule has the importing modules, the modules they must not import, and the message for a violation.
 FORBIDDEN = [
     (("coordination",), ("usability",), "coordination never imports usability"),
     (("usability",), ("coordination",), "usability never imports coordination"),
@@ -133,7 +133,7 @@ ONLY_THERE = [
 
 
 def modules() -> list[tuple[str, Path]]:
-    """Every module of ours by its dotted name, without migrations."""
+    """Return the dotted name and path of each of our modules, except migrations."""
     found = []
     for package in OURS:
         for path in sorted((ROOT / package).rglob("*.py")):
@@ -144,7 +144,10 @@ def modules() -> list[tuple[str, Path]]:
 
 
 def imports_of(module: str, tree: ast.AST, *, is_package: bool) -> Iterator[tuple[str, int]]:
-    """What a module imports, absolute, with the line: for `from a import b` it is `a.b`, and `a` unless b is a module."""
+    """Yield the absolute name and line number of each import.
+
+    `from a import b` yields `a.b`, and also `a` unless `b` is one of our modules.
+    """
     package = module if is_package else module.rpartition(".")[0]
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
@@ -168,7 +171,7 @@ def is_within(name: str, room: str) -> bool:
 
 
 def wrong_doors(name: str, imported: str) -> Iterator[str]:
-    """The sentences that this import goes against."""
+    """Yield the message of each rule that this import violates."""
     allowed = any(is_within(name, a) and is_within(imported, b) for a, b in ALLOWED_ALL_THE_SAME)
     for rooms, closed, sentence in FORBIDDEN:
         is_inside, is_closed = (
@@ -188,7 +191,7 @@ def test_every_module_can_be_imported() -> None:
 
 
 @pytest.mark.parametrize("package", OURS)
-def test_no_module_goes_through_a_closed_door(package: str) -> None:
+def test_no_module_violates_the_import_rules(package: str) -> None:
     wrong = []
     for name, path in modules():
         if not is_within(name, package):
@@ -204,7 +207,7 @@ def test_no_module_goes_through_a_closed_door(package: str) -> None:
 
 
 @pytest.mark.parametrize("package", PURE)
-def test_pure_packages_import_themselves_the_standard_library_and_msgspec_alone(package: str) -> None:
+def test_pure_packages_import_only_themselves_pure_stdlib_and_msgspec(package: str) -> None:
     wrong = []
     for name, path in modules():
         if not is_within(name, package):
@@ -225,7 +228,7 @@ def test_pure_packages_import_themselves_the_standard_library_and_msgspec_alone(
 
 
 @pytest.mark.parametrize("package", PURE)
-def test_pure_packages_ask_no_clock_and_touch_nothing_outside(package: str) -> None:
+def test_pure_packages_use_no_clock_randomness_or_io(package: str) -> None:
     wrong = []
     for name, path in modules():
         if not is_within(name, package):
@@ -243,7 +246,7 @@ def test_pure_packages_ask_no_clock_and_touch_nothing_outside(package: str) -> N
 
 
 def writes_of_rows(tree: ast.AST) -> list[int]:
-    """The lines that call a writing method of a model or a queryset."""
+    """Return the lines that call a write method of a model or queryset."""
     allowed = {
         call
         for function in ast.walk(tree)
@@ -271,7 +274,7 @@ def test_api_portal_admin_and_consumers_write_no_rows() -> None:
     assert not wrong, "\n".join(wrong)
 
 
-def test_a_written_row_is_noticed() -> None:
+def test_row_write_check_detects_a_queryset_update() -> None:
     assert writes_of_rows(ast.parse("def pause(self, request, rows):\n    rows.update(status='paused')")) == [
         2
     ]
@@ -288,7 +291,7 @@ def test_a_written_row_is_noticed() -> None:
         ("coordination.agent.gaia_agent", "usability.models"),
     ],
 )
-def test_a_closed_door_is_noticed(name: str, imported: str) -> None:
+def test_import_check_detects_a_forbidden_import(name: str, imported: str) -> None:
     assert list(wrong_doors(name, imported))
 
 
@@ -302,11 +305,11 @@ def test_a_closed_door_is_noticed(name: str, imported: str) -> None:
         ("coordination.api.tasks", "coordination.services"),
     ],
 )
-def test_an_open_door_is_left_open(name: str, imported: str) -> None:
+def test_import_check_accepts_an_allowed_import(name: str, imported: str) -> None:
     assert not list(wrong_doors(name, imported))
 
 
-def test_relative_imports_are_read_as_absolute_ones() -> None:
+def test_import_check_resolves_relative_imports() -> None:
     tree = ast.parse("from ..machine import kinds\nfrom .endpoints import listing")
 
     found = {imported for imported, _ in imports_of("coordination.api.tasks", tree, is_package=False)}

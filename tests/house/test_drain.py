@@ -66,9 +66,9 @@ OURS = """
 
 @pytest.fixture(params=["our server", "daphne alone"])
 def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[subprocess.Popen[bytes], str]]:
-    """A server with an application whose answers take as many seconds as the query says.
+    """A server process and its URL. Each response takes as many seconds as the query string says.
 
-    `/held` makes a file of that name, and is answered when it is gone.
+    A request for `/held` creates a file named `held`, and is answered once that file is deleted.
     """
     (tmp_path / "slow_site.py").write_text(textwrap.dedent(APPLICATION))
     (tmp_path / "ours.py").write_text(textwrap.dedent(OURS))
@@ -94,7 +94,7 @@ def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[subpro
     process.wait()
 
 
-def test_an_open_request_is_answered_before_it_ends(
+def test_sigterm_lets_an_open_request_finish_before_exit(
     web: tuple[subprocess.Popen[bytes], str], tmp_path: Path
 ) -> None:
     process, url = web
@@ -111,7 +111,7 @@ def test_an_open_request_is_answered_before_it_ends(
 
 
 @pytest.mark.parametrize("web", ["our server"], indirect=True)
-def test_a_proxy_that_goes_on_asking_is_answered_or_not_let_in_and_never_cut_off(
+def test_requests_during_shutdown_are_answered_or_refused_but_never_cut_off(
     web: tuple[subprocess.Popen[bytes], str],
 ) -> None:
     process, url = web
@@ -123,7 +123,7 @@ def test_a_proxy_that_goes_on_asking_is_answered_or_not_let_in_and_never_cut_off
                 try:
                     kept.request("POST", "/?0.001")
                 except ConnectionRefusedError:
-                    return  # it may be sent to another without any doubt
+                    return  # nothing was sent, so a proxy can safely retry elsewhere
                 assert kept.getresponse().read() == b"done"
                 answers[number] += 1
 
@@ -138,7 +138,7 @@ def test_a_proxy_that_goes_on_asking_is_answered_or_not_let_in_and_never_cut_off
 
 
 @pytest.mark.parametrize("web", ["our server"], indirect=True)
-def test_a_proxy_with_many_idle_connections_is_left_the_latest(
+def test_shutdown_closes_old_idle_connections_and_still_serves_the_newest(
     web: tuple[subprocess.Popen[bytes], str], tmp_path: Path
 ) -> None:
     process, url = web
@@ -161,7 +161,7 @@ def test_a_proxy_with_many_idle_connections_is_left_the_latest(
         assert idle[-1].getresponse().read() == held.getresponse().read() == b"done"
 
 
-def test_with_nothing_open_it_ends_at_once(web: tuple[subprocess.Popen[bytes], str]) -> None:
+def test_idle_server_exits_promptly_on_sigterm(web: tuple[subprocess.Popen[bytes], str]) -> None:
     process, _ = web
     began = time.monotonic()
 
@@ -172,7 +172,7 @@ def test_with_nothing_open_it_ends_at_once(web: tuple[subprocess.Popen[bytes], s
 
 
 @pytest.mark.parametrize("web", ["our server"], indirect=True)
-def test_a_thread_that_waits_for_the_stopped_loop_does_not_keep_it(
+def test_thread_waiting_on_the_stopped_loop_does_not_block_exit(
     web: tuple[subprocess.Popen[bytes], str],
 ) -> None:
     process, url = web
@@ -184,7 +184,9 @@ def test_a_thread_that_waits_for_the_stopped_loop_does_not_keep_it(
 
 
 @pytest.mark.parametrize("path", ["/", "/in-a-thread"])
-def test_asked_twice_it_waits_for_nobody(web: tuple[subprocess.Popen[bytes], str], path: str) -> None:
+def test_second_sigterm_exits_without_waiting_for_open_requests(
+    web: tuple[subprocess.Popen[bytes], str], path: str
+) -> None:
     process, url = web
     address = url.removeprefix("http://").split(":")
     with socket.create_connection((address[0], int(address[1]))) as client:

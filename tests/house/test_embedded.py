@@ -32,7 +32,7 @@ is_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root has to become 
 
 @pytest.fixture
 def folder() -> Iterator[Path]:
-    """A folder with an awkward name that everybody may pass."""
+    """A folder with a space and a quote in its name, which every user can traverse."""
     made = Path(tempfile.mkdtemp(prefix="ga ia's-", dir="/tmp"))
     made.chmod(0o711)
     yield made
@@ -41,7 +41,7 @@ def folder() -> Iterator[Path]:
 
 @pytest.fixture
 def started(folder: Path) -> Iterator[Callable[[], Servers]]:
-    """Starts servers in `folder`, and stops them at the end."""
+    """A function that starts servers in `folder`. They are stopped after the test."""
     running: list[Servers] = []
 
     def start() -> Servers:
@@ -69,7 +69,7 @@ def remembered(servers: Servers) -> tuple[list[str], list[str]]:
     return rows, [word.decode() for word in words]
 
 
-def test_they_start_in_a_folder_with_spaces_and_quotes_and_keep_their_data(
+def test_servers_keep_data_in_a_folder_with_spaces_and_quotes(
     started: Callable[[], Servers],
 ) -> None:
     first = started()
@@ -81,7 +81,7 @@ def test_they_start_in_a_folder_with_spaces_and_quotes_and_keep_their_data(
     assert remembered(second) == (["Ä"], ["Ä"])
 
 
-def test_redis_starts_with_its_data_on_a_file_that_a_power_cut_left_with_zeros_at_its_end(
+def test_redis_recovers_from_an_aof_with_a_zero_filled_tail(
     started: Callable[[], Servers],
 ) -> None:
     first = started()
@@ -96,7 +96,7 @@ def test_redis_starts_with_its_data_on_a_file_that_a_power_cut_left_with_zeros_a
     assert remembered(second) == (["before"], ["before"])
 
 
-def test_what_makes_a_commit_durable_is_on(started: Callable[[], Servers]) -> None:
+def test_servers_run_with_durable_settings_and_postgres_without_tcp(started: Callable[[], Servers]) -> None:
     servers = started()
 
     with psycopg.connect(servers.postgres.url) as connection:
@@ -117,14 +117,14 @@ def test_what_makes_a_commit_durable_is_on(started: Callable[[], Servers]) -> No
     assert broker.config_get("maxmemory-policy")["maxmemory-policy"] == "noeviction"
 
 
-def test_only_their_account_can_enter_the_sockets_folder(started: Callable[[], Servers]) -> None:
+def test_socket_folder_is_private_to_the_servers_account(started: Callable[[], Servers]) -> None:
     found = started().postgres.sockets.stat()
 
     assert oct(found.st_mode & 0o777) == "0o700"
 
 
 def start_elsewhere(folder: Path) -> subprocess.Popen[str]:
-    """Another process that starts servers in `folder` and then waits; its first line of output lists their pids."""
+    """Start the servers from another process, which prints their pids on its first line and then waits."""
     program = """
         import sys, time
         from pathlib import Path
@@ -142,7 +142,7 @@ def start_elsewhere(folder: Path) -> subprocess.Popen[str]:
     )
 
 
-def test_they_end_when_their_parent_is_killed_and_the_next_start_finds_the_data(
+def test_servers_exit_with_their_killed_parent_and_keep_their_data(
     folder: Path, started: Callable[[], Servers]
 ) -> None:
     with start_elsewhere(folder) as parent:
@@ -169,7 +169,9 @@ def test_data_survives_kill_9_of_both_servers(folder: Path, started: Callable[[]
     assert remembered(started()) == (["before"], ["before"])
 
 
-def test_an_orphan_is_ended_before_a_new_start(folder: Path, started: Callable[[], Servers]) -> None:
+def test_orphaned_servers_are_stopped_before_a_new_start(
+    folder: Path, started: Callable[[], Servers]
+) -> None:
     left_behind = started()
     pids = left_behind.pids
     again = servers_in(folder)
@@ -186,12 +188,12 @@ def remembered_nothing_is_lost(servers: Servers) -> bool:
 
 
 @pytest.mark.parametrize("content", ["", "not a number\n", "{stranger}\n{data}\n1\n5432\n\n\n\nready\n"])
-def test_a_lock_file_that_nobody_holds_stops_no_start(
+def test_stale_pid_file_does_not_block_a_start(
     folder: Path, started: Callable[[], Servers], content: str
 ) -> None:
     started().stop()
     data = servers_in(folder).postgres.data
-    text = content.format(stranger=os.getpid(), data=data)  # a living process that is no PostgreSQL
+    text = content.format(stranger=os.getpid(), data=data)  # a live process that is not PostgreSQL
     (data / "postmaster.pid").write_text(text)
     (folder / "redis" / "redis.pid").write_text(f"{os.getpid()}\n")
     again = servers_in(folder)
@@ -201,7 +203,7 @@ def test_a_lock_file_that_nobody_holds_stops_no_start(
     assert processes.is_alive(os.getpid())
 
 
-def test_data_of_another_major_version_is_refused_with_what_to_do(folder: Path) -> None:
+def test_data_of_another_postgres_major_version_is_refused_with_advice(folder: Path) -> None:
     servers = servers_in(folder)
     servers.postgres.prepare()
     (servers.postgres.data / "PG_VERSION").write_text("15\n")
@@ -211,7 +213,7 @@ def test_data_of_another_major_version_is_refused_with_what_to_do(folder: Path) 
 
 
 @pytest.mark.parametrize("name", ['the "new" one', "$HOME", "`"])
-def test_programs_whose_path_a_shell_misreads_are_refused_with_what_to_do(
+def test_binaries_path_with_shell_metacharacters_is_refused_with_advice(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     in_checkout = accounts._copied(binaries.wheel_binaries(18), folder / name)
@@ -221,7 +223,7 @@ def test_programs_whose_path_a_shell_misreads_are_refused_with_what_to_do(
         servers_in(folder).postgres.prepare()
 
 
-def test_an_initdb_that_was_cut_short_is_begun_anew(folder: Path, started: Callable[[], Servers]) -> None:
+def test_interrupted_initdb_is_started_again(folder: Path, started: Callable[[], Servers]) -> None:
     (folder / "postgres.unfinished").mkdir()
     (folder / "postgres.unfinished" / "PG_VERSION").write_text("18\n")
 
@@ -229,7 +231,7 @@ def test_an_initdb_that_was_cut_short_is_begun_anew(folder: Path, started: Calla
 
 
 @is_root
-def test_root_hands_them_to_a_number_that_has_no_account_where_the_way_is_open(folder: Path) -> None:
+def test_root_runs_servers_under_an_unused_uid_if_the_folder_is_reachable(folder: Path) -> None:
     chosen = choose_account(folder, 18)
 
     assert chosen.identity.uid == accounts.SERVER_UID
@@ -237,7 +239,7 @@ def test_root_hands_them_to_a_number_that_has_no_account_where_the_way_is_open(f
 
 
 @is_root
-def test_root_enters_a_user_namespace_where_a_folder_on_the_way_is_closed(
+def test_root_uses_a_user_namespace_if_a_parent_folder_is_private(
     folder: Path, started: Callable[[], Servers]
 ) -> None:
     if subprocess.run(["unshare", "--user", "true"], capture_output=True, check=False).returncode != 0:
@@ -266,7 +268,7 @@ def any_umask(request: pytest.FixtureRequest) -> Iterator[None]:
 
 @pytest.fixture
 def installed(folder: Path) -> binaries.Binaries:
-    """Two programs that do nothing, which only their owner can read."""
+    """Two dummy server binaries that only their owner can read."""
     programs = binaries.Binaries(folder / "wheel" / "pginstall" / "bin", folder / "redis-server")
     programs.postgres.mkdir(mode=0o700, parents=True)
     for program in (programs.postgres / "postgres", programs.redis):
@@ -275,7 +277,7 @@ def installed(folder: Path) -> binaries.Binaries:
     return programs
 
 
-def test_the_copy_of_the_programs_follows_an_upgrade(installed: binaries.Binaries, folder: Path) -> None:
+def test_copied_binaries_are_refreshed_after_an_upgrade(installed: binaries.Binaries, folder: Path) -> None:
     accounts._copied(installed, folder)
     (installed.postgres / "postgres").write_text("#!/bin/sh\n# a later release\n")
 
@@ -284,7 +286,7 @@ def test_the_copy_of_the_programs_follows_an_upgrade(installed: binaries.Binarie
     assert "a later release" in (copied.postgres / "postgres").read_text()
 
 
-def test_an_interrupted_copy_of_the_programs_is_made_again(
+def test_interrupted_copy_of_the_binaries_is_redone(
     installed: binaries.Binaries, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def copy_half(source: Path, target: Path) -> None:
@@ -300,7 +302,7 @@ def test_an_interrupted_copy_of_the_programs_is_made_again(
 
 
 @is_root
-def test_programs_that_were_installed_for_root_alone_are_copied_for_the_servers(
+def test_root_only_binaries_are_copied_so_the_server_uid_can_run_them(
     installed: binaries.Binaries, folder: Path
 ) -> None:
     copied = accounts._copied(installed, folder)
@@ -311,7 +313,7 @@ def test_programs_that_were_installed_for_root_alone_are_copied_for_the_servers(
 
 @is_root
 @pytest.mark.usefixtures("any_umask")
-def test_root_uses_a_folder_elsewhere_where_nothing_else_is_allowed(
+def test_root_falls_back_to_another_folder_without_user_namespaces(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     folder.chmod(0o700)
@@ -332,7 +334,7 @@ def test_root_uses_a_folder_elsewhere_where_nothing_else_is_allowed(
 
 
 @pytest.mark.parametrize("was_elsewhere", [False, True])
-def test_no_empty_database_is_begun_beside_data_that_lies_in_the_other_place(
+def test_start_is_refused_if_existing_data_is_in_the_other_location(
     folder: Path, monkeypatch: pytest.MonkeyPatch, was_elsewhere: bool
 ) -> None:
     here, there = folder / "here", folder / "there"
@@ -353,7 +355,9 @@ def test_no_empty_database_is_begun_beside_data_that_lies_in_the_other_place(
 
 
 @is_root
-def test_root_without_any_way_gets_a_sentence(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_root_gets_advice_if_servers_cannot_run_as_another_user(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for way in ("_as_plain_number", "_in_a_namespace", "_elsewhere"):
         monkeypatch.setattr(accounts, way, lambda *_: None)
 
@@ -363,7 +367,7 @@ def test_root_without_any_way_gets_a_sentence(folder: Path, monkeypatch: pytest.
 
 @pytest.fixture
 def nameless(folder: Path) -> Iterator[None]:
-    """We are a number without an account, as a container's `--user` makes one, and the folder is ours."""
+    """Run the test as a uid without a passwd entry, as under a container's `--user`. That uid owns the folder."""
     if choose_account(folder, 18).identity.uid is None:
         pytest.skip("nobody but root can reach the programs here")
     os.chown(folder, accounts.SERVER_UID, accounts.SERVER_UID)
@@ -374,7 +378,7 @@ def nameless(folder: Path) -> Iterator[None]:
 
 @is_root
 @pytest.mark.usefixtures("nameless")
-def test_a_user_without_a_name_starts_them_too(started: Callable[[], Servers]) -> None:
+def test_servers_start_for_a_uid_without_a_passwd_entry(started: Callable[[], Servers]) -> None:
     if subprocess.run(["unshare", "--user", "true"], capture_output=True, check=False).returncode != 0:
         pytest.skip("this machine allows no user namespaces")
 
@@ -383,7 +387,9 @@ def test_a_user_without_a_name_starts_them_too(started: Callable[[], Servers]) -
 
 @is_root
 @pytest.mark.usefixtures("nameless")
-def test_a_user_who_can_have_no_name_gets_a_sentence(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_uid_without_a_passwd_entry_or_namespaces_gets_advice(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(accounts, "_namespace", lambda: None)
 
     with pytest.raises(EmbeddedServerError, match=r"has no name on this machine.*DATABASE_URL"):
@@ -400,7 +406,7 @@ def deep(folder: Path) -> Path:
     return made
 
 
-def test_a_path_with_a_comma_puts_the_sockets_elsewhere(folder: Path) -> None:
+def test_comma_in_the_data_path_moves_the_sockets_to_tmp(folder: Path) -> None:
     checkout = folder / "Acme, Inc"
     checkout.mkdir(mode=0o711)
 
@@ -410,7 +416,7 @@ def test_a_path_with_a_comma_puts_the_sockets_elsewhere(folder: Path) -> None:
     assert sockets.parent == Path("/tmp")
 
 
-def test_a_path_too_long_for_a_socket_puts_the_sockets_elsewhere(deep: Path) -> None:
+def test_data_path_too_long_for_a_socket_moves_the_sockets_to_tmp(deep: Path) -> None:
     servers = servers_in(deep, overrides=SMALL)
     servers.start()
     try:
@@ -422,7 +428,7 @@ def test_a_path_too_long_for_a_socket_puts_the_sockets_elsewhere(deep: Path) -> 
         shutil.rmtree(servers.postgres.sockets)
 
 
-def test_somebody_elses_folder_is_not_used_for_sockets(deep: Path) -> None:
+def test_socket_folder_with_wrong_permissions_is_refused(deep: Path) -> None:
     chosen = choose_account(deep, 18)
     sockets = socket_folder(chosen)
     try:
@@ -433,7 +439,7 @@ def test_somebody_elses_folder_is_not_used_for_sockets(deep: Path) -> None:
         sockets.rmdir()
 
 
-def test_the_other_postgres_runs_too(folder: Path) -> None:
+def test_embedded_postgres_16_starts(folder: Path) -> None:
     servers = servers_in(folder, postgres_version=16, overrides=SMALL)
     servers.start()
     try:
@@ -445,7 +451,7 @@ def test_the_other_postgres_runs_too(folder: Path) -> None:
         servers.stop()
 
 
-def test_a_distributions_programs_come_before_the_wheels(
+def test_binaries_are_preferred_in_the_order_conda_debian_wheel(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def install(*names: str) -> binaries.Binaries:
@@ -470,7 +476,7 @@ def test_a_distributions_programs_come_before_the_wheels(
     assert binaries.find_binaries(16).postgres == binaries.wheel_binaries(16).postgres
 
 
-def test_data_is_kept_from_the_wheels_programs_to_a_distributions_and_back(
+def test_postgres_data_survives_switching_between_wheel_and_distribution_builds(
     started: Callable[[], Servers], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     builds = {"1": binaries.wheel_binaries, "2": binaries.find_binaries, "3": binaries.wheel_binaries}
@@ -484,7 +490,7 @@ def test_data_is_kept_from_the_wheels_programs_to_a_distributions_and_back(
     assert in_postgres == list(builds)
 
 
-def test_a_folder_that_was_there_keeps_what_it_allowed(tmp_path: Path) -> None:
+def test_existing_data_folder_keeps_its_permissions(tmp_path: Path) -> None:
     tmp_path.chmod(0o1777)
 
     DataFolder(tmp_path).make()
@@ -492,7 +498,7 @@ def test_a_folder_that_was_there_keeps_what_it_allowed(tmp_path: Path) -> None:
     assert oct(tmp_path.stat().st_mode & 0o7777) == "0o1777"
 
 
-def test_a_start_time_tells_a_reused_number_from_ours() -> None:
+def test_process_start_time_is_known_only_for_a_live_pid() -> None:
     began = processes.started_at(os.getpid())
 
     assert began is not None

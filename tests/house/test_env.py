@@ -30,7 +30,7 @@ SPECIFIED = (
 
 @pytest.fixture
 def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """An empty checkout whose environment names nothing of ours."""
+    """An empty checkout, with none of GAIA's variables set in the environment."""
     for variable in variables():
         monkeypatch.delenv(variable.name, raising=False)
     return tmp_path
@@ -41,7 +41,7 @@ def test_every_specified_variable_is_declared(name: str) -> None:
     assert name in {variable.name for variable in variables()}
 
 
-def test_every_variable_says_what_it_is_for() -> None:
+def test_every_variable_is_unique_and_has_a_purpose_and_allowed_values() -> None:
     names = [variable.name for variable in variables()]
 
     assert len(names) == len(set(names))
@@ -115,12 +115,12 @@ ANYTHING_GOES = {"ALLOWED_HOSTS", "GAIA_DATA_DIR", "CLUSTER_DATA_DIR"}
 REFUSED = {name: value for name, value in WRONG.items() if value}
 
 
-def test_every_variable_that_can_be_wrong_is_tried_with_a_wrong_value() -> None:
+def test_invalid_value_cases_cover_every_validated_variable() -> None:
     assert set(WRONG) | ANYTHING_GOES == {variable.name for variable in variables()}
 
 
 @pytest.mark.parametrize(("name", "value"), REFUSED.items(), ids=REFUSED)
-def test_a_wrong_value_is_refused_with_name_value_and_what_is_allowed(
+def test_invalid_value_error_names_the_variable_and_allowed_values(
     folder: Path, monkeypatch: pytest.MonkeyPatch, name: str, value: str
 ) -> None:
     monkeypatch.setenv(name, value)
@@ -144,7 +144,7 @@ def test_an_empty_value_counts_as_not_set(folder: Path, monkeypatch: pytest.Monk
     ("text", "milliseconds"),
     [("150ms", 150), ("2s", 2_000), ("10m", 600_000), ("1h", 3_600_000), ("7d", 604_800_000)],
 )
-def test_durations_are_whole_milliseconds(
+def test_durations_are_parsed_to_milliseconds(
     folder: Path, monkeypatch: pytest.MonkeyPatch, text: str, milliseconds: int
 ) -> None:
     if milliseconds >= 1_000:
@@ -156,7 +156,9 @@ def test_durations_are_whole_milliseconds(
 
 
 @pytest.mark.parametrize("text", ["true", "1", "yes", "on", "TRUE"])
-def test_a_switch_is_on_in_every_usual_word(folder: Path, monkeypatch: pytest.MonkeyPatch, text: str) -> None:
+def test_boolean_setting_accepts_the_usual_words_for_true(
+    folder: Path, monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
     monkeypatch.setenv("CLUSTER_ENABLED", text)
 
     assert load(folder).cluster_enabled is True
@@ -177,14 +179,14 @@ def test_lists_are_separated_by_commas(folder: Path, monkeypatch: pytest.MonkeyP
         (":::7611", ("::", 7611)),
     ],
 )
-def test_an_address_is_a_host_without_brackets_and_a_port(address: str, parts: tuple[str, int]) -> None:
+def test_split_address_returns_an_unbracketed_host_and_a_port(address: str, parts: tuple[str, int]) -> None:
     assert split_address(address) == parts
 
 
 @pytest.mark.parametrize(
     "address", ["::1", "[::1]", "[::1:7400", "[]:7400", "[a]:7400", "a..b:7400", "a:٧٤", "a:0"]
 )
-def test_a_setting_takes_no_address_that_a_member_could_not_have(
+def test_malformed_host_port_setting_is_rejected(
     folder: Path, monkeypatch: pytest.MonkeyPatch, address: str
 ) -> None:
     monkeypatch.setenv("CLUSTER_BIND_ADDR", address)
@@ -193,7 +195,7 @@ def test_a_setting_takes_no_address_that_a_member_could_not_have(
         load(folder)
 
 
-def test_an_election_must_be_slower_than_two_heartbeats(
+def test_election_timeout_must_be_at_least_twice_the_heartbeat_timeout(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFT_ELECTION_TIMEOUT", "299ms")
@@ -202,7 +204,9 @@ def test_an_election_must_be_slower_than_two_heartbeats(
         load(folder)
 
 
-def test_a_lease_must_outlast_two_heartbeats(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lease_timeout_must_be_at_least_twice_the_heartbeat_interval(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("SESSION_LEASE_TIMEOUT", "19s")
 
     with pytest.raises(SettingError, match=r"SESSION_LEASE_TIMEOUT is 19000ms.*SESSION_HEARTBEAT_INTERVAL"):
@@ -221,7 +225,7 @@ def test_defaults_follow_the_settings_they_depend_on(folder: Path, monkeypatch: 
     assert found.cluster_data_dir == folder / ".gaia" / "nodes" / "seven"
 
 
-def test_a_file_beside_manage_py_is_read_and_the_environment_wins(
+def test_dotenv_file_is_read_and_the_environment_overrides_it(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (folder / ".env").write_text("PORT=8123\nNODES=3\n")
@@ -233,7 +237,7 @@ def test_a_file_beside_manage_py_is_read_and_the_environment_wins(
 
 
 @pytest.mark.parametrize("line", ["HTTPS_ONLY: true", "HTTPS_ONLY true", "HTTPS_ONLY", 'SECRET_KEY="hush'])
-def test_a_line_of_that_file_that_sets_nothing_stops_the_start(folder: Path, line: str) -> None:
+def test_malformed_dotenv_line_is_rejected_by_number_without_its_content(folder: Path, line: str) -> None:
     (folder / ".env").write_text(f"# ours\nPORT=8123\n\n\n{line}\n")
 
     with pytest.raises(SettingError, match=r"\.env, line 5: expected NAME=value") as refused:
@@ -242,7 +246,7 @@ def test_a_line_of_that_file_that_sets_nothing_stops_the_start(folder: Path, lin
     assert "hush" not in str(refused.value)
 
 
-def test_what_has_that_name_and_is_no_file_is_passed_over(folder: Path) -> None:
+def test_dotenv_that_is_a_directory_or_symlink_loop_is_ignored(folder: Path) -> None:
     (folder / ".env").symlink_to(".env")
     assert load(folder).port == 8000
 
@@ -251,7 +255,7 @@ def test_what_has_that_name_and_is_no_file_is_passed_over(folder: Path) -> None:
     assert load(folder).port == 8000
 
 
-def test_that_file_is_utf_8(folder: Path) -> None:
+def test_dotenv_must_be_utf_8_and_may_have_a_bom(folder: Path) -> None:
     (folder / ".env").write_text("PORT=8123\n", encoding="utf-16")
     with pytest.raises(SettingError, match="is not UTF-8"):
         load(folder)
@@ -272,7 +276,7 @@ def leave_a_running_system(folder: Path) -> None:
     (folder / ".gaia" / "secrets.json").write_text(json.dumps(secrets))
 
 
-def test_a_command_beside_a_running_system_reaches_its_servers(folder: Path) -> None:
+def test_settings_default_to_the_servers_and_secrets_of_a_running_up(folder: Path) -> None:
     leave_a_running_system(folder)
 
     found = load(folder)
@@ -283,7 +287,7 @@ def test_a_command_beside_a_running_system_reaches_its_servers(folder: Path) -> 
     assert (found.secret_key, found.cluster_secret) == ("s" * 40, "c" * 40)
 
 
-def test_a_new_start_is_not_misled_by_what_an_earlier_one_wrote_down(folder: Path) -> None:
+def test_up_ignores_the_run_file_of_an_earlier_start(folder: Path) -> None:
     leave_a_running_system(folder)
 
     assert load(folder, after_up=False).database_url is None
@@ -293,7 +297,7 @@ def test_a_new_start_is_not_misled_by_what_an_earlier_one_wrote_down(folder: Pat
     ("given", "left"),
     [({}, {"PG"}), ({"DATABASE_URL": "postgresql://db/gaia"}, {"PG", "PGPASSWORD", "DATABASE_URL"})],
 )
-def test_the_variables_of_libpq_are_for_a_given_database_alone(
+def test_libpq_variables_are_cleared_unless_database_url_is_set(
     monkeypatch: pytest.MonkeyPatch, given: dict[str, str], left: set[str]
 ) -> None:
     monkeypatch.setattr(os, "environ", {"PG": "16", "PGPASSWORD": "a-password", **given})
@@ -303,7 +307,7 @@ def test_the_variables_of_libpq_are_for_a_given_database_alone(
     assert set(os.environ) == left
 
 
-def test_a_damaged_run_file_is_named(folder: Path) -> None:
+def test_corrupt_run_file_is_named_in_the_error(folder: Path) -> None:
     (folder / ".gaia").mkdir()
     (folder / ".gaia" / "run.json").write_text("{")
 
@@ -311,22 +315,22 @@ def test_a_damaged_run_file_is_named(folder: Path) -> None:
         load(folder)
 
 
-def test_a_data_folder_that_leads_nowhere_is_named(folder: Path) -> None:
+def test_data_dir_that_is_a_symlink_loop_is_named_in_the_error(folder: Path) -> None:
     (folder / ".gaia").symlink_to(".gaia")
 
     with pytest.raises(SettingError, match=r"GAIA_DATA_DIR is .*\.gaia, where nothing can be read"):
         load(folder)
 
 
-def test_a_file_of_settings_that_cannot_be_read_is_named(folder: Path) -> None:
-    # Nobody can open a socket. Root, whom the tests may run as, can open a file of any mode.
+def test_unreadable_dotenv_is_named_in_the_error(folder: Path) -> None:
+    # A socket cannot be opened even by root, which ignores file modes and may be running the tests.
     os.mknod(folder / ".env", stat.S_IFSOCK | 0o600)
 
     with pytest.raises(SettingError, match=r"\.env cannot be read"):
         load(folder)
 
 
-def test_a_server_that_needs_a_variable_says_which(folder: Path) -> None:
+def test_require_names_the_variable_that_is_not_set(folder: Path) -> None:
     found = load(folder)
 
     with pytest.raises(SettingError, match="DATABASE_URL is not set"):
@@ -334,16 +338,16 @@ def test_a_server_that_needs_a_variable_says_which(folder: Path) -> None:
     found.require("PORT")
 
 
-def test_no_other_module_reads_the_environment() -> None:
+def test_only_the_settings_modules_read_the_environment() -> None:
     root = Path(env.__file__).resolve().parents[1]
     own_affairs = {
         "gaia_site/asgi.py",
         "gaia_site/embedded/system.py",
         "gaia_site/embedded/console.py",
-        "coordination/verify/cluster.py",  # what its throw-away processes may inherit
+        "coordination/verify/cluster.py",  # passes the environment on to its throw-away processes
         "coordination/verify/prepare.py",
     }
-    apart = ("coordination/agent/",)  # one file without dependencies, run on other machines
+    apart = ("coordination/agent/",)  # a standalone file that runs on other machines
     reading = {
         str(path.relative_to(root))
         for package in ("gaia_site", "coordination", "usability")

@@ -34,7 +34,7 @@ pytestmark = pytest.mark.django_db
 
 @contextmanager
 def database_with(**options: Any) -> Iterator[Any]:
-    """Django's way to the tests' PostgreSQL, by a pool of its own."""
+    """Yield a Django connection to the test database, with its own pool and these extra options."""
     described = connection.settings_dict | {"OPTIONS": connection.settings_dict["OPTIONS"] | options}
     own = ConnectionHandler({"default": {}, "own": described})["own"]
     try:
@@ -62,15 +62,15 @@ def asked(own: Any, sql: str) -> Any:
         ("synchronous_commit=remote_apply", "SHOW synchronous_commit", "remote_apply"),
     ],
 )
-def test_what_the_code_counts_on_holds_whatever_the_server_is_set_to(
+def test_required_session_parameters_override_the_servers_configuration(
     setting: str, sql: str, answer: Any
 ) -> None:
     with database_with(options=f"-c {setting}") as own:
         assert asked(own, sql) == answer
 
 
-def test_the_server_is_told_to_notice_a_client_whose_host_has_vanished() -> None:
-    # On a Unix socket their values read 0, whatever they are set to.
+def test_sessions_set_server_side_tcp_keepalives() -> None:
+    # Only the names are checked: on a Unix socket the values read 0, whatever they are set to.
     told = "SELECT array_agg(name ORDER BY name) FROM pg_settings WHERE name ~ '^tcp_' AND source = 'session'"
 
     assert asked(connection, told) == [
@@ -81,7 +81,7 @@ def test_the_server_is_told_to_notice_a_client_whose_host_has_vanished() -> None
     ]
 
 
-def test_connections_that_the_server_ended_while_they_were_idle_cost_no_wait() -> None:
+def test_pool_replaces_idle_connections_that_the_server_terminated() -> None:
     pool = connection.settings_dict["OPTIONS"]["pool"] | {"min_size": 5, "max_size": 5}
     with database_with(pool=pool, application_name="idle") as own:
         own.pool.open(wait=True)
@@ -91,7 +91,7 @@ def test_connections_that_the_server_ended_while_they_were_idle_cost_no_wait() -
         assert asked(own, "SELECT 1") == 1
 
 
-def test_a_connection_that_nobody_needs_is_left_to_others() -> None:
+def test_pool_closes_surplus_idle_connections() -> None:
     with database_with() as own:
         own.pool.open(wait=True)
         with own.pool.connection(), own.pool.connection():
@@ -101,7 +101,7 @@ def test_a_connection_that_nobody_needs_is_left_to_others() -> None:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_plan_that_a_migration_has_outdated_fails_once_and_as_an_outage() -> None:
+def test_plan_outdated_by_a_migration_fails_once_with_operational_error() -> None:
     def read() -> str:
         with closing(own):
             return asked(own, "SELECT name FROM widened")
@@ -120,7 +120,7 @@ def test_a_plan_that_a_migration_has_outdated_fails_once_and_as_an_outage() -> N
             migration.execute("DROP TABLE widened")
 
 
-def test_a_write_to_a_standby_is_an_outage_and_its_connection_is_not_used_again() -> None:
+def test_write_to_a_standby_raises_operational_error_and_drops_the_connection() -> None:
     with database_with() as own:
         asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
 
@@ -131,7 +131,7 @@ def test_a_write_to_a_standby_is_an_outage_and_its_connection_is_not_used_again(
         assert asked(own, "SHOW transaction_read_only") == "off"
 
 
-async def test_so_it_is_for_a_statement_of_the_event_loop() -> None:
+async def test_async_write_to_a_standby_raises_operational_error() -> None:
     refused = Statement(
         "SELECT nextval('auth_group_id_seq')::text FROM set_config('transaction_read_only', 'on', true)"
     )
@@ -140,7 +140,7 @@ async def test_so_it_is_for_a_statement_of_the_event_loop() -> None:
         await refused.run_async([])
 
 
-def test_a_statement_for_which_there_is_no_room_is_counted() -> None:
+def test_disk_full_error_increments_its_metric() -> None:
     before = REGISTRY.get_sample_value("gaia_database_disk_full_total")
 
     with database_with() as own, pytest.raises(OperationalError):
@@ -149,7 +149,9 @@ def test_a_statement_for_which_there_is_no_room_is_counted() -> None:
     assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
 
 
-def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readiness_fails_on_a_standby_and_recovers_after_reconnecting(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with database_with() as own:
         monkeypatch.setattr(health, "connection", own)
         monkeypatch.setattr(health, "release_connection", own.close)
@@ -159,7 +161,11 @@ def test_with_a_standby_it_is_not_ready_until_it_has_connected_anew(monkeypatch:
 
 
 def lock_every_table() -> bool:
-    """All or none: to wait for one while holding others is a deadlock with the shared node, which has its own order."""
+    """Try to lock all tables without waiting, and return whether that succeeded.
+
+    Waiting for one table while holding others could deadlock with the shared node, which locks them in its
+    own order.
+    """
     try:
         with transaction.atomic(), connection.cursor() as migration:
             migration.execute(f"LOCK {', '.join(connection.introspection.table_names())} NOWAIT")
@@ -168,7 +174,7 @@ def lock_every_table() -> bool:
     return True
 
 
-def test_a_migration_that_holds_every_table_does_not_hold_up_readiness(
+def test_readiness_check_is_not_blocked_by_table_locks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with database_with(options="-c lock_timeout=1s") as own:
@@ -178,7 +184,7 @@ def test_a_migration_that_holds_every_table_does_not_hold_up_readiness(
         assert health.database_takes_writes()
 
 
-def test_without_its_tables_it_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_readiness_fails_if_the_tables_are_missing(monkeypatch: pytest.MonkeyPatch) -> None:
     with database_with(options="-c search_path=nowhere") as own:
         monkeypatch.setattr(health, "connection", own)
 
@@ -186,9 +192,7 @@ def test_without_its_tables_it_is_not_ready(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 @pytest.mark.parametrize("encoding", ["LATIN1", "SQL_ASCII"])
-def test_no_tables_are_made_in_a_database_that_cannot_hold_every_name(
-    encoding: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_migrate_refuses_a_database_that_is_not_utf8(encoding: str, monkeypatch: pytest.MonkeyPatch) -> None:
     connection.prepare_database()
     monkeypatch.setattr(psycopg.ConnectionInfo, "parameter_status", lambda info, name: encoding)
 
@@ -196,7 +200,7 @@ def test_no_tables_are_made_in_a_database_that_cannot_hold_every_name(
         connection.prepare_database()
 
 
-async def test_connections_that_redis_ended_while_they_were_idle_cost_no_hint_and_no_count(
+async def test_channel_layer_and_rate_limiter_retry_on_a_closed_redis_connection(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse_once(*_: object, **__: object) -> None:
@@ -213,12 +217,13 @@ async def test_connections_that_redis_ended_while_they_were_idle_cost_no_hint_an
     await counter.aclose()
 
 
-async def test_who_listens_for_hints_subscribes_anew_when_the_kernel_gives_up_on_a_silent_redis(
+async def test_pubsub_resubscribes_after_keepalive_detects_a_dead_redis(
     settings: Any,
 ) -> None:
-    """Not through the layer: told of no message at once, it would ask again for ever, and this test never end."""
+    """This bypasses the channel layer, which would poll for ever if reads returned at once, and so hang the test."""
     (host,) = settings.CHANNEL_LAYERS["default"]["CONFIG"]["hosts"]
-    soon = dict.fromkeys((socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT), 1)  # else 45 s
+    # The configured keepalives would take 45 s.
+    soon = dict.fromkeys((socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL, socket.TCP_KEEPCNT), 1)
     with closing(RedisRelay()) as relay:
         pool = create_pool(host | {"address": relay.url, "socket_keepalive_options": soon})
         async with redis.asyncio.Redis.from_pool(pool) as client, client.pubsub() as listener:
@@ -231,10 +236,10 @@ async def test_who_listens_for_hints_subscribes_anew_when_the_kernel_gives_up_on
             assert await listener.get_message(timeout=20) == subscribed
 
 
-async def test_who_listens_for_hints_subscribes_anew_after_redis_has_refused_it(
+async def test_pubsub_resubscribes_after_redis_rejects_the_subscription(
     settings: Any, own_redis: OwnRedis
 ) -> None:
-    """As one does that is full or busy. The channel layer logs the error and reads on."""
+    """A full or busy Redis rejects subscriptions too. The channel layer logs the error and keeps reading."""
     (host,) = settings.CHANNEL_LAYERS["default"]["CONFIG"]["hosts"]
     pool = create_pool(host | {"address": own_redis.url})
     own_redis.client.execute_command("ACL SETUSER default resetchannels")
@@ -249,7 +254,7 @@ async def test_who_listens_for_hints_subscribes_anew_after_redis_has_refused_it(
         assert own_redis.client.publish("hints", "") == 1
 
 
-def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any, own_redis: OwnRedis) -> None:
+def test_readiness_fails_while_redis_accepts_no_writes(settings: Any, own_redis: OwnRedis) -> None:
     settings.GAIA = replace(settings.GAIA, redis_url=own_redis.url)
     own_redis.client.config_set("maxmemory", 1)
     assert not health._broker_answers()
@@ -258,7 +263,7 @@ def test_with_a_redis_that_takes_no_writes_it_is_not_ready(settings: Any, own_re
     assert health._broker_answers()
 
 
-def test_with_a_user_of_redis_who_has_no_channels_it_is_not_ready(settings: Any, own_redis: OwnRedis) -> None:
+def test_readiness_fails_if_the_redis_user_has_no_channel_access(settings: Any, own_redis: OwnRedis) -> None:
     settings.GAIA = replace(settings.GAIA, redis_url=own_redis.url)
     own_redis.client.execute_command("ACL SETUSER default resetchannels")
     assert not health._broker_answers()
@@ -267,7 +272,7 @@ def test_with_a_user_of_redis_who_has_no_channels_it_is_not_ready(settings: Any,
     assert health._broker_answers()
 
 
-def test_a_worker_that_never_reached_redis_says_why_once(caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_logs_an_unreachable_redis_once_without_its_password(caplog: pytest.LogCaptureFixture) -> None:
     reader = StreamReader("redis://gaia:a-secret@127.0.0.1:9", itertools.count(step=60).__next__)
 
     reader.follow([0])
@@ -291,7 +296,7 @@ def test_a_worker_that_never_reached_redis_says_why_once(caplog: pytest.LogCaptu
         ("REDIS_URL", "redis://:/hush@broker/0"),
     ],
 )
-def test_a_password_that_is_not_percent_encoded_is_refused_and_not_quoted(
+def test_unescaped_url_password_is_rejected_without_being_shown(
     name: str, url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(name, url)
@@ -311,5 +316,5 @@ def test_a_password_that_is_not_percent_encoded_is_refused_and_not_quoted(
         "postgresql://gaia%40cloud:a?b%40c@one,[::1]:5433,three:/gaia",
     ],
 )
-def test_sockets_and_several_hosts_are_not_taken_for_such_a_password(url: str) -> None:
+def test_database_url_with_sockets_or_several_hosts_is_accepted(url: str) -> None:
     assert env.DATABASE.parse(url) == url

@@ -25,7 +25,7 @@ NOBODY_LISTENS = "http://127.0.0.1:9"
 
 
 class ReadyNode(BaseHTTPRequestHandler):
-    """A node that knows a leader."""
+    """A stub node whose `/readyz` returns 200, as when it knows a leader."""
 
     def do_GET(self) -> None:
         self.send_response(200 if self.path == "/readyz" else 404)
@@ -49,14 +49,14 @@ def with_settings(settings: Any, **changes: Any) -> None:
 
 
 @pytest.mark.parametrize("path", ["/healthz", "/healthz/"])
-def test_a_process_that_answers_is_healthy(client: Client, path: str) -> None:
+def test_healthz_returns_200(client: Client, path: str) -> None:
     answer = client.get(path)
 
     assert (answer.status_code, answer.json()) == (200, {"status": "ok"})
 
 
 @pytest.mark.django_db
-def test_it_is_ready_with_database_broker_and_leader(client: Client, settings: Any, node_url: str) -> None:
+def test_readyz_is_200_with_database_broker_and_leader(client: Client, settings: Any, node_url: str) -> None:
     with_settings(settings, cluster_node_urls=(NOBODY_LISTENS, node_url))
 
     answer = client.get("/readyz")
@@ -65,7 +65,7 @@ def test_it_is_ready_with_database_broker_and_leader(client: Client, settings: A
 
 
 @pytest.mark.django_db
-def test_without_a_node_that_knows_a_leader_it_is_not_ready(client: Client, settings: Any) -> None:
+def test_readyz_is_503_without_a_leader(client: Client, settings: Any) -> None:
     with_settings(settings, cluster_node_urls=(NOBODY_LISTENS,))
 
     answer = client.get("/readyz")
@@ -75,7 +75,7 @@ def test_without_a_node_that_knows_a_leader_it_is_not_ready(client: Client, sett
 
 
 @pytest.mark.django_db
-def test_without_its_broker_it_is_not_ready(client: Client, settings: Any, node_url: str) -> None:
+def test_readyz_is_503_without_redis(client: Client, settings: Any, node_url: str) -> None:
     with_settings(settings, cluster_node_urls=(node_url,), redis_url="unix:///nowhere/redis.sock?db=0")
 
     answer = client.get("/readyz")
@@ -84,14 +84,14 @@ def test_without_its_broker_it_is_not_ready(client: Client, settings: Any, node_
 
 
 @pytest.mark.django_db
-def test_where_no_broker_is_configured_none_is_missing(client: Client, settings: Any, node_url: str) -> None:
+def test_readyz_ignores_redis_if_none_is_configured(client: Client, settings: Any, node_url: str) -> None:
     with_settings(settings, cluster_node_urls=(node_url,), redis_url=None)
 
     assert client.get("/readyz").status_code == 200
 
 
 @pytest.mark.django_db
-def test_without_its_database_it_is_not_ready(
+def test_readyz_is_503_without_the_database(
     client: Client, settings: Any, node_url: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with_settings(settings, cluster_node_urls=(node_url,))
@@ -107,7 +107,9 @@ def test_without_its_database_it_is_not_ready(
 
 
 @pytest.mark.django_db(transaction=True)
-def test_while_nodes_are_asked_the_database_is_left_to_others(client: Client, monkeypatch: Any) -> None:
+def test_readyz_releases_its_database_connection_before_asking_the_nodes(
+    client: Client, monkeypatch: Any
+) -> None:
     held = []
     monkeypatch.setattr(health, "_leader_is_known", lambda: held.append(connection.connection) is None)
 
@@ -116,7 +118,7 @@ def test_while_nodes_are_asked_the_database_is_left_to_others(client: Client, mo
     assert held == [None]
 
 
-def test_metrics_are_in_the_text_format_of_prometheus(client: Client) -> None:
+def test_metrics_use_the_prometheus_text_format(client: Client) -> None:
     answer = client.get("/metrics")
 
     assert answer["Content-Type"].startswith("text/plain")
@@ -124,7 +126,7 @@ def test_metrics_are_in_the_text_format_of_prometheus(client: Client) -> None:
 
 
 @pytest.mark.parametrize(("private", "status"), [(None, 200), ("127.0.0.1:7610", 404)])
-def test_metrics_are_not_given_through_a_proxy_where_they_have_a_private_address(
+def test_metrics_are_hidden_from_the_proxy_if_metrics_addr_is_set(
     client: Client, settings: Any, private: str | None, status: int
 ) -> None:
     with_settings(settings, metrics_addr=private)
@@ -133,7 +135,7 @@ def test_metrics_are_not_given_through_a_proxy_where_they_have_a_private_address
     assert client.get("/metrics").status_code == 200
 
 
-def test_the_time_a_block_takes_is_observed() -> None:
+def test_timed_block_is_recorded_in_its_histogram() -> None:
     from prometheus_client import CollectorRegistry, Histogram
 
     registry = CollectorRegistry()
@@ -160,10 +162,10 @@ def formatter_of(log_format: LogFormat) -> logging.Formatter:
 
 
 @pytest.mark.parametrize("log_format", list(LogFormat))
-def test_a_logged_failure_shows_no_local_variables(
+def test_logged_traceback_shows_no_local_variables(
     logger: logging.Logger, capsys: pytest.CaptureFixture[str], log_format: LogFormat
 ) -> None:
-    """They hold keys and bodies, and drawing them stopped a web process for seconds."""
+    """Locals hold keys and request bodies, and rendering them can block a web process for seconds."""
     handler = logging.StreamHandler()
     handler.setFormatter(formatter_of(log_format))
     logger.addHandler(handler)
@@ -180,9 +182,7 @@ def test_a_logged_failure_shows_no_local_variables(
 
 
 @pytest.mark.parametrize(("level", "has_traceback"), [(logging.WARNING, False), (logging.ERROR, True)])
-def test_a_refused_request_is_one_line_and_a_failed_one_has_its_traceback(
-    level: int, has_traceback: bool
-) -> None:
+def test_request_warning_has_no_traceback_and_request_error_has_one(level: int, has_traceback: bool) -> None:
     error = PermissionError("not yours")
     found = (type(error), error, None)
     record = logging.LogRecord("django.request", level, __file__, 1, "%s", ("Forbidden",), found)
@@ -192,7 +192,7 @@ def test_a_refused_request_is_one_line_and_a_failed_one_has_its_traceback(
     assert (record.exc_info is not None) == has_traceback
 
 
-def test_a_page_that_fails_while_postgresql_is_known_to_be_away_is_one_line() -> None:
+def test_request_error_during_a_known_database_outage_has_no_traceback() -> None:
     error = OperationalError()
     error.__cause__ = DatabaseUnresponsive()
     found = (type(error), error, None)
@@ -207,7 +207,7 @@ def test_a_page_that_fails_while_postgresql_is_known_to_be_away_is_one_line() ->
     ("headers", "logged"),
     [({"Origin": "https://secret.example"}, "csrf: Origin checking failed"), ({}, "csrf: CSRF cookie")],
 )
-def test_a_refused_form_is_logged_with_the_kind_of_its_reason_and_nothing_of_the_caller(
+def test_csrf_failure_is_logged_with_its_reason_but_no_client_data(
     headers: dict[str, str], logged: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     Client(enforce_csrf_checks=True).post("/sign-in/", headers=headers)
@@ -215,7 +215,7 @@ def test_a_refused_form_is_logged_with_the_kind_of_its_reason_and_nothing_of_the
     assert caplog.messages == [logged]
 
 
-def test_a_page_that_is_forbidden_is_logged_without_whom_it_was_about(
+def test_forbidden_page_is_logged_by_route_without_the_student_id(
     client: Client, django_user_model: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     client.force_login(django_user_model.objects.create_user("clerk", is_staff=True))
@@ -225,7 +225,7 @@ def test_a_page_that_is_forbidden_is_logged_without_whom_it_was_about(
     assert caplog.messages == ["Forbidden: admin/usability/student/<path:object_id>/change/"]
 
 
-def test_a_broker_that_is_away_is_one_warning_and_a_defect_keeps_its_traceback(
+def test_redis_outage_logs_one_warning_and_other_errors_keep_their_traceback(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pubsub.logger.filters[0], "_quiet_until_s", float("-inf"))
@@ -239,7 +239,7 @@ def test_a_broker_that_is_away_is_one_warning_and_a_defect_keeps_its_traceback(
     ]
 
 
-def test_a_log_line_is_one_json_object_with_event_and_fields(
+def test_json_log_line_has_the_event_and_its_fields(
     logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
     handler = logging.StreamHandler()
@@ -258,7 +258,7 @@ def test_a_log_line_is_one_json_object_with_event_and_fields(
     assert line["timestamp"].endswith("Z")
 
 
-def test_for_people_it_is_one_line_of_text(
+def test_console_log_line_is_one_line_of_text(
     logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
     handler = logging.StreamHandler()

@@ -17,7 +17,7 @@ from django.db.utils import ConnectionHandler
 
 @pytest.fixture
 def own(django_db_blocker: Any) -> Iterator[Any]:
-    """An empty database."""
+    """A connection to a new, empty database."""
     name, url = f"migrated_{os.getpid()}", os.environ["DATABASE_URL"]
     with psycopg.connect(url, autocommit=True) as server, django_db_blocker.unblock():
         server.execute(f"CREATE DATABASE {name}")
@@ -30,11 +30,11 @@ def own(django_db_blocker: Any) -> Iterator[Any]:
 
 
 class CutShort(Exception):
-    """The process was killed, or PostgreSQL went away."""
+    """A simulated interruption: the process was killed, or PostgreSQL went away."""
 
 
 def migrate(database: Any, *targets: tuple[str, str], statements_most: int | None = None) -> None:
-    """Bring the database to these migrations; cut short before the change that would be one too many."""
+    """Migrate to `targets`, raising CutShort instead of running more than `statements_most` DDL statements."""
     left = statements_most
 
     def count(execute: Any, sql: str, *arguments: Any) -> Any:
@@ -49,8 +49,8 @@ def migrate(database: Any, *targets: tuple[str, str], statements_most: int | Non
         MigrationExecutor(database).migrate(list(targets))
 
 
-def test_a_migration_that_is_no_transaction_may_be_cut_short(own: Any) -> None:
-    """The next start once found half of its tables there, and refused for ever."""
+def test_non_atomic_migration_can_be_rerun_after_an_interruption(own: Any) -> None:
+    """A rerun finds some of its tables already there, and must not fail on them at every start."""
     executor = MigrationExecutor(own)
     plan = executor.migration_plan(executor.loader.graph.leaf_nodes())
     in_steps = [migration for migration, _ in plan if not migration.atomic]

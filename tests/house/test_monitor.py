@@ -21,7 +21,7 @@ from usability.management.commands import usability_worker
 
 @dataclass
 class Watched:
-    """One loop with its address, and a clock that the test moves."""
+    """A loop's watchdog and monitoring address, with a clock that the test advances."""
 
     address: str
     now_s: float = 0.0
@@ -44,7 +44,7 @@ def watched() -> Iterator[Watched]:
     monitor.HANGS.remove("watched")
 
 
-def test_a_loop_that_hangs_fails_the_probe_until_it_turns_again(watched: Watched) -> None:
+def test_healthz_is_503_while_a_loop_hangs_and_recovers_with_it(watched: Watched) -> None:
     watched.watchdog.beat()
     watched.now_s += 60
     assert watched.get("/healthz").status == 200
@@ -58,7 +58,7 @@ def test_a_loop_that_hangs_fails_the_probe_until_it_turns_again(watched: Watched
     assert watched.get("/healthz").status == 200
 
 
-def test_a_worker_that_waits_for_its_database_does_not_hang(
+def test_worker_retrying_its_database_does_not_count_as_hung(
     watched: Watched, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stopping, seen = threading.Event(), []
@@ -76,20 +76,20 @@ def test_a_worker_that_waits_for_its_database_does_not_hang(
     assert seen == [False] * 4
 
 
-def test_nothing_else_is_served(watched: Watched) -> None:
+def test_monitoring_port_returns_404_for_other_paths(watched: Watched) -> None:
     assert watched.get("/admin/").status == 404
 
 
-def test_without_an_address_nothing_listens() -> None:
+def test_no_monitoring_server_starts_without_metrics_addr() -> None:
     assert monitor.serve(None) is None
 
 
-def test_an_address_that_is_taken_stops_the_start_and_is_named(watched: Watched) -> None:
+def test_metrics_addr_in_use_stops_the_start_and_is_named(watched: Watched) -> None:
     with pytest.raises(SettingError, match=f"METRICS_ADDR is {watched.address}"):
         monitor.serve(watched.address)
 
 
-def test_up_hands_out_the_addresses_of_its_last_start_but_for_those_taken_since(tmp_path: Path) -> None:
+def test_up_reuses_metrics_addresses_unless_they_are_now_taken(tmp_path: Path) -> None:
     folder = DataFolder(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as stranger:
         before = {name: f"127.0.0.1:{free_port()}" for name in ("web", "web2")}

@@ -19,7 +19,7 @@ from tests.running import ROOT, inherited
 
 
 class Lines:
-    """A log that keeps what it is given."""
+    """A log that records its lines in memory."""
 
     def __init__(self) -> None:
         self.kept: list[tuple[str, str]] = []
@@ -57,28 +57,26 @@ def step_until(supervisor: Supervisor, condition: Callable[[], object], timeout_
         supervisor.step(0.02)
 
 
-def test_each_line_of_output_carries_the_name_of_its_part(supervisor: Supervisor, log: Lines) -> None:
+def test_each_output_line_is_labelled_with_its_child(supervisor: Supervisor, log: Lines) -> None:
     supervisor.run_to_end(shell("a", "echo one; echo two >&2"), shell("b", "printf 'no end'"), timeout_s=10)
 
     assert log.of("a") == ["one", "two"]
     assert log.of("b") == ["no end"]
 
 
-def test_a_line_without_end_is_cut_and_not_collected_for_ever(supervisor: Supervisor, log: Lines) -> None:
+def test_endless_output_line_is_cut_at_the_size_limit(supervisor: Supervisor, log: Lines) -> None:
     supervisor.run_to_end(shell("a", f"head -c {5 * LINE_BYTES_MAX} /dev/zero | tr '\\0' x"), timeout_s=10)
 
     assert all(len(line) <= LINE_BYTES_MAX for line in log.of("a"))
 
 
-def test_bytes_that_are_no_text_pass_without_harm(supervisor: Supervisor, log: Lines) -> None:
+def test_invalid_utf_8_output_is_replaced(supervisor: Supervisor, log: Lines) -> None:
     supervisor.run_to_end(shell("a", r"printf '\377\n'"), timeout_s=10)
 
     assert log.of("a") == ["\ufffd"]
 
 
-def test_a_child_that_died_is_started_again_and_the_log_says_how_it_ended(
-    supervisor: Supervisor, log: Lines
-) -> None:
+def test_killed_child_is_restarted_and_its_signal_is_logged(supervisor: Supervisor, log: Lines) -> None:
     supervisor.start(shell("a", "exec sleep 600"))
     first = supervisor.running()[0].pid
 
@@ -88,13 +86,13 @@ def test_a_child_that_died_is_started_again_and_the_log_says_how_it_ended(
     assert "SIGKILL" in log.of("up")[0]
 
 
-def test_so_is_one_that_a_signal_without_a_name_has_ended(supervisor: Supervisor, log: Lines) -> None:
+def test_child_killed_by_an_unnamed_signal_is_restarted(supervisor: Supervisor, log: Lines) -> None:
     supervisor.start(shell("odd", "kill -40 $$"))
 
     step_until(supervisor, lambda: "ended by signal 40; restarting" in str(log.of("up")))
 
 
-def test_parts_go_on_where_the_disk_has_no_room_to_note_them(log: Lines) -> None:
+def test_children_keep_running_if_the_run_file_cannot_be_written(log: Lines) -> None:
     supervisor = Supervisor(log, lambda: Path("/dev/full").write_text("parts"))
     try:
         supervisor.start(shell("web", "exec sleep 60"))
@@ -105,14 +103,16 @@ def test_parts_go_on_where_the_disk_has_no_room_to_note_them(log: Lines) -> None
         supervisor.stop(())
 
 
-def test_what_must_be_done_before_a_restart_is_done(supervisor: Supervisor) -> None:
+def test_before_restart_hook_runs_at_each_restart(supervisor: Supervisor) -> None:
     done = []
     supervisor.start(shell("a", "exit 3", before_restart=lambda: done.append(len(done))))
 
     step_until(supervisor, lambda: len(done) == 2)
 
 
-def test_the_fifth_death_within_a_minute_ends_it_with_the_reason(supervisor: Supervisor, log: Lines) -> None:
+def test_fifth_death_within_a_minute_stops_the_supervisor_with_the_reason(
+    supervisor: Supervisor, log: Lines
+) -> None:
     supervisor.start(shell("a", "exit 3"))
 
     with pytest.raises(PartFailed, match="a died 5 times within a minute, the last time by code 3"):
@@ -120,7 +120,7 @@ def test_the_fifth_death_within_a_minute_ends_it_with_the_reason(supervisor: Sup
     assert len(log.of("up")) == 4
 
 
-def test_the_pause_before_a_restart_grows(supervisor: Supervisor, log: Lines) -> None:
+def test_restart_delay_doubles_each_time(supervisor: Supervisor, log: Lines) -> None:
     supervisor.start(shell("a", "exit 1"))
 
     with pytest.raises(PartFailed):
@@ -129,17 +129,17 @@ def test_the_pause_before_a_restart_grows(supervisor: Supervisor, log: Lines) ->
     assert pauses == [0.01, 0.02, 0.04, 0.08]
 
 
-def test_a_part_that_fails_at_the_start_says_its_code(supervisor: Supervisor) -> None:
+def test_failed_startup_step_reports_its_exit_code(supervisor: Supervisor) -> None:
     with pytest.raises(PartFailed, match="migrate ended with code 7"):
         supervisor.run_to_end(shell("migrate", "exit 7"), timeout_s=10)
 
 
-def test_a_part_that_never_ends_is_not_waited_for_for_ever(supervisor: Supervisor) -> None:
+def test_startup_step_that_hangs_times_out(supervisor: Supervisor) -> None:
     with pytest.raises(PartFailed, match="did not end within 0 s"):
         supervisor.run_to_end(shell("migrate", "exec sleep 600"), timeout_s=0.1)
 
 
-def test_a_part_that_ended_while_the_supervisor_was_suspended_is_not_late(
+def test_step_that_ended_while_the_supervisor_was_suspended_does_not_time_out(
     supervisor: Supervisor, log: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def until_it_has_ended(_wait_s: float) -> None:
@@ -159,7 +159,7 @@ def test_a_part_that_ended_while_the_supervisor_was_suspended_is_not_late(
     assert log.of("migrate") == ["done"]
 
 
-def test_asked_to_stop_it_leaves_the_start_and_ends_what_it_was_doing(supervisor: Supervisor) -> None:
+def test_stop_request_interrupts_startup_steps_and_waits(supervisor: Supervisor) -> None:
     supervisor.ask_to_stop()
 
     with pytest.raises(Stopped):
@@ -168,7 +168,7 @@ def test_asked_to_stop_it_leaves_the_start_and_ends_what_it_was_doing(supervisor
         supervisor.wait_until(lambda: False, what="nothing", timeout_s=10)
 
 
-def test_parts_stop_in_the_given_order(supervisor: Supervisor, log: Lines) -> None:
+def test_children_stop_in_the_given_order(supervisor: Supervisor, log: Lines) -> None:
     for name in ("postgres", "node", "web"):
         script = "trap 'echo stopped; exit 0' TERM; echo ready; while :; do sleep 0.02; done"
         supervisor.start(shell(name, script))
@@ -182,7 +182,7 @@ def test_parts_stop_in_the_given_order(supervisor: Supervisor, log: Lines) -> No
     assert not any(map(processes.is_alive, pids))
 
 
-def test_a_part_that_ignores_its_signal_is_killed_after_its_patience(
+def test_child_that_ignores_sigterm_is_killed_after_its_grace_period(
     supervisor: Supervisor, log: Lines
 ) -> None:
     supervisor.start(shell("a", "trap '' TERM; echo ready; while :; do sleep 0.02; done", patience_s=0.2))
@@ -196,7 +196,7 @@ def test_a_part_that_ignores_its_signal_is_killed_after_its_patience(
     assert "is killed" in log.of("up")[-1]
 
 
-def test_ctrl_c_in_the_terminal_does_not_reach_the_children_directly(supervisor: Supervisor) -> None:
+def test_children_run_in_their_own_session_so_ctrl_c_misses_them(supervisor: Supervisor) -> None:
     supervisor.start(shell("a", "exec sleep 600"))
     pid = supervisor.running()[0].pid
 
@@ -204,9 +204,7 @@ def test_ctrl_c_in_the_terminal_does_not_reach_the_children_directly(supervisor:
 
 
 @pytest.mark.parametrize(("before", "must_stop"), [("SIG_DFL", True), ("SIG_IGN", False)])
-def test_a_terminal_that_closes_asks_for_the_end_unless_nohup_said_to_ignore_it(
-    before: str, must_stop: bool
-) -> None:
+def test_sighup_requests_a_stop_except_under_nohup(before: str, must_stop: bool) -> None:
     program = f"""
 import signal
 from gaia_site.embedded.supervisor import Supervisor
@@ -222,7 +220,7 @@ print(supervisor.must_stop)
     assert told == f"{must_stop}\n"
 
 
-def test_a_log_on_a_full_disk_loses_its_lines_and_goes_on_when_there_is_room() -> None:
+def test_console_drops_lines_on_a_full_disk_and_resumes_afterwards() -> None:
     program = """
 import os
 from gaia_site.embedded.console import Console

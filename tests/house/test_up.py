@@ -45,7 +45,7 @@ pytestmark = pytest.mark.timeout(240)
 
 @pytest.fixture
 def data() -> Iterator[Path]:
-    """A data folder with a space in its path, as somebody's checkout might have."""
+    """A data folder with a space in its path, as a checkout may have."""
     parent = Path(tempfile.mkdtemp(prefix="gaia up ", dir="/tmp"))
     parent.chmod(0o711)
     yield parent / ".gaia"
@@ -54,7 +54,7 @@ def data() -> Iterator[Path]:
 
 @pytest.fixture
 def up(data: Path) -> Iterator[Callable[..., Up]]:
-    """Starts systems, and ends whatever of them still runs."""
+    """A function that starts `manage.py up`. Systems that are still running are stopped after the test."""
     started: list[Up] = []
 
     def start(folder: Path = data, **settings: str) -> Up:
@@ -74,7 +74,7 @@ def up(data: Path) -> Iterator[Callable[..., Up]]:
 
 @pytest.mark.usefixtures("hears_of_the_terminal")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGHUP])
-def test_every_usual_signal_stops_it(up: Callable[..., Up], number: signal.Signals) -> None:
+def test_up_exits_0_on_sigint_and_sighup(up: Callable[..., Up], number: signal.Signals) -> None:
     system = up()
     eventually(
         lambda: any("ready to accept connections" in line for line in system.lines),
@@ -87,8 +87,8 @@ def test_every_usual_signal_stops_it(up: Callable[..., Up], number: signal.Signa
     assert system.wait_for_end() == 0
 
 
-def test_from_nothing_to_running_killed_started_again_and_stopped(data: Path, up: Callable[..., Up]) -> None:
-    """One long test, because each start costs seconds: each step stands on the one before."""
+def test_up_starts_fresh_recovers_from_kill_9_and_stops_cleanly(data: Path, up: Callable[..., Up]) -> None:
+    """This is one long test because each start takes seconds, and each step builds on the previous one."""
     first = up().wait_until_ready()
     run, pids = first.run_file(), first.pids()
     assert status_of(f"{first.url}/readyz") == 200
@@ -109,7 +109,7 @@ def test_from_nothing_to_running_killed_started_again_and_stopped(data: Path, up
         connection.execute("INSERT INTO kept VALUES ('before')")
 
     with socket.create_connection(("127.0.0.1", first.port)) as client:
-        # An unfinished request, for which a web process that is asked to end keeps the port a while.
+        # An unfinished request makes the web process hold on to the port for a while during its shutdown.
         client.sendall(b"POST /sign-in/ HTTP/1.1\r\nHost: localhost\r\nContent-Length: 9\r\n\r\n")
         assert status_of(f"{first.url}/healthz") == 200
         first.send(signal.SIGKILL)
@@ -119,7 +119,7 @@ def test_from_nothing_to_running_killed_started_again_and_stopped(data: Path, up
     assert not any(map(processes.is_alive, pids))
     pids = second.pids()
     assert [one["role"] for one in second.run_file()["others"]] == ["demo"]
-    # The cluster in the data goes on, whatever NODES says.
+    # The existing cluster continues, whatever NODES says, so the second node is not a member yet.
     assert len(second.pids("node")) == 2
     eventually(
         lambda: "node-2 is running but is not a member yet" in "\n".join(second.lines),
@@ -139,7 +139,7 @@ def test_from_nothing_to_running_killed_started_again_and_stopped(data: Path, up
 
 
 @pytest.mark.parametrize("role", ["web", "worker", "node", "redis", "postgres"])
-def test_a_part_that_is_killed_comes_back(running: Up, role: str) -> None:
+def test_up_restarts_a_killed_process(running: Up, role: str) -> None:
     (before,) = running.pids(role)
 
     os.kill(before, signal.SIGKILL)
@@ -150,22 +150,22 @@ def test_a_part_that_is_killed_comes_back(running: Up, role: str) -> None:
 
 @pytest.fixture(scope="module")
 def running() -> Iterator[Up]:
-    """One system for the tests that leave it as they found it."""
+    """One running system, shared by the tests that leave it as they found it."""
     parent = Path(tempfile.mkdtemp(prefix="gaia-up-", dir="/tmp"))
     parent.chmod(0o711)
     system = Up(parent / ".gaia", DEMO="quiet")
     try:
         yield system.wait_until_ready()
-    finally:  # also one that was not ready in time
+    finally:  # stop it even if it was not ready in time
         system.send(signal.SIGTERM)
     assert system.wait_for_end() == 0
     shutil.rmtree(parent, ignore_errors=True)
 
 
-def test_a_copy_of_a_running_systems_folder_leaves_that_system_alone(
+def test_copied_data_folder_does_not_affect_the_running_original(
     running: Up, data: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A start in the copy once ended the original's processes, and a command in it went to the original's database."""
+    """A start in the copy must not stop the original's processes, nor may a command there use its database."""
     data.mkdir()
     shutil.copy(running.data / "run.json", data)
     for name in GIVEN_BY_THE_TESTS:
@@ -180,7 +180,10 @@ def test_a_copy_of_a_running_systems_folder_leaves_that_system_alone(
 
 @pytest.fixture
 def demonstration(running: Up, tmp_path: Path) -> Iterator[Path]:
-    """What `up` runs for DEMO=1, for the tests of it alone: the others would pay for its load. Gives what it prints."""
+    """Run `manage.py demo`, as `up` does for DEMO=1, and give the file that receives its output.
+
+    Only the demo's own tests use it, because its load would slow down the others.
+    """
     environment = inherited(GIVEN_BY_THE_TESTS) | {"GAIA_DATA_DIR": str(running.data)}
     printed = tmp_path / "printed"
     with printed.open("w") as stdout:
@@ -195,7 +198,7 @@ def demonstration(running: Up, tmp_path: Path) -> Iterator[Path]:
 @pytest.mark.parametrize(
     ("role", "loops"), [("web", {"web"}), ("worker", {"detection", "duties"}), ("node", set())]
 )
-def test_each_process_answers_by_itself_with_what_alerts_and_dashboard_ask_of_it(
+def test_each_process_exports_the_metrics_that_alerts_and_dashboard_query(
     running: Up, role: str, loops: set[str]
 ) -> None:
     (url,) = [one["metrics_url"] for one in running.run_file()["processes"] if one["role"] == role]
@@ -209,7 +212,7 @@ def test_each_process_answers_by_itself_with_what_alerts_and_dashboard_ask_of_it
     assert set(re.findall(r'gaia_loop_hangs\{loop="(\w+)"\} 0', scraped)) == loops
 
 
-def test_a_command_beside_it_reaches_the_same_servers(running: Up) -> None:
+def test_management_command_uses_the_servers_of_the_running_up(running: Up) -> None:
     environment = inherited(GIVEN_BY_THE_TESTS)
     program = (
         "from django.conf import settings; print(settings.GAIA.database_url, settings.GAIA.cluster_node_urls)"
@@ -229,7 +232,7 @@ def test_a_command_beside_it_reaches_the_same_servers(running: Up) -> None:
     assert done.stdout.strip() == f"{run['database_url']} {tuple(run['node_urls'])}"
 
 
-def test_its_demonstration_lives_and_leaves_the_logins_on_the_screen(
+def test_demo_generates_tasks_and_metrics_without_flooding_the_console(
     running: Up, demonstration: Path
 ) -> None:
     demo = json.loads((running.data / "demo.json").read_text())
@@ -258,7 +261,7 @@ def test_its_demonstration_lives_and_leaves_the_logins_on_the_screen(
 
 
 @pytest.mark.usefixtures("demonstration")
-def test_its_agents_leave_the_tasks_of_others_alone(running: Up) -> None:
+def test_demo_agents_do_not_claim_other_task_types(running: Up) -> None:
     key = json.loads((running.data / "demo.json").read_text())["keys"]["agent"]
 
     def ask(method: str, path: str, **more: Any) -> Any:
@@ -275,7 +278,7 @@ def test_its_agents_leave_the_tasks_of_others_alone(running: Up) -> None:
     assert ask("GET", f"tasks/{mine['id']}")["status"] == "pending"
 
 
-def test_a_second_start_in_the_same_folder_says_who_runs(running: Up) -> None:
+def test_second_up_in_the_same_folder_names_the_running_process(running: Up) -> None:
     second = Up(running.data)
 
     assert second.wait_for_end() == 1
@@ -284,7 +287,7 @@ def test_a_second_start_in_the_same_folder_says_who_runs(running: Up) -> None:
     assert status_of(f"{running.url}/readyz") == 200
 
 
-def test_a_second_checkout_runs_beside_it_with_three_nodes_in_one_cluster(
+def test_second_system_runs_alongside_and_keeps_its_three_nodes_on_restart(
     running: Up, up: Callable[..., Up]
 ) -> None:
     other = up(NODES="3").wait_until_ready()
@@ -300,25 +303,25 @@ def test_a_second_checkout_runs_beside_it_with_three_nodes_in_one_cluster(
     eventually(lambda: "3 nodes are running, not 1" in "\n".join(other.lines), "that", 5, other.lines)
 
 
-def test_it_gets_ready_where_the_site_is_given_another_name(up: Callable[..., Up]) -> None:
+def test_up_becomes_ready_with_custom_allowed_hosts(up: Callable[..., Up]) -> None:
     system = up(ALLOWED_HOSTS="gaia.example").wait_until_ready()
 
     assert status_of(f"{system.url}/readyz") == 200
 
 
-def test_it_gets_ready_in_a_shell_that_is_set_up_for_another_postgres(up: Callable[..., Up]) -> None:
+def test_up_ignores_inherited_libpq_variables(up: Callable[..., Up]) -> None:
     system = up(PGPORT="5433", PGSERVICE="shop", PGOPTIONS="--search_path=shop").wait_until_ready()
 
     assert status_of(f"{system.url}/readyz") == 200
 
 
-def test_an_ipv6_host_stands_in_brackets() -> None:
+def test_ipv6_host_is_bracketed_in_the_site_url() -> None:
     environment = dataclasses.replace(env.load(ROOT), host="::1", port=8000)
 
     assert System(environment, folder=ROOT, console=Console()).url == "http://[::1]:8000"
 
 
-def test_ctrl_c_ends_a_command_without_a_traceback() -> None:
+def test_ctrl_c_exits_a_command_with_130_and_no_traceback() -> None:
     command = [sys.executable, "manage.py", "shell", "-c", "raise KeyboardInterrupt"]
 
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
@@ -326,7 +329,7 @@ def test_ctrl_c_ends_a_command_without_a_traceback() -> None:
     assert (done.returncode, "Traceback" in done.stderr) == (130, False)
 
 
-def test_a_port_in_use_is_named_and_another_offered(up: Callable[..., Up]) -> None:
+def test_up_reports_a_port_in_use_and_suggests_another(up: Callable[..., Up]) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -340,7 +343,7 @@ def test_a_port_in_use_is_named_and_another_offered(up: Callable[..., Up]) -> No
         assert "make run PORT=" in "\n".join(system.lines)
 
 
-def test_stale_files_of_an_earlier_life_stop_no_start(data: Path, up: Callable[..., Up]) -> None:
+def test_stale_lock_and_state_files_do_not_block_up(data: Path, up: Callable[..., Up]) -> None:
     data.mkdir()
     (data / "lock").write_text("1\n")
     stranger = {"role": "web", "name": "web", "pid": os.getpid(), "address": "", "started_at": 1.0}
@@ -357,7 +360,7 @@ def test_stale_files_of_an_earlier_life_stop_no_start(data: Path, up: Callable[.
     assert processes.is_alive(os.getpid())
 
 
-def test_a_wrong_setting_is_refused_before_anything_starts(data: Path, up: Callable[..., Up]) -> None:
+def test_up_rejects_an_invalid_setting_before_starting_anything(data: Path, up: Callable[..., Up]) -> None:
     system = up(NODES="many")
 
     assert system.wait_for_end() == 1
@@ -378,7 +381,7 @@ def test_a_wrong_setting_is_refused_before_anything_starts(data: Path, up: Calla
         ("HOST", "no-such-host.invalid", "HOST=127.0.0.1 serves only this machine"),
     ],
 )
-def test_a_setting_that_leads_nowhere_is_named_with_what_to_do(
+def test_up_names_an_unusable_setting_and_gives_advice(
     up: Callable[..., Up], name: str, value: str, advice: str
 ) -> None:
     system = up(**{name: value})

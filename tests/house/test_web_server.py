@@ -160,25 +160,28 @@ def serve(folder: Path, *options: str) -> Iterator[int]:
 
 @pytest.fixture(scope="module")
 def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """A web server whose application tells how long the body was."""
+    """The port of a web server whose application responds with the length of the request body."""
     yield from serve(tmp_path_factory.mktemp("web"))
 
 
 @pytest.fixture(scope="module")
 def hasty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
-    """The same with deadlines of a second or two. For tests of those alone: any other may meet one by chance."""
+    """The port of the same server with timeouts of a second or two.
+
+    Use it only to test those timeouts, because any other test might hit one by accident.
+    """
     yield from serve(tmp_path_factory.mktemp("web"), "hasty")
 
 
 def said(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
-    """All that a server answers before it ends the connection."""
+    """Send `parts`, and return everything that the server sends until it closes the connection."""
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         try:
             for part in parts:
                 client.sendall(part)
                 time.sleep(pause_s)
         except (BrokenPipeError, ConnectionResetError):
-            pass  # it has ended the connection; what it said is read below
+            pass  # the server closed the connection; its response is read below
         answer = b""
         try:
             while chunk := client.recv(65536):
@@ -194,12 +197,15 @@ def ask(port: int, target: str) -> bytes:
 
 
 def steps_with(client: socket.socket) -> Callable[[], int]:
-    """Tells how often the application has gone on after waiting for this client, also once that is gone."""
+    """Return a function that counts how often the application has resumed after waiting for this client.
+
+    It still works after the client has disconnected.
+    """
     (_, port), (_, own_port) = client.getpeername(), client.getsockname()
     return lambda: int(ask(port, f"/steps?{own_port}"))
 
 
-def test_a_body_is_streamed_and_counted(port: int) -> None:
+def test_large_body_reaches_the_application_in_full(port: int) -> None:
     answer = urllib3.request("POST", f"http://127.0.0.1:{port}/any?q=1", body=b"x" * 3_000_000, timeout=10)
 
     assert answer.data == b"3000000 127.0.0.1 q=1"
@@ -207,7 +213,7 @@ def test_a_body_is_streamed_and_counted(port: int) -> None:
     assert "server" not in answer.headers
 
 
-def test_a_chunked_body_is_one_body(port: int) -> None:
+def test_chunked_body_reaches_the_application(port: int) -> None:
     answer = said(
         port, HEAD + b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n3\r\nabc\r\n", b"0\r\n\r\n"
     )
@@ -226,11 +232,11 @@ def test_a_chunked_body_is_one_body(port: int) -> None:
         b"Transfer-Encoding: chunked, identity\r\n",
     ],
 )
-def test_a_head_with_two_readings_is_refused_and_ends_the_connection(port: int, more: bytes) -> None:
+def test_ambiguous_or_malformed_headers_get_400_and_a_close(port: int, more: bytes) -> None:
     assert said(port, HEAD + more + b"\r\nabc").startswith(b"HTTP/1.1 400")
 
 
-def test_a_head_beyond_the_bound_is_refused(port: int) -> None:
+def test_oversized_request_head_gets_400(port: int) -> None:
     for head in (
         HEAD + b"X: " + b"x" * 40_000 + b"\r\n\r\n",
         HEAD + b"".join(b"X%d: x\r\n" % number for number in range(1100)) + b"\r\n",
@@ -239,12 +245,12 @@ def test_a_head_beyond_the_bound_is_refused(port: int) -> None:
         assert said(port, head).startswith(b"HTTP/1.1 400")
 
 
-def test_a_head_without_an_end_is_not_kept(port: int) -> None:
+def test_endless_header_gets_400(port: int) -> None:
     assert said(port, HEAD + b"X: ", *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
 
 
 @pytest.mark.parametrize("begun", [b"0\r\nX: ", b"3;x="], ids=["trailer", "extension"])
-def test_nor_is_what_stands_around_chunks(port: int, begun: bytes) -> None:
+def test_endless_trailer_or_chunk_extension_gets_400(port: int, begun: bytes) -> None:
     head = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 
     assert said(port, head + begun, *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
@@ -254,31 +260,32 @@ def in_crumbs(count: int, more: bytes = b"") -> bytes:
     return HEAD + more + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * count + b"0\r\n\r\n"
 
 
-def test_a_body_in_too_many_chunks_is_refused(port: int) -> None:
+def test_body_with_too_many_chunks_gets_400(port: int) -> None:
     assert said(port, in_crumbs(20_000, b"Connection: close\r\n")).startswith(b"HTTP/1.1 400")
 
 
-def test_each_body_of_a_connection_may_have_so_many_chunks(port: int) -> None:
+def test_chunk_limit_applies_per_request_not_per_connection(port: int) -> None:
     answer = said(port, in_crumbs(19_999), in_crumbs(19_999, b"Connection: close\r\n"))
 
     assert answer.count(b"19999 127.0.0.1") == 2
 
 
-def test_empty_lines_behind_a_request_are_not_read_for_ever(port: int) -> None:
-    answer = said(port, HEAD + b"\r\n", *[b"\r\n" * 10_000] * 20)  # which waits for the connection's end
+def test_endless_blank_lines_after_a_request_close_the_connection(port: int) -> None:
+    # `said` times out unless the server closes the connection.
+    answer = said(port, HEAD + b"\r\n", *[b"\r\n" * 10_000] * 20)
 
     assert answer.count(b"HTTP/1.1 200") <= 1
 
 
 @pytest.mark.parametrize("begun", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n123"])
-def test_who_does_not_finish_a_request_is_cut_off(hasty: int, begun: bytes) -> None:
+def test_unfinished_request_times_out(hasty: int, begun: bytes) -> None:
     started_s = time.monotonic()
 
     assert said(hasty, begun) == b""
     assert 0.5 < time.monotonic() - started_s < 6
 
 
-def test_drops_of_a_body_do_not_stretch_its_time(hasty: int) -> None:
+def test_trickled_body_does_not_extend_the_request_timeout(hasty: int) -> None:
     started_s = time.monotonic()
 
     said(hasty, HEAD + b"Content-Length: 100\r\n\r\n", *[b"x"] * 99, pause_s=0.1)
@@ -286,7 +293,7 @@ def test_drops_of_a_body_do_not_stretch_its_time(hasty: int) -> None:
     assert time.monotonic() - started_s < 6
 
 
-def test_the_rest_of_a_refused_body_is_not_read_for_ever(hasty: int) -> None:
+def test_rest_of_a_rejected_body_is_drained_only_for_a_limited_time(hasty: int) -> None:
     head = b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
     started_s = time.monotonic()
 
@@ -297,7 +304,7 @@ def test_the_rest_of_a_refused_body_is_not_read_for_ever(hasty: int) -> None:
 
 
 @pytest.mark.parametrize("connection", ["close", "keep-alive"])
-def test_a_refusal_is_read_by_a_client_that_sends_the_whole_body_first(port: int, connection: str) -> None:
+def test_client_that_sends_its_whole_body_first_still_reads_the_413(port: int, connection: str) -> None:
     client = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
 
     client.request("POST", "/refused", body=b"x" * 5_000_000, headers={"Connection": connection})
@@ -307,10 +314,8 @@ def test_a_refusal_is_read_by_a_client_that_sends_the_whole_body_first(port: int
 
 
 @pytest.mark.parametrize(("path", "is_last"), [(b"/refused", True), (b"/any", False)])
-def test_an_answer_to_who_still_waits_to_send_its_body_is_the_last(
-    port: int, path: bytes, is_last: bool
-) -> None:
-    """It may send the body after all, or its next request, which would be taken for the body."""
+def test_response_before_100_continue_closes_the_connection(port: int, path: bytes, is_last: bool) -> None:
+    """The client may still send its body, or its next request, which would be mistaken for that body."""
     with socket.create_connection(("127.0.0.1", port), 10) as client, client.makefile("rb") as answers:
         client.sendall(HEAD.replace(b"/any", path) + b"Expect: 100-continue\r\nContent-Length: 3\r\n\r\n")
         if answers.readline().startswith(b"HTTP/1.1 100"):
@@ -320,18 +325,18 @@ def test_an_answer_to_who_still_waits_to_send_its_body_is_the_last(
         assert (http.client.parse_headers(answers)["Connection"] == "close") is is_last
 
 
-def test_a_connection_whose_body_came_after_its_answer_is_not_kept_for_ever(hasty: int) -> None:
+def test_connection_times_out_when_the_body_arrives_after_the_response(hasty: int) -> None:
     with socket.create_connection(("127.0.0.1", hasty), 10) as client:
         client.sendall(b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n")
         assert client.recv(1024).startswith(b"HTTP/1.1 413")
 
         client.sendall(b"x")
 
-        with suppress(ConnectionResetError):  # where the byte was later than LINGER_S
+        with suppress(ConnectionResetError):  # a reset means that the byte arrived after LINGER_S
             assert client.recv(1024) == b""
 
 
-def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_that_time_was_over(
+def test_request_that_arrived_during_a_server_stall_is_not_timed_out(
     hasty: int,
 ) -> None:
     client = http.client.HTTPConnection("127.0.0.1", hasty, timeout=10)
@@ -344,7 +349,7 @@ def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_t
     try:
         eventually(lambda: "(stopped)" in status.read_text(), "the server to stand", 10)
         client.request("GET", "/any")
-        time.sleep(2.0)  # the fault itself: as long as an idle connection is kept
+        time.sleep(2.0)  # the injected stall, as long as the keep-alive timeout
     finally:
         os.kill(pid, signal.SIGCONT)
 
@@ -352,7 +357,7 @@ def test_a_request_that_came_in_time_is_answered_though_the_server_stood_until_t
     client.close()
 
 
-def test_requests_sent_together_are_answered_in_order(port: int) -> None:
+def test_pipelined_requests_are_answered_in_order(port: int) -> None:
     one = b"POST /any?q=%d HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n%s\r\nx"
 
     answer = said(port, one % (1, b"") + one % (2, b"") + one % (3, b"Connection: close\r\n"))
@@ -361,7 +366,7 @@ def test_requests_sent_together_are_answered_in_order(port: int) -> None:
     assert answer.index(b"q=1") < answer.index(b"q=2") < answer.index(b"q=3")
 
 
-def test_of_very_many_requests_sent_together_the_first_are_answered_and_the_connection_ends(
+def test_excess_pipelined_requests_close_the_connection_after_the_limit(
     port: int,
 ) -> None:
     answer = said(port, b"GET / HTTP/1.1\r\n\r\n" * 500)
@@ -370,7 +375,7 @@ def test_of_very_many_requests_sent_together_the_first_are_answered_and_the_conn
     assert b"connection: close" in answer.rpartition(b"HTTP/1.1 ")[2]
 
 
-def test_what_follows_a_body_is_no_header(port: int) -> None:
+def test_trailers_are_not_passed_on_as_headers(port: int) -> None:
     head = HEAD.replace(b"/any", b"/headers") + b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
 
     answer = said(port, head + b"3\r\nabc\r\n0\r\nAuthorization: Bearer x\r\n\r\n")
@@ -380,7 +385,7 @@ def test_what_follows_a_body_is_no_header(port: int) -> None:
 
 
 @pytest.mark.parametrize("next_one", [b"no request\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", UPGRADE])
-def test_a_bad_request_behind_a_good_one_takes_no_answer_of_it(port: int, next_one: bytes) -> None:
+def test_bad_pipelined_request_does_not_affect_the_previous_response(port: int, next_one: bytes) -> None:
     answer = said(port, HEAD + b"Content-Length: 3\r\n\r\nabc" + next_one)
 
     assert answer.startswith(b"HTTP/1.1 200")
@@ -391,10 +396,8 @@ def test_a_bad_request_behind_a_good_one_takes_no_answer_of_it(port: int, next_o
 @pytest.mark.parametrize(
     "rest", [b"Content-Length: 3\r\n\r\nabc", b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n0\r\n\r\n"]
 )
-def test_a_request_that_offers_another_protocol_keeps_its_body(
-    port: int, connection: bytes, rest: bytes
-) -> None:
-    """Java's own client offers HTTP/2 so, unless it is told not to."""
+def test_request_with_an_h2c_upgrade_offer_keeps_its_body(port: int, connection: bytes, rest: bytes) -> None:
+    """Java's built-in HTTP client offers HTTP/2 this way by default."""
     offer = HEAD + b"Upgrade: h2c\r\nConnection: %b\r\n" % connection + rest
 
     answer = said(port, offer + LAST)
@@ -403,7 +406,7 @@ def test_a_request_that_offers_another_protocol_keeps_its_body(
     assert answer.count(b"HTTP/1.1 200") == (1 if b"close" in connection else 2)
 
 
-def test_nor_is_that_body_a_request_which_no_proxy_has_seen(port: int) -> None:
+def test_body_of_an_upgrade_offer_cannot_smuggle_a_request(port: int) -> None:
     more = b"Upgrade: other\r\nConnection: Upgrade\r\nExpect: 100-continue\r\nContent-Length: %d\r\n\r\n"
     with socket.create_connection(("127.0.0.1", port), 10) as client, client.makefile("rb") as answers:
         client.sendall(HEAD + more % len(LAST))
@@ -414,28 +417,28 @@ def test_nor_is_that_body_a_request_which_no_proxy_has_seen(port: int) -> None:
         assert b"\r\n\r\n%d 127.0.0.1 q=1" % len(LAST) in answers.read()
 
 
-def test_a_tunnel_is_refused(port: int) -> None:
+def test_connect_request_gets_400(port: int) -> None:
     assert said(port, b"CONNECT / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").startswith(
         b"HTTP/1.1 400"
     )
 
 
-def test_a_bad_body_is_refused_as_its_own_request(port: int) -> None:
+def test_malformed_chunk_gets_400(port: int) -> None:
     assert said(port, HEAD + b"Transfer-Encoding: chunked\r\n\r\n", b"zz\r\n").startswith(b"HTTP/1.1 400")
 
 
-def test_the_application_learns_that_a_client_hung_up(port: int) -> None:
+def test_application_is_notified_of_a_client_disconnect(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
         client.sendall(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n")
-        time.sleep(0.2)  # until it waits; nothing outside shows that moment
+        time.sleep(0.2)  # let the application start waiting, which cannot be observed from outside
 
     eventually(lambda: steps() == 1, "the application to be told", 5)
 
 
 @pytest.mark.parametrize("answered", [0, 1])
-def test_a_request_learns_that_a_client_hung_up_also_with_another_behind_it(port: int, answered: int) -> None:
-    """uvicorn tells only the last that it has read."""
+def test_disconnect_reaches_a_request_with_another_pipelined_behind_it(port: int, answered: int) -> None:
+    """On its own, uvicorn notifies only the last request that it has read."""
     paths = [b"/any"] * answered + [b"/wait", b"/any"]
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
@@ -445,30 +448,30 @@ def test_a_request_learns_that_a_client_hung_up_also_with_another_behind_it(port
     eventually(lambda: steps() == 1, "the application to be told", 5)
 
 
-def test_nothing_is_kept_of_a_connection_that_was_reset(port: int) -> None:
-    """uvicorn's timer kept each, with its last request, for as long as it would have waited for another."""
+def test_reset_connection_is_garbage_collected(port: int) -> None:
+    """Uvicorn's keep-alive timer would otherwise retain the connection and its last request until it fires."""
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-        client.recv(1)  # the rest is not read, so its end is a reset
+        client.recv(1)  # the rest stays unread, so closing sends a reset
         _, own_port = client.getsockname()
 
     assert b"%d" % own_port not in ask(port, "/kept").split()
 
 
 def large_answer(port: int) -> socket.socket:
-    """A client that has asked for much; whether it reads is up to the test."""
+    """Return a client that has requested a 20 MB response and has not read any of it yet."""
     client = socket.create_connection(("127.0.0.1", port), 10)
     client.sendall(b"GET /large HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     return client
 
 
-def test_nobody_waits_for_a_client_that_reads_nothing(hasty: int) -> None:
+def test_client_that_reads_nothing_does_not_block_the_application(hasty: int) -> None:
     with large_answer(hasty) as client:
         steps = steps_with(client)
         eventually(lambda: steps() == 1, "the application to go on", 10)
 
 
-def test_a_client_that_reads_slowly_is_told_everything(hasty: int) -> None:
+def test_slow_reader_receives_the_whole_response(hasty: int) -> None:
     started_s, size = time.monotonic(), 0
     with large_answer(hasty) as client:
         while chunk := client.recv(100_000):
@@ -476,11 +479,11 @@ def test_a_client_that_reads_slowly_is_told_everything(hasty: int) -> None:
             time.sleep(0.02)
 
     assert size > 20_000_000
-    assert time.monotonic() - started_s > 3  # longer than an answer may wait unread
+    assert time.monotonic() - started_s > 3  # longer than the timeout for an unread response
 
 
 @pytest.mark.parametrize("size", [1, 200, 70_000, 500_000])
-async def test_a_socket_carries_messages_both_ways(port: int, size: int) -> None:
+async def test_websocket_carries_messages_both_ways(port: int, size: int) -> None:
     async with (
         aiohttp.ClientSession() as http,
         http.ws_connect(f"http://127.0.0.1:{port}/?key=a%20b", max_msg_size=0) as link,
@@ -495,7 +498,7 @@ async def test_a_socket_carries_messages_both_ways(port: int, size: int) -> None
         assert (message.type, link.close_code) == (aiohttp.WSMsgType.CLOSE, 4403)
 
 
-def test_messages_sent_together_are_a_frame_each_and_none_follows_the_close(port: int) -> None:
+def test_batched_messages_get_a_frame_each_and_none_follows_the_close(port: int) -> None:
     sizes = (0, 125, 126, 65_535, 65_536)
     frames = [*(Frame(Opcode.TEXT, b"x" * size) for size in sizes), Frame(Opcode.CLOSE, (1000).to_bytes(2))]
 
@@ -504,7 +507,7 @@ def test_messages_sent_together_are_a_frame_each_and_none_follows_the_close(port
     assert answer.endswith(b"".join(frame.serialize(mask=False) for frame in frames))
 
 
-async def test_a_message_beyond_the_bound_ends_the_socket(port: int) -> None:
+async def test_oversized_websocket_message_closes_with_1009(port: int) -> None:
     async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/") as link:
         steps = steps_with(link.get_extra_info("socket"))
         await link.receive_str(timeout=5)
@@ -515,16 +518,16 @@ async def test_a_message_beyond_the_bound_ends_the_socket(port: int) -> None:
     eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
-async def test_a_broken_frame_ends_the_socket_with_a_code(port: int) -> None:
+async def test_invalid_websocket_frame_closes_with_1002(port: int) -> None:
     async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/") as link:
         await link.receive_str(timeout=5)
-        link._writer.transport.write(b"\xff\x80\x00\x00\x00\x00")  # reserved bits and an unknown kind
+        link._writer.transport.write(b"\xff\x80\x00\x00\x00\x00")  # reserved bits and an unknown opcode
         assert (await link.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
         assert link.close_code == 1002
 
 
 @pytest.mark.parametrize("kind", [b"\x89", b"\x8a", b"\x00"], ids=["pings", "pongs", "parts of a message"])
-def test_a_flood_of_frames_ends_the_socket(port: int, kind: bytes) -> None:
+def test_flood_of_frames_closes_the_websocket(port: int, kind: bytes) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
         client.sendall(UPGRADE)
@@ -535,14 +538,14 @@ def test_a_flood_of_frames_ends_the_socket(port: int, kind: bytes) -> None:
         eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
-def test_subprotocols_beyond_ascii_are_as_none(port: int) -> None:
+def test_non_ascii_subprotocol_header_is_ignored(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         client.sendall(UPGRADE[:-2] + "Sec-WebSocket-Protocol: é\r\n\r\n".encode())
 
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
 
 
-def test_no_client_says_where_the_site_is_mounted(port: int) -> None:
+def test_daphne_root_path_header_is_ignored(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         client.sendall(UPGRADE[:-2] + b"Daphne-Root-Path: /elsewhere\r\n\r\n")
 
@@ -554,7 +557,7 @@ def test_no_client_says_where_the_site_is_mounted(port: int) -> None:
     [(UPGRADE[:-2] + b"Origin: http://[\r\n\r\n", 400), (UPGRADE.replace(b"GET /", b"GET /no?forget"), 403)],
     ids=["malformed", "refused and forgotten"],
 )
-def test_a_handshake_that_fails_is_no_error_of_ours(port: int, handshake: bytes, status: int) -> None:
+def test_failed_websocket_handshake_raises_no_server_error(port: int, handshake: bytes, status: int) -> None:
     before = ask(port, "/errors")
 
     assert said(port, handshake).startswith(b"HTTP/1.1 %d" % status)
@@ -562,7 +565,7 @@ def test_a_handshake_that_fails_is_no_error_of_ours(port: int, handshake: bytes,
     assert ask(port, "/errors") == before
 
 
-async def test_a_refused_socket_is_403(port: int) -> None:
+async def test_rejected_websocket_gets_403(port: int) -> None:
     async with aiohttp.ClientSession() as http:
         with pytest.raises(aiohttp.WSServerHandshakeError) as refused:
             await http.ws_connect(f"http://127.0.0.1:{port}/no")
@@ -570,7 +573,7 @@ async def test_a_refused_socket_is_403(port: int) -> None:
     assert refused.value.status == 403
 
 
-async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: int) -> None:
+async def test_application_is_notified_when_a_websocket_client_vanishes(port: int) -> None:
     async with aiohttp.ClientSession() as http:
         link = await http.ws_connect(f"http://127.0.0.1:{port}/")
         steps = steps_with(link.get_extra_info("socket"))
@@ -580,8 +583,8 @@ async def test_a_socket_whose_client_vanishes_is_over_for_the_application(port: 
     eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
-def test_a_socket_that_is_dropped_before_it_is_accepted_is_over_for_the_application(port: int) -> None:
-    """It was opened again, and its application waited for ever."""
+def test_application_is_notified_of_a_websocket_dropped_before_accept(port: int) -> None:
+    """Accepting must not reopen the socket, or the application would wait for ever."""
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /dropped"))
@@ -589,7 +592,7 @@ def test_a_socket_that_is_dropped_before_it_is_accepted_is_over_for_the_applicat
         eventually(lambda: steps() == 1, "the application to be told", 5)
 
 
-def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) -> None:
+def test_sending_to_a_closing_websocket_is_not_an_error(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
         client.sendall(UPGRADE)
@@ -602,7 +605,7 @@ def test_what_is_said_to_a_client_that_is_just_closing_is_no_error(port: int) ->
 
 
 @pytest.mark.parametrize("does_read", [True, False])
-def test_a_socket_has_no_room_until_its_client_reads_or_leaves(port: int, does_read: bool) -> None:
+def test_websocket_backpressure_lasts_until_the_client_reads_or_leaves(port: int, does_read: bool) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /?flood"))
@@ -614,15 +617,15 @@ def test_a_socket_has_no_room_until_its_client_reads_or_leaves(port: int, does_r
 
 
 def has_read(client: socket.socket) -> bool:
-    """All that has come."""
+    """Read everything that has arrived, and return True."""
     with suppress(TimeoutError):
         while client.recv(1_000_000):
             pass
     return True
 
 
-def test_a_socket_whose_client_does_not_read_is_not_read_either(port: int) -> None:
-    """Else its pings would pile up as pongs, and each word of it would put off the end of who answers no ping."""
+def test_server_stops_reading_a_websocket_whose_client_does_not_read(port: int) -> None:
+    """Otherwise pongs would pile up, and each message would postpone the ping timeout of a client that answers none."""
     message = b"\x81\xfe\xff\xff\0\0\0\0" + b"x" * 0xFFFF
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         steps = steps_with(client)
@@ -635,16 +638,16 @@ def test_a_socket_whose_client_does_not_read_is_not_read_either(port: int) -> No
     eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
-async def test_a_socket_outlives_the_deadlines_of_http(hasty: int) -> None:
+async def test_websocket_is_exempt_from_http_timeouts(hasty: int) -> None:
     async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{hasty}/") as link:
         await link.receive_str(timeout=5)
         with pytest.raises(TimeoutError):
-            await link.receive(timeout=3)  # longer than every deadline above
+            await link.receive(timeout=3)  # longer than all of this server's HTTP timeouts
         await link.send_str("still there")
         assert await link.receive_str(timeout=5) == "still there"
 
 
-def test_the_web_process_takes_all_the_files_it_may_have() -> None:
+def test_open_file_limit_is_raised_to_the_hard_limit() -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(soft, hard - 1), hard))
 
@@ -653,7 +656,7 @@ def test_the_web_process_takes_all_the_files_it_may_have() -> None:
     assert resource.getrlimit(resource.RLIMIT_NOFILE) == (hard, hard)
 
 
-def test_a_busy_server_takes_many_connections_in_one_turn(port: int) -> None:
+def test_busy_server_accepts_many_connections_per_loop_iteration(port: int) -> None:
     with ExitStack() as stack:
 
         def asking(path: str) -> socket.socket:
@@ -661,14 +664,15 @@ def test_a_busy_server_takes_many_connections_in_one_turn(port: int) -> None:
             client.sendall(f"GET {path} HTTP/1.1\r\nHost: x\r\n\r\n".encode())
             return client
 
-        assert asking("/busy").recv(1024).startswith(b"HTTP/1.1 200")  # a head does not wait for a late body
+        # The headers are sent without waiting for a late body.
+        assert asking("/busy").recv(1024).startswith(b"HTTP/1.1 200")
         crowd = [asking("/turns") for _ in range(96)]
         turns = {int(client.recv(1024).partition(b"\r\n\r\n")[2]) for client in crowd}
 
     assert len(turns) < len(crowd) / 3
 
 
-def test_a_port_that_is_taken_is_told_in_one_line():
+def test_web_reports_a_port_in_use_without_a_traceback():
     with socket.create_server(("127.0.0.1", 0)) as other:
         port = str(other.getsockname()[1])
         command = [sys.executable, "manage.py", "web", "--host", "127.0.0.1", "--port", port]
