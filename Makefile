@@ -48,7 +48,7 @@ check: venv
 	@$(BIN)/ruff format --check .
 	@$(BIN)/ruff check .
 	@$(BIN)/python -m mypy
-	@$(BIN)/python -m pytest -q tests/house/test_doors.py
+	@$(BIN)/python -m pytest -q tests/house/test_architecture.py
 
 venv: $(INSTALLED)
 

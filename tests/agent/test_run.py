@@ -182,9 +182,7 @@ def test_waiting_task_keeps_its_claim_while_a_draining_worker_finishes_another(s
 
 
 def test_cancelling_an_old_attempt_spares_the_new_attempt_at_the_same_task(server, agent, tmp_path):
-    """After `timeout_s`, a free thread can claim the task again before a heartbeat reports the end of the
-    first claim.
-    """
+    """After `timeout_s`, a free thread can claim the task again before the first claim's end is reported."""
 
     def beat(request):
         cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}

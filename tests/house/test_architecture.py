@@ -15,7 +15,7 @@ OURS = ("gaia_site", "coordination", "usability")
 PURE = ("coordination.machine", "usability.detection")
 PURE_MAY_IMPORT = frozenset({"msgspec"})
 
-CLOCK_CHANCE_AND_OUTSIDE = frozenset(
+IMPURE_MODULES = frozenset(
     {
         *("time", "random", "secrets", "os", "io", "socket", "ssl", "subprocess", "threading", "asyncio"),
         *(
@@ -34,17 +34,17 @@ CLOCK_CHANCE_AND_OUTSIDE = frozenset(
 )
 """Standard library modules that a pure package must not import."""
 
-CALLS_OUT = frozenset(
+IMPURE_FUNCTIONS = frozenset(
     {"open", "print", "input", "exec", "eval", "hash", "id", "globals", "__import__", "uuid1", "uuid4"}
 )
 """Functions whose effect or result depends on more than their arguments, such as `hash` of a string or `id`."""
 
-READS_THE_CLOCK_OR_CHANCE = frozenset({"now", "utcnow", "today", "uuid1", "uuid4"})
+IMPURE_METHODS = frozenset({"now", "utcnow", "today", "uuid1", "uuid4"})
 
 VIEWS = tuple(
-    f"{half}.{room}"
+    f"{half}.{layer}"
     for half in ("coordination", "usability")
-    for room in ("api", "portal", "admin", "consumers")
+    for layer in ("api", "portal", "admin", "consumers")
 )
 WRITES_ROWS = frozenset(
     {
@@ -114,14 +114,14 @@ FORBIDDEN = [
     ),
     (("gaia_site.env",), OURS, "env knows nothing of ours"),
 ]
-ALLOWED_ALL_THE_SAME = frozenset(
+EXEMPTIONS = frozenset(
     {
         ("coordination.models", "coordination.machine.kinds"),
         ("usability.models", "usability.detection.kinds"),
         ("gaia_site.env", "gaia_site.env"),
     }
 )
-ONLY_THERE = [
+CONFINED_LIBRARIES = [
     ("pysyncobj", ("coordination.log",), "pysyncobj is known to coordination.log alone"),
     ("opentelemetry", ("gaia_site.tracing",), "OpenTelemetry may be missing, and is known to tracing alone"),
     (
@@ -166,23 +166,23 @@ def is_module_of_ours(name: str) -> bool:
     return path.with_suffix(".py").is_file() or path.is_dir()
 
 
-def is_within(name: str, room: str) -> bool:
-    return name == room or name.startswith(f"{room}.")
+def is_within(name: str, layer: str) -> bool:
+    return name == layer or name.startswith(f"{layer}.")
 
 
-def wrong_doors(name: str, imported: str) -> Iterator[str]:
+def violations(name: str, imported: str) -> Iterator[str]:
     """Yield the message of each rule that this import violates."""
-    allowed = any(is_within(name, a) and is_within(imported, b) for a, b in ALLOWED_ALL_THE_SAME)
-    for rooms, closed, sentence in FORBIDDEN:
+    allowed = any(is_within(name, a) and is_within(imported, b) for a, b in EXEMPTIONS)
+    for layers, closed, message in FORBIDDEN:
         is_inside, is_closed = (
-            any(is_within(name, room) for room in rooms),
+            any(is_within(name, layer) for layer in layers),
             any(is_within(imported, one) for one in closed),
         )
         if is_inside and is_closed and not allowed:
-            yield sentence
-    for library, rooms, sentence in ONLY_THERE:
-        if is_within(imported, library) and not any(is_within(name, room) for room in rooms):
-            yield sentence
+            yield message
+    for library, layers, message in CONFINED_LIBRARIES:
+        if is_within(imported, library) and not any(is_within(name, layer) for layer in layers):
+            yield message
 
 
 def test_every_module_can_be_imported() -> None:
@@ -200,7 +200,7 @@ def test_no_module_violates_the_import_rules(package: str) -> None:
         for imported, line in imports_of(name, tree, is_package=path.name == "__init__.py"):
             wrong += [
                 f"{path.relative_to(ROOT)}:{line} imports {imported}: {why}"
-                for why in wrong_doors(name, imported)
+                for why in violations(name, imported)
             ]
 
     assert not wrong, "\n".join(sorted(set(wrong)))
@@ -215,7 +215,7 @@ def test_pure_packages_import_only_themselves_pure_stdlib_and_msgspec(package: s
         tree = ast.parse(path.read_text())
         for imported, line in imports_of(name, tree, is_package=path.name == "__init__.py"):
             top = imported.partition(".")[0]
-            is_pure = top in sys.stdlib_module_names and top not in CLOCK_CHANCE_AND_OUTSIDE
+            is_pure = top in sys.stdlib_module_names and top not in IMPURE_MODULES
             if not (
                 is_within(imported, package)
                 or top in PURE_MAY_IMPORT
@@ -237,9 +237,9 @@ def test_pure_packages_use_no_clock_randomness_or_io(package: str) -> None:
             if not isinstance(node, ast.Call):
                 continue
             called = node.func
-            if isinstance(called, ast.Name) and called.id in CALLS_OUT:
+            if isinstance(called, ast.Name) and called.id in IMPURE_FUNCTIONS:
                 wrong.append(f"{path.relative_to(ROOT)}:{node.lineno} calls {called.id}()")
-            if isinstance(called, ast.Attribute) and called.attr in READS_THE_CLOCK_OR_CHANCE:
+            if isinstance(called, ast.Attribute) and called.attr in IMPURE_METHODS:
                 wrong.append(f"{path.relative_to(ROOT)}:{node.lineno} calls .{called.attr}()")
 
     assert not wrong, "\n".join(wrong)
@@ -267,7 +267,7 @@ def test_api_portal_admin_and_consumers_write_no_rows() -> None:
     wrong = [
         f"{path.relative_to(ROOT)}:{line}"
         for name, path in modules()
-        if any(is_within(name, room) for room in VIEWS)
+        if any(is_within(name, layer) for layer in VIEWS)
         for line in writes_of_rows(ast.parse(path.read_text()))
     ]
 
@@ -292,7 +292,7 @@ def test_row_write_check_detects_a_queryset_update() -> None:
     ],
 )
 def test_import_check_detects_a_forbidden_import(name: str, imported: str) -> None:
-    assert list(wrong_doors(name, imported))
+    assert list(violations(name, imported))
 
 
 @pytest.mark.parametrize(
@@ -306,7 +306,7 @@ def test_import_check_detects_a_forbidden_import(name: str, imported: str) -> No
     ],
 )
 def test_import_check_accepts_an_allowed_import(name: str, imported: str) -> None:
-    assert not list(wrong_doors(name, imported))
+    assert not list(violations(name, imported))
 
 
 def test_import_check_resolves_relative_imports() -> None:
