@@ -6,6 +6,7 @@ import ast
 import base64
 import json
 import os
+import re
 import resource
 import stat
 import subprocess
@@ -43,9 +44,8 @@ def test_help_lists_every_command_and_exit_status():
     ).stdout
 
     for word in [*gaia_agent.PERFORM, "run", "lock", "hook"]:
-        assert word in told
-    for status in range(10):
-        assert f"{status} " in told
+        assert re.search(rf"^    {word}\b", told, re.MULTILINE), word
+    assert re.findall(r"^  (\d)  \w", told, re.MULTILINE) == [str(status) for status in range(10)]
 
 
 def test_help_can_be_printed_on_an_ascii_terminal(agent):
@@ -84,7 +84,7 @@ def test_separate_calls_use_different_idempotency_keys(server, agent):
 def test_client_retries_until_the_server_is_up(tmp_path):
     port = free_port()
     running = Agent(f"http://127.0.0.1:{port}", tmp_path).begin("register", "--json")
-    time.sleep(1.0)
+    assert "retrying" in running.process.stderr.readline()
 
     late = Server(port).on("POST sessions", (201, {}, GRANTED))
 

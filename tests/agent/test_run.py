@@ -317,12 +317,25 @@ def test_progress_line_starting_with_a_long_number_is_ignored(tmp_path, line):
     assert work.progress() == {"task_id": "t1", "claim_token": 101}
 
 
-def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent):
+def until_a_note_is_sent(server, folder):
+    """Return Python code that blocks a command until the server has received a heartbeat with a note."""
+    sent = folder / "sent"
+
+    def beat(request):
+        if any("note" in step for step in request.body["progress"]):
+            sent.touch()
+        return 200, {}, ALIVE
+
+    server.on("POST sessions/ann/heartbeat", beat)
+    return f"while not os.path.exists({str(sent)!r}): time.sleep(0.02)\n"
+
+
+def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent, tmp_path):
     server.works(task(1))
     program = (
         "import os, time\n"
         "open(os.environ['GAIA_PROGRESS_FILE'], 'w').write('10 begun\\n40% nearly half\\n')\n"
-        "time.sleep(1.0)"
+        f"{until_a_note_is_sent(server, tmp_path)}"
     )
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()
@@ -334,14 +347,14 @@ def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent):
 @pytest.mark.parametrize(
     ("status", "verb", "field"), [(0, "complete", "result"), (3, "fail", "error_message")]
 )
-def test_nul_bytes_in_output_and_progress_are_replaced(server, agent, status, verb, field):
+def test_nul_bytes_in_output_and_progress_are_replaced(server, agent, tmp_path, status, verb, field):
     """`find -print0` writes NULs. The server rejects them, and a rejected heartbeat would stop the worker."""
     server.works(task(1))
     program = (
         "import os, sys, time\n"
         "open(os.environ['GAIA_PROGRESS_FILE'], 'w').write('40 a\\0b')\n"
         "for stream in (sys.stdout, sys.stderr): stream.write('a\\0b')\n"
-        f"time.sleep(1.0); sys.exit({status})"
+        f"{until_a_note_is_sent(server, tmp_path)}sys.exit({status})"
     )
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()

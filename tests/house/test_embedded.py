@@ -173,6 +173,7 @@ def test_orphaned_servers_are_stopped_before_a_new_start(
     folder: Path, started: Callable[[], Servers]
 ) -> None:
     left_behind = started()
+    remember(left_behind, "before")
     pids = left_behind.pids
     again = servers_in(folder)
 
@@ -180,11 +181,7 @@ def test_orphaned_servers_are_stopped_before_a_new_start(
 
     assert ended == set(pids)
     left_behind.stop()
-    assert remembered_nothing_is_lost(started())
-
-
-def remembered_nothing_is_lost(servers: Servers) -> bool:
-    return servers.postgres.answers() and servers.redis.answers()
+    assert remembered(started()) == (["before"], ["before"])
 
 
 @pytest.mark.parametrize("content", ["", "not a number\n", "{stranger}\n{data}\n1\n5432\n\n\n\nready\n"])

@@ -67,7 +67,7 @@ def test_each_output_line_is_labelled_with_its_child(supervisor: Supervisor, log
 def test_endless_output_line_is_cut_at_the_size_limit(supervisor: Supervisor, log: Lines) -> None:
     supervisor.run_to_end(shell("a", f"head -c {5 * LINE_BYTES_MAX} /dev/zero | tr '\\0' x"), timeout_s=10)
 
-    assert all(len(line) <= LINE_BYTES_MAX for line in log.of("a"))
+    assert max(map(len, log.of("a"))) == LINE_BYTES_MAX
 
 
 def test_invalid_utf_8_output_is_replaced(supervisor: Supervisor, log: Lines) -> None:

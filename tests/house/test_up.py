@@ -351,13 +351,10 @@ def test_stale_lock_and_state_files_do_not_block_up(data: Path, up: Callable[...
     (data / "nodes.json").write_text("{ cut short")
 
     system = up()
-    eventually(
-        lambda: any("ready to accept connections" in line for line in system.lines),
-        "postgres",
-        START_TIMEOUT_S,
-    )
 
-    assert processes.is_alive(os.getpid())
+    # `up` reads nodes.json last of the three. Had it taken this process for a leftover, it would have killed it.
+    eventually(lambda: DataFolder(data).read("nodes.json"), "a new nodes.json", START_TIMEOUT_S, system.lines)
+    assert system.process.poll() is None
 
 
 def test_up_rejects_an_invalid_setting_before_starting_anything(data: Path, up: Callable[..., Up]) -> None:
