@@ -1318,7 +1318,8 @@ class Worker:
             self._drop(work)
             return None
         # Systemd signals every process of a service, so this is a shutdown and not a failure of the task.
-        if status < 0 and self._signals:
+        # A command that handles the signal exits with 128 plus its number.
+        if (status < 0 or status == 128 + signal.SIGTERM) and self._signals:
             self._tell("handed_back", task=work.id)
             return None
         return status

@@ -806,9 +806,12 @@ def test_task_that_outlasts_the_drain_time_is_handed_back(server, agent, tmp_pat
     assert not gaia_agent.is_running(int(pid.read_text()))
 
 
-def test_task_is_handed_back_if_worker_and_command_both_get_sigterm(server, agent, tmp_path):
+@pytest.mark.parametrize("trap", ["-", "exit 143"], ids=["dies", "exits with 143"])
+def test_task_is_handed_back_if_worker_and_command_both_get_sigterm(server, agent, tmp_path, trap):
+    """A command that handles SIGTERM, as the JVM does, conventionally exits with 128 + 15."""
     server.works(task(1))
-    running = agent.begin("run", "--", *slow(tmp_path / "pid"))
+    script = f"trap '{trap}' TERM; echo $$ > {tmp_path}/pid; sleep 30 & wait"
+    running = agent.begin("run", "--", "sh", "-c", script)
     pid = running_pid(tmp_path / "pid")
 
     running.signal()
