@@ -1495,7 +1495,7 @@ class HeldLock:
         while True:
             self._since_asked = Stopwatch()
             turn_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
-            answer: list[dict[str, Any] | AgentError] = []
+            answer: list[dict[str, Any] | Exception] = []
             call = threading.Thread(target=self._ask, args=(turn_s, answer), daemon=True)
             call.start()
             call.join(turn_s - LOCK_OVERLAP_S if turn_s == LONG_POLL_S else None)
@@ -1504,17 +1504,18 @@ class HeldLock:
             if isinstance(answer[0], dict):
                 self.fencing_token = answer[0]["fencing_token"]
                 return answer[0]
-            if answer[0].code != REFUSED or time.monotonic() >= until:
+            is_taken = isinstance(answer[0], AgentError) and answer[0].code == REFUSED
+            if not is_taken or time.monotonic() >= until:
                 raise answer[0]
 
-    def _ask(self, turn_s: float, answer: list[dict[str, Any] | AgentError]) -> None:
+    def _ask(self, turn_s: float, answer: list[dict[str, Any] | Exception]) -> None:
         body = {"owner_id": self._owner, "ttl_s": self._ttl_s, "wait_s": turn_s}
         path, timeout_s = f"{self._path}/acquire", turn_s + CALL_TIMEOUT_S
         try:
             answer.append(
                 self._client("POST", path, body, timeout_s=timeout_s, stop=lambda: self.fencing_token > 0)
             )
-        except AgentError as error:
+        except Exception as error:  # noqa: BLE001  `_queue` raises it; without an answer it would ask for ever
             answer.append(error)
 
     def keep(self) -> None:

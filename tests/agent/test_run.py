@@ -13,6 +13,7 @@ import sys
 import time
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -1211,6 +1212,13 @@ def test_lock_queues_again_until_its_wait_time_is_over(server, agent, words):
 
     assert agent("lock", *words).returncode == 0
     assert server.heard("POST locks/k/acquire")[0].body["wait_s"] == pytest.approx(20.0)
+
+
+def test_unexpected_error_while_acquiring_a_lock_is_raised_and_not_retried():
+    client = Mock(side_effect=[UnicodeError("a host name that cannot be encoded"), HELD])
+
+    with pytest.raises(UnicodeError):
+        gaia_agent.HeldLock(client, "k", "ann", 60.0).acquire(0.0)
 
 
 def test_lock_wait_requests_overlap_to_keep_the_place_in_the_queue(server, monkeypatch):
