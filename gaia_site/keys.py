@@ -217,7 +217,6 @@ def principal_of(secret: str) -> Principal:
             (known,) = _read_all([prefix])
         except DatabaseError as error:
             known = _stale(prefix, error)
-        _remember(prefix, known)
     return _verify(secret, known)
 
 
@@ -261,10 +260,9 @@ async def _read_in_time(prefix: str) -> _Known:
     """Refresh the cache entry for `prefix`, treating a timeout like a database outage."""
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            known = await _read_batched(prefix)
+            return await _read_batched(prefix)
     except (DatabaseError, TimeoutError) as error:
-        known = _stale(prefix, error)
-    return _remember(prefix, known)
+        return _stale(prefix, error)
 
 
 def _prefix(secret: str) -> str:
@@ -298,7 +296,10 @@ def _stale(prefix: str, error: Exception) -> _Known:
 
 
 def _read_all(prefixes: Sequence[str]) -> list[_Known]:
-    """Read the key for each prefix, and update its `last_used_at` at most once a minute."""
+    """Read and cache the key for each prefix, and update its `last_used_at` at most once a minute.
+
+    Caching happens here, so that a revocation is noticed even by a read whose caller has stopped waiting.
+    """
     read_at_s, now = time.monotonic(), timezone.now()
     found = _keys_with_owners(prefixes)
     keys = {key.prefix: key for key in found if key.is_usable(now) and key.owner.is_active}
@@ -309,7 +310,7 @@ def _read_all(prefixes: Sequence[str]) -> list[_Known]:
     if used:
         with suppress(DatabaseError), transaction.atomic():  # keys must also work on a read-only database
             _note_use(used, now)
-    return [_known_of(keys.get(prefix), read_at_s) for prefix in prefixes]
+    return [_remember(prefix, _known_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
 
 
 _read_batched = Batcher(_read_all)

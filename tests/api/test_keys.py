@@ -8,7 +8,7 @@ import psycopg
 import pytest
 from django.core.exceptions import ValidationError
 from django.core.management import CommandError, call_command
-from django.db import OperationalError, connection
+from django.db import OperationalError, connection, transaction
 from django.forms import model_to_dict
 from django.utils import timezone
 
@@ -16,6 +16,8 @@ from gaia_site import cors, keys
 from gaia_site.keys import forget_keys, issue_key, issue_session_token, principal_of, revoke_key
 from gaia_site.models import ApiKey, ApiKeyQuerySet
 from gaia_site.problems import Problem
+from tests.locks import beside
+from tests.polling import eventually
 
 pytestmark = pytest.mark.django_db
 
@@ -255,6 +257,23 @@ def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, 
     monkeypatch.setattr(keys, "STALE_LIMIT_S", -1.0)
     with pytest.raises(Problem, match="cannot be checked"):
         principal_of(secret)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_revocation_reaches_the_fast_path_even_if_every_lookup_outlasts_its_timeout(owner, monkeypatch):
+    key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
+    principal_of(secret)
+    ApiKey.objects.filter(pk=key.pk).update(revoked_at=timezone.now())  # by another process
+    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    monkeypatch.setattr(keys, "READ_TIMEOUT_S", 0.2)
+
+    def is_refused_after_a_slow_lookup():
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("LOCK TABLE gaia_site_apikey")
+            error = beside(asyncio.run, keys.principal_of_async(secret)).exception(20)
+        return error is not None and error.slug == "not-authenticated"
+
+    eventually(is_refused_after_a_slow_lookup, "the revoked key to be refused", 5)
 
 
 def test_key_lookup_loads_the_full_owner_without_building_a_queryset(owner, monkeypatch):
