@@ -199,6 +199,9 @@ class Http(HttpToolsProtocol):
         if self._keep_alive_when_complete:
             self._keep_alive_when_complete, self.cycle.keep_alive = False, not self.cycle.response_started
         super().on_message_complete()
+        if self._chunks and self.cycle.keep_alive and not self.parser.should_keep_alive():
+            # The parser obeys a trailer `Connection: close`, and would ignore a proxy's next request.
+            self._end_after_answers()
         if self._closes_when_complete:
             self.transport.close()
 

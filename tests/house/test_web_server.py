@@ -384,6 +384,23 @@ def test_trailers_are_not_passed_on_as_headers(port: int) -> None:
     assert answer.endswith(b"host,transfer-encoding,connection")
 
 
+@pytest.mark.parametrize("name", [b"Connection", b"Proxy-Connection"])
+@pytest.mark.parametrize("is_answered_first", [False, True])
+def test_a_trailer_that_says_close_ends_the_connection_instead_of_leaving_it_deaf(
+    port: int, name: bytes, is_answered_first: bool
+) -> None:
+    """The parser ignores all that follows, so a proxy that reused the connection would wait in vain."""
+    head = HEAD.replace(b"/any", b"/refused") if is_answered_first else HEAD
+    with socket.create_connection(("127.0.0.1", port), 5) as client, client.makefile("rb") as answers:
+        client.sendall(head + b"Transfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n")
+        if is_answered_first:
+            answers.peek()
+
+        client.sendall(b"0\r\n%b: close\r\n\r\n" % name)
+
+        assert answers.read().startswith(b"HTTP/1.1 413" if is_answered_first else b"HTTP/1.1 200")
+
+
 @pytest.mark.parametrize("next_one", [b"no request\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", UPGRADE])
 def test_bad_pipelined_request_does_not_affect_the_previous_response(port: int, next_one: bytes) -> None:
     answer = said(port, HEAD + b"Content-Length: 3\r\n\r\nabc" + next_one)
