@@ -3,7 +3,7 @@
 A key is looked up by its public prefix and verified by its SHA-256. The secret part is 256 random bits, so a
 slow hash would add nothing. Each process caches a key for less than a second, so a revocation takes effect
 everywhere within a second. While the database is down, the cached state stays valid for up to
-`STALE_LIMIT_S`, as nobody can revoke a key then either.
+`STALE_LIMIT_S`, so that agents keep their leases. That state may predate a revocation (docs/security.md).
 """
 
 from __future__ import annotations
