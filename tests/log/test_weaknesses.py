@@ -151,7 +151,7 @@ OF_PYSYNCOBJ: dict[str, tuple[str, ...]] = {
 
 OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
     "the documented defaults do not start": (
-        "house/test_up.py::test_from_nothing_to_running_killed_started_again_and_stopped",
+        "house/test_up.py::test_up_starts_fresh_recovers_from_kill_9_and_stops_cleanly",
         "house/test_env.py::test_an_empty_environment_gives_the_specified_defaults",
     ),
     "the advertised address is not used": (
@@ -203,7 +203,7 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
         "log/test_member.py::test_stop_is_idempotent_and_settles_every_pending_proposal",
     ),
     "bad settings become defaults": (
-        "house/test_env.py::test_a_wrong_value_is_refused_with_name_value_and_what_is_allowed",
+        "house/test_env.py::test_invalid_value_error_names_the_variable_and_allowed_values",
     ),
     "variables are documented and never read": (
         "house/test_env.py::test_every_specified_variable_is_declared",
@@ -237,12 +237,12 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
         "coordination/test_node_parts.py::test_steady_heartbeats_are_rate_limited_into_shared_entries",
     ),
     "the first health check never ends": (
-        "house/test_health.py::test_it_is_ready_with_database_broker_and_leader",
+        "house/test_health.py::test_readyz_is_200_with_database_broker_and_leader",
     ),
     "the term that is shown is the applied index": (
         "log/test_member.py::test_status_reports_term_and_applied_index_separately",
     ),
-    "packages do not compile": ("house/test_doors.py::test_every_module_can_be_imported",),
+    "packages do not compile": ("house/test_architecture.py::test_every_module_can_be_imported",),
     "locks have no fencing token": (
         "coordination/test_live_locks.py::test_only_the_holder_can_release_and_the_next_fencing_token_is_greater",
     ),
