@@ -216,6 +216,23 @@ def test_correction_burst_forgets_a_single_high_bin_when_typing_stops():
     assert signals_of(CORRECTION_BURST, pupil, until_s=640) == []
 
 
+def test_correction_burst_clears_when_typing_is_too_sparse_to_judge():
+    pupil = typing(Pupil(), bins=8, corrections=4)
+    typing(pupil, bins=2, corrections=20, from_s=240)
+    typing(pupil, bins=20, corrections=0, from_s=300, strokes=3)
+
+    assert told(signals_of(CORRECTION_BURST, pupil, until_s=900))[-1] == (420.0, "cleared")
+
+
+def test_correction_burst_does_not_join_high_bins_across_minutes_of_sparse_typing():
+    pupil = typing(Pupil(), bins=8, corrections=4)
+    typing(pupil, bins=1, corrections=20, from_s=240)
+    typing(pupil, bins=20, corrections=0, from_s=270, strokes=3)
+    typing(pupil, bins=1, corrections=20, from_s=870)
+
+    assert signals_of(CORRECTION_BURST, pupil, until_s=1000) == []
+
+
 def test_correction_burst_ignores_zero_counts():
     pupil = Pupil().does(1, "keypress", 0).does(2, "backspace", 0)
 

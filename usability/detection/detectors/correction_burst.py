@@ -5,7 +5,7 @@ Rule: strokes are collected in bins of `bin_s` (30 s), starting at the first str
 variance of x, exponentially weighted by `weight` (0.1) and winsorised at 3 standard deviations. The variance
 is at least 1 / 4n, which is the variance of x for n strokes. After `warm_up` (6) bins, two bins in a row with
 z >= `z` (2) and at least `corrections` (5) corrections raise the signal, and four make it strong. It is
-cleared by a bin under `z_clear` (1), or after `forget_s` (120 s) without typing.
+cleared by a bin under `z_clear` (1), or after `forget_s` (120 s) without a bin that has enough strokes.
 Units: shares of strokes, where strokes are key presses plus corrections.
 Source: our measurement on 323 classroom writing sessions (4.3 alerts per class at z 2, 1.5 at z 2.5). The
 transform stabilises the variance of a binomial share (Anscombe 1948).
@@ -52,7 +52,7 @@ class CorrectionBurstState(msgspec.Struct, frozen=True, array_like=True, gc=Fals
     seen: int = 0  # bins in the baseline
     high: int = 0  # high bins in a row
     since_ms: int = 0
-    last_ms: int = 0
+    last_ms: int = 0  # the last stroke of a bin with enough strokes to be judged
     item: str = ""
     skill: str = ""
     is_raised: bool = False
@@ -60,7 +60,7 @@ class CorrectionBurstState(msgspec.Struct, frozen=True, array_like=True, gc=Fals
 
 class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
     name = "correction_burst"
-    version = 1
+    version = 2
     family = SignalFamily.TYPING
     listens = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
     State = CorrectionBurstState
@@ -77,14 +77,15 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
             return state, NOTHING
         state, signals = self._close_bin(state, observation.at_ms, params)
         is_correction = observation.metric_type == BACKSPACE
+        strokes = state.strokes + observation.value
         return (
             msgspec.structs.replace(
                 state,
                 bin_ms=state.bin_ms or observation.at_ms,
-                strokes=state.strokes + observation.value,
+                strokes=strokes,
                 corrections=state.corrections + (observation.value if is_correction else 0.0),
                 ids=newest(state.ids, observation.id) if is_correction else state.ids,
-                last_ms=observation.at_ms,
+                last_ms=observation.at_ms if strokes >= params.bin_strokes else state.last_ms,
                 item=observation.item or state.item,
                 skill=observation.skill or state.skill,
             ),
@@ -107,8 +108,9 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
     def on_time(
         self, state: CorrectionBurstState, now_ms: int, params: CorrectionBurstParams
     ) -> tuple[CorrectionBurstState, tuple[Signal, ...]]:
+        # An open bin may still turn out high, so nothing is forgotten before it ends.
+        forget_ms = max(state.last_ms + params.forget_s * 1000, state.bin_ms + params.bin_s * 1000)
         state, signals = self._close_bin(state, now_ms, params)
-        forget_ms = state.last_ms + params.forget_s * 1000
         if state.bin_ms or not state.high or now_ms < forget_ms:
             return state, signals
         calm = msgspec.structs.replace(state, high=0, is_raised=False)
