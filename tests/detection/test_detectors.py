@@ -319,6 +319,10 @@ def test_hesitation_ignores_an_absence_of_hours():
     assert signals_of(HESITATION, Pupil().does(10, "keypress").does(7300, "keypress")) == []
 
 
+def test_hesitation_ignores_a_reported_absence_of_hours():
+    assert signals_of(HESITATION, Pupil().does(7300, "pause", 7290)) == []
+
+
 def test_hesitation_strength_grows_with_repetition_and_length():
     twice = Pupil().does(100, "hesitation", 40).does(200, "hesitation", 40)
     long = Pupil().does(400, "hesitation", 310)

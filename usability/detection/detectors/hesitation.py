@@ -10,6 +10,7 @@ failed, or `settle_s` (60 s) after the last pause.
   writers stop to think. This clears the signal, and no pause counts until the next answer. The idle detector
   still reports a long silence.
 - A gap that ends with a navigation is reading and does not count. A slide course reports nothing else.
+- A pause of over an hour means that the student had left, and does not count.
 - A pause that has not ended is left to idle, and one with the app in the background to away.
 - The onset is the start of the pause that raised the signal. Pauses from before it was last cleared still
   count, but do not move the onset back.
@@ -76,7 +77,7 @@ class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 4
+    version = 5
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
@@ -93,8 +94,9 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
                 item=observation.item or state.item,
                 skill=observation.skill or state.skill,
             )
-            paused_ms = int(min(observation.value, LONGEST_PAUSE_S) * 1000)
-            return self._paused(state, observation, paused_ms, params)
+            if observation.value > LONGEST_PAUSE_S:
+                return state, NOTHING
+            return self._paused(state, observation, int(observation.value * 1000), params)
         if kind != BLUR and not is_activity(observation):
             return state, NOTHING
         is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
