@@ -279,6 +279,12 @@ def test_hesitation_infers_no_pauses_if_the_app_reports_them():
     assert signals_of(HESITATION, pupil) == []
 
 
+def test_hesitation_counts_a_pause_once_if_the_app_reports_it_after_the_key_that_ended_it():
+    pupil = Pupil().does(10, "keypress").does(50, "keypress").does(50.2, "hesitation", 40)
+
+    assert told(signals_of(HESITATION, pupil))[-1] == (50.2, "Paused for 40 s, then went on")
+
+
 @pytest.mark.parametrize("ending", ["completion", "blur"])
 def test_hesitation_ignores_a_pause_after_a_completion_or_blur(ending):
     pupil = Pupil().does(10, "keypress").does(11, ending).does(60, "keypress")

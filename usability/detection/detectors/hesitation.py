@@ -159,8 +159,11 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             return state, NOTHING
         ended_ms = observation.at_ms
         from_ms = ended_ms - params.window_s * 1000
+        # A pause that ended in the second half of this one is the same pause: it was inferred from the gap
+        # before the app's first report of it arrived.
+        until_ms = ended_ms - paused_ms // 2
         pauses = (
-            *(pause for pause in state.pauses if pause.ended_ms >= from_ms),
+            *(pause for pause in state.pauses if from_ms <= pause.ended_ms <= until_ms),
             Pause(ended_ms - paused_ms, ended_ms, observation.id, state.item),
         )[-KEPT_PAUSES:]
         since_ms = state.since_ms or pauses[-1].started_ms
