@@ -142,6 +142,16 @@ def test_first_metric_with_value_zero_causes_no_decision(metric_type):
     assert run(Pupil().does(10, metric_type, 0), until_s=60)[1] == []
 
 
+def test_hint_of_level_zero_is_activity_like_any_other_hint():
+    def lesson(level):
+        pupil = Pupil().does(10, "answer", 0).does(100, "hint", level)
+        state, decisions = run(pupil, until_s=200)
+        (desk,) = state.desks.values()
+        return story(decisions), desk.unpacked().student.last_activity_ms
+
+    assert lesson(0) == lesson(1)
+
+
 def test_detector_error_on_a_help_request_skips_only_that_observation(monkeypatch):
     monkeypatch.setattr(AskedForHelp, "_asked", Mock(side_effect=ZeroDivisionError))
     pupil = Pupil().does(5, "help_request").answers("---")

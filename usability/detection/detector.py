@@ -38,13 +38,15 @@ ACTIVITY: frozenset[str] = COUNTS | frozenset(
 OUTCOMES: frozenset[str] = frozenset(
     {MetricType.ANSWER, MetricType.ERROR, MetricType.HINT, MetricType.COMPLETION}
 )
+# Metric types whose value is not a count, so that 0 is still an action: a wrong answer, or a hint of level 0.
+NOT_COUNTED: frozenset[str] = frozenset({MetricType.ANSWER, MetricType.HINT})
 
 
 def is_activity(observation: Observation) -> bool:
-    """Return whether the student did something. A count of 0 is no activity, but a wrong answer (0) is."""
+    """Return whether the student did something. A count of 0 is no activity."""
     if observation.metric_type not in ACTIVITY:
         return False
-    return observation.value > 0 or observation.metric_type == MetricType.ANSWER
+    return observation.value > 0 or observation.metric_type in NOT_COUNTED
 
 
 def is_failed_completion(observation: Observation) -> bool:

@@ -11,7 +11,7 @@ from typing import cast
 import msgspec
 
 from usability.detection import class_stuck, episodes, lull, strip
-from usability.detection.detector import ACTIVITY, COUNTS, OUTCOMES, Detector, Params
+from usability.detection.detector import ACTIVITY, COUNTS, NOT_COUNTED, OUTCOMES, Detector, Params
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import ANSWER, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
@@ -155,7 +155,7 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
         student.watermark_ms, student.watermark_id = turn
     if kind in OUTCOMES:
         student.notes.outcome_watermarks[kind] = turn
-    is_activity = audience.is_activity and (observation.value > 0 or kind == ANSWER)
+    is_activity = audience.is_activity and (observation.value > 0 or kind in NOT_COUNTED)
     is_trailing = student.has_own_reason and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
     if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
         student.last_activity_ms = at_ms
