@@ -331,6 +331,18 @@ def test_occasional_ineffective_clicks_raise_no_student_signal(detector, times):
     assert [each for each in signals if each.family != SignalFamily.APP_HEALTH] == []
 
 
+def test_ineffective_clicks_reported_singly_reach_the_highest_threshold_of_a_profile():
+    pupil = Pupil()
+    for at_s in range(1, 51):
+        pupil.does(at_s, "dead_click", element="go")
+
+    signals = signals_of(BY_NAME["dead_click"], pupil, repeated=50)
+
+    assert [each.evidence.numbers for each in signals if each.family == SignalFamily.ACCURACY] == [
+        {"count": 50}
+    ]
+
+
 def test_continued_ineffective_clicks_keep_the_first_as_their_onset():
     pupil = Pupil()
     for at_s in range(10, 300, 30):

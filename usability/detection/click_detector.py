@@ -15,7 +15,7 @@ from usability.detection.signals import Evidence, Signal, Strength, newest
 from usability.detection.words import on_item, say
 
 COUNT_LIMIT = 100  # the most that one observation can add
-KEPT = 16  # how many click reports are kept
+KEPT = 16  # how many click reports are kept, unless `repeated` needs more
 ELEMENTS = 8  # how many recently reported elements are kept
 
 REPEATED = "repeated"
@@ -61,7 +61,8 @@ class ClickDetector(Detector[ClickState, ClickParams]):
             return state, NOTHING
         at_ms = observation.at_ms
         from_ms = at_ms - params.window_s * 1000
-        counts = (*(each for each in state.counts if each[0] > from_ms), (at_ms, count))[-KEPT:]
+        kept = max(KEPT, params.repeated)
+        counts = (*(each for each in state.counts if each[0] > from_ms), (at_ms, count))[-kept:]
         place = observation.element or observation.item
         signals: tuple[Signal, ...] = (
             NOTHING if place in state.elements else (self._health(observation, count),)
