@@ -7,6 +7,7 @@ import html
 import json
 import re
 import runpy
+import uuid
 from dataclasses import replace
 from types import ModuleType
 
@@ -20,6 +21,7 @@ from gaia_site import urls
 from tests.losing import lost_at
 from usability import services
 from usability.backtest import queue
+from usability.ingest.copy import ids_from
 from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount, UsabilityMetric
 from usability.partitions import ensure_partitions
 from usability.services.profiles import save_version
@@ -36,15 +38,16 @@ def wrong_answers(classroom):
     begin = now - dt.timedelta(minutes=4)
     UsabilityMetric.objects.bulk_create(
         UsabilityMetric(
-            timestamp=begin + dt.timedelta(seconds=15 * number),
-            received_at=now,
+            id=uuid.UUID(int=ids_from(int(at.timestamp() * 1_000_000), 1)[0]),
+            timestamp=at,
+            received_at=at,
             metric_value=0.0,
             classroom=classroom,
             student_id="s-0",
             app_name="fractions-lab",
             metric_type="answer",
         )
-        for number in range(10)
+        for at in (begin + dt.timedelta(seconds=15 * number) for number in range(10))
     )
     return now
 

@@ -223,6 +223,16 @@ def test_backtest_can_be_limited_to_one_app(room, lesson):
     assert of_app["metrics"] == 9
 
 
+def test_backtest_that_ends_in_the_future_does_not_take_a_working_student_for_idle(room, begin):
+    written = Lesson(room, begin)
+    written.does(30 * 60 - 5, "p0", "click")
+    written.store()
+
+    found = run(make_spec(classrooms=[str(room.pk)], since=begin, until=begin + 90 * MINUTE))
+
+    assert (found["metrics"], found[PRESENT]["alerts"]) == (1, 0)
+
+
 def test_precision_against_teacher_labels_is_reported_for_both_profiles(room, lesson, alice):
     clock = Clock(lesson.begin)
     run_until(worker_at(clock), clock, lesson.begin + 10 * MINUTE)

@@ -117,6 +117,8 @@ def make_spec(
             errors.append(("profile", f"detection does not accept it: {invalid}"))
     if errors:
         raise SpecError(errors)
+    # Replaying the future would report everybody who is working now as idle.
+    until = max(since, min(until, timezone.now()))
     return BackTestSpec(tuple(rooms), since, until, app_name, profile, parsed)
 
 
