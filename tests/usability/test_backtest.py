@@ -312,6 +312,15 @@ def test_replayed_quiet_hours_follow_a_daylight_saving_change(in_one_chunk):
     ]
 
 
+def test_metric_received_after_the_period_adds_no_alerts_from_after_the_period():
+    working, offline = Pupil("working").does(55, "click"), Pupil("offline").does(50, "click", delay_s=3000)
+    lesson = Replay("class", RoomPolicy(), "UTC")
+
+    lesson.take([*working.observations, *offline.observations])
+
+    assert lesson.outcome(from_ms(START_MS + 60_000)).raised == []
+
+
 def test_alerts_differing_in_student_family_or_time_are_new_or_lost():
     before = [raised("a", 1000)]
     after = [raised("b", 1000), raised("a", 1000, family="pause"), raised("a", 5000)]

@@ -76,9 +76,12 @@ class Replay:
         self._advance(chunk, max(one.received_ms for one in chunk))
 
     def outcome(self, until: dt.datetime) -> Outcome:
-        """Advance the clock to `until`, and return the alerts that were raised."""
-        self._advance([], max(to_ms(until), self._state.clock_ms))
-        raised = sorted(self._raised.values(), key=lambda one: (one.opened_ms, one.key))
+        """Advance the clock to `until`, and return the alerts that were raised by then."""
+        until_ms = to_ms(until)
+        self._advance([], max(until_ms, self._state.clock_ms))
+        # A metric that was received late takes the clock past `until`, where everybody seems to have stopped.
+        in_time = (one for one in self._raised.values() if one.opened_ms <= until_ms)
+        raised = sorted(in_time, key=lambda one: (one.opened_ms, one.key))
         return Outcome(raised, self._metrics)
 
     def _advance(self, chunk: list[Observation], now_ms: int) -> None:
