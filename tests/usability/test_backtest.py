@@ -233,6 +233,13 @@ def test_backtest_that_ends_in_the_future_does_not_take_a_working_student_for_id
     assert (found["metrics"], found[PRESENT]["alerts"]) == (1, 0)
 
 
+def test_backtest_of_one_app_counts_moved_alerts_by_that_apps_hold(room, lesson):
+    of_class = run(spec_for(room, lesson, "episodes.hold_s=90"))
+    of_app = run(spec_for(room, lesson, "episodes.hold_s=90", app_name=APP))
+
+    assert of_app["difference"] == of_class["difference"]
+
+
 def test_precision_against_teacher_labels_is_reported_for_both_profiles(room, lesson, alice):
     clock = Clock(lesson.begin)
     run_until(worker_at(clock), clock, lesson.begin + 10 * MINUTE)

@@ -169,7 +169,9 @@ def fold_class(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Tell) -> 
                 add(step * len(sides))
             else:
                 outcomes = step
-    hold_s = max(policy.profile.episodes.hold_s for policy in policies.values())
+    hold_s = max(
+        one.app_profiles.get(spec.app_name, one.profile).episodes.hold_s for one in policies.values()
+    )
     return UnitResult(
         classroom_id, dict(zip(sides, outcomes, strict=True)), frozenset(bins), max(1, hold_s) * 1000
     )
