@@ -413,6 +413,7 @@ def test_pool_processes_exit_when_their_parent_is_terminated(settings):
         ("error_streak.warn=many", "error_streak.warn"),
         pytest.param("error_streak.warn=" + "[" * 100_000, "error_streak.warn", id="deeply nested"),
         (r'error_streak.warn="\ud800"', "error_streak.warn"),
+        pytest.param("error_streak.warn=\udcff", "error_streak.warn", id="argument that is not UTF-8"),
         ("error_streak.warn=-3", "error_streak.warn"),
         ("error_streak.warn", "not of the form"),
         ("error_streak=4", "without a parameter"),

@@ -174,6 +174,7 @@ def _changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Chang
 
 def _value(text: str) -> Any:
     """Parse a JSON number, boolean or null. Anything else stays text, for the profile's validation to judge."""
+    text = text.encode(errors="backslashreplace").decode()  # a command's argument may not be valid UTF-8
     try:
         return msgspec.json.decode(text, type=bool | int | float | None)
     except msgspec.DecodeError:
