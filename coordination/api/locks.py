@@ -47,7 +47,8 @@ KEY = OpenApiParameter(
     OpenApiParameter.PATH,
     description=(
         "The lock's name, such as a file path: up to 255 characters, compared exactly. "
-        "Percent-encode it as UTF-8; slashes can stay as they are."
+        "Percent-encode it as UTF-8. Slashes can stay as they are, except at the very end of the URL's "
+        "path, where a plain slash is ignored."
     ),
 )
 
@@ -211,6 +212,9 @@ class Lock(CoordinationEndpoint):
     def get(self, request: Request, key: str) -> Response:
         """Return the lock."""
         self.only("consistency", "min_index")
+        # Routing sees the decoded path, so it took an encoded slash for the optional trailing one.
+        if getattr(request, "scope", {}).get("raw_path", b"").endswith((b"%2F", b"%2f")):
+            key += "/"
         check_key(key)
         revision = self.read_index()
         return self.answer(LockSerializer(selectors.lock(key)).data, revision=revision)

@@ -793,6 +793,23 @@ def test_lock_whose_key_ends_in_an_action_can_be_read(site, name, end):
     assert site.nobody("GET", f"locks/{key}").status == 401
 
 
+@pytest.mark.parametrize("last", ["src", "release"])
+def test_lock_key_with_a_trailing_slash_is_read_and_released_apart_from_the_key_without(site, name, last):
+    bare = f"{name('repo')}/{last}"
+    site.agent("POST", f"locks/{bare}/acquire", {"owner_id": "a", "ttl_s": 30})
+    held = site.agent("POST", f"locks/{bare}//acquire", {"owner_id": "a", "ttl_s": 30})
+
+    def key_at(end):
+        return site.agent("GET", f"locks/{bare}{end}?consistency=linearizable").json().get("lock_key")
+
+    assert [key_at(end) for end in ("", "/")] == [bare] * 2
+    assert [key_at(end) for end in ("//", "%2F/", "%2F", "%2f")] == [f"{bare}/"] * 4
+
+    proof = {"owner_id": "a", "fencing_token": held.json()["fencing_token"]}
+    assert site.agent("POST", f"locks/{bare}//release", proof).status == 200
+    assert [key_at(end) for end in ("", "%2F")] == [bare, None]
+
+
 @pytest.mark.parametrize(
     "file", ["app/(shop)/[id]/page.tsx", "$id.tsx", "My notes #2?.md", "50%25 <b>.txt", "Übung/課題🙂.py"]
 )
