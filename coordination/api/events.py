@@ -6,12 +6,14 @@ The WebSocket in `coordination.consumers` reads its events through `batch_after`
 from __future__ import annotations
 
 import asyncio
+import logging
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
 import msgspec
+from django.db import Error as DatabaseError
 from django.http import StreamingHttpResponse
 from django.http.response import HttpResponseBase
 from drf_spectacular.utils import OpenApiParameter, OpenApiResponse
@@ -26,6 +28,8 @@ from gaia_site.keys import Principal, bearer, principal_now
 from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MAX, whole_number
 from gaia_site.problems import Problem, invalid
 from gaia_site.schema import READ_PARAMETERS, describes
+
+log = logging.getLogger("gaia.push")
 
 EVENT_STREAM = "text/event-stream"
 SERVER_SENT = b"id: %(cursor)d\nevent: %(kind)b\ndata: %(event)b\n\n"
@@ -270,9 +274,9 @@ async def _messages(
 ) -> AsyncIterator[bytes]:
     """Yield server-sent events, read from the database. Hints only reduce the delay.
 
-    The stream ends after an hour, when this process shuts down, or when the caller loses access. Clients then
-    reconnect, and get an error if they may no longer listen. `is_known` says whether the client supplied
-    `after` itself.
+    The stream ends after an hour, when this process shuts down, when the database fails, or when the caller
+    loses access. Clients then reconnect, and get an error if they cannot listen. `is_known` says whether the
+    client supplied `after` itself.
     """
     loop = asyncio.get_running_loop()
     ends_s = loop.time() + STREAM_LIFE_S
@@ -281,10 +285,14 @@ async def _messages(
         yield f"id: {after}\n\n".encode()
     said_s = loop.time()
     async with push.hints() as hint:
-        while (
-            loop.time() < ends_s and not ending.is_set() and (requester := await _listener(who)) is not None
-        ):
-            batch = await batch_after(after)
+        while loop.time() < ends_s and not ending.is_set():
+            try:
+                if (requester := await _listener(who)) is None:
+                    return
+                batch = await batch_after(after)
+            except DatabaseError as error:
+                log.warning("stream_closed", extra={"reason": type(error).__name__})
+                return
             if batch.events:
                 yield b"".join(batch.to(requester, SERVER_SENT))
                 after, said_s = batch.cursor, loop.time()

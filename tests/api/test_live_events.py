@@ -307,6 +307,23 @@ def test_event_stream_ends_when_its_user_loses_staff_status(site):
     assert stream.read().count(b"still here") == 0
 
 
+def test_event_stream_ends_cleanly_when_the_database_is_down(site):
+    with closing(Relay()) as relay, closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web:
+        stream = urllib3.request(
+            "GET",
+            f"{web.url}/api/v1/events",
+            headers={"Authorization": f"Bearer {site.secrets['agent']}", "Accept": "text/event-stream"},
+            preload_content=False,
+            timeout=urllib3.Timeout(connect=5, read=40),
+            retries=False,
+        )
+        assert stream.status == 200
+
+        relay.close()
+
+        assert stream.read().startswith(b": connected")  # `read` would raise if the response were truncated
+
+
 def test_shutdown_ends_open_event_streams_promptly_and_cleanly(site):
     clear(site.cluster.client())  # other tests' sessions would emit events as their leases expire
     ending = Web(site.cluster).start()
