@@ -71,7 +71,8 @@ def require_member(members: Sequence[Peer], environment: Environment) -> None:
 def _by_dns(names: Sequence[str], node_id: str) -> tuple[Peer, ...]:
     """Resolve the members from DNS, retrying for up to DNS_WAIT_S until `node_id` (or, if empty, any node) appears.
 
-    With SRV records, a member's id is the first label of the target. Otherwise it is the IP address.
+    With SRV records, a member's id is the first label of the target. Otherwise it is the IP address, with
+    `-` for each `:`, which an id cannot contain.
     """
     asked = [split_address(entry.rpartition("=")[2]) for entry in names]
     ends_s = time.monotonic() + DNS_WAIT_S
@@ -91,15 +92,18 @@ def resolve(name: str, port: int) -> list[Peer]:
         return [
             Peer(target.partition(".")[0], f"{target}:{srv_port}") for target, srv_port in sorted(targets)
         ]
-    four = [(str(answer.address), f"{answer.address}:{port}") for answer in _answers(name, "A")]
-    six = [(str(answer.address), f"[{answer.address}]:{port}") for answer in _answers(name, "AAAA")]
-    return [Peer(address, at) for address, at in sorted(four + six)]
+    # Use one address family only, or a dual-stack node would count as two members.
+    if four := sorted(str(answer.address) for answer in _answers(name, "A")):
+        return [Peer(address, f"{address}:{port}") for address in four]
+    six = sorted(str(answer.address) for answer in _answers(name, "AAAA"))
+    return [Peer(address.replace(":", "-"), f"[{address}]:{port}") for address in six]
 
 
 def _answers(name: str, kind: str) -> list:
     import dns.resolver  # noqa: PLC0415  every process imports this module, but few use DNS
 
     try:
-        return list(dns.resolver.resolve(name, kind, lifetime=DNS_TIMEOUT_S))
+        # Unlike the system's resolver, dnspython completes a short name only if asked to.
+        return list(dns.resolver.resolve(name, kind, lifetime=DNS_TIMEOUT_S, search=True))
     except dns.exception.DNSException:
         return []

@@ -5,6 +5,8 @@ import threading
 from collections.abc import Iterator
 
 import dns.message
+import dns.name
+import dns.rcode
 import dns.rdatatype
 import dns.resolver
 import dns.rrset
@@ -27,7 +29,7 @@ RECORDS = {
 
 
 class NameServer:
-    """A UDP name server for RECORDS. An unknown name gets an empty answer."""
+    """A UDP name server for RECORDS. An unknown name gets NXDOMAIN."""
 
     def __init__(self) -> None:
         self.records = dict(RECORDS)
@@ -52,6 +54,8 @@ class NameServer:
             found = self.records.get((str(question.name), kind), [])
             if found:
                 answer.answer.append(dns.rrset.from_text(question.name, 1, "IN", kind, *found))
+            elif all(name != str(question.name) for name, _ in self.records):
+                answer.set_rcode(dns.rcode.NXDOMAIN)
             self._socket.sendto(answer.to_wire(), asker)
 
     def close(self) -> None:
@@ -90,12 +94,32 @@ def test_srv_records_resolve_to_members_with_their_ports(name_server):
     ]
 
 
-def test_address_records_are_used_when_there_are_no_srv_records(name_server):
+def test_without_srv_records_dual_stack_nodes_are_listed_once_by_their_ipv4_addresses(name_server):
     assert resolve("nodes.gaia.test", 7400) == [
         Peer("10.0.0.1", "10.0.0.1:7400"),
         Peer("10.0.0.2", "10.0.0.2:7400"),
-        Peer("fd00::1", "[fd00::1]:7400"),
     ]
+
+
+def test_node_with_only_an_ipv6_address_can_found_a_cluster(name_server, tmp_path, monkeypatch):
+    monkeypatch.setattr(membership, "DNS_WAIT_S", 0)
+    del name_server.records["nodes.gaia.test.", "A"]
+    found = environment(
+        tmp_path,
+        monkeypatch,
+        CLUSTER_NODE_ID="fd00--1",
+        CLUSTER_ADVERTISE_ADDR="[fd00::1]:7400",
+        CLUSTER_DISCOVERY_NODES="nodes.gaia.test:7400",
+    )
+
+    assert members_of(found) == (Peer("fd00--1", "[fd00::1]:7400"),)
+
+
+@pytest.mark.parametrize("name", ["nodes", "_raft._tcp"])
+def test_short_name_is_completed_from_the_resolvers_search_list(name_server, name):
+    dns.resolver.default_resolver.search = [dns.name.from_text("gaia.test")]
+
+    assert resolve(name, 7400) == resolve(f"{name}.gaia.test.", 7400) != []
 
 
 def test_name_without_records_resolves_to_no_members(name_server):
