@@ -50,7 +50,7 @@ def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer
 
 
 def require_member(members: Sequence[Peer], environment: Environment) -> None:
-    """Raise NotAMember unless this node's id is listed once, at the address it advertises."""
+    """Raise NotAMember unless this node's id is listed once, at the address it advertises, and all have ids."""
     ids = [member.node_id for member in members]
     addresses = [member.address for member in members]
     if len(set(ids)) < len(ids) or len(set(addresses)) < len(addresses):
@@ -65,6 +65,11 @@ def require_member(members: Sequence[Peer], environment: Environment) -> None:
         raise NotAMember(
             f"CLUSTER_DISCOVERY_NODES has {environment.cluster_node_id} at {own}, but this node advertises"
             f" {environment.cluster_advertise_addr} (CLUSTER_ADVERTISE_ADDR)."
+        )
+    # A node accepts only peers that greet it by its id, so these could never be reached.
+    if unnamed := [member.address for member in members if member.node_id == member.address]:
+        raise NotAMember(
+            f"CLUSTER_DISCOVERY_NODES has no id for {', '.join(unnamed)}. List each member as ID=HOST:PORT."
         )
 
 

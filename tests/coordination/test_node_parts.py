@@ -1131,6 +1131,13 @@ def environment(**values: Any) -> env.Environment:
     )
 
 
+def test_founder_whose_list_gives_no_id_for_another_member_is_told_to_add_it():
+    found = environment(cluster_discovery_nodes=("10.0.0.1:7400", "10.0.0.2:7400"))
+
+    with pytest.raises(NotAMember, match=r"no id for 10\.0\.0\.2:7400\. "):
+        require_member(static_members(found.cluster_discovery_nodes, found), found)
+
+
 def test_static_members_are_parsed_into_ids_and_addresses():
     found = environment()
 
