@@ -339,8 +339,8 @@ class Worker:
                 del self.rooms[room.classroom_id]
         self.held = held
         HELD.set(len(held))
-        if gained or len(kept) != len(held):
-            self._stream.follow(held.keys())
+        self._stream.follow(held.keys())
+        if gained:
             self._stream.sweep_from(now - SETTLE)
             log.info("partitions_taken", extra={"worker": self.name, "partitions": sorted(self.held)})
         missing = sorted(wanted - self.rooms.keys())

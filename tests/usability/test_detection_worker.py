@@ -17,6 +17,7 @@ from usability import effects, ownership, selectors, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, judge_values
 from usability.ingest.rows import rows_with_ids
+from usability.ingest.stream import FIELD, key_of
 from usability.models import (
     Classroom,
     DetectionWorker,
@@ -631,3 +632,19 @@ def test_two_workers_share_the_partitions_and_take_over_from_each_other(room):
 
     assert shared == (PARTITIONS // 2, PARTITIONS // 2, set())
     assert len(one.held) == PARTITIONS
+
+
+def test_worker_stops_reading_the_stream_of_a_partition_that_it_has_released(room, own_redis, caplog):
+    clock = Clock(timezone.now())
+    worker = worker_at(clock, redis_url=own_redis.url)
+    worker.step()
+    before = set(worker.held)
+    ownership.renew("newcomer", (), now=clock.now)
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=1.1), step_s=1.1)
+    for partition in before:
+        own_redis.client.xadd(key_of(partition), {FIELD: b"logged by whoever reads it"})
+
+    worker.step()
+
+    read = {one.partition for one in caplog.records if one.message == "stream_entry_unreadable"}
+    assert read == set(worker.held) < before
