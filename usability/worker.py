@@ -531,6 +531,10 @@ class Worker:
             one.room.left_behind_s = self._monotonic_s() if one.waiting else None
             for left_out in one.left_out:
                 _report_left_out(one.room, left_out)
+            if any(isinstance(decision, room_fold.ClassStuckOpened) for decision in one.decisions):
+                # A card's id comes from the room's clock, which a row that commits slowly finds further on
+                # than it does in a replay. Checkpoint now, or a successor would raise the card a second time.
+                one.room.checkpoint_due_s = float("-inf")
             if one.is_up_to_date:
                 one.room.repeated_before, one.room.has_caught_up = None, True
         if is_cursor_due:
