@@ -509,8 +509,12 @@ class OneSession(CoordinationEndpoint):
         """
         self.only()
         wish = self.body(serializer)
-        session, lease_token = selectors.session(name), wish.get("lease_token") or 0
-        if lease_token and not selectors.is_lease_of(session, lease_token):
+        lease_token = wish.get("lease_token") or 0
+        # A token is the revision that granted it, so the row cannot judge one above the watermark. Read the
+        # watermark first, so that the row is at least as new.
+        is_projected = lease_token and lease_token <= selectors.projected_revision()
+        session = selectors.session(name)
+        if is_projected and lease_token != session.lease_token:
             raise Problem("lease-expired", "This lease_token is not the session's current one.")
         owner_id = self.caller.user.pk if self.caller.user else None
         is_own = lease_token or (owner_id is not None and owner_id == session.user_id)

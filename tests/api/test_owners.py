@@ -203,3 +203,20 @@ def test_superseded_lease_token_is_refused_while_the_projection_lags(site, name,
 
     assert told(late) == "409 lease-expired"
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
+
+
+@pytest.mark.parametrize(
+    ("method", "step"), [("PATCH", ""), ("POST", "/pause"), ("POST", "/fail"), ("DELETE", "")]
+)
+def test_token_of_a_new_lease_is_accepted_while_the_projection_lags(site, name, method, step):
+    session_name = site.session(name("own"))["session_name"]
+    address = f"sessions/{session_name}"
+    projected(site.cluster.client())
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        lock_watermark(cursor)  # so that the row keeps showing the old lease
+        site.agent("DELETE", address)
+        current = {"lease_token": site.session(session_name)["lease_token"]}
+        answer = site.agent(method, address + step, current)
+
+    assert told(answer) == DONE
