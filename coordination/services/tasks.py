@@ -28,7 +28,7 @@ from coordination.errors import (
 )
 from coordination.log.client import node_client
 from coordination.machine import commands
-from coordination.machine.kinds import RejectionCode, TaskStatus
+from coordination.machine.kinds import FINAL, RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
 from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
@@ -164,8 +164,8 @@ def _submit_changes(
 ) -> list[Outcome]:
     """Submit `changes` and return their outcomes.
 
-    The state machine answers `not-found` for a task that is stored but not queued yet. That task is still
-    going to run, so its outcome is changed to `conflict`.
+    The state machine answers `not-found` for a task that is stored but not queued yet, and for a finished one
+    that it has forgotten. Both tasks exist, so their outcomes are changed to `conflict`.
     """
     outcomes = submit(changes, by)
     unknown = {
@@ -173,17 +173,26 @@ def _submit_changes(
         for place, outcome in enumerate(outcomes)
         if isinstance(outcome, Rejected) and outcome.code is RejectionCode.NOT_FOUND
     }
-    unqueued = _unqueued([changes[place].task_id for place in unknown]) if unknown else set()
+    statuses = _unqueued_or_finished([changes[place].task_id for place in unknown]) if unknown else {}
     for place, outcome in unknown.items():
-        if (task_id := changes[place].task_id) in unqueued:
-            detail = f"task {task_id} is stored but not queued yet: try again shortly, or delete it"
-            outcomes[place] = Rejected(revision=outcome.revision, code=RejectionCode.CONFLICT, detail=detail)
+        task_id = changes[place].task_id
+        if task_id in statuses:
+            outcomes[place] = _conflict(task_id, statuses[task_id], outcome.revision)
     return outcomes
 
 
-def _unqueued(task_ids: Sequence[str]) -> set[str]:
-    rows = DistributedTask.objects.unqueued().filter(pk__in=task_ids)
-    return {str(task_id) for task_id in rows.values_list("pk", flat=True)}
+def _unqueued_or_finished(task_ids: Sequence[str]) -> dict[str, str]:
+    """Return the status of each of these tasks that is not queued yet or has finished."""
+    rows = DistributedTask.objects.unqueued() | DistributedTask.objects.filter(status__in=FINAL)
+    return {str(pk): status for pk, status in rows.filter(pk__in=task_ids).values_list("pk", "status")}
+
+
+def _conflict(task_id: str, status: str, revision: int) -> Rejected:
+    if status == TaskStatus.PENDING:
+        detail = f"task {task_id} is stored but not queued yet: try again shortly, or delete it"
+        return Rejected(revision=revision, code=RejectionCode.CONFLICT, detail=detail)
+    detail = f"task {task_id} is {status}"
+    return Rejected(revision=revision, code=RejectionCode.CONFLICT, detail=detail, data={"status": status})
 
 
 def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:

@@ -194,3 +194,24 @@ def test_changing_an_unqueued_task_is_a_conflict_instead_of_not_found(history, c
 
     assert (of_waiting.value.code, of_none.value.code) == ("conflict", "not-found")
     assert "not queued yet" in of_waiting.value.detail
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda task_id: services.cancel(task_id, by=CALLER),
+        lambda task_id: services.update_task(task_id, priority=1, by=CALLER),
+    ],
+    ids=["cancel", "update"],
+)
+def test_changing_a_failed_task_that_the_cluster_has_forgotten_is_a_conflict(history, change):
+    task = services.enqueue(NewTask("old", "review"), by=CALLER).task
+    lease = services.register_session(services.NewSession("ann"), by=CALLER).lease_token
+    (claimed,) = services.claim("ann", lease, by=CALLER).tasks
+    services.fail(task.pk, claimed.claim_token, "no", retryable=False, by=CALLER)
+    project(history.events, US)
+
+    with pytest.raises(RejectedError) as refused:
+        change(task.pk)
+
+    assert (refused.value.code, refused.value.data) == ("conflict", {"status": "failed"})
