@@ -118,22 +118,6 @@ def session(session_name: str) -> ClaudeSession:
     return _found(lambda: query.all().by_name(session_name), "session", session_name)
 
 
-def is_lease_of(session: ClaudeSession, lease_token: int) -> bool:
-    """Return whether `lease_token` is the token of the session's lease.
-
-    A token from a recent takeover may not be projected yet, so after a mismatch this lets the projection
-    catch up and checks again.
-    """
-    if lease_token == session.lease_token:
-        return True
-    newest = ClaudeSession.objects.filter(pk=session.pk, lease_token=lease_token)
-    try:
-        _found(lambda: newest.all().get(), "session", session.session_name)
-    except NotFound:
-        return False
-    return True
-
-
 def task(task_id: uuid.UUID) -> DistributedTask:
     """Return a task with its attempts, its sessions and the ids of its dependencies. Raises NotFound."""
     query = DistributedTask.objects.select_related("claimed_by", "target_session").prefetch_related(
