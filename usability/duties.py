@@ -20,7 +20,9 @@ from django.db import Error as DatabaseError
 from django.db import connection
 from prometheus_client import Gauge
 
+from gaia_site import idempotency
 from gaia_site.clock import is_believed
+from gaia_site.models import IdempotencyRecord
 from usability import effects, hours, partitions, snapshots
 from usability.backtest import queue, shadow
 from usability.backtest.process import BackTestProcess
@@ -265,6 +267,8 @@ def forget_old_rows(now: dt.datetime) -> bool:
         # Checkpoints this old are useless, and they contain student ids.
         RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),
         Session.objects.filter(expire_date__lt=now),
+        # Web deletes these only when another request has an Idempotency-Key, and they may name students.
+        IdempotencyRecord.objects.filter(started_at__lt=now - idempotency.KEPT),
         # Login records contain a username and an IP address.
         AccessLog.objects.filter(attempt_time__lt=now - LOGINS_KEPT),
         AccessAttempt.objects.filter(attempt_time__lt=now - LOGINS_KEPT),

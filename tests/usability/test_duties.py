@@ -22,6 +22,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
+from gaia_site.models import IdempotencyRecord
 from tests.polling import eventually
 from usability import hours, ownership, partitions, services
 from usability.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
@@ -418,6 +419,17 @@ def test_logs_health_counts_and_sessions_are_deleted_after_their_retention(db):
     assert AppHealthCount.objects.get().hour > now - dt.timedelta(days=90)
     assert AccessLog.objects.get().attempt_time > now - dt.timedelta(days=90)
     assert Session.objects.get().expire_date > now
+
+
+def test_responses_kept_for_retries_are_deleted_after_a_day_without_any_further_request(db):
+    """A kept response may hold a session token, which names a student."""
+    now = timezone.now()
+    for age_h in (23, 25):
+        IdempotencyRecord.objects.create(key=str(age_h), started_at=now - dt.timedelta(hours=age_h))
+
+    forget_old_rows(now)
+
+    assert IdempotencyRecord.objects.get().key == "23"
 
 
 def test_prepare_command_creates_a_missing_partition_for_today(days):
