@@ -141,6 +141,20 @@ async def test_stream_key_has_an_expiry(ingest: Ingest, settings: Any) -> None:
     assert 0 < redis.Redis.from_url(settings.GAIA.redis_url).pttl(key) <= stream.GONE_MS
 
 
+async def test_new_entry_removes_a_single_old_one_from_a_quiet_stream(ingest: Ingest, settings: Any) -> None:
+    """Each entry renews the stream's expiry, so a trickle would otherwise keep old metrics for hours."""
+    key = key_of(partition_of(classroom_id="", student_id="trickle"))
+    client = redis.Redis.from_url(settings.GAIA.redis_url)
+    client.delete(key)
+    old = client.xadd(key, {FIELD: b""}, id=int(time.time() - 3_000) * 1000)
+    reader = Reader(settings.GAIA.redis_url)
+
+    await sent(ingest, metric(student_id="trickle"))
+
+    await reader.until(1, "trickle")
+    assert client.xrange(key, old, old) == []
+
+
 async def test_stream_with_ids_ahead_of_the_clock_is_trimmed_by_length(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -156,7 +170,7 @@ async def test_stream_with_ids_ahead_of_the_clock_is_trimmed_by_length(
             await sent(ingest, metric(student_id="ahead"))
             await reader.until(count, "ahead")
 
-        assert client.xlen(key) < 200  # Redis trims in blocks of 100
+        assert client.xlen(key) == 10
     finally:
         client.delete(key)
 

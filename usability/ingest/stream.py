@@ -237,7 +237,9 @@ class Streamer:
             self._numbers[partition] += 1
             payload = _entry(self._origin, self._numbers[partition], parts)
             maxlen, minid = (KEEP_ENTRIES, None) if partition in self._ahead else (None, now_ms - KEEP_MS)
-            pipeline.xadd(key_of(partition), {FIELD: payload}, approximate=True, maxlen=maxlen, minid=minid)
+            # Trim exactly. Redis would otherwise wait for a whole block of old entries, which takes a quiet
+            # stream hours.
+            pipeline.xadd(key_of(partition), {FIELD: payload}, approximate=False, maxlen=maxlen, minid=minid)
             # Only a new entry trims the stream, so without an expiry the last entries would stay over the
             # holidays.
             pipeline.pexpire(key_of(partition), GONE_MS)
