@@ -9,6 +9,7 @@ import contextlib
 import errno
 import fcntl
 import os
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
 
@@ -32,7 +33,7 @@ class DiskFull(RuntimeError):
 
 
 class DiskFailed(RuntimeError):
-    """A write or sync failed, not for lack of space. Only a restart can show what is durable."""
+    """An operation failed and cannot be retried. Only a restart can show what is durable."""
 
 
 class AppendOnlyFile(Protocol):
@@ -79,6 +80,17 @@ def _failure(error: OSError, what: str) -> RuntimeError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFull(f"{what}: the disk is full; free some space and the node resumes by itself")
     return DiskFailed(f"{what}: {error}; check the disk, then restart the node")
+
+
+@contextlib.contextmanager
+def _or_disk_failed(what: str) -> Iterator[None]:
+    """Turn an OSError into DiskFailed, even for lack of space, because nothing was rolled back for a retry."""
+    try:
+        yield
+    except FileNotFoundError:
+        raise  # the reader of a snapshot that has just been deleted goes on to the next
+    except OSError as error:
+        raise DiskFailed(f"{what}: {error}; check the disk, then restart the node") from error
 
 
 class OpenFile:
@@ -148,20 +160,23 @@ class DataDirectory:
 
     def names(self) -> list[str]:
         """Return the sorted names of the files in the directory, except the lock file."""
-        return sorted(
-            entry.name for entry in self._path.iterdir() if entry.is_file() and entry.name != "lock"
-        )
+        with _or_disk_failed(f"listing {self._path}"):
+            return sorted(
+                entry.name for entry in self._path.iterdir() if entry.is_file() and entry.name != "lock"
+            )
 
     def read(self, name: str) -> bytes:
         """Return a file's content."""
-        return (self._path / name).read_bytes()
+        with _or_disk_failed(f"reading {name}"):
+            return (self._path / name).read_bytes()
 
     def append(self, name: str, size: int) -> OpenFile:
         """Truncate a file to `size` bytes and open it for appending."""
         path = self._path / name
-        descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
-        os.ftruncate(descriptor, size)
-        os.fsync(descriptor)
+        with _or_disk_failed(f"opening {name}"):
+            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            os.ftruncate(descriptor, size)
+            os.fsync(descriptor)
         return OpenFile(path, descriptor, size)
 
     def create(self, name: str, data: bytes) -> OpenFile:
@@ -177,7 +192,8 @@ class DataDirectory:
             created.sync()
         except DiskFull:
             created.close()
-            path.unlink(missing_ok=True)
+            with _or_disk_failed(f"removing {name}"):
+                path.unlink(missing_ok=True)
             raise
         self._sync_names()
         return created
@@ -200,18 +216,18 @@ class DataDirectory:
     def remove(self, *names: str) -> None:
         """Delete the files in order, ignoring missing ones."""
         for name in names:
-            (self._path / name).unlink(missing_ok=True)
+            with _or_disk_failed(f"removing {name}"):
+                (self._path / name).unlink(missing_ok=True)
         if names:
             self._sync_names()
 
     def _sync_names(self) -> None:
-        descriptor = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(descriptor)
-        except OSError as error:
-            raise DiskFailed(f"syncing the folder {self._path}: {error}") from error
-        finally:
-            os.close(descriptor)
+        with _or_disk_failed(f"syncing the folder {self._path}"):
+            descriptor = os.open(self._path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+            try:
+                os.fsync(descriptor)
+            finally:
+                os.close(descriptor)
 
     def close(self) -> None:
         """Release the directory for other processes."""

@@ -257,6 +257,7 @@ class PeerLinks:
             self._quiet_until = 0.0
 
     def _ready(self, link: _Link, events: int) -> None:
+        # Socket errors are caught where they arise. An OSError from the listener must stop the member.
         try:
             if link.is_connecting and not self._connected(link):
                 return
@@ -266,8 +267,6 @@ class PeerLinks:
                 self._read(link)
         except Refused as refused:
             self._refuse(link, refused)
-        except OSError as error:
-            self._close(link, str(error))
 
     def _next_timer(self) -> float:
         timers = [dial.due for dial in self._dials.values() if self._wants(dial)]
@@ -396,16 +395,18 @@ class PeerLinks:
         was_empty = not link.outbound
         link.outbound += LENGTH.pack(len(frame)) + frame
         if was_empty:
-            try:
-                self._write(link)
-            except OSError as error:
-                self._close(link, str(error))
+            self._write(link)
 
     def _write(self, link: _Link) -> None:
         if link.outbound:
-            with contextlib.suppress(BlockingIOError):
+            try:
                 sent = link.socket.send(link.outbound)
-                del link.outbound[:sent]
+            except BlockingIOError:
+                sent = 0
+            except OSError as error:
+                self._close(link, str(error))
+                return
+            del link.outbound[:sent]
         if link.awaits_room != bool(link.outbound):
             link.awaits_room = not link.awaits_room
             wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if link.awaits_room else 0)
@@ -417,6 +418,9 @@ class PeerLinks:
             try:
                 size = link.socket.recv_into(self._incoming)
             except BlockingIOError:
+                return
+            except OSError as error:
+                self._close(link, str(error))
                 return
             if not size:
                 self._close(link, "it closed the connection")
@@ -466,7 +470,9 @@ class PeerLinks:
         old = self._current.get(link.peer)
         if old is not None and old.handshake.peer_process != link.handshake.peer_process:
             assert link.session is not None, "a link is opened when it is proved"
-            host = link.socket.getpeername()[0]
+            host = "an unknown address"
+            with contextlib.suppress(OSError):  # it may have reset the connection already
+                host = link.socket.getpeername()[0]
             self._put(link, link.session.seal(TAKEN))
             raise Refused(ID_IN_USE, f"it is at {host}, and {_two_processes(link.peer)}")
         if old is not None:

@@ -464,6 +464,32 @@ def test_failed_fsync_raises_disk_failed(tmp_path, monkeypatch) -> None:
     folder.close()
 
 
+@pytest.mark.parametrize(
+    ("call", "operation"),
+    [
+        ("pathlib.Path.iterdir", lambda folder: folder.names()),
+        ("pathlib.Path.read_bytes", lambda folder: folder.read("file")),
+        ("os.ftruncate", lambda folder: folder.append("file", 0)),
+        ("pathlib.Path.unlink", lambda folder: folder.remove("file")),
+        ("os.open", lambda folder: folder.remove("file")),
+    ],
+)
+def test_error_in_any_operation_on_the_folder_raises_disk_failed(
+    tmp_path, monkeypatch, call, operation
+) -> None:
+    folder = DataDirectory(tmp_path)
+    folder.replace("file", b"content")
+
+    def broken(*_: object, **_named: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(call, broken)
+        with pytest.raises(DiskFailed, match="check the disk, then restart the node"):
+            operation(folder)
+    folder.close()
+
+
 def test_backup_copy_of_a_segment_is_ignored_and_left_in_place() -> None:
     disk = new_disk()
     states = some_journal(disk)

@@ -110,6 +110,21 @@ def test_peers_connect_and_deliver_frames_in_order() -> None:
         assert second.heard.frames == [b"%d" % number * 50 for number in range(300)]
 
 
+def test_os_error_in_the_listener_is_not_mistaken_for_a_lost_connection() -> None:
+    """The member must stop, because it may have handled half of the message."""
+
+    def broken(_peer: str, _data: bytes) -> None:
+        raise OSError("not from the socket")
+
+    with two() as (first, second):
+        poll_until(lambda: first.heard.up and second.heard.up, first, second)
+        second.heard.frame = broken
+        first.links.send("n2", b"any")
+
+        with pytest.raises(OSError, match="not from the socket"):
+            poll_until(lambda: second.heard.down, first, second)
+
+
 def test_hanging_name_lookup_does_not_delay_other_peers(monkeypatch) -> None:
     is_over = threading.Event()
 
