@@ -4,6 +4,8 @@ import struct
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
+from hypothesis import given
+from hypothesis import strategies as st
 
 from coordination.log import handshake
 from coordination.log.handshake import FIXED, Handshake, Refused, Session
@@ -135,6 +137,33 @@ def test_hello_whose_sender_id_is_not_utf_8_is_refused_as_a_bad_frame() -> None:
 
     with pytest.raises(Refused, match=handshake.BAD_FRAME):
         Handshake(SECRET, "n2").receive(hello)
+
+
+def node_ids(expected: bytes) -> st.SearchStrategy[bytes]:
+    longest = st.sampled_from([b"x" * 255, b"\xff" * 255, "€".encode() * 85])
+    return st.just(expected) | longest | st.text(max_size=63).map(str.encode) | st.binary(max_size=255)
+
+
+@given(
+    is_dialer=st.booleans(),
+    key=st.just(bytes(32)) | st.binary(min_size=32, max_size=32),
+    ids=st.tuples(node_ids(b"n1"), st.just(b"n2")) | st.tuples(node_ids(b"n1"), node_ids(b"n2")),
+    proof=st.binary(min_size=32, max_size=32) | st.binary(max_size=handshake.MAX_HELLO_BYTES + 1),
+)
+def test_well_formed_hello_and_any_proof_without_the_secret_raise_only_refused(
+    *, is_dialer: bool, key: bytes, ids: tuple[bytes, bytes], proof: bytes
+) -> None:
+    """Anyone can send these, and any other exception would stop the member."""
+    fixed = FIXED.pack(handshake.MAGIC, handshake.PROTOCOL_VERSION, bytes(16), bytes(16), key, *map(len, ids))
+    hello = fixed + b"".join(ids)
+    ours = Handshake(SECRET, "n2", dials="n1" if is_dialer else "")
+    if is_dialer:
+        ours.hello()
+
+    with pytest.raises(Refused):
+        list(map(ours.receive, [hello + proof] if is_dialer else [hello, proof]))
+
+    assert ours.session is None
 
 
 def test_replayed_sealed_frame_is_refused() -> None:
