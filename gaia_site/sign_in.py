@@ -9,7 +9,8 @@ which a user has signed in before is counted separately for that username. This 
 changes, since the browser might be a thief's.
 
 Hashing occupies a core even after the client has disconnected. So only a limited number of attempts from
-unknown browsers ("strangers") may wait at a time, and they leave one core free.
+unknown browsers ("strangers") may wait at a time, and they leave one core free. No single address gets all
+of those places.
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ import hashlib
 import os
 import secrets
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from ipaddress import IPv6Address, IPv6Network
 from typing import Any
@@ -43,9 +46,11 @@ from gaia_site.problems import LOAD_ANEW
 BROWSER_COOKIE = "known-browser"
 KNOWN_FOR = timedelta(days=365)
 STRANGERS_MAX = 50
+STRANGERS_AN_ADDRESS = 20
 
 _guard = threading.Lock()
 _turns: WeakValueDictionary[tuple[str, str], threading.Lock] = WeakValueDictionary()
+_shares: WeakValueDictionary[str, threading.Semaphore] = WeakValueDictionary()
 _strangers = threading.BoundedSemaphore(STRANGERS_MAX)
 _strangers_cores = threading.BoundedSemaphore(max(1, (os.cpu_count() or 1) - 1))
 
@@ -111,6 +116,23 @@ def _turn_of(name: str, place: str) -> threading.Lock:
         return _turns.setdefault((name, place), threading.Lock())
 
 
+def _share_of(network: str) -> threading.Semaphore:
+    """Return the semaphore that limits the waiting strangers from one address."""
+    with _guard:
+        return _shares.setdefault(network, threading.Semaphore(STRANGERS_AN_ADDRESS))
+
+
+@contextmanager
+def _one_of(places: threading.Semaphore) -> Iterator[None]:
+    """Hold one of `places`, or raise ValidationError if none is free."""
+    if not places.acquire(blocking=False):
+        raise ValidationError(_("Too many people are signing in just now. Try again in a minute."))
+    try:
+        yield
+    finally:
+        places.release()
+
+
 class SignInForm(AuthenticationForm):
     """Django's sign-in form, checking one password at a time per username and address."""
 
@@ -122,13 +144,8 @@ class SignInForm(AuthenticationForm):
         if known:
             with turn:
                 return super().clean()
-        if not _strangers.acquire(blocking=False):
-            raise ValidationError(_("Too many people are signing in just now. Try again in a minute."))
-        try:
-            with turn, _strangers_cores:
-                return super().clean()
-        finally:
-            _strangers.release()
+        with _one_of(_share_of(_network_of(self.request))), _one_of(_strangers), turn, _strangers_cores:
+            return super().clean()
 
 
 class AdminSignInForm(SignInForm, AdminAuthenticationForm):

@@ -267,6 +267,35 @@ def test_sign_in_flood_does_not_block_a_teachers_known_browser(alice, monkeypatc
     assert begun == 1
 
 
+@pytest.mark.django_db(transaction=True)
+def test_sign_in_flood_from_one_address_leaves_room_for_other_addresses(alice, monkeypatch):
+    monkeypatch.setattr(sign_in, "_strangers", Semaphore(3))
+    monkeypatch.setattr(sign_in, "_strangers_cores", Semaphore(3))
+    monkeypatch.setattr(sign_in, "STRANGERS_AN_ADDRESS", 2)
+    is_over, check = Event(), Backend.authenticate
+
+    def slowly(self, request, username=None, **given):
+        if username != "alice":
+            is_over.wait(20)
+        return check(self, request, username, **given)
+
+    def guess(number):
+        try:
+            flooder = Client(REMOTE_ADDR=f"2001:db8::{number}")
+            return flooder.post("/sign-in/", {"username": f"nobody-{number}", "password": "guess"}).content
+        finally:
+            connections.close_all()
+
+    monkeypatch.setattr(Backend, "authenticate", slowly)
+    with ThreadPoolExecutor(4) as pool:
+        refused = next(as_completed([pool.submit(guess, number) for number in range(4)], 20)).result()
+        welcome = Client().post("/sign-in/", {"username": "alice", "password": "a-long-password-1"})
+        is_over.set()
+
+    assert b"Too many people" in refused
+    assert welcome.status_code == 302
+
+
 def test_admin_session_lasts_eight_hours(client, operator):
     client.post("/admin/login/", {"username": "operator", "password": "a-long-password-9"})
 
