@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import struct
 import time
+import weakref
 from email.utils import formatdate
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
@@ -230,6 +231,10 @@ class Http(HttpToolsProtocol):
         super().resume_writing()
         self._cancel_stall_timer()
 
+    def has_answered_early(self, answer: object) -> bool:
+        """Return whether `answer` has carried a whole response to a request whose body is still arriving."""
+        return self.cycle.transport is answer and self.cycle.response_complete and self.cycle.more_body
+
     def end(self) -> None:
         """Close the connection after its last response, once the request has fully arrived.
 
@@ -335,7 +340,7 @@ class _Answer:
 
     def __init__(self, protocol: Http) -> None:
         self._transport, self._loop = protocol.transport, protocol.loop
-        self._end = protocol.transport.close if protocol.cycle.keep_alive else protocol.end
+        self._protocol = weakref.ref(protocol)  # a reference cycle would outlive the connection
         # None: hold back the next write. Empty: write through.
         self._head: bytes | None = b"" if protocol.scope["method"] == "HEAD" else None
         self.is_closing = protocol.transport.is_closing
@@ -350,7 +355,11 @@ class _Answer:
 
     def close(self) -> None:
         self._send_head()
-        self._end()
+        protocol = self._protocol()
+        if protocol is not None and protocol.has_answered_early(self):
+            protocol.end()
+        else:
+            self._transport.close()
 
     def _send_head(self) -> None:
         if self._head and not self.is_closing():

@@ -47,7 +47,7 @@ SERVER = """
         web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
         web_server.LINGER_S = 0.5
     web_server.arrange()
-    steps, turns = collections.Counter(), 0
+    steps, turns, ending = collections.Counter(), 0, asyncio.Event()
 
     async def application(scope, receive, send):
         await {"http": http, "websocket": echo}[scope["type"]](scope, receive, send)
@@ -84,6 +84,8 @@ SERVER = """
                 turns += 1
                 await asyncio.sleep(0)
             return
+        if scope["path"] == "/drain":
+            ending.set()
         if scope["path"] == "/pid":
             body = str(os.getpid()).encode()
         if scope["path"] == "/errors":
@@ -134,7 +136,7 @@ SERVER = """
         steps[scope["client"][1]] += 1
 
     listener = socket.create_server(("127.0.0.1", int(sys.argv[1])))
-    web_server.WebServer(application, listener, asyncio.Event()).run()
+    web_server.WebServer(application, listener, ending).run()
 """
 HEAD = b"POST /any?q=1 HTTP/1.1\r\nHost: x\r\n"
 LAST = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
@@ -171,6 +173,12 @@ def hasty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     Use it only to test those timeouts, because any other test might hit one by accident.
     """
     yield from serve(tmp_path_factory.mktemp("web"), "hasty")
+
+
+@pytest.fixture
+def own_port(tmp_path: Path) -> Iterator[int]:
+    """The port of a server that the test may shut down."""
+    yield from serve(tmp_path)
 
 
 def said(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
@@ -310,6 +318,18 @@ def test_client_that_sends_its_whole_body_first_still_reads_the_413(port: int, c
     client.request("POST", "/refused", body=b"x" * 5_000_000, headers={"Connection": connection})
 
     assert client.getresponse().status == 413
+    client.close()
+
+
+def test_client_that_is_still_uploading_reads_the_413_of_a_draining_server(own_port: int) -> None:
+    client = http.client.HTTPConnection("127.0.0.1", own_port, timeout=10)
+    client.request("GET", "/drain")
+    client.getresponse().read()
+
+    client.request("POST", "/refused", body=b"x" * 20_000_000)
+
+    answer = client.getresponse()
+    assert (answer.status, answer.headers["Connection"]) == (413, "close")
     client.close()
 
 
