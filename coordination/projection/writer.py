@@ -392,6 +392,7 @@ def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lo
     _end_unknown_attempts(cursor, state)
     changes.deleted_tasks.update(filter(is_uuid, state.deleted))
     _settle_finals(cursor, state)
+    _clear_results_of_live_tasks(cursor, state)
     _settle_unknown_tasks(cursor, state, watermark, is_lost=is_lost)
     _drop_unknown_locks_and_affinities(cursor, state, is_lost=is_lost)
     cursor.execute(
@@ -464,6 +465,15 @@ def _settle_finals(cursor: CursorWrapper, state: State) -> None:
             " WHERE t.id = f.task_id AND t.status NOT IN (f.status, 'completed')",
             [state.stamp_ms, state.revision, *_finals(state)],
         )
+
+
+def _clear_results_of_live_tasks(cursor: CursorWrapper, state: State) -> None:
+    """Clear the results of completed tasks that a restored backup runs again, or they would pass for the new ones."""
+    cursor.execute(
+        "UPDATE coordination_distributedtask SET result = NULL"
+        " WHERE id = ANY(%s::uuid[]) AND status = 'completed'",
+        [tables.array_of("uuid", sorted(filter(is_uuid, state.tasks)))],
+    )
 
 
 def _settle_unknown_tasks(

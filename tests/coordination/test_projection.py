@@ -402,6 +402,19 @@ def test_reconciling_from_a_backup_does_not_cancel_a_completed_task():
     assert DistributedTask.objects.get(pk=TASKS[1]).status == "completed"
 
 
+def test_completed_task_that_a_restored_backup_runs_again_loses_its_old_result():
+    base_rows()
+    history = busy_history()
+    DistributedTask.objects.filter(pk__in=TASKS[:2]).update(status="completed", result={"run": 1})
+
+    reconcile(copy_of(history.state, history), US)
+
+    finished, again = (DistributedTask.objects.get(pk=task_id) for task_id in TASKS[:2])
+    assert (finished.status, finished.result) == ("completed", {"run": 1})
+    assert again.status != "completed"
+    assert again.result is None
+
+
 def test_task_lost_by_a_restore_with_the_same_cluster_id_is_requeued():
     """This happens when one backup is restored twice under the same name."""
     base_rows()
