@@ -509,6 +509,65 @@ def test_same_name_and_identifier_at_another_school_is_a_different_student(run: 
     assert Student.objects.get(student_id="S-001").sourced_id == "u1"
 
 
+def of_another_school(name: str = "Amara,Obi", classes: str = "k") -> dict[str, str]:
+    """Return the export of a second school, whose only student has the sourcedId u1."""
+    return {
+        "orgs": "sourcedId,name,type\no2,Hill School,school\n",
+        "classes": f"sourcedId,title,schoolSourcedId\n{classes}1,9A History,o2\n",
+        "users": f"sourcedId,enabledUser,username,givenName,familyName\nu1,true,y1,{name}\n",
+        "enrollments": f"sourcedId,classSourcedId,userSourcedId,role\nf1,{classes}1,u1,student\n",
+    }
+
+
+@pytest.mark.parametrize("has_school", [True, False])
+@pytest.mark.parametrize("name", ["Zara,Quist", "Amara,Quist"])
+def test_other_schools_file_with_a_students_sourced_id_and_another_name_is_refused(
+    run: Any, name: str, *, has_school: bool
+) -> None:
+    run(zipped(BULK))
+    if not has_school:
+        Student.objects.update(school=None)
+    before = everything()
+
+    with pytest.raises(CommandError, match=r"users.csv, line 2.*pupil of another school"):
+        run(zipped(of_another_school(name)))
+
+    assert everything() == before
+
+
+def test_other_schools_student_is_refused_even_if_the_class_has_the_same_id_and_title(run: Any) -> None:
+    run(zipped(BULK))
+    files = of_another_school("Zara,Quist", classes="c")
+
+    with pytest.raises(CommandError, match="pupil of another school"):
+        run(zipped(files | {"classes": files["classes"].replace("9A History", "7B Maths")}))
+
+
+def test_other_schools_file_with_a_stored_class_id_and_another_title_is_refused(run: Any) -> None:
+    run(zipped(BULK))
+
+    with pytest.raises(CommandError, match=r"classes.csv, line 2.*class of another school"):
+        run(zipped(of_another_school(classes="c")))
+
+
+@pytest.mark.parametrize("name", ["Amara,Obi", "Amara Ada,OBI"])
+def test_student_who_moves_to_another_school_under_the_same_name_is_recognised(run: Any, name: str) -> None:
+    run(zipped(BULK))
+
+    run(zipped(of_another_school(name)))
+
+    assert ("k1", "S-001") in places()
+
+
+def test_file_that_names_both_schools_may_move_and_rename_a_student_at_once(run: Any) -> None:
+    run(zipped(BULK))
+    files = of_another_school("Amara,Quist")
+
+    run(zipped(files | {"orgs": files["orgs"] + "o1,Oak Road School,school\n"}))
+
+    assert places() == {("k1", "S-001")}
+
+
 # ---------------------------------------------------------------- repeated imports and dry runs
 
 

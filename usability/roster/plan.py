@@ -13,6 +13,8 @@ A "place" is a student's enrollment in a class. The rules are:
 - A teacher keeps access to an archived class until the roster shows that they have left the school.
 - A pseudonym never changes, whatever identifier or username a later file has. If a student's sourcedId
   changes, they are recognised by pseudonym and name together.
+- A sourcedId means the same student or class in every school's file. A file that would both rename one and take it
+  from a school that the file does not name is refused, because two schools' exports may use the same ids.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ from __future__ import annotations
 import datetime as dt
 import re
 import unicodedata
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import permutations
@@ -51,6 +53,11 @@ _SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü"
 # Letters that Unicode does not decompose into a base letter and an accent.
 _PLAIN = str.maketrans(
     {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
+)
+
+_TAKEN = (
+    "belongs to a {0} of another school with a different name; "
+    "use another sourcedId or, if it is the same {0}, correct the name in the admin"
 )
 
 PUPIL_ROLES = frozenset({"student"})
@@ -206,7 +213,7 @@ class Plan:
 def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -> Plan:
     """Compare a roster with the database and return the changes.
 
-    Raises `RosterError` if a teacher's username is unusable, or if a student has another student's sourcedId.
+    Raises `RosterError` if a teacher's username is unusable, or if a student or class has another's sourcedId.
     """
     return _Planner(roster, now, pseudonym).plan()
 
@@ -225,6 +232,8 @@ class _Planner:
         # it.
         self.live_classes = {key for key, row in self.classes.items() if not row.is_archived}
         self.gone_classes: dict[str, str] = {}
+        self.named_schools = {org.sourced_id for org in roster.orgs.rows.values() if org.kind == "school"}
+        self.named_schools |= {row.school for row in roster.classes.rows.values()}
         self.scope = self._scope()
 
     def plan(self) -> Plan:
@@ -331,6 +340,9 @@ class _Planner:
         if there is None:
             self.made.classes.added.append(wanted)
             return
+        school = there.school.sourced_id
+        if school and school not in self.named_schools | self.gone_schools and there.name != row.title:
+            raise RosterError([Issue("classes.csv", row.line, "sourcedId", _TAKEN.format("class"))])
         differs = {
             "school": there.school.sourced_id != row.school,
             "name": there.name != row.title,
@@ -356,10 +368,8 @@ class _Planner:
 
     def _scope(self) -> set[str]:
         """Return the sourcedIds of the schools that the roster covers, for which a bulk file is authoritative."""
-        named = {org.sourced_id for org in self.roster.orgs.rows.values() if org.kind == "school"}
-        named |= {row.school for row in self.roster.classes.rows.values()}
         enrolled_in = {row.classroom for row in self.roster.enrollments.rows.values()} & self.classes.keys()
-        return named | {self.classes[key].school.sourced_id or "" for key in enrolled_in}
+        return self.named_schools | {self.classes[key].school.sourced_id or "" for key in enrolled_in}
 
     # ------------------------------------------------------------ who is in which class
 
@@ -415,6 +425,7 @@ class _Planner:
             if not user.is_deleted and (user.sourced_id in named or (user.sourced_id, "student") in at_school)
         ]
         _check_sourced_ids(pupils, known)
+        self._check_newcomers(pupils, known)
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._pseudonyms([user for user in pupils if user.sourced_id not in known])
         by_pseudonym = {
@@ -438,6 +449,32 @@ class _Planner:
                 )
                 self._skip("users.csv", user, why)
         return student_ids
+
+    def _check_newcomers(self, pupils: list[User], known: dict[str, Student]) -> None:
+        """Raise `RosterError` if the file would rename a student who is known only at schools it does not cover."""
+        renamed = [
+            (user, there)
+            for user in pupils
+            if (there := known.get(user.sourced_id)) and not _may_be_called(user, there.display_name)
+        ]
+        attended: defaultdict[str, set[str | None]] = defaultdict(set)
+        places = Enrollment.objects.filter(
+            student__student_id__any=[there.student_id for _, there in renamed]
+        )
+        for student_id, school in places.values_list("student_id", "classroom__school__sourced_id"):
+            attended[student_id].add(school)
+        # Not `scope`, which includes the school that had a class with the same sourcedId before.
+        covered = self.named_schools | {
+            self._school_of(row.classroom) or "" for row in self.roster.enrollments.rows.values()
+        }
+        issues = []
+        for user, there in renamed:
+            before = {there.school.sourced_id if there.school else None, *attended[there.student_id]} - {None}
+            now = (covered | {user.school}) & self.school_ids
+            if before and now and before.isdisjoint(now):
+                issues.append(Issue("users.csv", user.line, "sourcedId", _TAKEN.format("pupil")))
+        if issues:
+            raise RosterError(issues)
 
     def _pupil(self, row: PupilRow, there: Student | None) -> None:
         if there is None:
@@ -836,6 +873,15 @@ def _is_other_name(user: User, name: Collection[str]) -> bool:
     """
     is_whole = all(map(_as_in_ids, (user.given_name, user.family_name, *name)))
     return is_whole and any(_all_names_of(user).isdisjoint(_as_in_ids(part)) for part in name)
+
+
+def _may_be_called(user: User, name: str) -> bool:
+    """Return whether `name` and the user's name agree, apart from spelling and words that one of them omits."""
+    return (
+        name == _name_of(user)
+        or _as_in_ids(name) <= _all_names_of(user)
+        or _as_in_ids(_name_of(user)) <= _as_in_ids(name)
+    )
 
 
 def _all_names_of(user: User) -> set[str]:
