@@ -566,6 +566,27 @@ def test_trends_do_not_count_a_student_in_weeks_before_they_joined(room, alice):
     assert [week.pupils for week in found.spans] == [5, 6]
 
 
+@pytest.mark.parametrize(
+    ("pupils", "in_time", "error_rate"),
+    [(5, 5, 0.75), (4, 4, None), (6, 1, None), (5, 0, 0.75), (4, 0, None)],
+    ids=["five", "four", "others joined later", "five imported", "four imported"],
+)
+def test_trends_show_no_share_of_wrong_answers_for_fewer_than_five_students(
+    room, alice, pupils, in_time, error_rate
+):
+    since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
+    room.enrollments.filter(student_id__gte=f"p{pupils}").delete()
+    room.enrollments.update(created_at=since + dt.timedelta(days=30))
+    room.enrollments.filter(student_id__lt=f"p{in_time}").update(created_at=since)
+    ClassroomMetricsSnapshot.objects.create(
+        classroom=room, app_name=APP, window_start=since, window_end=since + 5 * MINUTE, error_rate=0.75
+    )
+
+    found = selectors.trends(room.pk, who=alice, since=since, until=since + dt.timedelta(days=34))
+
+    assert found.spans[0].error_rate == error_rate
+
+
 def test_a_class_keeps_its_trends_when_the_school_year_is_over(room, alice, now):
     room.enrollments.update(created_at=now - dt.timedelta(days=300))
     for student_id in ("p0", "p1"):

@@ -147,7 +147,7 @@ def trends(
         step=step,
         pupils=pupils,
         class_hours=class_hours(classroom, since, until, with_imported=True),
-        spans=tuple(_spans(classroom, since, until, step)),
+        spans=tuple(_spans(classroom, since, until, step, pupils)),
         help_kinds=help_kinds,
         help_times=len(helped),
         unhelped=unhelped,
@@ -210,7 +210,9 @@ LEFT JOIN ratings USING (span) LEFT JOIN errors USING (span) ORDER BY span
 """  # noqa: S608 - constants alone
 
 
-def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: str) -> list[Week]:
+def _spans(
+    classroom: Classroom, since: dt.datetime, until: dt.datetime, step: str, pupils: int
+) -> list[Week]:
     """Return one `Week` for each day or week of the period.
 
     The boundaries are computed here and passed to the query, because PostgreSQL has its own time zone
@@ -226,7 +228,7 @@ def _spans(classroom: Classroom, since: dt.datetime, until: dt.datetime, step: s
     with connection.cursor() as cursor:
         cursor.execute(_SPANS, asked)
         rows = cursor.fetchall()
-    return [_span(*row) for row in rows]
+    return [_span(*row, pupils=pupils) for row in rows]
 
 
 def _span(
@@ -238,11 +240,16 @@ def _span(
     average_rating: float | None,
     ratings: int,
     error_rate: float | None,
+    *,
+    pupils: int,
 ) -> Week:
     """Build a `Week` from one row of `_SPANS`.
 
     `with_signal` is None if nobody worked. The share is then unknown, because no data does not mean that
     nobody struggled.
+
+    Imported work can be older than every enrollment. Its group size is taken to be `pupils`, that of the whole
+    period.
     """
     share = (
         Share(with_signal, max(enrolled, ceil(with_signal)))
@@ -261,7 +268,7 @@ def _span(
         helped=helped,
         average_rating=average_rating if ratings >= GROUP_MIN else None,
         ratings=ratings,
-        error_rate=error_rate,
+        error_rate=error_rate if (enrolled or pupils) >= GROUP_MIN else None,
     )
 
 
