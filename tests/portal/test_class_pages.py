@@ -251,6 +251,16 @@ def test_truncated_export_keeps_the_latest_signals_and_says_so_in_its_name(
     assert "signals-7B-Maths-latest-4-" in cut["Content-Disposition"]
 
 
+def test_csv_export_gives_the_current_seat_of_a_student_who_left_and_came_back(as_alice, classroom, alert):
+    # The earlier enrollment is written last, as when an admin corrects its end date.
+    Enrollment.objects.create(student_id="s-0", classroom=classroom, seat="F1", ended_on=dt.date(2026, 1, 1))
+
+    answer = page_of(as_alice, classroom, "signals-csv")
+
+    (row,) = csv.DictReader(io.StringIO(answer.content.decode("utf-8-sig")))
+    assert row["seat"] == "B3"
+
+
 def test_csv_export_uses_the_school_time_zone(as_alice, classroom, history):
     classroom.school.time_zone = "Asia/Kolkata"
     classroom.school.save()

@@ -432,9 +432,11 @@ def exported_signals(
     exports. Raise `NotFound` if `who` may not see the class.
     """
     classroom = access.get_classroom(who, classroom_id)
+    # A student who left and came back has several enrollments. The latest comes last, so its seat is used.
+    places = Enrollment.objects.filter(classroom=classroom).order_by(F("ended_on").asc(nulls_last=True))
     people = {
         row.student_id: (row.student.display_name or row.student_id, row.seat)
-        for row in Enrollment.objects.filter(classroom=classroom).select_related("student")
+        for row in places.select_related("student")
     }
     alerts = (
         access.visible_alerts(who)
