@@ -32,6 +32,7 @@ from usability.models import (
     ClassroomTeacher,
     DetectorProfile,
     Enrollment,
+    School,
     StreamPartition,
     Student,
     StudentAccess,
@@ -805,6 +806,19 @@ def test_live_page_uses_and_names_the_school_time_zone(as_alice, alice, classroo
     assert f">{there:%H:%M}</time>" in page
     assert "Times: Pacific/Auckland." in page
     assert f">{there:%H:%M}</time>" in card_html(classroom, live_signal(alert.pk, who=alice))
+
+
+def test_my_classes_does_not_use_the_time_zone_of_an_archived_class(as_alice, alice, classroom):
+    School.objects.update(time_zone="Pacific/Auckland")
+    former = School.objects.create(name="Elm Street School", time_zone="Europe/Lisbon")
+    past = Classroom.objects.create(school=former, name="1A Maths", is_archived=True)
+    ClassroomTeacher.objects.create(classroom=past, user=alice)
+    until = services.pause_class(classroom.pk, who=alice, minutes=10).paused_until
+
+    page = as_alice.get("/").content.decode()
+
+    assert f"{until.astimezone(ZoneInfo('Pacific/Auckland')):%H:%M}" in page
+    assert "Europe/Lisbon" not in page
 
 
 def test_school_form_accepts_only_known_time_zones(client, django_user_model, classroom):

@@ -25,7 +25,7 @@ def teacher_page(view: View) -> View:
     """Require a login, forbid caching, activate the school's time zone, and translate domain errors.
 
     A view that takes `classroom_id` gets the class as `request.classroom` and runs in its school's time zone.
-    Other views run in the time zone of the teacher's first class.
+    Other views run in the time zone of the teacher's first current class.
 
     `NotFound` becomes the 404 page. Any other `UsabilityError` keeps its status and carries its message in
     the `X-Toast` header, so that the live page can show it as a toast. An htmx request that hits `NotFound`
@@ -73,5 +73,5 @@ def _referring_path(request: HttpRequest) -> str:
 
 
 def _first_zone(request: HttpRequest) -> str:
-    classrooms = access.visible_classrooms(request.user).order_by("name", "id")
+    classrooms = access.visible_classrooms(request.user).order_by("is_archived", "name", "id")
     return classrooms.values_list("school__time_zone", flat=True).first() or "UTC"
