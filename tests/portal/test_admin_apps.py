@@ -91,6 +91,10 @@ def test_health_page_returns_404_for_unknown_app_and_403_without_permission(
     assert page(stranger, "usability_app_health", "maths").status_code == 403
 
 
+def test_health_page_returns_404_for_an_app_name_with_nul(operator):
+    assert page(operator, "usability_app_health", "maths\0").status_code == 404
+
+
 def test_every_ingest_rejection_reason_has_advice():
     import re
 

@@ -150,6 +150,15 @@ def test_saving_a_candidate_for_an_invalid_class_creates_no_version(
     assert not DetectorProfile.objects.exists()
 
 
+def test_saving_a_candidate_drops_nul_from_its_note(operator, classroom, wrong_answers):
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    operator.post(address, {"note": "quieter\0"})
+
+    assert DetectorProfile.objects.get().note == "quieter"
+
+
 def test_teacher_cannot_open_or_request_a_backtest(as_alice, classroom, wrong_answers):
     assert as_alice.get(reverse(ADD)).status_code == 302
     assert as_alice.post(reverse(ADD), asked(classroom, wrong_answers)).status_code == 302

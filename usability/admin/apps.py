@@ -21,7 +21,7 @@ from usability.admin.roster import RosterAdmin
 from usability.detection.kinds import MetricType
 from usability.errors import NotFound
 from usability.hours import hour_of
-from usability.ingest.decode import TYPE_LIMIT, is_id
+from usability.ingest.decode import APP_NAME_LIMIT, TYPE_LIMIT, is_id
 from usability.models import App, AppHealthCount
 from usability.selectors.apps import ITEMS_SHOWN
 
@@ -117,6 +117,8 @@ class AppHealthCountAdmin(LargeTableAdmin):
     def app_view(self, request: HttpRequest, app_name: str) -> HttpResponse:
         """Show one app's rejected metrics, by hour and with advice, and its failed clicks."""
         span, since, until = self._span(request)
+        if not is_id(app_name, APP_NAME_LIMIT):
+            raise Http404
         who = principal_in_admin(request.user)
         try:
             health = selectors.app_health(app_name, who=who, since=since, until=until)

@@ -234,7 +234,7 @@ class BackTestAdmin(Window):
                     who=principal_in_admin(request.user),
                     classroom_id=request.POST.get("classroom") or None,
                     state=request.POST.get("state", ProfileState.DRAFT),
-                    note=request.POST.get("note", ""),
+                    note=request.POST.get("note", "").replace("\0", ""),
                 )
                 self.log_change(request, row, f"Saved as {made} ({made.get_state_display()}).")
         except UsabilityError as refusal:
