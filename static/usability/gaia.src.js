@@ -56,6 +56,8 @@
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
   const closest = (node, selector) => node?.closest?.(selector);
+  // Seen from the document, the target of an event in a web component is the component. The path has the real one.
+  const isWithin = (event, selector) => event.composedPath().some((node) => closest(node, selector));
 
   function isId(value) { return typeof value === "string" && /^[\w.:/-]{1,100}$/.test(value); }
   function isFlag(value) { return typeof value === "boolean"; }
@@ -76,7 +78,7 @@
   /** Return whether the student's browser or the page has opted out of tracking. */
   function isQuiet() {
     return (run.dnt !== false && (navigator.globalPrivacyControl || navigator.doNotTrack === "1"))
-      || document.querySelector("html[data-gaia-off],body[data-gaia-off]") !== null;
+      || document.querySelector("html[data-gaia-off],body[data-gaia-off]");
   }
 
   function add(type, value, given) {
@@ -312,7 +314,7 @@
   function listen(target, types, heard) {
     for (const type of types.split(" ")) {
       target.addEventListener(type, (event) => {
-        if (!closest(event.target, "[data-gaia-off]")) heard(event);
+        if (!isWithin(event, "[data-gaia-off]")) heard(event);
       }, { capture: true, passive: true, signal: run.ending.signal });
     }
   }
@@ -320,7 +322,7 @@
   /** Count key presses. Only the kind of key is checked (a character, Backspace or Delete), never which character. */
   function listenToKeys() {
     let isUnnamed = false; // on-screen keyboards do not name the key, so the kind of input event is counted instead
-    const isSecret = (event) => event.target.type === "password";
+    const isSecret = (event) => isWithin(event, "[type=password]");
     listen(document, "keydown", (event) => {
       const isCharacter = event.key && event.key.length === 1;
       isUnnamed = event.key === "Unidentified" || event.key === "Process";
@@ -368,7 +370,7 @@
 
   function isSelecting(target) {
     const selection = getSelection();
-    return selection !== null && selection.type === "Range" && selection.containsNode(target, true);
+    return selection?.type === "Range" && selection.containsNode(target, true);
   }
 
   function listenToClicks() {

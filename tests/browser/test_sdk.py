@@ -171,6 +171,27 @@ def test_keys_are_counted_except_in_password_and_opted_out_fields(
     comes_to(app, student, {"keypress": 8, "backspace": 4})
 
 
+def test_password_and_switched_off_fields_in_a_web_component_are_not_counted(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    page = app.open(context, student)
+    page.evaluate(
+        """() => {
+          const host = document.body.appendChild(document.createElement("div"));
+          host.attachShadow({ mode: "open" }).innerHTML =
+            '<input id="inner-password" type="password"><p data-gaia-off><input id="inner-private"></p><input id="inner">';
+        }"""
+    )
+
+    page.locator("#inner-password").press_sequentially("hunter2")
+    page.locator("#inner-private").press_sequentially("not watched")
+    page.locator("#inner").press_sequentially("abc")
+    settled(page)
+
+    assert app.stored(student)["keypress"] == 3
+
+
 @pytest.mark.parametrize("is_decoration", [False, True])
 def test_playing_video_counts_as_activity_unless_it_loops(
     app: AppSite, context: BrowserContext, is_decoration: bool
