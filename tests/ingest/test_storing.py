@@ -321,6 +321,22 @@ async def test_absurd_click_counts_are_capped_in_app_health(ingest: Ingest) -> N
     assert counts == {"accepted": 10_000, "dead_click": 10_000 * CLICKS_A_METRIC}
 
 
+async def test_health_counts_with_ever_new_labels_do_not_pile_up_beyond_the_limit(
+    ingest: Ingest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("usability.ingest.buffer.COUNTS_LIMIT", 10)
+    clicks = [
+        metric(app_name=COUNTED, metric_type="dead_click", metric_value=1, metadata={"element": f"e-{n}"})
+        for n in range(50)
+    ]
+
+    await sent(ingest, clicks)
+    await ingest.close()
+
+    assert len(await rows()) == 50
+    assert sum((await health_counts()).values()) == 10
+
+
 async def test_student_keeps_the_class_when_the_roster_is_refreshed_mid_request(ingest: Ingest) -> None:
     def enroll() -> Classroom:
         school = School.objects.create(name="A school")

@@ -63,6 +63,9 @@ QUEUED_MAX_S = 6.0
 WAIT_TIMEOUT_S = 12.0
 RECONNECT_PAUSE_S = 0.5
 COUNTS_EVERY_S = 5.0
+# The most health counts that wait for their commit. Senders choose the labels, and can invent them faster than
+# commits store them.
+COUNTS_LIMIT = 50_000
 # Large enough for a whole commit (the OS may grant less). With a smaller buffer the server would sit idle
 # until the event loop sends the next part, and the loop can be busy decoding for tens of milliseconds.
 SEND_BUFFER_BYTES = 2 * 1024 * 1024
@@ -158,7 +161,12 @@ class WriteBuffer:
         self._counts_due_s = 0.0
 
     def count(self, key: CountKey, amount: int = 1) -> None:
-        """Add to an app's health counts, which are stored with a commit a few seconds later."""
+        """Add to an app's health counts, which are stored with a commit a few seconds later.
+
+        A new key is dropped while `COUNTS_LIMIT` others are waiting.
+        """
+        if len(self._counts) >= COUNTS_LIMIT and key not in self._counts:
+            return
         self._start()
         if not self._counts:
             # Without pending counts the writers sleep with no timeout, so wake them to set one. Later counts
