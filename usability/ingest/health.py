@@ -23,7 +23,6 @@ log = logging.getLogger("gaia.ingest")
 
 # A metric older than this on receipt counts as late.
 LATE_AFTER = dt.timedelta(seconds=60)
-SDK_LABEL_LIMIT = 40
 # The most that one metric can add to a count, whatever the browser reports. A count that overflowed its
 # column would fail the commit, including the metrics in it.
 CLICKS_A_METRIC = 1_000
@@ -57,7 +56,7 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
             clicks = min(CLICKS_A_METRIC, max(1, round(metric.metric_value)))
             counts[metric.app_name, hour, metric.metric_type, place] += clicks
         if metadata is not None and metadata.sdk is not UNSET:
-            counts[metric.app_name, hour, HealthMeasure.SDK, metadata.sdk[:SDK_LABEL_LIMIT]] += 1
+            counts[metric.app_name, hour, HealthMeasure.SDK, metadata.sdk] += 1
     for app_name, amount in Counter([app_name for _, app_name, _ in decoded.sittings]).items():
         counts[app_name, hour, HealthMeasure.ACCEPTED, ""] += amount
     sole = caller_app or (decoded.metrics[0].app_name if decoded.metrics else "")
