@@ -20,11 +20,11 @@ from django_otp.models import Device, ThrottlingMixin
 class Scope(models.TextChoices, StrEnum):
     """What a key may do. `TextChoices` is a `StrEnum` already, but Django is untyped, so mypy must be told."""
 
-    AGENT = "agent", "Sessions, tasks and locks"
-    METRICS_WRITE = "metrics:write", "Metrics and ratings of one app"
-    METRICS_READ = "metrics:read", "Reading metrics"
-    TEACHER = "teacher", "The owner's own classrooms"
-    ADMIN = "admin", "Operating the system"
+    AGENT = "agent", "Use sessions, tasks and locks"
+    METRICS_WRITE = "metrics:write", "Send metrics and ratings"
+    METRICS_READ = "metrics:read", "Read metrics"
+    TEACHER = "teacher", "Act as a teacher in the owner's classes"
+    ADMIN = "admin", "Operate the whole system"
 
 
 def new_id() -> uuid.UUID:
@@ -44,12 +44,12 @@ class ApiKey(models.Model):
     """An API key. Its secret has 256 random bits, is shown once, and is stored only as a SHA-256 digest."""
 
     id = models.UUIDField(primary_key=True, default=new_id, editable=False)
-    name = models.CharField(max_length=100, help_text="What or who uses it.")
+    name = models.CharField(max_length=100, help_text="What or who uses the key.")
     owner = models.ForeignKey(
         settings.AUTH_USER_MODEL,
         on_delete=models.CASCADE,
         related_name="api_keys",
-        help_text="Acts for this person: their classrooms, their rights.",
+        help_text="The user whom the key acts for, with that user's classes and permissions.",
     )
     prefix = models.CharField(max_length=16, unique=True, editable=False)
     digest = models.BinaryField(max_length=32, editable=False)
@@ -61,14 +61,20 @@ class ApiKey(models.Model):
         validators=[
             RegexValidator(r"\A[A-Za-z0-9._:/-]*\Z", "Only letters, digits and . _ : / - are allowed.")
         ],
-        help_text="The one app a metrics:write key writes for; empty allows every app.",
+        help_text=(
+            "The app that a metrics:write key writes for, or a metrics:read key reads. If empty, a "
+            "metrics:write key writes for every app."
+        ),
     )
     allowed_origins = ArrayField(
         models.CharField(max_length=200),
         size=50,
         blank=True,
         default=list,
-        help_text="Origins of pages that may use it from a browser, such as https://app.example; * allows all.",
+        help_text=(
+            "The origins of web pages that may use the key from a browser, such as https://app.example. An "
+            "asterisk (*) allows every origin."
+        ),
     )
     expires_at = models.DateTimeField(null=True, blank=True)
     last_used_at = models.DateTimeField(null=True, blank=True, editable=False)
@@ -108,9 +114,15 @@ class SecondFactor(ThrottlingMixin, Device):
     user = models.OneToOneField(settings.AUTH_USER_MODEL, models.CASCADE, related_name="second_factor")
     name = confirmed = None  # a user has at most one, and it is saved only once confirmed
     sealed_secret = models.CharField(max_length=200)
-    last_step = models.BigIntegerField(help_text="Of the last code that opened: none up to it opens again.")
+    last_step = models.BigIntegerField(
+        help_text=(
+            "The TOTP time step of the last accepted code. Codes of this or an earlier step are rejected."
+        )
+    )
     recovery_salt = models.CharField(max_length=32)
-    recovery_digests = ArrayField(models.CharField(max_length=64), help_text="Of those that are left.")
+    recovery_digests = ArrayField(
+        models.CharField(max_length=64), help_text="The salted digests of the unused recovery codes."
+    )
     created_at = models.DateTimeField(auto_now_add=True)
 
     class Meta:

@@ -12,7 +12,7 @@ class TeacherRole(TextChoices, StrEnum):
     """A teacher's role in a classroom."""
 
     LEAD = "lead"
-    CO_TEACHER = "co_teacher"
+    CO_TEACHER = "co_teacher", "Co-teacher"
     ASSISTANT = "assistant"
 
 
@@ -48,7 +48,7 @@ class AlertVerb(TextChoices, StrEnum):
     """What a person can do with an alert."""
 
     ACKNOWLEDGE = "acknowledge"
-    ON_MY_WAY = "on_my_way"
+    ON_MY_WAY = "on_my_way", "On my way"
     HELPED = "helped"
     DISMISS = "dismiss"
     SNOOZE = "snooze"
@@ -64,10 +64,10 @@ class HealthMeasure(TextChoices, StrEnum):
     ACCEPTED = "accepted"
     LATE = "late"
     REJECTED = "rejected"
-    SDK = "sdk"
-    DEAD_CLICK = "dead_click"
-    RAGE_CLICK = "rage_click"
-    ERROR_CLICK = "error_click"
+    SDK = "sdk", "SDK version"
+    DEAD_CLICK = "dead_click", "Dead click"
+    RAGE_CLICK = "rage_click", "Rage click"
+    ERROR_CLICK = "error_click", "Error click"
 
 
 class InterventionKind(TextChoices, StrEnum):

@@ -74,10 +74,18 @@ class School(Stamped):
 
     name = models.CharField(max_length=200)
     time_zone = models.CharField(
-        max_length=64, default="UTC", help_text="IANA name; days and quiet hours are counted in it"
+        max_length=64,
+        default="UTC",
+        help_text=(
+            "An IANA time zone name, such as Europe/London. It defines the school's days and quiet hours."
+        ),
     )
     sourced_id = models.CharField(
-        max_length=255, null=True, blank=True, unique=True, help_text="OneRoster org"
+        max_length=255,
+        null=True,
+        blank=True,
+        unique=True,
+        help_text="The school's sourcedId in OneRoster (orgs.csv). Empty if no roster has listed it.",
     )
 
     class Meta:
@@ -94,21 +102,40 @@ class Classroom(Stamped):
     name = models.CharField(max_length=200)
     subject = models.CharField(max_length=100, blank=True, default="")
     sourced_id = models.CharField(
-        max_length=255, null=True, blank=True, unique=True, help_text="OneRoster class"
+        max_length=255,
+        null=True,
+        blank=True,
+        unique=True,
+        help_text="The class's sourcedId in OneRoster (classes.csv). Empty if no roster has listed it.",
     )
     app_names = models.JSONField(
         default=list,
         blank=True,
-        help_text="apps used here; decides where a learner of several classes counts",
+        help_text=(
+            "The apps that this class uses. Outside a lesson, the metrics of a pupil in several classes "
+            "count in the class that lists the app."
+        ),
     )
     alert_seq = models.BigIntegerField(
-        default=0, editable=False, help_text="the last `seq` given to an alert"
+        default=0,
+        editable=False,
+        help_text="The last sequence number given to a change in this class or its alerts.",
     )
-    paused_until = models.DateTimeField(null=True, blank=True, help_text="no alert interrupts before")
+    paused_until = models.DateTimeField(
+        null=True,
+        blank=True,
+        help_text=(
+            "Until this time, only help requests interrupt the teacher; other alerts are just listed. Empty "
+            "if no pause is set."
+        ),
+    )
     lesson_begun_at = models.DateTimeField(
         null=True,
         blank=True,
-        help_text="for a lesson's length its learners count here, whatever their other classes",
+        help_text=(
+            "When the latest lesson began, or empty if none has. During a lesson, the pupils' activity "
+            "counts in this class rather than in their other classes."
+        ),
     )
     lesson_ends_at = models.DateTimeField(null=True, blank=True)
     is_archived = models.BooleanField(default=False)
@@ -140,13 +167,19 @@ class Student(Stamped):
         School, null=True, blank=True, on_delete=models.SET_NULL, related_name="students"
     )
     sourced_id = models.CharField(  # noqa: DJ001  nullable like the other roster ids
-        max_length=255, null=True, blank=True, help_text="OneRoster user"
+        max_length=255,
+        null=True,
+        blank=True,
+        help_text="The pupil's sourcedId in OneRoster (users.csv). Empty if no roster has listed the pupil.",
     )
     first_seen_app = models.CharField(
         max_length=50,
         blank=True,
         default="",
-        help_text="the app that named this learner before any roster did",
+        help_text=(
+            "The app that reported this pupil before they were on any roster. Empty if the pupil was added "
+            "in another way."
+        ),
     )
 
     objects = querysets.StudentQuerySet.as_manager()
@@ -177,12 +210,27 @@ class Enrollment(Stamped):
     classroom = models.ForeignKey(Classroom, on_delete=models.CASCADE, related_name="enrollments")
     seat = models.CharField(max_length=4, blank=True, default="", validators=[valid_seat])
     sourced_id = models.CharField(
-        max_length=255, null=True, blank=True, unique=True, help_text="OneRoster enrollment"
+        max_length=255,
+        null=True,
+        blank=True,
+        unique=True,
+        help_text=(
+            "The enrollment's sourcedId in OneRoster (enrollments.csv). Empty if no roster has listed it."
+        ),
     )
     snoozed_until = models.DateTimeField(
-        null=True, blank=True, help_text="no alert about this learner before"
+        null=True,
+        blank=True,
+        help_text=(
+            "Until this time, only help requests and critical alerts about this pupil interrupt the "
+            "teacher. Empty if no snooze is set."
+        ),
     )
-    helped_at = models.DateTimeField(null=True, blank=True, help_text="last helped without a signal")
+    helped_at = models.DateTimeField(
+        null=True,
+        blank=True,
+        help_text="When a teacher last noted helping this pupil without an alert. Empty if none has.",
+    )
     ended_on = models.DateField(null=True, blank=True)
 
     objects = querysets.EnrollmentQuerySet.as_manager()
@@ -212,8 +260,23 @@ class ClassroomTeacher(Stamped):
     classroom = models.ForeignKey(Classroom, on_delete=models.CASCADE, related_name="teachers")
     user = models.ForeignKey(USER, on_delete=models.CASCADE, related_name="taught_classrooms")
     role = models.CharField(max_length=20, choices=Role.choices, default=Role.LEAD)
-    sourced_id = models.CharField(max_length=255, null=True, blank=True, help_text="OneRoster enrollment")  # noqa: DJ001
-    user_sourced_id = models.CharField(max_length=255, null=True, blank=True, help_text="OneRoster user")  # noqa: DJ001
+    sourced_id = models.CharField(  # noqa: DJ001
+        max_length=255,
+        null=True,
+        blank=True,
+        help_text=(
+            "The sourcedId of the teacher's enrollment in OneRoster (enrollments.csv). Empty if no roster "
+            "has listed it."
+        ),
+    )
+    user_sourced_id = models.CharField(  # noqa: DJ001
+        max_length=255,
+        null=True,
+        blank=True,
+        help_text=(
+            "The teacher's sourcedId in OneRoster (users.csv). Empty if no roster has listed this assignment."
+        ),
+    )
 
     class Meta:
         constraints = [
@@ -233,8 +296,16 @@ class App(Stamped):
 
     name = models.CharField(max_length=50, unique=True, validators=[valid_id])
     title = models.CharField(max_length=200, blank=True, default="")
-    metric_types = models.JSONField(default=list, blank=True, help_text="its own metric types")
-    allowed_origins = models.JSONField(default=list, blank=True, help_text="web origins that may send for it")
+    metric_types = models.JSONField(
+        default=list,
+        blank=True,
+        help_text="The custom metric types that the app may send, in addition to the standard ones.",
+    )
+    allowed_origins = models.JSONField(
+        default=list,
+        blank=True,
+        help_text="This field is not used. Each API key lists its own allowed origins.",
+    )
 
     class Meta:
         ordering = ["name"]
@@ -265,7 +336,9 @@ class UsabilityMetric(models.Model):
         db_constraint=False,
         db_index=False,
         related_name="+",
-        help_text="where the learner sat at receipt; empty: on no roster",
+        help_text=(
+            "The class in which the metric counted when it was received. Empty if the pupil was in no class."
+        ),
     )
     student_id = models.CharField(max_length=50)
     app_name = models.CharField(max_length=50)
@@ -336,13 +409,27 @@ class IngestBatch(models.Model):
     scope = models.CharField(max_length=120)
     batch_id = models.CharField(max_length=100)
     fingerprint = models.BinaryField(
-        max_length=16, help_text="of the body: the same id may not carry another"
+        max_length=16,
+        help_text=(
+            "A digest of the request body, used to reject an Idempotency-Key that is reused with a "
+            "different body. Empty for a batch that is identified by its own id."
+        ),
     )
     first_help_id = models.UUIDField(
-        null=True, blank=True, help_text="of its first request for help, if it has any"
+        null=True,
+        blank=True,
+        help_text=(
+            "The id of the batch's first help request, used to repeat the response to a retry. Empty if the "
+            "batch has none."
+        ),
     )
     rejections = models.BinaryField(
-        null=True, blank=True, help_text="a code for each metric, if any of them was rejected"
+        null=True,
+        blank=True,
+        help_text=(
+            "One status byte per metric, up to the last rejected one, used to repeat the response to a "
+            "retry. Empty if no metric was rejected."
+        ),
     )
     received_at = models.DateTimeField(default=timezone.now, db_default=Now())
 
@@ -364,7 +451,15 @@ class AppHealthCount(models.Model):
     app_name = models.CharField(max_length=50)
     hour = models.DateTimeField()
     measure = models.CharField(max_length=20, choices=Measure.choices)
-    label = models.CharField(max_length=100, blank=True, default="", help_text="a reason, an item, a version")
+    label = models.CharField(
+        max_length=100,
+        blank=True,
+        default="",
+        help_text=(
+            "What is counted, depending on the measure: a rejection reason, a clicked item or element, or "
+            "an SDK version. Empty for accepted and late metrics."
+        ),
+    )
     count = models.BigIntegerField(default=0)
 
     class Meta:
@@ -439,10 +534,13 @@ class FrustrationEvent(Stamped):
         db_index=False,
     )
     app_name = models.CharField(max_length=50)
-    event_type = models.CharField(max_length=50, help_text="the family of the episode")
+    event_type = models.CharField(max_length=50, help_text="The signal family, such as accuracy or pause.")
     severity = models.CharField(max_length=10, choices=Severity.choices)
-    details = models.JSONField(default=dict, help_text="the evidence: numbers, threshold, observation ids")
-    detected_at = models.DateTimeField(help_text="event time at which the episode opened")
+    details = models.JSONField(
+        default=dict,
+        help_text="The evidence, such as the measured numbers and the thresholds that they crossed.",
+    )
+    detected_at = models.DateTimeField(help_text="When the episode began, by the metrics' timestamps.")
     ended_at = models.DateTimeField(null=True, blank=True)
     acknowledged_at = models.DateTimeField(null=True, blank=True)
     acknowledged_by = models.ForeignKey(
@@ -450,7 +548,12 @@ class FrustrationEvent(Stamped):
     )
     resolved_at = models.DateTimeField(null=True, blank=True)
     resolved_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
-    revision = models.PositiveIntegerField(default=0, help_text="decisions of detection written so far")
+    revision = models.PositiveIntegerField(
+        default=0,
+        help_text=(
+            "The number of the latest change to the episode that detection has stored, counting from 1."
+        ),
+    )
     detector = models.CharField(max_length=50, blank=True, default="")
     params_version = models.CharField(max_length=50, blank=True, default="")
 
@@ -515,7 +618,7 @@ class TeacherDashboardAlert(Stamped):
         blank=True,
         on_delete=models.SET_NULL,
         related_name="+",
-        help_text="set: for this one alone",
+        help_text="The only teacher who sees this alert. Empty if all teachers of the class see it.",
     )
     student = models.ForeignKey(
         Student,
@@ -524,7 +627,7 @@ class TeacherDashboardAlert(Stamped):
         blank=True,
         on_delete=models.CASCADE,
         related_name="alerts",
-        help_text="empty: about the whole class",
+        help_text="The pupil whom the alert is about. Empty if it is about the whole class.",
     )
     event = models.ForeignKey(
         FrustrationEvent, null=True, blank=True, on_delete=models.SET_NULL, related_name="alerts"
@@ -532,19 +635,30 @@ class TeacherDashboardAlert(Stamped):
     app_name = models.CharField(max_length=50)
     alert_type = models.CharField(max_length=50)
     severity = models.CharField(max_length=10, choices=Severity.choices)
-    details = models.JSONField(default=dict, help_text="reason in words and its evidence")
+    details = models.JSONField(default=dict, help_text="The reason in words, and the evidence for it.")
     state = models.CharField(max_length=20, choices=State.choices, default=State.NEW)
     seq = models.BigIntegerField()
-    first_seq = models.BigIntegerField(default=0, help_text="the seq at which it was raised")
-    is_interrupting = models.BooleanField(default=True, help_text="the alert budget let it call the teacher")
-    detected_at = models.DateTimeField(default=timezone.now, help_text="event time of what it is about")
+    first_seq = models.BigIntegerField(
+        default=0, help_text="The class's sequence number at which the alert was created."
+    )
+    is_interrupting = models.BooleanField(
+        default=True,
+        help_text="Whether the alert interrupted the teacher, rather than only appearing in the list.",
+    )
+    detected_at = models.DateTimeField(
+        default=timezone.now, help_text="When the behaviour began, by the metrics' timestamps."
+    )
     acknowledged_at = models.DateTimeField(null=True, blank=True)
     acknowledged_by = models.ForeignKey(
         USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+"
     )
     helping_at = models.DateTimeField(null=True, blank=True)
     helping_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
-    closed_at = models.DateTimeField(null=True, blank=True, help_text="resolved, dismissed or expired")
+    closed_at = models.DateTimeField(
+        null=True,
+        blank=True,
+        help_text="When the alert was resolved, dismissed or expired. Empty while it is open.",
+    )
     closed_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
     snoozed_until = models.DateTimeField(null=True, blank=True)
     snoozed_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
@@ -604,7 +718,9 @@ class AlertStep(models.Model):
     actor = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
     verb = models.CharField(max_length=20, choices=Verb.choices)
     at = models.DateTimeField(default=timezone.now)
-    before = models.JSONField(default=dict, help_text="the fields it changed, as they were")
+    before = models.JSONField(
+        default=dict, help_text="The previous values of the alert's fields, used to undo this action."
+    )
     undone_at = models.DateTimeField(null=True, blank=True)
 
     class Meta:
@@ -640,7 +756,10 @@ class HelpRequest(models.Model):
     done_at = models.DateTimeField(
         null=True,
         blank=True,
-        help_text="set when its alert comes back for another request: this one stays done",
+        help_text=(
+            "When the request was marked as done, because it is a withdrawal or a later request reopened "
+            "its alert. While this is empty, the request's state follows its alert."
+        ),
     )
 
     class Meta:
@@ -691,7 +810,13 @@ class Intervention(Stamped):
     kind = models.CharField(max_length=50, default=Kind.OTHER)
     note = models.CharField(max_length=1000, blank=True, default="")
     at = models.DateTimeField(default=timezone.now)
-    effect = models.JSONField(null=True, blank=True, help_text="{before, after, verdict}; filled later")
+    effect = models.JSONField(
+        null=True,
+        blank=True,
+        help_text=(
+            "How the pupil did before and after the help, with a verdict. Empty until it has been measured."
+        ),
+    )
 
     class Meta:
         constraints = [
@@ -756,12 +881,32 @@ class ClassroomMetricsSnapshot(Stamped):
     student_count = models.PositiveIntegerField(default=0)
     active_count = models.PositiveIntegerField(default=0)
     struggling_student_count = models.PositiveIntegerField(default=0)
-    average_frustration_level = models.FloatField(null=True, help_text="mean severity of open events, 0 to 4")
+    average_frustration_level = models.FloatField(
+        null=True,
+        help_text=(
+            "The mean of each pupil's highest severity, from 0 (no signal) to 4 (critical). Empty if no "
+            "pupil was active or had a signal."
+        ),
+    )
     average_satisfaction_rating = models.FloatField(null=True)
-    error_rate = models.FloatField(null=True, help_text="wrong answers over answers")
-    correction_rate = models.FloatField(null=True, help_text="backspaces over key presses plus backspaces")
-    hint_rate = models.FloatField(null=True, help_text="hints over answers")
-    completion_rate = models.FloatField(null=True, help_text="completions a learner and minute")
+    error_rate = models.FloatField(
+        null=True,
+        help_text="Wrong answers as a share of all answers, from 0 to 1. Empty if there were no answers.",
+    )
+    correction_rate = models.FloatField(
+        null=True,
+        help_text=(
+            "Backspaces as a share of key presses plus backspaces, from 0 to 1. Empty if there were no key "
+            "presses."
+        ),
+    )
+    hint_rate = models.FloatField(
+        null=True, help_text="The number of hints per answer. Empty if there were no answers."
+    )
+    completion_rate = models.FloatField(
+        null=True,
+        help_text="The number of completions per active pupil per minute. Empty if no pupil was active.",
+    )
     snapshot_data = models.JSONField(default=dict)
 
     objects = querysets.ClassroomMetricsSnapshotQuerySet.as_manager()
@@ -801,28 +946,50 @@ class DetectorProfile(Stamped):
 
     State = ProfileState
 
-    app_name = models.CharField(max_length=50, blank=True, default="", help_text="empty: every app")
+    app_name = models.CharField(
+        max_length=50,
+        blank=True,
+        default="",
+        help_text="The app that the profile applies to. Empty means every app.",
+    )
     classroom = models.ForeignKey(
         Classroom,
         null=True,
         blank=True,
         on_delete=models.CASCADE,
         related_name="profiles",
-        help_text="empty: every one",
+        help_text="The class that the profile applies to. Empty means every class.",
     )
     version = models.PositiveIntegerField(default=1)
     state = models.CharField(max_length=10, choices=State.choices, default=State.ACTIVE)
-    state_at = models.DateTimeField(default=timezone.now, help_text="since when it has been in this state")
+    state_at = models.DateTimeField(
+        default=timezone.now, help_text="When this version entered its current state."
+    )
     state_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
-    parameters = models.JSONField(default=dict, blank=True, help_text="{detector: {parameter: value}}")
-    alerts_per_10_min = models.FloatField(default=1.0, help_text="the alert budget, sustained")
-    alert_burst = models.PositiveSmallIntegerField(default=3, help_text="the alert budget, at once")
+    parameters = models.JSONField(
+        default=dict,
+        blank=True,
+        help_text='The parameters that differ from the defaults, such as {"error_streak": {"warn": 4}}.',
+    )
+    alerts_per_10_min = models.FloatField(
+        default=1.0,
+        help_text=(
+            "How many alerts may interrupt the teacher per 10 minutes, on average. Help requests and "
+            "critical alerts are exempt."
+        ),
+    )
+    alert_burst = models.PositiveSmallIntegerField(
+        default=3, help_text="How many alerts may interrupt the teacher in quick succession."
+    )
     quiet_hours = models.JSONField(
         default=list,
         blank=True,
-        help_text='[{"days": [1..7], "from": "12:00", "until": "13:00"}], school\'s zone',
+        help_text=(
+            "The periods in which no alert interrupts, in the time zone of the school. Each has the form "
+            '{"days": [1, 2], "from": "12:00", "until": "13:00"}, where day 1 is Monday.'
+        ),
     )
-    note = models.CharField(max_length=200, blank=True, default="", help_text="why this version was made")
+    note = models.CharField(max_length=200, blank=True, default="", help_text="Why this version was created.")
     created_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
 
     class Meta:
@@ -873,9 +1040,15 @@ class ShadowCount(models.Model):
     )
     window_start = models.DateTimeField()
     window_end = models.DateTimeField()
-    raised = models.PositiveIntegerField(help_text="by the profile in shadow")
-    interrupting = models.PositiveIntegerField(help_text="of those, how many would have interrupted")
-    present_raised = models.PositiveIntegerField(help_text="by the profile that holds, from the same rows")
+    raised = models.PositiveIntegerField(
+        help_text="The number of alerts that the shadow profile would have raised."
+    )
+    interrupting = models.PositiveIntegerField(
+        help_text="How many of the shadow profile's alerts would have interrupted the teacher."
+    )
+    present_raised = models.PositiveIntegerField(
+        help_text="The number of alerts that the active profile raised on the same metrics."
+    )
     present_interrupting = models.PositiveIntegerField()
 
     class Meta:
@@ -895,12 +1068,18 @@ class BackTest(Stamped):
     State = RunState
 
     created_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
-    wish = models.JSONField(help_text="classes, app, stretch of time, profile and changes")
+    wish = models.JSONField(
+        help_text="The request: the classes, app and period to replay, and the profile and changes to try."
+    )
     state = models.CharField(max_length=10, choices=State.choices, default=State.QUEUED)
     started_at = models.DateTimeField(null=True, blank=True)
     ended_at = models.DateTimeField(null=True, blank=True)
     metrics_total = models.BigIntegerField(
-        default=0, help_text="estimated before the replay, counted after it"
+        default=0,
+        help_text=(
+            "The number of metrics to replay. Each counts twice: once with the current parameters and once "
+            "with the candidate's."
+        ),
     )
     metrics_done = models.BigIntegerField(default=0)
     result = models.JSONField(null=True, blank=True)
@@ -937,7 +1116,14 @@ class StreamPartition(models.Model):
     owner = models.CharField(max_length=100, blank=True, default="")
     epoch = models.BigIntegerField(default=0)
     until = models.DateTimeField(null=True, blank=True)
-    cursor_received_at = models.DateTimeField(null=True, blank=True, help_text="rows up to here are judged")
+    cursor_received_at = models.DateTimeField(
+        null=True,
+        blank=True,
+        help_text=(
+            "Detection has processed the metrics received up to this time. Empty if it has not recorded any "
+            "progress yet."
+        ),
+    )
 
     class Meta:
         ordering = ["partition"]
@@ -955,7 +1141,9 @@ class RoomCheckpoint(models.Model):
     classroom = models.OneToOneField(
         Classroom, primary_key=True, on_delete=models.CASCADE, related_name="checkpoint"
     )
-    clock_ms = models.BigIntegerField(help_text="unix ms up to which the state has seen")
+    clock_ms = models.BigIntegerField(
+        help_text="The time up to which the saved state is current, in Unix milliseconds."
+    )
     state = models.BinaryField()
     saved_at = models.DateTimeField(default=timezone.now)
 
@@ -968,11 +1156,20 @@ class DetectionWorker(models.Model):
 
     name = models.CharField(max_length=100, primary_key=True)
     started_at = models.DateTimeField(default=timezone.now)
-    until = models.DateTimeField(help_text="taken for dead after this")
-    backend_pid = models.IntegerField(
-        null=True, blank=True, help_text="of its connection to PostgreSQL; taken for dead when that has ended"
+    until = models.DateTimeField(
+        help_text="The worker is considered dead after this time, unless it renews its lease."
     )
-    backlog_s = models.FloatField(default=0, help_text="age of the oldest row not judged yet")
+    backend_pid = models.IntegerField(
+        null=True,
+        blank=True,
+        help_text=(
+            "The process id of the worker's PostgreSQL backend. The worker is considered dead once that "
+            "process ends. Empty behind a connection pooler."
+        ),
+    )
+    backlog_s = models.FloatField(
+        default=0, help_text="How far the worker's detection lags behind real time, in seconds."
+    )
 
     class Meta:
         ordering = ["name"]
@@ -988,15 +1185,20 @@ class StudentAccess(models.Model):
     at = models.DateTimeField(default=timezone.now, db_default=Now())
     user = models.ForeignKey(USER, null=True, on_delete=models.SET_NULL, related_name="+")
     key_name = models.CharField(
-        max_length=100, blank=True, default="", help_text="the API key, where one was used"
+        max_length=100,
+        blank=True,
+        default="",
+        help_text="The name of the API key that was used. Empty if none was.",
     )
     # Not a foreign key, because the log entry outlives the student's data.
     student_id = models.CharField(max_length=50)
-    action = models.CharField(max_length=50, help_text="view_timeline, view_metrics, export, erase …")
+    action = models.CharField(
+        max_length=50, help_text="What was done, such as view_metrics, export or erase."
+    )
 
     class Meta:
-        verbose_name = "look at a pupil"
-        verbose_name_plural = "looks at pupils"
+        verbose_name = "pupil access record"
+        verbose_name_plural = "pupil access records"
         indexes = [
             models.Index(fields=["student_id", "-at"], name="access_of_student"),
             models.Index(fields=["user", "-at"], name="access_by_user"),

@@ -58,7 +58,7 @@ class Migration(migrations.Migration):
                         default=gaia_site.models.new_id, editable=False, primary_key=True, serialize=False
                     ),
                 ),
-                ("name", models.CharField(help_text="What or who uses it.", max_length=100)),
+                ("name", models.CharField(help_text="What or who uses the key.", max_length=100)),
                 ("prefix", models.CharField(editable=False, max_length=16, unique=True)),
                 ("digest", models.BinaryField(max_length=32)),
                 (
@@ -66,11 +66,11 @@ class Migration(migrations.Migration):
                     django.contrib.postgres.fields.ArrayField(
                         base_field=models.CharField(
                             choices=[
-                                ("agent", "Sessions, tasks and locks"),
-                                ("metrics:write", "Metrics and ratings of one app"),
-                                ("metrics:read", "Reading metrics"),
-                                ("teacher", "The owner's own classrooms"),
-                                ("admin", "Operating the system"),
+                                ("agent", "Use sessions, tasks and locks"),
+                                ("metrics:write", "Send metrics and ratings"),
+                                ("metrics:read", "Read metrics"),
+                                ("teacher", "Act as a teacher in the owner's classes"),
+                                ("admin", "Operate the whole system"),
                             ],
                             max_length=20,
                         ),
@@ -82,7 +82,7 @@ class Migration(migrations.Migration):
                     models.CharField(
                         blank=True,
                         default="",
-                        help_text="The one app a metrics:write key writes for; empty allows every app.",
+                        help_text="The app that a metrics:write key writes for, or a metrics:read key reads. If empty, a metrics:write key writes for every app.",
                         max_length=50,
                         validators=[django.core.validators.RegexValidator("\\A[A-Za-z0-9._:-]*\\Z")],
                     ),
@@ -93,7 +93,7 @@ class Migration(migrations.Migration):
                         base_field=models.CharField(max_length=200),
                         blank=True,
                         default=list,
-                        help_text="Origins of pages that may use it from a browser, such as https://app.example; * allows all.",
+                        help_text="The origins of web pages that may use the key from a browser, such as https://app.example. An asterisk (*) allows every origin.",
                         size=50,
                     ),
                 ),
@@ -105,7 +105,7 @@ class Migration(migrations.Migration):
                 (
                     "owner",
                     models.ForeignKey(
-                        help_text="Acts for this person: their classrooms, their rights.",
+                        help_text="The user whom the key acts for, with that user's classes and permissions.",
                         on_delete=django.db.models.deletion.CASCADE,
                         related_name="api_keys",
                         to=settings.AUTH_USER_MODEL,

@@ -39,7 +39,7 @@ class Migration(migrations.Migration):
                 (
                     "last_step",
                     models.BigIntegerField(
-                        help_text="Of the last code that opened: none up to it opens again."
+                        help_text="The TOTP time step of the last accepted code. Codes of this or an earlier step are rejected."
                     ),
                 ),
                 ("recovery_salt", models.CharField(max_length=32)),
@@ -47,7 +47,7 @@ class Migration(migrations.Migration):
                     "recovery_digests",
                     django.contrib.postgres.fields.ArrayField(
                         base_field=models.CharField(max_length=64),
-                        help_text="Of those that are left.",
+                        help_text="The salted digests of the unused recovery codes.",
                         size=None,
                     ),
                 ),

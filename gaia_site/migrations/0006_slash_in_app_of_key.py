@@ -16,7 +16,7 @@ class Migration(migrations.Migration):
             field=models.CharField(
                 blank=True,
                 default="",
-                help_text="The one app a metrics:write key writes for; empty allows every app.",
+                help_text="The app that a metrics:write key writes for, or a metrics:read key reads. If empty, a metrics:write key writes for every app.",
                 max_length=50,
                 validators=[
                     django.core.validators.RegexValidator(

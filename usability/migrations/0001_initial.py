@@ -38,14 +38,18 @@ class Migration(migrations.Migration):
                     "time_zone",
                     models.CharField(
                         default="UTC",
-                        help_text="IANA name; days and quiet hours are counted in it",
+                        help_text="An IANA time zone name, such as Europe/London. It defines the school's days and quiet hours.",
                         max_length=64,
                     ),
                 ),
                 (
                     "sourced_id",
                     models.CharField(
-                        blank=True, help_text="OneRoster org", max_length=255, null=True, unique=True
+                        blank=True,
+                        help_text="The school's sourcedId in OneRoster (orgs.csv). Empty if no roster has listed it.",
+                        max_length=255,
+                        null=True,
+                        unique=True,
                     ),
                 ),
             ],
@@ -62,7 +66,11 @@ class Migration(migrations.Migration):
                 ("until", models.DateTimeField(blank=True, null=True)),
                 (
                     "cursor_received_at",
-                    models.DateTimeField(blank=True, help_text="rows up to here are judged", null=True),
+                    models.DateTimeField(
+                        blank=True,
+                        help_text="Detection has processed the metrics received up to this time. Empty if it has not recorded any progress yet.",
+                        null=True,
+                    ),
                 ),
                 ("cursor_id", models.UUIDField(blank=True, null=True)),
             ],
@@ -103,11 +111,19 @@ class Migration(migrations.Migration):
                 ("title", models.CharField(blank=True, default="", max_length=200)),
                 (
                     "metric_types",
-                    models.JSONField(blank=True, default=list, help_text="its own metric types"),
+                    models.JSONField(
+                        blank=True,
+                        default=list,
+                        help_text="The custom metric types that the app may send, in addition to the standard ones.",
+                    ),
                 ),
                 (
                     "allowed_origins",
-                    models.JSONField(blank=True, default=list, help_text="web origins that may send for it"),
+                    models.JSONField(
+                        blank=True,
+                        default=list,
+                        help_text="This field is not used. Each API key lists its own allowed origins.",
+                    ),
                 ),
             ],
             options={
@@ -137,10 +153,10 @@ class Migration(migrations.Migration):
                             ("accepted", "Accepted"),
                             ("late", "Late"),
                             ("rejected", "Rejected"),
-                            ("sdk", "Sdk"),
-                            ("dead_click", "Dead Click"),
-                            ("rage_click", "Rage Click"),
-                            ("error_click", "Error Click"),
+                            ("sdk", "SDK version"),
+                            ("dead_click", "Dead click"),
+                            ("rage_click", "Rage click"),
+                            ("error_click", "Error click"),
                         ],
                         max_length=20,
                     ),
@@ -148,7 +164,10 @@ class Migration(migrations.Migration):
                 (
                     "label",
                     models.CharField(
-                        blank=True, default="", help_text="a reason, an item, a version", max_length=100
+                        blank=True,
+                        default="",
+                        help_text="What is counted, depending on the measure: a rejection reason, a clicked item or element, or an SDK version. Empty for accepted and late metrics.",
+                        max_length=100,
                     ),
                 ),
                 ("count", models.BigIntegerField(default=0)),
@@ -192,7 +211,8 @@ class Migration(migrations.Migration):
                 (
                     "fingerprint",
                     models.BinaryField(
-                        help_text="of the body: the same id may not carry another", max_length=16
+                        help_text="A digest of the request body, used to reject an Idempotency-Key that is reused with a different body. Empty for a batch that is identified by its own id.",
+                        max_length=16,
                     ),
                 ),
                 (
@@ -233,7 +253,11 @@ class Migration(migrations.Migration):
                 (
                     "sourced_id",
                     models.CharField(
-                        blank=True, help_text="OneRoster class", max_length=255, null=True, unique=True
+                        blank=True,
+                        help_text="The class's sourcedId in OneRoster (classes.csv). Empty if no roster has listed it.",
+                        max_length=255,
+                        null=True,
+                        unique=True,
                     ),
                 ),
                 (
@@ -241,18 +265,24 @@ class Migration(migrations.Migration):
                     models.JSONField(
                         blank=True,
                         default=list,
-                        help_text="apps used here; decides where a learner of several classes counts",
+                        help_text="The apps that this class uses. Outside a lesson, the metrics of a pupil in several classes count in the class that lists the app.",
                     ),
                 ),
                 (
                     "alert_seq",
                     models.BigIntegerField(
-                        default=0, editable=False, help_text="the last `seq` given to an alert"
+                        default=0,
+                        editable=False,
+                        help_text="The last sequence number given to a change in this class or its alerts.",
                     ),
                 ),
                 (
                     "paused_until",
-                    models.DateTimeField(blank=True, help_text="no alert interrupts before", null=True),
+                    models.DateTimeField(
+                        blank=True,
+                        help_text="Until this time, only help requests interrupt the teacher; other alerts are just listed. Empty if no pause is set.",
+                        null=True,
+                    ),
                 ),
                 ("is_archived", models.BooleanField(default=False)),
                 (
@@ -307,7 +337,11 @@ class Migration(migrations.Migration):
                 (
                     "sourced_id",
                     models.CharField(
-                        blank=True, help_text="OneRoster user", max_length=255, null=True, unique=True
+                        blank=True,
+                        help_text="The pupil's sourcedId in OneRoster (users.csv). Empty if no roster has listed the pupil.",
+                        max_length=255,
+                        null=True,
+                        unique=True,
                     ),
                 ),
                 (
@@ -315,7 +349,7 @@ class Migration(migrations.Migration):
                     models.CharField(
                         blank=True,
                         default="",
-                        help_text="the app that named this learner before any roster did",
+                        help_text="The app that reported this pupil before they were on any roster. Empty if the pupil was added in another way.",
                         max_length=50,
                     ),
                 ),
@@ -420,7 +454,12 @@ class Migration(migrations.Migration):
                 ),
                 ("updated_at", models.DateTimeField(auto_now=True)),
                 ("app_name", models.CharField(max_length=50)),
-                ("event_type", models.CharField(help_text="the family of the episode", max_length=50)),
+                (
+                    "event_type",
+                    models.CharField(
+                        help_text="The signal family, such as accuracy or pause.", max_length=50
+                    ),
+                ),
                 (
                     "severity",
                     models.CharField(
@@ -436,10 +475,14 @@ class Migration(migrations.Migration):
                 (
                     "details",
                     models.JSONField(
-                        default=dict, help_text="the evidence: numbers, threshold, observation ids"
+                        default=dict,
+                        help_text="The evidence, such as the measured numbers and the thresholds that they crossed.",
                     ),
                 ),
-                ("detected_at", models.DateTimeField(help_text="event time at which the episode opened")),
+                (
+                    "detected_at",
+                    models.DateTimeField(help_text="When the episode began, by the metrics' timestamps."),
+                ),
                 ("ended_at", models.DateTimeField(blank=True, null=True)),
                 ("acknowledged_at", models.DateTimeField(blank=True, null=True)),
                 ("resolved_at", models.DateTimeField(blank=True, null=True)),
@@ -560,13 +603,19 @@ class Migration(migrations.Migration):
                 (
                     "sourced_id",
                     models.CharField(
-                        blank=True, help_text="OneRoster enrollment", max_length=255, null=True, unique=True
+                        blank=True,
+                        help_text="The enrollment's sourcedId in OneRoster (enrollments.csv). Empty if no roster has listed it.",
+                        max_length=255,
+                        null=True,
+                        unique=True,
                     ),
                 ),
                 (
                     "snoozed_until",
                     models.DateTimeField(
-                        blank=True, help_text="no alert about this learner before", null=True
+                        blank=True,
+                        help_text="Until this time, only help requests and critical alerts about this pupil interrupt the teacher. Empty if no snooze is set.",
+                        null=True,
                     ),
                 ),
                 ("ended_on", models.DateField(blank=True, null=True)),
@@ -626,13 +675,18 @@ class Migration(migrations.Migration):
                 (
                     "key_name",
                     models.CharField(
-                        blank=True, default="", help_text="the API key, where one was used", max_length=100
+                        blank=True,
+                        default="",
+                        help_text="The name of the API key that was used. Empty if none was.",
+                        max_length=100,
                     ),
                 ),
                 ("student_id", models.CharField(max_length=50)),
                 (
                     "action",
-                    models.CharField(help_text="view_timeline, view_metrics, export, erase …", max_length=50),
+                    models.CharField(
+                        help_text="What was done, such as view_metrics, export or erase.", max_length=50
+                    ),
                 ),
                 (
                     "user",
@@ -679,7 +733,10 @@ class Migration(migrations.Migration):
                         max_length=10,
                     ),
                 ),
-                ("details", models.JSONField(default=dict, help_text="reason in words and its evidence")),
+                (
+                    "details",
+                    models.JSONField(default=dict, help_text="The reason in words, and the evidence for it."),
+                ),
                 (
                     "state",
                     models.CharField(
@@ -698,19 +755,27 @@ class Migration(migrations.Migration):
                 ("seq", models.BigIntegerField()),
                 (
                     "is_interrupting",
-                    models.BooleanField(default=True, help_text="the alert budget let it call the teacher"),
+                    models.BooleanField(
+                        default=True,
+                        help_text="Whether the alert interrupted the teacher, rather than only appearing in the list.",
+                    ),
                 ),
                 (
                     "detected_at",
                     models.DateTimeField(
-                        default=django.utils.timezone.now, help_text="event time of what it is about"
+                        default=django.utils.timezone.now,
+                        help_text="When the behaviour began, by the metrics' timestamps.",
                     ),
                 ),
                 ("acknowledged_at", models.DateTimeField(blank=True, null=True)),
                 ("helping_at", models.DateTimeField(blank=True, null=True)),
                 (
                     "closed_at",
-                    models.DateTimeField(blank=True, help_text="resolved, dismissed or expired", null=True),
+                    models.DateTimeField(
+                        blank=True,
+                        help_text="When the alert was resolved, dismissed or expired. Empty while it is open.",
+                        null=True,
+                    ),
                 ),
                 ("snoozed_until", models.DateTimeField(blank=True, null=True)),
                 ("note", models.CharField(blank=True, default="", max_length=1000)),
@@ -777,7 +842,7 @@ class Migration(migrations.Migration):
                     "student",
                     models.ForeignKey(
                         blank=True,
-                        help_text="empty: about the whole class",
+                        help_text="The pupil whom the alert is about. Empty if it is about the whole class.",
                         null=True,
                         on_delete=django.db.models.deletion.CASCADE,
                         related_name="alerts",
@@ -789,7 +854,7 @@ class Migration(migrations.Migration):
                     "teacher",
                     models.ForeignKey(
                         blank=True,
-                        help_text="set: for this one alone",
+                        help_text="The only teacher who sees this alert. Empty if all teachers of the class see it.",
                         null=True,
                         on_delete=django.db.models.deletion.SET_NULL,
                         related_name="+",
@@ -867,7 +932,9 @@ class Migration(migrations.Migration):
                 (
                     "effect",
                     models.JSONField(
-                        blank=True, help_text="{before, after, verdict}; filled later", null=True
+                        blank=True,
+                        help_text="How the pupil did before and after the help, with a verdict. Empty until it has been measured.",
+                        null=True,
                     ),
                 ),
                 (
@@ -976,18 +1043,38 @@ class Migration(migrations.Migration):
                 ("struggling_student_count", models.PositiveIntegerField(default=0)),
                 (
                     "average_frustration_level",
-                    models.FloatField(help_text="mean severity of open events, 0 to 4", null=True),
+                    models.FloatField(
+                        help_text="The mean of each pupil's highest severity, from 0 (no signal) to 4 (critical). Empty if no pupil was active or had a signal.",
+                        null=True,
+                    ),
                 ),
                 ("average_satisfaction_rating", models.FloatField(null=True)),
-                ("error_rate", models.FloatField(help_text="wrong answers over answers", null=True)),
+                (
+                    "error_rate",
+                    models.FloatField(
+                        help_text="Wrong answers as a share of all answers, from 0 to 1. Empty if there were no answers.",
+                        null=True,
+                    ),
+                ),
                 (
                     "correction_rate",
-                    models.FloatField(help_text="backspaces over key presses plus backspaces", null=True),
+                    models.FloatField(
+                        help_text="Backspaces as a share of key presses plus backspaces, from 0 to 1. Empty if there were no key presses.",
+                        null=True,
+                    ),
                 ),
-                ("hint_rate", models.FloatField(help_text="hints over answers", null=True)),
+                (
+                    "hint_rate",
+                    models.FloatField(
+                        help_text="The number of hints per answer. Empty if there were no answers.", null=True
+                    ),
+                ),
                 (
                     "completion_rate",
-                    models.FloatField(help_text="completions a learner and minute", null=True),
+                    models.FloatField(
+                        help_text="The number of completions per active pupil per minute. Empty if no pupil was active.",
+                        null=True,
+                    ),
                 ),
                 ("snapshot_data", models.JSONField(default=dict)),
                 (
@@ -1043,7 +1130,7 @@ class Migration(migrations.Migration):
                 (
                     "role",
                     models.CharField(
-                        choices=[("lead", "Lead"), ("co_teacher", "Co Teacher"), ("assistant", "Assistant")],
+                        choices=[("lead", "Lead"), ("co_teacher", "Co-teacher"), ("assistant", "Assistant")],
                         default="lead",
                         max_length=20,
                     ),
@@ -1095,35 +1182,49 @@ class Migration(migrations.Migration):
                 ("updated_at", models.DateTimeField(auto_now=True)),
                 (
                     "app_name",
-                    models.CharField(blank=True, default="", help_text="empty: every app", max_length=50),
+                    models.CharField(
+                        blank=True,
+                        default="",
+                        help_text="The app that the profile applies to. Empty means every app.",
+                        max_length=50,
+                    ),
                 ),
                 ("version", models.PositiveIntegerField(default=1)),
                 ("is_active", models.BooleanField(default=True)),
                 (
                     "parameters",
-                    models.JSONField(blank=True, default=dict, help_text="{detector: {parameter: value}}"),
+                    models.JSONField(
+                        blank=True,
+                        default=dict,
+                        help_text='The parameters that differ from the defaults, such as {"error_streak": {"warn": 4}}.',
+                    ),
                 ),
                 (
                     "alerts_per_10_min",
-                    models.FloatField(default=1.0, help_text="the alert budget, sustained"),
+                    models.FloatField(
+                        default=1.0,
+                        help_text="How many alerts may interrupt the teacher per 10 minutes, on average. Help requests and critical alerts are exempt.",
+                    ),
                 ),
                 (
                     "alert_burst",
-                    models.PositiveSmallIntegerField(default=3, help_text="the alert budget, at once"),
+                    models.PositiveSmallIntegerField(
+                        default=3, help_text="How many alerts may interrupt the teacher in quick succession."
+                    ),
                 ),
                 (
                     "quiet_hours",
                     models.JSONField(
                         blank=True,
                         default=list,
-                        help_text='[{"days": [1..7], "from": "12:00", "until": "13:00"}], school\'s zone',
+                        help_text='The periods in which no alert interrupts, in the time zone of the school. Each has the form {"days": [1, 2], "from": "12:00", "until": "13:00"}, where day 1 is Monday.',
                     ),
                 ),
                 (
                     "classroom",
                     models.ForeignKey(
                         blank=True,
-                        help_text="empty: every one",
+                        help_text="The class that the profile applies to. Empty means every class.",
                         null=True,
                         on_delete=django.db.models.deletion.CASCADE,
                         related_name="profiles",

@@ -73,7 +73,7 @@ class Migration(migrations.Migration):
                             models.ForeignKey(
                                 db_constraint=False,
                                 db_index=False,
-                                help_text="where the learner sat at receipt; empty: on no roster",
+                                help_text="The class in which the metric counted when it was received. Empty if the pupil was in no class.",
                                 null=True,
                                 on_delete=django.db.models.deletion.DO_NOTHING,
                                 related_name="+",

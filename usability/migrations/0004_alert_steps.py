@@ -22,8 +22,19 @@ class Migration(migrations.Migration):
             fields=[
                 ("name", models.CharField(max_length=100, primary_key=True, serialize=False)),
                 ("started_at", models.DateTimeField(default=django.utils.timezone.now)),
-                ("until", models.DateTimeField(help_text="taken for dead after this")),
-                ("backlog_s", models.FloatField(default=0, help_text="age of the oldest row not judged yet")),
+                (
+                    "until",
+                    models.DateTimeField(
+                        help_text="The worker is considered dead after this time, unless it renews its lease."
+                    ),
+                ),
+                (
+                    "backlog_s",
+                    models.FloatField(
+                        default=0,
+                        help_text="How far the worker's detection lags behind real time, in seconds.",
+                    ),
+                ),
             ],
             options={
                 "ordering": ["name"],
@@ -32,12 +43,17 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name="frustrationevent",
             name="revision",
-            field=models.PositiveIntegerField(default=0, help_text="decisions of detection written so far"),
+            field=models.PositiveIntegerField(
+                default=0,
+                help_text="The number of the latest change to the episode that detection has stored, counting from 1.",
+            ),
         ),
         migrations.AddField(
             model_name="teacherdashboardalert",
             name="first_seq",
-            field=models.BigIntegerField(default=0, help_text="the seq at which it was raised"),
+            field=models.BigIntegerField(
+                default=0, help_text="The class's sequence number at which the alert was created."
+            ),
         ),
         migrations.CreateModel(
             name="AlertStep",
@@ -53,7 +69,7 @@ class Migration(migrations.Migration):
                     models.CharField(
                         choices=[
                             ("acknowledge", "Acknowledge"),
-                            ("on_my_way", "On My Way"),
+                            ("on_my_way", "On my way"),
                             ("helped", "Helped"),
                             ("dismiss", "Dismiss"),
                             ("snooze", "Snooze"),
@@ -63,7 +79,13 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 ("at", models.DateTimeField(default=django.utils.timezone.now)),
-                ("before", models.JSONField(default=dict, help_text="the fields it changed, as they were")),
+                (
+                    "before",
+                    models.JSONField(
+                        default=dict,
+                        help_text="The previous values of the alert's fields, used to undo this action.",
+                    ),
+                ),
                 ("undone_at", models.DateTimeField(blank=True, null=True)),
                 (
                     "actor",

@@ -27,7 +27,12 @@ class Migration(migrations.Migration):
                         to="usability.classroom",
                     ),
                 ),
-                ("clock_ms", models.BigIntegerField(help_text="unix ms up to which the state has seen")),
+                (
+                    "clock_ms",
+                    models.BigIntegerField(
+                        help_text="The time up to which the saved state is current, in Unix milliseconds."
+                    ),
+                ),
                 ("state", models.BinaryField()),
                 ("saved_at", models.DateTimeField(default=django.utils.timezone.now)),
             ],

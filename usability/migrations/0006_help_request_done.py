@@ -14,7 +14,7 @@ class Migration(migrations.Migration):
             name="done_at",
             field=models.DateTimeField(
                 blank=True,
-                help_text="set when its alert comes back for another request: this one stays done",
+                help_text="When the request was marked as done, because it is a withdrawal or a later request reopened its alert. While this is empty, the request's state follows its alert.",
                 null=True,
             ),
         ),

@@ -23,7 +23,7 @@ class Migration(migrations.Migration):
         ),
         migrations.AlterModelOptions(
             name="studentaccess",
-            options={"verbose_name": "look at a pupil", "verbose_name_plural": "looks at pupils"},
+            options={"verbose_name": "pupil access record", "verbose_name_plural": "pupil access records"},
         ),
         migrations.AlterModelOptions(
             name="teacherdashboardalert",

@@ -37,7 +37,12 @@ class Migration(migrations.Migration):
                     ),
                 ),
                 ("updated_at", models.DateTimeField(auto_now=True)),
-                ("wish", models.JSONField(help_text="classes, app, stretch of time, profile and changes")),
+                (
+                    "wish",
+                    models.JSONField(
+                        help_text="The request: the classes, app and period to replay, and the profile and changes to try."
+                    ),
+                ),
                 (
                     "state",
                     models.CharField(
@@ -56,7 +61,8 @@ class Migration(migrations.Migration):
                 (
                     "metrics_total",
                     models.BigIntegerField(
-                        default=0, help_text="estimated before the replay, counted after it"
+                        default=0,
+                        help_text="The number of metrics to replay. Each counts twice: once with the current parameters and once with the candidate's.",
                     ),
                 ),
                 ("metrics_done", models.BigIntegerField(default=0)),
@@ -79,14 +85,23 @@ class Migration(migrations.Migration):
                 ),
                 ("window_start", models.DateTimeField()),
                 ("window_end", models.DateTimeField()),
-                ("raised", models.PositiveIntegerField(help_text="by the profile in shadow")),
+                (
+                    "raised",
+                    models.PositiveIntegerField(
+                        help_text="The number of alerts that the shadow profile would have raised."
+                    ),
+                ),
                 (
                     "interrupting",
-                    models.PositiveIntegerField(help_text="of those, how many would have interrupted"),
+                    models.PositiveIntegerField(
+                        help_text="How many of the shadow profile's alerts would have interrupted the teacher."
+                    ),
                 ),
                 (
                     "present_raised",
-                    models.PositiveIntegerField(help_text="by the profile that holds, from the same rows"),
+                    models.PositiveIntegerField(
+                        help_text="The number of alerts that the active profile raised on the same metrics."
+                    ),
                 ),
                 ("present_interrupting", models.PositiveIntegerField()),
             ],
@@ -119,7 +134,7 @@ class Migration(migrations.Migration):
             model_name="detectorprofile",
             name="note",
             field=models.CharField(
-                blank=True, default="", help_text="why this version was made", max_length=200
+                blank=True, default="", help_text="Why this version was created.", max_length=200
             ),
         ),
         migrations.AddField(
@@ -140,7 +155,7 @@ class Migration(migrations.Migration):
             model_name="detectorprofile",
             name="state_at",
             field=models.DateTimeField(
-                default=django.utils.timezone.now, help_text="since when it has been in this state"
+                default=django.utils.timezone.now, help_text="When this version entered its current state."
             ),
         ),
         migrations.AddField(

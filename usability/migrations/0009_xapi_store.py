@@ -19,7 +19,12 @@ class Migration(migrations.Migration):
             fields=[
                 ("id", models.BigAutoField(primary_key=True, serialize=False)),
                 ("app_name", models.CharField(blank=True, default="", max_length=50)),
-                ("key", models.UUIDField(help_text="of its IRI, which may be too long for an index")),
+                (
+                    "key",
+                    models.UUIDField(
+                        help_text="A hash of the activity's IRI, which itself may be too long to index."
+                    ),
+                ),
                 ("iri", models.TextField()),
                 ("definition", models.JSONField()),
                 ("updated_at", models.DateTimeField(default=django.utils.timezone.now)),
@@ -43,7 +48,8 @@ class Migration(migrations.Migration):
                 (
                     "used_at",
                     models.DateTimeField(
-                        default=django.utils.timezone.now, help_text="when a statement last brought it"
+                        default=django.utils.timezone.now,
+                        help_text="When this attachment was last sent with a new statement.",
                     ),
                 ),
             ],
@@ -66,27 +72,37 @@ class Migration(migrations.Migration):
                     models.CharField(
                         choices=[
                             ("state", "State"),
-                            ("activity_profile", "Activity Profile"),
-                            ("agent_profile", "Agent Profile"),
+                            ("activity_profile", "Activity profile"),
+                            ("agent_profile", "Agent profile"),
                         ],
                         max_length=20,
                     ),
                 ),
-                ("owner_key", models.UUIDField(help_text="of activity and agent, as the kind has them")),
+                (
+                    "owner_key",
+                    models.UUIDField(
+                        help_text="A hash of the activity, the agent or both that the document belongs to, depending on its kind."
+                    ),
+                ),
                 ("registration", models.UUIDField(default=uuid.UUID("00000000-0000-0000-0000-000000000000"))),
                 ("document_id", models.CharField(max_length=500)),
                 ("activity", models.TextField(blank=True, default="")),
                 (
                     "student_id",
                     models.CharField(
-                        blank=True, default="", help_text="the agent's account name", max_length=50
+                        blank=True,
+                        default="",
+                        help_text="The pupil's pseudonym, which is the agent's account name. Empty if there is no agent, or it has no account name that is a valid pseudonym.",
+                        max_length=50,
                     ),
                 ),
                 ("content_type", models.CharField(max_length=255)),
                 ("content", models.BinaryField()),
                 (
                     "etag",
-                    models.CharField(help_text="SHA-1 of the content in hexadecimal digits", max_length=40),
+                    models.CharField(
+                        help_text="The SHA-1 digest of the content, in hexadecimal.", max_length=40
+                    ),
                 ),
                 ("updated_at", models.DateTimeField()),
             ],
@@ -125,7 +141,7 @@ class Migration(migrations.Migration):
                     models.CharField(
                         blank=True,
                         default="",
-                        help_text="the pseudonym: the actor's account name",
+                        help_text="The pupil's pseudonym, which is the actor's account name. Empty if the actor has no account name that is a valid pseudonym.",
                         max_length=50,
                     ),
                 ),
@@ -134,26 +150,38 @@ class Migration(migrations.Migration):
                 (
                     "digest",
                     models.BinaryField(
-                        help_text="of its canonical form: what comes again must be the same", max_length=32
+                        help_text="The SHA-256 digest of the statement's canonical form. A statement that is sent again with the same id must match it.",
+                        max_length=32,
                     ),
                 ),
-                ("timestamp_given", models.DateTimeField(help_text="the client's own timestamp", null=True)),
+                (
+                    "timestamp_given",
+                    models.DateTimeField(
+                        help_text="The timestamp that the client sent. Empty if it sent none.", null=True
+                    ),
+                ),
                 (
                     "keys",
                     django.contrib.postgres.fields.ArrayField(
                         base_field=models.UUIDField(),
-                        help_text="what it is found by, that of its targets included",
+                        help_text="The search keys: hashes of the agents, verb, activities and registration of this statement and of the statements that it references.",
                         size=None,
                     ),
                 ),
-                ("target_id", models.UUIDField(help_text="the statement its object points to", null=True)),
+                (
+                    "target_id",
+                    models.UUIDField(
+                        help_text="The id of the statement that this one references as its object. Empty if it references none.",
+                        null=True,
+                    ),
+                ),
                 ("is_voiding", models.BooleanField(default=False)),
                 (
                     "attachments",
                     django.contrib.postgres.fields.ArrayField(
                         base_field=models.CharField(max_length=128),
                         default=list,
-                        help_text="their SHA-2 digests",
+                        help_text="The SHA-2 digests of the attachments that were sent with the statement.",
                         size=None,
                     ),
                 ),

@@ -22,6 +22,11 @@ class Migration(migrations.Migration):
         migrations.AlterField(
             model_name="student",
             name="sourced_id",
-            field=models.CharField(blank=True, help_text="OneRoster user", max_length=255, null=True),
+            field=models.CharField(
+                blank=True,
+                help_text="The pupil's sourcedId in OneRoster (users.csv). Empty if no roster has listed the pupil.",
+                max_length=255,
+                null=True,
+            ),
         ),
     ]

@@ -13,7 +13,7 @@ class Migration(migrations.Migration):
             field=models.IntegerField(
                 null=True,
                 blank=True,
-                help_text="of its connection to PostgreSQL; taken for dead when that has ended",
+                help_text="The process id of the worker's PostgreSQL backend. The worker is considered dead once that process ends. Empty behind a connection pooler.",
             ),
         ),
     ]

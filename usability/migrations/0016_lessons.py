@@ -13,7 +13,7 @@ class Migration(migrations.Migration):
             field=models.DateTimeField(
                 null=True,
                 blank=True,
-                help_text="for a lesson's length its learners count here, whatever their other classes",
+                help_text="When the latest lesson began, or empty if none has. During a lesson, the pupils' activity counts in this class rather than in their other classes.",
             ),
         ),
         migrations.AddField(

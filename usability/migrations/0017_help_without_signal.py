@@ -13,6 +13,10 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name="enrollment",
             name="helped_at",
-            field=models.DateTimeField(null=True, blank=True, help_text="last helped without a signal"),
+            field=models.DateTimeField(
+                null=True,
+                blank=True,
+                help_text="When a teacher last noted helping this pupil without an alert. Empty if none has.",
+            ),
         ),
     ]

@@ -13,6 +13,11 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name="classroomteacher",
             name="sourced_id",
-            field=models.CharField(blank=True, help_text="OneRoster enrollment", max_length=255, null=True),
+            field=models.CharField(
+                blank=True,
+                help_text="The sourcedId of the teacher's enrollment in OneRoster (enrollments.csv). Empty if no roster has listed it.",
+                max_length=255,
+                null=True,
+            ),
         ),
     ]

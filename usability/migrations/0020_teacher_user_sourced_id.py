@@ -13,6 +13,11 @@ class Migration(migrations.Migration):
         migrations.AddField(
             model_name="classroomteacher",
             name="user_sourced_id",
-            field=models.CharField(blank=True, help_text="OneRoster user", max_length=255, null=True),
+            field=models.CharField(
+                blank=True,
+                help_text="The teacher's sourcedId in OneRoster (users.csv). Empty if no roster has listed this assignment.",
+                max_length=255,
+                null=True,
+            ),
         ),
     ]

@@ -14,7 +14,9 @@ class Migration(migrations.Migration):
             model_name="ingestbatch",
             name="first_help_id",
             field=models.UUIDField(
-                blank=True, help_text="of its first request for help, if it has any", null=True
+                blank=True,
+                help_text="The id of the batch's first help request, used to repeat the response to a retry. Empty if the batch has none.",
+                null=True,
             ),
         ),
     ]

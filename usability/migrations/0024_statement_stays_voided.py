@@ -11,7 +11,9 @@ class Migration(migrations.Migration):
             model_name="xapistatement",
             name="stays_voided",
             field=models.BooleanField(
-                db_default=False, default=False, help_text="what voided it has been deleted"
+                db_default=False,
+                default=False,
+                help_text="Whether this statement was voided by one that has since been deleted. If so, it remains voided.",
             ),
         ),
     ]

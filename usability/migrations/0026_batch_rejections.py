@@ -14,7 +14,9 @@ class Migration(migrations.Migration):
             model_name="ingestbatch",
             name="rejections",
             field=models.BinaryField(
-                blank=True, help_text="a code for each metric, if any of them was rejected", null=True
+                blank=True,
+                help_text="One status byte per metric, up to the last rejected one, used to repeat the response to a retry. Empty if no metric was rejected.",
+                null=True,
             ),
         ),
     ]

@@ -24,8 +24,8 @@ class DocumentKind(models.TextChoices, StrEnum):
     """The three document resources of xAPI."""
 
     STATE = "state"
-    ACTIVITY_PROFILE = "activity_profile"
-    AGENT_PROFILE = "agent_profile"
+    ACTIVITY_PROFILE = "activity_profile", "Activity profile"
+    AGENT_PROFILE = "agent_profile", "Agent profile"
 
 
 class XapiStatement(models.Model):
@@ -36,21 +36,52 @@ class XapiStatement(models.Model):
     statement_id = models.UUIDField()
     stored = models.DateTimeField()
     student_id = models.CharField(
-        max_length=50, blank=True, default="", help_text="the pseudonym: the actor's account name"
+        max_length=50,
+        blank=True,
+        default="",
+        help_text=(
+            "The pupil's pseudonym, which is the actor's account name. Empty if the actor has no account "
+            "name that is a valid pseudonym."
+        ),
     )
     verb = models.TextField()
     body = models.JSONField()
     digest = models.BinaryField(
-        max_length=32, help_text="of its canonical form: what comes again must be the same"
+        max_length=32,
+        help_text=(
+            "The SHA-256 digest of the statement's canonical form. A statement that is sent again with the "
+            "same id must match it."
+        ),
     )
-    timestamp_given = models.DateTimeField(null=True, help_text="the client's own timestamp")
-    keys = ArrayField(models.UUIDField(), help_text="what it is found by, that of its targets included")
-    target_id = models.UUIDField(null=True, help_text="the statement its object points to")
+    timestamp_given = models.DateTimeField(
+        null=True, help_text="The timestamp that the client sent. Empty if it sent none."
+    )
+    keys = ArrayField(
+        models.UUIDField(),
+        help_text=(
+            "The search keys: hashes of the agents, verb, activities and registration of this statement and "
+            "of the statements that it references."
+        ),
+    )
+    target_id = models.UUIDField(
+        null=True,
+        help_text=(
+            "The id of the statement that this one references as its object. Empty if it references none."
+        ),
+    )
     is_voiding = models.BooleanField(default=False)
     stays_voided = models.BooleanField(
-        default=False, db_default=False, help_text="what voided it has been deleted"
+        default=False,
+        db_default=False,
+        help_text=(
+            "Whether this statement was voided by one that has since been deleted. If so, it remains voided."
+        ),
     )
-    attachments = ArrayField(models.CharField(max_length=128), default=list, help_text="their SHA-2 digests")
+    attachments = ArrayField(
+        models.CharField(max_length=128),
+        default=list,
+        help_text="The SHA-2 digests of the attachments that were sent with the statement.",
+    )
     size_bytes = models.PositiveBigIntegerField()
 
     class Meta:
@@ -90,7 +121,9 @@ class XapiAttachment(models.Model):
     app_name = models.CharField(max_length=50, blank=True, default="")
     sha2 = models.CharField(max_length=128)
     content = models.BinaryField()
-    used_at = models.DateTimeField(default=timezone.now, help_text="when a statement last brought it")
+    used_at = models.DateTimeField(
+        default=timezone.now, help_text="When this attachment was last sent with a new statement."
+    )
 
     class Meta:
         verbose_name = "xAPI attachment"
@@ -107,7 +140,7 @@ class XapiActivity(models.Model):
 
     id = models.BigAutoField(primary_key=True)
     app_name = models.CharField(max_length=50, blank=True, default="")
-    key = models.UUIDField(help_text="of its IRI, which may be too long for an index")
+    key = models.UUIDField(help_text="A hash of the activity's IRI, which itself may be too long to index.")
     iri = models.TextField()
     definition = models.JSONField()
     updated_at = models.DateTimeField(default=timezone.now)
@@ -130,14 +163,26 @@ class XapiDocument(models.Model):
     id = models.BigAutoField(primary_key=True)
     app_name = models.CharField(max_length=50, blank=True, default="")
     kind = models.CharField(max_length=20, choices=DocumentKind.choices)
-    owner_key = models.UUIDField(help_text="of activity and agent, as the kind has them")
+    owner_key = models.UUIDField(
+        help_text=(
+            "A hash of the activity, the agent or both that the document belongs to, depending on its kind."
+        )
+    )
     registration = models.UUIDField(default=NO_REGISTRATION)
     document_id = models.CharField(max_length=500)
     activity = models.TextField(blank=True, default="")
-    student_id = models.CharField(max_length=50, blank=True, default="", help_text="the agent's account name")
+    student_id = models.CharField(
+        max_length=50,
+        blank=True,
+        default="",
+        help_text=(
+            "The pupil's pseudonym, which is the agent's account name. Empty if there is no agent, or it "
+            "has no account name that is a valid pseudonym."
+        ),
+    )
     content_type = models.CharField(max_length=255)
     content = models.BinaryField()
-    etag = models.CharField(max_length=40, help_text="SHA-1 of the content in hexadecimal digits")
+    etag = models.CharField(max_length=40, help_text="The SHA-1 digest of the content, in hexadecimal.")
     updated_at = models.DateTimeField()
 
     class Meta:
