@@ -1,4 +1,4 @@
-"""Recovery from an interrupted non-atomic migration, on a separate database."""
+"""The migrations match the models, and recover from an interruption."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 import psycopg
 import pytest
 from django.conf import settings
+from django.core.management import call_command
 from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 from django.db.utils import ConnectionHandler
@@ -61,3 +62,8 @@ def test_non_atomic_migration_can_be_rerun_after_an_interruption(own: Any) -> No
         for statements in (1, 2, 3, None):
             with contextlib.suppress(CutShort):
                 migrate(own, (migration.app_label, migration.name), statements_most=statements)
+
+
+@pytest.mark.django_db
+def test_every_model_change_has_a_migration() -> None:
+    call_command("makemigrations", "--check", "--dry-run")  # exits with 1 and prints what is missing
