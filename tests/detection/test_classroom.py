@@ -129,6 +129,19 @@ def test_help_request_is_reported_on_receipt_even_after_newer_observations():
     assert [(type(each), each.episode.onset_ms) for each in decisions] == [(EpisodeOpened, START_MS + 12_000)]
 
 
+def test_new_help_request_is_reported_even_if_its_id_precedes_all_remembered_ones():
+    """Ids start with the receipt time, and the clock of one web process may be behind another's."""
+    pupil = Pupil()
+    for at_s in range(10, 10 + classroom.AT_ONCE_IDS):
+        pupil.does(at_s, "help_request")
+    pupil.does(30, "completion").does(40, "help_request")
+    pupil.observations[-1] = msgspec.structs.replace(pupil.observations[-1], id="a")
+
+    _, decisions = run(pupil, until_s=41)
+
+    assert len([each for each in decisions if isinstance(each, EpisodeOpened)]) == 2
+
+
 def test_duplicate_help_request_is_reported_once():
     pupil = Pupil().does(12, "help_request")
 

@@ -247,6 +247,20 @@ def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover
     assert list(cards.values_list("pk", "state")) == [(card.pk, "dismissed")]
 
 
+def test_burst_of_help_requests_is_not_raised_again_after_a_takeover(room):
+    lesson = Lesson(room, begin_of_lesson())
+    for n in range(17):
+        lesson.does(5 + n / 3, "p1", "help_request")
+    lesson.does(12, "p1", "completion")
+    clock, store = Clock(lesson.begin), arriving(lesson.rows)
+    first = worker_at(clock, "first")
+    run_until(first, clock, lesson.at(16), step_s=2, before_step=store)
+    first.stop()
+    before = list(room.alerts.values_list("state", "is_interrupting", "details__reason"))
+    run_until(worker_at(clock, "second"), clock, lesson.at(24), step_s=2)
+    assert list(room.alerts.values_list("state", "is_interrupting", "details__reason")) == before
+
+
 def let_leases_pass() -> None:
     """Expire the leases of all partitions and workers."""
     long_ago = timezone.now() - dt.timedelta(minutes=1)

@@ -423,6 +423,18 @@ def _is_waiting(pending: list[Observation], turn: tuple[int, str]) -> bool:
     return place < len(pending) and _turn(pending[place]) == turn
 
 
+def _was_folded_at_once(desk: Desk, observation: Observation) -> bool:
+    """Return whether `observation` is a duplicate of one that was folded on receipt.
+
+    Only the latest ids are remembered. An earlier id counts as a duplicate unless the observation is new to
+    the reorder buffer, as it is if the clock that gave the id is behind.
+    """
+    ids = desk.student.record.at_once_ids
+    if len(ids) < AT_ONCE_IDS or observation.id >= min(ids):
+        return observation.id in ids
+    return not engine.is_new(desk.student, observation) or _is_waiting(desk.pending, _turn(observation))
+
+
 class _Plans(dict[str, Plan]):
     """The plan for each app during one step, looked up on first use."""
 
@@ -542,9 +554,9 @@ class _Room:
 
     def _receive_at_once(self, desk: Desk, observation: Observation, plan: Plan) -> None:
         record = desk.student.record
-        if observation.id in record.at_once_ids:
+        if _was_folded_at_once(desk, observation):
             return
-        record.at_once_ids = (*record.at_once_ids, observation.id)[-AT_ONCE_IDS:]
+        record.at_once_ids = tuple(sorted((*record.at_once_ids, observation.id))[-AT_ONCE_IDS:])
         try:
             outputs = engine.fold_at_once(desk.student, observation, plan)
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
