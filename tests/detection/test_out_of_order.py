@@ -257,6 +257,14 @@ def test_count_just_after_a_submission_is_not_new_activity(outcome, value, count
     assert lesson(10.9) == lesson() != lesson(10.9, 11.9)
 
 
+@pytest.mark.parametrize("count", ["click", "keypress", "mouse_movement"])
+def test_count_just_after_a_right_answer_does_not_reopen_the_item(count):
+    pupil = typing(10).does(10, "answer", 1).does(10.9, count)
+
+    assert story(run(pupil, until_s=400)[1]) == []
+    assert story(run(pupil.does(11.9, count), until_s=400)[1]) != []
+
+
 def test_activity_strip_is_ordered_by_event_time():
     _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
 

@@ -29,9 +29,9 @@ MARKS_NOTED = 8  # strip marks buffered in the notes before they are flushed to 
 # A class with its own settings has one plan per app. If the cache were smaller than the number in use, every
 # step would rebuild its plans.
 PLANS_KEPT = 4096
-# Counts this soon after a wrong answer or a completion belong to the work before it, and are not new
-# activity.
+# Counts this soon after an answer or a completion belong to the work before it, and are not new activity.
 TRAILING_MS = 1500
+SUBMISSIONS = frozenset({ANSWER, COMPLETION})
 
 # These families open no episodes. Recovery makes a positive card, app health is about the app, and a rating
 # joins the episodes that are already open.
@@ -156,9 +156,10 @@ def fold(student: StudentState, observation: Observation, ready: Plan, norms: No
     if kind in OUTCOMES:
         student.notes.outcome_watermarks[kind] = turn
     is_activity = audience.is_activity and (observation.value > 0 or kind in NOT_COUNTED)
-    is_trailing = student.has_own_reason and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
+    is_trailing = student.has_submitted and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
     if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
         student.last_activity_ms = at_ms
+        student.has_submitted = kind in SUBMISSIONS
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
     _mark(student, observation)
     listeners = audience.in_turn

@@ -92,6 +92,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
     # The last activity was a completion or a wrong answer, which explains a stop.
     has_own_reason: bool = False
     elsewhere_ms: int = 0  # when the student was last seen in another app or session
+    has_submitted: bool = False  # the last activity was an answer or a completion
 
     @property
     def notes(self) -> Notes:
