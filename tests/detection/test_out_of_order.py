@@ -162,7 +162,7 @@ def test_hints_count_for_the_delayed_wrong_answers_that_they_overtook():
 
     assert [text for _, text in opened(lesson(60), 300)] == [
         "3 wrong answers in a row, 2 hints opened",
-        "3 wrong answers and no hint opened; 0 of the last 5 answers right",
+        "3 wrong answers with no hint between them; 0 of the last 5 answers right",
     ]
     assert opened(lesson(60), 300) == opened(lesson(0), 300)
 

@@ -34,7 +34,7 @@ def test_hint_avoid_raises_at_three_wrong_on_an_item_with_low_success_and_no_hin
     pupil = with_hints().answers("--", item="7").answers("---", from_s=100, item="8")
 
     assert told(signals_of(HINT_AVOID, pupil)) == [
-        (120.0, "3 wrong answers on item 8 and no hint opened; 0 of the last 5 answers right")
+        (120.0, "3 wrong answers on item 8 with no hint between them; 0 of the last 5 answers right")
     ]
 
 
@@ -50,6 +50,14 @@ def test_hint_avoid_clears_on_a_hint_right_answer_or_completion(metric_type, val
     pupil = with_hints().answers("-----", item="8").does(70, metric_type, value, item="8")
 
     assert told(signals_of(HINT_AVOID, pupil))[-1] == (70.0, "cleared")
+
+
+def test_hint_avoid_does_not_deny_an_earlier_hint_on_the_same_item():
+    pupil = Pupil().answers("--", item="8").does(30, "hint", item="8").answers("---", from_s=100, item="8")
+
+    assert told(signals_of(HINT_AVOID, pupil)) == [
+        (120.0, "3 wrong answers on item 8 with no hint between them; 0 of the last 5 answers right")
+    ]
 
 
 def test_hint_avoid_clears_on_another_item_or_after_five_minutes():

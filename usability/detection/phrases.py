@@ -14,7 +14,7 @@ pace_drop|The last | answers took much longer than usual: |, usual |took_s|usual
 correction_burst| % of key presses are corrections, usual |share|strokes|usual_low|usual_high
 idle_after_wrong|Nothing typed or tapped for | after a wrong answer|idle_s|warn_s
 rapid_guess| answers wrong|clip|fast_wrong|similar
-hint_avoid| and no hint opened; |wrong
+hint_avoid| with no hint between them; |wrong
 hint_rush| hints opened|, each within |fast_s|last_hint_seen
 hesitation_repeated| long pauses| within |, the longest |duration|pauses|longest_s|pause_s|repeated|long_s
 wheel_spin_risk| right so far, not three in a row|score|from_try

@@ -37,7 +37,7 @@ DETECTORS = {
     "error_click": gettext_lazy("Clicks that end in an error"),
     "error_streak": gettext_lazy("Several wrong answers in a row"),
     "hesitation": gettext_lazy("Long pause before an answer"),
-    "hint_avoid": gettext_lazy("Many wrong answers, no hint opened"),
+    "hint_avoid": gettext_lazy("Many wrong answers, no hint between them"),
     "hint_rush": gettext_lazy("Opening hints faster than one can read"),
     "idle": gettext_lazy("Nothing typed or tapped for a while"),
     "low_recent_success": gettext_lazy("Few of the last answers right"),

@@ -116,7 +116,8 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
             strength=Strength.WEAK,
             reason=say(
                 "hint_avoid",
-                "{wrong} wrong answers{on_item} and no hint opened; {right} of the last {given} answers right",
+                "{wrong} wrong answers{on_item} with no hint between them; "
+                "{right} of the last {given} answers right",
                 wrong=state.wrong,
                 on_item=on_item(state.item),
                 right=right,
