@@ -52,7 +52,10 @@ class Score:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """A decided pair that was not yet mastered after k attempts: its score at that point and its final outcome."""
+    """A decided pair that was not yet mastered after k attempts: its score at that point and its final outcome.
+
+    `student` must be unique to a student, which an index alone is not.
+    """
 
     student: str
     score: float
@@ -119,10 +122,11 @@ class Collector:
         """Return the decided pairs that had at least `k` attempts and were not mastered by then."""
         found = []
         for pair, kept in self._scores.items():
+            student, place, _ = pair
             mastered_at = self._mastered_at.get(pair)
             is_decided = mastered_at is not None or len(kept) >= SPINNING_AFTER
             if is_decided and len(kept) >= k and (mastered_at is None or mastered_at > k):
-                found.append(Sample(pair[0], kept[k - 1], mastered_at is None))
+                found.append(Sample(f"{student} at {place}", kept[k - 1], mastered_at is None))
         return found
 
 

@@ -140,7 +140,7 @@ def test_only_decided_pairs_are_evaluated_and_only_until_mastery():
     for score in scores(read_sequences(OURS)):
         collector.add(score)
 
-    at_four = {(each.student, each.is_spinning) for each in collector.judged(4)}
+    at_four = {(each.student.split()[0], each.is_spinning) for each in collector.judged(4)}
     assert ("3", True) not in at_four  # eight attempts decide nothing
     assert ("1", True) in at_four
     assert len(collector.judged(6)) <= len(collector.judged(4))
@@ -156,6 +156,7 @@ def test_two_sequences_with_the_same_index_are_evaluated_separately(tmp_path):
         collector.add(score)
 
     assert [each.is_spinning for each in collector.judged(4)] == [True, False]
+    assert quality(collector.judged(4), k=4, resamples=0, seed=1).students == 2
 
 
 def test_attempt_count_continues_for_a_skill_that_the_detector_has_evicted(tmp_path):
