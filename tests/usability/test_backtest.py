@@ -834,6 +834,21 @@ def test_shadow_count_includes_alerts_raised_after_the_last_metric(room, alice, 
     assert sum(one.raised for one in profile.shadow_counts.all()) == 1
 
 
+def test_shadow_count_includes_an_alert_that_first_interrupts_in_a_later_window(room, alice, begin):
+    quarter = begin.replace(minute=begin.minute // 15 * 15, second=0)
+    lesson = Lesson(room, quarter)
+    lesson.does(11 * 60, "p0", "navigation")  # Idle two minutes later, and a warning after five.
+    lesson.store()
+    profile = save_version(who=alice, classroom=room, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=quarter)
+
+    for minutes in (16, 31):
+        shadow.count_due(quarter + minutes * MINUTE)
+
+    counts = profile.shadow_counts.order_by("window_start")
+    assert list(counts.values_list("raised", "interrupting")) == [(1, 0), (0, 1)]
+
+
 def test_shadow_counting_starts_with_the_class_that_has_waited_longest(room, alice, begin, monkeypatch):
     Classroom.objects.create(school=room.school, name="7C")
     profile = save_version(who=alice, classroom=None, state="shadow", changes={})

@@ -47,6 +47,11 @@ class Raised(msgspec.Struct):
     interrupts: bool
     reason: str
     item: str = ""
+    interrupted_ms: int = 0  # when it first interrupted, or 0
+
+    def interrupt(self, at_ms: int) -> None:
+        """Note an interruption at `at_ms`."""
+        self.interrupts, self.interrupted_ms = True, self.interrupted_ms or at_ms
 
 
 @dataclass(slots=True)
@@ -121,7 +126,7 @@ class Replay:
             case ClassStuckClosed(card, at_ms):
                 self._raised[card.id].closed_ms = at_ms
             case ClassStuckUpdated(card, interrupts=True):
-                self._raised[card.id].interrupts = True
+                self._raised[card.id].interrupt(card.changed_ms)
             case ClassStuckOpened(card, interrupts, _):
                 self._raised[card.id] = Raised(
                     key=card.id,
@@ -135,6 +140,7 @@ class Replay:
                     interrupts=interrupts,
                     reason=card.reason.text,
                     item=card.topic.name,
+                    interrupted_ms=card.opened_ms if interrupts else 0,
                 )
 
     def _record_episode(self, told: EpisodeOpened | EpisodeUpdated | EpisodeEscalated) -> None:
@@ -144,7 +150,8 @@ class Replay:
         known = self._raised.get(episode.id)
         if known is not None:
             known.severity = str(episode.severity)
-            known.interrupts = known.interrupts or told.interrupts
+            if told.interrupts:
+                known.interrupt(episode.changed_ms)
             return
         self._raised[episode.id] = Raised(
             key=episode.id,
@@ -158,6 +165,7 @@ class Replay:
             interrupts=told.interrupts,
             reason=episode.reason.text,
             item=episode.item,
+            interrupted_ms=episode.opened_ms if told.interrupts else 0,
         )
 
 

@@ -137,15 +137,19 @@ def _windows(since: dt.datetime, until: dt.datetime) -> list[dt.datetime]:
 def _counted(
     profile: DetectorProfile, classroom_id: uuid.UUID, window: dt.datetime, raised: list[list[Raised]]
 ) -> ShadowCount:
-    begin_ms, end_ms = to_ms(window), to_ms(window + WINDOW)
-    present, shadow = ([one for one in side if begin_ms <= one.opened_ms < end_ms] for side in raised)
+    """Count the alerts that opened in the window, and those that first interrupted in it.
+
+    An alert may interrupt long after it opened, when the window of its opening has already been counted.
+    """
+    within = range(to_ms(window), to_ms(window + WINDOW))
+    present, shadow = raised
     return ShadowCount(
         profile=profile,
         classroom_id=classroom_id,
         window_start=window,
         window_end=window + WINDOW,
-        raised=len(shadow),
-        interrupting=sum(one.interrupts for one in shadow),
-        present_raised=len(present),
-        present_interrupting=sum(one.interrupts for one in present),
+        raised=sum(one.opened_ms in within for one in shadow),
+        interrupting=sum(one.interrupted_ms in within for one in shadow),
+        present_raised=sum(one.opened_ms in within for one in present),
+        present_interrupting=sum(one.interrupted_ms in within for one in present),
     )
