@@ -6,7 +6,11 @@ Otherwise they are only the first addresses to contact, and the log defines the 
 
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
+import msgspec
+
+from coordination.log import identity
 from coordination.log.contract import Peer
 from gaia_site.env import DiscoveryType, Environment, split_address
 
@@ -27,13 +31,24 @@ def members_of(environment: Environment) -> tuple[Peer, ...]:
     if not environment.cluster_enabled:
         return ()
     nodes = environment.cluster_discovery_nodes
+    has_cluster = _has_cluster(environment.cluster_data_dir)
+    may_found = environment.cluster_bootstrap and not has_cluster
     if environment.cluster_discovery_type is DiscoveryType.DNS:
-        members = _by_dns(nodes, environment.cluster_node_id if environment.cluster_bootstrap else "")
+        members = _by_dns(nodes, environment.cluster_node_id if may_found else "", waits=not has_cluster)
     else:
         members = static_members(nodes, environment)
-    if environment.cluster_bootstrap:
+    if may_found:
         require_member(members, environment)
     return members
+
+
+def _has_cluster(data_dir: Path) -> bool:
+    """Return whether the directory has founded or joined a cluster. If it is damaged, the member will say so."""
+    try:
+        found = msgspec.json.decode((data_dir / identity.FILE_NAME).read_bytes(), type=identity.Identity)
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        return False
+    return found.standing != identity.NEW
 
 
 def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer, ...]:
@@ -73,8 +88,10 @@ def require_member(members: Sequence[Peer], environment: Environment) -> None:
         )
 
 
-def _by_dns(names: Sequence[str], node_id: str) -> tuple[Peer, ...]:
-    """Resolve the members from DNS, retrying for up to DNS_WAIT_S until `node_id` (or, if empty, any node) appears.
+def _by_dns(names: Sequence[str], node_id: str, *, waits: bool) -> tuple[Peer, ...]:
+    """Resolve the members from DNS.
+
+    If it `waits`, retry for up to DNS_WAIT_S until `node_id` (or, if empty, any node) appears.
 
     With SRV records, a member's id is the first label of the target. Otherwise it is the IP address, with
     `-` for each `:`, which an id cannot contain.
@@ -84,7 +101,7 @@ def _by_dns(names: Sequence[str], node_id: str) -> tuple[Peer, ...]:
     while True:
         members = tuple(peer for name, port in asked for peer in resolve(name, port))
         is_there = any(member.node_id == node_id for member in members) if node_id else bool(members)
-        if is_there or time.monotonic() > ends_s:
+        if is_there or not waits or time.monotonic() > ends_s:
             return members
         time.sleep(DNS_PAUSE_S)
 
