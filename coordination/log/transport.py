@@ -59,6 +59,15 @@ ACCEPT_PAUSE_S = 0.5
 LOG_EVERY_S = 10.0
 
 
+class CannotListen(OSError):
+    """A configured address is in use or does not belong to this machine. The message is for the operator."""
+
+    @classmethod
+    def on(cls, address: str, variable: str, error: OSError) -> "CannotListen":
+        """Describe `error`, which came from listening on the `address` set in `variable`."""
+        return cls(f"cannot listen on {address} ({variable}): {error.strerror or error}")
+
+
 class Listener(Protocol):
     """The receiver of connection events and messages. It is called in the polling thread."""
 
@@ -168,7 +177,10 @@ class PeerLinks:
         self._selector.register(self._wake, selectors.EVENT_READ, None)
         self._resolver: ThreadPoolExecutor | None = None
         self._is_resolving = False
-        self._listening: socket.socket | None = self._listen(bind) if bind else None
+        try:
+            self._listening: socket.socket | None = self._listen(bind) if bind else None
+        except OSError as error:
+            raise CannotListen.on(bind, "CLUSTER_BIND_ADDR", error) from error
         self._accept_from = 0.0
         # No timer expires before this time, and 0 means that it must be recomputed. Traffic only postpones a
         # connection's timers, so the value can be cached instead of recomputed for every frame.

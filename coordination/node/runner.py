@@ -21,6 +21,7 @@ from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.log.contract import Committed, MemberSettings, Outcome
 from coordination.log.raft import Member
+from coordination.log.transport import CannotListen
 from coordination.machine.commands import AnyCommand
 from coordination.machine.events import LockAcquired, LockWaitExpired, Recorded
 from coordination.machine.outcomes import Accepted, Rejected
@@ -193,8 +194,13 @@ class Node:
             projection_stuck_s=projection.stuck_s,
         )
         await asyncio.to_thread(member.start)
+        try:
+            server = await serve(interface, self._settings.http_address)
+        except OSError as error:
+            self._stopping.set()
+            await asyncio.to_thread(member.stop)
+            raise CannotListen.on(self._settings.http_address, "CLUSTER_HTTP_ADDR", error) from error
         offering = self._loop.create_task(self._offer_to(claims))
-        server = await serve(interface, self._settings.http_address)
         self._start_duties(replica, member, begin, schedule, projection, backlog)
         log.info("node_started", extra={"node": self._settings.member.node_id})
         await self._ended.wait()

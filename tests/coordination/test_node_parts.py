@@ -3,6 +3,7 @@
 import asyncio
 import dataclasses
 import gc
+import socket
 import subprocess
 import sys
 import threading
@@ -1220,6 +1221,23 @@ def test_uncreatable_data_directory_is_reported_in_one_line(tmp_path, variable):
 
     assert f"cannot create or write to {tmp_path / 'file'}" in line
     assert variable in line
+
+
+@pytest.mark.parametrize("variable", ["CLUSTER_HTTP_ADDR", "CLUSTER_BIND_ADDR"])
+def test_occupied_port_is_reported_in_a_sentence(tmp_path, variable):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        http, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
+        address = f"127.0.0.1:{taken.getsockname()[1]}"
+        refusal = refusal_of_a_node(
+            CLUSTER_ENABLED="true",
+            CLUSTER_BOOTSTRAP="false",
+            CLUSTER_DISCOVERY_NODES="other=127.0.0.1:1",
+            CLUSTER_DATA_DIR=str(tmp_path),
+            **{"CLUSTER_HTTP_ADDR": http, "CLUSTER_BIND_ADDR": raft, variable: address},
+        )
+
+    assert "Traceback" not in refusal
+    assert refusal.splitlines()[-1].startswith(f"CommandError: cannot listen on {address} ({variable}): ")
 
 
 # The client

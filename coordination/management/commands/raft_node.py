@@ -9,6 +9,7 @@ from django.core.management.base import BaseCommand, CommandError
 from coordination.log.disk import DirectoryInUse, DirectoryUnusable
 from coordination.log.identity import WrongIdentity
 from coordination.log.journal import JournalDamaged
+from coordination.log.transport import CannotListen
 from coordination.node.membership import NotAMember
 from coordination.node.runner import run_node
 from gaia_site.runtime import raise_open_file_limit, tune_gc
@@ -37,7 +38,7 @@ class Command(BaseCommand):
         tune_gc()
         try:
             code = run_node(settings.GAIA)
-        except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse) as error:
+        except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse, CannotListen) as error:
             raise CommandError(str(error)) from error
         except DirectoryUnusable as error:
             raise CommandError(
