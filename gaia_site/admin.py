@@ -22,7 +22,7 @@ from gaia_site.row_page import RowPage
 
 admin.site.site_title = "GAIA admin"
 apps.get_app_config("axes").verbose_name = "Sign-in attempts"
-admin.site.index_title = "What needs you now"
+admin.site.index_title = "Overview"
 # The index and the tabs already link to everything, and lists need the width for their columns.
 admin.site.enable_nav_sidebar = False
 admin.site.empty_value_display = "–"
@@ -49,7 +49,7 @@ class NewKeyForm(forms.ModelForm):
     allowed_origins = forms.CharField(
         required=False,
         widget=forms.Textarea(attrs={"rows": 3}),
-        help_text="One origin a line, such as https://app.example; * allows all.",
+        help_text="One origin per line, such as https://app.example; * allows all.",
     )
 
     class Meta:
@@ -69,7 +69,7 @@ class NewKeyForm(forms.ModelForm):
         """Reject an expiry in the past."""
         expires_at = self.cleaned_data["expires_at"]
         if expires_at is not None and expires_at <= timezone.now():
-            raise forms.ValidationError("This is in the past.")
+            raise forms.ValidationError("Enter a time in the future.")
         return expires_at
 
 
@@ -122,7 +122,7 @@ class ApiKeyAdmin(RowPage):
         """Return the scopes, separated by commas."""
         return ", ".join(key.scopes)
 
-    @admin.display(description="alive", boolean=True)
+    @admin.display(description="active", boolean=True)
     def is_alive(self, key: ApiKey) -> bool:
         """Return whether the key is neither revoked nor expired, and its owner is active."""
         return key.is_usable() and key.owner.is_active
@@ -144,12 +144,12 @@ class ApiKeyAdmin(RowPage):
     def response_add(self, request: HttpRequest, obj: ApiKey, post_url_continue: Any = None) -> HttpResponse:
         """Render the only page that shows the secret, which never goes into a message, cookie or log."""
         answer = self.page(
-            request, "admin/gaia_site/key.html", "The new key", key=obj, secret=request.issued_secret
+            request, "admin/gaia_site/key.html", "New API key", key=obj, secret=request.issued_secret
         )
         answer.headers["Cache-Control"] = "no-store"
         return answer
 
-    @admin.action(description="Revoke: refused everywhere within a second", permissions=["revoke"])
+    @admin.action(description="Revoke: takes effect everywhere within a second", permissions=["revoke"])
     def revoke(self, request: HttpRequest, keys: QuerySet[ApiKey]) -> HttpResponse | None:
         """Revoke the selected keys. The button on a key's page asks first, since one misclick could stop a fleet."""
         alive = [key for key in keys if key.revoked_at is None]

@@ -66,13 +66,15 @@ def _coordination(user: Any) -> list[Need]:
         )
     if user.has_perm("coordination.view_distributedtask"):
         found.append(
-            _need(tasks.get("failed", 0), "tasks failed for good", "coordination_distributedtask", "failed")
+            _need(
+                tasks.get("failed", 0), "tasks failed permanently", "coordination_distributedtask", "failed"
+            )
         )
         found.append(_waiting(fleet))
         # With no active session, the previous counter already shows the problem.
         if fleet.sessions_active and (unsuited := DistributedTask.objects.suiting_no_session().count()):
             address = _address("coordination_distributedtask", f"waiting=unsuited&{OLDEST_TASK_FIRST}")
-            found.append(Need(unsuited, "tasks suit no session", address, is_bad=True))
+            found.append(Need(unsuited, "tasks match no session", address, is_bad=True))
     if user.has_perm("coordination.view_distributedlock"):
         found.append(
             Need(fleet.locks_held, "locks held", _address("coordination_distributedlock"), is_bad=False)
@@ -85,10 +87,10 @@ def _waiting(fleet: selectors.Fleet) -> Need:
     waiting = fleet.tasks_due
     address = _address("coordination_distributedtask", f"waiting=due&{OLDEST_TASK_FIRST}")
     if not waiting or fleet.sessions_available:
-        return Need(waiting, "tasks wait", address, is_bad=False)
+        return Need(waiting, "tasks waiting", address, is_bad=False)
     if any(map(fleet.tasks_by_status.get, LIVE_CLAIM)):
-        return Need(waiting, "tasks wait, nobody is free", address, is_bad=False)
-    return Need(waiting, "tasks wait, nobody works", address, is_bad=True)
+        return Need(waiting, "tasks waiting, no session available", address, is_bad=False)
+    return Need(waiting, "tasks waiting, no session working", address, is_bad=True)
 
 
 def _usability(user: Any) -> list[Need]:
@@ -123,7 +125,7 @@ def _keys(user: Any) -> list[Need]:
     }
     ending = ApiKey.objects.filter(**which).count()
     address = _address("gaia_site_apikey", urlencode(which))
-    return [Need(ending, "keys expire soon or just have", address, is_bad=True)] if ending else []
+    return [Need(ending, "keys expiring or recently expired", address, is_bad=True)] if ending else []
 
 
 def _need(number: int, word: str, page: str, status: str) -> Need:

@@ -97,7 +97,7 @@ class RowPage(admin.ModelAdmin):
         to_list = HttpResponseRedirect(reverse(admin_urlname(self.opts, "changelist")))
         row = self.get_object(request, unquote(object_id), by_field or None)
         if row is None:
-            messages.warning(request, f"That {self.opts.verbose_name} is gone: nothing was changed.")
+            messages.warning(request, f"That {self.opts.verbose_name} no longer exists. Nothing was changed.")
             return to_list
         rows = self.get_queryset(request).filter(pk=row.pk)
         answer = self.response_action(request, rows) or HttpResponseRedirect(request.get_full_path())

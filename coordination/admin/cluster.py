@@ -13,6 +13,7 @@ from typing import Any
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.template.defaultfilters import pluralize
 from django.urls import URLPattern, path, reverse
 from django.utils.text import get_text_list
 
@@ -51,7 +52,7 @@ class ClusterAdmin(Window):
         try:
             status = services.cluster_status()
         except NotAvailable as error:
-            messages.error(request, f"No answer from the cluster: {error.detail}.")
+            messages.error(request, f"No response from the cluster: {error.detail}.")
         return self.page(
             request,
             "admin/coordination/cluster.html",
@@ -152,19 +153,22 @@ def _failure(words: str, error: CoordinationError) -> str:
 def sentence_of(status: services.ClusterStatus | None) -> str:
     """Summarize the cluster's health, and how many more node failures it can survive."""
     if status is None:
-        return "No node answers: nothing can be registered, claimed or completed."
+        return "No node is responding: nothing can be registered, claimed or completed."
     if not status.leader:
         return "No leader: nothing can be changed until one is elected."
     if status.trouble:
-        return f"In trouble: {status.trouble}."
+        return f"Unhealthy: {status.trouble}."
     voters = [member for member in status.members if member.role != "learner"]
     missing = [member.id for member in voters if not member.counts]
     spare = (len(voters) - 1) // 2 - len(missing)
     if status.role != "leader":  # only the leader knows which members are reachable
-        left = "but did not report on its members"
+        detail = "Member status is unavailable."
     elif missing:
-        more = f"{spare} more" if spare > 0 else "no other"
-        left = f"{get_text_list(missing, 'and')} away or still joining, {more} may fail"
+        absent = f"{get_text_list(missing, 'and')} {'is' if len(missing) == 1 else 'are'}"
+        more = f"{spare} more failure{pluralize(spare)}" if spare > 0 else "no more failures"
+        detail = f"{absent} unreachable or still joining. The cluster can tolerate {more}."
+    elif len(voters) <= 1:
+        detail = "A single node cannot tolerate a failure."
     else:
-        left = "one node, none may fail" if len(voters) <= 1 else f"{spare} of {len(voters)} may fail"
-    return f"Healthy: {status.leader} leads, {left}."
+        detail = f"The cluster can tolerate the failure of {spare} of its {len(voters)} voters."
+    return f"Healthy: {status.leader} is the leader. {detail}"

@@ -35,7 +35,7 @@ class LessonAdmin(Window):
         """Link to the lesson's tasks and history."""
         return [
             *related_link_to(
-                request, DistributedTask, "Its tasks", "distributedtask_changelist", lesson=lesson.pk
+                request, DistributedTask, "View tasks", "distributedtask_changelist", lesson=lesson.pk
             ),
             *related_link_to_history(request, lesson.pk),
         ]
@@ -72,13 +72,13 @@ class LessonAdmin(Window):
             request, lessons, lambda row, by: services.archive_lesson(row.pk, by=by), done="archived"
         )
 
-    @admin.action(description="Open again", permissions=["act"])
+    @admin.action(description="Reopen", permissions=["act"])
     def open_again(self, request: HttpRequest, lessons: QuerySet[Lesson]) -> None:
         self.perform(
             request,
             lessons,
             lambda row, by: services.archive_lesson(row.pk, by=by, archived=False),
-            done="opened again",
+            done="reopened",
         )
 
 
@@ -114,13 +114,13 @@ class AffinityAdmin(Window):
     fields = list_display
     list_select_related = ("session", "lesson")
     search_fields = ("session__session_name__icontains", "lesson__title__icontains")
-    search_help_text = "Name of the session or title of the lesson."
+    search_help_text = "Session name or lesson title."
     ordering = ("session__session_name", "-affinity_score")
     actions = ("forget",)
 
-    @admin.action(description="Forget", permissions=["act"])
+    @admin.action(description="Delete", permissions=["act"])
     def forget(self, request: HttpRequest, affinities: QuerySet[SessionAffinity]) -> None:
         """Delete the selected affinities."""
         self.perform(
-            request, affinities, lambda row, by: services.delete_affinity(row.pk, by=by), done="forgotten"
+            request, affinities, lambda row, by: services.delete_affinity(row.pk, by=by), done="deleted"
         )

@@ -30,7 +30,7 @@ class LockAdmin(Window):
         """Link to the lock's history."""
         return related_link_to_history(request, lock.lock_key)
 
-    @admin.display(description="ends", ordering="expires_at")
+    @admin.display(description="expiry", ordering="expires_at")
     def ends(self, lock: DistributedLock) -> str:
         """Return the time until the lock expires."""
         return left(lock.expires_at, timezone.now())
@@ -42,7 +42,7 @@ class LockAdmin(Window):
             request,
             locks,
             action="force_release",
-            title="Take these locks from their holders?",
+            title="Force release these locks?",
             warning="The holders are not notified and may still be working. Only resources that check the "
             "fencing token are protected. The next waiter gets the lock at once.",
             verb="Force release",
@@ -55,5 +55,5 @@ class LockAdmin(Window):
             granted="fencing_token",
             news=lambda lock: f"it was acquired by {lock.owner_id}",
         )
-        self.perform_in_parts(request, locks, free, done="freed")
+        self.perform_in_parts(request, locks, free, done="released")
         return None

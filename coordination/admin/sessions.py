@@ -103,7 +103,7 @@ class AttemptInline(admin.TabularInline):
     extra = 0
     can_delete = False
     ordering = ("-started_at",)
-    verbose_name_plural = "last attempts"
+    verbose_name_plural = "recent attempts"
 
     def has_add_permission(self, request: HttpRequest, obj: Any) -> bool:
         """Refuse, because only claims create attempts."""
@@ -136,10 +136,10 @@ class SessionAdmin(Window):
     list_filter = ("status", "health_status", "tier", "provider", ("user", admin.RelatedOnlyFieldListFilter))
     list_select_related = ("lesson",)
     search_fields = ("session_name__icontains", "lesson__title__icontains")
-    search_help_text = "Name of the session or title of its lesson."
+    search_help_text = "Session name or lesson title."
     readonly_fields = ("state", "health", "average", "windows")
     fieldsets = (
-        ("Now", {"fields": ("state", "health", "lesson", "last_heartbeat", "lease_expires_at")}),
+        ("Current state", {"fields": ("state", "health", "lesson", "last_heartbeat", "lease_expires_at")}),
         (
             "Work",
             {
@@ -151,7 +151,7 @@ class SessionAdmin(Window):
             },
         ),
         (
-            "What it takes",
+            "Scheduling",
             {
                 "fields": (
                     ("tier", "provider"),
@@ -161,7 +161,7 @@ class SessionAdmin(Window):
                 )
             },
         ),
-        ("As stored", {"fields": ("user", "lease_token", "metadata"), "classes": ("collapse",)}),
+        ("Technical details", {"fields": ("user", "lease_token", "metadata"), "classes": ("collapse",)}),
     )
     actions = ("pause", "resume", "drain", "mark_failed")
     inlines = (AttemptInline, AffinityInline)
@@ -245,13 +245,13 @@ class SessionAdmin(Window):
     def lease(self, session: ClaudeSession) -> str:
         """Return the time left on the lease. Deregistering ends a lease before the row's expiry time."""
         until, now = session.lease_expires_at, timezone.now()
-        return "given back" if session.status == "offline" and until and until > now else left(until, now)
+        return "released" if session.status == "offline" and until and until > now else left(until, now)
 
     @admin.display(description="failures in a row", ordering="consecutive_failures")
     def failures(self, session: ClaudeSession) -> int:
         return session.consecutive_failures
 
-    @admin.display(description="average task")
+    @admin.display(description="average task duration")
     def average(self, session: ClaudeSession) -> str:
         """Return the mean duration of the session's tasks."""
         return "–" if session.avg_task_s is None else f"{session.avg_task_s:.1f} s"
@@ -263,12 +263,12 @@ class SessionAdmin(Window):
             "; ".join(map(_in_words, TimeWindowSerializer(session.time_windows, many=True).data)) or "always"
         )
 
-    @admin.display(description="done / failed", ordering="tasks_completed")
+    @admin.display(description="completed / failed", ordering="tasks_completed")
     def done(self, session: ClaudeSession) -> str:
         """Return the session's lifetime totals of completed and failed tasks."""
         return f"{session.tasks_completed} / {session.tasks_failed}"
 
-    @admin.action(description="Pause: keep tasks, take no more", permissions=["act"])
+    @admin.action(description="Pause: keep current tasks, take no new ones", permissions=["act"])
     def pause(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         self._set_status(request, sessions, "paused", done="paused")
 
@@ -276,9 +276,9 @@ class SessionAdmin(Window):
     def resume(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
         self._set_status(request, sessions, "idle", done="resumed")
 
-    @admin.action(description="Drain: finish tasks, take no more", permissions=["act"])
+    @admin.action(description="Drain: finish current tasks, take no new ones", permissions=["act"])
     def drain(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> None:
-        self._set_status(request, sessions, "draining", done="told to drain")
+        self._set_status(request, sessions, "draining", done="set to draining")
 
     def _set_status(
         self, request: HttpRequest, sessions: QuerySet[ClaudeSession], to: str, *, done: str
@@ -292,7 +292,7 @@ class SessionAdmin(Window):
             done=done,
         )
 
-    @admin.action(description="Mark as failed: give its tasks to others", permissions=["act"])
+    @admin.action(description="Mark as failed: requeue its tasks", permissions=["act"])
     def mark_failed(self, request: HttpRequest, sessions: QuerySet[ClaudeSession]) -> HttpResponse | None:
         """Ask for a reason, then fail the selected sessions unless they have registered again meanwhile."""
         reason = self.ask(
@@ -301,7 +301,7 @@ class SessionAdmin(Window):
             action="mark_failed",
             title="Mark as failed?",
             warning="Their tasks go back to the queue now, each using up a retry. A task with no retries "
-            "left fails for good. Their locks are freed. They get no new tasks until resumed.",
+            "left fails permanently. Their locks are released. They get no new tasks until resumed.",
             verb="Mark as failed",
         )
         if isinstance(reason, HttpResponse):

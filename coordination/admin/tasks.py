@@ -89,7 +89,7 @@ class WaitingFilter(admin.SimpleListFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return the choices. The tasks that suit no session are a subset of those that are due."""
-        return [("due", "due now"), ("unsuited", "suits no session")]
+        return [("due", "due now"), ("unsuited", "no matching session")]
 
     def queryset(self, request: HttpRequest, queryset: Any) -> QuerySet[DistributedTask]:
         """Apply the chosen filter, if any."""
@@ -122,7 +122,7 @@ class TaskAdmin(Window):
         "claimed_by__session_name__icontains",
         "lesson__title__icontains",
     )
-    search_help_text = "Beginning of the key, id, type, lesson, or name of the claiming session."
+    search_help_text = "Key prefix, id, type, lesson title, or name of the claiming session."
     show_facets = admin.ShowFacets.NEVER  # each facet would count all tasks
     ordering = ("-created_at", "-id")
     readonly_fields = (
@@ -137,11 +137,11 @@ class TaskAdmin(Window):
     )
     fieldsets = (
         (
-            "What",
+            "Task",
             {"fields": ("task_type", "idempotency_key", "id", "lesson", ("priority", "timeout"))},
         ),
         (
-            "Now",
+            "Current state",
             {
                 "fields": (
                     "state",
@@ -155,7 +155,7 @@ class TaskAdmin(Window):
         ),
         ("Input and result", {"fields": ("payload", "handed_in")}),
         (
-            "Who may take it, and when",
+            "Scheduling",
             {
                 "fields": (
                     ("required_capabilities", "required_tier", "target_session"),
@@ -165,7 +165,10 @@ class TaskAdmin(Window):
                 )
             },
         ),
-        ("As stored", {"fields": ("claim_token", "claim_ttl_s", "created_by"), "classes": ("collapse",)}),
+        (
+            "Technical details",
+            {"fields": ("claim_token", "claim_ttl_s", "created_by"), "classes": ("collapse",)},
+        ),
     )
     actions = ("requeue", "cancel")
     inlines = (AttemptInline,)
@@ -200,7 +203,7 @@ class TaskAdmin(Window):
     def state(self, task: DistributedTask) -> SafeString:
         return badge(task.status)
 
-    @admin.display(description="time-out")
+    @admin.display(description="timeout")
     def timeout(self, task: DistributedTask) -> str:
         """Return the time limit of each attempt."""
         return f"{task.timeout_s:.10g} s" if task.timeout_s else "none"
@@ -231,7 +234,7 @@ class TaskAdmin(Window):
         """Return the retries used out of those allowed."""
         return f"{task.retry_count} of {task.max_retries}"
 
-    @admin.display(description="why")
+    @admin.display(description="details")
     def why(self, task: DistributedTask) -> SafeString | str:
         """Return a link to the explanation for a live task, or the error message for a finished one."""
         if task.is_final():
@@ -252,7 +255,7 @@ class TaskAdmin(Window):
         try:
             explained = services.explain_task(task_id)
         except NotAvailable as error:
-            messages.error(request, f"No answer from the cluster: {error.detail}.")
+            messages.error(request, f"No response from the cluster: {error.detail}.")
         return self.page(
             request,
             "admin/coordination/explain.html",
@@ -276,7 +279,9 @@ class TaskAdmin(Window):
         oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MAX]
         self.perform_in_parts(request, oldest, _requeue, done="requeued")
         if count > ROWS_MAX:
-            words = f"These were the oldest {ROWS_MAX} of {count}. Filter by status and select the others."
+            words = (
+                f"Only the oldest {ROWS_MAX} of {count} were processed. Filter by status and select the rest."
+            )
             messages.warning(request, words)
 
     @admin.action(description="Cancel", permissions=["act"])
@@ -292,7 +297,7 @@ class TaskAdmin(Window):
             tasks,
             action="cancel",
             title="Cancel these tasks?",
-            warning="A session that holds one is told with its next heartbeat and can no longer submit a result. "
+            warning="A session working on one is notified at its next heartbeat and can no longer submit a result. "
             "Dependent tasks fail or stop waiting, according to their on_dependency_failure.",
             verb="Cancel tasks",
         )
@@ -321,18 +326,18 @@ def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:
 def answer_of(explained: dict[str, Any]) -> str:
     """Summarize in one sentence why a task is or is not assigned."""
     if explained["session_name"]:
-        return f"{explained['session_name']} has it."
+        return f"This task is claimed by {explained['session_name']}."
     if explained["obstacles"]:
-        return f"Nobody may take it yet: {', '.join(explained['obstacles'])}."
+        return f"This task cannot be claimed yet: {', '.join(explained['obstacles'])}."
     candidates = explained["candidates"]
     able = next((one["session_name"] for one in candidates if not one["reasons"]), "")
     if able:
-        return f"{able} suits it best; any that suits may take it when its turn comes."
+        return f"{able} is the best match. Any eligible session can claim this task when its turn comes."
     if not candidates:
         return "No session is online."
     reasons = Counter(reason for one in candidates for reason in one["reasons"])
     reason, count = reasons.most_common(1)[0]
-    return f"No session can take it: {_words(reason)}, {count} of {len(candidates)}."
+    return f"No session can claim this task: {_words(reason)} ({count} of {len(candidates)} sessions)."
 
 
 def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str]]]:
@@ -340,7 +345,7 @@ def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str
     return [
         (
             one["session_name"],
-            ", ".join(_words(reason) for reason in one["reasons"]) or "suits",
+            ", ".join(_words(reason) for reason in one["reasons"]) or "eligible",
             {part: f"{value / 1000:.2f}" for part, value in (one["score"] or {}).items()},
         )
         for one in explained.get("candidates", ())
@@ -363,7 +368,7 @@ class AttemptAdmin(Window):
     list_filter = ("outcome", "started_at")
     list_select_related = ("task", "session")
     search_fields = ("session__session_name__icontains", "task__idempotency_key__startswith")
-    search_help_text = "Name of the session or beginning of the task's key."
+    search_help_text = "Session name or task key prefix."
     show_facets = admin.ShowFacets.NEVER  # each facet would count all attempts
     ordering = ("-started_at",)
 
@@ -380,7 +385,7 @@ class AttemptAdmin(Window):
     def state(self, attempt: TaskAttempt) -> SafeString:
         return badge(attempt.outcome)
 
-    @admin.display(description="lasted")
+    @admin.display(description="duration")
     def lasted(self, attempt: TaskAttempt) -> str:
         """Return the attempt's duration, or a dash if it is running or a clock correction made it negative."""
         if attempt.ended_at is None or attempt.ended_at < attempt.started_at:

@@ -120,7 +120,7 @@ def related_link_to(
 
 def related_link_to_history(request: HttpRequest, subject: object) -> list[RelatedLink]:
     """Return a link to the audit log, filtered by `subject`."""
-    return related_link_to(request, ProjectionState, "Its history", "events", subject=subject)
+    return related_link_to(request, ProjectionState, "History", "events", subject=subject)
 
 
 class Window(window.Window):
@@ -160,7 +160,7 @@ class Window(window.Window):
                     if isinstance(error, NotAvailable)
                     else f"{which} may have changed"
                 )
-                messages.error(request, f"No answer from the cluster: {known}. Try again in a moment.")
+                messages.error(request, f"No response from the cluster: {known}. Try again in a moment.")
                 break
             except CoordinationError as error:
                 answers = [error] * len(part)
@@ -173,7 +173,7 @@ class Window(window.Window):
         for refusal in refusals[:REFUSALS_TOLD]:
             messages.warning(request, refusal)
         if untold := refusals[REFUSALS_TOLD:]:
-            messages.warning(request, f"And {len(untold)} more could not be changed.")
+            messages.warning(request, f"{len(untold)} more could not be changed.")
         if changed:
             with suppress(NotAvailable):  # the action succeeded even if the projection lags
                 selectors.wait_until_projected(selectors.applied_revision(), selectors.WRITE_SHOWN_S)

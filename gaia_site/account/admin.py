@@ -44,7 +44,7 @@ class PersonForm(UserChangeForm):
         """Reject the form if the user has changed since the page was opened."""
         if self.cleaned_data.get("opened") not in ("", self.initial["opened"]):
             raise forms.ValidationError(
-                "Nothing was saved: this person has been changed since you opened the page. Reload it."
+                "Nothing was saved: this user has changed since you opened the page. Reload it and try again."
             )
         return super().clean()
 
@@ -91,7 +91,7 @@ class PersonAdmin(RowPage, UserAdmin):
         """Return "on" or "off"."""
         return "on" if user.has_factor else "off"
 
-    @admin.action(description="Invite: links with which they choose a password", permissions=["change"])
+    @admin.action(description="Invite: create a link to set a password", permissions=["change"])
     def invite(self, request: HttpRequest, users: QuerySet[User]) -> HttpResponse | None:
         """Show one user's invitation link, or download a mail-merge CSV for several.
 
@@ -119,7 +119,7 @@ class PersonAdmin(RowPage, UserAdmin):
             return self.page(
                 request,
                 "admin/gaia_site/invitation.html",
-                "The invitation",
+                "Invitation link",
                 invited=rows[0],
                 link=links[0],
                 days=days,
@@ -137,7 +137,9 @@ class PersonAdmin(RowPage, UserAdmin):
         """Remove second factors after confirmation, but never one's own, which requires password and code."""
         rows = list(users.filter(has_factor=True).exclude(pk=request.user.pk))
         if not rows:
-            words = "None of these has a second factor that you can remove. Your own is under Second factor."
+            words = (
+                "No selected user has a second factor you can remove. Manage your own under Second factor."
+            )
             self.message_user(request, words, messages.WARNING)
             return None
         if "confirmed" not in request.POST:
@@ -151,13 +153,14 @@ class PersonAdmin(RowPage, UserAdmin):
         """Lock users out after confirmation, but never oneself, who might be the last admin."""
         rows = list(users.exclude(pk=request.user.pk))
         if not rows:
-            self.message_user(request, "Another admin has to lock you out.", messages.WARNING)
+            self.message_user(request, "You cannot lock yourself out. Ask another admin.", messages.WARNING)
             return None
         if "confirmed" not in request.POST:
-            return self._ask(request, "lock_out", "Lock out?", rows)
+            return self._ask(request, "lock_out", "Lock out these users?", rows)
         for user in rows:
             lock_out(user, by=request.user)
-        self.message_user(request, f"{len(rows)} locked out. A new password lets them in again.")
+        locked = f"{len(rows)} user{'s' if len(rows) != 1 else ''}"
+        self.message_user(request, f"{locked} locked out. They need a new password to sign in again.")
         return None
 
     def _ask(self, request: HttpRequest, action: str, title: str, rows: list[User]) -> HttpResponse:

@@ -62,7 +62,7 @@ class PasswordReauthForm(SignInForm):
 
     error_messages: ClassVar = {
         **SignInForm.error_messages,
-        "invalid_login": gettext_lazy("The password is wrong. Capital letters count."),
+        "invalid_login": gettext_lazy("The password is wrong. Passwords are case-sensitive."),
     }
 
     def __init__(self, request: HttpRequest) -> None:
@@ -112,7 +112,9 @@ class NewPasswordFields(SetPasswordMixin, forms.Form):
     new_password1, new_password2 = SetPasswordMixin.create_password_fields(
         gettext_lazy("New password"), gettext_lazy("New password again")
     )
-    new_password1.help_text = gettext_lazy("At least 12 characters. A few unrelated words do well.")
+    new_password1.help_text = gettext_lazy(
+        "At least 12 characters. A few unrelated words make a good password."
+    )
     new_password2.help_text = ""
 
     owner: User
@@ -136,7 +138,7 @@ class NewPasswordForm(NewPasswordFields, PasswordReauthForm):
 
 
 INVITATION_IS_OVER = gettext_lazy(
-    "This link was used already, is too old or is incomplete. Ask your admin for a new one."
+    "This link has already been used, has expired or is incomplete. Ask your admin for a new one."
 )
 
 

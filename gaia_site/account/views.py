@@ -103,7 +103,7 @@ def scan(request: HttpRequest) -> HttpResponse:
                 request.session[CODE_SHOWN] = True
                 request.session.cycle_key()
             return _page(request, "recovery_codes", recovery=recovery, is_new=True)
-        form.add_error("code", _("This code is wrong. Is the clock of your device right?"))
+        form.add_error("code", _("This code is wrong. Check that your device’s clock is correct."))
     picture = codes.as_qr_code(secret, name=f"{request.user.get_username()}@{_host(request)}")
     return _page(request, "scan", form=form, picture=picture, secret=codes.as_text(secret))
 

@@ -59,7 +59,7 @@ def test_invitation_link_sets_a_password_only_once(as_ada, ben):
     assert opens(link.partition("#")[2])
 
     assert "is set" in choose(link).text
-    assert "was used already" in choose(link, "yet-another-password").text
+    assert "has already been used" in choose(link, "yet-another-password").text
 
     assert signs_in("ben", NEW)
     history = LogEntry.objects.filter(object_id=ben.pk).order_by("pk")

@@ -36,7 +36,7 @@ def test_lock_out_confirmation_lists_the_keys_and_revokes_nothing(ada, as_ada, a
 def test_lock_out_works_from_the_users_change_page(ada, as_ada, admin_client):
     page = f"{USERS}{ada.pk}/change/"
 
-    assert "Lock out?" in admin_client.post(page, {"action": "lock_out", "select_across": 1}).text
+    assert "Lock out these users?" in admin_client.post(page, {"action": "lock_out", "select_across": 1}).text
     assert is_signed_in(as_ada)
     answer = admin_client.post(page, {"action": "lock_out", "_selected_action": ada.pk, "confirmed": 1})
 
@@ -186,7 +186,7 @@ def test_stale_user_form_does_not_restore_revoked_access(ada, admin_client, take
 
     if taken:
         assert not row.values_list(taken, flat=True).get()
-        assert "has been changed since" in answer.text
+        assert "has changed since" in answer.text
     else:
         assert row.get().first_name == "Augusta"
 

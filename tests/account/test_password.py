@@ -19,7 +19,7 @@ def test_password_change_ends_every_session_but_the_current_one(ada, as_ada):
     type(ada).objects.update(is_staff=False, is_superuser=False)
     other = halfway()
 
-    assert "is changed" in as_ada.post(PAGE, CHANGE).text
+    assert "was changed" in as_ada.post(PAGE, CHANGE).text
 
     assert [is_signed_in(one) for one in (as_ada, other, halfway(), halfway(NEW))] == [
         True,

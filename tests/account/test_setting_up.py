@@ -72,7 +72,7 @@ def test_unconfirmed_secret_is_not_enrolled(as_ada):
 
     answer = as_ada.post(f"{FACTOR}scan/", {"code": phone.code(ahead_s=300)})
 
-    assert "clock of your device" in answer.text
+    assert "device’s clock" in answer.text
     assert is_signed_in(halfway())
 
 
@@ -218,7 +218,7 @@ def removal(user, **more):
 
 
 def test_admin_removes_another_users_second_factor_after_confirmation(ada, phone, as_ada, admin_client):
-    assert "Make sure" in admin_client.post(USERS, removal(ada)).text
+    assert "Verify their identity" in admin_client.post(USERS, removal(ada)).text
     assert is_signed_in(as_ada)
 
     admin_client.post(USERS, removal(ada, confirmed=1))

@@ -154,14 +154,14 @@ def test_pending_sign_in_ends_on_deactivation_or_password_change(ada, phone, cha
     client = halfway()
     type(ada).objects.update(**change)
 
-    assert "This sign-in is over" in client.post(CODE, {"code": phone.code()}).text
+    assert "This sign-in has expired" in client.post(CODE, {"code": phone.code()}).text
 
 
 def test_pending_sign_in_ends_when_the_second_factor_is_replaced(ada, phone):
     client = halfway()
     recovery = factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
 
-    assert "This sign-in is over" in client.post(CODE, {"code": recovery[0]}).text
+    assert "This sign-in has expired" in client.post(CODE, {"code": recovery[0]}).text
 
 
 def test_enrolment_ends_a_sign_in_whose_response_is_not_yet_sent(ada, monkeypatch):
@@ -182,7 +182,7 @@ def test_session_fixation_does_not_reach_the_code_step(client, phone):
     planted.cookies["sessionid"] = client.session.session_key
     client.post("/sign-in/", RIGHT)
 
-    assert "This sign-in is over" in planted.get(CODE).text
+    assert "This sign-in has expired" in planted.get(CODE).text
 
 
 def test_session_cookie_with_a_nul_byte_is_treated_as_anonymous(client):

@@ -216,7 +216,7 @@ def test_fleet_counts_give_the_oldest_waiting_tasks_age_since_creation(client, o
     DistributedTask.objects.create(idempotency_key="again", created_at=timezone.now() - timedelta(days=7))
 
     assert re.search(
-        r"1 task waits, the oldest was created [^·]+ ago ·", page(client, "coordination_fleet_counts")
+        r"1 task waiting, the oldest created [^·]+ ago ·", page(client, "coordination_fleet_counts")
     )
 
 
@@ -232,7 +232,7 @@ def test_explain_page_reports_a_task_as_not_held_only_if_the_cluster_answered(
 
     text = page(client, "coordination_task_explain", DistributedTask.objects.get().pk)
 
-    assert ("does not hold this task" in text) is is_answered
+    assert ("not in the cluster's queue" in text) is is_answered
 
 
 @pytest.mark.parametrize(("count", "is_cut"), [(99, False), (100, True)])
@@ -245,7 +245,7 @@ def test_explain_page_notes_when_the_candidate_list_may_be_truncated(
 
     text = page(client, "coordination_task_explain", DistributedTask.objects.get().pk)
 
-    assert ("At most 100 are listed" in text) is is_cut
+    assert ("At most 100 sessions are listed" in text) is is_cut
 
 
 def test_session_status_counters_filter_the_list(client, operator, fleet):
@@ -294,7 +294,7 @@ def test_index_links_to_waiting_tasks_oldest_first_each_with_its_explain_page(cl
         for key, age in (("old", 9), ("new", 1))
     )
 
-    address = re.search(r'<a href="([^"]+)"[^>]*><b>2</b>tasks wait', page(client, "index"))[1]
+    address = re.search(r'<a href="([^"]+)"[^>]*><b>2</b>tasks waiting', page(client, "index"))[1]
     waiting = client.get(address.replace("&amp;", "&")).content.decode()
     why = reverse("admin:coordination_task_explain", args=[old.pk])
 
@@ -305,11 +305,11 @@ def test_index_links_to_waiting_tasks_oldest_first_each_with_its_explain_page(cl
 def test_index_flags_waiting_tasks_only_if_no_session_is_working(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="waits", task_type="bug_fix")
     ClaudeSession.objects.update(max_concurrent_tasks=1)
-    assert re.search(r'<a href="[^"]+"><b>1</b>tasks wait, nobody is free', page(client, "index"))
+    assert re.search(r'<a href="[^"]+"><b>1</b>tasks waiting, no session available', page(client, "index"))
 
     ClaudeSession.objects.update(status="failed")
     DistributedTask.objects.update(status="pending", claimed_by=None, claim_expires_at=None)
-    assert 'class="is-bad"><b>2</b>tasks wait, nobody works' in page(client, "index")
+    assert 'class="is-bad"><b>2</b>tasks waiting, no session working' in page(client, "index")
 
 
 def test_task_scheduled_for_later_is_not_counted_as_waiting(client, operator, fleet):
@@ -318,8 +318,8 @@ def test_task_scheduled_for_later_is_not_counted_as_waiting(client, operator, fl
         status="pending", claimed_by=None, claim_expires_at=None, run_after=timezone.now() + timedelta(days=1)
     )
 
-    assert "<b>0</b>tasks wait</a>" in page(client, "index")
-    assert "0 tasks wait ·" in page(client, "coordination_fleet_counts")
+    assert "<b>0</b>tasks waiting</a>" in page(client, "index")
+    assert "0 tasks waiting ·" in page(client, "coordination_fleet_counts")
     assert "k1</a>" not in page(client, "coordination_distributedtask_changelist", waiting="due")
 
 
@@ -349,13 +349,15 @@ def test_index_counts_and_links_the_tasks_that_suit_no_session(client, operator,
     ]
     for number, wish in enumerate(suited):
         DistributedTask.objects.create(idempotency_key=f"suited-{number}", **wish)
-    assert "suit no session" not in page(client, "index")
+    assert "match no session" not in page(client, "index")
 
     tasks = [
         DistributedTask.objects.create(idempotency_key=str(n), **wish) for n, wish in enumerate(unsuited)
     ]
 
-    told = re.search(r'<a href="([^"]+)" class="is-bad"><b>7</b>tasks suit no session', page(client, "index"))
+    told = re.search(
+        r'<a href="([^"]+)" class="is-bad"><b>7</b>tasks match no session', page(client, "index")
+    )
     assert set(client.get(told[1].replace("&amp;", "&")).context["cl"].result_list) == set(tasks)
 
 
@@ -375,7 +377,7 @@ def test_suiting_no_session_query_has_a_constant_number_of_parameters(fleet):
     [
         ("claudesession", "mark_failed", "Mark as failed?"),
         ("distributedtask", "cancel", "Cancel these tasks?"),
-        ("distributedlock", "force_release", "Take these locks"),
+        ("distributedlock", "force_release", "Force release these locks"),
     ],
 )
 def test_irreversible_action_requires_confirmation_with_a_reason(
@@ -451,14 +453,14 @@ def test_action_on_a_lock_that_is_already_gone_changes_nothing(client, operator,
 
     answer = client.post(address, {"action": "force_release", "select_across": "1"}, follow=True)
 
-    assert "That lock is gone: nothing was changed." in answer.content.decode()
+    assert "That lock no longer exists. Nothing was changed." in answer.content.decode()
 
 
 def test_lesson_page_links_to_its_tasks(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="of-no-lesson", task_type="survey")
     lesson = client.get(reverse("admin:coordination_lesson_change", args=[fleet[0].lesson_id]))
 
-    tasks = client.get(way(lesson, "Its tasks"))
+    tasks = client.get(way(lesson, "View tasks"))
 
     assert [task.idempotency_key for task in tasks.context["cl"].result_list] == ["k1"]
 
@@ -517,12 +519,28 @@ JUST_JOINED_S = 0.0
 @pytest.mark.parametrize(
     ("answered_by", "seen_s", "words"),
     [
-        ("leader", [0.1, 0.1], "1 of 3 may fail"),
-        ("leader", [0.1, 600.0], "n2 away or still joining, no other may fail"),
-        ("leader", [0.1, None, 0.1, 0.1], "n2 away or still joining, 1 more may fail"),
-        ("leader", [9.0, 9.0], "n1 and n2 away or still joining, no other may fail"),
-        ("leader", [0.1, JUST_JOINED_S], "n2 away or still joining, no other may fail"),
-        ("follower", [None, None], "but did not report on its members"),
+        ("leader", [0.1, 0.1], "The cluster can tolerate the failure of 1 of its 3 voters"),
+        (
+            "leader",
+            [0.1, 600.0],
+            "n2 is unreachable or still joining. The cluster can tolerate no more failures",
+        ),
+        (
+            "leader",
+            [0.1, None, 0.1, 0.1],
+            "n2 is unreachable or still joining. The cluster can tolerate 1 more failure",
+        ),
+        (
+            "leader",
+            [9.0, 9.0],
+            "n1 and n2 are unreachable or still joining. The cluster can tolerate no more failures",
+        ),
+        (
+            "leader",
+            [0.1, JUST_JOINED_S],
+            "n2 is unreachable or still joining. The cluster can tolerate no more failures",
+        ),
+        ("follower", [None, None], "Member status is unavailable"),
     ],
 )
 def test_cluster_summary_subtracts_absent_members_from_the_failure_tolerance(answered_by, seen_s, words):
@@ -536,7 +554,7 @@ def test_cluster_summary_subtracts_absent_members_from_the_failure_tolerance(ans
     ]
     status = SimpleNamespace(role=answered_by, leader="n0", trouble="", members=members)
 
-    assert sentence_of(status).endswith(f": n0 leads, {words}.")
+    assert sentence_of(status) == f"Healthy: n0 is the leader. {words}."
 
 
 @pytest.mark.parametrize(
@@ -607,7 +625,7 @@ def test_audit_log_and_subject_pages_link_to_each_other(client, operator, histor
     assert [line.subject for line in lines if not line.address] == ["no-uuid", "east/2", "cluster"]
     assert {line.facts for line in lines} == {"attempt 2"}
     for line in lines[:4]:
-        back = client.get(way(client.get(line.address), "Its history"))
+        back = client.get(way(client.get(line.address), "History"))
         assert back.context["lines"][0] == line
         assert f">{line.event.subject}<" in back.text  # the value to search for
 
@@ -636,7 +654,7 @@ def test_audit_log_does_not_name_or_link_rows_that_the_user_may_not_view(client,
 
 def test_audit_log_filters_by_subject_and_kind_and_tolerates_bad_parameters(client, operator, fleet):
     assert "session_failed" in page(client, "coordination_events", subject="east/2")
-    assert "No event" in page(client, "coordination_events", kind="task_claimed")
+    assert "No events found" in page(client, "coordination_events", kind="task_claimed")
     assert page(client, "coordination_events", before="x", actor="\0")
 
 
@@ -814,7 +832,7 @@ def test_cluster_page_offers_leadership_transfer_only_to_followers():
 
     page = render_to_string("admin/coordination/cluster.html", context)
 
-    assert [name for name in roles if f'aria-label="Let {name} lead"' in page] == ["b"]
+    assert [name for name in roles if f'aria-label="Make leader: {name}"' in page] == ["b"]
     assert [name for name in roles if f'aria-label="Remove {name}"' in page] == list(roles)
 
 
@@ -893,7 +911,7 @@ def test_requeuing_many_claimed_tasks_names_five_and_counts_the_rest(client, ope
     )
 
     assert answer.text.count("is claimed by east/1") == 5
-    assert "And 3 more" in answer.text
+    assert "3 more could not be changed." in answer.text
 
 
 def test_requeuing_too_many_tasks_takes_the_oldest(client, operator, fleet, monkeypatch):
@@ -922,23 +940,28 @@ def judged(name, *reasons):
 @pytest.mark.parametrize(
     ("holder", "obstacles", "candidates", "sentence"),
     [
-        ("a", ["claimed by a"], [judged("a")], "a has it."),
-        ("", ["waits for task 7"], [judged("a")], "Nobody may take it yet: waits for task 7."),
+        ("a", ["claimed by a"], [judged("a")], "This task is claimed by a."),
+        ("", ["waits for task 7"], [judged("a")], "This task cannot be claimed yet: waits for task 7."),
         (
             "",
             [],
             [judged("b"), judged("a", "failed")],
-            "b suits it best; any that suits may take it when its turn comes.",
+            "b is the best match. Any eligible session can claim this task when its turn comes.",
         ),
         ("", [], [], "No session is online."),
         (
             "",
             [],
             [judged("a", "no_room"), judged("b", "failed", "lacks gpu"), judged("c", "lacks gpu")],
-            "No session can take it: lacks gpu, 2 of 3.",
+            "No session can claim this task: lacks gpu (2 of 3 sessions).",
         ),
-        ("", [], [judged("a", "no_room")], "No session can take it: no room, 1 of 1."),
-        ("", [], [judged("a", "lacks cuda_12")], "No session can take it: lacks cuda_12, 1 of 1."),
+        ("", [], [judged("a", "no_room")], "No session can claim this task: no room (1 of 1 sessions)."),
+        (
+            "",
+            [],
+            [judged("a", "lacks cuda_12")],
+            "No session can claim this task: lacks cuda_12 (1 of 1 sessions).",
+        ),
     ],
 )
 def test_task_explanation_is_summarized_in_one_sentence(holder, obstacles, candidates, sentence):

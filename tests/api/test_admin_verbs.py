@@ -130,7 +130,7 @@ def test_releasing_a_lock_from_its_page_redirects_to_the_lock_list(site, operato
     page = press(operator, "distributedlock", key, "force_release")
 
     assert page.redirect_chain == [(reverse("admin:coordination_distributedlock_changelist"), 302)]
-    assert "1 lock was freed." in page.content.decode()
+    assert "1 lock was released." in page.content.decode()
 
 
 def test_admin_explains_cancels_and_requeues_a_task(site, operator, name):
@@ -221,7 +221,7 @@ def test_bulk_actions_on_sessions_and_locks_each_make_one_submission(site, opera
 
     assert "3 sessions were paused" in act(operator, "claudesession", "pause", *sessions)
     assert "3 sessions were marked" in act(operator, "claudesession", "mark_failed", *sessions, **why)
-    assert "2 locks were freed" in act(operator, "distributedlock", "force_release", *locks, **why)
+    assert "2 locks were released" in act(operator, "distributedlock", "force_release", *locks, **why)
     assert posts == [3, 3, 2]
 
 
@@ -241,7 +241,7 @@ def test_bulk_action_shows_five_refusals_and_counts_the_rest(site, operator, nam
     text = act(operator, "distributedtask", "requeue", *made)
 
     assert text.count('class="warning"') == 6
-    assert "And 3 more" in text
+    assert "3 more could not be changed." in text
 
 
 def test_force_release_action_frees_a_held_lock(site, operator, name):
@@ -269,7 +269,7 @@ def test_force_release_skips_a_lock_reacquired_since_the_confirmation_page(site,
 
     text = act(operator, "distributedlock", "force_release", kept, passed, reason="a hangs", **form)
 
-    assert "1 lock was freed" in text
+    assert "1 lock was released" in text
     assert ": it was acquired by b after this form was opened, so it was left unchanged." in text
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
 
@@ -302,7 +302,7 @@ def test_lock_with_special_characters_in_its_key_is_shown_and_released(site, ope
     (link,) = re.findall(r'field-lock_key"><a href="([^"]+)"', listed.content.decode())
 
     assert html.escape(key) in operator.get(html.unescape(link)).content.decode()
-    assert "1 lock was freed" in act(
+    assert "1 lock was released" in act(
         operator, "distributedlock", "force_release", key, reason="a", confirmed="1"
     )
 
@@ -326,7 +326,7 @@ def test_admin_actions_archive_a_lesson_and_delete_an_affinity(site, operator, n
 def test_cluster_page_summarizes_health_in_one_sentence(site, operator):
     text = operator.get(reverse("admin:coordination_projectionstate_changelist")).content.decode()
 
-    assert "Healthy: n0 leads, one node, none may fail." in text
+    assert "Healthy: n0 is the leader. A single node cannot tolerate a failure." in text
 
 
 def test_fleet_counts_warn_of_stale_data_when_the_cluster_is_in_trouble(site, operator, monkeypatch):
@@ -350,7 +350,7 @@ def test_standalone_cluster_page_explains_clustering_instead_of_offering_to_add_
     text = operator.get(reverse("admin:coordination_projectionstate_changelist")).content.decode()
 
     assert "Add a member" not in text
-    assert "Start it again with <code>CLUSTER_ENABLED=true</code>" in text
+    assert "restart it with <code>CLUSTER_ENABLED=true</code>" in text
 
 
 def test_cluster_page_offers_to_add_a_member_when_clustering_is_enabled(site, operator, monkeypatch):

@@ -137,7 +137,7 @@ def is_listed(page: Page, model: str, asked: str) -> bool:
 
 
 def give_reason(page: Page, verb: str) -> None:
-    page.get_by_label("Reason, for the history").fill("Said so in the browser")
+    page.get_by_label("Reason (saved in the audit log)").fill("Said so in the browser")
     page.get_by_role("button", name=verb).click()
     page.locator(".messagelist .success").wait_for()
 
@@ -191,11 +191,11 @@ def test_admin_index_shows_no_answer_instead_of_healthy_while_polls_fail(desk: P
     part = desk.locator("#needs-now")
 
     desk.route("**/needs-now/", lambda one: one.fulfill(status=503))
-    expect(part).to_contain_text("No answer")
+    expect(part).to_contain_text("Could not refresh")
     expect(part).not_to_contain_text("Healthy")
 
     desk.unroute("**/needs-now/")
-    expect(part).to_contain_text("tasks wait")
+    expect(part).to_contain_text("tasks waiting")
 
 
 def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:
@@ -203,7 +203,7 @@ def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:
     part = desk.locator("#fleet-counts")
 
     desk.route("**/counts/", lambda one: one.fulfill(status=503))
-    expect(part).to_contain_text("No answer")
+    expect(part).to_contain_text("Could not refresh")
     expect(part).not_to_contain_text("idle")
 
     desk.unroute("**/counts/")
@@ -281,7 +281,7 @@ def test_cancelling_a_task_on_its_page_records_the_reason_in_its_history(desk: P
 
     assert desk.url.endswith(f"{task}/change/")
     eventually(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
-    desk.get_by_role("link", name="Its history").click()
+    desk.get_by_role("link", name="History").click()
     expect(desk.get_by_role("row", name="task_cancelled")).to_contain_text("Said so in the browser")
 
 

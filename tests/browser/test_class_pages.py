@@ -242,7 +242,7 @@ def test_backtest_is_requested_run_by_a_worker_and_saved_as_a_profile(as_admin: 
     as_admin.get_by_label("Changes").fill("error_streak.enabled=false")
 
     as_admin.get_by_role("button", name="Run the back-test").click()
-    as_admin.get_by_role("heading", name="Volume, and what teachers made of it").wait_for(timeout=120_000)
+    as_admin.get_by_role("heading", name="Alert volume and teacher feedback").wait_for(timeout=120_000)
 
     assert heard == []
     assert broken_rules(as_admin) == []

@@ -37,7 +37,7 @@ def test_invitation_sets_a_password_once_and_its_token_is_in_no_request_url(
     check(page, "Choose your password")
 
     page.goto(link)
-    expect(page.get_by_role("alert")).to_contain_text("This link was used already")
+    expect(page.get_by_role("alert")).to_contain_text("This link has already been used")
     check(page, "Your invitation")
     page.get_by_role("link", name="Sign in with a password").click()
     go_on(page, "Sign in", **{"User name": "hedy", "Password": CHOSEN})

@@ -49,7 +49,7 @@ def test_teacher_sets_up_a_second_factor_and_signs_in_with_it(tablet: BrowserCon
     assert page.locator("img.qr").evaluate("picture => picture.naturalWidth") > 0
     phone = Phone.typed(page.locator("#secret").inner_text())
     go_on(page, "Turn on", Code=phone.code())
-    check(page, "Keep your recovery codes")
+    check(page, "Save your recovery codes")
     with page.expect_download() as saving:
         page.get_by_role("link", name="Download").click()
     assert saving.value.path().read_text().split() == page.locator("#recovery-codes li").all_inner_texts()

@@ -76,7 +76,7 @@ def test_cluster_is_unhealthy_while_postgresql_is_read_only(monkeypatch):
     status = services.cluster_status()
 
     assert not status.healthy
-    assert sentence_of(status) == "In trouble: PostgreSQL is not accepting writes."
+    assert sentence_of(status) == "Unhealthy: PostgreSQL is not accepting writes."
 
 
 @pytest.mark.usefixtures("live_node")
@@ -402,7 +402,9 @@ def test_member_lag_is_shown_only_when_a_leader_reports_it(believes, admin_clien
 def test_only_the_leader_reports_an_unreachable_majority(believes):
     """A follower is only ever in contact with the leader."""
     believes("follower", ("leader", None), *[("follower", None)] * 3)
-    assert sentence_of(services.cluster_status()) == "Healthy: n1 leads, but did not report on its members."
+    assert (
+        sentence_of(services.cluster_status()) == "Healthy: n1 is the leader. Member status is unavailable."
+    )
 
     believes("leader", ("follower", 0.1), *[("follower", None)] * 3)
     assert services.cluster_status().trouble == "the leader cannot reach a majority of the nodes"

@@ -48,7 +48,7 @@ def test_app_health_page_shows_advice_items_and_sdk_versions(operator, counts):
 
     assert ADVICE["bad_id"] in text
     assert "item-9" in text
-    assert "not told" in text
+    assert "not reported" in text
     assert "1.0.0 (80)" in text
     assert "validate_only=1" in text
 
@@ -66,7 +66,7 @@ def test_health_pages_show_their_start_hour_capped_counts_and_scope(operator, co
     assert of_piano.context["since"].time().isoformat().endswith(":00:00")
     assert "20+, 0, 0" in of_all.content.decode()
     assert "xAPI" in of_piano.context["reasons"][0][2]
-    assert "Not counted here" in page(operator, "usability_app_health", "quiet-app").content.decode()
+    assert "These counts exclude" in page(operator, "usability_app_health", "quiet-app").content.decode()
 
 
 def test_change_lists_link_to_the_health_pages(operator, counts):

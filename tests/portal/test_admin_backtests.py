@@ -69,12 +69,12 @@ def test_backtest_is_queued_run_and_its_result_shown(operator, classroom, wrong_
     answer = operator.post(reverse(ADD), asked(classroom, wrong_answers))
     row = BackTest.objects.get()
     assert answer["Location"] == reverse("admin:usability_backtest_change", args=[row.pk])
-    assert "Waits for a worker" in operator.get(answer["Location"]).content.decode()
+    assert "Waiting for a worker" in operator.get(answer["Location"]).content.decode()
 
     queue.run_next(processes=1)
 
     page = operator.get(answer["Location"]).content.decode()
-    assert "10 metrics of" in page
+    assert "10 metrics from" in page
     assert "error_streak.enabled=false" in page
     assert reverse("portal:student", args=[classroom.pk, "s-0"]) in page
     fragment = operator.get(reverse("admin:usability_backtest_state", args=[row.pk])).content.decode()
@@ -345,7 +345,7 @@ def test_backtest_link_preselects_the_class_app_and_version(operator, classroom,
     App.objects.create(name="piano")
     row = DetectorProfile.objects.create(classroom=classroom, app_name="piano", state=state)
 
-    form = link_on_the_page_of(operator, row, "Back-test it").content.decode()
+    form = link_on_the_page_of(operator, row, "Run a back-test").content.decode()
     answer = operator.post(reverse(ADD), asked(classroom, timezone.now(), profile=str(row.pk)))
 
     assert re.findall(r'<option value="([^"]*)" selected', form) == [str(classroom.pk), "piano", str(row.pk)]
@@ -363,7 +363,7 @@ def test_backtest_of_a_version_with_unknown_parameters_shows_an_error(operator, 
 def test_version_for_an_unregistered_app_is_backtested_for_that_app(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom, app_name="piano")
 
-    form = link_on_the_page_of(operator, row, "Back-test it").text
+    form = link_on_the_page_of(operator, row, "Run a back-test").text
     operator.post(reverse(ADD), asked(classroom, timezone.now(), profile=str(row.pk), app_name="piano"))
 
     assert '<option value="piano" selected' in form
@@ -391,7 +391,7 @@ def test_draft_page_lists_non_default_values_and_promises_no_shadow_counts(opera
     page = operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).content.decode()
 
     assert "late_s is 60 (default 600)" in page
-    assert "is counted when it is over" not in page
+    assert "Counts are added at the end" not in page
 
 
 def test_new_version_of_an_archived_class_profile_keeps_that_class(operator, classroom):
@@ -483,10 +483,10 @@ def test_alert_and_intervention_pages_describe_reason_and_effect_in_words(operat
     of_alert = operator.get(reverse("admin:usability_teacherdashboardalert_change", args=[alert.pk]))
     of_help = operator.get(reverse("admin:usability_intervention_change", args=[given.pk]))
 
-    assert "What was done" in of_alert.content.decode()
+    assert ">Response<" in of_alert.content.decode()
     assert "5 wrong answers in a row on item 8" in of_alert.content.decode()
     assert "more right after: 20 % right before (10 answers), 90 % after (10)" in of_help.content.decode()
-    assert "not proof of what helped" in of_help.content.decode()
+    assert "does not prove that the help worked" in of_help.content.decode()
 
 
 def test_page_of_an_interrupting_alert_shows_no_held_back_reason(operator, alert):
@@ -495,7 +495,7 @@ def test_page_of_an_interrupting_alert_shows_no_held_back_reason(operator, alert
 
     page = operator.get(reverse("admin:usability_teacherdashboardalert_change", args=[alert.pk]))
 
-    assert "calls the teacher" in page.content.decode()
+    assert "interrupts the teacher" in page.content.decode()
     assert "already told" not in page.content.decode()
 
 
@@ -522,7 +522,7 @@ def test_event_page_shows_findings_with_their_thresholds(operator, classroom):
     page = operator.get(reverse("admin:usability_frustrationevent_change", args=[event.pk])).content.decode()
 
     assert "error streak: 5 in a row – in a row 5 (threshold 3)" in page
-    assert json.dumps("error_streak") not in page.split("As stored")[0]
+    assert json.dumps("error_streak") not in page.split("Technical details")[0]
 
 
 def test_profile_filter_labels_the_empty_app_name_as_every_app(admin_client: Client) -> None:

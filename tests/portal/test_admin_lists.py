@@ -187,7 +187,7 @@ def test_admin_index_counts_critical_alerts_and_waiting_tasks(operator, classroo
     page = operator.get("/admin/").content.decode()
 
     assert "<b>1</b>critical alerts open" in page
-    assert "<b>1</b>tasks wait" in page
+    assert "<b>1</b>tasks waiting" in page
     assert "<b>1</b>critical alerts open" in operator.get("/admin/needs-now/").content.decode()
 
 
@@ -220,7 +220,7 @@ def test_admin_fragment_after_session_expiry_returns_401_and_reloads(client):
 def test_alert_list_shows_interruption_in_words_instead_of_an_icon(admin_client, alert):
     page = admin_client.get(reverse("admin:usability_teacherdashboardalert_changelist")).content.decode()
 
-    assert "calls the teacher" in page
+    assert "interrupts the teacher" in page
     assert "icon-no" not in page
     assert "Times are UTC." in page
 

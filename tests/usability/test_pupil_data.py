@@ -339,7 +339,7 @@ def test_admin_exports_the_data_of_exactly_one_student(kept, as_operator, operat
 
 def test_admin_erases_students_after_confirmation(kept, as_operator):
     asked = act(as_operator, "erase_data", "p0", "p1")
-    assert b"Erase for good" in asked.content
+    assert b"Erase permanently" in asked.content
     assert Student.objects.filter(student_id="p0").exists()
 
     act(as_operator, "erase_data", "p0", "p1", confirmed="1")
@@ -368,7 +368,9 @@ def test_student_admin_page_names_the_class_and_erases_only_that_student(kept, a
     address = reverse("admin:usability_student_change", args=[pupil.pk])
 
     assert f">{pupil.enrollments.get().classroom.name}</a>" in as_operator.get(address).text
-    assert "Erase for good" in as_operator.post(address, {"action": "erase_data", "select_across": "1"}).text
+    assert (
+        "Erase permanently" in as_operator.post(address, {"action": "erase_data", "select_across": "1"}).text
+    )
     answer = as_operator.post(
         address, {"action": "erase_data", "_selected_action": [pupil.pk, other.pk], "confirmed": "1"}
     )
@@ -383,7 +385,7 @@ def test_erasing_too_many_students_at_once_warns_that_only_the_first_are_erased(
     monkeypatch.setattr("usability.admin.roster.PUPILS_AT_ONCE", 2)
 
     assert b"the first" not in act(as_operator, "erase_data", "p0", "p1").content
-    assert b"the first 2 of the 3 chosen" in act(as_operator, "erase_data", "p0", "p1", "p2").content
+    assert b"the first 2 of 3 selected" in act(as_operator, "erase_data", "p0", "p1", "p2").content
 
 
 def test_admin_cannot_delete_a_student_row_without_erasure(kept, as_operator):

@@ -112,7 +112,7 @@ class AppHealthCountAdmin(LargeTableAdmin):
         span, since, until = self._span(request)
         apps = selectors.health_of_apps(who=principal_in_admin(request.user), since=since, until=until)
         context = {"apps": apps, "spans": SPANS, "span": span, "since": since, "most": ITEMS_SHOWN}
-        return self.page(request, "admin/usability/apphealthcount/apps.html", "Health of the apps", **context)
+        return self.page(request, "admin/usability/apphealthcount/apps.html", "App health", **context)
 
     def app_view(self, request: HttpRequest, app_name: str) -> HttpResponse:
         """Show one app's rejected metrics, by hour and with advice, and its failed clicks."""
@@ -133,7 +133,7 @@ class AppHealthCountAdmin(LargeTableAdmin):
             "refusals": refused,
             "clicks": [
                 ("Dead clicks: nothing changed within 2.5 s", health.dead_clicks),
-                ("Rage clicks: three within a second at one place", health.rage_clicks),
+                ("Rage clicks: three in one place within a second", health.rage_clicks),
                 ("Error clicks: a script failed within 0.1 s", health.error_clicks),
             ],
             "spans": SPANS,

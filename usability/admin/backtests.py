@@ -60,14 +60,14 @@ class AskForm(forms.ModelForm):
     classrooms = forms.ModelMultipleChoiceField(
         Classroom.objects.none(),
         label="Classes",
-        help_text="One or more; hold Ctrl to choose several.",
+        help_text="Hold Ctrl to select more than one.",
         widget=forms.SelectMultiple(attrs={"size": 6}),
     )
     app_name = forms.ChoiceField(label="App", required=False)
     since = moment_field("Since (UTC)")
     until = moment_field("Until (UTC)")
     profile = forms.ChoiceField(
-        label="Begin from",
+        label="Based on",
         required=False,
         help_text="The parameters to which the changes below are applied.",
     )
@@ -144,8 +144,8 @@ class BackTestAdmin(Window):
     add_form_template = "admin/usability/backtest/ask.html"
     change_form_template = "admin/usability/backtest/result.html"
     fieldsets = [
-        ("Which metrics", {"fields": ["classrooms", "app_name", ("since", "until")]}),
-        ("Which parameters", {"fields": ["profile", "changes"]}),
+        ("Metrics", {"fields": ["classrooms", "app_name", ("since", "until")]}),
+        ("Parameters", {"fields": ["profile", "changes"]}),
     ]
 
     def has_add_permission(self, request: HttpRequest) -> bool:
@@ -198,7 +198,9 @@ class BackTestAdmin(Window):
     ) -> HttpResponse:
         """Redirect to the page of the new back-test, if the user may view it."""
         if not self.has_view_permission(request):
-            messages.warning(request, "It is queued. Its result needs the permission “Can view back-test”.")
+            messages.warning(
+                request, "Queued. To see the result, you need the permission “Can view back-test”."
+            )
             return HttpResponseRedirect(reverse("admin:index"))
         return HttpResponseRedirect(reverse("admin:usability_backtest_change", args=[obj.pk]))
 
@@ -248,7 +250,7 @@ class BackTestAdmin(Window):
             raise Http404
         return get_object_or_404(BackTest.objects.select_related("created_by"), pk=key)
 
-    @admin.display(description="what")
+    @admin.display(description="scope")
     def what(self, row: BackTest) -> str:
         count = len(row.wish["classrooms"])
         return f"{count} {'class' if count == 1 else 'classes'}, {row.wish['since'][:10]} to {row.wish['until'][:10]}"

@@ -29,5 +29,5 @@ class StudentAccessAdmin(LargeTableAdmin):
     list_filter = [("action", StepFilter), "at"]
     list_select_related = ["user"]
     search_fields = ["student_id", "user__username__icontains"]
-    search_help_text = "A pupil's exact pseudonym, or the name of the user who looked."
+    search_help_text = "A pupil's exact pseudonym, or the name of the user who accessed the data."
     ordering = ["-at"]

@@ -104,22 +104,25 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
     ]
     list_select_related = ["classroom", "resolved_by"]
     search_fields = ["student__student_id__icontains"]
-    search_help_text = "The pseudonym of a pupil, or a part of it."
+    search_help_text = "All or part of a pupil's pseudonym."
     ordering = ["-detected_at"]
     actions = ["acknowledge", "resolve"]
     readonly_fields = ["lasted", "reason", "found", "explained", "stored", "by_detector"]
     fieldsets: list[tuple[str, dict[str, Any]]] = [
         (
-            "What was seen",
+            "Signal",
             {"fields": ["student", "app_name", "event_type", "severity", "reason", "found", "explained"]},
         ),
-        ("When and where", {"fields": ["classroom", "detected_at", "ended_at", "lasted"]}),
+        ("Class and time", {"fields": ["classroom", "detected_at", "ended_at", "lasted"]}),
         (
-            "What was done",
+            "Response",
             {"fields": [("acknowledged_at", "acknowledged_by"), ("resolved_at", "resolved_by")]},
         ),
-        ("By which rule", {"fields": ["by_detector", "params_version", "revision"]}),
-        ("As stored", {"fields": ["id", "created_at", "updated_at", "stored"], "classes": ["collapse"]}),
+        ("Detection rule", {"fields": ["by_detector", "params_version", "revision"]}),
+        (
+            "Technical details",
+            {"fields": ["id", "created_at", "updated_at", "stored"], "classes": ["collapse"]},
+        ),
     ]
 
     def get_fieldsets(self, request: HttpRequest, obj: FrustrationEvent | None = None) -> list[Any]:
@@ -136,11 +139,11 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
         done = {"acknowledge": event.acknowledged_at, "resolve": event.resolved_at}
         return [action for action, at in done.items() if at is None]
 
-    @admin.display(description="why")
+    @admin.display(description="reason")
     def reason(self, event: FrustrationEvent) -> str:
         return str(event.details.get("reason", "–"))
 
-    @admin.display(description="found")
+    @admin.display(description="findings")
     def found(self, event: FrustrationEvent) -> str:
         return numbers_in_words(event.details)
 
@@ -150,7 +153,7 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
             return "–"
         page = reverse("portal:student", args=[event.classroom_id, event.student_id])
         minute = event.created_at.strftime("%Y-%m-%dT%H:%MZ")
-        return format_html('<a href="{}?why={}#why">Explain that minute</a>', page, minute)
+        return format_html('<a href="{}?why={}#why">Explain this signal</a>', page, minute)
 
     @admin.display(description="details")
     def stored(self, event: FrustrationEvent) -> str:
@@ -158,9 +161,9 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.display(description="detector")
     def by_detector(self, event: FrustrationEvent) -> str:
-        return event.detector.replace("_", " ") or "by hand"
+        return event.detector.replace("_", " ") or "created manually"
 
-    @admin.display(description="lasted")
+    @admin.display(description="duration")
     def lasted(self, event: FrustrationEvent) -> str:
         end = event.ended_at or event.resolved_at
         if end is None:
@@ -188,7 +191,7 @@ class InterventionInline(admin.TabularInline):
         """Load the teachers in the same query."""
         return super().get_queryset(request).select_related("teacher")
 
-    @admin.display(description="what came after")
+    @admin.display(description="outcome")
     def what_came_after(self, intervention: Intervention) -> str:
         return effect_in_words(intervention)
 
@@ -221,16 +224,16 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
     ]
     list_select_related = ["classroom"]
     search_fields = ["student__student_id__icontains", "classroom__name__icontains"]
-    search_help_text = "The pseudonym of a pupil or the name of a class, or a part of it."
+    search_help_text = "All or part of a pupil's pseudonym or a class name."
     ordering = ["-created_at"]
     inlines = [InterventionInline]
     readonly_fields = ["reason", "found", "held_back", "interrupts", "stored", "about", "told"]
     fieldsets = [
-        ("What it says", {"fields": ["about", "app_name", "alert_type", "severity", "reason", "found"]}),
-        ("Who was told", {"fields": ["classroom", "told", "interrupts", "held_back"]}),
-        ("When", {"fields": [("detected_at", "created_at")]}),
+        ("Alert", {"fields": ["about", "app_name", "alert_type", "severity", "reason", "found"]}),
+        ("Notification", {"fields": ["classroom", "told", "interrupts", "held_back"]}),
+        ("Timing", {"fields": [("detected_at", "created_at")]}),
         (
-            "What was done",
+            "Response",
             {
                 "fields": [
                     "state",
@@ -243,7 +246,7 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
             },
         ),
         (
-            "As stored",
+            "Technical details",
             {
                 "fields": ["id", "event", ("first_seq", "seq"), "updated_at", "stored"],
                 "classes": ["collapse"],
@@ -259,7 +262,7 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
     @admin.display(description="interrupts", ordering="is_interrupting")
     def interrupts(self, alert: TeacherDashboardAlert) -> str:
         """Use words instead of Django's red cross, because it is normal for an alert not to interrupt."""
-        return "calls the teacher" if alert.is_interrupting else "in the list only"
+        return "interrupts the teacher" if alert.is_interrupting else "in the list only"
 
     @admin.display(description="pupil")
     def about(self, alert: TeacherDashboardAlert) -> str:
@@ -267,13 +270,13 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.display(description="teachers")
     def told(self, alert: TeacherDashboardAlert) -> str:
-        return f"{alert.teacher} alone" if alert.teacher_id else "all of the class"
+        return f"only {alert.teacher}" if alert.teacher_id else "all teachers of the class"
 
-    @admin.display(description="why")
+    @admin.display(description="reason")
     def reason(self, alert: TeacherDashboardAlert) -> str:
         return str(alert.details.get("reason", "–"))
 
-    @admin.display(description="found")
+    @admin.display(description="findings")
     def found(self, alert: TeacherDashboardAlert) -> str:
         return numbers_in_words(alert.details)
 
@@ -307,16 +310,16 @@ class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     readonly_fields = ["student", "before_and_after", "without_help", "stored"]
     fieldsets = [
-        ("What was done", {"fields": ["student", "teacher", "kind", "note", "at"]}),
+        ("Intervention", {"fields": ["student", "teacher", "kind", "note", "at"]}),
         (
-            "What came after",
+            "Outcome",
             {
                 "fields": ["before_and_after", "without_help"],
-                "description": "What came after is not proof of what helped: help comes when things are worst, "
-                "and the worst mostly gets better by itself.",
+                "description": "An improvement does not prove that the help worked. Teachers help when things are "
+                "at their worst, which usually improves anyway.",
             },
         ),
-        ("As stored", {"fields": ["id", "alert", "stored"], "classes": ["collapse"]}),
+        ("Technical details", {"fields": ["id", "alert", "stored"], "classes": ["collapse"]}),
     ]
 
     def learner_of(self, row: Intervention) -> str | None:
@@ -326,7 +329,7 @@ class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
     def student(self, intervention: Intervention) -> str:
         return intervention.alert.student_id or "whole class"
 
-    @admin.display(description="what came after")
+    @admin.display(description="outcome")
     def verdict(self, intervention: Intervention) -> str:
         found = effect_of(intervention)
         return gaia.verdict(found) if found else "not measured yet"
@@ -335,7 +338,7 @@ class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
     def before_and_after(self, intervention: Intervention) -> str:
         return effect_in_words(intervention)
 
-    @admin.display(description="beside moments without help")
+    @admin.display(description="compared with no help")
     def without_help(self, intervention: Intervention) -> str:
         found = effect_of(intervention)
         return (gaia.beside_unhelped(found) if found else "") or "–"
@@ -363,7 +366,7 @@ class HelpRequestAdmin(AccessLoggedAdmin, LargeTableAdmin):
     list_filter = [("app_name", StepFilter), "requested_at"]
     list_select_related = ["classroom", "alert"]
     search_fields = ["student__student_id__icontains"]
-    search_help_text = "The pseudonym of a pupil, or a part of it."
+    search_help_text = "All or part of a pupil's pseudonym."
     ordering = ["-requested_at"]
 
 
@@ -385,14 +388,14 @@ class ClassroomMetricsSnapshotAdmin(LargeTableAdmin):
     ordering = ["-window_end"]
     readonly_fields = ["frustration", "satisfaction", "stored"]
     fieldsets = [
-        ("Which window", {"fields": ["classroom", "app_name", ("window_start", "window_end")]}),
+        ("Window", {"fields": ["classroom", "app_name", ("window_start", "window_end")]}),
         ("Pupils", {"fields": [("student_count", "active_count", "struggling_student_count")]}),
         ("Signals and ratings", {"fields": ["frustration", "satisfaction"]}),
         (
             "Rates",
             {"fields": [("error_rate", "hint_rate"), ("correction_rate", "completion_rate")]},
         ),
-        ("As stored", {"fields": ["id", "updated_at", "stored"], "classes": ["collapse"]}),
+        ("Technical details", {"fields": ["id", "updated_at", "stored"], "classes": ["collapse"]}),
     ]
 
     @admin.display(description="mean severity, 0 to 4")

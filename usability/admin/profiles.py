@@ -71,13 +71,13 @@ class ProfileForm(forms.ModelForm):
         initial=dict,
         widget=forms.Textarea(attrs={"rows": 14, "class": "vLargeTextField mono", "spellcheck": "false"}),
         help_text=(
-            'What differs from the defaults: {"error_streak": {"warn": 4}}, or by part: {"detectors": {…},'
+            'Values that differ from the defaults: {"error_streak": {"warn": 4}}, or by section: {"detectors": {…},'
             ' "episodes": {"hold_s": 40}}. All parameters are listed below.'
         ),
     )
     quiet_hours = QuietHoursField(
         required=False,
-        label="Nothing interrupts",
+        label="No interruptions",
         help_text=(
             "In the school’s time zone. If “until” is the earlier time, it is on the next day. Equal times mean"
             " a whole day. A line without times is ignored."
@@ -177,11 +177,11 @@ class DetectorProfileAdmin(Window):
             ]
         return [
             ("Where it applies", {"fields": ["place", ("state", "state_at", "state_by"), "note"]}),
-            ("Who made it", {"fields": [("created_by", "created_at")]}),
+            ("Created", {"fields": [("created_by", "created_at")]}),
             ("Alert budget and quiet hours", {"fields": ["budget", "quiet"]}),
-            ("What differs from the defaults", {"fields": ["differences"]}),
-            (f"In shadow, the latest {SHADOW_DAYS} days with counts", {"fields": ["shadow"]}),
-            ("As stored", {"fields": ["parameters"], "classes": ["collapse"]}),
+            ("Differences from the defaults", {"fields": ["differences"]}),
+            (f"Shadow results (latest {SHADOW_DAYS} days with data)", {"fields": ["shadow"]}),
+            ("Technical details", {"fields": ["parameters"], "classes": ["collapse"]}),
         ]
 
     def get_readonly_fields(self, request: HttpRequest, obj: DetectorProfile | None = None) -> list[str]:
@@ -247,7 +247,7 @@ class DetectorProfileAdmin(Window):
             "detectorprofile": RelatedLink(
                 "New version from this one", f"{reverse('admin:usability_detectorprofile_add')}?from={row.pk}"
             ),
-            "backtest": RelatedLink("Back-test it", f"{reverse('admin:usability_backtest_add')}?{tried}"),
+            "backtest": RelatedLink("Run a back-test", f"{reverse('admin:usability_backtest_add')}?{tried}"),
         }
         return [link for model, link in links.items() if request.user.has_perm(f"usability.add_{model}")]
 
@@ -255,7 +255,7 @@ class DetectorProfileAdmin(Window):
     def put_in_shadow(self, request: HttpRequest, queryset: QuerySet) -> None:
         self._move(request, queryset, ProfileState.SHADOW)
 
-    @admin.action(description="Make active: detection goes by it within seconds", permissions=["add"])
+    @admin.action(description="Make active: takes effect within seconds", permissions=["add"])
     def make_active(self, request: HttpRequest, queryset: QuerySet) -> None:
         self._move(request, queryset, ProfileState.ACTIVE)
 
@@ -280,7 +280,7 @@ class DetectorProfileAdmin(Window):
 
     # ------------------------------------------------------------ displayed fields
 
-    @admin.display(description="where", ordering="classroom__name")
+    @admin.display(description="applies to", ordering="classroom__name")
     def place(self, row: DetectorProfile) -> str:
         where = row.classroom.name if row.classroom else "every class"
         return f"{where}, {row.app_name or 'every app'}"
@@ -298,7 +298,7 @@ class DetectorProfileAdmin(Window):
         try:
             found = to_dict(profile_of(row))
         except InvalidProfile as wrong:
-            return f"detection does not accept it: {wrong}"
+            return f"This profile is invalid: {wrong}"
         named = {**found["detectors"], "episodes": found["episodes"], "class_stuck": found["class_stuck"]}
         said = [
             f"{one.name} is {json.dumps(value)} (default {json.dumps(one.default)})"
@@ -308,10 +308,10 @@ class DetectorProfileAdmin(Window):
         if found["late_s"] != DEFAULT.late_s:
             said.append(f"late_s is {found['late_s']} (default {DEFAULT.late_s})")
         if not said:
-            return "nothing: all parameters have their defaults"
+            return "None. All parameters have their default values."
         return format_html("<ul>{}</ul>", format_html_join("", "<li>{}</li>", ((one,) for one in said)))
 
-    @admin.display(description="counted so far")
+    @admin.display(description="daily counts")
     def shadow(self, row: DetectorProfile) -> SafeString | str:
         days = list(
             ShadowCount.objects.filter(profile=row)
@@ -326,9 +326,9 @@ class DetectorProfileAdmin(Window):
             .order_by("-day")[:SHADOW_DAYS]
         )
         if not days and row.state != ProfileState.SHADOW:
-            return "nothing: it is not in shadow"
+            return "None. This version is not in shadow."
         if not days:
-            return "nothing counted yet; a quarter of an hour is counted when it is over"
+            return "None yet. Counts are added at the end of each 15-minute period."
         lines = format_html_join(
             "",
             "<li>{}: would have raised {} ({} interrupting); the active profile raised {} ({} interrupting)</li>",

@@ -76,19 +76,19 @@ class UsabilityMetricAdmin(AccessLoggedAdmin, LargeTableAdmin):
     readonly_fields = ["delay", "stored"]
     fieldsets = [
         (
-            "What was reported",
+            "Metric",
             {"fields": ["student_id", "app_name", "metric_type", "metric_value", "stored"]},
         ),
-        ("When", {"fields": ["timestamp", "received_at", "delay"]}),
-        ("Where", {"fields": ["classroom", "session_id"]}),
-        ("As stored", {"fields": ["id"], "classes": ["collapse"]}),
+        ("Timing", {"fields": ["timestamp", "received_at", "delay"]}),
+        ("Context", {"fields": ["classroom", "session_id"]}),
+        ("Technical details", {"fields": ["id"], "classes": ["collapse"]}),
     ]
 
     @admin.display(description="metadata")
     def stored(self, metric: UsabilityMetric) -> str:
         return as_text(metric.metadata)
 
-    @admin.display(description="received after")
+    @admin.display(description="delay")
     def delay(self, metric: UsabilityMetric) -> str:
         return f"{(metric.received_at - metric.timestamp).total_seconds():.1f} s"
 
@@ -107,5 +107,5 @@ class SatisfactionRatingAdmin(AccessLoggedAdmin, LargeTableAdmin):
     list_filter = [("rating", StepFilter), ("app_name", StepFilter), "created_at"]
     list_select_related = ["classroom"]
     search_fields = ["student__student_id__icontains"]
-    search_help_text = "The pseudonym of a pupil, or a part of it."
+    search_help_text = "All or part of a pupil's pseudonym."
     ordering = ["-created_at"]

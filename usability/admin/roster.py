@@ -299,7 +299,7 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
         """Download all data of one student. A file never covers several, because it is handed to that student."""
         pupils = list(queryset[:2])
         if len(pupils) != 1:
-            messages.error(request, "Choose one pupil at a time: the file is for that pupil alone.")
+            messages.error(request, "Select one pupil at a time. Each export covers a single pupil.")
             return None
         student_id = pupils[0].student_id
         return StreamingHttpResponse(
@@ -319,7 +319,7 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
             if (chosen := queryset.count()) > len(pupils):
                 messages.warning(
                     request,
-                    f"These are the first {len(pupils)} of the {chosen} chosen: erase the others afterwards.",
+                    f"These are the first {len(pupils)} of {chosen} selected. Repeat the action for the rest.",
                 )
             title = "Erase all data of " + ("1 pupil" if len(pupils) == 1 else f"{len(pupils)} pupils")
             return self.question(request, "admin/usability/erase.html", title, pupils)
