@@ -75,10 +75,10 @@ def test_why_no_alert_answer_and_form_error_have_no_axe_violations(page: Page, d
     assert broken_rules(page) == []
 
     page.evaluate("document.getElementById('why-at').type = 'text'")
-    page.get_by_label("Day and minute").fill("half past ten")
+    page.get_by_label("Date and time").fill("half past ten")
     page.get_by_role("button", name="Explain").click()
 
-    page.get_by_text("Enter a day and a time").wait_for()
+    page.get_by_text("Enter a date and time").wait_for()
     assert broken_rules(page) == []
 
 

@@ -148,7 +148,7 @@ def test_settings_page_with_errors_has_no_axe_violations(as_teacher: Page, demo:
     as_teacher.get_by_label("Alerts", exact=True).fill("99")
     as_teacher.get_by_role("button", name="Save changes").click()
 
-    expect(as_teacher.get_by_text("A number from 0 to 20.").first).to_be_visible()
+    expect(as_teacher.get_by_text("Enter a number from 0 to 20.").first).to_be_visible()
     assert broken_rules(as_teacher) == []
 
 
@@ -157,7 +157,7 @@ def test_budget_preview_updates_while_typing(teacher: Page, demo: Demo) -> None:
 
     teacher.get_by_label("at most at once").fill("")
 
-    expect(teacher.locator("#budget-hint")).to_contain_text("Three numbers are needed")
+    expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
 
 
 def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: Page, demo: Demo) -> None:

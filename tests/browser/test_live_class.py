@@ -98,10 +98,10 @@ def test_other_class_note_is_announced_and_has_no_name_in_projector_mode(teacher
         name = name_of(page, demo, pupil)
         demo.answers(pupil, [1])
         page.evaluate("refresh()")
-        expect(page.locator("#announcer")).to_contain_text("go to another of their classes")
+        expect(page.locator("#announcer")).to_contain_text("are going to another class")
 
         page.get_by_role("switch", name="Projector mode").click()
-        expect(page.locator("#elsewhere")).to_contain_text("of 1 pupil go", use_inner_text=True)
+        expect(page.locator("#elsewhere")).to_contain_text("from 1 pupil are going", use_inner_text=True)
         assert name not in page.locator("body").inner_text()
         page.get_by_role("button", name="Begin lesson").click()
         expect(page.get_by_role("button", name="End lesson")).to_be_visible()
@@ -682,7 +682,7 @@ def test_pause_and_resume_by_a_co_teacher_appear_without_a_reload(teacher: Page,
     other.get_by_role("button", name="Pause alerts").click()
     expect(other.get_by_role("button", name="Resume alerts")).to_be_visible()
     page.evaluate("void refresh()")  # The page would do this by itself within seconds.
-    expect(page.locator("#pause")).to_contain_text("Alerts rest until")
+    expect(page.locator("#pause")).to_contain_text("Alerts paused until")
     expect(page.locator("#pause")).to_be_visible()
     expect(page.get_by_role("button", name="Pause alerts")).to_be_hidden()
     expect(page.get_by_role("button", name="Resume alerts")).to_be_visible()
@@ -742,7 +742,7 @@ def test_tap_that_times_out_shows_a_no_answer_toast(page_of_pupil: Page) -> None
 
     page.get_by_role("button", name="On my way").click()
 
-    expect(page.locator("#toasts")).to_contain_text("has not answered")
+    expect(page.locator("#toasts")).to_contain_text("No response from the server")
 
 
 @pytest.mark.parametrize("status", [None, 504], ids=["lost", "proxy"])
@@ -754,7 +754,7 @@ def test_tap_with_a_lost_response_or_504_shows_a_no_answer_toast(
 
     page.get_by_role("button", name="On my way").click()
 
-    expect(page.locator("#toasts")).to_contain_text("has not answered")
+    expect(page.locator("#toasts")).to_contain_text("No response from the server")
 
 
 def test_successful_retry_replaces_the_no_answer_toast(page_of_pupil: Page) -> None:
@@ -762,7 +762,7 @@ def test_successful_retry_replaces_the_no_answer_toast(page_of_pupil: Page) -> N
     page.route("**/on-my-way/", lambda tap: tap.abort(), times=1)
     page.route("**/fragment/**", held_back)
     page.get_by_role("button", name="On my way").click()
-    expect(said).to_contain_text("has not answered")
+    expect(said).to_contain_text("No response from the server")
 
     page.get_by_role("button", name="On my way").click()
 
@@ -789,7 +789,7 @@ def test_lost_tap_shows_a_toast_even_if_its_card_has_gone(teacher: Page, demo: D
 
     tap.abort()
 
-    expect(page.locator("#toasts")).to_contain_text("has not answered")
+    expect(page.locator("#toasts")).to_contain_text("No response from the server")
 
 
 def test_toast_does_not_expire_while_its_undo_is_pending(page_of_pupil: Page) -> None:
@@ -828,7 +828,7 @@ def test_live_page_without_javascript_shows_its_time_and_reloads_itself(
 
     page.goto(demo.live_path)
 
-    expect(page.locator("noscript .note")).to_contain_text("As it was at")
+    expect(page.locator("noscript .note")).to_contain_text("Last updated at")
     expect(page.locator('meta[http-equiv="refresh"]')).to_have_attribute("content", "30")
     expect(page.locator("#fresh")).to_be_hidden()
     expect(page.locator("#projector")).to_be_hidden()

@@ -57,7 +57,7 @@ def test_second_on_my_way_names_the_first_teacher_and_offers_no_undo(as_alice, c
 
     toast = tap(as_alice, classroom, alert, "on-my-way").content.decode()
 
-    assert "Bob is on the way to Bartek W. already" in toast
+    assert "Bob is already on the way to Bartek W." in toast
     assert "undo" not in toast
 
 

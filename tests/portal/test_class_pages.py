@@ -188,7 +188,7 @@ def test_trends_without_data_show_no_check_mark_or_caveat(as_alice, classroom):
 def test_trends_without_data_show_empty_state_messages(as_alice, classroom):
     page = page_of(as_alice, classroom, "trends").content.decode()
 
-    assert "Nothing to draw yet" in page
+    assert "Nothing to show yet" in page
     assert "Too few ratings to show" in page
 
 
@@ -430,12 +430,12 @@ def test_settings_changed_by_a_co_teacher_meanwhile_return_409(as_alice, classro
 @pytest.mark.parametrize(
     ("field", "value", "said"),
     [
-        ("alerts", "many", "A number from 0 to 20."),
-        ("alerts", "21", "A number from 0 to 20."),
-        ("burst", "-1", "A whole number from 0 to 20."),
-        ("quiet_from", "25:00", "A time such as 15:30."),
-        ("quiet_until", "", "A time such as 15:30."),
-        ("days", [], "At least one day."),
+        ("alerts", "many", "Enter a number from 0 to 20."),
+        ("alerts", "21", "Enter a number from 0 to 20."),
+        ("burst", "-1", "Enter a whole number from 0 to 20."),
+        ("quiet_from", "25:00", "Enter a time such as 15:30."),
+        ("quiet_until", "", "Enter a time such as 15:30."),
+        ("days", [], "Choose at least one day."),
         ("preset", "wild", "wild"),
         ("detectors", ["mood"], "mood"),
     ],
@@ -524,7 +524,7 @@ def test_settings_page_shows_the_active_version_despite_many_drafts(as_alice, bo
     page = page_of(as_alice, classroom, "settings")
 
     assert page.context["form"].initial["burst"] == 4
-    assert "Version 1 of this class" in page.content.decode()
+    assert "This class is on version 1" in page.content.decode()
 
 
 def test_preset_is_shown_and_saved_alongside_a_tuned_detector(as_alice, bob, classroom):
@@ -543,7 +543,7 @@ def test_budget_above_the_detection_limit_is_refused(as_alice, classroom, alerts
     answer = save(as_alice, classroom, alerts=alerts, per_minutes="5")
 
     assert answer.status_code == status
-    assert ("At most 20 in 10 min." in answer.content.decode()) == (status == 422)
+    assert ("The limit is 20 alerts in 10 min." in answer.content.decode()) == (status == 422)
 
 
 def test_quiet_hours_are_described_with_their_days(as_alice, operator, classroom):
@@ -576,9 +576,10 @@ def test_settings_page_lists_additional_quiet_hours_set_by_an_admin(as_alice, al
 
     save_version(who=alice, classroom=None, changes={"quiet_hours": stretches})
 
-    assert "Quiet as well" not in without
+    assert "Other quiet hours" not in without
     assert (
-        "Quiet as well, as set by an admin: 16:00–07:00 (Mon, Fri)." in as_alice.get(address).content.decode()
+        "Other quiet hours, set by an admin: 16:00–07:00 (Mon, Fri)."
+        in as_alice.get(address).content.decode()
     )
 
 
@@ -626,7 +627,7 @@ def test_pause_can_be_set_and_ended_on_the_settings_page(as_alice, classroom):
     as_alice.post(where, {"part": "pause", "minutes": "45"})
     classroom.refresh_from_db()
     assert classroom.paused_until > timezone.now() + dt.timedelta(minutes=40)
-    assert "Alerts rest until" in as_alice.get(where).content.decode()
+    assert "Alerts paused until" in as_alice.get(where).content.decode()
 
     as_alice.post(where, {"part": "pause", "minutes": "0"})
     classroom.refresh_from_db()
@@ -640,7 +641,7 @@ def test_budget_preview_replays_the_last_two_weeks(as_alice, classroom, history)
 
     assert "0 would have interrupted you" in little.content.decode()
     assert "6 would have interrupted you" in much.content.decode()
-    assert "Three numbers are needed" in wrong.content.decode()
+    assert "Fill in all three numbers" in wrong.content.decode()
 
 
 @pytest.mark.parametrize(("class_hours", "rate"), [(1 / 12, None), (2.0, 1.5)])

@@ -326,7 +326,7 @@ def test_sign_in_error_is_the_same_for_wrong_password_and_unknown_user(client, a
 
     assert answer.status_code == 200
     assert "sign-in-error" in answer.text
-    assert "User name or password is wrong." in answer.text
+    assert "Wrong user name or password." in answer.text
 
 
 def test_student_page_renders_after_an_extremely_long_reported_pause(as_alice, classroom):
@@ -381,14 +381,17 @@ def test_csrf_failure_page_tells_the_user_to_reload(browser, alice, classroom):
     answer = browser.post(reverse("portal:settings", args=[classroom.pk]), {"part": "seats"})
 
     assert answer.status_code == 403
-    assert "load the page again" in answer.content.decode()
+    assert "reload the page" in answer.content.decode()
 
 
 @pytest.mark.parametrize(
     ("answer_of", "words"),
     [
-        (problems.server_error, "if it stays, tell your admin"),
-        (lambda request: problems.permission_denied(request, PermissionDenied()), "An admin can give it one"),
+        (problems.server_error, "If it keeps happening, tell your admin"),
+        (
+            lambda request: problems.permission_denied(request, PermissionDenied()),
+            "Ask your admin if you need access",
+        ),
     ],
     ids=["500", "403"],
 )
@@ -498,9 +501,9 @@ def test_all_day_quiet_hours_note_says_that_help_requests_wait_too(as_alice, cla
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
-    assert "Alerts rest until 00:00." in page
-    assert "everything waits in the list, help requests too" in page
-    assert "help requests still call you" not in page
+    assert "Alerts paused until 00:00." in page
+    assert "everything waits in the list, even help requests" in page
+    assert "help requests still alert you" not in page
 
 
 def test_live_fragment_shows_a_note_once_the_class_is_archived(as_alice, classroom):
@@ -592,7 +595,7 @@ def test_live_page_names_students_whose_work_counts_in_another_class(as_alice, c
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
-    assert "go to another of their classes: Bartek W.</b>" in page
+    assert "are going to another class: Bartek W.</b>" in page
 
 
 def test_class_whose_activity_all_counts_elsewhere_is_not_shown_as_calm(as_alice, classroom):
@@ -600,7 +603,7 @@ def test_class_whose_activity_all_counts_elsewhere_is_not_shown_as_calm(as_alice
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
-    assert "Unknown, not “all well”" in page
+    assert "Pupils may still need help" in page
     assert "tally__none" not in page
 
 
@@ -624,7 +627,7 @@ def test_more_than_five_students_in_another_class_are_counted_and_not_named(as_a
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
-    assert "of 6 pupils go to another of their classes.</b>" in page
+    assert "from 6 pupils are going to another class.</b>" in page
 
 
 @pytest.mark.parametrize(

@@ -72,11 +72,11 @@ def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classr
 
     page = answer.content.decode()
     assert "5 wrong answers in a row" in page
-    assert "By the rules it would have interrupted." in page
-    assert "No alert about it is stored" in page
+    assert "Under the rules, it would have interrupted." in page
+    assert "No alert was stored" in page
     assert "Nothing typed or tapped for a while" in page
-    assert "counts from" in page
-    assert "When the class was paused is not stored" in page
+    assert "; threshold: " in page
+    assert "does not record when alerts were paused" in page
     assert f'value="{lesson:%Y-%m-%dT%H:%M}"' in page
 
 
@@ -101,7 +101,7 @@ def test_explanation_of_the_current_minute_mentions_an_active_pause(as_alice, cl
 
     page = asked(as_alice, classroom, timezone.now()).content.decode()
 
-    assert "Alerts of the class are paused" in page
+    assert "The class’s alerts are paused" in page
 
 
 @pytest.mark.parametrize("text", ["", "10:42", "tomorrow", "2026-13-40T99:99", "0001-01-01T00:00"])
@@ -109,13 +109,13 @@ def test_invalid_minute_shows_a_field_error(as_alice, classroom, text):
     page = asked(as_alice, classroom, text).content.decode()
 
     assert 'aria-invalid="true"' in page
-    assert "Enter a day and a time" in page
+    assert "Enter a date and time" in page
 
 
 def test_future_minute_shows_a_field_error(as_alice, classroom):
     page = asked(as_alice, classroom, timezone.now() + dt.timedelta(minutes=5)).content.decode()
 
-    assert "still to come" in page
+    assert "is in the future" in page
 
 
 def test_overloaded_explanation_shows_a_retry_message_on_a_200_page(as_alice, classroom, monkeypatch):
@@ -204,21 +204,21 @@ def explained(status: str, **changed) -> why.Answers:
 @pytest.mark.parametrize(
     ("status", "held_back", "said"),
     [
-        ("interrupted", "", "would have interrupted. It had been there since 10:42:00."),
-        ("listed", "budget", "alert budget was spent"),
-        ("listed", "quiet_hours", "Quiet hours held"),
+        ("interrupted", "", "would have interrupted you. It began at 10:42:00."),
+        ("listed", "budget", "alert budget was used up"),
+        ("listed", "quiet_hours", "It came during quiet hours"),
         ("listed", "snoozed", "snoozed"),
-        ("listed", "paused", "Alerts of the class were paused"),
-        ("listed", "class_card", "one card about the class"),
-        ("listed", "info", "too slight to interrupt"),
-        ("listed", "already_told", "told before"),
+        ("listed", "paused", "The class’s alerts were paused"),
+        ("listed", "class_card", "one class card"),
+        ("listed", "info", "too minor to interrupt"),
+        ("listed", "already_told", "already been alerted"),
         ("listed", "", "did not interrupt"),
-        ("held", "", "not lasted long enough to be shown: that would be from 10:42:25"),
-        ("cooldown", "", "not shown before 10:42:25"),
+        ("held", "", "not lasted long enough yet. It would have appeared at 10:42:25"),
+        ("cooldown", "", "held back until 10:42:25"),
         ("closing", "", "about to end, at 10:42:25"),
         ("lull", "", "Most of the class had stopped"),
-        ("gone", "", "Nothing came after 10:42:00"),
-        ("unknown", "", "had not started, or worked on paper or in another class"),
+        ("gone", "", "No activity after 10:42:00"),
+        ("unknown", "", "had not started, or was working on paper or in another class"),
     ],
 )
 def test_every_status_and_held_back_reason_has_a_sentence(status, held_back, said):
@@ -231,7 +231,7 @@ def test_minute_with_deleted_metrics_gives_no_guessed_answer():
     found = why.answers_of(ClassWhy(uuid.uuid4(), MOMENT, 0, (), ("deleted_rows",), (unknown,)))
 
     assert found.answers == ()
-    assert "have been deleted" in found.not_known[0]
+    assert "has been deleted" in found.not_known[0]
 
 
 def test_explanation_mentions_the_stored_alert_and_its_dismissal():
@@ -246,7 +246,7 @@ def test_explanation_mentions_the_stored_alert_and_its_dismissal():
 def test_only_a_stored_alert_is_said_to_have_interrupted():
     recorded = Recorded(uuid.uuid4(), MOMENT, interrupted=True, held_back="", closed_as="")
 
-    assert "It interrupted. It had been there since 10:42:00." in words_of(
+    assert "It interrupted you. It began at 10:42:00." in words_of(
         explained("interrupted", recorded=recorded)
     )
     assert "It interrupted" not in words_of(explained("interrupted"))
@@ -292,11 +292,11 @@ def test_each_below_threshold_sentence_is_filled_with_its_numbers():
     [
         ("----", "low_recent_success", "0 of the last 4 right"),
         ("----", "hint_avoid", "the app may have none"),
-        ("----", "pace_drop", "known after 8 answers; 3 so far"),
-        ("----", "correction_burst", "known after 6 half minutes of typing; 0 so far"),
+        ("----", "pace_drop", "needs 8 answers to learn the usual pace; 3 so far"),
+        ("----", "correction_burst", "needs 6 half minutes of typing to learn what is usual; 0 so far"),
         ("---+", "idle", "no item was open"),
-        ("+++-+-+-+-+-", "wheel_spinning", "three right in a row at the skill already"),
-        ("+++-+-", "wheel_spin_risk", "three right in a row at the skill already"),
+        ("+++-+-+-+-+-", "wheel_spinning", "already three right in a row on this skill"),
+        ("+++-+-", "wheel_spin_risk", "already three right in a row on this skill"),
     ],
 )
 def test_rule_below_its_threshold_gives_the_actual_reason(marks, rule, said):

@@ -41,13 +41,13 @@ class BudgetForm(forms.Form):
     alerts = forms.FloatField(
         min_value=0,
         max_value=20,
-        error_messages=dict.fromkeys(WRONG_NUMBER, gettext_lazy("A number from 0 to 20.")),
+        error_messages=dict.fromkeys(WRONG_NUMBER, gettext_lazy("Enter a number from 0 to 20.")),
     )
     per_minutes = forms.TypedChoiceField(choices=PER_MINUTES, coerce=int)
     burst = forms.IntegerField(
         min_value=0,
         max_value=20,
-        error_messages=dict.fromkeys(WRONG_NUMBER, gettext_lazy("A whole number from 0 to 20.")),
+        error_messages=dict.fromkeys(WRONG_NUMBER, gettext_lazy("Enter a whole number from 0 to 20.")),
     )
 
 
@@ -59,10 +59,10 @@ class RulesForm(BudgetForm):
     detectors = forms.MultipleChoiceField(required=False)
     quiet = forms.BooleanField(required=False)
     quiet_from = forms.RegexField(
-        CLOCK, required=False, error_messages={"invalid": gettext_lazy("A time such as 15:30.")}
+        CLOCK, required=False, error_messages={"invalid": gettext_lazy("Enter a time such as 15:30.")}
     )
     quiet_until = forms.RegexField(
-        CLOCK, required=False, error_messages={"invalid": gettext_lazy("A time such as 07:45.")}
+        CLOCK, required=False, error_messages={"invalid": gettext_lazy("Enter a time such as 07:45.")}
     )
     days = forms.TypedMultipleChoiceField(choices=DAYS, coerce=int, required=False)
 
@@ -77,13 +77,13 @@ class RulesForm(BudgetForm):
         """Check that quiet hours have both times and a day, and that the budget is at most one alert per 30 s."""
         found = super().clean() or self.cleaned_data
         if found.get("alerts", 0) * SHORTEST_INTERVAL_S > found.get("per_minutes", 10) * 60:
-            self.add_error("alerts", _("At most 20 in 10 min."))
+            self.add_error("alerts", _("The limit is 20 alerts in 10 min."))
         if found.get("quiet"):
             for name in ("quiet_from", "quiet_until"):
                 if name not in self.errors and not found.get(name):
-                    self.add_error(name, _("A time such as 15:30."))
+                    self.add_error(name, _("Enter a time such as 15:30."))
             if not found.get("days"):
-                self.add_error("days", _("At least one day."))
+                self.add_error("days", _("Choose at least one day."))
         return found
 
     def wanted(self) -> SubmittedSettings:

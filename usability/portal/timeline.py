@@ -215,5 +215,5 @@ def _work(bucket: Bucket) -> str:
     elif not bucket.keypresses and (deleted := round(bucket.backspaces)):
         said.append(ngettext("%(n)d correction", "%(n)d corrections", deleted) % {"n": deleted})
     if bucket.late:
-        said.append(_("%(n)d came late") % {"n": bucket.late})
+        said.append(_("%(n)d arrived late") % {"n": bucket.late})
     return ", ".join(said)

@@ -137,9 +137,9 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
     """Return a title that claims no more than the intervals support, and a sentence that justifies it."""
     if len(spans) < SPANS_MIN:
         return _("Too little data for a trend"), (
-            _("A trend needs at least four whole days with work in the app.")
+            _("A trend needs at least four full days of work in the app.")
             if step == "day"
-            else _("A trend needs at least four whole weeks with work in the app.")
+            else _("A trend needs at least four full weeks of work in the app.")
         )
     # Compare the two halves, not the first span with the last. Lessons vary, and it takes several to estimate
     # by how much.
@@ -162,7 +162,7 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
         _("Fewer pupils had a signal than at first")
         if change.value < 0
         else _("More pupils had a signal than at first"),
-        _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): the difference is larger than chance.")
+        _("From %(first)d %% (%(when)s) to %(last)d %% (%(then)s): the difference is unlikely to be chance.")
         % facts,
     )
 
@@ -197,7 +197,7 @@ class HelpChart:
 
 MEASURE_TITLES = {
     "right_answers": gettext_lazy("Share of right answers in the 10 minutes before and after"),
-    "working": gettext_lazy("Share of half minutes at work in the 10 minutes before and after"),
+    "working": gettext_lazy("Share of time spent working in the 10 minutes before and after"),
     "uncorrected_typing": gettext_lazy(
         "Share of typing without corrections in the 10 minutes before and after"
     ),
@@ -206,24 +206,24 @@ MEASURE_TITLES = {
 # measure fell after one kind; it rose, but not clearly more than without help; no clear change.
 FINDINGS = {
     "right_answers": (
-        gettext_lazy("After help more answers were right, more so than without"),
-        gettext_lazy("After “%(kind)s” more answers were right, more so than without help"),
-        gettext_lazy("After “%(kind)s” fewer answers were right"),
-        gettext_lazy("More answers were right after help, not clearly more than without"),
+        gettext_lazy("Right answers rose more with help than without"),
+        gettext_lazy("Right answers rose more after “%(kind)s” than without help"),
+        gettext_lazy("Right answers fell after “%(kind)s”"),
+        gettext_lazy("Right answers rose after help, but not clearly more than without"),
         gettext_lazy("No clear change in right answers after help"),
     ),
     "working": (
-        gettext_lazy("After help pupils were more at work, more so than without"),
-        gettext_lazy("After “%(kind)s” pupils were more at work, more so than without help"),
-        gettext_lazy("After “%(kind)s” pupils were less at work"),
-        gettext_lazy("Pupils were more at work after help, not clearly more than without"),
-        gettext_lazy("No clear change in time at work after help"),
+        gettext_lazy("Working time rose more with help than without"),
+        gettext_lazy("Working time rose more after “%(kind)s” than without help"),
+        gettext_lazy("Working time fell after “%(kind)s”"),
+        gettext_lazy("Working time rose after help, but not clearly more than without"),
+        gettext_lazy("No clear change in working time after help"),
     ),
     "uncorrected_typing": (
-        gettext_lazy("After help less was corrected, more so than without"),
-        gettext_lazy("After “%(kind)s” less was corrected, more so than without help"),
-        gettext_lazy("After “%(kind)s” more was corrected"),
-        gettext_lazy("Less was corrected after help, not clearly more than without"),
+        gettext_lazy("Corrections fell more with help than without"),
+        gettext_lazy("Corrections fell more after “%(kind)s” than without help"),
+        gettext_lazy("Corrections rose after “%(kind)s”"),
+        gettext_lazy("Corrections fell after help, but not clearly more than without"),
         gettext_lazy("No clear change in corrections after help"),
     ),
 }

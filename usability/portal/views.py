@@ -59,7 +59,7 @@ class TeacherSignInForm(SignInForm):
 
     error_messages: ClassVar = {
         **SignInForm.error_messages,
-        "invalid_login": gettext_lazy("User name or password is wrong. Capital letters count."),
+        "invalid_login": gettext_lazy("Wrong user name or password. Check capital letters."),
     }
 
 
@@ -188,7 +188,7 @@ def _calls(picture: LiveClass) -> str:
         if not rest or (rest == "paused" and one.kind == "help")
     ]
     if picture.elsewhere:  # otherwise the lack of signals would look as if all were well
-        words = _("Signals of pupils go to another of their classes.")
+        words = _("Some pupils’ signals are going to another class.")
         calls.append({"id": "elsewhere", "isHelp": False, "words": words})
     return json.dumps(calls)
 
@@ -206,7 +206,7 @@ SENTENCES = {
     "snooze": gettext_lazy("%(name)s is snoozed for 10 min"),
     "undo": gettext_lazy("Undone: %(name)s"),
 }
-SECOND = gettext_lazy("%(helper)s is on the way to %(name)s already")
+SECOND = gettext_lazy("%(helper)s is already on the way to %(name)s")
 
 
 @require_POST
@@ -366,9 +366,9 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     if asked is None:
         return found
     if at is None:
-        return {**found, "error": _("Enter a day and a time, such as 24 Nov 2026 10:42.")}
+        return {**found, "error": _("Enter a date and time, such as 24 Nov 2026 10:42.")}
     if at.replace(second=0, microsecond=0) > now:
-        return {**found, "error": _("That minute is still to come.")}
+        return {**found, "error": _("That time is in the future.")}
     try:
         answer = selectors.student_why(
             student_id, who=request.user, at=min(at, now), classroom_id=classroom_id, now=now
@@ -376,8 +376,8 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     except UsabilityError as refusal:
         if refusal.slug != "overloaded":
             raise
-        return {**found, "error": _("There is too much to look through just now. Try again in a minute.")}
+        return {**found, "error": _("GAIA is busy right now. Try again in a minute.")}
     services.log_access(request.user, student_id=student_id, action="view_explanation")
     if not answer.classes:
-        return {**found, "error": _("By then the pupil had left this class.")}
+        return {**found, "error": _("The pupil had left this class by then.")}
     return {**found, "answers": why.answers_of(answer.classes[0])}

@@ -16,32 +16,34 @@ from usability.selectors.explain import ClassWhy, Why
 
 # Why an alert did not interrupt. "info" never would have; the others were suppressed by something.
 HELD_BACK = {
-    "info": gettext_lazy("It is too slight to interrupt; it waits in the list."),
-    "budget": gettext_lazy("The class’s alert budget was spent; it waits in the list."),
-    "quiet_hours": gettext_lazy("Quiet hours held interruptions back; it waits in the list."),
-    "snoozed": gettext_lazy("The pupil was snoozed; it waits in the list."),
-    "paused": gettext_lazy("Alerts of the class were paused; it waits in the list."),
-    "class_card": gettext_lazy("Several had the same trouble, so one card about the class was shown."),
+    "info": gettext_lazy("It was too minor to interrupt you."),
+    "budget": gettext_lazy("The class’s alert budget was used up."),
+    "quiet_hours": gettext_lazy("It came during quiet hours."),
+    "snoozed": gettext_lazy("The pupil was snoozed."),
+    "paused": gettext_lazy("The class’s alerts were paused."),
+    "class_card": gettext_lazy("Several pupils had the same trouble, so one class card was shown."),
     "dismissed": gettext_lazy("It had been marked as not a problem."),
-    "already_told": gettext_lazy("You had been told before."),
+    "already_told": gettext_lazy("You had already been alerted."),
 }
 
 RESTING = {
-    "quiet_hours": gettext_lazy("Quiet hours held at that minute."),
-    "paused": gettext_lazy("Alerts of the class are paused."),
-    "snoozed": gettext_lazy("The pupil was snoozed at that minute."),
+    "quiet_hours": gettext_lazy("Quiet hours applied at that time."),
+    "paused": gettext_lazy("The class’s alerts are paused."),
+    "snoozed": gettext_lazy("The pupil was snoozed at that time."),
 }
 
 NOT_KNOWN = {
     "pauses": gettext_lazy(
-        "When the class was paused is not stored. A pause shows here only where an alert was held back by it."
+        "GAIA does not record when alerts were paused. A pause shows here only if it held back an alert."
     ),
     "profile": gettext_lazy(
-        "The settings of signals or alerts have been changed since. This answer uses today’s settings."
+        "The signal or alert settings have changed since then. This answer uses today’s settings."
     ),
-    "earlier_rows": gettext_lazy("The two hours before held too many reports, so only the newest were used."),
+    "earlier_rows": gettext_lazy(
+        "There was too much data in the previous two hours, so only the latest was used."
+    ),
     "deleted_rows": gettext_lazy(
-        "The apps’ reports from that time have been deleted because of their age. Stored alerts are still shown."
+        "The app data from that time is old and has been deleted. Stored alerts are still shown."
     ),
 }
 
@@ -50,39 +52,39 @@ CLOSED_AS = {
     "resolved": gettext_lazy("It had been marked as done."),
 }
 
-_CLICKS = gettext_lazy("%(n_count)s lately; counts from %(t_repeated)s")
+_CLICKS = gettext_lazy("%(n_count)s recently; threshold: %(t_repeated)s")
 
 # A phrase for each detector that stayed below its threshold, with its numbers (n_…) and thresholds (t_…).
 BELOW = {
     "dead_click": _CLICKS,
     "error_click": _CLICKS,
     "rage_click": _CLICKS,
-    "away": gettext_lazy("out of sight for %(n_away_s)s s; counts from %(t_away_s)s s"),
+    "away": gettext_lazy("out of sight for %(n_away_s)s s; threshold: %(t_away_s)s s"),
     "correction_burst": gettext_lazy(
-        "%(n_high_bins)s half minutes of far more corrections than usual; counts from %(t_bins)s"
+        "%(n_high_bins)s half minutes of far more corrections than usual; threshold: %(t_bins)s"
     ),
-    "error_streak": gettext_lazy("%(n_errors_in_a_row)s in a row; counts from %(t_warn)s"),
+    "error_streak": gettext_lazy("%(n_errors_in_a_row)s in a row; threshold: %(t_warn)s"),
     "hesitation": gettext_lazy(
         "%(n_pauses)s pauses of %(t_pause_s)s s or more that count. Keys pressed since the last answer: %(n_typed)s; "
-        "from %(t_text_strokes)s on it is a text, and pauses are taken for thinking"
+        "with %(t_text_strokes)s or more, the pupil is writing and pauses count as thinking"
     ),
     "hint_avoid": gettext_lazy(
         "%(n_wrong)s wrong on the item without a hint, and %(n_right)s of the last %(n_answers)s right; "
-        "counts from %(t_wrong)s, where at most %(t_low)s of %(t_window)s can be right"
+        "threshold: %(t_wrong)s, with at most %(t_low)s of %(t_window)s right"
     ),
-    "hint_rush": gettext_lazy("%(n_hints)s hints opened that fast; counts from %(t_hints)s"),
-    "idle": gettext_lazy("nothing for %(n_idle_s)s s with an item open; counts from %(t_warn_s)s s"),
+    "hint_rush": gettext_lazy("%(n_hints)s hints opened very fast; threshold: %(t_hints)s"),
+    "idle": gettext_lazy("nothing for %(n_idle_s)s s with an item open; threshold: %(t_warn_s)s s"),
     "low_recent_success": gettext_lazy(
-        "%(n_right)s of the last %(n_answers)s right; counts where at most %(t_low)s of %(t_window)s can be right"
+        "%(n_right)s of the last %(n_answers)s right; threshold: at most %(t_low)s of %(t_window)s right"
     ),
     "pace_drop": gettext_lazy(
-        "%(n_slow_answers)s answers in a row much slower than usual; counts from %(t_times)s"
+        "%(n_slow_answers)s answers in a row much slower than usual; threshold: %(t_times)s"
     ),
-    "rapid_guess": gettext_lazy("%(n_fast_wrong)s fast wrong answers; counts from %(t_wrong)s"),
+    "rapid_guess": gettext_lazy("%(n_fast_wrong)s fast wrong answers; threshold: %(t_wrong)s"),
     "wheel_spin_risk": gettext_lazy(
-        "risk %(n_score)s after %(n_tries)s tries; counts from %(t_score)s, after %(t_from_try)s tries"
+        "risk %(n_score)s after %(n_tries)s tries; threshold: %(t_score)s, after %(t_from_try)s tries"
     ),
-    "wheel_spinning": gettext_lazy("%(n_tries)s tries at the skill; counts from %(t_opportunities)s"),
+    "wheel_spinning": gettext_lazy("%(n_tries)s tries at the skill; threshold: %(t_opportunities)s"),
 }
 
 # The display order of statuses: what the teacher could see, then what was pending, then what was absent.
@@ -160,7 +162,7 @@ def field_of(moment: datetime) -> str:
 
 def answers_of(found: ClassWhy) -> Answers:
     """Put the explanation for one class into words."""
-    # "Nothing was known" says something about the student only if the metrics have not been deleted.
+    # "No data" says something about the student only if the metrics have not been deleted.
     left_out = {"unknown"} if "deleted_rows" in found.not_known else set()
     shown = [
         one for one in found.explanations if one.family != _FOR_COMPARISON and one.status not in left_out
@@ -181,10 +183,10 @@ def answers_of(found: ClassWhy) -> Answers:
 def _answer(one: Why) -> Answer:
     if one.status == "unknown":
         return Answer(
-            _("Nothing was known"),
+            _("No data"),
             (
                 _(
-                    "In the two hours before, no work counted here: the pupil had not started, or worked on paper or in another class."
+                    "No work in the previous two hours: the pupil had not started, or was working on paper or in another class."
                 ),
             ),
         )
@@ -192,15 +194,12 @@ def _answer(one: Why) -> Answer:
         last = {"since": _clock(one.since)}
         return Answer(
             _("Not working"),
-            (_("Nothing came after %(since)s, so this pupil counted as gone.") % last,),
+            (_("No activity after %(since)s, so GAIA assumed the pupil had left.") % last,),
         )
     if one.status == "elsewhere":
         return Answer(
             _("In another lesson"),
-            (
-                _("Since %(since)s this pupil’s signals went to another class.")
-                % {"since": _clock(one.since)},
-            ),
+            (_("From %(since)s this pupil’s signals went to another class.") % {"since": _clock(one.since)},),
         )
     if one.status == "lull":
         return Answer(
@@ -223,30 +222,30 @@ def _status(one: Why) -> tuple[str, ...]:
     times = {"since": _clock(one.since), "until": _clock(one.until)}
     match one.status:
         case "interrupted" if one.recorded is None:
-            return (_("By the rules it would have interrupted. It had been there since %(since)s.") % times,)
+            return (_("Under the rules, it would have interrupted you. It began at %(since)s.") % times,)
         case "interrupted":
-            return (_("It interrupted. It had been there since %(since)s.") % times,)
+            return (_("It interrupted you. It began at %(since)s.") % times,)
         case "listed":
             return (
-                _("It was in the list, there since %(since)s, and did not interrupt.") % times,
+                _("It began at %(since)s and was in the list, but did not interrupt you.") % times,
                 str(HELD_BACK.get(one.held_back, "")),
             )
         case "closing":
             return (_("It was about to end, at %(until)s: the pupil had got going again.") % times,)
         case "cooldown":
             return (
-                _("It came soon after a signal of the same kind, so it is not shown before %(until)s.")
+                _("It came soon after a signal of the same kind, so it was held back until %(until)s.")
                 % times,
             )
         case _:
-            return (_("It had not lasted long enough to be shown: that would be from %(until)s.") % times,)
+            return (_("It had not lasted long enough yet. It would have appeared at %(until)s.") % times,)
 
 
 def _recorded(one: Why) -> tuple[str, ...]:
     if one.status not in ("interrupted", "listed", "closing"):
         return ()
     if one.recorded is None:
-        return (_("No alert about it is stored: this result comes from applying the rules to the reports."),)
+        return (_("No alert was stored: this answer comes from applying the rules to the app’s data."),)
     closed = CLOSED_AS.get(one.recorded.closed_as)
     return (
         _("Stored as an alert at %(at)s.") % {"at": _clock(one.recorded.raised_at)},
@@ -273,16 +272,16 @@ def _out_of_play(one: Why) -> str:
     warm_up = one.thresholds.get("warm_up", 0)
     match one.numbers:
         case {"is_mastered": 1}:
-            return _("three right in a row at the skill already")
+            return _("already three right in a row on this skill")
         case {"item_open": 0}:
-            return _("no item was open, or the app was not in front")
+            return _("no item was open, or the app was out of sight")
         case {"has_hints": 0}:
-            return _("no hint was opened so far: the app may have none")
+            return _("no hint opened so far: the app may have none")
         case {"answers_seen": seen} if seen < warm_up:
-            return _("the usual pace is known after %(t_warm_up)s answers; %(n_answers_seen)s so far")
+            return _("needs %(t_warm_up)s answers to learn the usual pace; %(n_answers_seen)s so far")
         case {"bins_seen": seen} if seen < warm_up:
             return _(
-                "what is usual is known after %(t_warm_up)s half minutes of typing; %(n_bins_seen)s so far"
+                "needs %(t_warm_up)s half minutes of typing to learn what is usual; %(n_bins_seen)s so far"
             )
         case _:
             return ""
@@ -292,7 +291,7 @@ def _plain(one: Why) -> str:
     """List the numbers and thresholds by name, for a detector that has no phrase in `BELOW`."""
     numbers = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in one.numbers.items())
     limits = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in one.thresholds.items())
-    return _("%(numbers)s; counts by %(limits)s") % {"numbers": numbers, "limits": limits}
+    return _("%(numbers)s; thresholds: %(limits)s") % {"numbers": numbers, "limits": limits}
 
 
 def _number(value: float) -> str:

@@ -25,7 +25,7 @@ FAMILIES = {
     "pace": gettext_lazy("Slower than usual"),
     "pause": gettext_lazy("Long pauses"),
     "away": gettext_lazy("App out of sight"),
-    "class_stuck": gettext_lazy("Several on the same item or skill"),
+    "class_stuck": gettext_lazy("Several stuck on one item or skill"),
     "recovered": gettext_lazy("Back on track"),
 }
 
@@ -38,27 +38,27 @@ DETECTORS = {
     "error_streak": gettext_lazy("Several wrong answers in a row"),
     "hesitation": gettext_lazy("Long pause before an answer"),
     "hint_avoid": gettext_lazy("Many wrong answers, no hint between them"),
-    "hint_rush": gettext_lazy("Opening hints faster than one can read"),
+    "hint_rush": gettext_lazy("Opening hints too fast to read them"),
     "idle": gettext_lazy("Nothing typed or tapped for a while"),
-    "low_recent_success": gettext_lazy("Few of the last answers right"),
+    "low_recent_success": gettext_lazy("Few recent answers right"),
     "pace_drop": gettext_lazy("Much slower than usual"),
-    "rage_click": gettext_lazy("Quick clicks on one place"),
+    "rage_click": gettext_lazy("Rapid clicks in one spot"),
     "rapid_guess": gettext_lazy("Answering faster than one can read"),
     "shift": gettext_lazy("A lasting change of habit"),
-    "wheel_spin_risk": gettext_lazy("Likely to make no progress at a skill"),
+    "wheel_spin_risk": gettext_lazy("May get stuck on a skill"),
     "wheel_spinning": gettext_lazy("Same skill, no progress"),
 }
 
 MEASURES = {
     "right_answers": gettext_lazy("right answers"),
-    "working": gettext_lazy("half minutes at work"),
+    "working": gettext_lazy("time spent working"),
     "uncorrected_typing": gettext_lazy("typing without corrections"),
 }
 
 PRESETS = {
     "balanced": (
         gettext_lazy("Balanced"),
-        gettext_lazy("Waits 25 s before anything shows; compares with each pupil’s own usual."),
+        gettext_lazy("Waits 25 s before anything shows; compares with what is usual for each pupil."),
     ),
     "later": (
         gettext_lazy("Later and surer"),
@@ -66,7 +66,7 @@ PRESETS = {
     ),
     "earlier": (
         gettext_lazy("Earlier"),
-        gettext_lazy("Waits 10 s. More signals; more of them pass by themselves."),
+        gettext_lazy("Waits 10 s. More signals; more of them clear up on their own."),
     ),
 }
 

@@ -103,7 +103,7 @@ EFFECT_FACTS = {
         "%(before)d %% right before (%(before_n)d answers), %(after)d %% after (%(after_n)d)"
     ),
     "working": gettext_lazy(
-        "at work in %(before)d %% of the half minutes before (%(before_n)d), in %(after)d %% after (%(after_n)d)"
+        "working %(before)d %% of the time before (%(before_n)d half minutes), %(after)d %% after (%(after_n)d)"
     ),
     "uncorrected_typing": gettext_lazy(
         "%(before)d %% typed without correcting before (%(before_n)d half minutes), %(after)d %% after (%(after_n)d)"
@@ -111,10 +111,13 @@ EFFECT_FACTS = {
 }
 EFFECT_VERDICTS = {
     "right_answers": {
-        "better": gettext_lazy("more right after"),
-        "worse": gettext_lazy("fewer right after"),
+        "better": gettext_lazy("more right answers after"),
+        "worse": gettext_lazy("fewer right answers after"),
     },
-    "working": {"better": gettext_lazy("more at work after"), "worse": gettext_lazy("less at work after")},
+    "working": {
+        "better": gettext_lazy("more time working after"),
+        "worse": gettext_lazy("less time working after"),
+    },
     "uncorrected_typing": {
         "better": gettext_lazy("fewer corrections after"),
         "worse": gettext_lazy("more corrections after"),
@@ -161,17 +164,17 @@ def beside_unhelped(effect: Effect) -> str:
     }
     said = {
         "more_than_without_help": _(
-            "More than in %(n)d such moments without help (%(before)d %% to %(after)d %%)."
+            "More than in %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
         ),
         "less_than_without_help": _(
-            "Less than in %(n)d such moments without help (%(before)d %% to %(after)d %%)."
+            "Less than in %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
         ),
         "like_without_help": _(
-            "Not clearly different from %(n)d such moments without help (%(before)d %% to %(after)d %%)."
+            "Not clearly different from %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
         ),
     }
     template = said.get(
-        effect.compared, _("Too little data to compare with %(n)d such moments without help.")
+        effect.compared, _("Too little data to compare with %(n)d similar moments without help.")
     )
     return template % facts
 
