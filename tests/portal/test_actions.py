@@ -82,6 +82,16 @@ def test_snoozed_card_moves_from_the_list_to_the_snoozed_line(as_alice, classroo
     assert "Snoozed: Bartek W." in fragment
 
 
+def test_list_with_only_snoozed_students_does_not_say_no_signals(as_alice, classroom, alert):
+    at_work("s-0", classroom)
+
+    tap(as_alice, classroom, alert, "snooze")
+
+    page = live(as_alice, classroom)
+    assert "<h3>All signals are snoozed</h3>" in page
+    assert "No signals" not in page
+
+
 def test_snoozed_student_is_counted_as_snoozed_and_not_as_working(as_alice, classroom, alert):
     for student_id in ("s-0", "s-1"):
         at_work(student_id, classroom)
