@@ -101,7 +101,7 @@ def test_snoozed_student_is_counted_as_snoozed_and_not_as_working(as_alice, clas
     page = live(as_alice, classroom)
     assert "<dt>working</dt><dd>1</dd>" in page
     assert "<dt>snoozed</dt><dd>1</dd>" in page
-    assert "1 of 3 are working" in page
+    assert "2 of 3 are working" in page
     assert "seat B3, snoozed" in page
     assert "I helped Noor A." in page
     assert "I helped Bartek W." not in page

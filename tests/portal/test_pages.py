@@ -478,6 +478,30 @@ def test_class_with_a_help_request_is_not_shown_as_calm(as_alice, classroom):
     assert "class-card-help" in classes
 
 
+@pytest.mark.parametrize(
+    ("family", "severity"), [("help", "medium"), ("accuracy", "medium"), ("accuracy", "high")]
+)
+def test_projector_count_does_not_change_with_a_signal_or_help(as_alice, alice, classroom, family, severity):
+    address = reverse("portal:live", args=[classroom.pk])
+    for student_id in ("s-0", "s-1"):
+        at_work(student_id, classroom)
+    pages = [as_alice.get(address).text]
+
+    alert = services.raise_alert(
+        classroom=classroom,
+        student_id="s-0",
+        app_name="fractions-lab",
+        alert_type="help" if family == "help" else "error_streak",
+        severity="info",
+        details={"reason": "A reason", "family": family, "severity": severity},
+    )
+    pages.append(as_alice.get(address).text)
+    services.on_my_way(alert.pk, who=alice)
+    pages.append(as_alice.get(address).text)
+
+    assert [re.findall(r"\d of 3 are working", page) for page in pages] == [["2 of 3 are working"]] * 3
+
+
 def test_class_without_data_is_shown_as_unknown_and_not_calm(as_alice, classroom):
     live = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 

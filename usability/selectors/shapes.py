@@ -98,6 +98,12 @@ class Tally:
     away: int
     silent: int
 
+    @property
+    def present(self) -> int:
+        """The students who are neither away nor silent. Safe to project: asking for help does not lower it."""
+        with_signal = self.needs_now + self.asked_for_help + self.rising + self.being_helped + self.snoozed
+        return self.working + with_signal
+
 
 @dataclass(frozen=True, slots=True)
 class Seat:
