@@ -485,7 +485,10 @@ def test_alert_and_intervention_pages_describe_reason_and_effect_in_words(operat
 
     assert ">Response<" in of_alert.content.decode()
     assert "5 wrong answers in a row on item 8" in of_alert.content.decode()
-    assert "more right after: 20 % right before (10 answers), 90 % after (10)" in of_help.content.decode()
+    assert (
+        "more right answers after: 20 % right before (10 answers), 90 % after (10)"
+        in of_help.content.decode()
+    )
     assert "does not prove that the help worked" in of_help.content.decode()
 
 

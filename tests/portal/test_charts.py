@@ -171,8 +171,8 @@ def test_incomplete_week_is_excluded_from_the_trend():
 @pytest.mark.parametrize(
     ("verdict", "finding"),
     [
-        ("better", "After “Gave a hint” more answers were right, more so than without help"),
-        ("worse", "After “Gave a hint” fewer answers were right"),
+        ("better", "Right answers rose more after “Gave a hint” than without help"),
+        ("worse", "Right answers fell after “Gave a hint”"),
         ("unclear", "No clear change in right answers after help"),
     ],
 )
@@ -249,7 +249,7 @@ def effect(verdict: str, before: float | None = 0.4, after: float | None = 0.8) 
 def test_effect_description_includes_shares_and_answer_counts():
     said = rendered("{{ effect|in_words }}", effect=effect("better"))
 
-    assert said == "more right after: 40 % right before (10 answers), 80 % after (5)"
+    assert said == "more right answers after: 40 % right before (10 answers), 80 % after (5)"
 
 
 def test_effect_without_enough_data_is_described_as_too_little_data():

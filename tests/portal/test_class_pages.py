@@ -161,7 +161,7 @@ def test_trends_show_findings_with_caveats_and_name_no_teacher(as_alice, classro
 
     assert "No clear change in how many pupils had a signal" in page
     assert "Explained it" in page
-    assert "More right after" in page
+    assert "More right answers after" in page
     assert "No help (similar moments)" in page
     assert "regression to the mean" in page
     assert "Nothing here compares teachers" in page
@@ -662,7 +662,7 @@ def test_student_page_describes_the_effect_of_help(as_alice, classroom, history)
         reverse("portal:student", args=[classroom.pk, "s-0"]), {"span": "week"}
     ).content.decode()
 
-    assert "More right after: 20 % right before (20 answers), 80 % after (20)." in page
+    assert "More right answers after: 20 % right before (20 answers), 80 % after (20)." in page
     assert "Too few moments without help to compare with." in page
 
 

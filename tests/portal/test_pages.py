@@ -831,7 +831,7 @@ def test_live_page_uses_and_names_the_school_time_zone(as_alice, alice, classroo
     page = as_alice.get(f"/classes/{classroom.pk}/").content.decode()
 
     assert f">{there:%H:%M}</time>" in page
-    assert "Times: Pacific/Auckland." in page
+    assert "Time zone: Pacific/Auckland." in page
     assert f">{there:%H:%M}</time>" in card_html(classroom, live_signal(alert.pk, who=alice))
 
 

@@ -72,7 +72,7 @@ def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classr
 
     page = answer.content.decode()
     assert "5 wrong answers in a row" in page
-    assert "Under the rules, it would have interrupted." in page
+    assert "Under the rules, it would have interrupted you." in page
     assert "No alert was stored" in page
     assert "Nothing typed or tapped for a while" in page
     assert "; threshold: " in page
@@ -306,4 +306,4 @@ def test_rule_below_its_threshold_gives_the_actual_reason(marks, rule, said):
 def test_rule_without_a_sentence_falls_back_to_its_raw_numbers():
     found = explained("below", detector="brand_new", numbers={"odd_things": 2.0}, thresholds={"most": 3.0})
 
-    assert found.below[0].found == "odd things 2; counts by most 3"
+    assert found.below[0].found == "odd things 2; thresholds: most 3"
