@@ -47,8 +47,8 @@ MEASURED_BACK = dt.timedelta(days=3)
 BETTER, WORSE, UNCLEAR, INSUFFICIENT = "better", "worse", "unclear", "insufficient_data"
 MORE, LIKE, LESS = "more_than_without_help", "like_without_help", "less_than_without_help"
 NOTE = (
-    "What came after is not proof of what helped: help comes when things are worst, and the worst mostly gets "
-    "better by itself. Compare with what came after where nobody helped."
+    "A change is not proof that the help caused it: teachers help when things are at their worst, and things "
+    "often improve anyway. Compare it with similar episodes in which nobody helped."
 )
 
 

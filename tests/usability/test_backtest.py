@@ -493,7 +493,7 @@ def test_command_prints_one_json_object_with_the_json_flag(room, lesson):
 def test_command_prints_a_readable_summary_by_default(room, lesson):
     said = command("--classroom", "all", "--since", lesson.begin.isoformat(), "--profile", "later")
 
-    assert "alerts a class-hour" in said
+    assert "alerts per class-hour" in said
     assert "44 metrics of 1 classes" in said
     assert "pauses and snoozes are not replayed" in said
 

@@ -26,7 +26,7 @@ reading the result (see docs/profiles.md):
   present, candidate     the current settings, and those with your changes
   class-hour             twelve five-minute periods in which a class sent
                          any metric
-  a problem to teachers  alerts that teachers treated as a real problem, out
+  precision              alerts that teachers treated as a real problem, out
                          of those they acted on or dismissed
   new, lost, moved       alerts that only the candidate raises, that it does
                          not raise, or that it raises at a different time
@@ -202,12 +202,12 @@ def in_words(result: dict[str, Any]) -> str:
         ("alerts", "alerts"),
         ("  interrupting", "interrupting"),
         ("  in the list only", "listed"),
-        ("alerts a class-hour", "alerts_per_class_hour"),
-        ("interrupting an hour", "interrupting_per_class_hour"),
+        ("alerts per class-hour", "alerts_per_class_hour"),
+        ("  interrupting", "interrupting_per_class_hour"),
     ):
         lines.append(f"{words:24}{_cell(result[PRESENT][key])}{_cell(result[CANDIDATE][key])}")
     lines += [
-        f"{'a problem to teachers':24}"
+        f"{'precision':24}"
         + "".join(f"{_precision(result[side]['against_teachers']):>12}" for side in (PRESENT, CANDIDATE)),
         "",
     ]
