@@ -12,6 +12,7 @@ import msgspec
 
 from coordination.log import identity
 from coordination.log.contract import Peer
+from coordination.log.members import FILE_NAME as MEMBERS_FILE
 from gaia_site.env import DiscoveryType, Environment, split_address
 
 DNS_TIMEOUT_S = 5.0
@@ -48,7 +49,10 @@ def _has_cluster(data_dir: Path) -> bool:
         found = msgspec.json.decode((data_dir / identity.FILE_NAME).read_bytes(), type=identity.Identity)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
         return False
-    return found.standing != identity.NEW
+    # A restored directory has a snapshot but no membership, so it takes its members from the list, as a
+    # founder does. With an empty list it would lead alone.
+    is_restored = any(data_dir.glob("snapshot-*")) and not (data_dir / MEMBERS_FILE).exists()
+    return found.standing != identity.NEW and not is_restored
 
 
 def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer, ...]:

@@ -16,7 +16,10 @@ import pytest
 from coordination.log import identity
 from coordination.log.contract import Peer
 from coordination.log.disk import DataDirectory
+from coordination.machine.machine import Machine
+from coordination.machine.policy import Policy
 from coordination.node import membership
+from coordination.node.archive import packed, restore
 from coordination.node.membership import NotAMember, members_of, resolve
 from gaia_site.env import load
 
@@ -187,6 +190,22 @@ def test_node_of_a_cluster_restarts_with_a_list_that_could_not_found_one(tmp_pat
 def test_node_that_has_not_founded_its_cluster_yet_still_needs_dns(name_server, tmp_path, monkeypatch):
     monkeypatch.setattr(membership, "DNS_WAIT_S", 0)
     found = restarted(tmp_path, monkeypatch, identity.NEW, CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400")
+
+    with pytest.raises(NotAMember, match="the members are none"):
+        members_of(found)
+
+
+def test_restored_node_that_dns_does_not_list_refuses_to_start_rather_than_lead_alone(
+    name_server, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(membership, "DNS_WAIT_S", 0)
+    restore(packed(Machine(Policy()).snapshot()), tmp_path / "node", "node-1")
+    found = environment(
+        tmp_path,
+        monkeypatch,
+        CLUSTER_DATA_DIR=str(tmp_path / "node"),
+        CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400",
+    )
 
     with pytest.raises(NotAMember, match="the members are none"):
         members_of(found)
