@@ -559,6 +559,21 @@ def test_student_who_moves_to_another_school_under_the_same_name_is_recognised(r
     assert ("k1", "S-001") in places()
 
 
+@pytest.mark.parametrize("roles", ["", f"r1,active,{NOW},u1,primary,student,o1\n"])
+def test_districts_delta_may_rename_a_student_and_change_another_schools_class(run: Any, roles: str) -> None:
+    run(zipped(BULK))
+    run(zipped({name: text.replace("u1", "v1") for name, text in of_another_school("Zara,Quist").items()}))
+    files = {
+        "users": f"sourcedId,status,dateLastModified,username,givenName,familyName\nu1,active,{NOW},x11,Amara,Eze\n",
+        "roles": BULK["roles"].splitlines(keepends=True)[0] + roles,
+        "enrollments": f"{DELTA_ENROLLMENTS}f1,tobedeleted,{NOW},k1,v1,student\n",
+    }
+
+    run(zipped(files, "delta"))
+
+    assert Student.objects.get(student_id="S-001").display_name == "Amara Eze"
+
+
 def test_file_that_names_both_schools_may_move_and_rename_a_student_at_once(run: Any) -> None:
     run(zipped(BULK))
     files = of_another_school("Amara,Quist")

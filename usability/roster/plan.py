@@ -425,7 +425,7 @@ class _Planner:
             if not user.is_deleted and (user.sourced_id in named or (user.sourced_id, "student") in at_school)
         ]
         _check_sourced_ids(pupils, known)
-        self._check_newcomers(pupils, known)
+        self._check_newcomers(pupils, known, at_school)
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._pseudonyms([user for user in pupils if user.sourced_id not in known])
         by_pseudonym = {
@@ -450,7 +450,9 @@ class _Planner:
                 self._skip("users.csv", user, why)
         return student_ids
 
-    def _check_newcomers(self, pupils: list[User], known: dict[str, Student]) -> None:
+    def _check_newcomers(
+        self, pupils: list[User], known: dict[str, Student], at_school: dict[tuple[str, str], str]
+    ) -> None:
         """Raise `RosterError` if the file would rename a student who is known only at schools it does not cover."""
         renamed = [
             (user, there)
@@ -464,13 +466,16 @@ class _Planner:
         for student_id, school in places.values_list("student_id", "classroom__school__sourced_id"):
             attended[student_id].add(school)
         # Not `scope`, which includes the school that had a class with the same sourcedId before.
-        covered = self.named_schools | {
-            self._school_of(row.classroom) or "" for row in self.roster.enrollments.rows.values()
-        }
+        enrollments = self.roster.enrollments.rows.values()
+        covered = self.named_schools | {self._school_of(row.classroom) or "" for row in enrollments}
+        enrolled = {row.user for row in enrollments}
         issues = []
         for user, there in renamed:
             before = {there.school.sourced_id if there.school else None, *attended[there.student_id]} - {None}
-            now = (covered | {user.school}) & self.school_ids
+            own = {*user.orgs, at_school.get((user.sourced_id, "student"), "")} & self.school_ids
+            if self.roster.users.mode == "delta" and not own and user.sourced_id not in enrolled:
+                continue  # a plain rename: the delta's other rows say nothing about this student's school
+            now = (covered & self.school_ids) | own
             if before and now and before.isdisjoint(now):
                 issues.append(Issue("users.csv", user.line, "sourcedId", _TAKEN.format("pupil")))
         if issues:
