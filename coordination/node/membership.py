@@ -6,11 +6,7 @@ Otherwise they are only the first addresses to contact, and the log defines the 
 
 import time
 from collections.abc import Sequence
-from pathlib import Path
 
-import msgspec
-
-from coordination.log import identity
 from coordination.log.contract import Peer
 from coordination.log.members import FILE_NAME as MEMBERS_FILE
 from gaia_site.env import DiscoveryType, Environment, split_address
@@ -32,7 +28,9 @@ def members_of(environment: Environment) -> tuple[Peer, ...]:
     if not environment.cluster_enabled:
         return ()
     nodes = environment.cluster_discovery_nodes
-    has_cluster = _has_cluster(environment.cluster_data_dir)
+    # Until its first snapshot stores the membership, a node may have to take it from the list: it may have been
+    # restored, or stopped just after founding. With an empty list it would then lead alone.
+    has_cluster = (environment.cluster_data_dir / MEMBERS_FILE).exists()
     may_found = environment.cluster_bootstrap and not has_cluster
     if environment.cluster_discovery_type is DiscoveryType.DNS:
         members = _by_dns(nodes, environment.cluster_node_id if may_found else "", waits=not has_cluster)
@@ -41,18 +39,6 @@ def members_of(environment: Environment) -> tuple[Peer, ...]:
     if may_found:
         require_member(members, environment)
     return members
-
-
-def _has_cluster(data_dir: Path) -> bool:
-    """Return whether the directory has founded or joined a cluster. If it is damaged, the member will say so."""
-    try:
-        found = msgspec.json.decode((data_dir / identity.FILE_NAME).read_bytes(), type=identity.Identity)
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
-        return False
-    # A restored directory has a snapshot but no membership, so it takes its members from the list, as a
-    # founder does. With an empty list it would lead alone.
-    is_restored = any(data_dir.glob("snapshot-*")) and not (data_dir / MEMBERS_FILE).exists()
-    return found.standing != identity.NEW and not is_restored
 
 
 def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer, ...]:

@@ -11,9 +11,10 @@ import dns.rcode
 import dns.rdatatype
 import dns.resolver
 import dns.rrset
+import msgspec
 import pytest
 
-from coordination.log import identity
+from coordination.log import identity, members
 from coordination.log.contract import Peer
 from coordination.log.disk import DataDirectory
 from coordination.machine.machine import Machine
@@ -165,31 +166,38 @@ def test_bootstrapping_node_missing_from_dns_fails_and_lists_the_members(name_se
         members_of(found)
 
 
-def restarted(tmp_path, monkeypatch, standing: str, **values: str):
-    """Return the environment of node-1, whose data directory has `standing`."""
+def restarted(tmp_path, monkeypatch, *, has_membership: bool, **values: str):
+    """Return the environment of node-1, whose data directory is a member of a cluster."""
     with closing(DataDirectory(tmp_path / "node")) as disk:
-        identity.store(disk, identity.Identity("node-1", identity.new_instance(), "", standing))
+        identity.store(disk, identity.Identity("node-1", identity.new_instance(), "", identity.MEMBER))
+        if has_membership:
+            disk.replace(
+                members.FILE_NAME, msgspec.json.encode(members.configured("node-1", "a:7400", ()).at(2))
+            )
     return environment(tmp_path, monkeypatch, CLUSTER_DATA_DIR=str(tmp_path / "node"), **values)
 
 
-@pytest.mark.parametrize("standing", [identity.MEMBER, identity.JOINING])
-def test_node_of_a_cluster_restarts_without_waiting_for_dns(name_server, tmp_path, monkeypatch, standing):
+def test_node_with_a_stored_membership_restarts_without_waiting_for_dns(name_server, tmp_path, monkeypatch):
     monkeypatch.setattr(membership.time, "sleep", lambda _: pytest.fail("waited for DNS"))
-    found = restarted(tmp_path, monkeypatch, standing, CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400")
+    found = restarted(
+        tmp_path, monkeypatch, has_membership=True, CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400"
+    )
 
     assert members_of(found) == ()
 
 
 def test_node_of_a_cluster_restarts_with_a_list_that_could_not_found_one(tmp_path, monkeypatch):
     listed = {"CLUSTER_DISCOVERY_TYPE": "static", "CLUSTER_DISCOVERY_NODES": "node-1=a:7400,b:7400"}
-    found = restarted(tmp_path, monkeypatch, identity.MEMBER, CLUSTER_ADVERTISE_ADDR="a:7400", **listed)
+    found = restarted(tmp_path, monkeypatch, has_membership=True, CLUSTER_ADVERTISE_ADDR="a:7400", **listed)
 
     assert [member.address for member in members_of(found)] == ["a:7400", "b:7400"]
 
 
-def test_node_that_has_not_founded_its_cluster_yet_still_needs_dns(name_server, tmp_path, monkeypatch):
+def test_founder_without_a_stored_membership_still_needs_dns(name_server, tmp_path, monkeypatch):
     monkeypatch.setattr(membership, "DNS_WAIT_S", 0)
-    found = restarted(tmp_path, monkeypatch, identity.NEW, CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400")
+    found = restarted(
+        tmp_path, monkeypatch, has_membership=False, CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400"
+    )
 
     with pytest.raises(NotAMember, match="the members are none"):
         members_of(found)
