@@ -154,7 +154,9 @@ def check_lock_tokens(record: Record) -> Result:
         accepted = [one for one in operations if one.is_ok]
         _one_owner_each(found, key, accepted)
         _only_growing(found, key, accepted, _token, "a fencing token")
-        released = {_token(one): one for one in accepted if one.op == "lock.release"}
+        # Each token's first release counts. A later one would hide everything accepted in between.
+        latest_first = sorted(accepted, key=lambda one: one.return_ns or 0, reverse=True)
+        released = {_token(one): one for one in latest_first if one.op == "lock.release"}
         for one in accepted:
             before = released.get(_token(one))
             if before is not None and _precedes(before, one):

@@ -128,6 +128,14 @@ def renewed_after_its_release(script: Script) -> None:
 
 
 @breaks("lock tokens")
+def lock_survives_its_release_and_is_released_again(script: Script) -> None:
+    script.acquire(20, 20.1, "c", 50)
+    script.release(20.2, 20.3, "c", 50)
+    script.acquire(20.4, 20.5, "c", 50)
+    script.release(20.6, 20.7, "c", 50)
+
+
+@breaks("lock tokens")
 def overtaken_although_a_slow_answer_with_the_old_token_came_later(script: Script) -> None:
     script.acquire(20, 25, "c", 50)
     script.acquire(24, 24.1, "d", 60)
