@@ -23,8 +23,6 @@ USER = "gaia"
 STOP_SIGNAL = signal.SIGINT
 INITDB_TIMEOUT_S = 120
 CHILDREN_NOTICE_S = 10.0  # how long a dead server's children get to exit; measured about 10 ms
-# Allowed difference between the start times from the kernel and postmaster.pid; measured 0.03 s.
-_START_TIME_TOLERANCE_S = 2.0
 
 # Tuned for two cores and at least 4 GB. The durability settings (fsync, full_page_writes, synchronous_commit)
 # are spelled out to leave no doubt. Never relax them: group commit gains more.
@@ -179,7 +177,7 @@ class Postgres:
             return None
         if processes.executable(pid) is None:
             return None  # another user's process, so PostgreSQL ignores the lock file
-        if not self._is_ours(pid, lines):
+        if not self._is_ours(pid):
             # The pid has been reused. If that process has the same user, PostgreSQL would refuse to start.
             self._remove_lock()
             return None
@@ -204,15 +202,17 @@ class Postgres:
         (self.data / "postmaster.pid").unlink(missing_ok=True)
         (self.sockets / ".s.PGSQL.5432.lock").unlink(missing_ok=True)
 
-    def _is_ours(self, pid: int, lines: list[str]) -> bool:
-        program, began = processes.executable(pid), processes.started_at(pid)
+    def _is_ours(self, pid: int) -> bool:
+        """Return whether `pid` is a PostgreSQL that works on our data.
+
+        The lock file's start time and path are not compared: the clock may have been set since, and
+        PostgreSQL may spell the path differently.
+        """
+        program = processes.executable(pid)
         return (
-            Path(lines[1]) == self.data
-            and program is not None
+            program is not None
             and Path(program).name == "postgres"
             and processes.working_folder(pid) == self.data.resolve()
-            and began is not None
-            and abs(began - int(lines[2])) <= _START_TIME_TOLERANCE_S
         )
 
     def answers(self) -> bool:

@@ -15,7 +15,6 @@ from gaia_site.embedded.account import Account, owned_folder
 from gaia_site.embedded.binaries import EmbeddedServerError
 
 STOP_SIGNAL = signal.SIGTERM
-_START_TIME_TOLERANCE_S = 5.0  # the pid file is written shortly after the process starts
 _PROBE_TIMEOUT_S = 2.0
 _READ_BYTES = 65_536
 
@@ -83,17 +82,15 @@ class RedisServer:
     def end_orphan(self) -> int | None:
         """Stop a server that an earlier run left on this data, and return its pid. Requires the lock."""
         try:
-            pid, written = int(self._pid_file.read_text()), self._pid_file.stat().st_mtime
+            pid = int(self._pid_file.read_text())
         except (FileNotFoundError, ValueError):
             return None
-        began, program = processes.started_at(pid), processes.executable(pid)
+        program = processes.executable(pid)
         is_ours = (
-            began is not None
-            and program is not None
+            program is not None
             # On Debian, redis-server is a symlink to redis-check-rdb.
             and Path(program).name in ("redis-server", "redis-check-rdb")
             and processes.working_folder(pid) == self.data.resolve()
-            and abs(began - written) <= _START_TIME_TOLERANCE_S
         )
         if not is_ours:
             self._pid_file.unlink(missing_ok=True)

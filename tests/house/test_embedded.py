@@ -184,6 +184,21 @@ def test_orphaned_servers_are_stopped_before_a_new_start(
     assert remembered(started()) == (["before"], ["before"])
 
 
+def test_orphaned_servers_are_stopped_even_if_the_clock_was_set_since_their_start(
+    folder: Path, started: Callable[[], Servers]
+) -> None:
+    left_behind = started()
+    an_hour_ago = int(time.time()) - 3600
+    lock_file = left_behind.postgres.data / "postmaster.pid"
+    lines = lock_file.read_text().splitlines()
+    lines[2] = str(an_hour_ago)
+    lock_file.write_text("\n".join([*lines, ""]))
+    os.utime(left_behind.redis.data / "redis.pid", (an_hour_ago, an_hour_ago))
+    again = servers_in(folder)
+
+    assert [again.postgres.end_orphan(), again.redis.end_orphan()] == left_behind.pids
+
+
 @pytest.mark.parametrize("content", ["", "not a number\n", "{stranger}\n{data}\n1\n5432\n\n\n\nready\n"])
 def test_stale_pid_file_does_not_block_a_start(
     folder: Path, started: Callable[[], Servers], content: str
