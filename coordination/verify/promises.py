@@ -290,10 +290,21 @@ def check_leases_last(record: Record) -> Result:
                 is_refusal = other.op == "session.heartbeat" and other.status == 409
                 if is_refusal and _lease(other) == _lease(one) and _precedes(one, other):
                     found.add(key, f"lease {_lease(one)} was live and a heartbeat was refused", one, other)
+    # A worker usually hears of its expiry from a claim, and then sends no further heartbeat.
+    for claim in filter(_is_told_lease_expired, _chosen(record, "task.claim")):
+        key = claim.input["session_name"]
+        for one in keys.get(key, ()):
+            is_live = _precedes(one, claim) and (claim.return_ns or 0) < one.invoke_ns + lasts_ns
+            if one.is_ok and _lease(one) == _lease(claim) and is_live:
+                found.add(key, f"lease {_lease(one)} was live and a claim was refused", one, claim)
     return found.result(
         "no session whose heartbeats were acknowledged within its lease is expired",
         sum(map(len, keys.values())),
     )
+
+
+def _is_told_lease_expired(operation: Operation) -> bool:
+    return (operation.output or {}).get("type") == "lease-expired"
 
 
 class _Timeline:

@@ -214,6 +214,26 @@ def live_session_told_it_expired(script: Script) -> None:
     script.beat(16, 16.1, 40, status=409)
 
 
+def claim_as_expired(script: Script, begin: float, end: float, lease: int) -> None:
+    body = {"session_name": "s", "lease_token": lease, "max": 1, "wait_s": 1.0}
+    script.call((begin, end), "task.claim", None, body, {"status": 409, "type": "lease-expired"})
+
+
+@breaks("leases last")
+def live_session_told_it_expired_when_it_claims(script: Script) -> None:
+    script.beat(14, 14.1, 40)
+    claim_as_expired(script, 16, 16.1, 40)
+
+
+@pytest.mark.parametrize(("end", "lease"), [(20.1, 40), (16.1, 11)])
+def test_claim_may_be_refused_once_its_lease_is_over_or_superseded(end: float, lease: int) -> None:
+    script = good()
+    script.beat(14, 14.1, 40)
+    claim_as_expired(script, 16, end, lease)
+
+    assert script.broken() == set()
+
+
 @breaks("enqueued once")
 def one_key_two_tasks(script: Script) -> None:
     script.enqueue(6, 6.1, "T", "t2")
