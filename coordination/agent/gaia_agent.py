@@ -1611,10 +1611,12 @@ def live_with(session: Session, pid: int) -> None:
     """Renew the lease, but not the claims, until process `pid` exits; then end the session."""
     with session.memory.kept_alive():
         interval_s = session.memory.read().get("heartbeat_interval_s", 10.0)
+        # With the usual timeout, one heartbeat on a dead connection would outlast the lease.
+        timeout_s = max(interval_s, HEARTBEAT_TIMEOUT_MIN_S)
         beat_at = time.monotonic()
         while is_running(pid) and session.has_lease:
             if time.monotonic() >= beat_at:
-                session.heartbeat([], retry_s=math.inf, stop=lambda: not is_running(pid))
+                session.heartbeat([], retry_s=math.inf, timeout_s=timeout_s, stop=lambda: not is_running(pid))
                 beat_at = time.monotonic() + interval_s
             time.sleep(min(1.0, interval_s))
         if session.has_lease:

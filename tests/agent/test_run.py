@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 import time
 from contextlib import closing
 from pathlib import Path
@@ -1619,6 +1620,25 @@ def test_lease_is_renewed_between_hooks_and_ends_with_the_assistant(server, agen
 
     assert server.heard("POST sessions/ann/heartbeat")
     eventually(lambda: server.heard("DELETE sessions/ann"), "a goodbye of what the assistant left")
+
+
+def test_keep_alive_repeats_an_unanswered_heartbeat_long_before_the_usual_timeout(server, agent):
+    """The usual timeout is as long as a default lease, so one dead connection would cost the lease."""
+    is_over = threading.Event()
+    server.works().on("POST sessions/ann/heartbeat", lambda _: (200, {}, {"waited": is_over.wait()}), ALIVE)
+    agent.register()
+    keeper = agent.begin("heartbeat", "--while", str(os.getpid()))
+
+    try:
+        eventually(
+            lambda: server.heard("POST sessions/ann/heartbeat")[1:],
+            "a second heartbeat",
+            timeout_s=gaia_agent.CALL_TIMEOUT_S / 2,
+        )
+    finally:
+        is_over.set()
+        keeper.signal()
+        keeper.end()
 
 
 def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
