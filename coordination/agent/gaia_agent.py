@@ -1563,6 +1563,8 @@ class HeldLock:
                     stop=lambda: self._is_over.is_set() or self._left_s() <= 0,
                 )
             except AgentError as error:
+                if error.code == UNEXPECTED:
+                    continue  # a 500 or a gateway's page says nothing about the lock, which is still ours
                 if not self._is_over.is_set():
                     self._is_gone = error.code == STALE
                     self.is_lost.set()

@@ -1294,6 +1294,19 @@ def test_lock_survives_an_outage_for_most_of_its_ttl(server, agent, renewals, tt
     assert server.heard("POST locks/k/renew")
 
 
+def test_command_keeps_its_lock_through_a_burst_of_500s_while_time_is_left(server, agent, tmp_path):
+    def renewed(_request):
+        (tmp_path / "renewed").touch()
+        return 200, {}, HELD
+
+    burst = [page(500)] * (gaia_agent.UNEXPECTED_REPEATS_MAX + 1)
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", *burst, renewed)
+
+    done = agent("lock", "k", "--ttl", "9", "--", *until_there_is(tmp_path / "renewed"))
+
+    assert done.returncode == 0, done.stderr
+
+
 def test_heartbeats_and_lock_renewals_send_no_idempotency_key(server, agent):
     server.works().on("POST locks/k/renew", HELD)
     agent.register()
