@@ -1091,14 +1091,14 @@ class Worker:
         """End the session of a killed worker, whose claims would take up slots until they expire."""
         if self._session.has_lease:
             try:
-                self._session.goodbye(stop=self._must_stop)
+                self._session.goodbye(stop=self._needs_no_lease)
             except AgentError as error:
                 # These mean that the lease and its claims are already gone.
                 if error.code not in (STALE, MISSING):
                     raise
 
     def _register(self) -> None:
-        granted = self._session.register(session_options(self._arguments), stop=self._must_stop)
+        granted = self._session.register(session_options(self._arguments), stop=self._needs_no_lease)
         self._interval_s = float(granted["heartbeat_interval_s"])
         self._tell("registered", session=granted["session_name"], lease_token=granted["lease_token"])
         if self._stood_down:  # a new lease starts as idle, but nobody has resumed the session
@@ -1109,6 +1109,10 @@ class Worker:
     def _heed_signals(self) -> None:
         if self._signals:
             self._claiming_stops.set()
+
+    def _needs_no_lease(self) -> bool:
+        """Return whether to stop asking for a lease. Without one no task runs, so one signal is enough."""
+        return bool(self._signals) or self._everything_stops.is_set()
 
     def _must_stop(self) -> bool:
         return len(self._signals) > 1 or self._everything_stops.is_set()

@@ -861,6 +861,19 @@ def test_idle_worker_exits_at_once_on_sigterm(server, agent):
     assert kinds(running.events()) == ["registered", "goodbye"]
 
 
+@pytest.mark.parametrize("call", ["POST sessions", "DELETE sessions/ann"])
+def test_worker_still_waiting_for_the_server_at_start_up_exits_on_the_first_sigterm(server, agent, call):
+    server.works()
+    agent.register()  # as if a killed worker had left its session behind
+    server.on(call, problem(503, "no-leader"))
+    running = agent.begin("run", "--retry-s", "inf", "--", *ECHO)
+    assert "retrying" in running.process.stderr.readline()
+
+    running.signal()
+
+    assert running.end(10)[0] == gaia_agent.UNREACHED
+
+
 def test_heartbeat_response_slower_than_the_interval_is_still_received(server, agent):
     """The interval may be as short as 100 ms, and a distant worker must still receive its directives."""
 
