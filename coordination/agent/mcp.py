@@ -281,9 +281,17 @@ async def report_progress(
     claim no more) or cancel_task (stop working on that task).
     """
     progress = {"task_id": str(task_id), "claim_token": claim_token, "percent": percent, "note": note}
-    return await _call(
+    heard = await _call(
         "POST", f"sessions/{session_name}/heartbeat", {"lease_token": lease_token, "progress": [progress]}
     )
+    # If an earlier claim on this task expired while `claim_tasks` was waiting, its `cancel_task` arrives only
+    # now, and would make the model drop a task that it holds.
+    told = [
+        one
+        for one in heard["directives"]
+        if one.get("task_id") != str(task_id) or one["claim_token"] >= claim_token
+    ]
+    return heard | {"directives": told}
 
 
 async def complete_task(

@@ -146,6 +146,31 @@ def test_claim_omits_the_cancel_directive_for_a_task_it_grants_again(site, name)
     assert [(one["kind"], one["task_id"]) for one in claimed["directives"]] == [("cancel_task", gone)]
 
 
+def test_progress_report_omits_the_cancel_directive_for_an_older_claim_on_its_task(site, name):
+    """A claim can expire while `claim_tasks` waits, after its heartbeat, and the same call takes the task again."""
+    kind, me = name("again"), name("mcp")
+    again, gone = (site.task(name("t"), task_type=kind)["id"] for _ in range(2))
+
+    async def conversation(call, _):
+        lease = await call("register_session", session_name=me, provider="claude")
+        held = {"session_name": me, "lease_token": lease["lease_token"]}
+        await call("claim_tasks", **held, max=2, task_types=[kind])
+        for path in (f"{again}/cancel", f"{gone}/cancel", f"{again}/retry"):
+            assert site.admin("POST", f"tasks/{path}", {}).status == 200
+        (task,) = site.agent("POST", "tasks/claim", held | {"task_types": [kind]}).json()["tasks"]
+        report = held | {"task_id": again, "claim_token": task["claim_token"], "percent": 10}
+        first = await call("report_progress", **report)
+        assert site.admin("POST", f"tasks/{again}/cancel", {}).status == 200
+        second = await call("report_progress", **report)
+        await call("leave", **held)
+        return first, second
+
+    first, second = converse(site, conversation)
+
+    assert [(one["kind"], one["task_id"]) for one in first["directives"]] == [("cancel_task", gone)]
+    assert [(one["kind"], one["task_id"]) for one in second["directives"]] == [("cancel_task", again)]
+
+
 def test_add_task_passes_on_capabilities_lesson_and_target_session(site, name):
     target = site.session(name("s"))["session_name"]
     lesson = site.agent("POST", "lessons", {"title": "Parser"}).json()["id"]
