@@ -422,8 +422,6 @@ def test_cancelled_claim_takes_no_task(site, name, over, mode):
 
 
 def test_cancellation_works_through_another_web_process(site, node_process, name):
-    arguments = registered(site, name("mcp")) | {"task_types": [name("mcp")], "wait_s": 20}
-    claim = {"id": 1, "method": "tools/call", "params": {"name": "claim_tasks", "arguments": arguments}}
     cancelled = {"method": "notifications/cancelled", "params": {"requestId": 1}}
     conversation = uuid.uuid4().hex
 
@@ -433,9 +431,15 @@ def test_cancellation_works_through_another_web_process(site, node_process, name
 
     other = Web(node_process).start()
     try:
+        # Do everything slow before the lease begins, including the first call, which loads the MCP server.
+        send(site, "find_tasks", {"task_type": name("mcp")})
+        eventually(lambda: waiting(site, "claims") == 0, what="the end of other tests' claims", timeout_s=40)
+        arguments = registered(site, name("mcp")) | {"task_types": [name("mcp")], "wait_s": 20}
+        claim = {"id": 1, "method": "tools/call", "params": {"name": "claim_tasks", "arguments": arguments}}
         with ThreadPoolExecutor() as beside:
             claiming = beside.submit(post, site.url, claim)
-            eventually(lambda: waiting(site, "claims") == 1, what="a claim that waits")
+            eventually(lambda: claiming.done() or waiting(site, "claims") == 1, what="a claim that waits")
+            assert not claiming.done(), claiming.result().body
 
             told = post(other.url, cancelled)
 

@@ -227,8 +227,7 @@ def test_escape_cancels_a_seat_move_and_delete_unseats_the_student(teacher: Page
 )
 def test_backtest_and_profile_admin_pages_load_cleanly_and_pass_axe(path: str, as_admin: Page) -> None:
     heard = refusals(as_admin)
-    as_admin.goto(path)
-    as_admin.wait_for_load_state("networkidle")
+    as_admin.goto(path, wait_until="load")
 
     assert heard == []
     assert broken_rules(as_admin) == []

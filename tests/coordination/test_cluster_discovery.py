@@ -178,7 +178,7 @@ def restarted(tmp_path, monkeypatch, *, has_membership: bool, **values: str):
 
 
 def test_node_with_a_stored_membership_restarts_without_waiting_for_dns(name_server, tmp_path, monkeypatch):
-    monkeypatch.setattr(membership.time, "sleep", lambda _: pytest.fail("waited for DNS"))
+    monkeypatch.setattr(membership, "DNS_PAUSE_S", None)  # so that waiting raises
     found = restarted(
         tmp_path, monkeypatch, has_membership=True, CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400"
     )

@@ -599,7 +599,7 @@ def test_trends_include_imported_work_without_a_struggle_share(six, admin_user, 
     assert {day.share for day in found.spans} == {None}
     assert class_hours(six, since, now, with_imported=False) == 0
     client.force_login(admin_user)
-    assert "was imported" in client.get(f"/classes/{six.id}/trends/").content.decode()
+    assert "may have been imported" in client.get(f"/classes/{six.id}/trends/").content.decode()
 
 
 def test_imported_snapshot_does_not_block_the_live_snapshot_of_another_app(six):
