@@ -79,6 +79,10 @@ class Disk(Protocol):
 def _failure(error: OSError, what: str) -> RuntimeError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFull(f"{what}: the disk is full; free some space and the node resumes by itself")
+    return _disk_failed(error, what)
+
+
+def _disk_failed(error: OSError, what: str) -> DiskFailed:
     return DiskFailed(f"{what}: {error}; check the disk, then restart the node")
 
 
@@ -90,7 +94,7 @@ def _or_disk_failed(what: str) -> Iterator[None]:
     except FileNotFoundError:
         raise  # the reader of a snapshot that has just been deleted goes on to the next
     except OSError as error:
-        raise DiskFailed(f"{what}: {error}; check the disk, then restart the node") from error
+        raise _disk_failed(error, what) from error
 
 
 class OpenFile:
@@ -126,9 +130,7 @@ class OpenFile:
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
-            raise DiskFailed(
-                f"syncing {self._path.name}: {error}; check the disk, then restart the node"
-            ) from error
+            raise _disk_failed(error, f"syncing {self._path.name}") from error
 
     def close(self) -> None:
         """Close the file."""
