@@ -209,6 +209,11 @@ class FoldResult:
         """Whether the room has no rows left to fold and no pages left to read."""
         return not self.waiting and self.room.unread_after is None
 
+    @property
+    def opens_class_card(self) -> bool:
+        """Whether one of the decisions opens a card about the whole class."""
+        return any(isinstance(decision, room_fold.ClassStuckOpened) for decision in self.decisions)
+
 
 class Worker:
     """A worker that runs detection for the partitions it owns.
@@ -531,10 +536,6 @@ class Worker:
             one.room.left_behind_s = self._monotonic_s() if one.waiting else None
             for left_out in one.left_out:
                 _report_left_out(one.room, left_out)
-            if any(isinstance(decision, room_fold.ClassStuckOpened) for decision in one.decisions):
-                # A card's id comes from the room's clock, which a row that commits slowly finds further on
-                # than it does in a replay. Checkpoint now, or a successor would raise the card a second time.
-                one.room.checkpoint_due_s = float("-inf")
             if one.is_up_to_date:
                 one.room.repeated_before, one.room.has_caught_up = None, True
         if is_cursor_due:
@@ -562,8 +563,12 @@ class Worker:
     def _write(self, folded: list[FoldResult], partitions: set[int], now: dt.datetime) -> list[FoldResult]:
         """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""
         decided = {one.room.classroom_id: one.decisions for one in folded if one.decisions}
+        # A class card's id comes from the room's clock, which a row that commits slowly finds further on than
+        # it does in a replay. So the card is committed with a checkpoint, or a successor would raise it again.
+        checkpoints = [_checkpoint_of(one.state, now) for one in folded if one.opens_class_card]
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
+            _store_checkpoints([row for row in checkpoints if row.classroom_id in written])
             done = [one for one in folded if not one.decisions or one.room.classroom_id in written]
             after = {one.room.classroom_id: one.state.clock_ms for one in done}
             ownership.note_judged({number: self._judged_until(number, after) for number in partitions})
@@ -616,20 +621,10 @@ class Worker:
             self._save(due)
 
     def _save(self, room: Room) -> None:
-        row = RoomCheckpoint(
-            classroom_id=room.classroom_id,
-            clock_ms=room.state.clock_ms,
-            state=room_fold.encode(room.state),
-            saved_at=self._clock(),
-        )
+        row = _checkpoint_of(room.state, self._clock())
         with ownership.fenced(self.name, [self.held[room.partition]]):
             ownership.note_judged({room.partition: self._judged_until(room.partition, {})})
-            RoomCheckpoint.objects.bulk_create(
-                [row],
-                update_conflicts=True,
-                unique_fields=["classroom"],
-                update_fields=["clock_ms", "state", "saved_at"],
-            )
+            _store_checkpoints([row])
 
     def _report_backlog(self, now: dt.datetime) -> None:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
@@ -722,6 +717,24 @@ def _report_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
     LEFT_OUT.inc()
     about = {"classroom": str(room.classroom_id), "metric_type": left_out.metric_type}
     log.error("observation_left_out", extra={**about, "error": left_out.error})
+
+
+def _checkpoint_of(state: ClassroomState, now: dt.datetime) -> RoomCheckpoint:
+    return RoomCheckpoint(
+        classroom_id=uuid.UUID(state.classroom_id),
+        clock_ms=state.clock_ms,
+        state=room_fold.encode(state),
+        saved_at=now,
+    )
+
+
+def _store_checkpoints(rows: list[RoomCheckpoint]) -> None:
+    RoomCheckpoint.objects.bulk_create(
+        rows,
+        update_conflicts=True,
+        unique_fields=["classroom"],
+        update_fields=["clock_ms", "state", "saved_at"],
+    )
 
 
 def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:

@@ -227,13 +227,14 @@ def test_successor_processes_late_answers_that_arrived_during_the_takeover(room,
     assert TeacherDashboardAlert.objects.get().state == "resolved"
 
 
-def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover(room, alice):
+def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover(room, alice, monkeypatch):
     lesson = Lesson(room, begin_of_lesson())
     for pupil in ("p0", "p1", "p2"):
         lesson.answers(pupil, "-----", every_s=10, item="8")
     lesson.answers("p3", "--", every_s=10, item="8")
     clock, store = Clock(lesson.begin), arriving(lesson.rows)
     first = worker_at(clock, "first")
+    monkeypatch.setattr(first, "_checkpoint", lambda: None)  # as if it died right after writing the card
     run_until(first, clock, lesson.at(52), step_s=2, before_step=store)
     lesson.does(50, "p3", "answer", 0, item="8").save(force_insert=True)
     run_until(first, clock, lesson.at(58), step_s=2)
