@@ -48,6 +48,14 @@ class MembershipChanges(Elections):
             # The membership entries may have been compacted away, and the configured peers may not be a
             # majority of the real members.
             raise JournalDamaged(f"{members.FILE_NAME} is missing beside a snapshot. {WHAT_TO_DO}")
+        elif self.snapshot_index == BASE_INDEX and not settings.may_found:
+            # A restored directory votes at once, among the configured peers. Without `may_found`, those are
+            # only first contacts, and there may be none.
+            raise identity.WrongIdentity(
+                "this data directory was restored from a backup, and takes its members from "
+                "CLUSTER_DISCOVERY_NODES until its first snapshot: start it with CLUSTER_BOOTSTRAP=true and a "
+                "list of all members"
+            )
         found = [members.in_command(command) for command, index, _ in self.journal if index > base.index]
         self._memberships = [base, *(each for each in found if each is not None)]
 

@@ -21,7 +21,7 @@ ID_BYTES = 16
 
 
 class WrongIdentity(RuntimeError):
-    """The data directory belongs to another node or cannot be read."""
+    """The data directory belongs to another node, cannot be read, or does not fit this version or configuration."""
 
 
 class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

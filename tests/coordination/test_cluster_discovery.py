@@ -15,14 +15,18 @@ import msgspec
 import pytest
 
 from coordination.log import identity, members
-from coordination.log.contract import Peer
+from coordination.log.contract import MemberSettings, Peer
 from coordination.log.disk import DataDirectory
+from coordination.log.raft import Member
 from coordination.machine.machine import Machine
 from coordination.machine.policy import Policy
 from coordination.node import membership
 from coordination.node.archive import packed, restore
 from coordination.node.membership import NotAMember, members_of, resolve
+from coordination.node.runner import settings_of
 from gaia_site.env import load
+from tests.log.net import free_ports
+from tests.polling import eventually
 
 RECORDS = {
     ("nodes.gaia.test.", "A"): ["10.0.0.2", "10.0.0.1"],
@@ -217,6 +221,38 @@ def test_restored_node_that_dns_does_not_list_refuses_to_start_rather_than_lead_
 
     with pytest.raises(NotAMember, match="the members are none"):
         members_of(found)
+
+
+def test_restored_node_that_may_not_bootstrap_refuses_to_start_rather_than_lead_alone(
+    name_server, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(membership, "DNS_WAIT_S", 0)
+    restore(packed(Machine(Policy()).snapshot()), tmp_path / "node", "node-1")
+    found = environment(
+        tmp_path,
+        monkeypatch,
+        CLUSTER_BOOTSTRAP="false",
+        CLUSTER_BIND_ADDR="127.0.0.1:{}".format(*free_ports(1)),
+        CLUSTER_DATA_DIR=str(tmp_path / "node"),
+        CLUSTER_DISCOVERY_NODES="nobody.gaia.test:7400",
+    )
+
+    with pytest.raises(identity.WrongIdentity, match="CLUSTER_BOOTSTRAP=true"):
+        Member(settings_of(found).member, Machine(Policy())).start()
+
+
+def test_restored_node_needs_no_bootstrap_after_its_first_snapshot(tmp_path):
+    restore(packed(Machine(Policy()).snapshot()), tmp_path / "node", "node-1")
+    first = Member(MemberSettings("node-1", tmp_path / "node", snapshot_interval_s=0.05), Machine(Policy()))
+    first.start()
+    eventually(lambda: first.status().counters.get("snapshots_taken"), "a snapshot")
+    first.stop()
+
+    again = Member(MemberSettings("node-1", tmp_path / "node", may_found=False), Machine(Policy()))
+    again.start()
+
+    eventually(lambda: again.status().role == "leader", "a leader")
+    again.stop()
 
 
 def test_joining_node_need_not_be_listed_in_dns(name_server, tmp_path, monkeypatch):
