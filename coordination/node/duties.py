@@ -109,6 +109,8 @@ REFUSED_AFTER_S = 30.0
 
 Otherwise it would take over the database during that cluster's next outage.
 """
+REVISION_FLOOR_MAX = 2**52
+"""The year 2112 in microseconds. However wrong a clock is, tokens stay below 2^53, exact for JSON clients."""
 FEED_ROWS_MAX = 1_000
 FEED_PAUSE_S = 1.0
 SCHEDULE_MAX = 100
@@ -226,7 +228,7 @@ class BeginDuty:
         is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
         commands: list[AnyCommand] = []
         if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
-            begin_at = max(revision, shown) + REVISION_MARGIN
+            begin_at = max(max(revision, shown) + REVISION_MARGIN, _revision_floor())
             commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
             log.warning("revision_raised", extra={"to": begin_at, "rows_showed": shown})
         # Until the log has a policy, each member uses its own configured one.
@@ -247,6 +249,15 @@ class BeginDuty:
         ]
         for start in range(0, len(updates), FEED_ROWS_MAX):
             self._submit(updates[start : start + FEED_ROWS_MAX])
+
+
+def _revision_floor() -> int:
+    """Return the lowest revision at which a cluster may replace another: the Unix time in microseconds.
+
+    A backup or dump knows nothing of the clusters that were restored after it was taken. No cluster sustains a
+    million revisions a second, so the clock has overtaken their tokens.
+    """
+    return min(int(time.time() * 1_000_000), REVISION_FLOOR_MAX)
 
 
 def _waits_ms(state: State) -> dict[str, int]:

@@ -653,7 +653,7 @@ def rows_of_another(*, revision: int, age_s: int) -> None:
 @pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
 def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch, waited_s, begins):
     now = SimpleNamespace(s=100.0)
-    monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s))
+    monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s, time=time.time))
     log = Log()
     duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
     rows_of_another(revision=7, age_s=1)
@@ -1674,6 +1674,39 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
     assert ScheduleDuty(new.replica, status, new.submit).step()
     heartbeats_a_week = Policy().max_sessions * 7 * 86_400 // 10
     assert new.replica.read(lambda state: state.tasks["t"].claim.token) > known + heartbeats_a_week
+
+
+def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:
+    """Begin the cluster `new` at the time `unix_s`, on a dump of another cluster, and return its revision."""
+    monkeypatch.setattr(duties, "read_watermark", lambda: Watermark(dumped_revision, "lost"))
+    monkeypatch.setattr(duties, "uncounted_ms", lambda clock_ms: 0)
+    monkeypatch.setattr(duties, "time", SimpleNamespace(time=lambda: unix_s))
+    BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
+    return new.replica.read(lambda state: state.revision)
+
+
+@pytest.mark.parametrize("has_backup", [True, False], ids=["backup and dump", "dump alone"])
+@pytest.mark.parametrize("second_dump", [5_000, 3], ids=["same dump", "older dump"])
+def test_second_restore_starts_above_every_token_of_the_first(tmp_path, monkeypatch, has_backup, second_dump):
+    old, first, second = Log(), Log(), Log()
+    begun(old)
+    if has_backup:
+        first.replica, second.replica = restored(tmp_path / "first", old), restored(tmp_path / "second", old)
+    now_s, busiest_minute = time.time(), 60 * 500_000
+
+    earlier = first_revision(monkeypatch, first, dumped_revision=5_000, unix_s=now_s)
+    later = first_revision(monkeypatch, second, dumped_revision=second_dump, unix_s=now_s + 60)
+
+    assert later > earlier + busiest_minute
+
+
+@pytest.mark.parametrize("unix_s", [0.0, 1e11], ids=["1970", "5138"])
+def test_restore_under_a_wrong_clock_starts_above_the_dump_and_within_the_integers_of_json(
+    monkeypatch, unix_s
+):
+    revision = first_revision(monkeypatch, Log(), dumped_revision=10**15, unix_s=unix_s)
+
+    assert 10**15 + duties.REVISION_MARGIN <= revision < 2**53 - 10**15
 
 
 def test_ticks_advance_the_clock_after_restoring_a_backup_of_a_high_term(tmp_path):
