@@ -12,12 +12,18 @@ from collections.abc import Iterable
 import msgspec
 
 from coordination.log.disk import Disk
-from coordination.log.handshake import PROTOCOL_VERSION
 from coordination.log.journal import WHAT_TO_DO
 
 FILE_NAME = "identity.json"
 NEW, JOINING, MEMBER = "new", "joining", "member"
 ID_BYTES = 16
+DATA_VERSION = 6
+"""Incremented whenever an older version would replay the journal differently, so that it refuses the directory.
+
+That is so for every new `handshake.PROTOCOL_VERSION`, and also for a new field of a command, which leaves the
+protocol alone so that nodes can be upgraded one at a time. Up to 5: the protocol's version. 6: `lease_token`
+in all session commands, and `reason` in `TaskRetry`.
+"""
 
 
 class WrongIdentity(RuntimeError):
@@ -28,14 +34,14 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the identity file.
 
     `cluster_id` and `instance` are hexadecimal, and `cluster_id` is empty until the cluster is known.
-    `version` is the newest PROTOCOL_VERSION that has written to this directory.
+    `version` is the newest DATA_VERSION that has written to this directory.
     """
 
     node_id: str
     instance: str
     cluster_id: str
     standing: str
-    version: int = PROTOCOL_VERSION
+    version: int = DATA_VERSION
 
     @property
     def votes(self) -> bool:
@@ -83,18 +89,18 @@ def load(disk: Disk, node_id: str) -> Identity:
 
 
 def _with_our_version(identity: Identity, disk: Disk) -> Identity:
-    """Record our protocol version in the directory, or raise WrongIdentity if a newer version has written to it.
+    """Record our version in the directory, or raise WrongIdentity if a newer version has written to it.
 
-    An older version must not start here, because it would skip the entries it does not know.
+    An older version must not start here, because it would skip the entries and fields it does not know.
     """
-    if identity.version > PROTOCOL_VERSION:
+    if identity.version > DATA_VERSION:
         raise WrongIdentity(
-            f"a newer GAIA has written to this data directory (protocol {identity.version}, this one speaks "
-            f"{PROTOCOL_VERSION}): run the newer version again, or restore a backup from before the upgrade on all "
+            f"a newer GAIA has written to this data directory (format {identity.version}, this one reads "
+            f"{DATA_VERSION}): run the newer version again, or restore a backup from before the upgrade on all "
             "nodes, or, if the other members run this older version, empty the directory"
         )
-    if identity.version < PROTOCOL_VERSION:
-        identity = msgspec.structs.replace(identity, version=PROTOCOL_VERSION)
+    if identity.version < DATA_VERSION:
+        identity = msgspec.structs.replace(identity, version=DATA_VERSION)
         store(disk, identity)
     return identity
 

@@ -2,14 +2,15 @@
 
 import shutil
 from pathlib import Path
+from typing import get_args
 
 import msgspec
 import pytest
 
 from coordination.log.contract import MemberSettings
-from coordination.log.handshake import PROTOCOL_VERSION
-from coordination.log.identity import FILE_NAME, WrongIdentity
+from coordination.log.identity import DATA_VERSION, FILE_NAME, WrongIdentity
 from coordination.log.raft import Member
+from coordination.machine.commands import AnyCommand
 from coordination.machine.machine import Machine
 from tests.polling import eventually
 
@@ -45,9 +46,16 @@ def test_directory_written_by_a_newer_version_is_refused(november) -> None:
     member.stop()
     file = november / "node" / FILE_NAME
     identity = msgspec.json.decode(file.read_bytes())
-    assert identity["version"] == PROTOCOL_VERSION, "from now on, to earlier versions, this is a newer one's"
+    assert identity["version"] == DATA_VERSION, "from now on, to earlier versions, this is a newer one's"
 
-    file.write_bytes(msgspec.json.encode(identity | {"version": PROTOCOL_VERSION + 1}))
+    file.write_bytes(msgspec.json.encode(identity | {"version": DATA_VERSION + 1}))
 
     with pytest.raises(WrongIdentity, match="a newer GAIA has written to this"):
         Member(MemberSettings("node-1", november / "node"), Machine()).start()
+
+
+def test_data_version_is_raised_whenever_a_command_gains_a_field() -> None:
+    """An older version ignores the field, so after a downgrade it would replay the journal to another state."""
+    fields = sum(len(command.__struct_fields__) for command in get_args(AnyCommand))
+
+    assert (DATA_VERSION, fields) == (6, 182), "raise DATA_VERSION, then update both numbers"
