@@ -21,6 +21,8 @@ from coordination.verify.history import NS_PER_S, Operation, Seen, by_key, overl
 from coordination.verify.linearizability import STEPS_MAX, judge
 
 FINDINGS_MAX = 20
+DENIALS = frozenset({404, 409, 410, 412})
+"""The statuses that tell a caller that it does not hold a lock, lease or claim, or that there is none."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,11 +214,18 @@ def check_lock_holds(record: Record) -> Result:
                     continue
                 if other.is_ok and other.op == "lock.acquire" and _token(other) > token:
                     found.add(key, f"granted again while token {token} held it", hold, other)
-                if other.status == 412 and _token(other) == token and _precedes(hold, other):
+                if other.status in DENIALS and _is_by_holder(other, hold) and _precedes(hold, other):
                     found.add(key, f"token {token} was refused before its time was over", hold, other)
     return found.result(
         "a lock has one holder at a time, for at least as long as was granted", sum(map(len, keys.values()))
     )
+
+
+def _is_by_holder(operation: Operation, hold: Operation) -> bool:
+    """Return whether the holder made this call. An acquire presents no token, and renews its owner's lock."""
+    if operation.op == "lock.acquire":
+        return bool(operation.input["owner_id"] == hold.input["owner_id"])
+    return _token(operation) == _token(hold)
 
 
 def _first_release(operations: Iterable[Operation]) -> dict[int, int]:
@@ -287,12 +296,11 @@ def check_leases_last(record: Record) -> Result:
             for other in timeline.within(one, one.invoke_ns + lasts_ns):
                 if other.is_ok and _lease(other) > _lease(one):
                     found.add(key, f"lease {_lease(one)} was live and was taken over", one, other)
-                is_refusal = other.op == "session.heartbeat" and other.status == 409
-                if is_refusal and _lease(other) == _lease(one) and _precedes(one, other):
-                    found.add(key, f"lease {_lease(one)} was live and a heartbeat was refused", one, other)
+                if other.status in DENIALS and _lease(other) == _lease(one) and _precedes(one, other):
+                    found.add(key, f"lease {_lease(one)} was live and a {other.op} was refused", one, other)
     # A worker usually hears of its expiry from a claim, and then sends no further heartbeat.
-    for claim in filter(_is_told_lease_expired, _chosen(record, "task.claim")):
-        key = claim.input["session_name"]
+    for claim in [claim for claim in _chosen(record, "task.claim") if claim.status in DENIALS]:
+        key = claim.input.get("session_name", "")
         for one in keys.get(key, ()):
             is_live = _precedes(one, claim) and (claim.return_ns or 0) < one.invoke_ns + lasts_ns
             if one.is_ok and _lease(one) == _lease(claim) and is_live:
@@ -301,10 +309,6 @@ def check_leases_last(record: Record) -> Result:
         "no session whose heartbeats were acknowledged within its lease is expired",
         sum(map(len, keys.values())),
     )
-
-
-def _is_told_lease_expired(operation: Operation) -> bool:
-    return (operation.output or {}).get("type") == "lease-expired"
 
 
 class _Timeline:
@@ -416,7 +420,7 @@ def check_claims_last(record: Record) -> Result:
             ends_ns = min(one.invoke_ns + lasts_ns, alive.get(int(one.input["lease_token"]), 0))
             for other in completions.get(task, ()):
                 is_ours = int(other.input["claim_token"]) == grant.token and _precedes(one, other)
-                if is_ours and other.status == 412 and (other.return_ns or 0) < ends_ns:
+                if is_ours and other.status in DENIALS and (other.return_ns or 0) < ends_ns:
                     found.add(task, f"claim {grant.token} was refused before its time was over", one, other)
             for later in granted:
                 ends = later.operation.return_ns or 0

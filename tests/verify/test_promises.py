@@ -182,6 +182,18 @@ def live_hold_refused(script: Script) -> None:
     script.renew(21, 21.1, "c", 50, status=412)
 
 
+@breaks("lock holds")
+def live_hold_not_found(script: Script) -> None:
+    script.acquire(20, 20.1, "c", 50)
+    script.release(21, 21.1, "c", 50, status=404)
+
+
+@breaks("lock holds")
+def holder_refused_when_it_acquires_again(script: Script) -> None:
+    script.acquire(20, 20.1, "c", 50)
+    script.acquire(21, 21.1, "c", 0, status=409)
+
+
 @breaks("lease tokens")
 def lease_token_goes_back(script: Script) -> None:
     script.register(20, 20.1, 39)
@@ -212,6 +224,35 @@ def live_session_taken_over(script: Script) -> None:
 def live_session_told_it_expired(script: Script) -> None:
     script.beat(14, 14.1, 40)
     script.beat(16, 16.1, 40, status=409)
+
+
+@breaks("leases last")
+def live_session_not_found(script: Script) -> None:
+    script.beat(14, 14.1, 40)
+    script.beat(16, 16.1, 40, status=404)
+
+
+@breaks("leases last")
+def live_session_cannot_be_resumed(script: Script) -> None:
+    script.beat(14, 14.1, 40)
+    script.register(16, 16.1, 40, resume=40, status=409)
+
+
+@breaks("leases last")
+def live_session_not_found_when_it_claims(script: Script) -> None:
+    script.beat(14, 14.1, 40)
+    script.call((16, 16.1), "task.claim", None, {"session_name": "s", "lease_token": 40}, {"status": 404})
+
+
+def test_rivals_may_be_refused_and_holders_may_be_asked_to_retry() -> None:
+    script = good()
+    script.register(10, 10.1, 0, status=409)
+    script.beat(11, 11.1, 40, status=429)
+    script.acquire(20, 20.1, "c", 50)
+    script.acquire(21, 21.1, "d", 0, status=409)
+    script.renew(21, 21.1, "c", 50, status=503)
+
+    assert script.broken() == set()
 
 
 def claim_as_expired(script: Script, begin: float, end: float, lease: int) -> None:
@@ -305,6 +346,13 @@ def live_claim_refused(script: Script) -> None:
     script.enqueue(20, 20.1, "U", "u")
     script.claim(21, 21.1, "u", 60, 1)
     script.complete(22, 22.1, "u", 60, status=412)
+
+
+@breaks("claims last")
+def live_claim_not_found(script: Script) -> None:
+    script.enqueue(20, 20.1, "U", "u")
+    script.claim(21, 21.1, "u", 60, 1)
+    script.complete(22, 22.1, "u", 60, status=404)
 
 
 @breaks("claims last")
