@@ -43,7 +43,7 @@ class MembershipChanges(Elections):
                 base = msgspec.json.decode(self._disk.read(members.FILE_NAME), type=Members)
             except (msgspec.MsgspecError, UnicodeDecodeError) as error:
                 raise JournalDamaged(f"{members.FILE_NAME} cannot be read ({error}). {WHAT_TO_DO}") from error
-            self._kept_index = base.index
+            self._stored_members_index = base.index
         elif self.snapshot_index > BASE_INDEX:
             # The membership entries may have been compacted away, and the configured peers may not be a
             # majority of the real members.
@@ -56,34 +56,40 @@ class MembershipChanges(Elections):
                 "CLUSTER_DISCOVERY_NODES until its first snapshot: start it with CLUSTER_BOOTSTRAP=true and a "
                 "list of all members"
             )
-        found = [members.in_command(command) for command, index, _ in self.journal if index > base.index]
-        self._memberships = [base, *(each for each in found if each is not None)]
+        logged = [members.in_command(command) for command, index, _ in self.journal if index > base.index]
+        self._memberships = [base, *(membership for membership in logged if membership is not None)]
 
-    def _keep_members(self, index: int) -> None:
+    def _persist_members_at(self, index: int) -> None:
         """Persist the membership as of `index`. Call this before storing a snapshot up to that index.
 
         Waiting until the journal is compacted would be too late: a snapshot can reach the disk before the
         entries it covers.
         """
-        held = self._members_at(index)
-        if held.index > self._kept_index:
-            self._store_members(held)
-        self._memberships = [held, *(later for later in self._memberships if later.index > held.index)]
+        membership = self._members_at(index)
+        if membership.index > self._stored_members_index:
+            self._store_members(membership)
+        self._memberships = [
+            membership,
+            *(later for later in self._memberships if later.index > membership.index),
+        ]
 
-    def _store_members(self, held: Members) -> None:
-        """Write `held` durably to the membership file."""
-        self._disk.replace(members.FILE_NAME, msgspec.json.encode(held))
-        self._kept_index = held.index
+    def _store_members(self, membership: Members) -> None:
+        """Write `membership` durably to the membership file."""
+        self._disk.replace(members.FILE_NAME, msgspec.json.encode(membership))
+        self._stored_members_index = membership.index
 
     def _members_at(self, index: int) -> Members:
         """Return the membership in effect at log index `index`."""
-        return [self._memberships[0], *(held for held in self._memberships if held.index <= index)][-1]
+        return [
+            self._memberships[0],
+            *(membership for membership in self._memberships if membership.index <= index),
+        ][-1]
 
     def _append_membership(self, command: bytes) -> None:
         """Activate the membership in `command`, if any. Called for each entry appended to the journal."""
-        held = members.in_command(command)
-        if held is not None:
-            self._memberships.append(held)
+        membership = members.in_command(command)
+        if membership is not None:
+            self._memberships.append(membership)
             self._activate()
 
     def _truncate_memberships(self, index: int) -> None:
@@ -92,13 +98,13 @@ class MembershipChanges(Elections):
             self._memberships = [self._memberships[0]] + [m for m in self._memberships[1:] if m.index < index]
             self._activate()
 
-    def _members_of_snapshot(self, held: Members, index: int, *, keeps_tail: bool) -> None:
-        """Activate `held`, the membership of a snapshot installed up to `index`.
+    def _members_of_snapshot(self, membership: Members, index: int, *, keeps_tail: bool) -> None:
+        """Activate `membership`, the membership of a snapshot installed up to `index`.
 
         `keeps_tail` says whether the entries after the snapshot, and so any later memberships, were kept.
         """
         tail = [m for m in self._memberships if m.index > index] if keeps_tail else []
-        self._memberships = [held, *tail]
+        self._memberships = [membership, *tail]
         self._activate()
 
     # ---- the membership in effect
@@ -117,28 +123,28 @@ class MembershipChanges(Elections):
 
         Members of the previous membership remain peers until the current one is committed.
         """
-        held, me = self.members, self.identity.node_id
-        before, voted = self._nodes.keys() | self._hinted, self._others
+        membership, me = self.members, self.identity.node_id
+        old_peers, old_voters = self._nodes.keys() | self._hinted, self._others
         self._hinted = set()
-        looked_after = {member.id: member for member in held.configs}
+        peer_configs = {member.id: member for member in membership.configs}
         if not self._is_settled and len(self._memberships) > 1:
-            looked_after = {member.id: member for member in self._memberships[-2].configs} | looked_after
-        self._nodes = {node_id: self._node(node_id) for node_id in looked_after if node_id != me}
-        self._voters = {node_id: self._node(node_id) for node_id in held.voters if node_id != me}
+            peer_configs = {member.id: member for member in self._memberships[-2].configs} | peer_configs
+        self._nodes = {node_id: self._node(node_id) for node_id in peer_configs if node_id != me}
+        self._voters = {node_id: self._node(node_id) for node_id in membership.voters if node_id != me}
         self._others = set(self._voters.values())
-        was_voter, self._is_voter = self._is_voter, me in held.voters
+        was_voter, self._is_voter = self._is_voter, me in membership.voters
         if self._state == LEADER:
             for node in self._nodes.values():
                 self._init_progress(node)
-            for node in self._others - voted:
+            for node in self._others - old_voters:
                 self._last_response[node] = core.monotonicTime()  # not updated while it was a learner
-        for node_id in sorted(before - self._nodes.keys()):
+        for node_id in sorted(old_peers - self._nodes.keys()):
             self._links.forget(node_id)
         for node_id in self._nodes:
-            self._links.meet(node_id, self._addresses.get(node_id) or looked_after[node_id].address)
+            self._links.meet(node_id, self._addresses.get(node_id) or peer_configs[node_id].address)
         if self._is_voter and not was_voter and self._state != LEADER:
             self._deadline = core.monotonicTime() + self._SyncObj__generateRaftTimeout()
-        self._accept_promotion(held)
+        self._accept_promotion(membership)
         for node in self._greeted:
             self.greet(node)
 
@@ -147,12 +153,12 @@ class MembershipChanges(Elections):
             self._next[node], self._match[node] = self.journal.last_index + 1, 0
             self._last_response[node] = core.monotonicTime()
 
-    def _accept_promotion(self, held: Members) -> None:
-        """Become a full member if `held` lists this data directory as a voter.
+    def _accept_promotion(self, membership: Members) -> None:
+        """Become a full member if `membership` lists this data directory as a voter.
 
         A promotion names the instance that caught up, so no other directory with the same node id can use it.
         """
-        mine = held.find(self.identity.node_id)
+        mine = membership.find(self.identity.node_id)
         is_named = mine is not None and mine.votes and mine.instance == self.identity.instance
         if is_named and self.identity.standing == identity.JOINING:
             self._become(identity.MEMBER, self.identity.cluster_id)
@@ -247,13 +253,13 @@ class MembershipChanges(Elections):
         if self.members.index == 0:
             self._append_members(self.members.at(self.journal.last_index + 1))
 
-    def _append_members(self, held: Members) -> int:
-        assert held.index == self.journal.last_index + 1, "a membership names its own entry"
-        held = msgspec.structs.replace(held, term=self.raftCurrentTerm)
-        command = members.KIND + members.encode(held)
-        self.journal.add(command, held.index, self.raftCurrentTerm)
+    def _append_members(self, membership: Members) -> int:
+        assert membership.index == self.journal.last_index + 1, "a membership names its own entry"
+        membership = msgspec.structs.replace(membership, term=self.raftCurrentTerm)
+        command = members.KIND + members.encode(membership)
+        self.journal.add(command, membership.index, self.raftCurrentTerm)
         self._append_membership(command)
-        return held.index
+        return membership.index
 
     def _why_change_blocked(self) -> str:
         """Return the reason why no change can start now, or an empty string if one can."""
@@ -263,45 +269,47 @@ class MembershipChanges(Elections):
             return "another membership change is under way"
         return "leadership is being handed over" if self._transfer is not None else ""
 
-    def _propose_members(self, held: Members, waiting: PendingRequest) -> None:
-        index = self._append_members(held)
+    def _propose_members(self, membership: Members, waiting: PendingRequest) -> None:
+        index = self._append_members(membership)
         self._waiting_commit[index].append((self.raftCurrentTerm, waiting.answer))
 
     def add_member(self, node_id: str, address: str, waiting: PendingRequest) -> None:
         """Add a learner. The outcome is `Committed(Members)`, also if it is already a member at this address."""
         if not self._leads_changes(waiting):
             return
-        held = self.members
-        found = held.find(node_id)
+        membership = self.members
+        existing = membership.find(node_id)
         if not self._settings.bind:
             waiting.settle(NotApplied("this node runs alone: CLUSTER_ENABLED is false", CONFLICT))
-        elif found is not None and found.address == address:
-            waiting.settle(Committed(held))
-        elif found is not None:
+        elif existing is not None and existing.address == address:
+            waiting.settle(Committed(membership))
+        elif existing is not None:
             waiting.settle(NotApplied(f"{node_id} is a member already, at another address", CONFLICT))
-        elif any(member.address == address for member in held.configs):
+        elif any(member.address == address for member in membership.configs):
             waiting.settle(NotApplied(f"{address} is another member's address", CONFLICT))
         else:
-            self._propose_members(held.with_learner(self.journal.last_index + 1, node_id, address), waiting)
+            self._propose_members(
+                membership.with_learner(self.journal.last_index + 1, node_id, address), waiting
+            )
 
     def remove_member(self, node_id: str, waiting: PendingRequest) -> None:
         """Remove a member. A leader asked to remove itself transfers leadership and responds with NOT_LEADER."""
         if not self._leads_changes(waiting):
             return
-        held = self.members
-        found = held.find(node_id)
-        if found is None:
+        membership = self.members
+        existing = membership.find(node_id)
+        if existing is None:
             waiting.settle(NotApplied(f"there is no member {node_id}", MISSING))
-        elif found.votes and len(held.voters) == 1:
+        elif existing.votes and len(membership.voters) == 1:
             waiting.settle(NotApplied(f"{node_id} is the only voting member", CONFLICT))
         elif node_id == self.identity.node_id:
             self._transfer_and_leave(waiting)
-        elif found.votes and not self._would_have_majority(held.voters - {node_id}):
+        elif existing.votes and not self._would_have_majority(membership.voters - {node_id}):
             waiting.settle(
                 NotApplied(f"without {node_id} too few of the voting members can be reached", CONFLICT)
             )
         else:
-            self._propose_members(held.without(self.journal.last_index + 1, node_id), waiting)
+            self._propose_members(membership.without(self.journal.last_index + 1, node_id), waiting)
 
     def _leads_changes(self, waiting: PendingRequest) -> bool:
         if self._state != LEADER:

@@ -92,7 +92,7 @@ class _Signer:
         now_ms = time.time_ns() // 1_000_000 + self._ahead_ms.get(url, 0)
         return protocol.sign(self._key, method, path, body, now_ms)
 
-    def has_learned(self, url: str, signature: str, status: int, answer: bytes) -> bool:
+    def learn_clock_offset(self, url: str, signature: str, status: int, answer: bytes) -> bool:
         """Return whether the request was rejected only for clock skew. If so, record the node's offset for the retry."""
         if status != 401:
             return False
@@ -106,7 +106,7 @@ def _body_of(commands: Sequence[AnyCommand], owners: list[str], wait_s: float) -
     return protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000), owners))
 
 
-def _bodies_of(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> Callable[[str], bytes]:
+def _body_builder(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> Callable[[str], bytes]:
     """Return a function that builds the request body for each attempt.
 
     A long poll asks only for its remaining time. If a retry asked for the full wait, the node would respond
@@ -172,7 +172,7 @@ class NodeClient:
         answer = self._ask(
             "POST",
             "/commands",
-            _bodies_of(commands, owner, wait_s),
+            _body_builder(commands, owner, wait_s),
             wait_s=wait_s,
             deadline_s=deadline_s,
             may_repeat=may_repeat,
@@ -186,10 +186,10 @@ class NodeClient:
 
     def status_of_each(self, timeout_s: float = 1.0) -> dict[str, dict[str, Any] | None]:
         """Return the status of every known node by URL, with None for those that do not respond."""
-        found: dict[str, dict[str, Any] | None] = dict.fromkeys(self._nodes.urls)
+        by_url: dict[str, dict[str, Any] | None] = dict.fromkeys(self._nodes.urls)
         with contextlib.suppress(NotAvailable):
-            found |= self.statuses(timeout_s)
-        return found
+            by_url |= self.statuses(timeout_s)
+        return by_url
 
     def statuses(self, timeout_s: float = 1.0) -> dict[str, dict[str, Any]]:
         """Return the status of each responding node by URL. Raises NotAvailable, with every reason, if none responds."""
@@ -242,15 +242,15 @@ class NodeClient:
         return list(self._ask_each("POST", "/snapshot", 5.0).values())
 
     def _ask_each(self, method: str, path: str, timeout_s: float) -> dict[str, dict[str, Any]]:
-        found, failures = {}, []
+        by_url, failures = {}, []
         for url in self._nodes.urls:
             try:
-                found[url] = protocol.decode_plain(self._ask_one(url, method, path, b"", timeout_s))
+                by_url[url] = protocol.decode_plain(self._ask_one(url, method, path, b"", timeout_s))
             except (NotAvailable, OutcomeUnknown) as failure:
                 failures.append(f"{url}: {failure.detail}")
-        if not found:
+        if not by_url:
             raise NotAvailable("; ".join(failures))
-        return found
+        return by_url
 
     def _change(self, method: str, path: str, body: bytes, deadline_s: float) -> None:
         """Try the nodes in rotation until the leader makes the membership change, retrying while it is busy."""
@@ -299,7 +299,7 @@ class NodeClient:
                 break
             body = body_for(url)
             try:
-                ask = self._ask_or_leave if may_leave else self._ask_one
+                ask = self._ask_unless_hung if may_leave else self._ask_one
                 answer = ask(
                     url, method, path, body, _attempt_s(left_s, attempt_s + wait_s), none_at_404=none_at_404
                 )
@@ -317,7 +317,7 @@ class NodeClient:
         failure_kind = OutcomeUnknown if was_unknown and method != "GET" else NotAvailable
         raise failure_kind("; ".join(reasons) or "no answer in time")
 
-    def _ask_or_leave(
+    def _ask_unless_hung(
         self, url: str, method: str, path: str, body: bytes, timeout_s: float, *, none_at_404: bool = False
     ) -> bytes:
         """Send a request, and fail early if the node is hung.
@@ -367,7 +367,7 @@ class NodeClient:
             raise _Silent("no answer (ReadTimeoutError)") from error
         except urllib3.exceptions.HTTPError as error:
             raise OutcomeUnknown(f"no answer ({type(error).__name__})") from error
-        if self._signer.has_learned(url, signature, response.status, response.data):
+        if self._signer.learn_clock_offset(url, signature, response.status, response.data):
             return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
         if none_at_404 and response.status == 404:
             return b""
@@ -392,7 +392,7 @@ def _never(_: Exception) -> bool:
     return False
 
 
-class _Unit(msgspec.Struct):
+class _Submission(msgspec.Struct):
     """One caller's commands, and the future for their outcomes."""
 
     commands: Sequence[AnyCommand]
@@ -403,7 +403,7 @@ class _Unit(msgspec.Struct):
     sent_to: str = ""
     is_withdrawn: bool = False
 
-    def tell(self, outcomes: Outcomes) -> None:
+    def resolve(self, outcomes: Outcomes) -> None:
         if not self.answer.done():
             self.answer.set_result(outcomes)
 
@@ -417,7 +417,7 @@ class _Unit(msgspec.Struct):
             return
         self.is_withdrawn = True
         if protocol.grants_of(self.commands):
-            self.tell([protocol.HELD_BACK] * len(self.commands))
+            self.resolve([protocol.HELD_BACK] * len(self.commands))
         else:
             self.fail(NotAvailable("too many requests were waiting for a node ahead of this one"))
 
@@ -425,8 +425,8 @@ class _Unit(msgspec.Struct):
 class _Post:
     """A batch of units that are sent to a node in one request."""
 
-    def __init__(self, units: list[_Unit]) -> None:
-        self._fold(units)
+    def __init__(self, units: list[_Submission]) -> None:
+        self._build(units)
 
     def body_for(self, url: str) -> bytes:
         """Return the body for an attempt at `url`, leaving out units withdrawn since the last attempt.
@@ -434,7 +434,7 @@ class _Post:
         Retries can continue for seconds while there is no leader.
         """
         if any(unit.is_withdrawn for unit in self.units):
-            self._fold([unit for unit in self.units if not unit.is_withdrawn])
+            self._build([unit for unit in self.units if not unit.is_withdrawn])
         for unit in self.units:
             unit.sent_to = url
         return self.body
@@ -448,7 +448,7 @@ class _Post:
                 unit.fail(failure)
         return all(unit.is_withdrawn for unit in self.units)
 
-    def _fold(self, units: list[_Unit]) -> None:
+    def _build(self, units: list[_Submission]) -> None:
         self.units = units
         commands = [command for unit in units for command in unit.commands]
         self.body = _body_of(commands, [unit.owner for unit in units for _ in unit.commands], wait_s=0.0)
@@ -458,11 +458,11 @@ class _Lane:
     """A queue of units for one kind of command, with counts of its POSTs in flight and its unanswered commands."""
 
     def __init__(self, weight_max: int = FOLD_COMMANDS_MAX) -> None:
-        self.units: deque[_Unit] = deque()
+        self.units: deque[_Submission] = deque()
         self.posts = self.unanswered = 0
         self._weight_max = weight_max
 
-    def next_post(self) -> list[_Unit]:
+    def next_post(self) -> list[_Submission]:
         """Take the next batch from the front of the queue.
 
         A batch never mixes units that are safe to retry with units that are not, since one of the latter
@@ -518,7 +518,7 @@ class AsyncNodeClient:
         if not commands:
             return []
         if wait_s > 0:
-            body_for = _bodies_of(commands, owner, wait_s)
+            body_for = _body_builder(commands, owner, wait_s)
             return await self._post(
                 body_for, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
             )
@@ -526,7 +526,7 @@ class AsyncNodeClient:
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{lane.unanswered} commands are already waiting")
         loop = asyncio.get_running_loop()
-        unit = _Unit(commands, owner, loop.create_future(), time.monotonic(), deadline_s)
+        unit = _Submission(commands, owner, loop.create_future(), time.monotonic(), deadline_s)
         expiry = loop.call_later(deadline_s, unit.expire_if_unsent)
         lane.units.append(unit)
         lane.unanswered += len(commands)
@@ -557,14 +557,18 @@ class AsyncNodeClient:
         """Choose the lane. A node may delay heartbeats and claims, so other commands must not queue behind them."""
         if protocol.grants_of(commands):
             return self._claims
-        return self._heartbeats if all(type(one) is SessionHeartbeat for one in commands) else self._others
+        return (
+            self._heartbeats
+            if all(type(command) is SessionHeartbeat for command in commands)
+            else self._others
+        )
 
     def _start(self, posting: Coroutine[None, None, None]) -> None:
         post = asyncio.get_running_loop().create_task(posting)
         self._posts.add(post)
         post.add_done_callback(self._posts.discard)
 
-    async def _withdraw(self, unit: _Unit) -> None:
+    async def _withdraw(self, unit: _Submission) -> None:
         """Withdraw a cancelled claim from its node. If that fails or is too late, the grant expires like any other."""
         with contextlib.suppress(NotAvailable, OutcomeUnknown):
             for command in unit.commands:
@@ -576,16 +580,16 @@ class AsyncNodeClient:
         try:
             await asyncio.sleep(0)  # let everything that is ready in this loop iteration join the batch
             while units := lane.next_post():
-                await self._answer(units)
+                await self._send_batch(units)
         finally:
             lane.posts -= 1
 
-    async def _answer(self, units: "list[_Unit]") -> None:
+    async def _send_batch(self, units: "list[_Submission]") -> None:
         try:
             post = _Post(units)
             if len(post.body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
-                await self._answer(units[:half])
-                await self._answer(units[half:])
+                await self._send_batch(units[:half])
+                await self._send_batch(units[half:])
                 return
             outcomes = iter(
                 await self._post(
@@ -604,7 +608,7 @@ class AsyncNodeClient:
                 unit.fail(OutcomeUnknown("the client was closed"))
             raise
         for unit in post.units:
-            unit.tell([next(outcomes) for _ in unit.commands])
+            unit.resolve([next(outcomes) for _ in unit.commands])
 
     async def _post(
         self,
@@ -676,7 +680,7 @@ class AsyncNodeClient:
         status, answer = await self._links.ask(
             url, method, path, signature, body, timeout_s, may_leave=may_leave
         )
-        if self._signer.has_learned(url, signature, status, answer):
+        if self._signer.learn_clock_offset(url, signature, status, answer):
             return await self._ask_one(url, method, path, body, timeout_s, may_leave=may_leave)
         return _checked(status, answer)
 

@@ -47,7 +47,7 @@ class Compaction(ReplicaState):
         term = self.journal.term_at(index)
         assert term is not None, "what was applied last is in the journal"
         try:
-            self._keep_members(index)
+            self._persist_members_at(index)
         except DiskFull as error:
             log.warning("snapshot_has_no_room", extra={"index": index, "reason": str(error)})
             self._finish_compaction(0)
@@ -128,9 +128,9 @@ class Compaction(ReplicaState):
         outgoing = self._leader_state.outgoing.get(node)
         if outgoing is None or outgoing.position != (message.index, message.snapshot_term):
             return
-        is_news = outgoing.offset != message.offset
+        has_moved = outgoing.offset != message.offset
         outgoing.offset = message.offset
-        if is_news and self._next[node] <= self.journal.first_index:
+        if has_moved and self._next[node] <= self.journal.first_index:
             self._send_chunk(node)
 
     def counts(self, node: Node) -> bool:
@@ -166,7 +166,7 @@ class Compaction(ReplicaState):
             return
         index, term = received.index, received.term
         try:
-            held = members.decode(message.members)
+            membership = members.decode(message.members)
         except members.NotMembers as error:
             self._count("refused_snapshots")
             log.warning("snapshot_refused", extra={"peer": node.id, "reason": str(error)})
@@ -178,12 +178,12 @@ class Compaction(ReplicaState):
         # that lacks the snapshot's entries.
         self.journal.sync()
         # Then the membership. With the snapshot but an older membership, we would count the wrong majorities.
-        self._store_members(held)
+        self._store_members(membership)
         self._snapshots.store(index, term, data)
         self.journal.reset(index, term, keep)
         self._machine.restore(received.state)
         self._applied = self._commit = self.snapshot_index = index
-        self._members_of_snapshot(held, index, keeps_tail=bool(keep))
+        self._members_of_snapshot(membership, index, keeps_tail=bool(keep))
         self._verified = (message.term, max(self._verified[1], index))
         self._count("snapshots_installed")
         for covered in [at for at in self._waiting_commit if at <= index]:

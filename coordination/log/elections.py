@@ -67,11 +67,11 @@ class Elections(ReplicaState):
         if message.term <= self.raftCurrentTerm:
             self._outbox.send(node, wire.PreVoteGranted(0))  # a refusal; the envelope carries our newer term
             return
-        is_good = (message.last_log_term, message.last_log_index) >= (
+        is_up_to_date = (message.last_log_term, message.last_log_index) >= (
             self.journal.last_term,
             self.journal.last_index,
         )
-        if is_good and self.identity.votes and not self._hears_leader():
+        if is_up_to_date and self.identity.votes and not self._hears_leader():
             self._outbox.send(node, wire.PreVoteGranted(message.term))
 
     def _on_pre_vote_granted(self, node: Node, sender_term: int, message: wire.PreVoteGranted) -> None:
@@ -153,11 +153,11 @@ class Elections(ReplicaState):
         if self._state != LEADER:  # only a leader knows the match indexes
             waiting.settle(NotApplied("this member is not the leader"))
             return
-        there = [node for node in self._others & self._connected if self._match[node]]
-        if not there:
+        candidates = [node for node in self._others & self._connected if self._match[node]]
+        if not candidates:
             waiting.settle(NotApplied("no other voting member is available to take over"))
         else:
-            self.transfer(max(there, key=lambda node: (self._match[node], node.id)).id, waiting)
+            self.transfer(max(candidates, key=lambda node: (self._match[node], node.id)).id, waiting)
 
     def _advance_transfer(self) -> None:
         """Advance a pending transfer: send TimeoutNow once the target has every entry and all are committed.

@@ -99,13 +99,13 @@ def follows(records: list[Record], batch: int) -> bool:
     return is_beginning or records[0].batch == batch + 1
 
 
-def later_record(data: bytes, good: int, batch: int) -> int | None:
-    """Return the offset of an intact record that proves the damage at offset `good` is not a torn write, or None.
+def later_record(data: bytes, intact_bytes: int, batch: int) -> int | None:
+    """Return the offset of an intact record that proves the damage at offset `intact_bytes` is not a torn write, or None.
 
     `batch` is the last complete batch. A torn write affects only the next one, so any later batch is such
     proof.
     """
-    at = data.find(MAGIC, good)
+    at = data.find(MAGIC, intact_bytes)
     while at >= 0:
         record = read_record(data, at)
         if record is not None and record.batch > batch + 1:
@@ -155,56 +155,56 @@ class Journal(JournalInterface):
 
     def _recover(self) -> None:
         numbers = segment_numbers(self._disk.names())
-        good = 0
+        intact_bytes = 0
         for position, number in enumerate(numbers):
             if numbers[0] + position != number:
                 raise JournalDamaged(f"{segment_name(numbers[0] + position)} is missing. {WHAT_TO_DO}")
             data = self._disk.read(segment_name(number))
-            good = self._replay_segment(number, data)
+            intact_bytes = self._replay_segment(number, data)
             is_last = position == len(numbers) - 1
-            behind = later_record(data, good, self._batch)
+            later_offset = later_record(data, intact_bytes, self._batch)
             # Older segments are deleted only once their successor is durable, so the oldest remaining segment
             # must hold a complete batch, unless it is segment 1.
-            is_begun = good > 0 or position > 0 or number == 1
-            if behind is not None or not is_begun or (not is_last and data[good:].strip(b"\0")):
-                raise JournalDamaged(self._damage(number, good, behind))
-            if good == 0 and is_last and position > 0:
+            is_begun = intact_bytes > 0 or position > 0 or number == 1
+            if later_offset is not None or not is_begun or (not is_last and data[intact_bytes:].strip(b"\0")):
+                raise JournalDamaged(self._damage_message(number, intact_bytes, later_offset))
+            if intact_bytes == 0 and is_last and position > 0:
                 # The crash happened while this segment was being created, so nothing depends on it.
                 self._disk.remove(segment_name(number))
-                self._continue(numbers[position - 1])
+                self._reopen_segment(numbers[position - 1])
                 return
-        if numbers and good:
-            self._file: AppendOnlyFile = self._disk.append(segment_name(numbers[-1]), good)
+        if numbers and intact_bytes:
+            self._file: AppendOnlyFile = self._disk.append(segment_name(numbers[-1]), intact_bytes)
         else:
             self._start_segment(1, [], 0)
 
-    def _continue(self, number: int) -> None:
+    def _reopen_segment(self, number: int) -> None:
         data = self._disk.read(segment_name(number))
-        good = max((batch[-1].end for batch in read_batches(data)), default=0)
-        self._file = self._disk.append(segment_name(number), good)
+        intact_bytes = max((batch[-1].end for batch in read_batches(data)), default=0)
+        self._file = self._disk.append(segment_name(number), intact_bytes)
 
-    def _damage(self, number: int, good: int, behind: int | None) -> str:
-        where = f" (intact records follow at byte {behind})" if behind is not None else ""
+    def _damage_message(self, number: int, intact_bytes: int, later_offset: int | None) -> str:
+        where = f" (intact records follow at byte {later_offset})" if later_offset is not None else ""
         return (
-            f"{segment_name(number)} is damaged at byte {good}{where}: bytes that were synced have changed. "
+            f"{segment_name(number)} is damaged at byte {intact_bytes}{where}: bytes that were synced have changed. "
             f"{WHAT_TO_DO}"
         )
 
     def _replay_segment(self, number: int, data: bytes) -> int:
         """Replay a segment's complete batches, and return the offset just past the last one."""
-        good, highest = 0, 0
+        intact_bytes, highest = 0, 0
         for batch in read_batches(data):
             if not follows(batch, self._batch):
-                raise JournalDamaged(self._damage(number, good, good))
+                raise JournalDamaged(self._damage_message(number, intact_bytes, intact_bytes))
             for record in batch:
                 self._replay(record, number)
                 if record.kind in (ENTRY, RESET, SEGMENT):
                     highest = max(highest, record.index)
             self._batch = batch[0].batch
-            good = batch[-1].end
-        if good:
+            intact_bytes = batch[-1].end
+        if intact_bytes:
             self._segments.append(_Segment(number, highest))
-        return good
+        return intact_bytes
 
     def _replay(self, record: Record, number: int) -> None:
         if record.kind == ENTRY:

@@ -58,7 +58,7 @@ class Links:
         """
         loop = asyncio.get_running_loop()
         ends_s = loop.time() + timeout_s
-        link = self._kept(url) or await self._connect(url, min(CONNECT_TIMEOUT_S, timeout_s))
+        link = self._take_idle(url) or await self._connect(url, min(CONNECT_TIMEOUT_S, timeout_s))
         suspicion = loop.call_later(SILENT_S, self._suspect, url, link) if may_leave else None
         deadline = loop.call_at(ends_s, link.give_up, TimeoutError)
         try:
@@ -70,7 +70,7 @@ class Links:
             if suspicion is not None:
                 suspicion.cancel()
                 self._silent.get(url, set()).discard(link)
-            self._give_back(url, link)
+            self._release(url, link)
         return answer
 
     def _suspect(self, url: str, link: "_Link") -> None:
@@ -104,7 +104,7 @@ class Links:
         self._open.clear()
         self._idle.clear()
 
-    def _kept(self, url: str) -> "_Link | None":
+    def _take_idle(self, url: str) -> "_Link | None":
         idle = self._idle.get(url)
         while idle:
             link = idle.pop()  # most recently used first, so that surplus connections age out
@@ -130,7 +130,7 @@ class Links:
         self._open.add(link)
         return link
 
-    def _give_back(self, url: str, link: "_Link") -> None:
+    def _release(self, url: str, link: "_Link") -> None:
         idle = self._idle.setdefault(url, deque())
         if link.is_usable and len(idle) < KEPT_MAX:
             link.used_s = time.monotonic()
@@ -144,7 +144,7 @@ class Links:
 
 
 class _Link(asyncio.Protocol):
-    """One connection. `is_good` means that no request is in flight and another may be sent."""
+    """One connection. `is_reusable` means that no request is in flight and another may be sent."""
 
     def __init__(self, host: str) -> None:
         self._host = host
@@ -153,17 +153,17 @@ class _Link(asyncio.Protocol):
         self._answer: asyncio.Future[Answer] | None = None
         self._parts: list[bytes] = []
         self._size_bytes = 0
-        self.is_good = True
+        self.is_reusable = True
         self.used_s = 0.0
 
     @property
     def is_usable(self) -> bool:
         """Whether the connection is ready for a request and not closing."""
-        return self.is_good and not self._transport.is_closing()
+        return self.is_reusable and not self._transport.is_closing()
 
     def ask(self, method: str, path: str, authorization: str, body: bytes) -> "asyncio.Future[Answer]":
         """Send one request, and return a future for its response or a ConnectionError."""
-        self.is_good = False
+        self.is_reusable = False
         self._parts, self._size_bytes = [], 0
         self._answer = asyncio.get_running_loop().create_future()
         head = (
@@ -175,7 +175,7 @@ class _Link(asyncio.Protocol):
 
     def end(self) -> None:
         """Abort the connection."""
-        self.is_good = False
+        self.is_reusable = False
         self._transport.abort()
 
     def give_up(self, why: type[OSError]) -> None:
@@ -198,7 +198,7 @@ class _Link(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Fail the request in flight, if any."""
-        self.is_good = False
+        self.is_reusable = False
         self.give_up(ConnectionResetError)
 
     # Parser callbacks
@@ -218,7 +218,7 @@ class _Link(asyncio.Protocol):
     def on_message_complete(self) -> None:
         """Deliver the complete response."""
         answer, self._answer = self._answer, None
-        self.is_good = self._parser.should_keep_alive()
+        self.is_reusable = self._parser.should_keep_alive()
         if answer is not None and not answer.done():
             body = self._parts[0] if len(self._parts) == 1 else b"".join(self._parts)
             answer.set_result((self._parser.get_status_code(), body))

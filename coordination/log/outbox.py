@@ -96,13 +96,13 @@ class Outbox(Transport):
     def flush_early(self) -> None:
         """Send the messages that need not wait for the journal's sync: greetings and AppendEntries."""
         waiting, self._early = self._early, []
-        self._leave(waiting)
+        self._transmit(waiting)
 
     def flush(self) -> None:
         """Send all queued messages. Call this only after the journal's sync."""
         self.flush_early()
         waiting, self._late = self._late, []
-        self._leave(waiting)
+        self._transmit(waiting)
 
     def discard(self) -> None:
         """Drop the queued messages, because the state they vouch for is not durable.
@@ -115,7 +115,7 @@ class Outbox(Transport):
             if isinstance(message, wire.Forward):
                 self.sender.refuse_forward(message.request_id)
 
-    def _leave(self, waiting: list[tuple[str, int, wire.Message]]) -> None:
+    def _transmit(self, waiting: list[tuple[str, int, wire.Message]]) -> None:
         for peer, term, message in waiting:
             if not self._links.send(peer, wire.encode(term, message)) and isinstance(message, wire.Forward):
                 self.sender.refuse_forward(message.request_id)

@@ -60,11 +60,11 @@ class Member:
         self._settings, self._machine = settings, machine
         self._on_applied, self._on_stopped = on_applied or _ignore_applied, on_stopped or _ignore_stopped
         self._work: deque[tuple[Callable[[PendingRequest], None], PendingRequest]] = deque()
-        self._open: deque[PendingRequest] = deque()
+        self._pending: deque[PendingRequest] = deque()
         self._lock = threading.Lock()
         self._is_running = self._is_woken = False
         self._thread: threading.Thread | None = None
-        self._aside: ThreadPoolExecutor | None = None
+        self._snapshot_executor: ThreadPoolExecutor | None = None
         self._replica: Replica
         self._links: PeerLinks
         self._disk: DataDirectory
@@ -78,7 +78,7 @@ class Member:
         self._disk = DataDirectory(settings.data_dir)
         try:
             self._links = self._make_links()
-            self._aside = ThreadPoolExecutor(1, "snapshot")
+            self._snapshot_executor = ThreadPoolExecutor(1, "snapshot")
             self._replica = Replica(
                 settings, self._disk, self._links, self._machine, self._on_applied, self._run_in_background
             )
@@ -199,7 +199,7 @@ class Member:
             refusal = ""
             if not self._is_running:
                 refusal = "the member is not running"
-            elif len(self._work) + len(self._open) >= self._settings.max_waiting:
+            elif len(self._work) + len(self._pending) >= self._settings.max_waiting:
                 refusal = f"{self._settings.max_waiting} callers are already waiting"
             else:
                 self._work.append((work, waiting))
@@ -227,24 +227,24 @@ class Member:
 
     def _pause_s(self) -> float:
         due = self._replica.next_wakeup()
-        while self._open and self._open[0].is_settled:
-            self._open.popleft()
-        if self._open:
-            due = min(due, self._open[0].deadline)
+        while self._pending and self._pending[0].is_settled:
+            self._pending.popleft()
+        if self._pending:
+            due = min(due, self._pending[0].deadline)
         return 0.0 if self._work else max(0.0, due - core.monotonicTime())
 
     def _take_work(self) -> None:
         with self._lock:
             self._is_woken = False
             taken, self._work = self._work, deque()
-            self._open.extend(waiting for _, waiting in taken)
+            self._pending.extend(waiting for _, waiting in taken)
         for work, waiting in taken:
             work(waiting)
 
     def _expire(self, now: float) -> None:
         """Time out overdue requests. All have the same timeout, so the queue is in deadline order."""
-        while self._open and (self._open[0].is_settled or self._open[0].deadline <= now):
-            self._open.popleft().give_up("no answer within the time limit")
+        while self._pending and (self._pending[0].is_settled or self._pending[0].deadline <= now):
+            self._pending.popleft().give_up("no answer within the time limit")
 
     def _end(self, failure: BaseException | None) -> None:
         with self._lock:
@@ -253,14 +253,14 @@ class Member:
             self._work.clear()
         for waiting in never_taken:
             waiting.settle(NotApplied("the member stopped"))
-        while self._open:
-            self._open.popleft().give_up("the member stopped")
+        while self._pending:
+            self._pending.popleft().give_up("the member stopped")
         self._close()
         self._on_stopped(failure)
 
     def _close(self) -> None:
-        if self._aside is not None:
-            self._aside.shutdown(wait=True)
+        if self._snapshot_executor is not None:
+            self._snapshot_executor.shutdown(wait=True)
         if hasattr(self, "_links"):
             self._links.close()
         if hasattr(self, "_replica"):
@@ -268,8 +268,8 @@ class Member:
         self._disk.close()
 
     def _run_in_background(self, work: Callable[[], int]) -> "Future[int]":
-        assert self._aside is not None, "the thread for snapshots lives as long as the replica"
-        done = self._aside.submit(work)
+        assert self._snapshot_executor is not None, "the thread for snapshots lives as long as the replica"
+        done = self._snapshot_executor.submit(work)
         done.add_done_callback(lambda _: self._links.wake())
         return done
 

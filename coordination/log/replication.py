@@ -74,12 +74,12 @@ class Replication(MembershipChanges):
             if index <= self._commit:
                 self._expect_committed(index, term)
                 continue
-            held = self.journal.term_at(index)
-            if held is not None and held != term:
+            local_term = self.journal.term_at(index)
+            if local_term is not None and local_term != term:
                 self.journal.cut_from(index)
                 self._truncate_memberships(index)
-                held = None
-            if held is None:
+                local_term = None
+            if local_term is None:
                 assert index == self.journal.last_index + 1, "the leader's entries are not in sequence"
                 self.journal.add(command, index, term)
                 self._append_membership(command)
@@ -93,10 +93,10 @@ class Replication(MembershipChanges):
         knowing. The state machine cannot undo what it has applied, so continuing would serve results from a
         different history.
         """
-        held = self.journal.term_at(index)
+        local_term = self.journal.term_at(index)
         # If the entry was compacted, all we know is that its term is at most that of our first entry.
-        is_other = term > self.journal[0][2] if held is None else term != held
-        if is_other:
+        conflicts = term > self.journal[0][2] if local_term is None else term != local_term
+        if conflicts:
             raise JournalDamaged(
                 f"the leader's entry {index} is not the one that was committed here: acknowledged commands are lost, which "
                 "can happen when an older copy of a member's data directory is put back. Keep a copy of this node's data "
@@ -122,18 +122,18 @@ class Replication(MembershipChanges):
             self._match[node] = 0
             if node in self._others:
                 self._consider_admission(node, message.instance)
-        last, matched, following = self.journal.last_index, self._match[node], self._next[node]
+        last, matched, next_index = self.journal.last_index, self._match[node], self._next[node]
         if message.success:
             verified = min(message.next_index - 1, last)
             leader_state.progress[node] = max(leader_state.progress.get(node, 0), verified)
             if message.counted:
                 self._match[node] = matched = max(matched, verified)
-            following = max(following, verified + 1)
+            next_index = max(next_index, verified + 1)
         else:
-            following = min(following, message.next_index)
-        self._next[node] = following = min(max(following, matched + 1, 2), last + 1)
+            next_index = min(next_index, message.next_index)
+        self._next[node] = next_index = min(max(next_index, matched + 1, 2), last + 1)
         outgoing = leader_state.outgoing.get(node)
-        if outgoing is not None and following > outgoing.position[0]:
+        if outgoing is not None and next_index > outgoing.position[0]:
             # The snapshot is installed; if the peer needs another, it gets the newest.
             del leader_state.outgoing[node]
 
@@ -147,8 +147,8 @@ class Replication(MembershipChanges):
 
     def _send_append(self, node: Node) -> None:
         """Send `node` as many entries as its connection has room for, or at least a heartbeat."""
-        following = self._next[node]
-        if following <= self.journal.first_index:
+        next_index = self._next[node]
+        if next_index <= self.journal.first_index:
             self._send_chunk(node)
             return
         # A member that is being removed still gets heartbeats, but not the entry that removes it (unless it
@@ -157,13 +157,13 @@ class Replication(MembershipChanges):
         room = FEED_BYTES - self._links.backlog(node.id)
         while True:
             entries = (
-                self.journal.entries_from(following, min(room, self._settings.batch_bytes))
+                self.journal.entries_from(next_index, min(room, self._settings.batch_bytes))
                 if room > 0
                 else []
             )
             if is_leaving:
                 entries = [entry for entry in entries if entry[1] < self.members.index]
-            previous = following - 1
+            previous = next_index - 1
             previous_term = self.journal.term_at(previous)
             assert previous_term is not None, "the base of the journal covers what is sent next"
             message = wire.AppendEntries(
@@ -172,11 +172,11 @@ class Replication(MembershipChanges):
             self._outbox.send(node, message)
             if not entries:
                 break
-            following += len(entries)
+            next_index += len(entries)
             room -= sum(len(entry[0]) for entry in entries)
-            if following > self.journal.last_index:
+            if next_index > self.journal.last_index:
                 break
-        self._next[node] = following
+        self._next[node] = next_index
 
     def propose(self, payload: bytes, waiting: PendingRequest) -> None:
         """Append `payload` to the log, or forward it to the leader."""
@@ -193,12 +193,12 @@ class Replication(MembershipChanges):
         if self._has_forwarded:
             self._has_forwarded, self._awaited_elsewhere = False, self.journal.last_index
         if self._state == LEADER and self._nodes:
-            told_last, told_commit = self._last_broadcast
+            sent_last, sent_commit = self._last_broadcast
             has_reads = any(read.round > self._round for read in self._reads)
-            is_awaited = told_commit < min(self._commit, self._awaited_elsewhere)
-            if has_reads or is_awaited or told_last != self.journal.last_index:
+            is_awaited = sent_commit < min(self._commit, self._awaited_elsewhere)
+            if has_reads or is_awaited or sent_last != self.journal.last_index:
                 self._SyncObj__sendAppendEntries()
-            elif told_commit != self._commit:
+            elif sent_commit != self._commit:
                 self._append_time = min(self._append_time, core.monotonicTime() + COMMIT_NOTIFY_DELAY_S)
 
     def _on_forward(self, node: Node, sender_term: int, message: wire.Forward) -> None:

@@ -47,8 +47,8 @@ class DiskFullHandling(ReplicaState):
 
     def _successor(self) -> Node | None:
         """Return the connected follower with the highest match index, if any."""
-        able = [node for node in self._connected & self._others if self.counts(node)]
-        return max(able, key=lambda node: self._match[node], default=None)
+        candidates = [node for node in self._connected & self._others if self.counts(node)]
+        return max(candidates, key=lambda node: self._match[node], default=None)
 
     def _is_disk_writable(self) -> bool:
         """Return whether the disk is writable. While it is full, retry the pending sync every RETRY_S."""

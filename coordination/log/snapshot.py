@@ -161,8 +161,8 @@ class Snapshots:
         self._disk.replace(file_name(index, term), data)
         self._damaged.discard((index, term))
         positions = self.positions()
-        whole = [one for one in positions if one <= (index, term) and one not in self._damaged]
-        oldest_kept = min(whole[-self._retain :], default=(index, term))
+        intact = [one for one in positions if one <= (index, term) and one not in self._damaged]
+        oldest_kept = min(intact[-self._retain :], default=(index, term))
         self._disk.remove(*(file_name(*position) for position in positions if position < oldest_kept))
 
 

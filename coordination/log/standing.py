@@ -45,7 +45,7 @@ class Admissions(ReplicaState):
         )
 
     def _become(self, standing: str, cluster_id: str, instance: str = "") -> None:
-        found = msgspec.structs.replace(
+        updated = msgspec.structs.replace(
             self.identity,
             cluster_id=cluster_id,
             standing=standing,
@@ -55,8 +55,8 @@ class Admissions(ReplicaState):
             # Persist the founders, so that later changes to the configuration cannot replace them.
             self._store_members(self.members)
         # Disk before memory, so that DiskFull leaves the standing unchanged.
-        identity.store(self._disk, found)
-        self.identity = found
+        identity.store(self._disk, updated)
+        self.identity = updated
         self._snapshots = snapshot.Snapshots(self._disk, self._cluster_id(), self._settings.snapshot_retain)
         log.info(
             "member_standing",
@@ -211,9 +211,11 @@ class Admissions(ReplicaState):
         # membership.
         memberships = [self._members_at(self._commit).voters, self.members.voters]
         joiners = self._leader_state.joiners
-        voters = {node for node in self._nodes.values() if any(node.id in held for held in memberships)}
-        forgetful = {node for node in voters if node in joiners} | {joining}
-        if any(2 * sum(node.id in held for node in forgetful) > len(held) for held in memberships):
+        voters = {
+            node for node in self._nodes.values() if any(node.id in voter_ids for voter_ids in memberships)
+        }
+        wiped = {node for node in voters if node in joiners} | {joining}
+        if any(2 * sum(node.id in voter_ids for node in wiped) > len(voter_ids) for voter_ids in memberships):
             return False
-        asked_round = max(joiners[node].asked_round for node in forgetful)
-        return all(self._leader_state.acked_round.get(node, 0) >= asked_round for node in voters - forgetful)
+        asked_round = max(joiners[node].asked_round for node in wiped)
+        return all(self._leader_state.acked_round.get(node, 0) >= asked_round for node in voters - wiped)

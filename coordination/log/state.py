@@ -200,7 +200,7 @@ class ReplicaState(SyncObj):
         self.journal = Journal(disk, settings.segment_bytes)
         self._memberships: list[members.Members] = []  # oldest first; the last is in effect
         self._settled_index = 0  # index of the last membership seen to be committed
-        self._kept_index = -1  # index of the membership in the membership file; -1 if there is no file
+        self._stored_members_index = -1  # that of the membership file; -1 if there is no file
         self._known: dict[str, Node] = {}
         self._nodes: dict[str, Node] = {}  # peers to replicate to, including learners
         self._voters: dict[str, Node] = {}  # the other voters

@@ -224,7 +224,7 @@ class PeerLinks:
             return False
         if len(frame) + 1 + TAG_BYTES > MAX_FRAME_BYTES:
             raise AssertionError(f"a frame of {len(frame)} bytes is over the limit of {MAX_FRAME_BYTES}")
-        self._put(link, link.session.seal(MESSAGE + frame))
+        self._queue_frame(link, link.session.seal(MESSAGE + frame))
         if len(link.outbound) > MAX_BACKLOG_BYTES:
             self._close(link, "it does not read what it is sent")
         return not link.is_closed
@@ -262,13 +262,13 @@ class PeerLinks:
                 if self._is_resolving:
                     self._quiet_until = 0.0
             elif not key.data.is_closed:
-                self._ready(key.data, events)
+                self._on_socket_event(key.data, events)
         now = self._clock()
         if self._quiet_until <= now:
             self._run_timers(now)
             self._quiet_until = 0.0
 
-    def _ready(self, link: _Link, events: int) -> None:
+    def _on_socket_event(self, link: _Link, events: int) -> None:
         # Socket errors are caught where they arise. An OSError from the listener must stop the member.
         try:
             if link.is_connecting and not self._connected(link):
@@ -281,7 +281,7 @@ class PeerLinks:
             self._refuse(link, refused)
 
     def _next_timer(self) -> float:
-        timers = [dial.due for dial in self._dials.values() if self._wants(dial)]
+        timers = [dial.due for dial in self._dials.values() if self._needs_dial(dial)]
         for link in self._links:
             if link.session is None:
                 timers.append(link.since + HANDSHAKE_S)
@@ -303,10 +303,10 @@ class PeerLinks:
             elif now - link.heard > self._silence_s:
                 self._close(link, "silent for too long")
             elif now - link.spoke >= self._ping_s:
-                self._put(link, link.session.seal(PING))
+                self._queue_frame(link, link.session.seal(PING))
         for dial in self._dials.values():
             is_known = dial.resolving is not None and dial.resolving.done()
-            if self._wants(dial) and (is_known or dial.due <= now):
+            if self._needs_dial(dial) and (is_known or dial.due <= now):
                 self._dial(dial, now)
         self._is_resolving = any(dial.resolving is not None for dial in self._dials.values())
         if self._accept_from and self._accept_from <= now and self._listening is not None:
@@ -315,7 +315,7 @@ class PeerLinks:
 
     # ---- connecting
 
-    def _wants(self, dial: _Dial) -> bool:
+    def _needs_dial(self, dial: _Dial) -> bool:
         is_trying = any(link.dialled == dial.peer.node_id for link in self._links)
         return not is_trying and dial.peer.node_id not in self._current
 
@@ -340,7 +340,7 @@ class PeerLinks:
         except (OSError, ValueError) as error:
             # A malformed host name raises ValueError. The log may contain such an address, so it must not
             # crash the member.
-            self._note("unreachable", dial.peer.node_id, str(error))
+            self._record_failure("unreachable", dial.peer.node_id, str(error))
 
     def _connect(self, peer: str, family: int, address: object, now: float) -> None:
         connecting = socket.socket(family, socket.SOCK_STREAM)
@@ -361,7 +361,7 @@ class PeerLinks:
             return False
         link.is_connecting = False
         self._selector.modify(link.socket, selectors.EVENT_READ, link)
-        self._put(link, link.handshake.hello())
+        self._queue_frame(link, link.handshake.hello())
         return True
 
     def _accept(self) -> None:
@@ -373,8 +373,8 @@ class PeerLinks:
                 if len(strangers) >= MAX_STRANGERS:
                     # Evict the oldest. If we rejected the newest, a client that held every slot could lock
                     # the members out.
-                    told = f"{len(strangers)} connections have not authenticated yet"
-                    self._note("too_many_strangers", "", told)
+                    detail = f"{len(strangers)} connections have not authenticated yet"
+                    self._record_failure("too_many_strangers", "", detail)
                     self._close(
                         min(strangers, key=lambda link: link.number),
                         "evicted for a newer unauthenticated connection",
@@ -386,7 +386,7 @@ class PeerLinks:
         except OSError as error:
             # For example, we are out of file descriptors. The listening socket stays readable, so pause
             # accepting to avoid a busy loop.
-            self._note("accept_failed", "", str(error))
+            self._record_failure("accept_failed", "", str(error))
             self._selector.unregister(self._listening)
             self._accept_from = self._clock() + ACCEPT_PAUSE_S
             self._quiet_until = 0.0
@@ -402,7 +402,7 @@ class PeerLinks:
 
     # ---- bytes
 
-    def _put(self, link: _Link, frame: bytes) -> None:
+    def _queue_frame(self, link: _Link, frame: bytes) -> None:
         link.spoke = self._clock()
         was_empty = not link.outbound
         link.outbound += LENGTH.pack(len(frame)) + frame
@@ -454,14 +454,14 @@ class PeerLinks:
                 break
             frame = bytes(link.inbound[at + LENGTH.size : at + LENGTH.size + size])
             at += LENGTH.size + size
-            self._take(link, frame)
+            self._handle_frame(link, frame)
         del link.inbound[:at]
 
-    def _take(self, link: _Link, frame: bytes) -> None:
+    def _handle_frame(self, link: _Link, frame: bytes) -> None:
         if link.session is None:
             answer = link.handshake.receive(frame)
             if answer is not None:
-                self._put(link, answer)
+                self._queue_frame(link, answer)
             if link.handshake.session is not None and not link.is_closed:
                 self._open(link)
             return
@@ -485,7 +485,7 @@ class PeerLinks:
             host = "an unknown address"
             with contextlib.suppress(OSError):  # it may have reset the connection already
                 host = link.socket.getpeername()[0]
-            self._put(link, link.session.seal(TAKEN))
+            self._queue_frame(link, link.session.seal(TAKEN))
             raise Refused(ID_IN_USE, f"it is at {host}, and {_two_processes(link.peer)}")
         if old is not None:
             self._close(old, "a newer connection took its place")
@@ -498,10 +498,10 @@ class PeerLinks:
         self.listener.link_up(link.peer)
 
     def _refuse(self, link: _Link, refused: Refused) -> None:
-        self._note(refused.reason, link.peer or link.handshake.peer, refused.detail)
+        self._record_failure(refused.reason, link.peer or link.handshake.peer, refused.detail)
         self._close(link, str(refused))
 
-    def _note(self, reason: str, peer: str, detail: str) -> None:
+    def _record_failure(self, reason: str, peer: str, detail: str) -> None:
         """Count a failure. Logging is throttled, because a misconfigured peer retries constantly."""
         self.counters[reason] = self.counters.get(reason, 0) + 1
         now = self._clock()
@@ -522,7 +522,7 @@ class PeerLinks:
         if link.session is None and link.handshake.peer and not link.dialled:
             # A dialer with a different secret detects the mismatch first, from our proof, and hangs up.
             # Report it on this side too.
-            self._note(
+            self._record_failure(
                 "unproved", link.handshake.peer, f"it left without proving that it holds the secret: {reason}"
             )
         if self._current.get(link.peer) is link:

@@ -160,25 +160,25 @@ def inspected(data_dir: Path) -> Iterator[JournalLine]:
         name, at = segment_name(number), 0
         data = segments[number]
         for records in read_batches(data):
-            is_elsewhere = not is_reported and not follows(records, batch)
-            if is_elsewhere:
+            is_out_of_sequence = not is_reported and not follows(records, batch)
+            if is_out_of_sequence:
                 yield JournalLine(
                     name, at, DAMAGED, note="synced bytes have changed: this batch is out of sequence"
                 )
             for record in records:
                 if record.kind in _KINDS:
                     yield _line(name, record)
-            at, batch, is_reported = records[-1].end, records[0].batch, is_elsewhere
+            at, batch, is_reported = records[-1].end, records[0].batch, is_out_of_sequence
         if not at and not position and number > 1:
-            wrong = [
+            problems = [
                 JournalLine(
                     name, 0, DAMAGED, note="synced bytes have changed: the oldest segment has no intact batch"
                 )
             ]
         else:
-            wrong = list(_tail_problems(name, data, at, batch, is_last=position == len(numbers) - 1))
-        yield from wrong
-        is_reported |= bool(wrong)
+            problems = list(_tail_problems(name, data, at, batch, is_last=position == len(numbers) - 1))
+        yield from problems
+        is_reported |= bool(problems)
 
 
 def _segments(data_dir: Path) -> dict[int, bytes]:
@@ -205,8 +205,8 @@ def _read_growing(path: Path) -> bytes:
     """
     for _ in range(READS_MAX):
         data = path.read_bytes()
-        whole = max((records[-1].end for records in read_batches(data)), default=0)
-        if not data[whole:].strip(b"\0"):
+        intact_bytes = max((records[-1].end for records in read_batches(data)), default=0)
+        if not data[intact_bytes:].strip(b"\0"):
             break
     return data
 
@@ -225,10 +225,10 @@ def _line(name: str, record: Record) -> JournalLine:
 
 def _tail_problems(name: str, data: bytes, at: int, batch: int, *, is_last: bool) -> Iterator[JournalLine]:
     """Yield a problem if anything but preallocated zeros follows a segment's last complete batch."""
-    behind = later_record(data, at, batch)
-    if behind is not None:
+    later_offset = later_record(data, at, batch)
+    if later_offset is not None:
         yield JournalLine(
-            name, at, DAMAGED, note=f"synced bytes have changed: intact records follow at byte {behind}"
+            name, at, DAMAGED, note=f"synced bytes have changed: intact records follow at byte {later_offset}"
         )
     elif rest := len(data[at:].rstrip(b"\0")):
         if is_last:

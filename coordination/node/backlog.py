@@ -20,27 +20,27 @@ class Backlog:
         self._events_max = events_max
         self._lock = threading.Lock()
         self._wakeup = threading.Event()
-        self._pressing_revision = 0
+        self._urgent_revision = 0
 
     def on_events(self, events: list[Recorded]) -> None:
         """Queue `events`. On overflow, drop the whole backlog, which the projection then sees as a gap."""
-        is_pressing = any(type(recorded.event) is not SessionRenewed for recorded in events)
+        is_urgent = any(type(recorded.event) is not SessionRenewed for recorded in events)
         history = []
-        if is_pressing:
+        if is_urgent:
             # Skip DependencyMet. It changes no row and is never the only event of its revision, and one
             # completion can produce ten thousand of them.
             events = [recorded for recorded in events if type(recorded.event) is not DependencyMet]
             history = [recorded.revision for recorded in events if recorded.event.audited]
         with self._lock:
             is_first = not self._events
-            if is_pressing:
-                self._pressing_revision = events[-1].revision
+            if is_urgent:
+                self._urgent_revision = events[-1].revision
             self._events.extend(events)
             self._history.extend(history)
             if len(self._events) > self._events_max:
                 self._events.clear()
                 self._history.clear()
-        if is_first or is_pressing:
+        if is_first or is_urgent:
             self._wakeup.set()
 
     def on_restored(self) -> None:
@@ -54,16 +54,16 @@ class Backlog:
         """Return the number of queued audited events. Each needs its own row in the event history."""
         return len(self._history)
 
-    def first(self, of_history: int) -> list[Recorded]:
-        """Return the oldest whole revisions that contain about `of_history` audited events.
+    def first(self, audited_max: int) -> list[Recorded]:
+        """Return the oldest whole revisions that contain about `audited_max` audited events.
 
         Other events are not limited. Of all renewals of a lease or claim in one batch only the last is
         written, so the further the projection lags, the cheaper each one is.
         """
         with self._lock:
-            if len(self._history) <= of_history:
+            if len(self._history) <= audited_max:
                 return list(self._events)
-            last = self._history[of_history - 1]
+            last = self._history[audited_max - 1]
             return list(takewhile(lambda recorded: recorded.revision <= last, self._events))
 
     def drop_through(self, revision: int) -> None:
@@ -87,7 +87,7 @@ class Backlog:
 
     def _has_heartbeats_alone(self) -> bool:
         with self._lock:
-            return bool(self._events) and self._events[0].revision > self._pressing_revision
+            return bool(self._events) and self._events[0].revision > self._urgent_revision
 
     def _await_wakeup(self, timeout_s: float) -> None:
         self._wakeup.wait(timeout_s)

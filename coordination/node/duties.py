@@ -101,8 +101,8 @@ UNCOUNTED_MS_MIN = 5_000
 STAMP_PAUSE_S = 30.0
 STAMP_AHEAD_MS = 60_000
 """The stamp is corrected only if it is this far ahead. Less resolves itself, and may be ordinary clock skew."""
-SHOW_LIFE_S = 2.0
-LIVES_S = 10.0
+WATERMARK_TOUCH_S = 2.0
+WATERMARK_LIVE_S = 10.0
 """Another cluster that touched the watermark this recently counts as running, so its database is not taken over."""
 REFUSED_AFTER_S = 30.0
 """After waiting this long for another cluster to stop, a leader gives up for the rest of its term.
@@ -184,7 +184,7 @@ class BeginDuty:
         self._done_in_term = -1
         self._rows_before = RowsBefore(term=-1, revision=0, clock_ms=0)
         self._rows_lock = threading.Lock()
-        self._found_taken_s: float | None = None
+        self._foreign_since_s: float | None = None
         self._refused_in_term = -1
 
     def rows_before(self, term: int) -> RowsBefore:
@@ -202,12 +202,12 @@ class BeginDuty:
             return self._rows_before
 
     def _require_free(self, watermark: Watermark, term: int) -> None:
-        if watermark.is_foreign_to(self._status().cluster_id) and watermark.age_s < LIVES_S:
-            self._found_taken_s = self._found_taken_s or time.monotonic()
-            if time.monotonic() - self._found_taken_s >= REFUSED_AFTER_S:
+        if watermark.is_foreign_to(self._status().cluster_id) and watermark.age_s < WATERMARK_LIVE_S:
+            self._foreign_since_s = self._foreign_since_s or time.monotonic()
+            if time.monotonic() - self._foreign_since_s >= REFUSED_AFTER_S:
                 self._refused_in_term = term
         elif self._refused_in_term != term:
-            self._found_taken_s = None
+            self._foreign_since_s = None
             return
         raise NotAvailable(ROWS_TAKEN)
 
@@ -223,14 +223,14 @@ class BeginDuty:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
             passed_ms = rows.clock_ms - state.clock_ms
             waits_ms = _waits_ms(state)
-        waits_ms = _set_before(waits_ms, self._replica.events_after(rows.revision))
-        shown = watermark.revision if watermark is not None else 0
+        waits_ms = _waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
+        projected_revision = watermark.revision if watermark is not None else 0
         is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
         commands: list[AnyCommand] = []
         if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
-            begin_at = max(max(revision, shown) + REVISION_MARGIN, _revision_floor())
+            begin_at = max(max(revision, projected_revision) + REVISION_MARGIN, _revision_floor())
             commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
-            log.warning("revision_raised", extra={"to": begin_at, "rows_showed": shown})
+            log.warning("revision_raised", extra={"to": begin_at, "rows_showed": projected_revision})
         # Until the log has a policy, each member uses its own configured one.
         if policy != self._policy or not has_begun:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
@@ -267,7 +267,7 @@ def _waits_ms(state: State) -> dict[str, int]:
     }
 
 
-def _set_before(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
+def _waits_unchanged_by(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
     """Return the waits that no event in `later` has set, since those may be new or already shortened.
 
     If the events are no longer available (`later` is None), return none: a task may run late, but never
@@ -393,7 +393,7 @@ class FeedDuty:
     def __init__(self, status: Status, submit: Submit) -> None:
         self._status = status
         self._submit = submit
-        self._taken: dict[str, int] = {}
+        self._enqueued: dict[str, int] = {}
         self._last: DistributedTask | None = None  # the last row of the previous page
 
     def step(self) -> bool:
@@ -426,17 +426,17 @@ class FeedDuty:
             for row in rows
         ]
         outcomes = self._submit(offers)
-        told = Counter("taken" if isinstance(one, Accepted) else one.code.value for one in outcomes)
-        for word, count in told.items():
-            meters.TASKS_FED.labels(word).inc(count)
-        if told["taken"] < len(rows):  # log one summary: the same thousand rows may be refused every second
-            log.info("offers_refused", extra=dict(told))
+        counts = Counter("taken" if isinstance(one, Accepted) else one.code.value for one in outcomes)
+        for label, count in counts.items():
+            meters.TASKS_FED.labels(label).inc(count)
+        if counts["taken"] < len(rows):  # log one summary: the same thousand rows may be refused every second
+            log.info("offers_refused", extra=dict(counts))
         new = {
             str(row.pk): outcome.revision
             for row, outcome in zip(rows, outcomes, strict=True)
             if isinstance(outcome, Accepted) and not getattr(outcome.value, "known", False)
         }
-        self._taken |= new
+        self._enqueued |= new
         is_full = any(isinstance(one, Rejected) and one.detail.endswith(QUEUE_IS_FULL) for one in outcomes)
         if len(rows) == FEED_ROWS_MAX and not is_full:
             self._last = rows[-1]  # if the queue is full, start over, so that the oldest rows get in first
@@ -444,14 +444,14 @@ class FeedDuty:
 
     def _cancel_deleted(self, seen_revision: int) -> None:
         """Cancel the tasks whose rows were deleted between being read and being offered."""
-        shown = {task_id for task_id, revision in self._taken.items() if revision <= seen_revision}
-        if not shown:
+        projected = {task_id for task_id, revision in self._enqueued.items() if revision <= seen_revision}
+        if not projected:
             return
-        there = DistributedTask.objects.filter(pk__in=shown).values_list("pk", flat=True)
-        gone = shown - {str(task_id) for task_id in there}
+        existing = DistributedTask.objects.filter(pk__in=projected).values_list("pk", flat=True)
+        gone = projected - {str(task_id) for task_id in existing}
         if gone:
             self._submit([TaskCancel(task_id=task_id, actor=ACTOR, reason="deleted") for task_id in gone])
-        self._taken = {task_id: at for task_id, at in self._taken.items() if task_id not in shown}
+        self._enqueued = {task_id: at for task_id, at in self._enqueued.items() if task_id not in projected}
 
 
 class ScheduleDuty:
@@ -463,7 +463,7 @@ class ScheduleDuty:
         self._submit = submit
         self._is_changed = self._has_push_sessions = True
         self._planned = 0
-        self._looked_s = self._gather_s = 0.0
+        self._planned_s = self._gather_s = 0.0
         self._wakeup = threading.Event()
 
     def await_change(self, timeout_s: float) -> None:
@@ -488,18 +488,18 @@ class ScheduleDuty:
         """Propose up to SCHEDULE_MAX assignments. Return True if any succeeded, since there may be more."""
         if not leads(self._status()):
             return False
-        if not self._is_changed and time.monotonic() - self._looked_s < SCHEDULE_RECHECK_S:
+        if not self._is_changed and time.monotonic() - self._planned_s < SCHEDULE_RECHECK_S:
             return False
         # Let tasks accumulate, or a large fleet would be scored again for every single task. No lock is held
         # during this sleep.
-        time.sleep(max(0.0, self._looked_s + self._gather_s - time.monotonic()))
-        self._is_changed, self._looked_s = False, time.monotonic()
+        time.sleep(max(0.0, self._planned_s + self._gather_s - time.monotonic()))
+        self._is_changed, self._planned_s = False, time.monotonic()
         with self._replica.reading() as state:
             self._has_push_sessions = any(
                 one.accepts_push and one.is_online for one in state.sessions.values()
             )
             plan = plan_assignments(state, SCHEDULE_MAX, self._planned) if state.has_begun else {}
-        self._gather_s = min(SCHEDULE_GATHER_S, (time.monotonic() - self._looked_s) / SCHEDULE_SHARE)
+        self._gather_s = min(SCHEDULE_GATHER_S, (time.monotonic() - self._planned_s) / SCHEDULE_SHARE)
         self._planned += len(plan)
         if not plan:
             return False
@@ -508,16 +508,17 @@ class ScheduleDuty:
         outcomes = self._submit(
             [TaskAssign(task_id=task_id, session_name=name, actor=ACTOR) for task_id, name in plan.items()]
         )
-        made = sum(isinstance(outcome, Accepted) for outcome in outcomes)
-        meters.TASKS_PUSHED.labels("assigned").inc(made)
-        meters.TASKS_PUSHED.labels("refused").inc(len(outcomes) - made)
-        return made > 0
+        assigned = sum(isinstance(outcome, Accepted) for outcome in outcomes)
+        meters.TASKS_PUSHED.labels("assigned").inc(assigned)
+        meters.TASKS_PUSHED.labels("refused").inc(len(outcomes) - assigned)
+        return assigned > 0
 
 
 def _enables_push(events: list[Recorded]) -> bool:
     return any(
-        (type(one.event) is SessionRegistered or type(one.event) is SessionUpdated) and one.event.accepts_push
-        for one in events
+        (type(recorded.event) is SessionRegistered or type(recorded.event) is SessionUpdated)
+        and recorded.event.accepts_push
+        for recorded in events
     )
 
 
@@ -568,13 +569,13 @@ class ProjectDuty:
         self._before_writing = before_writing
         self.pace = ProjectionPacer()
         self._trimmed_s = 0.0
-        self._noted_s: float | None = None
+        self._progress_s: float | None = None
         self.revision = 0
         self.has_rows = False
 
     def stuck_s(self) -> float:
         """Return the time since the projection was last written or checked, normally about a second."""
-        return 0.0 if self._noted_s is None else time.monotonic() - self._noted_s
+        return 0.0 if self._progress_s is None else time.monotonic() - self._progress_s
 
     def rest_s(self) -> float:
         """Return how long to wait before the next step, once there are events."""
@@ -586,7 +587,7 @@ class ProjectDuty:
         A database error closes the connection and is raised again.
         """
         status = self._status()
-        self._noted_s = self._noted_s or time.monotonic()
+        self._progress_s = self._progress_s or time.monotonic()
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
         try:
             if leads(status) and self._may_write(status.term):
@@ -616,7 +617,7 @@ class ProjectDuty:
         self.pace.note(len(events), time.monotonic())
         began_s = time.perf_counter()
         try:
-            self._note(project(events, writer))
+            self._record_progress(project(events, writer))
         except Gap as gap:
             log.warning("projection_gap", extra={"watermark": gap.watermark.revision})
             self._close_gap(gap, writer)
@@ -637,14 +638,14 @@ class ProjectDuty:
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S:
             return False
         self._trimmed_s = time.monotonic()
-        watermark = self._look(status)
+        watermark = self._refresh_watermark(status)
         revision = self._replica.read(lambda state: state.revision)
         if revision > watermark.revision and len(self._backlog) == 0:
             self._close_gap(
                 Gap(watermark, watermark.revision + 1),
                 WriterIdentity(status.node_id, status.cluster_id, status.term),
             )
-        elif watermark.age_s >= SHOW_LIFE_S:
+        elif watermark.age_s >= WATERMARK_TOUCH_S:
             touch_watermark(status.cluster_id)
         return False
 
@@ -654,19 +655,19 @@ class ProjectDuty:
             self.has_rows = False
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
             # Check the age again: two clusters that start together can both find the database free.
-            if is_below or read_watermark().age_s < LIVES_S:
+            if is_below or read_watermark().age_s < WATERMARK_LIVE_S:
                 raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
             try:
-                self._note(project(missed, writer))
+                self._record_progress(project(missed, writer))
             except Gap:
                 pass
             else:
                 return
         state = state_of(decode_snapshot(self._replica.encoded()))
         try:
-            self._note(reconcile(state, writer))
+            self._record_progress(reconcile(state, writer))
         except Behind as behind:
             log.warning("reconciliation_waits", extra={"reason": str(behind)})
             return
@@ -682,19 +683,19 @@ class ProjectDuty:
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S and not self._is_next_full():
             return
         self._trimmed_s = time.monotonic()
-        self._look(status)
+        self._refresh_watermark(status)
         self._backlog.drop_through(self.revision)
 
-    def _look(self, status: SoftState) -> Watermark:
+    def _refresh_watermark(self, status: SoftState) -> Watermark:
         watermark = read_watermark()
         if watermark.is_foreign_to(status.cluster_id):
             self.has_rows = False
         else:
-            self._note(watermark.revision)
+            self._record_progress(watermark.revision)
         return watermark
 
-    def _note(self, revision: int) -> None:
-        self.revision, self._noted_s, self.has_rows = revision, time.monotonic(), True
+    def _record_progress(self, revision: int) -> None:
+        self.revision, self._progress_s, self.has_rows = revision, time.monotonic(), True
         meters.PROJECTION_REVISION.set(revision)
 
 

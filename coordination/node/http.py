@@ -136,18 +136,18 @@ class NodeInterface:
 
     async def _commands(self, rest: str, body: bytes) -> Response:
         try:
-            asked = protocol.decode_submit(body)
+            submission = protocol.decode_submit(body)
         except msgspec.MsgspecError as error:
             return _refused(400, f"not a list of commands: {error}")
-        if protocol.weight_of(asked.commands) > protocol.COMMANDS_MAX:
+        if protocol.weight_of(submission.commands) > protocol.COMMANDS_MAX:
             return _refused(413, f"more than {protocol.COMMANDS_MAX} commands")
         self._gate.check()
-        outcomes = await self._outcomes(asked)
+        outcomes = await self._outcomes(submission)
         return _packed(protocol.Submitted(outcomes))
 
-    async def _outcomes(self, asked: protocol.Submit) -> list[Accepted | Rejected]:
-        wait_ms = min(asked.wait_ms, protocol.WAIT_MS_MAX)
-        match await self._admitted(asked):
+    async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
+        wait_ms = min(submission.wait_ms, protocol.WAIT_MS_MAX)
+        match await self._admitted(submission):
             case [TaskClaim() as claim] if wait_ms > 0:
                 return [await self._claims.claim(claim, wait_ms)]
             case [LockAcquire() as acquire] if acquire.wait_ms > 0 and acquire.request_id:
@@ -155,20 +155,20 @@ class NodeInterface:
             case commands:
                 return await self._proposer.submit(commands)
 
-    async def _admitted(self, asked: protocol.Submit) -> list[AnyCommand]:
+    async def _admitted(self, submission: protocol.Submit) -> list[AnyCommand]:
         """Return the commands after the ownership check (see `owners`).
 
         A lagging state could void a valid token, so the node first catches up if the check would change
         anything, or if a command has no token.
         """
-        commands, owners = asked.commands, asked.owners or [""] * len(asked.commands)
+        commands, owners = submission.commands, submission.owners or [""] * len(submission.commands)
         if not has_any_to_check(commands, owners):
             return commands
-        question = partial(admitted, commands=commands, owners=owners)
-        if not has_any_without_token(commands) and self._replica.read(question) == commands:
+        check = partial(admitted, commands=commands, owners=owners)
+        if not has_any_without_token(commands) and self._replica.read(check) == commands:
             return commands
         await self._committed(self._member.read_index)
-        return self._replica.read(question)
+        return self._replica.read(check)
 
     async def _withdraw(self, rest: str, body: bytes) -> Response:
         """Withdraw a waiting claim whose caller has gone. The body is its request id."""

@@ -43,15 +43,15 @@ def members_of(environment: Environment) -> tuple[Peer, ...]:
 
 def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer, ...]:
     """Parse `ID=HOST:PORT` entries. Without `ID=`, the id is the address, or CLUSTER_NODE_ID for our own address."""
-    found = []
+    peers = []
     for entry in nodes:
         node_id, _, address = entry.rpartition("=")
         is_self = not node_id and address in (
             environment.cluster_advertise_addr,
             environment.cluster_bind_addr,
         )
-        found.append(Peer(node_id or (environment.cluster_node_id if is_self else address), address))
-    return tuple(found)
+        peers.append(Peer(node_id or (environment.cluster_node_id if is_self else address), address))
+    return tuple(peers)
 
 
 def require_member(members: Sequence[Peer], environment: Environment) -> None:
@@ -86,12 +86,12 @@ def _by_dns(names: Sequence[str], node_id: str, *, waits: bool) -> tuple[Peer, .
     With SRV records, a member's id is the first label of the target. Otherwise it is the IP address, with
     `-` for each `:`, which an id cannot contain.
     """
-    asked = [split_address(entry.rpartition("=")[2]) for entry in names]
+    queries = [split_address(entry.rpartition("=")[2]) for entry in names]
     ends_s = time.monotonic() + DNS_WAIT_S
     while True:
-        members = tuple(peer for name, port in asked for peer in resolve(name, port))
-        is_there = any(member.node_id == node_id for member in members) if node_id else bool(members)
-        if is_there or not waits or time.monotonic() > ends_s:
+        members = tuple(peer for name, port in queries for peer in resolve(name, port))
+        is_listed = any(member.node_id == node_id for member in members) if node_id else bool(members)
+        if is_listed or not waits or time.monotonic() > ends_s:
             return members
         time.sleep(DNS_PAUSE_S)
 
@@ -105,10 +105,10 @@ def resolve(name: str, port: int) -> list[Peer]:
             Peer(target.partition(".")[0], f"{target}:{srv_port}") for target, srv_port in sorted(targets)
         ]
     # Use one address family only, or a dual-stack node would count as two members.
-    if four := sorted(str(answer.address) for answer in _answers(name, "A")):
-        return [Peer(address, f"{address}:{port}") for address in four]
-    six = sorted(str(answer.address) for answer in _answers(name, "AAAA"))
-    return [Peer(address.replace(":", "-"), f"[{address}]:{port}") for address in six]
+    if ipv4 := sorted(str(answer.address) for answer in _answers(name, "A")):
+        return [Peer(address, f"{address}:{port}") for address in ipv4]
+    ipv6 = sorted(str(answer.address) for answer in _answers(name, "AAAA"))
+    return [Peer(address.replace(":", "-"), f"[{address}]:{port}") for address in ipv6]
 
 
 def _answers(name: str, kind: str) -> list:

@@ -36,8 +36,8 @@ _Held = TypeVar("_Held", c.TaskStart, c.TaskRenew, c.TaskComplete, c.TaskFail, c
 def admitted(state: State, commands: Sequence[AnyCommand], owners: Sequence[str]) -> list[AnyCommand]:
     """Return `commands` with each token voided that its owner may not use. An empty owner means an admin."""
     return [
-        _ADMIT[kind](state, command, owner)
-        if (kind := type(command)) in _ADMIT and (owner or kind is c.SessionRegister)
+        _CHECKS[kind](state, command, owner)
+        if (kind := type(command)) in _CHECKS and (owner or kind is c.SessionRegister)
         else command
         for command, owner in zip(commands, owners, strict=True)
     ]
@@ -49,7 +49,7 @@ def has_any_to_check(commands: Sequence[AnyCommand], owners: Sequence[str]) -> b
     Commands for locks and new tasks have owners too, but need no check and so need not wait for the state.
     """
     if any(owners):
-        return not _ADMIT.keys().isdisjoint(map(type, commands))
+        return not _CHECKS.keys().isdisjoint(map(type, commands))
     return c.SessionRegister in map(type, commands)
 
 
@@ -65,13 +65,13 @@ def _is_open_to(session: Session, owner: str) -> bool:
     return session.user == owner or not session.user or not owner
 
 
-def _leased(state: State, command: _Leased, owner: str) -> _Leased:
+def _check_lease(state: State, command: _Leased, owner: str) -> _Leased:
     token, session = command.lease_token, state.session_named(command.session_name)
     is_foreign = session is not None and session.lease_token == token and not _is_open_to(session, owner)
     return replace(command, lease_token=-token) if is_foreign or token > state.revision else command
 
 
-def _held(state: State, held: _Held, owner: str) -> _Held:
+def _check_claim(state: State, held: _Held, owner: str) -> _Held:
     token, task = held.claim_token, state.tasks.get(held.task_id)
     claim = None if task is None else task.claim
     is_foreign = (
@@ -82,34 +82,36 @@ def _held(state: State, held: _Held, owner: str) -> _Held:
     return replace(held, claim_token=-token) if is_foreign or token > state.revision else held
 
 
-def _register(state: State, command: c.SessionRegister, owner: str) -> c.SessionRegister:
+def _check_register(state: State, command: c.SessionRegister, owner: str) -> c.SessionRegister:
     """Check a registration. Resuming a session would make the caller its owner, so keep the existing owner."""
     if not command.lease_token:
         return command
-    command, session = _leased(state, command, owner), state.session_named(command.session_name)
+    command, session = _check_lease(state, command, owner), state.session_named(command.session_name)
     is_resumed = session is not None and session.lease_token == command.lease_token
     return replace(command, user=session.user) if session is not None and is_resumed else command
 
 
-def _heartbeat(state: State, command: c.SessionHeartbeat, owner: str) -> c.SessionHeartbeat:
+def _check_heartbeat(state: State, command: c.SessionHeartbeat, owner: str) -> c.SessionHeartbeat:
     """Check the lease token and each progress report, since a report renews its claim whichever session sends it."""
     if command.progress:
-        command = replace(command, progress=tuple(_held(state, step, owner) for step in command.progress))
-    return _leased(state, command, owner)
+        command = replace(
+            command, progress=tuple(_check_claim(state, step, owner) for step in command.progress)
+        )
+    return _check_lease(state, command, owner)
 
 
-def _completions(state: State, command: c.TasksComplete, owner: str) -> c.TasksComplete:
-    return replace(command, tasks=tuple(_held(state, held, owner) for held in command.tasks))
+def _check_completions(state: State, command: c.TasksComplete, owner: str) -> c.TasksComplete:
+    return replace(command, tasks=tuple(_check_claim(state, held, owner) for held in command.tasks))
 
 
-def _deregister(state: State, command: c.SessionDeregister, owner: str) -> c.SessionDeregister:
+def _check_deregister(state: State, command: c.SessionDeregister, owner: str) -> c.SessionDeregister:
     """Check a deregistration. Fill in a missing token, or it would end whichever session has the name when applied."""
     if command.lease_token:
-        return _leased(state, command, owner)
+        return _check_lease(state, command, owner)
     return replace(command, lease_token=_own_lease(state, command.session_name, owner) or VOID)
 
 
-def _without_token(
+def _check_by_session_name(
     state: State, command: c.SessionUpdate | c.SessionTransition | c.SessionFailure, owner: str
 ) -> AnyCommand:
     """Check a command whose token is optional, and replace it with an invalid heartbeat if it is not allowed.
@@ -134,15 +136,15 @@ def _own_lease(state: State, session_name: str, owner: str) -> int:
     return session.lease_token if session is not None and _is_open_to(session, owner) else 0
 
 
-_ADMIT: dict[type, Callable[[State, Any, str], AnyCommand]] = {
-    c.SessionRegister: _register,
-    c.SessionHeartbeat: _heartbeat,
-    c.SessionDeregister: _deregister,
-    c.TaskClaim: _leased,
-    c.TaskStart: _held,
-    c.TaskRenew: _held,
-    c.TaskComplete: _held,
-    c.TaskFail: _held,
-    c.TasksComplete: _completions,
-    **dict.fromkeys(_WITHOUT_TOKEN, _without_token),
+_CHECKS: dict[type, Callable[[State, Any, str], AnyCommand]] = {
+    c.SessionRegister: _check_register,
+    c.SessionHeartbeat: _check_heartbeat,
+    c.SessionDeregister: _check_deregister,
+    c.TaskClaim: _check_lease,
+    c.TaskStart: _check_claim,
+    c.TaskRenew: _check_claim,
+    c.TaskComplete: _check_claim,
+    c.TaskFail: _check_claim,
+    c.TasksComplete: _check_completions,
+    **dict.fromkeys(_WITHOUT_TOKEN, _check_by_session_name),
 }

@@ -32,7 +32,7 @@ HEARTBEATS_AT_ONCE = 10
 """The burst size of that rate limit: each quiet period saves up one entry, up to this many."""
 HEARTBEAT_ENTRY_COMMANDS_MAX = 5_000
 """Few enough to be applied within the shortest election timeout."""
-RIDERS_MAX = 100
+PIGGYBACK_MAX = 100
 """The most heartbeats that piggyback on an entry of other commands, whose responses they delay."""
 
 Outcomes = list[Accepted | Rejected]
@@ -45,7 +45,7 @@ class _TooLarge(Exception):
 
 
 @dataclass(slots=True)
-class _Unit:
+class _Submission:
     """One caller's commands, which are applied consecutively, and the future for their outcomes."""
 
     commands: Sequence[AnyCommand]
@@ -60,7 +60,7 @@ class _Lane:
 
     in_flight_max: int
     in_flight: int = 0
-    units: deque[_Unit] = field(default_factory=deque)
+    units: deque[_Submission] = field(default_factory=deque)
 
     @property
     def may_send(self) -> bool:
@@ -97,10 +97,10 @@ class Proposer:
         weight = weight_of(commands)
         if self._waiting + weight > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands are already waiting")
-        unit = _Unit(commands, weight, self._loop.create_future())
+        unit = _Submission(commands, weight, self._loop.create_future())
         self._waiting += weight
         try:
-            self._enter(unit)
+            self._enqueue(unit)
             outcomes = await unit.answer
         except _TooLarge:
             outcomes = await self._submit_halves(commands)
@@ -116,7 +116,7 @@ class Proposer:
         with after_a_change():
             return first + await self._submit(commands[middle:])
 
-    def _enter(self, unit: _Unit) -> None:
+    def _enqueue(self, unit: _Submission) -> None:
         if all(isinstance(command, SessionHeartbeat) for command in unit.commands):
             self._heartbeats.units.append(unit)
         else:
@@ -135,9 +135,9 @@ class Proposer:
     def _send_next(self) -> None:
         self._is_scheduled = False
         if self._others.may_send:
-            units = _taken(self._others.units, ENTRY_COMMANDS_MAX)
-            if self._heartbeats.units and len(self._heartbeats.units[0].commands) <= RIDERS_MAX:
-                units += _taken(self._heartbeats.units, RIDERS_MAX)
+            units = _pop_batch(self._others.units, ENTRY_COMMANDS_MAX)
+            if self._heartbeats.units and len(self._heartbeats.units[0].commands) <= PIGGYBACK_MAX:
+                units += _pop_batch(self._heartbeats.units, PIGGYBACK_MAX)
             self._send(units, self._others)
         self._schedule()
 
@@ -147,10 +147,10 @@ class Proposer:
             now_s = time.monotonic()
             quiet_since_s = max(self._heartbeats_due_s, now_s - HEARTBEATS_AT_ONCE * HEARTBEAT_PERIOD_S)
             self._heartbeats_due_s = quiet_since_s + HEARTBEAT_PERIOD_S
-            self._send(_taken(self._heartbeats.units, HEARTBEAT_ENTRY_COMMANDS_MAX), self._heartbeats)
+            self._send(_pop_batch(self._heartbeats.units, HEARTBEAT_ENTRY_COMMANDS_MAX), self._heartbeats)
         self._schedule()
 
-    def _send(self, units: list[_Unit], lane: _Lane) -> None:
+    def _send(self, units: list[_Submission], lane: _Lane) -> None:
         commands = [command for unit in units for command in unit.commands]
         payload = encode_batch(Batch(stamp_ms=time.time_ns() // 1_000_000, commands=commands))
         if len(payload) > PAYLOAD_BYTES_MAX and len(commands) > 1:
@@ -172,7 +172,7 @@ class Proposer:
 
         self._member.propose(payload, answered)
 
-    def _answer(self, units: list[_Unit], lane: _Lane, outcome: Outcome) -> None:
+    def _answer(self, units: list[_Submission], lane: _Lane, outcome: Outcome) -> None:
         lane.in_flight -= 1
         if isinstance(outcome, Committed):
             assert isinstance(outcome.result, Applied)
@@ -189,7 +189,7 @@ class Proposer:
         self._schedule()
 
 
-def _taken(units: deque[_Unit], limit: int) -> list[_Unit]:
+def _pop_batch(units: deque[_Submission], limit: int) -> list[_Submission]:
     """Pop units from the front up to a total weight of `limit`, but always at least one."""
     taken = [units.popleft()]
     weight = taken[0].weight

@@ -49,7 +49,7 @@ class Replica:
         self._lock = threading.Lock()
         self._listeners: list[Listener] = []
         self._is_compared = is_compared
-        self._held: tuple[int, Capture] | None = None
+        self._capture: tuple[int, Capture] | None = None
         self.fingerprint: Fingerprint | None = None
 
     def listen(self, listener: Listener) -> None:
@@ -63,9 +63,9 @@ class Replica:
             period = moment_of(state) // PERIOD_MS
             applied = self._machine.apply(payload)
             if self._is_compared and moment_of(state) // PERIOD_MS > period:
-                if self._held is not None:
-                    self._held[1].close()  # superseded; a replay passes many periods in quick succession
-                self._held = moment_of(state), self._machine.capture()
+                if self._capture is not None:
+                    self._capture[1].close()  # superseded; a replay passes many periods in quick succession
+                self._capture = moment_of(state), self._machine.capture()
             # Notify under the lock. Otherwise the projection could see a revision whose events are not in the
             # backlog yet, and mistake that for a gap.
             if applied.events:
@@ -96,10 +96,10 @@ class Replica:
     def take_fingerprint(self) -> bool:
         """Hash the state captured for comparison, and return whether there was one. This may block."""
         with self._lock:
-            held, self._held = self._held, None
-        if held is not None:
-            self.fingerprint = fingerprint_of(held[0], self._pieces(held[1]))
-        return held is not None
+            captured, self._capture = self._capture, None
+        if captured is not None:
+            self.fingerprint = fingerprint_of(captured[0], self._pieces(captured[1]))
+        return captured is not None
 
     def encoded(self) -> bytes:
         """Return the whole encoded state, without blocking the member for the duration."""
@@ -125,7 +125,7 @@ class Replica:
         with self._lock:
             yield self._machine.state
 
-    def read(self, question: Callable[[State], Answer]) -> Answer:
+    def read(self, query: Callable[[State], Answer]) -> Answer:
         """Return `question(state)`, called under the lock. It must be quick."""
         with self.reading() as state:
-            return question(state)
+            return query(state)

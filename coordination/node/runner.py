@@ -120,9 +120,9 @@ class _LongPollListener:
     def on_events(self, events: list[Recorded]) -> None:
         """Pass on lock grants, expired lock waits and, if any claim is waiting, freed tasks and sessions."""
         task_ids, session_names = freed_by(events) if self._claims.is_anybody_waiting else ([], set())
-        turns = [recorded for recorded in events if type(recorded.event) in _TURNS]
-        if (task_ids or session_names or turns) and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._tell, task_ids, session_names, turns)
+        lock_events = [recorded for recorded in events if type(recorded.event) in _LOCK_WAIT_EVENTS]
+        if (task_ids or session_names or lock_events) and not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._notify_waiters, task_ids, session_names, lock_events)
 
     def on_restored(self) -> None:
         """Make all long polls check again, since the state was replaced by a snapshot."""
@@ -130,14 +130,16 @@ class _LongPollListener:
             self._loop.call_soon_threadsafe(self._claims.note_restored)
             self._loop.call_soon_threadsafe(self._locks.note_restored)
 
-    def _tell(self, task_ids: list[str], session_names: set[str], turns: list[Recorded]) -> None:
+    def _notify_waiters(
+        self, task_ids: list[str], session_names: set[str], lock_events: list[Recorded]
+    ) -> None:
         if task_ids or session_names:
             self._claims.note_freed(task_ids, session_names)
-        for recorded in turns:
+        for recorded in lock_events:
             self._locks.note(recorded)
 
 
-_TURNS = frozenset({LockAcquired, LockWaitExpired})
+_LOCK_WAIT_EVENTS = frozenset({LockAcquired, LockWaitExpired})
 
 
 class Node:
@@ -200,7 +202,7 @@ class Node:
             self._stopping.set()
             await asyncio.to_thread(member.stop)
             raise CannotListen.on(self._settings.http_address, "CLUSTER_HTTP_ADDR", error) from error
-        offering = self._loop.create_task(self._offer_to(claims))
+        offering = self._loop.create_task(self._run_claims(claims))
         self._start_duties(replica, member, begin, schedule, projection, backlog)
         log.info("node_started", extra={"node": self._settings.member.node_id})
         await self._ended.wait()
@@ -259,11 +261,11 @@ class Node:
                     if not has_more:
                         pause()
                     back_off_s = 0.05
-                except (CoordinationError, DatabaseError) as passing:
+                except (CoordinationError, DatabaseError) as error:
                     # A connection that PostgreSQL has terminated stays broken until we close it.
                     connections.close_all()
                     log.warning(
-                        "duty_waits", extra={"duty": name, "reason": f"{type(passing).__name__}: {passing}"}
+                        "duty_waits", extra={"duty": name, "reason": f"{type(error).__name__}: {error}"}
                     )
                     self._stopping.wait(back_off_s)
                     back_off_s = min(BACK_OFF_MAX_S, back_off_s * 2)
@@ -280,7 +282,7 @@ class Node:
     def _pause(self, seconds: float) -> None:
         self._stopping.wait(seconds)
 
-    async def _offer_to(self, claims: WaitingClaims) -> None:
+    async def _run_claims(self, claims: WaitingClaims) -> None:
         try:
             await claims.run()
         except Exception as failure:  # noqa: BLE001  as in _repeat
@@ -308,14 +310,14 @@ class Node:
     def _barrier(self) -> None:
         """Block until the local state reflects every acknowledged write. Raises NotAvailable."""
         done = threading.Event()
-        found: list[Outcome] = []
+        outcomes: list[Outcome] = []
 
         def answered(outcome: Outcome) -> None:
-            found.append(outcome)
+            outcomes.append(outcome)
             done.set()
 
         self._member.read_index(answered)
-        if not done.wait(SUBMIT_TIMEOUT_S) or not isinstance(found[0], Committed):
+        if not done.wait(SUBMIT_TIMEOUT_S) or not isinstance(outcomes[0], Committed):
             raise NotAvailable("a majority has not confirmed the leader")
 
     def _stop_threads(self, member: Member) -> None:

@@ -171,8 +171,8 @@ class _Connection(asyncio.Protocol):
         except httptools.HttpParserUpgrade:
             self._refuse(HTTPStatus.BAD_REQUEST)
         except httptools.HttpParserError as error:
-            ours = error.__context__
-            self._refuse(ours.status if isinstance(ours, _Refused) else HTTPStatus.BAD_REQUEST)
+            cause = error.__context__
+            self._refuse(cause.status if isinstance(cause, _Refused) else HTTPStatus.BAD_REQUEST)
         else:
             self._bound_head(len(data))
 

@@ -66,7 +66,10 @@ class Throttle:
         self._unwritten = unwritten
         self._in_flight = 0
         self._waiting: dict[int, set[bytes]] = {}  # per waiting batch, the request ids not yet withdrawn
-        self._few, self._many = _WaitQueue(TRICKLE_RATE * FEW_SHARE), _WaitQueue(TRICKLE_RATE)
+        self._small_claims, self._large_claims = (
+            _WaitQueue(TRICKLE_RATE * FEW_SHARE),
+            _WaitQueue(TRICKLE_RATE),
+        )
 
     async def submit(self, commands: Sequence[AnyCommand], wait_s: float = 0.0) -> list[Outcome]:
         """Wait for a turn if necessary, then submit `commands` and return their outcomes.
@@ -77,7 +80,11 @@ class Throttle:
         tasks = grants_of(commands)
         if not tasks:
             return await self._submit(commands)
-        queue = self._few if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign else self._many
+        queue = (
+            self._small_claims
+            if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign
+            else self._large_claims
+        )
         if not self._waiting and not self._is_behind():
             return await self._admit(commands, tasks, queue)
         wanted = await self._await_turn(commands, queue, WAIT_MAX_S + wait_s)

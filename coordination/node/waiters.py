@@ -60,9 +60,9 @@ class _WaitingClaim:
     command: TaskClaim
     answer: "asyncio.Future[Accepted | Rejected]"
     since_s: float = field(default_factory=time.monotonic)
-    asking: "asyncio.Future[None] | None" = None
+    proposal: "asyncio.Future[None] | None" = None
     turn: int = 1
-    asked_id: bytes = b""
+    proposed_id: bytes = b""
     next_id: bytes = b""
 
     def __post_init__(self) -> None:
@@ -74,12 +74,12 @@ class _WaitingClaim:
             seed = self.command.request_id + self.turn.to_bytes(4, "big")
             self.next_id = hashlib.blake2b(seed, digest_size=16).digest()
 
-    def again(self) -> TaskClaim:
-        self.asked_id = self.next_id
+    def next_attempt(self) -> TaskClaim:
+        self.proposed_id = self.next_id
         self._advance()
-        return msgspec.structs.replace(self.command, request_id=self.asked_id)
+        return msgspec.structs.replace(self.command, request_id=self.proposed_id)
 
-    def answered_before(self, state: State) -> Accepted | Rejected | None:
+    def remembered_outcome(self, state: State) -> Accepted | Rejected | None:
         """Return the remembered outcome of this claim from before a retry, if any, skipping the empty attempts."""
         while (known := state.remembers(self.next_id)) is not None and _is_worth_waiting(known):
             self._advance()
@@ -88,17 +88,17 @@ class _WaitingClaim:
     def meets_any(self, state: State, demands: _Demands) -> bool:
         """Return whether the session meets any of `demands`.
 
-        This is a cheap filter before `is_worth_asking`, which considers the whole queue.
+        This is a cheap filter before `is_worth_proposing`, which considers the whole queue.
         """
         session = state.session_named(self.command.session_name)
         if session is None:
             return False
-        has = frozenset(session.capabilities)
-        return any(needed <= has and tier in ("", session.tier) for tier, needed in demands)
+        capabilities = frozenset(session.capabilities)
+        return any(needed <= capabilities and tier in ("", session.tier) for tier, needed in demands)
 
-    def is_worth_asking(self, state: State) -> bool:
+    def is_worth_proposing(self, state: State) -> bool:
         """Return whether proposing the claim now would give anything but an empty result."""
-        return self.answered_before(state) is not None or not finds_nothing(state, self.command)
+        return self.remembered_outcome(state) is not None or not finds_nothing(state, self.command)
 
 
 class WaitingClaims:
@@ -122,7 +122,7 @@ class WaitingClaims:
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
         # Check now, since another attempt could time out at the throttle.
-        known = self._replica.read(waiting.answered_before)
+        known = self._replica.read(waiting.remembered_outcome)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
             return known or outcome
         self._waiting[waiting] = None
@@ -136,13 +136,13 @@ class WaitingClaims:
                 return await asyncio.shield(waiting.answer)
         except TimeoutError:
             self._waiting.pop(waiting, None)
-            if waiting.asking is not None and not self._proposer.withdraw(waiting.asked_id):
+            if waiting.proposal is not None and not self._proposer.withdraw(waiting.proposed_id):
                 # An attempt is in flight. Wait for it, or it could grant a task that the caller never hears
                 # about.
-                await asyncio.shield(waiting.asking)
+                await asyncio.shield(waiting.proposal)
             return waiting.answer.result() if waiting.answer.done() else outcome
         except asyncio.CancelledError:
-            self._proposer.withdraw(waiting.asked_id)
+            self._proposer.withdraw(waiting.proposed_id)
             raise
         finally:
             waiting.answer.cancel()  # otherwise asyncio logs a late exception as never retrieved
@@ -180,24 +180,24 @@ class WaitingClaims:
             task_ids, self._freed_tasks = self._freed_tasks, []
             names, self._freed_sessions = self._freed_sessions, set()
             if task_ids:
-                await self._offer(self._asking_for(task_ids), task_ids)
+                await self._offer(self._claims_matching(task_ids), task_ids)
             await self._offer(self._of_sessions(names))
             if self._loop.time() >= recheck_s:
                 claims = list(self._waiting)
                 for begin in range(0, len(claims), AT_ONCE_MAX):
-                    await self._ask(claims[begin : begin + AT_ONCE_MAX])
+                    await self._propose(claims[begin : begin + AT_ONCE_MAX])
                 recheck_s = self._loop.time() + RECHECK_S
 
-    def _asking_for(self, task_ids: list[str]) -> list[_WaitingClaim]:
+    def _claims_matching(self, task_ids: list[str]) -> list[_WaitingClaim]:
         """Return the claims that these tasks' types and target sessions do not rule out, oldest first."""
         with self._replica.reading() as state:
             specs = [state.tasks[task_id].spec for task_id in task_ids if task_id in state.queue]
         types, targets = {spec.task_type for spec in specs}, {spec.target_session for spec in specs}
         claims = self._waiting if "" in targets else self._of_sessions(targets)
         return [
-            one
-            for one in claims
-            if not one.command.task_types or not types.isdisjoint(one.command.task_types)
+            claim
+            for claim in claims
+            if not claim.command.task_types or not types.isdisjoint(claim.command.task_types)
         ]
 
     def _demands_of(self, task_ids: list[str]) -> _Demands:
@@ -223,37 +223,39 @@ class WaitingClaims:
                     task_ids.pop()
                     if not task_ids:
                         return
-                worth = (
+                eligible = (
                     claim
                     for claim in islice(left, AT_ONCE_MAX)
-                    if (not demands or claim.meets_any(state, demands)) and claim.is_worth_asking(state)
+                    if (not demands or claim.meets_any(state, demands)) and claim.is_worth_proposing(state)
                 )
-                some = list(islice(worth, at_once))
-            if some:
-                await self._ask(some)
+                batch = list(islice(eligible, at_once))
+            if batch:
+                await self._propose(batch)
                 at_once = min(2 * at_once, AT_ONCE_MAX)
             else:
                 await asyncio.sleep(0)
 
-    async def _ask(self, claims: list[_WaitingClaim]) -> None:
+    async def _propose(self, claims: list[_WaitingClaim]) -> None:
         """Propose again, in one entry, those of `claims` that are still waiting."""
         live = [claim for claim in claims if claim in self._waiting and not claim.answer.done()]
         if not live:
             return
-        asking = self._loop.create_future()
+        proposal = self._loop.create_future()
         for claim in live:
-            claim.asking = asking
+            claim.proposal = proposal
         try:
-            await self._ask_live(live)
+            await self._propose_live(live)
         finally:
-            asking.set_result(None)
+            proposal.set_result(None)
             for claim in live:
-                claim.asking = None
+                claim.proposal = None
 
-    async def _ask_live(self, live: list[_WaitingClaim]) -> None:
+    async def _propose_live(self, live: list[_WaitingClaim]) -> None:
         try:
             # Allow the maximum wait at the throttle, since each claim withdraws itself at its own deadline.
-            outcomes = await self._proposer.submit([claim.again() for claim in live], WAIT_MS_MAX / 1000)
+            outcomes = await self._proposer.submit(
+                [claim.next_attempt() for claim in live], WAIT_MS_MAX / 1000
+            )
         except CoordinationError as failure:
             # A task may have been granted without our knowing. Fail the claims, so that each caller retries
             # with its request id.
@@ -321,7 +323,7 @@ class _WaitingLock:
     def has_left_queue(self, state: State) -> bool:
         """Return whether the request was applied and is no longer in the lock's queue."""
         request_id, lock = self.command.request_id, state.locks.get(self.command.lock_key)
-        is_queued = lock is not None and any(one.request_id == request_id for one in lock.waiters)
+        is_queued = lock is not None and any(waiter.request_id == request_id for waiter in lock.waiters)
         return not is_queued and (self.was_queued or state.remembers(request_id) is not None)
 
 
@@ -344,42 +346,42 @@ class WaitingLocks:
             (outcome,) = await self._proposer.submit([command])
             state = _state_of(outcome)
             if state == "expired":
-                return self._was_over(command, outcome.revision)
+                return self._wait_already_ended(command, outcome.revision)
             if state != "queued":
                 return outcome
             waiting.was_queued = True
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
                 return await waiting.turn
         except TimeoutError:
-            await self._leave(waiting)
+            await self._cancel_wait(waiting)
             # The lock may have been granted without our noticing: just now, or to a later request by the same
             # owner.
             return self._replica.read(lambda state: _held_by(state, command)) or self._refused(
                 command, outcome.revision
             )
         except asyncio.CancelledError:
-            await self._leave(waiting)
+            await self._cancel_wait(waiting)
             raise
         finally:
             if self._waiting.get(command.request_id) is waiting:
                 del self._waiting[command.request_id]
             meters.LOCKS_WAITING.set(len(self._waiting))
 
-    async def _leave(self, waiting: _WaitingLock) -> None:
+    async def _cancel_wait(self, waiting: _WaitingLock) -> None:
         command = waiting.command
         if self._waiting.get(command.request_id) is not waiting:
             return  # a retry of this request has replaced it
         if self._replica.read(waiting.has_left_queue):
             return  # A cancellation names only the owner, so it could end the wait of their later request.
         cancel = LockWaitCancel(lock_key=command.lock_key, owner_id=command.owner_id, actor=command.actor)
-        leaving = asyncio.ensure_future(self._proposer.submit([cancel]))
+        cancellation = asyncio.ensure_future(self._proposer.submit([cancel]))
         # Retrieve any exception, since the caller may be gone. If the cancellation fails, the wait simply
         # expires.
-        leaving.add_done_callback(lambda done: done.cancelled() or done.exception())
-        await asyncio.wait([leaving])  # not `shield`, which logs that failure in newer Python versions
+        cancellation.add_done_callback(lambda done: done.cancelled() or done.exception())
+        await asyncio.wait([cancellation])  # not `shield`, which logs that failure in newer Python versions
         # If the cancellation failed, the request is still queued and may get the lock.
         with after_a_change():
-            leaving.result()
+            cancellation.result()
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
         holder = self._replica.read(lambda state: _holder(state, command.lock_key))
@@ -390,7 +392,7 @@ class WaitingLocks:
             data={"lock_key": command.lock_key, **holder},
         )
 
-    def _was_over(self, command: LockAcquire, revision: int) -> Rejected:
+    def _wait_already_ended(self, command: LockAcquire, revision: int) -> Rejected:
         """Reject a retried request whose wait has already ended.
 
         The rejection carries a flag that lets the web process start a new wait. The node must not do that
@@ -412,7 +414,8 @@ class WaitingLocks:
 
     def _ended_by(self, recorded: Recorded, command: LockAcquire) -> Accepted | Rejected:
         if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
-            return self._was_over(command, recorded.revision)  # cancelled by the node that had it before
+            # The node that had the request before has cancelled it.
+            return self._wait_already_ended(command, recorded.revision)
         return _held(recorded) or self._refused(command, recorded.revision)
 
     def note_restored(self) -> None:

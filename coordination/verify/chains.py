@@ -24,7 +24,7 @@ async def run(traffic: Traffic) -> list[list[str]]:
             chain = Chain(traffic)
             chains.append(chain.tasks)
             async with asyncio.timeout(CHAIN_TIMEOUT_S):
-                await chain.live()
+                await chain.drive()
     return chains
 
 
@@ -42,7 +42,7 @@ class Chain:
         self._lease: dict[str, Any] = {}
         self._has_failed = False
 
-    async def live(self) -> None:
+    async def drive(self) -> None:
         """Drive the chain to completion. Raises Refused.
 
         Each step is chosen from the last task's current status, so a fault may interrupt any of them.
@@ -67,9 +67,9 @@ class Chain:
             "priority": len(self.tasks),  # so that a task that skips its dependency is claimed first
             "max_retries": 1,
         }
-        made = await self._ask("POST", "tasks", body)
-        if made.is_ok:
-            self.tasks.append(made.body["id"])
+        response = await self._ask("POST", "tasks", body)
+        if response.is_ok:
+            self.tasks.append(response.body["id"])
 
     async def _status(self) -> str:
         found = await self._ask("GET", f"tasks/{self.tasks[-1]}?consistency=linearizable")
@@ -85,13 +85,13 @@ class Chain:
         """Register a session. It sends no heartbeats: if its lease expires, a new session takes over."""
         name = self._traffic.names.session("chain", self._traffic.next("chain session"))
         body = {"session_name": name, "tier": "worker", "provider": "claude"}
-        made = await self._ask("POST", "sessions", body)
-        if made.is_ok:
-            self._lease = {"session_name": name, "lease_token": made.body["lease_token"]}
+        response = await self._ask("POST", "sessions", body)
+        if response.is_ok:
+            self._lease = {"session_name": name, "lease_token": response.body["lease_token"]}
 
     async def _work(self) -> None:
-        wish = self._lease | {"task_types": [self._type], "wait_s": CLAIM_WAIT_S}
-        claimed = await self._ask("POST", "tasks/claim", wish)
+        request = self._lease | {"task_types": [self._type], "wait_s": CLAIM_WAIT_S}
+        claimed = await self._ask("POST", "tasks/claim", request)
         if claimed.is_ok and claimed.body["tasks"]:
             (task,) = claimed.body["tasks"]
             verb, body = ("complete", {}) if self._has_failed else ("fail", {"error_message": "on purpose"})

@@ -269,7 +269,7 @@ class EphemeralSystem:
     @property
     def urls(self) -> list[str]:
         """The URLs of the web processes."""
-        return [f"http://127.0.0.1:{one.getsockname()[1]}" for one in self._listeners]
+        return [f"http://127.0.0.1:{listener.getsockname()[1]}" for listener in self._listeners]
 
     def environment(self, role: str) -> dict[str, str]:
         """Return the environment for a process of `role`, "web" or "node"."""
@@ -317,7 +317,7 @@ class EphemeralSystem:
             "CLUSTER_DATA_DIR": str(self.folder / "nodes" / name),
             "CLUSTER_DISCOVERY_TYPE": "static",
             "CLUSTER_DISCOVERY_NODES": ",".join(
-                f"{self.member_name(one)}={self.network.address(one)}" for one in numbers
+                f"{self.member_name(peer)}={self.network.address(peer)}" for peer in numbers
             ),
             "CLUSTER_BOOTSTRAP": "true" if may_found else "false",
             **build.environment,
@@ -384,8 +384,8 @@ class EphemeralSystem:
         while not await asyncio.to_thread(condition):
             dead = [part for part in self.parts if part.is_meant_to_run and not part.is_running]
             if time.monotonic() > ends_s:
-                told = "".join(f"\n{part.name}: {part.log_tail}" for part in dead or self.parts)
-                raise NotStarted(f"timed out after {timeout_s:.0f} s waiting for {what}{told}")
+                log_tails = "".join(f"\n{part.name}: {part.log_tail}" for part in dead or self.parts)
+                raise NotStarted(f"timed out after {timeout_s:.0f} s waiting for {what}{log_tails}")
             await asyncio.sleep(POLL_S)
 
     def client(self, *numbers: int) -> NodeClient:

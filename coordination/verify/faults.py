@@ -205,8 +205,8 @@ class Faults:
             numbers.remove(leader)
             numbers.insert(0, leader)
         apart, rest = numbers[:size], numbers[size:]
-        outward = [(one, other) for one in apart for other in rest]
-        inward = [(other, one) for one, other in outward]
+        outward = [(node, other) for node in apart for other in rest]
+        inward = [(other, node) for node, other in outward]
         if done.kind == "partition":
             cuts, how = outward + inward, "cut off from"
         elif rng.random() < 0.5:
@@ -353,15 +353,17 @@ def recoveries(
     longest gap is the longest time without a success between the start of the fault and that recovery.
     `successes_ns` holds the invocation and return times of the successful calls.
     """
-    by_return = sorted(successes_ns, key=lambda one: one[1])
+    by_return = sorted(successes_ns, key=lambda call: call[1])
     found: list[tuple[float | None, float | None]] = []
     for fault in done:
-        after = next((back for begun, back in by_return if begun >= fault.end_ns), None)
+        after = next((returned for begun, returned in by_return if begun >= fault.end_ns), None)
         if after is None:
             found.append((None, None))
             continue
-        before = max((back for _, back in by_return if back < fault.begin_ns), default=fault.begin_ns)
-        times = [before, *(back for _, back in by_return if fault.begin_ns <= back <= after)]
+        before = max(
+            (returned for _, returned in by_return if returned < fault.begin_ns), default=fault.begin_ns
+        )
+        times = [before, *(returned for _, returned in by_return if fault.begin_ns <= returned <= after)]
         longest = max((late - early for early, late in itertools.pairwise(times)), default=0)
         found.append(((after - fault.end_ns) / 1e9, longest / 1e9))
     return found

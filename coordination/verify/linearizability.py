@@ -44,18 +44,30 @@ def accesses(operations: Sequence[Operation]) -> list[Access]:
     This omits reads that returned no value, rejected writes, and writes with an unknown outcome whose value
     was never read. Such a write can always be treated as not having happened yet.
     """
-    read = {_frozen(one.output.get("value")) for one in operations if _is_read(one) and one.output}
+    read = {
+        _frozen(operation.output.get("value"))
+        for operation in operations
+        if _is_read(operation) and operation.output
+    }
     found = []
-    for one in operations:
-        if _is_read(one):
-            assert one.output is not None
-            assert one.return_ns is not None
-            found.append(Access(one.invoke_ns, one.return_ns, False, _frozen(one.output.get("value")), one))
-        elif one.op == "register.write" and one.may_have_happened:
-            value = _frozen(one.input.get("value"))
-            if one.is_known or value in read:
-                returned = math.inf if one.return_ns is None else one.return_ns
-                found.append(Access(one.invoke_ns, returned, True, value, one))
+    for operation in operations:
+        if _is_read(operation):
+            assert operation.output is not None
+            assert operation.return_ns is not None
+            found.append(
+                Access(
+                    operation.invoke_ns,
+                    operation.return_ns,
+                    False,
+                    _frozen(operation.output.get("value")),
+                    operation,
+                )
+            )
+        elif operation.op == "register.write" and operation.may_have_happened:
+            value = _frozen(operation.input.get("value"))
+            if operation.is_known or value in read:
+                returned = math.inf if operation.return_ns is None else operation.return_ns
+                found.append(Access(operation.invoke_ns, returned, True, value, operation))
     return sorted(found, key=lambda access: access.invoked)
 
 
@@ -127,7 +139,7 @@ def _successors(
         if access.invoked <= limit and not unknown >> number & 1:
             yield first, later, unknown | 1 << number, access.value
     # Yield the earliest return last, so that the stack tries it first: it usually took effect first.
-    for place in sorted(candidates, key=lambda one: -must[one].returned):
+    for place in sorted(candidates, key=lambda index: -must[index].returned):
         access = must[place]
         if not (access.is_write or access.value == value):
             continue
@@ -157,8 +169,8 @@ def shrink(found: Sequence[Access], initial: Any) -> list[Access]:
         if tries < SHRINK_TRIES_MAX and fails(smaller):
             part = smaller
         tries += 1
-    for access in [one for one in part if not one.is_write]:
-        smaller = [one for one in part if one is not access]
+    for access in [other for other in part if not other.is_write]:
+        smaller = [other for other in part if other is not access]
         if tries < SHRINK_TRIES_MAX and fails(smaller):
             part = smaller
         tries += 1

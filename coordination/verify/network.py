@@ -117,14 +117,14 @@ class Namespaces:
         holder = processes.spawn(["unshare", "--net", "sleep", "infinity"], death_signal=signal.SIGKILL)
         self._holders[number] = holder
         ends_s = time.monotonic() + HOLDER_TIMEOUT_S
-        while not _is_elsewhere(holder.pid):
+        while not _has_own_namespace(holder.pid):
             if holder.poll() is not None or time.monotonic() > ends_s:
                 raise NetworkFailed("unshare --net made no namespace")
             time.sleep(0.01)
-        inside, cable = self.prefix(number), f"gaia{number + 1}"
-        _ip("link", "add", cable, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
-        _ip("link", "set", cable, "master", "gaia0")
-        _ip("link", "set", cable, "up")
+        inside, veth = self.prefix(number), f"gaia{number + 1}"
+        _ip("link", "add", veth, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
+        _ip("link", "set", veth, "master", "gaia0")
+        _ip("link", "set", veth, "up")
         _ip("link", "set", "lo", "up", prefix=inside)
         _ip("link", "set", "eth0", "address", _mac_address(number), prefix=inside)
         _ip("addr", "add", f"{self._host(number)}/24", "dev", "eth0", prefix=inside)
@@ -176,7 +176,7 @@ def _mac_address(number: int) -> str:
     return f"02:00:00:00:00:{FIRST_HOST + number:02x}"
 
 
-def _is_elsewhere(pid: int) -> bool:
+def _has_own_namespace(pid: int) -> bool:
     try:
         return Path(f"/proc/{pid}/ns/net").readlink() != Path("/proc/self/ns/net").readlink()
     except OSError:
@@ -219,14 +219,14 @@ class Proxies:
         self, number: int
     ) -> "Callable[[asyncio.StreamReader, asyncio.StreamWriter], asyncio.Future[None]]":
         def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> "asyncio.Future[None]":
-            task = asyncio.ensure_future(self._pass_on(number, reader, writer))
+            task = asyncio.ensure_future(self._forward(number, reader, writer))
             self._pipes.add(task)
             task.add_done_callback(self._pipes.discard)
             return task
 
         return accepted
 
-    async def _pass_on(self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _forward(self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with contextlib.closing(writer):
             port = writer.get_extra_info("peername")[1]
             dialler = await asyncio.to_thread(owner_of_port, port, self.pids())
@@ -237,15 +237,15 @@ class Proxies:
             except OSError:
                 return
             with contextlib.closing(node[1]):
-                ways = [
+                pipes = [
                     asyncio.ensure_future(self._pipe(dialler, number, reader, node[1])),
                     asyncio.ensure_future(self._pipe(number, dialler, node[0], writer)),
                 ]
                 try:
-                    await asyncio.wait(ways, return_when=asyncio.FIRST_COMPLETED)
+                    await asyncio.wait(pipes, return_when=asyncio.FIRST_COMPLETED)
                 finally:
-                    for way in ways:
-                        way.cancel()
+                    for pipe in pipes:
+                        pipe.cancel()
 
     async def _pipe(
         self, sender: int, receiver: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter

@@ -87,10 +87,10 @@ class _Findings:
             self.more += 1
 
     def result(self, promise: str, looked_at: int) -> Result:
-        found = self.found
+        findings = self.found
         if self.more:
-            found = [*found, Finding(self.check, "", f"and {self.more} more")]
-        return Result(self.check, promise, looked_at, tuple(found))
+            findings = [*findings, Finding(self.check, "", f"and {self.more} more")]
+        return Result(self.check, promise, looked_at, tuple(findings))
 
 
 def check(record: Record, *, steps_max: int = STEPS_MAX) -> list[Result]:
@@ -98,12 +98,12 @@ def check(record: Record, *, steps_max: int = STEPS_MAX) -> list[Result]:
     return [
         check_record(record),
         check_registers(record, steps_max),
-        *(one(record) for one in CHECKS),
+        *(run_check(record) for run_check in CHECKS),
         *([check_chains(record)] if record.chains and record.events is not None else []),
     ]
 
 
-def _chosen(record: Record, *ops: str) -> list[Operation]:
+def _operations_of(record: Record, *ops: str) -> list[Operation]:
     return [operation for operation in record.operations if operation.op in ops]
 
 
@@ -112,12 +112,12 @@ def _chosen(record: Record, *ops: str) -> list[Operation]:
 
 def check_record(record: Record) -> Result:
     """Check that each process made one call at a time, which all reasoning about order relies on."""
-    found = _Findings("record")
+    findings = _Findings("record")
     for first, second in overlapping_processes(record.operations):
-        found.add(
+        findings.add(
             str(first.process), "a process called again before its last call had returned", first, second
         )
-    return found.result("each client process makes one call at a time", len(record.operations))
+    return findings.result("each client process makes one call at a time", len(record.operations))
 
 
 # --- registers -----------------------------------------------------------------------------------
@@ -125,16 +125,16 @@ def check_record(record: Record) -> Result:
 
 def check_registers(record: Record, steps_max: int = STEPS_MAX) -> Result:
     """Check that each register's history is linearizable."""
-    found = _Findings("registers")
-    keys = by_key(_chosen(record, "register.write", "register.read"))
+    findings = _Findings("registers")
+    keys = by_key(_operations_of(record, "register.write", "register.read"))
     for key, operations in keys.items():
         judgement = judge(operations, steps_max=steps_max)
         if judgement.is_linearizable is None:
-            found.add(key, f"not decided within {judgement.steps} steps of the search")
+            findings.add(key, f"not decided within {judgement.steps} steps of the search")
         elif not judgement.is_linearizable:
-            found.add(key, "no order of these operations explains the values read", *judgement.witness)
+            findings.add(key, "no order of these operations explains the values read", *judgement.witness)
     looked_at = sum(map(len, keys.values()))
-    return found.result("reads and writes of a register are linearizable", looked_at)
+    return findings.result("reads and writes of a register are linearizable", looked_at)
 
 
 # --- locks ---------------------------------------------------------------------------------------
@@ -150,73 +150,80 @@ def _token(operation: Operation) -> int:
 
 def check_lock_tokens(record: Record) -> Result:
     """Check that fencing tokens have one owner, increase, and are rejected once superseded or released."""
-    found = _Findings("lock tokens")
-    keys = by_key(_chosen(record, "lock.acquire", "lock.renew", "lock.release"))
+    findings = _Findings("lock tokens")
+    keys = by_key(_operations_of(record, "lock.acquire", "lock.renew", "lock.release"))
     for key, operations in keys.items():
-        accepted = [one for one in operations if one.is_ok]
-        _one_owner_each(found, key, accepted)
-        _only_growing(found, key, accepted, _token, "a fencing token")
+        accepted = [operation for operation in operations if operation.is_ok]
+        _check_one_owner(findings, key, accepted)
+        _check_monotonic(findings, key, accepted, _token, "a fencing token")
         # Each token's first release counts. A later one would hide everything accepted in between.
-        latest_first = sorted(accepted, key=lambda one: one.return_ns or 0, reverse=True)
-        released = {_token(one): one for one in latest_first if one.op == "lock.release"}
-        for one in accepted:
-            before = released.get(_token(one))
-            if before is not None and _precedes(before, one):
-                found.add(key, f"token {_token(one)} was accepted after it had been released", before, one)
-    return found.result(
+        latest_first = sorted(accepted, key=lambda operation: operation.return_ns or 0, reverse=True)
+        released = {
+            _token(operation): operation for operation in latest_first if operation.op == "lock.release"
+        }
+        for operation in accepted:
+            before = released.get(_token(operation))
+            if before is not None and _precedes(before, operation):
+                findings.add(
+                    key,
+                    f"token {_token(operation)} was accepted after it had been released",
+                    before,
+                    operation,
+                )
+    return findings.result(
         "a fencing token has one holder, grows with every holder, and is void once overtaken or released",
         sum(map(len, keys.values())),
     )
 
 
-def _one_owner_each(found: _Findings, key: str, accepted: Iterable[Operation]) -> None:
+def _check_one_owner(findings: _Findings, key: str, accepted: Iterable[Operation]) -> None:
     owners: dict[int, Operation] = {}
-    for one in accepted:
-        first = owners.setdefault(_token(one), one)
-        if first.input.get("owner_id") != one.input.get("owner_id"):
-            found.add(key, f"token {_token(one)} belongs to two owners", first, one)
+    for operation in accepted:
+        first = owners.setdefault(_token(operation), operation)
+        if first.input.get("owner_id") != operation.input.get("owner_id"):
+            findings.add(key, f"token {_token(operation)} belongs to two owners", first, operation)
 
 
 def _precedes(first: Operation, second: Operation) -> bool:
     return first.return_ns is not None and first.return_ns < second.invoke_ns
 
 
-def _only_growing(
-    found: _Findings,
+def _check_monotonic(
+    findings: _Findings,
     key: str,
     accepted: Sequence[Operation],
     token_of: Callable[[Operation], int],
     what: str,
 ) -> None:
     """Report operations accepted with a token lower than one accepted before they were invoked."""
-    returned = sorted(accepted, key=lambda one: one.return_ns or 0)
-    times = [one.return_ns or 0 for one in returned]
+    returned = sorted(accepted, key=lambda operation: operation.return_ns or 0)
+    times = [operation.return_ns or 0 for operation in returned]
     newest: list[Operation] = []
-    for one in returned:
-        newest.append(one if not newest or token_of(one) > token_of(newest[-1]) else newest[-1])
-    for one in accepted:
-        before = bisect_left(times, one.invoke_ns)
-        if before and token_of(newest[before - 1]) > token_of(one):
-            found.add(key, f"{what} went back to {token_of(one)}", newest[before - 1], one)
+    for operation in returned:
+        newest.append(operation if not newest or token_of(operation) > token_of(newest[-1]) else newest[-1])
+    for operation in accepted:
+        before = bisect_left(times, operation.invoke_ns)
+        if before and token_of(newest[before - 1]) > token_of(operation):
+            findings.add(key, f"{what} went back to {token_of(operation)}", newest[before - 1], operation)
 
 
 def check_lock_holds(record: Record) -> Result:
     """Check mutual exclusion: during its TTL, a lock is neither granted again nor denied to its holder."""
-    found = _Findings("lock holds")
-    keys = by_key(_chosen(record, "lock.acquire", "lock.renew", "lock.release"))
+    findings = _Findings("lock holds")
+    keys = by_key(_operations_of(record, "lock.acquire", "lock.renew", "lock.release"))
     for key, operations in keys.items():
-        given_up, timeline = _first_release(operations), _Timeline(operations)
-        grants = [one for one in operations if one.is_ok and one.op != "lock.release"]
+        released_ns, timeline = _first_release(operations), _Timeline(operations)
+        grants = [operation for operation in operations if operation.is_ok and operation.op != "lock.release"]
         for hold in grants:
             token, ends_ns = _token(hold), _ends_ns(hold, record.slack_s)
             for other in timeline.within(hold, ends_ns):
-                if given_up.get(token, ends_ns) <= (other.return_ns or 0):
+                if released_ns.get(token, ends_ns) <= (other.return_ns or 0):
                     continue
                 if other.is_ok and other.op == "lock.acquire" and _token(other) > token:
-                    found.add(key, f"granted again while token {token} held it", hold, other)
+                    findings.add(key, f"granted again while token {token} held it", hold, other)
                 if other.status in DENIALS and _is_by_holder(other, hold) and _precedes(hold, other):
-                    found.add(key, f"token {token} was refused before its time was over", hold, other)
-    return found.result(
+                    findings.add(key, f"token {token} was refused before its time was over", hold, other)
+    return findings.result(
         "a lock has one holder at a time, for at least as long as was granted", sum(map(len, keys.values()))
     )
 
@@ -231,10 +238,10 @@ def _is_by_holder(operation: Operation, hold: Operation) -> bool:
 def _first_release(operations: Iterable[Operation]) -> dict[int, int]:
     """Return, for each token, the earliest time at which it may have been released."""
     earliest: dict[int, int] = {}
-    for one in operations:
-        if one.op == "lock.release" and one.may_have_happened:
-            token = int(one.input["fencing_token"])
-            earliest[token] = min(one.invoke_ns, earliest.get(token, one.invoke_ns))
+    for operation in operations:
+        if operation.op == "lock.release" and operation.may_have_happened:
+            token = int(operation.input["fencing_token"])
+            earliest[token] = min(operation.invoke_ns, earliest.get(token, operation.invoke_ns))
     return earliest
 
 
@@ -259,53 +266,68 @@ def _lease(operation: Operation) -> int:
 
 def check_lease_tokens(record: Record) -> Result:
     """Check that lease tokens are granted once, increase, and are rejected once superseded."""
-    found = _Findings("lease tokens")
-    keys = by_key(_chosen(record, "session.register", "session.heartbeat"))
+    findings = _Findings("lease tokens")
+    keys = by_key(_operations_of(record, "session.register", "session.heartbeat"))
     for key, operations in keys.items():
-        accepted = [one for one in operations if one.is_ok]
-        _only_growing(found, key, accepted, _lease, "a lease token")
-        registered = [one for one in accepted if one.op == "session.register"]
-        _granted_once(found, key, registered)
-        granted = {_lease(one) for one in registered}
-        for one in accepted:
-            if one.op == "session.heartbeat" and granted and _lease(one) not in granted:
-                found.add(key, f"lease token {_lease(one)} was accepted but never granted", one)
-    return found.result(
+        accepted = [operation for operation in operations if operation.is_ok]
+        _check_monotonic(findings, key, accepted, _lease, "a lease token")
+        registered = [operation for operation in accepted if operation.op == "session.register"]
+        _check_granted_once(findings, key, registered)
+        granted = {_lease(operation) for operation in registered}
+        for operation in accepted:
+            if operation.op == "session.heartbeat" and granted and _lease(operation) not in granted:
+                findings.add(
+                    key, f"lease token {_lease(operation)} was accepted but never granted", operation
+                )
+    return findings.result(
         "a lease token grows with every takeover and is void once overtaken", sum(map(len, keys.values()))
     )
 
 
-def _granted_once(found: _Findings, key: str, registered: Iterable[Operation]) -> None:
+def _check_granted_once(findings: _Findings, key: str, registered: Iterable[Operation]) -> None:
     """Report lease tokens granted twice, except to a session that resumes by presenting its token."""
     grants: dict[int, Operation] = {}
-    for one in registered:
-        if one.input.get("lease_token") != _lease(one):
-            first = grants.setdefault(_lease(one), one)
-            if first is not one:
-                found.add(key, f"lease token {_lease(one)} was granted twice", first, one)
+    for operation in registered:
+        if operation.input.get("lease_token") != _lease(operation):
+            first = grants.setdefault(_lease(operation), operation)
+            if first is not operation:
+                findings.add(key, f"lease token {_lease(operation)} was granted twice", first, operation)
 
 
 def check_leases_last(record: Record) -> Result:
     """Check that a session whose lease is still running is neither taken over nor treated as expired."""
-    found = _Findings("leases last")
-    keys = by_key(_chosen(record, "session.register", "session.heartbeat"))
+    findings = _Findings("leases last")
+    keys = by_key(_operations_of(record, "session.register", "session.heartbeat"))
     lasts_ns = int(max(0.0, record.lease_s - record.slack_s) * NS_PER_S)
     for key, operations in keys.items():
         timeline = _Timeline(operations)
-        for one in [one for one in operations if one.is_ok]:
-            for other in timeline.within(one, one.invoke_ns + lasts_ns):
-                if other.is_ok and _lease(other) > _lease(one):
-                    found.add(key, f"lease {_lease(one)} was live and was taken over", one, other)
-                if other.status in DENIALS and _lease(other) == _lease(one) and _precedes(one, other):
-                    found.add(key, f"lease {_lease(one)} was live and a {other.op} was refused", one, other)
+        for operation in [operation for operation in operations if operation.is_ok]:
+            for other in timeline.within(operation, operation.invoke_ns + lasts_ns):
+                if other.is_ok and _lease(other) > _lease(operation):
+                    findings.add(
+                        key, f"lease {_lease(operation)} was live and was taken over", operation, other
+                    )
+                if (
+                    other.status in DENIALS
+                    and _lease(other) == _lease(operation)
+                    and _precedes(operation, other)
+                ):
+                    findings.add(
+                        key,
+                        f"lease {_lease(operation)} was live and a {other.op} was refused",
+                        operation,
+                        other,
+                    )
     # A worker usually hears of its expiry from a claim, and then sends no further heartbeat.
-    for claim in [claim for claim in _chosen(record, "task.claim") if claim.status in DENIALS]:
+    for claim in [claim for claim in _operations_of(record, "task.claim") if claim.status in DENIALS]:
         key = claim.input.get("session_name", "")
-        for one in keys.get(key, ()):
-            is_live = _precedes(one, claim) and (claim.return_ns or 0) < one.invoke_ns + lasts_ns
-            if one.is_ok and _lease(one) == _lease(claim) and is_live:
-                found.add(key, f"lease {_lease(one)} was live and a claim was refused", one, claim)
-    return found.result(
+        for operation in keys.get(key, ()):
+            is_live = _precedes(operation, claim) and (claim.return_ns or 0) < operation.invoke_ns + lasts_ns
+            if operation.is_ok and _lease(operation) == _lease(claim) and is_live:
+                findings.add(
+                    key, f"lease {_lease(operation)} was live and a claim was refused", operation, claim
+                )
+    return findings.result(
         "no session whose heartbeats were acknowledged within its lease is expired",
         sum(map(len, keys.values())),
     )
@@ -316,15 +338,17 @@ class _Timeline:
 
     def __init__(self, operations: Sequence[Operation]) -> None:
         self._operations = operations
-        self._invoked = [one.invoke_ns for one in operations]
-        self._longest_ns = max(((one.return_ns or 0) - one.invoke_ns for one in operations), default=0)
+        self._invoked = [operation.invoke_ns for operation in operations]
+        self._longest_ns = max(
+            ((operation.return_ns or 0) - operation.invoke_ns for operation in operations), default=0
+        )
 
-    def within(self, one: Operation, ends_ns: int) -> Iterable[Operation]:
-        """Yield the operations that returned after `one` was invoked and before `ends_ns`."""
-        begin = bisect_left(self._invoked, one.invoke_ns - self._longest_ns)
+    def within(self, operation: Operation, ends_ns: int) -> Iterable[Operation]:
+        """Yield the operations that returned after `operation` was invoked and before `ends_ns`."""
+        begin = bisect_left(self._invoked, operation.invoke_ns - self._longest_ns)
         for place in range(begin, bisect_left(self._invoked, ends_ns)):
             other = self._operations[place]
-            if other.return_ns is not None and one.invoke_ns < other.return_ns < ends_ns:
+            if other.return_ns is not None and operation.invoke_ns < other.return_ns < ends_ns:
                 yield other
 
 
@@ -341,66 +365,73 @@ class _Grant:
 def _grants(record: Record) -> dict[str, list[_Grant]]:
     """Return the granted claims by task, in order of invocation."""
     grants: dict[str, list[_Grant]] = defaultdict(list)
-    for one in _chosen(record, "task.claim"):
-        if one.is_ok and one.output is not None:
-            for task in one.output.get("tasks", ()):
-                grants[task["id"]].append(_Grant(int(task["claim_token"]), int(task["attempt"]), one))
+    for operation in _operations_of(record, "task.claim"):
+        if operation.is_ok and operation.output is not None:
+            for task in operation.output.get("tasks", ()):
+                grants[task["id"]].append(_Grant(int(task["claim_token"]), int(task["attempt"]), operation))
     return grants
 
 
 def check_claims(record: Record) -> Result:
     """Check that each claim has one winner, and that claim tokens and attempt numbers increase together."""
-    found = _Findings("claims")
+    findings = _Findings("claims")
     grants = _grants(record)
     for task, granted in grants.items():
         winners: dict[int, _Grant] = {}
         for grant in granted:
             first = winners.setdefault(grant.token, grant)
             if first is not grant:
-                found.add(task, f"claim {grant.token} has two winners", first.operation, grant.operation)
+                findings.add(task, f"claim {grant.token} has two winners", first.operation, grant.operation)
         token_of = {id(grant.operation): grant.token for grant in granted}
-        _only_growing(
-            found,
+        _check_monotonic(
+            findings,
             task,
             [grant.operation for grant in granted],
-            lambda one, tokens=token_of: tokens[id(one)],  # type: ignore[misc]
+            lambda operation, tokens=token_of: tokens[id(operation)],  # type: ignore[misc]
             "a claim token",
         )
         ordered = sorted(winners.values(), key=lambda grant: grant.token)
         for before, after in pairwise(ordered):
             if after.attempt <= before.attempt:
-                found.add(
+                findings.add(
                     task,
                     f"attempt {after.attempt} has a newer token than attempt {before.attempt}",
                     before.operation,
                     after.operation,
                 )
-    return found.result(
+    return findings.result(
         "each claim of a task has one winner, and its token grows", sum(map(len, grants.values()))
     )
 
 
 def check_completions(record: Record) -> Result:
     """Check that a task is completed once, with its newest claim token, and never claimed afterwards."""
-    found = _Findings("completions")
+    findings = _Findings("completions")
     grants = _grants(record)
     done: dict[str, Operation] = {}
-    completions = _chosen(record, "task.complete")
-    for one in completions:
-        if not one.is_ok or one.key is None:
+    completions = _operations_of(record, "task.complete")
+    for operation in completions:
+        if not operation.is_ok or operation.key is None:
             continue
-        token = int(one.input["claim_token"])
-        first = done.setdefault(one.key, one)
+        token = int(operation.input["claim_token"])
+        first = done.setdefault(operation.key, operation)
         if int(first.input["claim_token"]) != token:
-            found.add(one.key, "completed twice, with two tokens", first, one)
-        granted = grants.get(one.key, [])
+            findings.add(operation.key, "completed twice, with two tokens", first, operation)
+        granted = grants.get(operation.key, [])
         if all(grant.token != token for grant in granted):
-            found.add(one.key, f"completed with token {token}, which nobody was granted", one)
+            findings.add(operation.key, f"completed with token {token}, which nobody was granted", operation)
         newer = [grant for grant in granted if grant.token > token]
         for grant in newer[:1]:
-            told = "a stale token completed it" if _precedes(grant.operation, one) else "claimed again"
-            found.add(one.key, f"{told}: token {grant.token} is newer than {token}", grant.operation, one)
-    return found.result(
+            problem = (
+                "a stale token completed it" if _precedes(grant.operation, operation) else "claimed again"
+            )
+            findings.add(
+                operation.key,
+                f"{problem}: token {grant.token} is newer than {token}",
+                grant.operation,
+                operation,
+            )
+    return findings.result(
         "a completion is accepted only with the current token, and a completed task is never claimed again",
         len(completions),
     )
@@ -408,25 +439,29 @@ def check_completions(record: Record) -> Result:
 
 def check_claims_last(record: Record) -> Result:
     """Check that, until a claim expires, its completion is not rejected and its task is not reassigned."""
-    found = _Findings("claims last")
+    findings = _Findings("claims last")
     ttl_s = _claim_ttls(record)
-    completions = by_key(_chosen(record, "task.complete"))
+    completions = by_key(_operations_of(record, "task.complete"))
     grants = _grants(record)
     alive = _alive_until(record)
     for task, granted in grants.items():
         for grant in granted:
-            one = grant.operation
+            operation = grant.operation
             lasts_ns = int(max(0.0, ttl_s.get(task, 0.0) - record.slack_s) * NS_PER_S)
-            ends_ns = min(one.invoke_ns + lasts_ns, alive.get(int(one.input["lease_token"]), 0))
+            ends_ns = min(operation.invoke_ns + lasts_ns, alive.get(int(operation.input["lease_token"]), 0))
             for other in completions.get(task, ()):
-                is_ours = int(other.input["claim_token"]) == grant.token and _precedes(one, other)
+                is_ours = int(other.input["claim_token"]) == grant.token and _precedes(operation, other)
                 if is_ours and other.status in DENIALS and (other.return_ns or 0) < ends_ns:
-                    found.add(task, f"claim {grant.token} was refused before its time was over", one, other)
+                    findings.add(
+                        task, f"claim {grant.token} was refused before its time was over", operation, other
+                    )
             for later in granted:
                 ends = later.operation.return_ns or 0
-                if later.token > grant.token and one.invoke_ns < ends < ends_ns:
-                    found.add(task, f"given away while claim {grant.token} held it", one, later.operation)
-    return found.result(
+                if later.token > grant.token and operation.invoke_ns < ends < ends_ns:
+                    findings.add(
+                        task, f"given away while claim {grant.token} held it", operation, later.operation
+                    )
+    return findings.result(
         "a claim of a live session is neither refused nor given away before its time",
         sum(map(len, grants.values())),
     )
@@ -434,77 +469,93 @@ def check_claims_last(record: Record) -> Result:
 
 def _claim_ttls(record: Record) -> dict[str, float]:
     """Return each task's claim TTL, taken from the request that enqueued it."""
-    found = {}
-    for one in _chosen(record, "task.enqueue"):
-        if one.is_ok and one.output is not None and one.input.get("claim_ttl_s"):
-            found[str(one.output["id"])] = float(one.input["claim_ttl_s"])
-    return found
+    ttls = {}
+    for operation in _operations_of(record, "task.enqueue"):
+        if operation.is_ok and operation.output is not None and operation.input.get("claim_ttl_s"):
+            ttls[str(operation.output["id"])] = float(operation.input["claim_ttl_s"])
+    return ttls
 
 
 def _alive_until(record: Record) -> dict[int, int]:
     """Return, for each lease token, the earliest time at which its lease may have expired."""
     lasts_ns = int(max(0.0, record.lease_s - record.slack_s) * NS_PER_S)
-    found: dict[int, int] = {}
-    for one in _chosen(record, "session.register", "session.heartbeat"):
-        if one.is_ok:
-            found[_lease(one)] = max(found.get(_lease(one), 0), one.invoke_ns + lasts_ns)
-    return found
+    expiries: dict[int, int] = {}
+    for operation in _operations_of(record, "session.register", "session.heartbeat"):
+        if operation.is_ok:
+            expiries[_lease(operation)] = max(
+                expiries.get(_lease(operation), 0), operation.invoke_ns + lasts_ns
+            )
+    return expiries
 
 
 def check_enqueued(record: Record) -> Result:
     """Check that an idempotency_key yields one task, and that every claimed task was enqueued."""
-    found = _Findings("enqueued once")
-    enqueues = _chosen(record, "task.enqueue")
+    findings = _Findings("enqueued once")
+    enqueues = _operations_of(record, "task.enqueue")
     ids: dict[str, Operation] = {}
     invoked: dict[str, int] = {}
-    for one in enqueues:
-        name = one.input["idempotency_key"]
-        invoked.setdefault(name, one.invoke_ns)
-        if one.is_ok and one.output is not None:
-            first = ids.setdefault(name, one)
+    for operation in enqueues:
+        name = operation.input["idempotency_key"]
+        invoked.setdefault(name, operation.invoke_ns)
+        if operation.is_ok and operation.output is not None:
+            first = ids.setdefault(name, operation)
             assert first.output is not None
-            if first.output["id"] != one.output["id"]:
-                found.add(name, "one idempotency_key became two tasks", first, one)
-    for one in _chosen(record, "task.claim"):
-        for task in (one.output or {}).get("tasks", ()):
+            if first.output["id"] != operation.output["id"]:
+                findings.add(name, "one idempotency_key became two tasks", first, operation)
+    for operation in _operations_of(record, "task.claim"):
+        for task in (operation.output or {}).get("tasks", ()):
             name = (task.get("task_data") or {}).get("name")
             if name is None:
                 continue
             enqueued = ids.get(name)
             if enqueued is not None and enqueued.output is not None and enqueued.output["id"] != task["id"]:
-                found.add(name, "claimed under another id than it was enqueued with", enqueued, one)
-            if invoked.get(name, (one.return_ns or 0) + 1) > (one.return_ns or 0):
-                found.add(name, "claimed before it was enqueued", one)
-    return found.result("an idempotency_key is one task, and no task comes from nowhere", len(enqueues))
+                findings.add(name, "claimed under another id than it was enqueued with", enqueued, operation)
+            if invoked.get(name, (operation.return_ns or 0) + 1) > (operation.return_ns or 0):
+                findings.add(name, "claimed before it was enqueued", operation)
+    return findings.result("an idempotency_key is one task, and no task comes from nowhere", len(enqueues))
 
 
 def check_nothing_lost(record: Record) -> Result:
     """Check that every acknowledged task and completion is present at the end."""
-    found = _Findings("nothing lost")
+    findings = _Findings("nothing lost")
     final = record.final
     if final is None:
-        return found.result(
+        return findings.result(
             "no acknowledged task or completion is lost (the final tasks were not fetched)", 0
         )
-    acknowledged = [one for one in _chosen(record, "task.enqueue") if one.is_ok and one.output is not None]
-    for one in acknowledged:
-        assert one.output is not None
-        task = str(one.output["id"])
+    acknowledged = [
+        operation
+        for operation in _operations_of(record, "task.enqueue")
+        if operation.is_ok and operation.output is not None
+    ]
+    for operation in acknowledged:
+        assert operation.output is not None
+        task = str(operation.output["id"])
         if task not in final:
-            found.add(task, "acknowledged, but missing at the end", one)
+            findings.add(task, "acknowledged, but missing at the end", operation)
         elif record.is_drained and final[task]["status"] != "completed":
-            found.add(task, f"{final[task]['status']} at the end, when all tasks should be completed", one)
-    completed = [one for one in _chosen(record, "task.complete") if one.is_ok and one.key is not None]
-    for one in completed:
-        status = final.get(one.key or "", {}).get("status", "not there")
+            findings.add(
+                task, f"{final[task]['status']} at the end, when all tasks should be completed", operation
+            )
+    completed = [
+        operation
+        for operation in _operations_of(record, "task.complete")
+        if operation.is_ok and operation.key is not None
+    ]
+    for operation in completed:
+        status = final.get(operation.key or "", {}).get("status", "not there")
         if status != "completed":
-            found.add(one.key or "", f"its completion was acknowledged, but at the end it is {status}", one)
+            findings.add(
+                operation.key or "",
+                f"its completion was acknowledged, but at the end it is {status}",
+                operation,
+            )
     names: dict[str, str] = {}
     for task, row in final.items():
         other = names.setdefault(str(row["idempotency_key"]), task)
         if other != task:
-            found.add(str(row["idempotency_key"]), f"two tasks in the end: {other} and {task}")
-    return found.result("no acknowledged task or completion is lost", len(acknowledged) + len(completed))
+            findings.add(str(row["idempotency_key"]), f"two tasks in the end: {other} and {task}")
+    return findings.result("no acknowledged task or completion is lost", len(acknowledged) + len(completed))
 
 
 # --- events --------------------------------------------------------------------------------------
@@ -512,49 +563,51 @@ def check_nothing_lost(record: Record) -> Result:
 
 def check_watchers(record: Record) -> Result:
     """Check that all watchers received the same events in order, without gaps or duplicates."""
-    found = _Findings("watchers")
+    findings = _Findings("watchers")
     watchers: dict[str, list[Seen]] = defaultdict(list)
     for seen in record.watched:
         watchers[seen.watcher].append(seen)
-    whole = list(record.events or ())
-    for before, after in pairwise(whole):
+    history = list(record.events or ())
+    for before, after in pairwise(history):
         if (after.index, after.sequence) <= (before.index, before.sequence):
-            found.add("events", f"{_place(after)} comes after {_place(before)}")
-    for name, told in watchers.items():
-        for before, after in pairwise(told):
+            findings.add("events", f"{_describe(after)} comes after {_describe(before)}")
+    for name, received in watchers.items():
+        for before, after in pairwise(received):
             if (after.index, after.sequence) <= (before.index, before.sequence):
-                found.add(name, f"{_place(after)} was received after {_place(before)}")
+                findings.add(name, f"{_describe(after)} was received after {_describe(before)}")
         if record.events is not None:
-            _same_events(found, name, told, whole)
-    return found.result(
+            _compare_events(findings, name, received, history)
+    return findings.result(
         "events come in order, none is missing or duplicated, and every watcher receives the same",
-        len(record.watched) + len(whole),
+        len(record.watched) + len(history),
     )
 
 
-def _place(seen: Seen) -> str:
+def _describe(seen: Seen) -> str:
     return f"{seen.index}.{seen.sequence} ({seen.kind} {seen.subject})"
 
 
-def _same_events(found: _Findings, name: str, told: Sequence[Seen], whole: Sequence[Seen]) -> None:
+def _compare_events(
+    findings: _Findings, name: str, received: Sequence[Seen], history: Sequence[Seen]
+) -> None:
     """Report the differences between the events that a watcher received and the full history."""
-    expected = {(seen.index, seen.sequence): seen for seen in whole}
-    heard = {(seen.index, seen.sequence): seen for seen in told}
+    expected = {(seen.index, seen.sequence): seen for seen in history}
+    received_at = {(seen.index, seen.sequence): seen for seen in received}
     for place, seen in expected.items():
-        if place not in heard:
-            found.add(name, f"did not receive {_place(seen)}")
-        elif heard[place].digest != seen.digest:
-            found.add(name, f"received different content for {_place(seen)}")
-    for place, seen in heard.items():
+        if place not in received_at:
+            findings.add(name, f"did not receive {_describe(seen)}")
+        elif received_at[place].digest != seen.digest:
+            findings.add(name, f"received different content for {_describe(seen)}")
+    for place, seen in received_at.items():
         if place not in expected:
-            found.add(name, f"received {_place(seen)}, which is not in the history")
+            findings.add(name, f"received {_describe(seen)}, which is not in the history")
 
 
 def check_facts(record: Record) -> Result:
     """Check that each acknowledged operation has its event, at the revision equal to any token granted."""
-    found = _Findings("facts")
+    findings = _Findings("facts")
     if record.events is None:
-        return found.result(
+        return findings.result(
             "what was acknowledged is in the history of events (the events were not fetched)", 0
         )
     facts = {(seen.kind, seen.subject, seen.index) for seen in record.events}
@@ -564,27 +617,31 @@ def check_facts(record: Record) -> Result:
         for grant in granted:
             looked_at += 1
             if ("task_claimed", task, grant.token) not in facts:
-                found.add(task, f"claim {grant.token} is not in the history", grant.operation)
-    for one in _chosen(record, "task.enqueue", "task.complete", "lock.acquire", "session.register"):
-        if not one.is_ok or one.output is None:
+                findings.add(task, f"claim {grant.token} is not in the history", grant.operation)
+    for operation in _operations_of(
+        record, "task.enqueue", "task.complete", "lock.acquire", "session.register"
+    ):
+        if not operation.is_ok or operation.output is None:
             continue
         looked_at += 1
-        match one.op:
+        match operation.op:
             case "task.enqueue":
-                is_there = ("task_enqueued", str(one.output["id"])) in subjects
+                is_recorded = ("task_enqueued", str(operation.output["id"])) in subjects
             case "task.complete":
-                is_there = ("task_completed", str(one.key)) in subjects
+                is_recorded = ("task_completed", str(operation.key)) in subjects
             case "lock.acquire":
-                is_there = ("lock_acquired", str(one.key), _token(one)) in facts
+                is_recorded = ("lock_acquired", str(operation.key), _token(operation)) in facts
             case _:
-                is_there = ("session_registered", str(one.key), _lease(one)) in facts
-        if not is_there:
-            found.add(str(one.key), f"an acknowledged {one.op} is not in the history", one)
-    _ordered_facts(found, record.events)
-    return found.result("what was acknowledged is in the history of events, once", looked_at)
+                is_recorded = ("session_registered", str(operation.key), _lease(operation)) in facts
+        if not is_recorded:
+            findings.add(
+                str(operation.key), f"an acknowledged {operation.op} is not in the history", operation
+            )
+    _check_event_order(findings, record.events)
+    return findings.result("what was acknowledged is in the history of events, once", looked_at)
 
 
-def _ordered_facts(found: _Findings, events: Sequence[Seen]) -> None:
+def _check_event_order(findings: _Findings, events: Sequence[Seen]) -> None:
     """Report a lock acquired while it was held, and a task claimed or completed after its completion."""
     held: dict[str, Seen] = {}
     completed: dict[str, Seen] = {}
@@ -592,20 +649,24 @@ def _ordered_facts(found: _Findings, events: Sequence[Seen]) -> None:
         match seen.kind:
             case "lock_acquired":
                 if seen.subject in held:
-                    found.add(seen.subject, f"acquired at {_place(held[seen.subject])} and at {_place(seen)}")
+                    findings.add(
+                        seen.subject, f"acquired at {_describe(held[seen.subject])} and at {_describe(seen)}"
+                    )
                 held[seen.subject] = seen
             case "lock_released" | "lock_expired":
                 held.pop(seen.subject, None)
             case "task_completed" | "task_claimed":
                 if seen.subject in completed:
-                    found.add(seen.subject, f"{_place(seen)} after {_place(completed[seen.subject])}")
+                    findings.add(
+                        seen.subject, f"{_describe(seen)} after {_describe(completed[seen.subject])}"
+                    )
                 if seen.kind == "task_completed":
                     completed[seen.subject] = seen
 
 
 def check_chains(record: Record) -> Result:
     """Check that no task is claimed before its dependency completes, and that every chain finishes."""
-    found = _Findings("dependencies")
+    findings = _Findings("dependencies")
     depends_on = {task: before for chain in record.chains for before, task in pairwise(chain)}
     completed: set[str] = set()
     retried: set[str] = set()
@@ -616,12 +677,12 @@ def check_chains(record: Record) -> Result:
         elif seen.kind == "task_retried":
             retried.add(seen.subject)
         elif seen.kind == "task_claimed" and before is not None and before not in completed:
-            found.add(seen.subject, f"claimed at {seen.index}, before {before} was completed")
+            findings.add(seen.subject, f"claimed at {seen.index}, before {before} was completed")
     done = completed & retried
     for number, chain in enumerate(record.chains, start=1):
         if not chain or not done.issuperset(chain):
-            found.add(f"chain {number}", f"not all tasks were retried and completed: {', '.join(chain)}")
-    return found.result(
+            findings.add(f"chain {number}", f"not all tasks were retried and completed: {', '.join(chain)}")
+    return findings.result(
         "a task waits for its dependencies, even after a retry, and then runs",
         sum(map(len, record.chains)),
     )

@@ -122,24 +122,24 @@ async def _observe(options: Options, run: str, system: EphemeralSystem, say: Say
             faults = Faults(system, api, on_done=lambda fault: say(f"  {_since(begin_ns)}  {fault}"))
             watching = _watch(load, 0)
             chaining = asyncio.ensure_future(chains.run(load))
-            planned = plan(options.seed, options.seconds, _possible(options.kinds, options.nodes))
+            planned = plan(options.seed, options.seconds, _applicable_faults(options.kinds, options.nodes))
             await _under_load(load, faults.run(planned, time.monotonic() + options.seconds), options.seconds)
             say(f"  {_since(begin_ns)}  healed; finishing the remaining tasks")
             seconds = (time.monotonic_ns() - begin_ns) / 1e9
             troubles = [*faults.troubles, *await _settle(system)]
             chained = await chaining
-            record, more = await _final(load, watching, after=0)
-            converged = await _converged(system, load)
+            record, more = await _drain_and_fetch(load, watching, after=0)
+            converged = await _check_convergence(system, load)
     finally:
         recorder.close()
     record = replace(record, operations=read(system.folder / "history.jsonl"), chains=chained)
     extra = [
         verdict.enough_traffic(record.operations, seconds),
-        _in_the_end([*troubles, *more], len(faults.done)),
+        _recovery_result([*troubles, *more], len(faults.done)),
         converged,
-        _listed("processes", "no process ends by itself", system.deaths, len(system.parts)),
+        _result_of("processes", "no process ends by itself", system.deaths, len(system.parts)),
     ]
-    return _judged(
+    return _judge(
         record,
         extra,
         folder=system.folder,
@@ -154,19 +154,19 @@ async def _observe(options: Options, run: str, system: EphemeralSystem, say: Say
     )
 
 
-def _possible(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
+def _applicable_faults(kinds: Sequence[str], nodes: int) -> tuple[str, ...]:
     """Return `kinds` without the faults that need a second node, if there is only one."""
-    alone = ("partition", "partition-one-way", "transfer", "membership")
-    return tuple(kind for kind in kinds if nodes > 1 or kind not in alone)
+    need_peers = ("partition", "partition-one-way", "transfer", "membership")
+    return tuple(kind for kind in kinds if nodes > 1 or kind not in need_peers)
 
 
-def _listed(check: str, promise: str, troubles: Sequence[str], looked_at: int) -> Result:
+def _result_of(check: str, promise: str, troubles: Sequence[str], looked_at: int) -> Result:
     return Result(check, promise, looked_at, tuple(Finding(check, "", trouble) for trouble in troubles))
 
 
-def _in_the_end(troubles: Sequence[str], looked_at: int) -> Result:
+def _recovery_result(troubles: Sequence[str], looked_at: int) -> Result:
     promise = "everything that was disrupted recovers, the API responds, and all tasks finish"
-    return _listed("in the end", promise, troubles, looked_at)
+    return _result_of("in the end", promise, troubles, looked_at)
 
 
 def _since(begin_ns: int) -> str:
@@ -217,7 +217,7 @@ async def _settle(system: EphemeralSystem) -> list[str]:
     return []
 
 
-async def _final(
+async def _drain_and_fetch(
     load: Traffic, watching: Sequence["asyncio.Task[None]"], *, after: int
 ) -> tuple[Record, list[str]]:
     """Finish the remaining tasks and fetch the final tasks and events; return the record and any problems."""
@@ -239,12 +239,14 @@ async def _final(
         await asyncio.gather(*watching, return_exceptions=True)
     until = load.watch_until or after
     troubles += [
-        f"{name} received events up to index {told_to}, but the history goes up to {until}"
-        for name, told_to in load.watched_to.items()
-        if told_to < until
+        f"{name} received events up to index {received_to}, but the history goes up to {until}"
+        for name, received_to in load.watched_to.items()
+        if received_to < until
     ]
-    told = {seen.watcher for seen in load.seen}
-    troubles += [f"{name} received no events" for name in load.watched_to if events and name not in told]
+    active_watchers = {seen.watcher for seen in load.seen}
+    troubles += [
+        f"{name} received no events" for name in load.watched_to if events and name not in active_watchers
+    ]
     record = Record(
         operations=(),
         lease_s=load.lease_s,
@@ -257,10 +259,10 @@ async def _final(
     return record, troubles
 
 
-async def _converged(system: EphemeralSystem, load: Traffic) -> Result:
+async def _check_convergence(system: EphemeralSystem, load: Traffic) -> Result:
     """Check that all nodes reach the same revision and clock with byte-identical state."""
     check, promise = "convergence", "after healing all nodes come to the same state, byte for byte"
-    await _leave(load)
+    await _end_sessions(load)
     seen: dict[tuple[int, int], dict[int, str]] = {}
     ends_s = time.monotonic() + CONVERGE_TIMEOUT_S
     looked_at = 0
@@ -284,14 +286,14 @@ def _digests(system: EphemeralSystem, digests: dict[int, str]) -> str:
     return ", ".join(f"{system.member_name(number)} {digest[:12]}" for number, digest in digests.items())
 
 
-async def _leave(load: Traffic) -> int:
+async def _end_sessions(load: Traffic) -> int:
     """End all sessions of the run, and return how many were ended."""
-    left = 0
+    ended = 0
     with contextlib.suppress(Refused):
         for name, token in load.live_sessions.items():
             gone = await load.api.ask("DELETE", f"sessions/{name}", {"lease_token": token}, deadline_s=10.0)
-            left += gone.is_ok
-    return left
+            ended += gone.is_ok
+    return ended
 
 
 # --- beside a running system ---------------------------------------------------------------------
@@ -322,14 +324,14 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
             )
             begin = probe.body["projected_index"]
             watching = _watch(load, begin)
-            lasting = asyncio.create_task(asyncio.sleep(options.seconds))
-            working = asyncio.create_task(_to_the_end(load, lasting, watching, after=begin))
+            timer = asyncio.create_task(asyncio.sleep(options.seconds))
+            working = asyncio.create_task(_run_and_drain(load, timer, watching, after=begin))
             try:
                 seconds, record, troubles = await asyncio.shield(working)
             except asyncio.CancelledError:
                 # No other session can claim the run's tasks, so they would stay in the queue forever.
                 say("interrupted: finishing the run's tasks; press Ctrl-C again to leave them in the queue")
-                lasting.cancel()
+                timer.cancel()
                 await working
                 raise
             finally:
@@ -337,9 +339,9 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
     finally:
         recorder.close()
     record = replace(record, operations=read(folder / "history.jsonl"))
-    return _judged(
+    return _judge(
         record,
-        [verdict.enough_traffic(record.operations, seconds), _in_the_end(troubles, 0)],
+        [verdict.enough_traffic(record.operations, seconds), _recovery_result(troubles, 0)],
         folder=folder,
         run=run,
         seed=options.seed,
@@ -352,26 +354,26 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
     )
 
 
-async def _to_the_end(
-    load: Traffic, lasting: "asyncio.Task[None]", watching: Sequence["asyncio.Task[None]"], *, after: int
+async def _run_and_drain(
+    load: Traffic, timer: "asyncio.Task[None]", watching: Sequence["asyncio.Task[None]"], *, after: int
 ) -> tuple[float, Record, list[str]]:
-    """Run the traffic until `lasting` ends or is cancelled; return its duration and `_final`'s results."""
+    """Run the traffic until `timer` ends or is cancelled; return its duration and `_drain_and_fetch`'s results."""
     began_s = time.monotonic()
-    await _under_load(load, asyncio.wait([lasting]), 0.0)
-    return time.monotonic() - began_s, *await _final(load, watching, after=after)
+    await _under_load(load, asyncio.wait([timer]), 0.0)
+    return time.monotonic() - began_s, *await _drain_and_fetch(load, watching, after=after)
 
 
 async def _heartbeat_interval(api: Api, names: Names) -> float:
     """Return the system's heartbeat interval, which is a safe lower bound on its lease duration."""
     name = names.session("probe", 1)
     body = {"session_name": name, "tier": "worker", "provider": "claude"}
-    made = await api.ask("POST", "sessions", body, deadline_s=15.0)
-    if not made.is_ok:
-        raise Refused(f"POST sessions answers {made.status}: {made.body}")
-    await api.ask("GET", f"sessions/{name}?min_index={made.index}", deadline_s=15.0)
-    gone = {"lease_token": made.body["lease_token"]}
+    registered = await api.ask("POST", "sessions", body, deadline_s=15.0)
+    if not registered.is_ok:
+        raise Refused(f"POST sessions answers {registered.status}: {registered.body}")
+    await api.ask("GET", f"sessions/{name}?min_index={registered.index}", deadline_s=15.0)
+    gone = {"lease_token": registered.body["lease_token"]}
     await api.ask("DELETE", f"sessions/{name}", gone, deadline_s=15.0)
-    return float(made.body["heartbeat_interval_s"])
+    return float(registered.body["heartbeat_interval_s"])
 
 
 async def _clean_up(load: Traffic) -> list[str]:
@@ -379,7 +381,7 @@ async def _clean_up(load: Traffic) -> list[str]:
 
     The tasks remain if the key lacks the scope `admin`.
     """
-    left = await _leave(load)
+    ended = await _end_sessions(load)
     rows = deleted = 0
     with contextlib.suppress(Refused):
         tasks = await traffic.all_tasks(load.api, load.names.task_type)
@@ -389,13 +391,13 @@ async def _clean_up(load: Traffic) -> list[str]:
             deleted += gone.is_ok
             if gone.status == 403:
                 break
-    return [f"cleaned up: {left} sessions ended, {deleted} of {rows} finished tasks deleted"]
+    return [f"cleaned up: {ended} sessions ended, {deleted} of {rows} finished tasks deleted"]
 
 
 # --- the judgement -------------------------------------------------------------------------------
 
 
-def _judged(record: Record, extra: Sequence[Result], *, folder: Path, **about: Any) -> Verdict:
+def _judge(record: Record, extra: Sequence[Result], *, folder: Path, **about: Any) -> Verdict:
     """Run the checks, and save the record and the verdict in `folder`."""
     found = Verdict(
         folder=str(folder),
@@ -411,9 +413,9 @@ def _save_record(folder: Path, record: Record, found: Verdict) -> None:
     with (folder / "watchers.jsonl").open("wb") as lines:
         for seen in (*(record.events or ()), *record.watched):
             lines.write(msgspec.json.encode(seen) + b"\n")
-    told = {"lease_s": record.lease_s, "slack_s": record.slack_s, "is_drained": record.is_drained}
+    final = {"lease_s": record.lease_s, "slack_s": record.slack_s, "is_drained": record.is_drained}
     (folder / "final.json").write_bytes(
-        msgspec.json.encode(told | {"tasks": record.final, "chains": record.chains})
+        msgspec.json.encode(final | {"tasks": record.final, "chains": record.chains})
     )
     (folder / "verdict.json").write_text(verdict.as_json(found) + "\n")
     (folder / "verdict.txt").write_text(verdict.as_text(found) + "\n")
@@ -422,19 +424,19 @@ def _save_record(folder: Path, record: Record, found: Verdict) -> None:
 def recheck(folder: Path) -> Verdict:
     """Check the record of an earlier run again. Raises HistoryDamaged and OSError."""
     operations = read(folder / "history.jsonl")
-    told = _told(folder)
+    final = _read_final(folder)
     record = Record(
         operations=operations,
-        lease_s=told.get("lease_s", LEASE_S),
-        slack_s=told.get("slack_s", SLACK_S),
-        final=told.get("tasks"),
-        is_drained=told.get("is_drained", False),
-        chains=told.get("chains", ()),
-        **_seen(folder),
+        lease_s=final.get("lease_s", LEASE_S),
+        slack_s=final.get("slack_s", SLACK_S),
+        final=final.get("tasks"),
+        is_drained=final.get("is_drained", False),
+        chains=final.get("chains", ()),
+        **_read_events(folder),
     )
     span_s = _span_s(operations)
     results = promises.check(record)
-    earlier = _earlier(folder)
+    earlier = _read_verdict(folder)
     if earlier is not None:
         # Some checks observed the live system and cannot be repeated from the record. Keep their results, so
         # that a failure is not forgotten.
@@ -463,7 +465,7 @@ def recheck(folder: Path) -> Verdict:
     )
 
 
-def _earlier(folder: Path) -> Verdict | None:
+def _read_verdict(folder: Path) -> Verdict | None:
     path = folder / "verdict.json"
     try:
         return msgspec.json.decode(path.read_bytes(), type=Verdict) if path.exists() else None
@@ -472,15 +474,15 @@ def _earlier(folder: Path) -> Verdict | None:
 
 
 def _has(operations: Sequence[Operation], op: str) -> bool:
-    return any(one.op == op for one in operations)
+    return any(operation.op == op for operation in operations)
 
 
-def _told(folder: Path) -> dict[str, Any]:
+def _read_final(folder: Path) -> dict[str, Any]:
     path = folder / "final.json"
     return msgspec.json.decode(path.read_bytes(), type=dict[str, Any]) if path.exists() else {}
 
 
-def _seen(folder: Path) -> dict[str, Any]:
+def _read_events(folder: Path) -> dict[str, Any]:
     path = folder / "watchers.jsonl"
     if not path.exists():
         return {}
@@ -494,5 +496,5 @@ def _seen(folder: Path) -> dict[str, Any]:
 def _span_s(operations: Sequence[Operation]) -> float:
     if not operations:
         return 0.0
-    last = max(one.return_ns or one.invoke_ns for one in operations)
+    last = max(operation.return_ns or operation.invoke_ns for operation in operations)
     return (last - operations[0].invoke_ns) / 1e9

@@ -362,21 +362,23 @@ class Client:
         path: str,
         body: Any = None,
         *,
-        shown: dict[str, Any] | None = None,
-        told: Callable[[Answer], dict[str, Any]] | None = None,
+        recorded_input: dict[str, Any] | None = None,
+        output_of: Callable[[Answer], dict[str, Any]] | None = None,
         key_of: Callable[[Answer], str | None] | None = None,
         timeout_s: float = ATTEMPT_TIMEOUT_S,
     ) -> Answer | None:
         """Make one API call, with retries if this client makes them, and record it as an operation.
 
-        `shown` replaces the body as the recorded input. `told` builds the recorded output from the response.
+        `recorded_input` replaces the body as the recorded input. `output_of` builds the recorded output from the response.
         `key_of` takes the key from the response, for operations that only learn it there. Returns None if the
         outcome is unknown or the request was never sent.
         """
         recorder = self.traffic.recorder
-        begun = recorder.invoke(self.number, op, key, body if shown is None else shown)
+        begun = recorder.invoke(self.number, op, key, body if recorded_input is None else recorded_input)
         try:
-            answer, was_sent = await self._asked(method, path, body, timeout_s, certain=op != "task.enqueue")
+            answer, was_sent = await self._send_with_retries(
+                method, path, body, timeout_s, certain=op != "task.enqueue"
+            )
         except asyncio.CancelledError:
             recorder.finish(begun, key, None)
             raise
@@ -387,7 +389,7 @@ class Client:
             return None
         output = None
         if answer is not None:
-            output = {"status": answer.status} | (told or _fields)(answer)
+            output = {"status": answer.status} | (output_of or _fields)(answer)
             key = key_of(answer) if key_of is not None else key
         recorder.finish(begun, key, output)
         if answer is None:
@@ -398,7 +400,7 @@ class Client:
             await self.traffic.pause(RETRY_PAUSE_S)
         return answer
 
-    async def _asked(
+    async def _send_with_retries(
         self, method: str, path: str, body: Any, timeout_s: float, *, certain: bool
     ) -> tuple[Answer | None, bool]:
         """Return the response, or None if the outcome is unknown, and whether any attempt was sent.
@@ -468,11 +470,11 @@ class Register:
         name = names.session(f"register-{self._number}", self._traffic.next("register"))
         body = {"session_name": name, "tier": "worker", "provider": "claude"}
         try:
-            made = await api.ask("POST", "sessions", body, deadline_s=15.0)
-            if not made.is_ok:
+            registered = await api.ask("POST", "sessions", body, deadline_s=15.0)
+            if not registered.is_ok:
                 return
-            self._traffic.live_sessions[name] = made.body["lease_token"]
-            await api.ask("GET", f"sessions/{name}?min_index={made.index}", deadline_s=15.0)
+            self._traffic.live_sessions[name] = registered.body["lease_token"]
+            await api.ask("GET", f"sessions/{name}?min_index={registered.index}", deadline_s=15.0)
         except Refused:
             return
         self._name = name
@@ -490,8 +492,8 @@ class Register:
                     "PATCH",
                     f"sessions/{name}",
                     {"metadata": {"value": value}},
-                    shown={"value": value},
-                    told=_refusal,
+                    recorded_input={"value": value},
+                    output_of=_refusal,
                 )
             await client.think()
 
@@ -505,8 +507,8 @@ class Register:
                     name,
                     "GET",
                     f"sessions/{name}?consistency=linearizable",
-                    shown={},
-                    told=_value,
+                    recorded_input={},
+                    output_of=_value,
                 )
             await client.think()
 
@@ -575,7 +577,7 @@ async def _register(client: Client, name: str, lease_token: int = 0) -> int:
     return int(answer.body["lease_token"])
 
 
-async def _beat(client: Client, name: str, token: int) -> Answer | None:
+async def _heartbeat(client: Client, name: str, token: int) -> Answer | None:
     return await client.do(
         "session.heartbeat", name, "POST", f"sessions/{name}/heartbeat", {"lease_token": token}
     )
@@ -592,7 +594,7 @@ async def contend(client: Client, number: int) -> None:
             # Try the old token only once it has been superseded. Before that, the heartbeat would renew the
             # lease and prevent the takeover.
             if old and old != traffic.live_sessions[name] and rng.random() < 0.3:
-                await _beat(client, name, old)
+                await _heartbeat(client, name, old)
             await traffic.pause(rng.uniform(0.2, 0.8))
             continue
         for _ in range(rng.randint(2, 8)):
@@ -601,8 +603,8 @@ async def contend(client: Client, number: int) -> None:
                 return
             if rng.random() < 0.15:
                 await _register(client, name, token)
-            beaten = await _beat(client, name, token)
-            if beaten is not None and not beaten.is_ok and beaten.status < 429:
+            heartbeat = await _heartbeat(client, name, token)
+            if heartbeat is not None and not heartbeat.is_ok and heartbeat.status < 429:
                 break
         old = token
 
@@ -641,7 +643,7 @@ async def _enqueue(client: Client, body: dict[str, Any]) -> Answer | None:
         "POST",
         "tasks",
         body,
-        key_of=lambda told: told.body["id"] if told.is_ok else body["idempotency_key"],
+        key_of=lambda response: response.body["id"] if response.is_ok else body["idempotency_key"],
     )
     if answer is not None and answer.is_ok:
         client.traffic.note_enqueued(answer.body["id"])
@@ -663,13 +665,13 @@ async def work(client: Client) -> None:
 async def _work_as(client: Client, name: str, token: int) -> None:
     """Work as one session until it is rejected or can get no more tasks, or an outcome is unknown."""
     traffic, rng = client.traffic, client.rng
-    beaten_s, erred_s = time.monotonic(), time.monotonic()
+    heartbeat_at_s, mistake_at_s = time.monotonic(), time.monotonic()
     number = client.number
     while not client.is_over() and client.number == number:
-        if time.monotonic() - beaten_s > traffic.heartbeat_s * 0.8:
-            beaten_s = time.monotonic()
-            beaten = await _beat(client, name, token)
-            if beaten is not None and not beaten.is_ok and beaten.status < 429:
+        if time.monotonic() - heartbeat_at_s > traffic.heartbeat_s * 0.8:
+            heartbeat_at_s = time.monotonic()
+            heartbeat = await _heartbeat(client, name, token)
+            if heartbeat is not None and not heartbeat.is_ok and heartbeat.status < 429:
                 return
         claimed = await _claim(client, name, token)
         if claimed is None:
@@ -683,10 +685,10 @@ async def _work_as(client: Client, name: str, token: int) -> None:
                 return
             continue
         task = claimed.body["tasks"][0]
-        may_err = time.monotonic() - erred_s > MISTAKES_APART_S
+        may_err = time.monotonic() - mistake_at_s > MISTAKES_APART_S
         fate = rng.random()
         if may_err and fate < 0.3:
-            erred_s = time.monotonic()
+            mistake_at_s = time.monotonic()
             if fate < 0.15:
                 continue  # abandon the claim: it expires and the task is claimed again
             await traffic.pause(traffic.load.claim_ttl_s * rng.uniform(0.8, 2.5))
@@ -732,16 +734,16 @@ async def drain(traffic: Traffic, deadline_s: float) -> bool:
     client = traffic.client("drain")
     traffic.stopping.clear()
     ends_s = time.monotonic() + deadline_s
-    name, token, beaten_s = "", 0, 0.0
+    name, token, heartbeat_at_s = "", 0, 0.0
     while traffic.open_tasks and time.monotonic() < ends_s:
         if not token:
             name = traffic.names.session("drain", traffic.next("drain"))
-            token, beaten_s = await _register(client, name), time.monotonic()
+            token, heartbeat_at_s = await _register(client, name), time.monotonic()
             continue
-        if time.monotonic() - beaten_s > traffic.heartbeat_s * 0.8:
-            beaten_s = time.monotonic()
-            beaten = await _beat(client, name, token)
-            if beaten is None or not beaten.is_ok:
+        if time.monotonic() - heartbeat_at_s > traffic.heartbeat_s * 0.8:
+            heartbeat_at_s = time.monotonic()
+            heartbeat = await _heartbeat(client, name, token)
+            if heartbeat is None or not heartbeat.is_ok:
                 token = 0
                 continue
         claimed = await _claim(client, name, token)

@@ -59,7 +59,9 @@ class Verdict:
 
 def counted(operations: Sequence[Operation]) -> dict[str, dict[str, int]]:
     """Count the outcomes of each kind of operation, by HTTP status or as "unknown"."""
-    counts = Counter((one.op, str(one.status) if one.is_known else "unknown") for one in operations)
+    counts = Counter(
+        (operation.op, str(operation.status) if operation.is_known else "unknown") for operation in operations
+    )
     found: dict[str, dict[str, int]] = {}
     for (op, outcome), count in sorted(counts.items()):
         found.setdefault(op, {})[outcome] = count
@@ -69,7 +71,7 @@ def counted(operations: Sequence[Operation]) -> dict[str, dict[str, int]]:
 def enough_traffic(operations: Sequence[Operation], seconds: float, ops: Sequence[str] = OPS) -> Result:
     """Check that enough operations succeeded for the other checks to mean something."""
     check = "traffic"
-    done = Counter(one.op for one in operations if one.is_ok)
+    done = Counter(operation.op for operation in operations if operation.is_ok)
     findings = [
         Finding(check, op, f"succeeded {done[op]} times, fewer than {SUCCESSES_MIN}")
         for op in ops
@@ -89,21 +91,21 @@ def faults_of(
     """Return the faults with their recovery times, and with times relative to `begin_ns`."""
     return [
         Fault(
-            kind=one.kind,
-            detail=one.detail,
-            begin_s=round((one.begin_ns - begin_ns) / 1e9, 2),
-            end_s=round((one.end_ns - begin_ns) / 1e9, 2),
-            recovery_s=None if recovery is None or one.skipped else round(recovery, 3),
-            longest_gap_s=None if gap is None or one.skipped else round(gap, 3),
-            skipped=one.skipped,
+            kind=attempt.kind,
+            detail=attempt.detail,
+            begin_s=round((attempt.begin_ns - begin_ns) / 1e9, 2),
+            end_s=round((attempt.end_ns - begin_ns) / 1e9, 2),
+            recovery_s=None if recovery is None or attempt.skipped else round(recovery, 3),
+            longest_gap_s=None if gap is None or attempt.skipped else round(gap, 3),
+            skipped=attempt.skipped,
         )
-        for one, (recovery, gap) in zip(done, recoveries, strict=True)
+        for attempt, (recovery, gap) in zip(done, recoveries, strict=True)
     ]
 
 
 def untried(kinds: Sequence[str], done: Sequence[FaultAttempt]) -> list[str]:
     """Return a note listing the requested faults that never ran, since a short run can hold without them."""
-    tried = {one.kind for one in done if not one.skipped}
+    tried = {attempt.kind for attempt in done if not attempt.skipped}
     left = [kind for kind in kinds if kind not in tried]
     return [f"not tried in this run: {', '.join(left)}"] if left else []
 
@@ -156,13 +158,15 @@ def _result(result: Result) -> list[str]:
     lines = [f"  {mark} {result.check:<16}{result.looked_at:>8}  {result.promise}"]
     for finding in result.findings:
         lines.append(f"           {finding.key}: {finding.detail}")
-        lines += [f"             {_operation(one)}" for one in finding.operations[:SHOWN_OPERATIONS]]
+        lines += [
+            f"             {_operation(operation)}" for operation in finding.operations[:SHOWN_OPERATIONS]
+        ]
         if len(finding.operations) > SHOWN_OPERATIONS:
             lines.append(f"             and {len(finding.operations) - SHOWN_OPERATIONS} more")
     return lines
 
 
-def _operation(one: Operation) -> str:
-    told: Any = "unknown" if one.output is None else one.output
-    ended = "…" if one.return_ns is None else f"{one.return_ns / 1e9:.4f}"
-    return f"p{one.process} {one.invoke_ns / 1e9:.4f}–{ended} {one.op} {one.input} → {told}"
+def _operation(operation: Operation) -> str:
+    output: Any = "unknown" if operation.output is None else operation.output
+    ended = "…" if operation.return_ns is None else f"{operation.return_ns / 1e9:.4f}"
+    return f"p{operation.process} {operation.invoke_ns / 1e9:.4f}–{ended} {operation.op} {operation.input} → {output}"

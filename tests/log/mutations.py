@@ -33,7 +33,7 @@ def answer_before_sync(patch: pytest.MonkeyPatch) -> None:
 
     def flush(self: Outbox) -> None:
         waiting, self._early, self._late = self._early + self._late, [], []
-        self._leave(waiting)
+        self._transmit(waiting)
 
     patch.setattr(Outbox, "flush", flush)
 
@@ -337,7 +337,7 @@ def forget_members_at_restart(patch: pytest.MonkeyPatch) -> None:
 
 
 def forget_members_in_snapshots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Replica, "_keep_members", lambda self, index: None)
+    patch.setattr(Replica, "_persist_members_at", lambda self, index: None)
 
 
 def keep_cut_members(patch: pytest.MonkeyPatch) -> None:

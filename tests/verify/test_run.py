@@ -146,8 +146,8 @@ def test_single_node_run_notes_the_faults_it_did_not_try(tmp_path: Path, monkeyp
         "chains.run": AsyncMock(return_value=()),
         "_under_load": AsyncMock(),
         "_settle": AsyncMock(return_value=[]),
-        "_final": AsyncMock(return_value=(Record(operations=(), lease_s=6.0, slack_s=0.0), [])),
-        "_converged": AsyncMock(return_value=Result("convergence", "", 0)),
+        "_drain_and_fetch": AsyncMock(return_value=(Record(operations=(), lease_s=6.0, slack_s=0.0), [])),
+        "_check_convergence": AsyncMock(return_value=Result("convergence", "", 0)),
     }
     for name, stand_in in stand_ins.items():
         monkeypatch.setattr(f"coordination.verify.run.{name}", stand_in)

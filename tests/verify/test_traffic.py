@@ -22,7 +22,7 @@ def test_silent_contender_reuses_its_lease_token_only_after_a_takeover(monkeypat
     calls = Mock(register=AsyncMock(), beat=AsyncMock(return_value=Mock(is_ok=False, status=409)))
     calls.register.side_effect = lambda *_: 7 if calls.register.call_count == 1 else 0
     monkeypatch.setattr(traffic, "_register", calls.register)
-    monkeypatch.setattr(traffic, "_beat", calls.beat)
+    monkeypatch.setattr(traffic, "_heartbeat", calls.beat)
     monkeypatch.setattr(Traffic, "pause", AsyncMock())
     monkeypatch.setattr(Traffic, "is_over", property(lambda _: calls.register.call_count > 50))
 
@@ -42,7 +42,7 @@ def test_watcher_that_received_only_empty_pages_is_reported(monkeypatch) -> None
     )
 
     async def end() -> list[str]:
-        _, troubles = await run._final(load, [asyncio.ensure_future(asyncio.sleep(0))], after=0)
+        _, troubles = await run._drain_and_fetch(load, [asyncio.ensure_future(asyncio.sleep(0))], after=0)
         return troubles
 
     assert asyncio.run(end()) == ["untold received no events"]

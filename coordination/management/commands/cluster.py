@@ -147,10 +147,12 @@ class Command(BaseCommand):
         part("backup").add_argument(
             "file", type=Path, metavar="FILE", help="the file to create; it must not exist"
         )
-        back = part("restore")
-        add_notes(back, RESTORE_NOTES)
-        back.add_argument("file", type=Path, metavar="FILE", help="a file written by `cluster backup`")
-        back.add_argument(
+        restore_parser = part("restore")
+        add_notes(restore_parser, RESTORE_NOTES)
+        restore_parser.add_argument(
+            "file", type=Path, metavar="FILE", help="a file written by `cluster backup`"
+        )
+        restore_parser.add_argument(
             "--name",
             type=not_empty,
             help="a name for this restore, from which the new cluster's id is derived; use the same name on every"
@@ -179,8 +181,8 @@ class Command(BaseCommand):
         }
         hint = LEADER_HINT if options["part"] in ("add", "remove", "transfer") else ""
         try:
-            for found in parts[options["part"]](options):
-                self._print(msgspec.json.encode(found).decode() if options["json"] else _as_text(found))
+            for result in parts[options["part"]](options):
+                self._print(msgspec.json.encode(result).decode() if options["json"] else _as_text(result))
         except OutcomeUnknown as error:
             raise CommandError(f"it is not known whether this was done: {error}{hint}") from error
         except NotAvailable as error:
@@ -199,9 +201,9 @@ class Command(BaseCommand):
             sys.exit(128 + signal.SIGPIPE)
 
 
-def _as_text(found: dict[str, Any]) -> str:
+def _as_text(result: dict[str, Any]) -> str:
     """Format a result as one line, leaving out a status's members, which have their own subcommand."""
-    return "  ".join(f"{name}={value}" for name, value in found.items() if name != "members")
+    return "  ".join(f"{name}={value}" for name, value in result.items() if name != "members")
 
 
 def _status(options: dict[str, Any]) -> list[dict[str, Any]]:
@@ -229,7 +231,7 @@ def _remove(options: dict[str, Any]) -> list[dict[str, Any]]:
 def _snapshot(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
     taken = take_snapshot()
     yield from taken
-    silent = {member.id for member in cluster_status().members} - {one["node_id"] for one in taken}
+    silent = {member.id for member in cluster_status().members} - {snapshot["node_id"] for snapshot in taken}
     if silent:
         raise CommandError(f"the snapshot was not confirmed by {', '.join(sorted(silent))}")
 
@@ -240,8 +242,8 @@ def _transfer(options: dict[str, Any]) -> list[dict[str, Any]]:
 
 def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
     """Back up the most up-to-date node, since a node that was removed, wiped or cut off also responds."""
-    each = node_client().statuses(ATTEMPT_TIMEOUT_S)
-    seen = {url: status for url, status in each.items() if status["revision"]}
+    statuses = node_client().statuses(ATTEMPT_TIMEOUT_S)
+    seen = {url: status for url, status in statuses.items() if status["revision"]}
     if not seen:
         raise NotAvailable("nothing to back up: no node that holds any state responded")
     best = max(seen, key=lambda url: (seen[url]["revision"], not seen[url]["stale"]))

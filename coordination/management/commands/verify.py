@@ -111,7 +111,7 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         """Run the test, print the verdict, and exit with its status."""
         try:
-            found = self._found(options)
+            found = self._run_verification(options)
         except (NotStarted, NetworkFailed, EmbeddedServerError, Refused, HistoryDamaged, OSError) as error:
             raise CommandError(str(error)) from error
         except KeyboardInterrupt:
@@ -119,17 +119,19 @@ class Command(BaseCommand):
         self.stdout.write(verdict.as_json(found) if options["json"] else verdict.as_text(found))
         sys.exit(0 if found.held else 1)
 
-    def _found(self, options: dict[str, Any]) -> verdict.Verdict:
+    def _run_verification(self, options: dict[str, Any]) -> verdict.Verdict:
         if options["check"] is not None:
             return run.recheck(options["check"])
-        told = self._options(options)
+        run_options = self._options(options)
         if options["against"]:
             if not options["key"]:
                 raise CommandError("--against needs --key: an API key with the scope agent")
-            return asyncio.run(run.against(options["against"], options["key"], told, self._say(options)))
-        return asyncio.run(run.throw_away(told, self._say(options)))
+            return asyncio.run(
+                run.against(options["against"], options["key"], run_options, self._progress_printer(options))
+            )
+        return asyncio.run(run.throw_away(run_options, self._progress_printer(options)))
 
-    def _say(self, options: dict[str, Any]) -> run.Say:
+    def _progress_printer(self, options: dict[str, Any]) -> run.Say:
         return _say_nothing if options["json"] else self.stdout.write
 
     def _options(self, options: dict[str, Any]) -> run.Options:
