@@ -28,7 +28,7 @@ from tests.cluster import ROOT, Cluster
 from tests.coordination.fleet import CALLER, claimed, registered
 
 
-def said(*arguments: str) -> list[dict]:
+def run_cluster_command(*arguments: str) -> list[dict]:
     out = StringIO()
     call_command("cluster", *arguments, "--json", stdout=out)
     return [json.loads(line) for line in out.getvalue().splitlines()]
@@ -36,10 +36,10 @@ def said(*arguments: str) -> list[dict]:
 
 @pytest.mark.usefixtures("live_node")
 def test_status_and_members_report_a_healthy_single_node_cluster():
-    (status,) = said("status")
+    (status,) = run_cluster_command("status")
 
     assert (status["role"], status["healthy"]) == ("leader", True)
-    assert [member["id"] for member in said("members")] == [status["node_id"]]
+    assert [member["id"] for member in run_cluster_command("members")] == [status["node_id"]]
     out = StringIO()
     call_command("cluster", "status", stdout=out)
     assert "  healthy=True  " in out.getvalue()
@@ -52,7 +52,7 @@ def test_status_works_without_postgresql(monkeypatch, failure):
     """`add` and `remove` end by reading the status, so they would otherwise fail after making their change."""
     monkeypatch.setattr(services.cluster, "projected_revision", Mock(side_effect=failure))
 
-    (status,) = said("status")
+    (status,) = run_cluster_command("status")
 
     assert status["role"] == "leader"
 
@@ -63,7 +63,7 @@ def test_stalled_projection_is_unhealthy_however_small_its_lag(monkeypatch):
     stuck = seen | {"stuck_s": seen["stuck_s"] + 3600}
     monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": stuck})
 
-    (status,) = said("status")
+    (status,) = run_cluster_command("status")
 
     assert not status["healthy"]
     assert status["trouble"].startswith("the projection has been stalled for 36")
@@ -85,7 +85,7 @@ def test_restored_backup_keeps_leases_tasks_and_locks(tmp_path):
     task = claimed(session)
     services.acquire_lock("precious", "me", ttl_s=600, by=CALLER)
     file = tmp_path / "backup"
-    said("backup", str(file))
+    run_cluster_command("backup", str(file))
     assert file.stat().st_mode & 0o777 == 0o600
     before = decode_snapshot(node_client().state())
     copy = Cluster(3, database_url=None)
@@ -114,9 +114,9 @@ def test_wrong_secret_is_reported_as_such_and_not_as_an_outage(settings, tmp_pat
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_secret="another" * 6)
 
     with pytest.raises(CommandError, match="not signed with this cluster's secret"):
-        said("backup", str(tmp_path / "backup"))
+        run_cluster_command("backup", str(tmp_path / "backup"))
     with pytest.raises(CommandError, match="not signed with this cluster's secret"):
-        said("status")
+        run_cluster_command("status")
 
 
 def test_backup_that_fails_to_fsync_leaves_no_file(tmp_path, monkeypatch):
@@ -142,7 +142,7 @@ def test_restore_derives_the_cluster_id_from_the_name_option(tmp_path, settings)
 
     def cluster_id(folder, *name):
         settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / folder)
-        said("restore", str(tmp_path / "backup"), *name)
+        run_cluster_command("restore", str(tmp_path / "backup"), *name)
         return json.loads((tmp_path / folder / "identity.json").read_text())["cluster_id"]
 
     assert cluster_id("left over") != cluster_id("a", "--name", "again") == cluster_id("b", "--name", "again")
@@ -156,7 +156,7 @@ def test_restore_is_refused_when_bootstrap_is_disabled(tmp_path, settings):
     )
 
     with pytest.raises(CommandError, match="the same CLUSTER_DISCOVERY_NODES"):
-        said("restore", str(tmp_path / "backup"))
+        run_cluster_command("restore", str(tmp_path / "backup"))
 
     assert not (tmp_path / "data").exists()
 
@@ -166,7 +166,7 @@ def test_restore_refuses_a_damaged_backup(tmp_path):
     file.write_bytes(os.urandom(100))
 
     with pytest.raises(CommandError, match="not a cluster backup"):
-        said("restore", str(file))
+        run_cluster_command("restore", str(file))
 
 
 def test_restore_refuses_a_non_empty_data_directory(tmp_path, settings):
@@ -176,7 +176,7 @@ def test_restore_refuses_a_non_empty_data_directory(tmp_path, settings):
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
 
     with pytest.raises(CommandError, match="not empty"):
-        said("restore", str(tmp_path / "backup"))
+        run_cluster_command("restore", str(tmp_path / "backup"))
 
 
 def test_restore_on_a_full_disk_reports_it_and_can_be_repeated(tmp_path, settings, monkeypatch):
@@ -186,9 +186,9 @@ def test_restore_on_a_full_disk_reports_it_and_can_be_repeated(tmp_path, setting
     with monkeypatch.context() as full:
         full.setattr(DataDirectory, "create", Mock(side_effect=DiskFull("no room")))
         with pytest.raises(CommandError, match="no room"):
-            said("restore", str(tmp_path / "backup"))
+            run_cluster_command("restore", str(tmp_path / "backup"))
 
-    assert said("restore", str(tmp_path / "backup"))
+    assert run_cluster_command("restore", str(tmp_path / "backup"))
 
 
 def test_restore_accepts_a_directory_with_only_lost_and_found(tmp_path, settings):
@@ -196,7 +196,7 @@ def test_restore_accepts_a_directory_with_only_lost_and_found(tmp_path, settings
     (tmp_path / "backup").write_bytes(packed(Machine().snapshot()))
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_data_dir=tmp_path / "data")
 
-    said("restore", str(tmp_path / "backup"))
+    run_cluster_command("restore", str(tmp_path / "backup"))
 
     assert (tmp_path / "data" / "identity.json").exists()
 
@@ -205,7 +205,7 @@ def test_restore_accepts_a_directory_with_only_lost_and_found(tmp_path, settings
 def test_inspect_journal_reads_the_journal_of_a_running_node(live_node):
     registered()
 
-    lines = said("inspect-journal", str(live_node.folder / "n0"))
+    lines = run_cluster_command("inspect-journal", str(live_node.folder / "n0"))
 
     assert any("SessionRegister" in line["commands"] for line in lines)
     assert not any("undecodable" in line["commands"] for line in lines)
@@ -214,9 +214,9 @@ def test_inspect_journal_reads_the_journal_of_a_running_node(live_node):
 
 def test_inspect_journal_fails_without_a_folder_or_a_journal(tmp_path):
     with pytest.raises(CommandError, match="there is no folder"):
-        said("inspect-journal", str(tmp_path / "mistyped"))
+        run_cluster_command("inspect-journal", str(tmp_path / "mistyped"))
     with pytest.raises(CommandError, match="there is no journal"):
-        said("inspect-journal", str(tmp_path))
+        run_cluster_command("inspect-journal", str(tmp_path))
 
 
 def journal_in(folder, *, changed_vote):
@@ -248,11 +248,13 @@ def test_json_flag_is_accepted_before_the_subcommand(tmp_path):
 
     call_command("cluster", "--json", "inspect-journal", folder, stdout=out)
 
-    assert [json.loads(line) for line in out.getvalue().splitlines()] == said("inspect-journal", folder)
+    assert [json.loads(line) for line in out.getvalue().splitlines()] == run_cluster_command(
+        "inspect-journal", folder
+    )
 
 
 def test_inspect_journal_succeeds_on_a_torn_tail(tmp_path):
-    assert said("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"
+    assert run_cluster_command("inspect-journal", journal_in(tmp_path, changed_vote=3))[-1]["kind"] == "torn"
 
 
 @pytest.mark.parametrize("changed_vote", [9, 2], ids=["intact", "damaged"])
@@ -275,14 +277,14 @@ def test_inspect_journal_exits_quietly_on_a_broken_pipe(tmp_path, changed_vote):
 
 
 @pytest.fixture
-def believes(live_node, monkeypatch):
+def fake_status(live_node, monkeypatch):
     """A function that fakes the status of n0, the only node that responds.
 
     It takes n0's role, and a (role, seconds since last seen) pair for each other member.
     """
     seen = node_client().status()
 
-    def tell(role, *others):
+    def set_status(role, *others):
         members = [
             {"id": f"n{number}", "address": "", "role": its, "match_index": 0, "lag": 0, "last_seen_s": ago_s}
             for number, (its, ago_s) in enumerate([(role, 0.0), *others])
@@ -291,14 +293,14 @@ def believes(live_node, monkeypatch):
         status = seen | {"node_id": "n0", "role": role, "leader": leader, "members": members, "stuck_s": 0.0}
         monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": status})
 
-    return tell
+    return set_status
 
 
-def test_snapshot_fails_if_a_member_does_not_confirm_it(believes, monkeypatch):
+def test_snapshot_fails_if_a_member_does_not_confirm_it(fake_status, monkeypatch):
     monkeypatch.setattr(node_client(), "snapshot", lambda: [{"node_id": "n0", "applied_index": 7}])
-    believes("leader")
-    assert len(said("snapshot")) == 1
-    believes("leader", ("follower", 600.0))
+    fake_status("leader")
+    assert len(run_cluster_command("snapshot")) == 1
+    fake_status("leader", ("follower", 600.0))
     out = StringIO()
 
     with pytest.raises(CommandError, match="not confirmed by n1"):
@@ -309,13 +311,13 @@ def test_snapshot_fails_if_a_member_does_not_confirm_it(believes, monkeypatch):
 
 @pytest.mark.parametrize(("target", "is_unknown"), [("n1", True), ("n2", False), ("nobody", False)])
 def test_unanswered_transfer_is_unknown_only_if_the_target_could_lead(
-    believes, monkeypatch, target, is_unknown
+    fake_status, monkeypatch, target, is_unknown
 ):
-    believes("leader", ("follower", 0.1), ("follower", 600.0))
+    fake_status("leader", ("follower", 0.1), ("follower", 600.0))
     monkeypatch.setattr(node_client(), "transfer", Mock(side_effect=NotAvailable("no answer")))
 
     with pytest.raises(CommandError) as failed:
-        said("transfer", target)
+        run_cluster_command("transfer", target)
 
     assert ("not known whether" in str(failed.value)) is is_unknown
 
@@ -323,13 +325,13 @@ def test_unanswered_transfer_is_unknown_only_if_the_target_could_lead(
 @pytest.mark.parametrize(
     "arguments", [("transfer", "n0"), ("remove", "n0"), ("add", "n2", "host:1")], ids=str
 )
-def test_change_that_cannot_reach_the_leader_points_to_the_node_urls(believes, monkeypatch, arguments):
-    believes("follower", ("leader", None))
+def test_change_that_cannot_reach_the_leader_points_to_the_node_urls(fake_status, monkeypatch, arguments):
+    fake_status("follower", ("leader", None))
     for change in ("transfer", "remove_member", "add_member"):
         monkeypatch.setattr(node_client(), change, Mock(side_effect=NotAvailable("not the leader")))
 
     with pytest.raises(CommandError, match=r"not the leader\n.*CLUSTER_NODE_URLS"):
-        said(*arguments)
+        run_cluster_command(*arguments)
 
 
 @pytest.mark.parametrize(
@@ -341,9 +343,9 @@ def test_change_that_cannot_reach_the_leader_points_to_the_node_urls(believes, m
     ],
 )
 def test_transfer_to_an_ineligible_member_is_refused_with_the_reason(
-    believes, monkeypatch, admin_client, target, status, reason
+    fake_status, monkeypatch, admin_client, target, status, reason
 ):
-    believes("leader", ("learner", 0.1), ("follower", 600.0))
+    fake_status("leader", ("learner", 0.1), ("follower", 600.0))
     monkeypatch.setattr(node_client(), "transfer", Mock(side_effect=NotAvailable("what each node said")))
 
     answer = admin_client.post("/api/v1/cluster/transfer-leadership", {"node_id": target}, "application/json")
@@ -351,7 +353,7 @@ def test_transfer_to_an_ineligible_member_is_refused_with_the_reason(
     assert answer.status_code == status
     assert reason in answer.json()["detail"]
     with pytest.raises(CommandError, match=reason):
-        said("transfer", target)
+        run_cluster_command("transfer", target)
 
 
 @pytest.mark.parametrize(
@@ -363,9 +365,9 @@ def test_transfer_to_an_ineligible_member_is_refused_with_the_reason(
     ],
 )
 def test_outage_right_after_a_cluster_change_gives_an_unknown_outcome(
-    believes, monkeypatch, admin_client, method, path, body, change
+    fake_status, monkeypatch, admin_client, method, path, body, change
 ):
-    believes("leader", ("follower", 0.1))
+    fake_status("leader", ("follower", 0.1))
     silent = Mock(side_effect=NotAvailable("no answer"))
     monkeypatch.setattr(
         node_client(), change, lambda *_: monkeypatch.setattr(node_client(), "statuses", silent)
@@ -378,8 +380,8 @@ def test_outage_right_after_a_cluster_change_gives_an_unknown_outcome(
     assert answer.json()["outcome"] == "unknown"
 
 
-def test_transfer_without_a_target_picks_a_reachable_follower(believes, monkeypatch, admin_client):
-    believes("leader", ("follower", 600.0), ("follower", 0.1))
+def test_transfer_without_a_target_picks_a_reachable_follower(fake_status, monkeypatch, admin_client):
+    fake_status("leader", ("follower", 600.0), ("follower", 0.1))
     monkeypatch.setattr(node_client(), "transfer", transfer := Mock())
 
     admin_client.post("/api/v1/cluster/transfer-leadership", {}, "application/json")
@@ -387,24 +389,26 @@ def test_transfer_without_a_target_picks_a_reachable_follower(believes, monkeypa
     transfer.assert_called_once_with("n2")
 
 
-def test_member_lag_is_shown_only_when_a_leader_reports_it(believes, admin_client):
+def test_member_lag_is_shown_only_when_a_leader_reports_it(fake_status, admin_client):
     page, zero = reverse("admin:coordination_projectionstate_changelist"), '<td class="end num">0</td>'
-    believes("leader", ("follower", 0.1))
-    assert [member["lag"] for member in said("members")] == [0, 0]
+    fake_status("leader", ("follower", 0.1))
+    assert [member["lag"] for member in run_cluster_command("members")] == [0, 0]
     assert zero in admin_client.get(page).text
 
-    believes("candidate", ("follower", None))
+    fake_status("candidate", ("follower", None))
 
-    assert [(member["match_index"], member["lag"]) for member in said("members")] == [(None, None)] * 2
+    assert [(member["match_index"], member["lag"]) for member in run_cluster_command("members")] == [
+        (None, None)
+    ] * 2
     assert zero not in admin_client.get(page).text
 
 
-def test_only_the_leader_reports_an_unreachable_majority(believes):
+def test_only_the_leader_reports_an_unreachable_majority(fake_status):
     """A follower is only ever in contact with the leader."""
-    believes("follower", ("leader", None), *[("follower", None)] * 3)
+    fake_status("follower", ("leader", None), *[("follower", None)] * 3)
     assert (
         sentence_of(services.cluster_status()) == "Healthy: n1 is the leader. Member status is unavailable."
     )
 
-    believes("leader", ("follower", 0.1), *[("follower", None)] * 3)
+    fake_status("leader", ("follower", 0.1), *[("follower", None)] * 3)
     assert services.cluster_status().trouble == "the leader cannot reach a majority of the nodes"

@@ -217,7 +217,7 @@ def all_completed(workers: list[Worker]) -> int:
     return sum(len(worker.completed) for worker in workers)
 
 
-def at_work_through(fault: Callable[[], object], cluster: Cluster, servers: Servers) -> list[Worker]:
+def run_workers_through(fault: Callable[[], object], cluster: Cluster, servers: Servers) -> list[Worker]:
     """Run three workers through `fault` and a fourth after it, and return them once they have finished."""
     *early, late = (worker_on(cluster, servers, tasks) for tasks in (25, 25, 25, 10))
     for worker in early:
@@ -230,11 +230,11 @@ def at_work_through(fault: Callable[[], object], cluster: Cluster, servers: Serv
 def test_no_acknowledged_write_is_lost_or_doubled_when_the_leader_dies_or_hangs(servers, cluster):
     gaps_before = query(servers, GAPS)
     killed = cluster.leader()
-    workers = at_work_through(killed.kill, cluster, servers)
+    workers = run_workers_through(killed.kill, cluster, servers)
     killed.start()
     cluster.wait_until_ready()
     paused = cluster.leader()
-    workers += at_work_through(lambda: paused.signal(signal.SIGSTOP), cluster, servers)
+    workers += run_workers_through(lambda: paused.signal(signal.SIGSTOP), cluster, servers)
     paused.signal(signal.SIGCONT)
     cluster.wait_until_ready()
 

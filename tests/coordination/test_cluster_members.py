@@ -12,7 +12,7 @@ from coordination.errors import NotFound, RejectedError
 from coordination.log.client import NodeClient
 from coordination.machine import commands
 from tests.cluster import Cluster, NodeProcess, pointed_at
-from tests.coordination.test_cluster_command import said
+from tests.coordination.test_cluster_command import run_cluster_command
 from tests.log.net import free_ports
 from tests.polling import eventually
 
@@ -68,17 +68,17 @@ def test_added_member_becomes_a_voter_and_counts_towards_the_majority(cluster):
     eventually(lambda: status_of(cluster, new).get("role") == "joining", "it waits", 60)
     eventually(lambda: "not_a_member_yet" in new.log, "it says what is to be done", 20)
 
-    added = {member["id"]: member for member in said("add", "a-new-one", new.raft)}
+    added = {member["id"]: member for member in run_cluster_command("add", "a-new-one", new.raft)}
 
     assert added["a-new-one"]["role"] in ("learner", "follower", "joining")
     eventually(lambda: roles(cluster, cluster.leader()).get("a-new-one") == "follower", what="it votes")
-    assert said("add", "a-new-one", new.raft)  # adding is idempotent
+    assert run_cluster_command("add", "a-new-one", new.raft)  # adding is idempotent
     with pytest.raises(CommandError, match="is a member already"):
-        said("add", "a-new-one", "127.0.0.1:9")
+        run_cluster_command("add", "a-new-one", "127.0.0.1:9")
     with pytest.raises(RejectedError, match="another member's address"):
         services.add_member("another", new.raft)
     removed = next(node for node in cluster.nodes if node is not new and node is not cluster.leader())
-    said("remove", removed.node_id)
+    run_cluster_command("remove", removed.node_id)
     gone = next(node for node in cluster.nodes if node not in (new, removed))
     gone.kill()  # a majority of the three members now needs the new one
     write(cluster.client(*(node for node in cluster.nodes if node is not gone)), 1000)
@@ -89,7 +89,7 @@ def test_removed_leader_hands_over_and_disrupts_no_term_after_a_restart(cluster)
     old = cluster.leader()
     others = [node for node in cluster.nodes if node is not old]
 
-    left = said("remove", old.node_id)
+    left = run_cluster_command("remove", old.node_id)
 
     assert {member["id"] for member in left} == {node.node_id for node in others}
     eventually(lambda: status_of(cluster, old)["role"] == "removed", what="it knows")
@@ -102,7 +102,7 @@ def test_removed_leader_hands_over_and_disrupts_no_term_after_a_restart(cluster)
     assert status_of(cluster, others[0])["term"] == term
     with pytest.raises(NotFound):
         services.remove_member(old.node_id)
-    said("add", old.node_id, old.raft)  # it can rejoin without being wiped
+    run_cluster_command("add", old.node_id, old.raft)  # it can rejoin without being wiped
     eventually(lambda: status_of(cluster, old)["role"] == "follower", "it is a member again", 30)
 
 
@@ -117,7 +117,7 @@ def test_removal_that_would_lose_the_majority_is_refused(cluster):
     eventually(lambda: _is_refused(alive.node_id), what="a refusal")
 
     assert len(roles(cluster, leader)) == 3
-    said("remove", dead.node_id)  # removing the dead member is allowed
+    run_cluster_command("remove", dead.node_id)  # removing the dead member is allowed
     assert set(roles(cluster, leader)) == {leader.node_id, alive.node_id}
 
 
@@ -139,7 +139,7 @@ def test_snapshot_command_makes_every_node_take_a_snapshot(cluster):
     for number in range(10):
         write(cluster.client(), number)
 
-    taken = said("snapshot")
+    taken = run_cluster_command("snapshot")
 
     assert {one["node_id"] for one in taken} == {node.node_id for node in cluster.nodes}
     eventually(
@@ -162,7 +162,7 @@ def test_leader_transfers_leadership_on_a_graceful_stop(cluster):
 
 
 def test_members_are_listed_with_their_advertised_addresses(cluster):
-    shown = {member["id"]: member["address"] for member in said("members")}
+    shown = {member["id"]: member["address"] for member in run_cluster_command("members")}
 
     assert shown == {node.node_id: node.raft for node in cluster.nodes}
 

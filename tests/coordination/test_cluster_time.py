@@ -50,7 +50,7 @@ def status_of(client: NodeClient, name: str) -> str:
     return next((str(session.status) for session in found if session.session_name == name), "not seen yet")
 
 
-class Heart:
+class Heartbeater:
     """A thread that sends one session's heartbeats to whichever node responds, as an agent does."""
 
     def __init__(self, client: NodeClient, name: str, token: int) -> None:
@@ -87,7 +87,7 @@ def test_leader_paused_for_longer_than_a_lease_expires_no_healthy_session(cluste
     others = [node for node in cluster.nodes if node is not leader]
     name = "through-the-stop"
     token = register(cluster.client(), name)
-    with Heart(cluster.client(*others), name, token) as heart:
+    with Heartbeater(cluster.client(*others), name, token) as heartbeater:
         leader.signal(signal.SIGSTOP)
         try:
             eventually(lambda: _leads(cluster, others), "another leader", 20)
@@ -97,7 +97,7 @@ def test_leader_paused_for_longer_than_a_lease_expires_no_healthy_session(cluste
             leader.signal(signal.SIGCONT)
         cluster.wait_until_ready()
         eventually(lambda: status_of(cluster.client(leader), name) == "idle", what="it at the old leader")
-        assert heart.refused == []
+        assert heartbeater.refused == []
 
     assert status_of(cluster.client(*others), name) == "idle"
 
@@ -119,11 +119,11 @@ def test_whole_cluster_paused_for_longer_than_a_lease_expires_no_session(cluster
         for node in cluster.nodes:
             node.signal(signal.SIGCONT)
 
-    with Heart(cluster.client(), name, token) as heart:
+    with Heartbeater(cluster.client(), name, token) as heartbeater:
         cluster.wait_until_ready()
-        eventually(lambda: heart.accepted >= 2 or heart.refused, "heartbeats after the pause", 30)
+        eventually(lambda: heartbeater.accepted >= 2 or heartbeater.refused, "heartbeats after the pause", 30)
         eventually(lambda: status_of(cluster.client(), name) == "idle", what="its session")
-        assert heart.refused == []
+        assert heartbeater.refused == []
 
 
 def test_session_without_heartbeats_expires(cluster):

@@ -19,7 +19,7 @@ ALICE, BOB, ADMIN = "1", "2", ""
 
 
 class Node:
-    """A node whose replica lags by the commands in `committed` and `on_its_way`.
+    """A node whose replica lags by the commands in `committed` and `in_flight`.
 
     Both lists are applied before the next proposal, but a linearizable read applies only `committed`.
     """
@@ -27,7 +27,7 @@ class Node:
     def __init__(self) -> None:
         self.replica = Replica(Policy())
         self.committed: list[c.AnyCommand] = []
-        self.on_its_way: list[c.AnyCommand] = []
+        self.in_flight: list[c.AnyCommand] = []
         self.reads = 0
         self.has_leader = True
         self._interface = NodeInterface(
@@ -50,11 +50,11 @@ class Node:
         answer(Committed(0) if self.has_leader else NotApplied("no leader"))
 
     def propose(self, payload, answer) -> None:
-        self.apply(*self.committed, *self.on_its_way)
-        self.committed, self.on_its_way = [], []
+        self.apply(*self.committed, *self.in_flight)
+        self.committed, self.in_flight = [], []
         answer(Committed(self.replica.apply(payload)))
 
-    async def told(self, *asked: tuple[str, c.AnyCommand]) -> list[str]:
+    async def submit(self, *asked: tuple[str, c.AnyCommand]) -> list[str]:
         """Submit (owner, command) pairs in one POST, and return `done` or the rejection code for each."""
         post = protocol.Submit([command for _, command in asked], owners=[owner for owner, _ in asked])
         outcomes = await self._interface._outcomes(protocol.decode_submit(protocol.encode(post)))
@@ -84,18 +84,18 @@ def claim_of(task_id: str) -> list[c.AnyCommand]:
 async def test_each_command_in_a_post_is_checked_against_its_own_owner(node):
     node.apply(register(ALICE))
 
-    told = await node.told((ALICE, HEARTBEAT), (BOB, HEARTBEAT), (ADMIN, HEARTBEAT))
+    codes = await node.submit((ALICE, HEARTBEAT), (BOB, HEARTBEAT), (ADMIN, HEARTBEAT))
 
-    assert told == ["done", "lease-expired", "done"]
+    assert codes == ["done", "lease-expired", "done"]
 
 
 async def test_owners_valid_commands_need_no_linearizable_read(node):
     node.apply(register(ALICE), *claim_of("t"))
     many = c.TasksComplete(tasks=(c.HeldTask(task_id="t", claim_token=3),))
 
-    told = await node.told((ALICE, register(ALICE, 1)), (ALICE, HEARTBEAT), (ALICE, many))
+    codes = await node.submit((ALICE, register(ALICE, 1)), (ALICE, HEARTBEAT), (ALICE, many))
 
-    assert (told, node.reads) == (["done"] * 3, 0)
+    assert (codes, node.reads) == (["done"] * 3, 0)
 
 
 async def test_locks_and_enqueues_skip_the_ownership_check(node, monkeypatch):
@@ -103,70 +103,70 @@ async def test_locks_and_enqueues_skip_the_ownership_check(node, monkeypatch):
     task, _ = claim_of("t")
     monkeypatch.setattr(node.replica, "read", None)
 
-    assert await node.told((ALICE, lock), (ALICE, task)) == ["done", "done"]
+    assert await node.submit((ALICE, lock), (ALICE, task)) == ["done", "done"]
 
 
 @pytest.mark.parametrize(("owner", "expected"), [(ALICE, "done"), (BOB, "lease-expired")])
 async def test_lagging_node_catches_up_before_it_checks_a_token(node, owner, expected):
     node.committed = [register(ALICE)]
 
-    assert await node.told((owner, HEARTBEAT)) == [expected]
+    assert await node.submit((owner, HEARTBEAT)) == [expected]
 
 
 async def test_lagging_node_without_a_leader_raises_not_available(node):
     node.has_leader = False
 
     with pytest.raises(NotAvailable):
-        await node.told((BOB, HEARTBEAT))
+        await node.submit((BOB, HEARTBEAT))
 
 
 async def test_lease_token_guessed_before_its_grant_is_refused(node):
-    node.on_its_way = [register(ALICE)]
+    node.in_flight = [register(ALICE)]
 
-    assert await node.told((BOB, HEARTBEAT), (BOB, register(BOB, 1))) == ["lease-expired", "conflict"]
+    assert await node.submit((BOB, HEARTBEAT), (BOB, register(BOB, 1))) == ["lease-expired", "conflict"]
 
 
 async def test_claim_token_guessed_before_its_grant_is_refused(node):
     node.apply(register(ALICE))
-    node.on_its_way = claim_of("t")
+    node.in_flight = claim_of("t")
 
-    assert await node.told((BOB, c.TaskComplete(task_id="t", claim_token=3))) == ["stale-token"]
-    assert await node.told((ALICE, c.TaskComplete(task_id="t", claim_token=3))) == ["done"]
+    assert await node.submit((BOB, c.TaskComplete(task_id="t", claim_token=3))) == ["stale-token"]
+    assert await node.submit((ALICE, c.TaskComplete(task_id="t", claim_token=3))) == ["done"]
 
 
 async def test_ownerless_session_stays_open_to_all_after_a_user_resumes_it(node):
     node.apply(register(""))
 
-    assert await node.told((BOB, register(BOB, 1))) == ["done"]
-    assert await node.told((ALICE, HEARTBEAT)) == ["done"]
+    assert await node.submit((BOB, register(BOB, 1))) == ["done"]
+    assert await node.submit((ALICE, HEARTBEAT)) == ["done"]
 
 
 async def test_tokenless_deregistration_does_not_end_a_later_lease(node):
     node.apply(register(BOB))
-    node.on_its_way = [GOODBYE, register(ALICE)]
+    node.in_flight = [GOODBYE, register(ALICE)]
 
-    assert await node.told((BOB, GOODBYE)) == ["lease-expired"]
+    assert await node.submit((BOB, GOODBYE)) == ["lease-expired"]
 
 
 async def test_previous_owner_cannot_fail_the_new_session_at_a_lagging_node(node):
     node.apply(register(BOB))
     node.committed = [GOODBYE, register(ALICE)]
 
-    assert await node.told((BOB, c.SessionFailure(session_name="s"))) == ["lease-expired"]
+    assert await node.submit((BOB, c.SessionFailure(session_name="s"))) == ["lease-expired"]
 
 
 async def test_previous_owner_cannot_fail_a_session_whose_registration_is_in_flight(node):
     node.apply(register(BOB), GOODBYE)
-    node.on_its_way = [register(ALICE)]
+    node.in_flight = [register(ALICE)]
 
-    assert await node.told((BOB, c.SessionFailure(session_name="s"))) == ["lease-expired"]
+    assert await node.submit((BOB, c.SessionFailure(session_name="s"))) == ["lease-expired"]
 
 
 async def test_retry_gets_its_first_outcome_after_the_name_changed_owner(node):
     failure = c.SessionFailure(request_id=b"r" * 16, session_name="s")
     node.apply(register(BOB), failure, GOODBYE, register(ALICE))
 
-    assert await node.told((BOB, failure)) == ["done"]
+    assert await node.submit((BOB, failure)) == ["done"]
 
 
 async def test_post_without_owners_from_an_older_web_process_is_accepted(node):

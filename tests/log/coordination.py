@@ -22,18 +22,18 @@ LOCKS = ("k1", "k2")
 CHECK_EVERY = 10
 
 
-def drawn(chance: random.Random, state: State) -> AnyCommand:
+def random_command(rng: random.Random, state: State) -> AnyCommand:
     """Return a random command that is likely to succeed in `state`."""
-    name, key = chance.choice(NAMES), chance.choice(LOCKS)
+    name, key = rng.choice(NAMES), rng.choice(LOCKS)
     session, lock = state.session_named(name), state.locks.get(key)
     lease = session.lease_token if session is not None else 0
     owner, fence = (lock.owner_id, lock.fencing_token) if lock is not None else (name, 0)
     claims = [(task.task_id, task.claim.token) for task in state.tasks.values() if task.claim is not None]
-    task_id, claim = chance.choice(sorted(claims) or [("none", 0)])
-    claim -= chance.random() < 0.1  # sometimes use a stale token
-    new, request = f"t{chance.getrandbits(64)}", chance.randbytes(16)
-    term = state.term + (chance.random() < 0.1)
-    wishes: list[AnyCommand] = [
+    task_id, claim = rng.choice(sorted(claims) or [("none", 0)])
+    claim -= rng.random() < 0.1  # sometimes use a stale token
+    new, request = f"t{rng.getrandbits(64)}", rng.randbytes(16)
+    term = state.term + (rng.random() < 0.1)
+    candidates: list[AnyCommand] = [
         commands.SessionRegister(
             session_id=f"id-{name}",
             session_name=name,
@@ -47,9 +47,9 @@ def drawn(chance: random.Random, state: State) -> AnyCommand:
         commands.TaskFail(request_id=request, task_id=task_id, claim_token=claim, error="no"),
         commands.LockAcquire(request_id=request, lock_key=key, owner_id=name, ttl_ms=5_000, wait_ms=4_000),
         commands.LockRelease(lock_key=key, owner_id=owner, fencing_token=fence),
-        commands.Tick(elapsed_ms=chance.choice([250, 1_000, 6_000]), term=term),
+        commands.Tick(elapsed_ms=rng.choice([250, 1_000, 6_000]), term=term),
     ]
-    return chance.choice(wishes)
+    return rng.choice(candidates)
 
 
 def has_overtaken_token(command: AnyCommand, state: State) -> bool:
@@ -70,21 +70,21 @@ class Projector:
     """
 
     def __init__(self) -> None:
-        self.told: list[Recorded] = []
+        self.events_seen: list[Recorded] = []
         self.places: dict[tuple[int, int], int] = {}
         self.rows: Rows = {}
         self.tokens: dict[tuple[str, str], int] = {}
 
     def read(self, recorded: Recorded) -> None:
-        place = self.places.setdefault((recorded.revision, recorded.sequence), len(self.told))
-        if place < len(self.told):
-            if self.told[place] != recorded:
-                raise Violation(f"two members tell {self.told[place]} and {recorded}")
+        place = self.places.setdefault((recorded.revision, recorded.sequence), len(self.events_seen))
+        if place < len(self.events_seen):
+            if self.events_seen[place] != recorded:
+                raise Violation(f"two members tell {self.events_seen[place]} and {recorded}")
             return
-        last = (self.told[-1].revision, self.told[-1].sequence) if self.told else (0, 0)
+        last = (self.events_seen[-1].revision, self.events_seen[-1].sequence) if self.events_seen else (0, 0)
         if (recorded.revision, recorded.sequence) not in ((last[0], last[1] + 1), (last[0] + 1, 0)):
             raise Violation(f"after event {last} came {recorded}")
-        self.told.append(recorded)
+        self.events_seen.append(recorded)
         event = recorded.event
         if isinstance(event, events.LockExpired):
             promised_ms = self.rows["lock", event.lock_key]["expires_ms"]
@@ -117,7 +117,7 @@ class Coordinating(SimMachine):
 
     def apply(self, payload: bytes) -> object:
         place = super().apply(payload)
-        command = drawn(random.Random(int(payload)), self.machine.state)
+        command = random_command(random.Random(int(payload)), self.machine.state)
         is_overtaken = has_overtaken_token(command, self.machine.state)
         applied = self.machine.apply(encode_batch(Batch(stamp_ms=len(self.history), commands=[command])))
         if is_overtaken and applied.events:

@@ -20,7 +20,7 @@ def begin(world: World) -> None:
     Also disable the timeout after which an isolated leader steps down, so that scenarios can use stale
     leaders.
     """
-    world.until(lambda: world.leader() is not None and all(map(world.is_whole, world.names)))
+    world.until(lambda: world.leader() is not None and all(map(world.is_admitted, world.names)))
     world.run(0.5)
     for name in world.names:
         world.members[name].live.conf.leaderFallbackTimeout = HELD_S
@@ -33,7 +33,7 @@ def elect(world: World, wanted: str, settle: float = 0.5, silent: tuple[str, ...
     for attempt in range(200):
         if replica._isLeader():
             break
-        hold(world, *(name for name in world.alive() if name != wanted))
+        suppress_elections(world, *(name for name in world.alive() if name != wanted))
         if attempt % 8 == 0:
             campaign(world, wanted)
         world.run(TICK_S)
@@ -49,13 +49,13 @@ def campaign(world: World, name: str) -> None:
     replica._campaign()
 
 
-def hold(world: World, *names: str) -> None:
+def suppress_elections(world: World, *names: str) -> None:
     """Keep these members from starting elections on their own."""
     for name in names:
         world.members[name].live._deadline = world.now + HELD_S
 
 
-def stand(world: World, *names: str) -> None:
+def expire_election_timers(world: World, *names: str) -> None:
     """Expire these members' election timeouts, so that they ask for votes on their next step."""
     for name in names:
         replica = world.members[name].live
@@ -135,7 +135,7 @@ def stale_acknowledgement(world: World) -> None:
     world.kill("n4")
     world.heal("n2", "n3", follower)
     world.heal("n3", follower)
-    stand(world, "n2", "n3", follower)
+    expire_election_timers(world, "n2", "n3", follower)
     world.run(4.0)
     world.restart(old)
     world.restart("n4")
@@ -150,7 +150,7 @@ def repeated_resend(world: World) -> None:
     world.run(0.1)
     world.kill("n1")
     world.start("n1")
-    hold(world, *world.names)
+    suppress_elections(world, *world.names)
     world.run(0.4)
     world.cut("n3", "n2")
     world.heal("n1", "n2")
@@ -159,7 +159,7 @@ def repeated_resend(world: World) -> None:
     world.cut("n1", "n2")
     propose(world, "n1", 20)
     world.run(0.3)  # each heartbeat probes at the end of the leader's log, which the follower lacks
-    hold(world, "n2", "n3")
+    suppress_elections(world, "n2", "n3")
     world.release("n1", "n2")
     step(world, "n2")
     world.release("n2", "n1", 1)  # the first rejection
@@ -174,7 +174,7 @@ def repeated_resend(world: World) -> None:
     world.run(0.1)
     world.kill("n1")
     world.heal("n3", "n2")
-    stand(world, "n2", "n3")
+    expire_election_timers(world, "n2", "n3")
     world.run(4.0)
     world.heal("n1", "n2", "n3")
     world.restart("n1")
@@ -187,7 +187,7 @@ def answer_rolls_back(world: World) -> None:
     world.cut("n3", "n1", "n2")
     world.run(0.1)
     world.cut("n1", "n2")
-    hold(world, "n2", "n3")
+    suppress_elections(world, "n2", "n3")
     world.release("n1", "n2")
     world.release("n2", "n1")
     for count in (2, 20):
@@ -203,7 +203,7 @@ def answer_rolls_back(world: World) -> None:
     world.run(0.1)
     world.kill("n1")
     world.heal("n3", "n2")
-    stand(world, "n2", "n3")
+    expire_election_timers(world, "n2", "n3")
     world.run(4.0)
     world.heal("n1", "n2", "n3")
     world.restart("n1")
@@ -265,7 +265,7 @@ def older_term_entry(world: World) -> None:
         step(world, "n3")
         if waiting and isinstance(waiting[0], wire.AppendEntries) and len(waiting[0].entries) > 1:
             break
-        hold(world, "n2", "n3")
+        suppress_elections(world, "n2", "n3")
         world.run(0.03)
     world.run(0.1)
     world.kill("n1")
@@ -273,8 +273,8 @@ def older_term_entry(world: World) -> None:
     world.members["n4"].is_paused = False
     world.start("n5")
     world.heal("n5", "n3", "n4")
-    hold(world, "n3", "n4")
-    stand(world, "n5")
+    suppress_elections(world, "n3", "n4")
+    expire_election_timers(world, "n5")
     world.run(3.0)
     world.restart("n1")
     world.restart("n2")
@@ -285,17 +285,17 @@ def second_vote(world: World) -> None:
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
-    hold(world, "n2", "n3")
+    suppress_elections(world, "n2", "n3")
     elect(world, "n2", 0.05, silent=("n1",))  # with n1's vote
     world.cut("n2", "n1")
     world.kill("n1")
     world.start("n1")
-    hold(world, "n1")
+    suppress_elections(world, "n1")
     world.run(0.3)
     world.heal("n3", "n1")
     campaign(world, "n3")
     world.run(0.1)  # n3 asks for n1's vote in the same term
-    hold(world, "n1", "n3")
+    suppress_elections(world, "n1", "n3")
     propose(world, "n2", 5)
     propose(world, "n3", 5)
     world.run(0.5)
@@ -324,7 +324,7 @@ def power_lost_after_answer(world: World) -> None:
     world.kill("n2", power=True)
     world.start("n2")
     world.heal("n3", "n1", "n2")
-    stand(world, "n2", "n3")
+    expire_election_timers(world, "n2", "n3")
     world.run(3.0)
     world.restart("n1")
 
@@ -363,7 +363,7 @@ def wiped_member_votes(world: World) -> None:
     world.heal("n3", "n2")
     world.start("n2")
     world.run(0.4)
-    stand(world, "n2", "n3")
+    expire_election_timers(world, "n2", "n3")
     world.run(3.0)
     world.heal("n1", "n2", "n3")
     world.restart("n1")
@@ -382,14 +382,14 @@ def older_copy_put_back(world: World) -> None:
     world.cut("n3", "n1", "n2")
     propose(world, "n1", 10)
     world.until(lambda: len(world.acked) == 10)
-    world.put_back("n2", copy)
+    world.restore_copy("n2", copy)
     world.run(0.1)
     world.start("n2")
     world.run(0.5)
     world.kill("n1")
     world.heal("n3", "n2")
     world.run(0.4)
-    stand(world, "n2", "n3")
+    expire_election_timers(world, "n2", "n3")
     world.run(3.0)
     world.heal("n1", "n2", "n3")
     world.restart("n1")
@@ -403,7 +403,7 @@ def older_copy_catches_up(world: World) -> None:
     copy = world.copy_of("n2")
     propose(world, "n1", 5)
     world.run(0.5)
-    world.put_back("n2", copy)
+    world.restore_copy("n2", copy)
     world.run(0.1)
     world.start("n2")
 
@@ -418,7 +418,7 @@ def two_wiped_at_once(world: World) -> None:
         world.wipe(name)
     for name in ("n4", "n5"):
         world.start(name)
-    world.until(lambda: world.is_whole("n4") and world.is_whole("n5"))
+    world.until(lambda: world.is_admitted("n4") and world.is_admitted("n5"))
     world.kill("n2")
     world.kill("n3", power=True)
     propose(world, "n1", 5)
@@ -448,7 +448,7 @@ def wiped_majority(world: World) -> None:
         world.heal(name, "n1", "n2")
     propose(world, "n1", 5)
     world.run(5.0)
-    assert not any(map(world.is_whole, lost)), "those that lost what was acknowledged were admitted"
+    assert not any(map(world.is_admitted, lost)), "those that lost what was acknowledged were admitted"
     for name in lost:
         world.kill(name)
         world.members[name].disk.files = directories[name]
@@ -466,7 +466,7 @@ def elected_and_wiped(world: World) -> None:
     world.cut("n4", "n1", "n2", "n3")
     world.cut("n5", "n1", "n2", "n3")
     world.run(0.2)
-    hold(world, *world.names)
+    suppress_elections(world, *world.names)
     campaign(world, "n4")  # starts the next term, with its own vote and n5's
     world.run(0.2)
     world.wipe("n5")
@@ -483,13 +483,13 @@ def elected_and_wiped(world: World) -> None:
     world.heal("n4", "n1", "n5")
     world.start("n4")
     world.run(2.0)
-    assert not world.is_whole("n5"), "its vote in the newer term is forgotten, and counts there"
-    hold(world, *world.names)
+    assert not world.is_admitted("n5"), "its vote in the newer term is forgotten, and counts there"
+    suppress_elections(world, *world.names)
     campaign(world, "n1")
     world.run(1.0)
     world.heal("n2", "n1", "n3")
     world.heal("n4", "n2", "n3")
-    stand(world, "n1", "n2", "n3")
+    expire_election_timers(world, "n1", "n2", "n3")
 
 
 def deposed_leader_reads(world: World) -> None:
@@ -574,13 +574,13 @@ def change(world: World, action: str, name: str) -> None:
     world.until(is_done)
 
 
-def joined(world: World, *names: str) -> None:
+def add_voters(world: World, *names: str) -> None:
     """Add these members and wait until they have caught up and become voters."""
     for name in names:
-        world.join(name, told_of=["n1"])
+        world.join(name, contacts=["n1"])
         change(world, "add", name)
         world.until(lambda name=name: name in world.membership().voters)
-        world.until(lambda name=name: world.is_whole(name))
+        world.until(lambda name=name: world.is_admitted(name))
 
 
 def member_added_during_partition(world: World) -> None:
@@ -588,7 +588,7 @@ def member_added_during_partition(world: World) -> None:
     begin(world)
     elect(world, "n1")
     world.cut("n3", "n1", "n2")
-    world.join("n4", told_of=["n2"])
+    world.join("n4", contacts=["n2"])
     change(world, "add", "n4")
     world.until(lambda: "n4" in world.membership().voters)
     propose(world, "n1", 10)
@@ -628,7 +628,7 @@ def two_changes_raced(world: World) -> None:
     change(world, "add", "n5")
     world.run(0.5)
     world.block("n1", "n2", "n3", "n4")
-    world.join("n5", told_of=["n1"])
+    world.join("n5", contacts=["n1"])
     # Only n1 and n5 know of the promotion.
     world.until(lambda: "n5" in world.members["n5"].live.members.voters)
     world.cut("n1", "n2", "n3", "n4")
@@ -675,7 +675,7 @@ def learners_alone(world: World) -> None:
     world.run(0.3)
     world.cut("n1", "n2", "n3")
     for name in ("n4", "n5"):
-        world.join(name, told_of=["n1"])
+        world.join(name, contacts=["n1"])
         world.cut(name, "n2", "n3")
     world.run(0.7)
     propose(world, "n1", 5)
@@ -696,13 +696,13 @@ def grown_then_restarted(world: World) -> None:
     """After growing from three members to five, two founders restarted with the old settings are no majority."""
     begin(world)
     elect(world, "n1")
-    joined(world, "n4", "n5")
+    add_voters(world, "n4", "n5")
     world.run(0.5)
     for name in ("n2", "n3"):
         world.kill(name)
         world.cut(name, "n1", "n4", "n5")
         world.start(name)
-    stand(world, "n2", "n3")
+    expire_election_timers(world, "n2", "n3")
     world.run(2.0)
     for name in ("n2", "n3"):
         if world.members[name].live._isLeader():
@@ -718,7 +718,7 @@ def members_in_a_snapshot(world: World) -> None:
     """The membership must survive the compaction of the journal entries that defined it."""
     begin(world)
     elect(world, "n1")
-    joined(world, "n4")
+    add_voters(world, "n4")
     for _ in range(4):
         propose(world, "n1", 20)
         world.run(0.5)
@@ -805,10 +805,10 @@ def replaced_member(world: World) -> None:
     world.until(lambda: len(world.acked) == 10)
     world.wipe("n3")
     change(world, "remove", "n3")
-    world.join("n3", told_of=["n1", "n2"])
+    world.join("n3", contacts=["n1", "n2"])
     world.run(0.5)
     assert world.members["n3"].live.role == JOINING
-    joined(world, "n3")
+    add_voters(world, "n3")
     world.kill("n2")
     propose(world, "n1", 5)
     world.until(lambda: len(world.acked) == 15)  # this majority needs the new n3
@@ -822,7 +822,7 @@ def promoted_unheard(world: World) -> None:
     """
     begin(world)
     change(world, "add", "n2")
-    world.join("n2", told_of=["n1"])
+    world.join("n2", contacts=["n1"])
     first, second = world.members["n1"], world.members["n2"]
     world.until(lambda: second.live.journal.last_index == first.live.journal.last_index)
     world.block("n1", "n2")

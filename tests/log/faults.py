@@ -26,20 +26,20 @@ DISKS = ("full", "slow_disk", "misdirected")
 
 
 def random_history(world: World, seconds: float = 10.0) -> None:
-    tell(world, seconds, FAULTS)
+    run_with_faults(world, seconds, FAULTS)
 
 
 def changing_history(world: World, seconds: float = 12.0) -> None:
     """Run a random history that also adds and removes members."""
-    tell(world, seconds, FAULTS + CHANGES)
+    run_with_faults(world, seconds, FAULTS + CHANGES)
 
 
 def hurt_disks(world: World, seconds: float = 12.0) -> None:
     """Run a random history with membership changes and disk faults: full, slow, and misdirected writes."""
-    tell(world, seconds, FAULTS + CHANGES + 3 * DISKS)
+    run_with_faults(world, seconds, FAULTS + CHANGES + 3 * DISKS)
 
 
-def tell(world: World, seconds: float, faults: tuple[str, ...]) -> None:
+def run_with_faults(world: World, seconds: float, faults: tuple[str, ...]) -> None:
     """Run random traffic for `seconds`, injecting faults drawn from `faults`."""
     world.until(lambda: world.leader() is not None)
     rng, end = world.rng, world.now + seconds
@@ -51,7 +51,7 @@ def tell(world: World, seconds: float, faults: tuple[str, ...]) -> None:
             if kind in CHANGES:
                 change(world, kind)
             elif kind in DISKS:
-                hurt_disk(world, kind)
+                inject_disk_fault(world, kind)
             else:
                 fault(world, kind)
 
@@ -101,7 +101,7 @@ def fault(world: World, kind: str) -> None:
         world.at(world.now + rng.uniform(0.1, 1.0), lambda: world.restart(name))
 
 
-def hurt_disk(world: World, kind: str) -> None:
+def inject_disk_fault(world: World, kind: str) -> None:
     rng = world.rng
     name = rng.choice([world.leader() or world.names[0], rng.choice(world.names)])
     disk, ends = world.members[name].disk, world.now + rng.uniform(0.2, 2.0)
@@ -143,7 +143,7 @@ def is_calm(world: World) -> bool:
         return False
     replica = world.members[leader].live
     return replica.members.index <= replica.raftCommitIndex and all(
-        world.is_whole(voter) for voter in replica.members.voters
+        world.is_admitted(voter) for voter in replica.members.voters
     )
 
 
@@ -158,8 +158,8 @@ def may_wipe(world: World, name: str) -> bool:
     if leader is None:
         return False
     replica, voters = world.members[leader].live, world.membership().voters
-    gone = {voter for voter in voters if not world.is_whole(voter)} | ({name} & voters)
-    is_held_back = any(world.held_by(other).place > replica.members.place for other in world.names)
+    gone = {voter for voter in voters if not world.is_admitted(voter)} | ({name} & voters)
+    is_held_back = any(world.membership_of(other).place > replica.members.place for other in world.names)
     is_settled = replica.members.index <= replica.raftCommitIndex and not is_held_back
     return is_settled and len(gone) <= (len(voters) - 1) // 2
 
@@ -174,10 +174,10 @@ def change(world: World, kind: str) -> None:
         name = rng.choice(outside)
         if kind == "add_wiped" and name in world.names:
             world.wipe(name)
-        told_of = rng.sample(world.names, rng.randint(1, len(world.names)))
+        contacts = rng.sample(world.names, rng.randint(1, len(world.names)))
         world.at(
             world.now + rng.uniform(0.0, 0.6),
-            lambda: world.join(name, told_of=[other for other in told_of if other != name]),
+            lambda: world.join(name, contacts=[other for other in contacts if other != name]),
         )
         world.change("add", name)
     elif kind == "remove" and len(membership.voters) > 2:

@@ -177,7 +177,7 @@ def clear_tail(patch: pytest.MonkeyPatch) -> None:
 def vote_without_log_check(patch: pytest.MonkeyPatch) -> None:
     """Grant votes without checking that the candidate's log is up to date."""
 
-    def generous(handler: Callable[..., None]) -> Callable[..., None]:
+    def ignoring_log_position(handler: Callable[..., None]) -> Callable[..., None]:
         def handle(self: Replica, node: object, term: int, message: wire.RequestVote | wire.PreVote) -> None:
             if isinstance(message, wire.RequestVote):
                 better: wire.Message = wire.RequestVote(message.term, 1 << 40, 1 << 40, message.transfer)
@@ -187,8 +187,8 @@ def vote_without_log_check(patch: pytest.MonkeyPatch) -> None:
 
         return handle
 
-    patch.setattr(Replica, "_on_request_vote", generous(Replica._on_request_vote))
-    patch.setattr(Replica, "_on_pre_vote", generous(Replica._on_pre_vote))
+    patch.setattr(Replica, "_on_request_vote", ignoring_log_position(Replica._on_request_vote))
+    patch.setattr(Replica, "_on_pre_vote", ignoring_log_position(Replica._on_pre_vote))
 
 
 def count_the_wiped(patch: pytest.MonkeyPatch) -> None:
@@ -311,14 +311,14 @@ def change_before_own_entry(patch: pytest.MonkeyPatch) -> None:
     """Let a new leader change the membership before it has committed an entry of its own term."""
     why_blocked = Replica._why_change_blocked
 
-    def hasty(self: Replica) -> str:
+    def without_own_entry(self: Replica) -> str:
         noop, self._noop = self._noop, 0
         try:
             return why_blocked(self)
         finally:
             self._noop = noop
 
-    patch.setattr(Replica, "_why_change_blocked", hasty)
+    patch.setattr(Replica, "_why_change_blocked", without_own_entry)
 
 
 def two_changes_at_once(patch: pytest.MonkeyPatch) -> None:
@@ -369,11 +369,11 @@ def accept_stale_token(patch: pytest.MonkeyPatch) -> None:
     """Accept any claim token for a claimed task, including a stale one."""
     held = tasks._held
 
-    def held_anyhow(state: State, task_id: str, claim_token: int) -> object:
+    def held_with_any_token(state: State, task_id: str, claim_token: int) -> object:
         task = state.tasks.get(task_id)
         return task if task is not None and task.claim is not None else held(state, task_id, claim_token)
 
-    patch.setattr(tasks, "_held", held_anyhow)
+    patch.setattr(tasks, "_held", held_with_any_token)
 
 
 def grant_held_lock(patch: pytest.MonkeyPatch) -> None:

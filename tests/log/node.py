@@ -23,16 +23,16 @@ from tests.log.machines import Items
 _lock = threading.Lock()
 
 
-def say(answer: dict[str, object]) -> None:
+def print_json(answer: dict[str, object]) -> None:
     with _lock:
         sys.stdout.write(json.dumps(answer) + "\n")
         sys.stdout.flush()
 
 
-def answering(request: dict[str, object]):
+def callback_for(request: dict[str, object]):
     def answer(outcome: Outcome) -> None:
         value = outcome.result if isinstance(outcome, Committed) else outcome.reason
-        say({"id": request["id"], "outcome": type(outcome).__name__, "value": value})
+        print_json({"id": request["id"], "outcome": type(outcome).__name__, "value": value})
 
     return answer
 
@@ -44,19 +44,19 @@ def main() -> None:
     settings = MemberSettings(peers=peers, data_dir=Path(options.pop("data_dir")), **options)
     member = Member(settings, machine, on_stopped=lambda error: os._exit(3) if error else None)
     member.start()
-    say({"id": 0, "started": True})
+    print_json({"id": 0, "started": True})
     for line in sys.stdin:
         request = json.loads(line)
         if request["op"] == "propose":
-            member.propose(request["payload"].encode(), answering(request))
+            member.propose(request["payload"].encode(), callback_for(request))
         elif request["op"] == "read":
-            member.read_index(answering(request))
+            member.read_index(callback_for(request))
         elif request["op"] == "transfer":
-            member.transfer(request["to"], answering(request))
+            member.transfer(request["to"], callback_for(request))
         elif request["op"] == "status":
-            say({"id": request["id"], **asdict(member.status())})
+            print_json({"id": request["id"], **asdict(member.status())})
         else:
-            say({"id": request["id"], "items": [item.decode() for item in machine.items]})
+            print_json({"id": request["id"], "items": [item.decode() for item in machine.items]})
     member.stop()
 
 

@@ -36,7 +36,9 @@ def test_greeting_reports_history_once_the_member_has_voted(monkeypatch) -> None
     harness.replica.link_up("n3")
     harness.replica.step()
 
-    assert [told.history for _, told in harness.wire.sent if type(told) is wire.Greeting] == [True]
+    assert [messages.history for _, messages in harness.wire.sent if type(messages) is wire.Greeting] == [
+        True
+    ]
 
 
 def is_admitted(leader: Elected, instance: str = "wiped", **other: int) -> bool:

@@ -30,8 +30,8 @@ class LocalCluster:
     def move(self, name: str) -> None:
         (self._ports[name],) = free_ports(1)
 
-    def start(self, name: str, told_of: str, **values: object) -> Member:
-        peers = tuple(Peer(other, self.address(other)) for other in told_of if other != name)
+    def start(self, name: str, contacts: str, **values: object) -> Member:
+        peers = tuple(Peer(other, self.address(other)) for other in contacts if other != name)
         settings = MemberSettings(
             name,
             self._folder / name,

@@ -43,9 +43,9 @@ def test_installing_a_snapshot_keeps_the_log_tail_only_if_it_matches(
 ) -> None:
     following = with_a_tail(monkeypatch)
 
-    told = following.hear("n2", term, whole_snapshot(following, LAST + 1, term))
+    messages = following.hear("n2", term, whole_snapshot(following, LAST + 1, term))
 
-    assert wire.AppendAnswer(LAST + 2, True, 3, True, "") in told
+    assert wire.AppendAnswer(LAST + 2, True, 3, True, "") in messages
     assert (following.replica.journal.last_index, set(following.replica._voters)) == (last_index, voters)
 
 
@@ -73,7 +73,7 @@ def test_snapshot_from_a_deposed_leader_is_not_installed(monkeypatch) -> None:
 def test_proposal_covered_by_an_installed_snapshot_ends_as_unknown(monkeypatch) -> None:
     following = Following(monkeypatch)
     outcomes = following.ask(partial(following.replica.propose, b"ours"))
-    following.hear("n2", 1, wire.ForwardAnswer(following.told("n2")[-1].request_id, 0, 9, 1))
+    following.hear("n2", 1, wire.ForwardAnswer(following.sent_to("n2")[-1].request_id, 0, 9, 1))
 
     following.hear("n2", 1, whole_snapshot(following, 9, 1))
 
@@ -136,10 +136,10 @@ def test_idle_leader_replaces_a_damaged_snapshot_that_a_follower_needs(monkeypat
 
     for _ in range(2):
         leading.have_all()
-        told = leading.pass_time(leading.settings.append_period_s * 1.1)
+        messages = leading.pass_time(leading.settings.append_period_s * 1.1)
 
-    assert [chunk.index for chunk in told] == [last]
-    assert snapshot.decode(told[0].data, replica._cluster_id()).state == leading.machine.snapshot()
+    assert [chunk.index for chunk in messages] == [last]
+    assert snapshot.decode(messages[0].data, replica._cluster_id()).state == leading.machine.snapshot()
 
 
 def test_journal_growth_past_snapshot_bytes_triggers_one_snapshot(monkeypatch) -> None:

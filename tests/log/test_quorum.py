@@ -215,7 +215,9 @@ def test_member_being_removed_gets_heartbeats_but_not_the_removal_entry(monkeypa
 
     leading.ask(partial(leading.replica.remove_member, "n3"))
 
-    assert [len(message.entries) for message in leading.told() if type(message) is wire.AppendEntries] == [0]
+    assert [len(message.entries) for message in leading.sent_to() if type(message) is wire.AppendEntries] == [
+        0
+    ]
 
 
 @pytest.mark.parametrize("is_connected", [True, False], ids=["silent", "gone"])
@@ -244,7 +246,7 @@ def test_transfer_waits_for_the_target_to_catch_up_and_holds_back_proposals(monk
     elected.ask(partial(elected.replica.propose, b"waits"))
 
     elected.answered("n2")
-    assert wire.TimeoutNow(2) not in elected.told()
+    assert wire.TimeoutNow(2) not in elected.sent_to()
     assert wire.TimeoutNow(2) in elected.answered("n3")
     assert elected.replica.journal.last_index == last
 

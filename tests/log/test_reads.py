@@ -10,8 +10,8 @@ from coordination.log.contract import Committed, NotApplied
 from tests.log.test_step import LAST, Elected, Following, Leading
 
 
-def answers(told: list[wire.Message]) -> list[wire.ReadAnswer]:
-    return [message for message in told if isinstance(message, wire.ReadAnswer)]
+def answers(messages: list[wire.Message]) -> list[wire.ReadAnswer]:
+    return [message for message in messages if isinstance(message, wire.ReadAnswer)]
 
 
 @pytest.mark.parametrize(("size", "needed"), [(2, 1), (3, 1), (4, 2), (5, 2)])
@@ -45,9 +45,9 @@ def test_new_leaders_read_index_covers_its_own_first_entry(monkeypatch) -> None:
     elected.hear("n2", 2, wire.ReadRequest(7))
     outcomes = elected.ask(elected.replica.read)
 
-    told = elected.answered("n2", next_index=LAST + 1)
+    messages = elected.answered("n2", next_index=LAST + 1)
 
-    assert (answers(told), outcomes) == ([wire.ReadAnswer(7, LAST + 1)], [])
+    assert (answers(messages), outcomes) == ([wire.ReadAnswer(7, LAST + 1)], [])
 
 
 def test_deposed_leader_refuses_pending_and_new_reads(monkeypatch) -> None:
@@ -55,16 +55,16 @@ def test_deposed_leader_refuses_pending_and_new_reads(monkeypatch) -> None:
     leading.hear("n2", 2, wire.ReadRequest(7))
     outcomes = leading.ask(leading.replica.read)
 
-    told = leading.hear("n2", 3, wire.ReadRequest(8))
+    messages = leading.hear("n2", 3, wire.ReadRequest(8))
 
-    assert answers(told) == [wire.ReadAnswer(7, 0), wire.ReadAnswer(8, 0)]
+    assert answers(messages) == [wire.ReadAnswer(7, 0), wire.ReadAnswer(8, 0)]
     assert outcomes == [NotApplied("the leader changed")]
 
 
 def test_follower_read_completes_once_the_read_index_is_applied(monkeypatch) -> None:
     following = Following(monkeypatch)
     first, second = (following.ask(following.replica.read) for _ in range(2))
-    request, _ = (one for one in following.told("n2") if isinstance(one, wire.ReadRequest))
+    request, _ = (one for one in following.sent_to("n2") if isinstance(one, wire.ReadRequest))
 
     following.hear("n2", 1, wire.ReadAnswer(request.request_id, LAST + 1))
     assert first == []
@@ -77,7 +77,7 @@ def test_follower_read_fails_if_the_leader_cannot_confirm_it(monkeypatch) -> Non
     following = Following(monkeypatch)
     outcomes = following.ask(following.replica.read)
 
-    following.hear("n2", 1, wire.ReadAnswer(following.told("n2")[-1].request_id, 0))
+    following.hear("n2", 1, wire.ReadAnswer(following.sent_to("n2")[-1].request_id, 0))
 
     assert outcomes == [NotApplied("the member that was asked is no longer the leader")]
 
@@ -86,7 +86,7 @@ def test_forward_response_from_before_a_restart_does_not_settle_a_new_proposal(m
     """Otherwise the new command would be reported as not applied, and yet be applied."""
     following = Following(monkeypatch)
     following.ask(partial(following.replica.propose, b"before"))
-    refusal = wire.ForwardAnswer(following.told("n2")[-1].request_id, FAIL_REASON.NOT_LEADER, 0, 0)
+    refusal = wire.ForwardAnswer(following.sent_to("n2")[-1].request_id, FAIL_REASON.NOT_LEADER, 0, 0)
     following.restart()
     following.fill(LAST)
     outcomes = following.ask(partial(following.replica.propose, b"after"))

@@ -229,9 +229,9 @@ def test_member_that_lost_acknowledged_entries_goes_back_to_joining(
     harness.fill(8)
     harness.hear("n3", 3, wire.AppendEntries(3, 8, 8, 1, 1, []))
     before = harness.replica.identity
-    told = wire.Greeting(before.cluster_id, "instance", identity.MEMBER, True, "", FOUNDERS, acknowledged)
+    messages = wire.Greeting(before.cluster_id, "instance", identity.MEMBER, True, "", FOUNDERS, acknowledged)
 
-    harness.hear("n2", term, told)
+    harness.hear("n2", term, messages)
 
     stored = identity.load(harness.disk, "n1")
     assert (stored.standing, stored.instance == before.instance) == (standing, standing == identity.MEMBER)
@@ -399,7 +399,7 @@ def test_admission_for_another_instance_or_term_is_ignored() -> None:
         assert wiped.identity.standing == identity.JOINING
 
         world.unblock("n3", "n1")
-        world.until(lambda: world.is_whole("n2"))
+        world.until(lambda: world.is_admitted("n2"))
         world.judge()
 
 

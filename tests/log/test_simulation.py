@@ -143,7 +143,7 @@ def test_scripted_history_keeps_all_guarantees(name: str) -> None:
 
 def test_seed_replays_identically_across_processes() -> None:
     """The two processes have different hash seeds, so their sets of strings iterate in different orders."""
-    told = [
+    messages = [
         subprocess.run(
             [sys.executable, "-m", "tests.log.test_simulation", *SEEDS_TOLD],
             env=os.environ | {"PYTHONHASHSEED": order},
@@ -155,11 +155,11 @@ def test_seed_replays_identically_across_processes() -> None:
         for order in ("1", "2")
     ]
 
-    assert told[0] == told[1]
-    assert len(told[0].split()) == len(SEEDS_TOLD)
+    assert messages[0] == messages[1]
+    assert len(messages[0].split()) == len(SEEDS_TOLD)
 
 
-def told_by(seed: int) -> str:
+def trace_of(seed: int) -> str:
     """Play a seed and return a digest of everything that happened."""
     with World(seed, size_of(seed)) as world:
         (changing_history if seed % 2 else random_history)(world)
@@ -202,4 +202,4 @@ def test_out_of_order_detects_non_linearizable_calls() -> None:
 
 
 if __name__ == "__main__":
-    sys.stdout.write(" ".join(told_by(int(seed)) for seed in sys.argv[1:]))
+    sys.stdout.write(" ".join(trace_of(int(seed)) for seed in sys.argv[1:]))

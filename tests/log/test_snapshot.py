@@ -234,9 +234,9 @@ def test_out_of_order_chunk_is_ignored() -> None:
     incoming = IncomingSnapshot()
 
     incoming.add((7, 1), 6, 0, b"abc")
-    is_whole = incoming.add((7, 1), 6, 4, b"ef")
+    is_admitted = incoming.add((7, 1), 6, 4, b"ef")
 
-    assert not is_whole
+    assert not is_admitted
     assert bytes(incoming.data) == b"abc"
     assert incoming.add((7, 1), 6, 3, b"def")
 

@@ -51,14 +51,14 @@ class Following(ReplicaHarness):
         for peer in self.settings.peers:
             self.greeted(peer.node_id)
 
-    def told(self, peer: str = "n3") -> list[wire.Message]:
+    def sent_to(self, peer: str = "n3") -> list[wire.Message]:
         return [message for to, message in self.wire.sent if to == peer]
 
     def pass_time(self, seconds: float) -> list[wire.Message]:
         self.now += seconds
         self.wire.sent.clear()
         self.replica.step()
-        return self.told()
+        return self.sent_to()
 
 
 class Elected(Following):
@@ -101,7 +101,7 @@ class Leading(Elected):
     def have_all(self) -> list[wire.Message]:
         """Have n2 acknowledge all entries, and return the messages sent to n3 in that step."""
         self.hear("n2", 2, wire.AppendAnswer(self.replica.journal.last_index + 1, True, 1, True, ""))
-        return self.told()
+        return self.sent_to()
 
 
 @pytest.fixture
@@ -122,7 +122,7 @@ def test_leader_sends_entries_before_its_own_fsync(leading, monkeypatch) -> None
     sync = leading.replica.journal.sync
 
     def watched() -> bool:
-        sent_before_sync.extend(leading.told())
+        sent_before_sync.extend(leading.sent_to())
         return sync()
 
     monkeypatch.setattr(leading.replica.journal, "sync", watched)
@@ -165,16 +165,16 @@ def test_commit_index_is_sent_along_with_the_next_entries(leading) -> None:
 
     propose(leading)
 
-    entries = [message for message in leading.told() if message.entries]
+    entries = [message for message in leading.sent_to() if message.entries]
     assert [message.commit_index for message in entries] == [committed]
 
 
 def test_commit_of_a_forwarded_proposal_is_announced_at_once(leading) -> None:
     leading.hear("n3", 2, wire.Forward(1, b"theirs"))
 
-    told = leading.have_all()
+    messages = leading.have_all()
 
-    assert [message.commit_index for message in told] == [leading.replica.journal.last_index]
+    assert [message.commit_index for message in messages] == [leading.replica.journal.last_index]
 
 
 def test_leader_steps_down_when_it_hears_from_no_majority() -> None:
@@ -246,7 +246,7 @@ def test_no_message_is_sent_in_a_term_that_is_not_yet_persisted(monkeypatch) -> 
     """A sole voter elects itself within one step. If it crashed there, it would start the same term again."""
     with World(1, 1, quiet=True) as world:
         world.until(lambda: world.leader() == "n1")
-        world.join("n2", told_of=["n1"])
+        world.join("n2", contacts=["n1"])
         world.change("add", "n2")
         world.until(lambda: world.members["n2"].live.leader_id == "n1")
         world.block("n2", "n1")  # so that n2 stays a learner
@@ -270,7 +270,7 @@ def test_sole_voter_announces_no_commit_before_its_own_fsync() -> None:
     """After a crash, the learner would hold a committed entry that the leader lacks, and would stop."""
     with World(1, 1, quiet=True) as world:
         world.until(lambda: world.leader() == "n1")
-        world.join("n2", told_of=["n1"])
+        world.join("n2", contacts=["n1"])
         world.block("n2", "n1")
         world.change("add", "n2")
         leader, learner = world.members["n1"].live, world.members["n2"].live

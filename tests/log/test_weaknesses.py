@@ -282,10 +282,10 @@ def test_every_test_cited_in_the_docs_exists() -> None:
     paths = {path.name: str(path.relative_to(ROOT / "tests")) for path in (ROOT / "tests").rglob("test_*.py")}
     pages = [page.read_text() for page in (ROOT / "docs").glob("*.md")]
     tests = [found for page in pages for found in re.findall(r"(test_\w+\.py)::(\w+)", page)]
-    told = [
+    messages = [
         found for page in pages for found in re.findall(r"(histor|[Mm]utation)\w* ((?:`\w+`[, and]*)+)", page)
     ]
-    cases = [(kind, name) for kind, names in told for name in re.findall(r"`(\w+)`", names)]
+    cases = [(kind, name) for kind, names in messages for name in re.findall(r"`(\w+)`", names)]
 
     assert [test for test in tests if test[1] not in functions_in(paths[test[0]])] == []
     assert [case for case in cases if case[1] not in (DIRECTED if case[0] == "histor" else MUTATIONS)] == []

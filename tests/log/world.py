@@ -95,7 +95,7 @@ class SimFile:
         return len(self.durable) + len(self.pending)
 
     def write(self, data: bytes) -> None:
-        self._disk.take_room()
+        self._disk.require_space()
         self.pending += data
 
     def sync(self) -> None:
@@ -126,7 +126,7 @@ class SimDisk:
         self.crash_in: int | None = None
         self.full = self.sync_s = self.busy_s = 0.0
 
-    def take_room(self) -> None:
+    def require_space(self) -> None:
         if self.full and self._rng.random() < self.full:
             raise DiskFull("the simulated disk is full")
 
@@ -155,7 +155,7 @@ class SimDisk:
             if self._rng.random() < 0.7:
                 self.files[name] = SimFile(self, data[: self._rng.randint(0, len(data))])
 
-        self.take_room()
+        self.require_space()
         self.operation(half_done)
         self.files[name] = SimFile(self, data)
         return self.files[name]
@@ -165,7 +165,7 @@ class SimDisk:
             if self._rng.random() < 0.5:
                 self.files[name] = SimFile(self, data)
 
-        self.take_room()
+        self.require_space()
         self.operation(half_done)
         self.files[name] = SimFile(self, data)
 
@@ -347,11 +347,11 @@ class World:
         for connection, _ in self.peers[name]:
             self._reconnect(connection)
 
-    def join(self, name: str, *, told_of: list[str]) -> None:
-        """Start a new or returning member, configured to join the peers `told_of` instead of founding a cluster."""
+    def join(self, name: str, *, contacts: list[str]) -> None:
+        """Start a new or returning member, configured to join the peers `contacts` instead of founding a cluster."""
         if name not in self.names:
             self.names.append(name)
-        self.members[name].founders, self.members[name].may_found = [name, *told_of], False
+        self.members[name].founders, self.members[name].may_found = [name, *contacts], False
         self.restart(name)
 
     def kill(self, name: str, *, power: bool = False) -> None:
@@ -374,14 +374,14 @@ class World:
         """Return the durable contents of a member's directory, as a backup or volume snapshot would have them."""
         return {file_name: file.durable for file_name, file in self.members[name].disk.files.items()}
 
-    def put_back(self, name: str, copy: dict[str, bytes]) -> None:
+    def restore_copy(self, name: str, copy: dict[str, bytes]) -> None:
         """Kill a member and replace its directory with an earlier result of `copy_of`."""
         self.kill(name)
         member = self.members[name]
         member.disk.files = {file_name: SimFile(member.disk, data) for file_name, data in copy.items()}
         member.is_copy = True
 
-    def is_whole(self, name: str) -> bool:
+    def is_admitted(self, name: str) -> bool:
         """Return whether this member is admitted, so that it may count towards majorities."""
         files = self.members[name].disk.files
         if identity.FILE_NAME not in files:
@@ -389,7 +389,7 @@ class World:
         stored = msgspec.json.decode(files[identity.FILE_NAME].durable, type=identity.Identity)
         return stored.standing == identity.MEMBER
 
-    def held_by(self, name: str) -> Members:
+    def membership_of(self, name: str) -> Members:
         """Return this member's view of the membership, or its last view if it is down."""
         member = self.members[name]
         return member.held if member.replica is None else member.replica.members
@@ -733,5 +733,5 @@ class World:
                 raise Violation(
                     f"{name} ends with {len(member.machine.history)} commands, not {len(self.history)}"
                 )
-            if not self.is_whole(name):
+            if not self.is_admitted(name):
                 raise Violation(f"{name} was never admitted")

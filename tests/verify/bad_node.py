@@ -16,11 +16,11 @@ def stale_token() -> None:
 
     held = tasks._held
 
-    def held_anyhow(state, task_id, claim_token):
+    def held_with_any_token(state, task_id, claim_token):
         task = state.tasks.get(task_id)
         return task if task is not None and task.claim is not None else held(state, task_id, claim_token)
 
-    tasks._held = held_anyhow
+    tasks._held = held_with_any_token
     locks._is_holder = lambda lock, owner_id, fencing_token: True
 
 

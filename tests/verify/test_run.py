@@ -49,13 +49,13 @@ def broken(verdict: dict[str, Any]) -> set[str]:
 
 @pytest.mark.timeout(TIMEOUT_S)
 def test_verify_passes_under_leader_kills_and_pauses(tmp_path: Path) -> None:
-    code, verdict, told = run(
+    code, verdict, output = run(
         *("manage.py", "verify", "--nodes", "3", "--minutes", "0.3", "--seed", "35", "--json"),
         *("--faults", "kill-leader,pause,rolling", "--network", "proxies"),
         GAIA_DATA_DIR=str(tmp_path),
     )
 
-    assert (code, broken(verdict), verdict["held"]) == (0, set(), True), told
+    assert (code, broken(verdict), verdict["held"]) == (0, set(), True), output
     assert {fault["kind"] for fault in verdict["faults"]} <= {"kill-leader", "pause"}
     assert verdict["faults"][0]["kind"] == "kill-leader"
     assert "rolling" in verdict["notes"][0], "there is no time left for it"
@@ -75,13 +75,13 @@ def test_upgrade_from_starts_the_earlier_version_once_and_never_again(tmp_path: 
     python.chmod(0o755)
     (earlier / "manage.py").touch()
 
-    code, verdict, told = run(
+    code, verdict, output = run(
         *("manage.py", "verify", "--nodes", "1", "--minutes", "0.2", "--seed", "5", "--json"),
         *("--faults", "", "--network", "proxies", "--upgrade-from", str(earlier)),
         GAIA_DATA_DIR=str(tmp_path),
     )
 
-    assert (code, broken(verdict)) == (0, set()), told
+    assert (code, broken(verdict)) == (0, set()), output
     assert [fault["detail"].partition(":")[0] for fault in verdict["faults"]] == ["upgrade"]
     started = sorted((earlier / "started").read_text().split())
     assert started == ["coordination.verify.prepare", "raft_node", "web", "web"]
@@ -109,10 +109,10 @@ def test_upgrade_from_a_checkout_without_a_venv_is_refused(tmp_path: Path) -> No
 
 @pytest.mark.timeout(TIMEOUT_S)
 def test_verify_detects_nodes_that_grant_a_held_lock(tmp_path: Path) -> None:
-    code, verdict, told = run("-m", "tests.verify.bad", "two_holders", "--folder", str(tmp_path))
+    code, verdict, output = run("-m", "tests.verify.bad", "two_holders", "--folder", str(tmp_path))
 
-    assert (code, verdict["held"]) == (1, False), told
-    assert "lock holds" in broken(verdict), told
+    assert (code, verdict["held"]) == (1, False), output
+    assert "lock holds" in broken(verdict), output
     witnesses = [finding for result in verdict["results"] for finding in result["findings"]]
     assert any(finding["operations"] for finding in witnesses)
 
@@ -182,8 +182,8 @@ def test_added_node_that_never_catches_up_is_reported() -> None:
 def test_enter_namespaces_returns_false_without_the_ip_command(tmp_path: Path) -> None:
     asking = "from coordination.verify.network import enter_namespaces; print(enter_namespaces())"
 
-    told = subprocess.check_output(
+    output = subprocess.check_output(
         [sys.executable, "-c", asking], cwd=ROOT, env={"PATH": str(tmp_path)}, timeout=TIMEOUT_S
     )
 
-    assert told.strip() == b"False"
+    assert output.strip() == b"False"
