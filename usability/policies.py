@@ -285,8 +285,11 @@ def day_of(classroom: Classroom, at: dt.datetime) -> dt.date:
 
 
 def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
-    """Return the students who had not left the classroom by the local date of `at`."""
-    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lte=day_of(classroom, at))
+    """Return the students who had not left the classroom before the local date of `at`.
+
+    The day of leaving counts, because an enrollment is in force until the moment at which it is ended.
+    """
+    places = Enrollment.objects.filter(classroom=classroom).exclude(ended_on__lt=day_of(classroom, at))
     return frozenset(places.values_list("student_id", flat=True))
 
 

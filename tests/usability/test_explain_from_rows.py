@@ -372,6 +372,14 @@ def test_explanation_for_a_moved_student_includes_the_class_at_that_time(lesson,
     }
 
 
+def test_explanation_replays_a_student_as_enrolled_on_the_day_they_left(lesson, operator):
+    """A student who is not on the roster never interrupts the teacher."""
+    streak(lesson)
+    Enrollment.objects.filter(student_id="p1").update(ended_on=lesson.at(60).date())
+
+    assert accuracy(in_class(lesson, 60, who=operator)).status == "interrupted"
+
+
 def test_explanation_omits_a_class_that_the_student_had_already_left(lesson, operator, other_room):
     Enrollment.objects.create(
         student_id="p1", classroom=other_room, ended_on=lesson.begin.date() - dt.timedelta(days=1)

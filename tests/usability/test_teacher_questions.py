@@ -587,6 +587,20 @@ def test_trends_show_no_share_of_wrong_answers_for_fewer_than_five_students(
     assert found.spans[0].error_rate == error_rate
 
 
+def test_trends_count_a_student_on_the_day_they_left(room, alice):
+    room.enrollments.update(created_at=dt.datetime(2026, 9, 1, tzinfo=dt.UTC))
+    signalled("2026-09-08T10:00Z")
+    signalled("2026-09-09T10:00Z")
+    room.enrollments.filter(student="p1").update(ended_on=dt.date(2026, 9, 8))
+    since = dt.datetime(2026, 9, 8, tzinfo=dt.UTC)
+
+    found = selectors.trends(
+        room.pk, who=alice, since=since, until=since + dt.timedelta(hours=36), step="day"
+    )
+
+    assert (found.pupils, [day.pupils for day in found.spans]) == (6, [6, 5])
+
+
 def test_a_class_keeps_its_trends_when_the_school_year_is_over(room, alice, now):
     room.enrollments.update(created_at=now - dt.timedelta(days=300))
     for student_id in ("p0", "p1"):

@@ -25,7 +25,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UnhelpedMoment,
 )
-from usability.policies import zone_of
+from usability.policies import day_of, zone_of
 from usability.proportions import Share
 from usability.selectors.shapes import Effect
 
@@ -137,7 +137,7 @@ def trends(
     )
     measured = [row for row in helped if row.effect is not None]
     help_kinds, unhelped = _help(measured, _moments_like(measured, classroom, since, until))
-    was_there = Q(ended_on=None) | Q(ended_on__gt=since.date())
+    was_there = Q(ended_on=None) | Q(ended_on__gte=day_of(classroom, since))
     pupils = Enrollment.objects.filter(was_there, classroom=classroom).values("student").distinct().count()
     return Trends(
         classroom_id=classroom.pk,
@@ -201,7 +201,7 @@ WITH spans AS (
 )
 SELECT starts_on,
        (SELECT count(DISTINCT student_id) FROM usability_enrollment
-        WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on > starts_on)
+        WHERE classroom_id = %(room)s AND (ended_on IS NULL OR ended_on >= starts_on)
           AND width_bucket(created_at, %(begins)s::timestamptz[]) <= span),
        signals.pupils, coalesce(alerts.alerts, 0), coalesce(helped.helped, 0),
        ratings.mean, coalesce(ratings.n, 0), errors.error_rate
