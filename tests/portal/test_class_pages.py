@@ -207,6 +207,16 @@ def test_trend_periods_of_an_archived_class_end_with_its_last_lesson(as_alice, c
     assert (found.class_hours, len(lines)) == (2.5, 1 + 15)
 
 
+def test_last_period_of_an_archived_class_is_shown_as_complete(as_alice, classroom, history):
+    classroom.is_archived = True
+    classroom.save()
+
+    page = page_of(as_alice, classroom, "trends")
+
+    assert page.context["found"].spans[-1].share is not None
+    assert "% so far" not in page.text
+
+
 def test_ratings_are_shown_only_when_there_are_enough(as_alice, classroom, history):
     assert "3.3 of 5 on average, 15 ratings" in page_of(as_alice, classroom, "trends").content.decode()
 

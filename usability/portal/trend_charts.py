@@ -99,7 +99,7 @@ def share_chart(found: Trends) -> ShareChart:
     dots = []
     lines: list[str] = []
     line: list[tuple[float, float]] = []
-    running, over = found.spans[-1], found.spans[:-1]
+    running, over = (None, found.spans) if found.is_archived else (found.spans[-1], found.spans[:-1])
     for x, span in zip(places, found.spans, strict=True):
         if span.share is None or span.low is None or span.high is None:
             lines, line = ([*lines, _path(line)] if len(line) > 1 else lines), []

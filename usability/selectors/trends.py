@@ -118,6 +118,7 @@ class Trends:
     unhelped: tuple[Unhelped, ...]
     families: tuple[SignalFamily, ...]
     ratings: tuple[Ratings, ...]
+    is_archived: bool = False
 
 
 def trends(
@@ -153,6 +154,7 @@ def trends(
         unhelped=unhelped,
         families=tuple(_families(who, classroom.pk, since, until)),
         ratings=tuple(_ratings(classroom, since, until)),
+        is_archived=classroom.is_archived,
     )
 
 
