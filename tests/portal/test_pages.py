@@ -502,6 +502,12 @@ def test_projector_count_does_not_change_with_a_signal_or_help(as_alice, alice, 
     assert [re.findall(r"\d of 3 are working", page) for page in pages] == [["2 of 3 are working"]] * 3
 
 
+def test_projector_does_not_count_an_absent_student_who_has_a_signal(as_alice, classroom, alert):
+    at_work("s-1", classroom)  # The alert is about s-0.
+
+    assert "1 of 3 are working" in as_alice.get(reverse("portal:live", args=[classroom.pk])).text
+
+
 def test_class_without_data_is_shown_as_unknown_and_not_calm(as_alice, classroom):
     live = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 

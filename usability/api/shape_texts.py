@@ -139,6 +139,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
                 "class, then the others by severity."
             ),
             "snoozed": "The open alerts that are snoozed.",
+            "present": "How many pupils have an active app in front of them, with or without a signal.",
             "seats": "The seat map, row by row from the front.",
             "working": "The pupils without a signal, starting with whoever has gone longest without help.",
             "elsewhere": "The pupils whose current activity counts in another of their classes.",

@@ -76,6 +76,7 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             signals=tuple(one for one in signals if not _is_snoozed(one, now)),
             snoozed=tuple(one for one in signals if _is_snoozed(one, now)),
             tally=_tally(pupils, signals, present, now),
+            present=sum(condition_of((), one, now)[0] == "working" for one in present.values()),
             seats=_seats(pupils, signals, present, now),
             working=_working(pupils, signals, present, helped_at, now),
             elsewhere=tuple(

@@ -98,12 +98,6 @@ class Tally:
     away: int
     silent: int
 
-    @property
-    def present(self) -> int:
-        """The students who are neither away nor silent. Safe to project: asking for help does not lower it."""
-        with_signal = self.needs_now + self.asked_for_help + self.rising + self.being_helped + self.snoozed
-        return self.working + with_signal
-
 
 @dataclass(frozen=True, slots=True)
 class Seat:
@@ -154,6 +148,7 @@ class Pause:
 class LiveClass:
     """The full state of one class at `at`. `cursor` is the last alert sequence number that it includes.
 
+    `present` counts the students who are neither away nor silent. It ignores signals, so it is safe to project.
     `elsewhere` lists the active students whose metrics are attributed to another of their classes.
     `lesson_until` is the end of the current lesson, during which metrics are attributed to this class.
     """
@@ -165,6 +160,7 @@ class LiveClass:
     signals: tuple[Signal, ...]
     snoozed: tuple[Signal, ...]
     tally: Tally
+    present: int
     seats: tuple[Seat, ...]
     working: tuple[Working, ...]
     elsewhere: tuple[Pupil, ...]
