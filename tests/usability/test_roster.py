@@ -471,6 +471,32 @@ def test_student_with_a_new_sourced_id_is_matched_by_identifier_and_name(run: An
     assert places() == before
 
 
+@pytest.mark.parametrize("identifier", ["", "S-002"])
+def test_student_whose_pseudonym_spells_the_name_is_matched_under_a_new_sourced_id(
+    run: Any, identifier: str
+) -> None:
+    """Earlier versions accepted such pseudonyms."""
+    run(zipped(without("users", "u2")))
+    Student.objects.create(student_id="bo.li", sourced_id="u2")
+    files = edited("users", "x12,Bartek,Wolski,", f"bo.li,Bo,Li,{identifier}")
+    run(zipped(files))
+    before = places()
+
+    run(zipped({name: text.replace("u2,", "u8,") for name, text in files.items()}))
+
+    assert Student.objects.get(sourced_id="u8").student_id == "bo.li"
+    assert places() == before
+
+
+def test_file_that_reassigns_the_sourced_id_of_a_student_whose_pseudonym_spells_the_name_is_refused(
+    run: Any,
+) -> None:
+    Student.objects.create(student_id="bo.li", sourced_id="u1", display_name="Bo Li")
+
+    with pytest.raises(CommandError, match="previously belonged to the pupil on line 3"):
+        run(zipped(edited("users", "x12,Bartek,Wolski", "bo.li,Bo,Li")))
+
+
 def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any) -> None:
     run(zipped(BULK))
 

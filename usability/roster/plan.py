@@ -511,22 +511,21 @@ class _Planner:
         ]
 
     def _pseudonyms(self, users: list[User]) -> dict[str, str]:
-        """Choose pseudonyms for new sourcedIds: the identifier, else the username, else the keyed hash."""
-        wished = {user.sourced_id: _ids_of(user) for user in users}
-        holders = Counter(name for names in wished.values() for name in set(names))
+        """Choose pseudonyms for new sourcedIds: the identifier, else the username, else the keyed hash.
+
+        A renumbered student keeps the stored pseudonym, even one that would no longer be chosen.
+        """
+        holders = Counter(value for user in users for value in _all_ids_of(user))
         rostered = Student.objects.filter(student_id__any=holders).exclude(sourced_id=None)
         taken = {row.student_id: row for row in rostered.select_related("school")}
 
-        def is_free(name: str, user: User) -> bool:
-            return holders[name] == 1 and (name not in taken or self._is_renumbered(taken[name], user))
+        def choose(user: User) -> str:
+            unique = [value for value in _all_ids_of(user) if holders[value] == 1]
+            kept = [value for value in unique if value in taken and self._is_renumbered(taken[value], user)]
+            free = [value for value in _ids_of(user) if value in unique and value not in taken]
+            return (kept or free or [self.pseudonym(user.sourced_id)])[0]
 
-        return {
-            user.sourced_id: next(
-                (name for name in wished[user.sourced_id] if is_free(name, user)),
-                self.pseudonym(user.sourced_id),
-            )
-            for user in users
-        }
+        return {user.sourced_id: choose(user) for user in users}
 
     def _is_renumbered(self, there: Student, user: User) -> bool:
         """Return whether `user` is the stored student `there` under a new sourcedId.
@@ -854,6 +853,11 @@ def _name_of(user: User) -> str:
     return " ".join(filter(None, (user.given_name, user.family_name)))
 
 
+def _all_ids_of(user: User) -> tuple[str, ...]:
+    """Return the user's identifier and username, without empty or repeated values."""
+    return tuple(dict.fromkeys(filter(None, (user.identifier, user.username))))
+
+
 def _ids_of(user: User) -> tuple[str, ...]:
     """Return the user's ids that can serve as a pseudonym: well-formed, and not revealing the name."""
     parts = _all_names_of(user)
@@ -862,7 +866,7 @@ def _ids_of(user: User) -> tuple[str, ...]:
     pairs = {"".join(pair) for pair in permutations([part for part in parts if len(part) == 2], 2)}
     return tuple(
         value
-        for value in dict.fromkeys((user.identifier, user.username))
+        for value in _all_ids_of(user)
         if len(value) <= PSEUDONYM_LIMIT
         and re.match(ID_PATTERN, value)
         and can_be_linked(value)
@@ -905,7 +909,7 @@ def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
 
     This is detected when the stored student's pseudonym and name appear together on another line of the file.
     """
-    lines = {(one, _name_of(user)): user.line for user in pupils for one in _ids_of(user)}
+    lines = {(one, _name_of(user)): user.line for user in pupils for one in _all_ids_of(user)}
     issues = []
     for user in pupils:
         there = known.get(user.sourced_id)
