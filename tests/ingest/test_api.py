@@ -409,6 +409,18 @@ def test_events_can_be_filtered_by_severity_student_app_and_resolution(world: Wo
     assert (found("unresolved=1"), found("unresolved=0")) == (0, 1)
 
 
+def test_reference_events_are_listed_only_when_asked_for_by_type(world: World) -> None:
+    event = alerted(world).event
+    event.event_type = "reference"
+    event.save()
+
+    found = [
+        world.rosa("GET", f"frustration-events{query}").json() for query in ("", "?event_type=reference")
+    ]
+
+    assert [len(one["results"]) for one in found] == [0, 1]
+
+
 def test_event_that_ended_without_resolution_is_not_listed_as_unresolved(world: World) -> None:
     event = alerted(world).event
     event.ended_at = event.detected_at

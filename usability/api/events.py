@@ -71,16 +71,20 @@ class FrustrationEvents(UsabilityEndpoint):
     @describes(
         tag=TAG,
         summary="List frustration events",
-        about="Returns a page of the frustration events that your key may see, newest first by default.",
+        about=(
+            "Returns a page of the frustration events that your key may see, newest first by default. "
+            "Events of the comparison baseline are listed only with `event_type=reference`."
+        ),
         answers={200: page_of(FrustrationEventSerializer)},
         parameters=list_parameters(EventFilter, ORDERINGS),
         operation_id="list_frustration_events",
     )
     def get(self, request: Request) -> Response:
         """Return a page of events, newest first by default."""
-        rows: QuerySet[FrustrationEvent] = filtered(
-            EventFilter, request.query_params, access.visible_events(self.caller)
-        )
+        visible = access.visible_events(self.caller)
+        if "event_type" not in request.query_params:
+            visible = visible.without_reference()
+        rows: QuerySet[FrustrationEvent] = filtered(EventFilter, request.query_params, visible)
         found = page(request, rows, orderings=ORDERINGS)
         self.looked_at("list_frustration", *(event.student_id for event in found.rows))
         return Response(found.as_json(FrustrationEventSerializer(found.rows, many=True).data))
