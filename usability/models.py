@@ -301,11 +301,6 @@ class App(Stamped):
         blank=True,
         help_text="The custom metric types that the app may send, in addition to the standard ones.",
     )
-    allowed_origins = models.JSONField(
-        default=list,
-        blank=True,
-        help_text="This field is not used. Each API key lists its own allowed origins.",
-    )
 
     class Meta:
         ordering = ["name"]

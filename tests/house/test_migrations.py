@@ -15,6 +15,8 @@ from django.db import connections
 from django.db.migrations.executor import MigrationExecutor
 from django.db.utils import ConnectionHandler
 
+from usability.models import App
+
 
 @pytest.fixture
 def own(django_db_blocker: Any) -> Iterator[Any]:
@@ -62,6 +64,18 @@ def test_non_atomic_migration_can_be_rerun_after_an_interruption(own: Any) -> No
         for statements in (1, 2, 3, None):
             with contextlib.suppress(CutShort):
                 migrate(own, (migration.app_label, migration.name), statements_most=statements)
+
+
+@pytest.mark.django_db
+def test_code_from_before_the_removal_of_app_origins_can_read_a_new_app() -> None:
+    """In a rolling upgrade, `migrate` runs while the older code, which selects the column, is still serving."""
+    older = MigrationExecutor(connections["default"]).loader.project_state(
+        ("usability", "0026_batch_rejections")
+    )
+
+    App.objects.create(name="maths")
+
+    assert older.apps.get_model("usability", "App").objects.get().allowed_origins == []
 
 
 @pytest.mark.django_db

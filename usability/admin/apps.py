@@ -54,7 +54,6 @@ class AppForm(forms.ModelForm):
 
     class Meta:
         model = App
-        # `allowed_origins` is left out because nothing reads it. Each API key lists its own allowed origins.
         fields = ("name", "title", "metric_types")
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
