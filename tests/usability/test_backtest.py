@@ -259,7 +259,7 @@ def test_precision_against_teacher_labels_is_reported_for_both_profiles(room, le
 
 
 def raised(student_id: str, opened_s: float, *, closed_s: float = 0, key: str = "", **more) -> Raised:
-    fields = {"app_name": APP, "family": "accuracy", "severity": "medium", "interrupts": False, **more}
+    fields = {"app_name": APP, "family": "accuracy", "severity": "medium", **more}
     opened_ms = int(opened_s * 1000)
     return Raised(
         key=key or f"{student_id}-{opened_s}",

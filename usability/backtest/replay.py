@@ -44,14 +44,18 @@ class Raised(msgspec.Struct):
     opened_ms: int
     closed_ms: int
     severity: str
-    interrupts: bool
     reason: str
     item: str = ""
     interrupted_ms: int = 0  # when it first interrupted, or 0
 
+    @property
+    def interrupts(self) -> bool:
+        """Whether the alert interrupted the teacher at any time."""
+        return self.interrupted_ms != 0
+
     def interrupt(self, at_ms: int) -> None:
         """Note an interruption at `at_ms`."""
-        self.interrupts, self.interrupted_ms = True, self.interrupted_ms or at_ms
+        self.interrupted_ms = self.interrupted_ms or at_ms
 
 
 @dataclass(slots=True)
@@ -137,7 +141,6 @@ class Replay:
                     opened_ms=card.opened_ms,
                     closed_ms=0,
                     severity="high",
-                    interrupts=interrupts,
                     reason=card.reason.text,
                     item=card.topic.name,
                     interrupted_ms=card.opened_ms if interrupts else 0,
@@ -162,7 +165,6 @@ class Replay:
             opened_ms=episode.opened_ms,
             closed_ms=0,
             severity=str(episode.severity),
-            interrupts=told.interrupts,
             reason=episode.reason.text,
             item=episode.item,
             interrupted_ms=episode.opened_ms if told.interrupts else 0,
