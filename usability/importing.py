@@ -136,7 +136,7 @@ def _without(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
 
 def _learn(decoded: Decoded, roster: Roster) -> None:
     if unknown := roster.unknown({metric.student_id: metric.app_name for metric in decoded.metrics}):
-        roster.learn(look_up(unknown, is_of_now=False))
+        roster.learn(look_up(unknown, use_current_lesson=False))
 
 
 def _windows_of(decoded: Decoded, at: datetime, roster: Roster) -> set[snapshots.Window]:

@@ -26,7 +26,7 @@ def test_encoder_looks_up_exactly_the_unplaced_students_at_any_cache_size(
         unplaced = encoder.unplaced(sittings)
         asked.clear()
 
-        with patch("usability.ingest.copy._MEMORY_LIMIT", limit):
+        with patch("usability.ingest.copy._CACHE_LIMIT", limit):
             encoder.encode(Decoded(metrics, sittings, [0] * len(metrics)), ids_from(0, len(metrics)), 0)
 
         assert asked == set(unplaced)

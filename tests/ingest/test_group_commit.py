@@ -523,13 +523,13 @@ async def test_batch_queued_too_long_is_not_stored(commits: buffer.WriteBuffer) 
 async def test_receipt_time_is_taken_after_the_roster_lookup(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    learn, learned_at = ingest._learn, []
+    learn, learned_at = ingest._look_up_classrooms, []
 
     async def noting(*arguments: Any) -> None:
         await learn(*arguments)
         learned_at.append(dt.datetime.now(tz=dt.UTC))
 
-    monkeypatch.setattr(ingest, "_learn", noting)
+    monkeypatch.setattr(ingest, "_look_up_classrooms", noting)
     await sent(ingest, metric())
 
     assert (await UsabilityMetric.objects.aget()).received_at >= learned_at[0]

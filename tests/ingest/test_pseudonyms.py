@@ -10,7 +10,7 @@ from tests.ingest.senders import metric
 from usability.api.apps import NewSessionTokenSerializer
 from usability.api.ratings import NewRatingSerializer
 from usability.ingest.adapters import ids
-from usability.ingest.decode import Rules, judge_values
+from usability.ingest.decode import Rules, validate_values
 
 pytestmark = pytest.mark.parametrize(
     ("student_id", "is_taken"),
@@ -19,7 +19,7 @@ pytestmark = pytest.mark.parametrize(
 
 
 def test_metric_requires_a_url_safe_student_id(student_id: str, is_taken: bool) -> None:
-    decoded = judge_values(
+    decoded = validate_values(
         [metric(student_id=student_id)], received_at=dt.datetime.now(dt.UTC), rules=Rules()
     )
 

@@ -31,7 +31,7 @@ from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import SignalFamily
 from usability.importing import import_metrics
 from usability.ingest import direct
-from usability.ingest.decode import Rules, judge_values
+from usability.ingest.decode import Rules, validate_values
 from usability.ingest.endpoint import Ingest
 from usability.ingest.stream import observation_of
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student, UsabilityMetric
@@ -383,7 +383,7 @@ def test_import_skips_only_one_identical_metric_per_stored_row(other):
 
 def store_as_sent(*metrics: dict[str, Any]) -> None:
     now = timezone.now()
-    direct.store(judge_values(list(metrics), received_at=now, rules=Rules()), received_at=now)
+    direct.store(validate_values(list(metrics), received_at=now, rules=Rules()), received_at=now)
 
 
 @pytest.mark.usefixtures("stored")

@@ -211,7 +211,7 @@ async def test_tls_certificates_are_loaded_once_across_reconnects(monkeypatch: p
 
     for _ in range(2):
         streamer._waiting[0] = []
-        await streamer._send_for_a_while()
+        await streamer._publish_until_idle()
 
     assert len(read) == 1
 
@@ -227,7 +227,7 @@ async def test_rows_stored_while_the_connection_closes_are_still_published(
         await may_close.wait()
         await client.aclose()
 
-    monkeypatch.setattr(stream, "STAY_S", 0.01)
+    monkeypatch.setattr(stream, "IDLE_CLOSE_S", 0.01)
     monkeypatch.setattr(redis.asyncio.Redis, "__aexit__", close_slowly)
     await sent(ingest, metric(student_id="in-time"))
     await closing.wait()

@@ -15,7 +15,7 @@ from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, w
 
 from usability import effects, ownership, selectors, services
 from usability.ingest import direct
-from usability.ingest.decode import Rules, judge_values
+from usability.ingest.decode import Rules, validate_values
 from usability.ingest.rows import rows_with_ids
 from usability.ingest.stream import FIELD, key_of
 from usability.models import (
@@ -401,7 +401,7 @@ def test_ingest_and_detection_work_after_a_month_without_a_worker(room):
 
     def answer_wrong(now: dt.datetime) -> None:
         answer = {"student_id": "p1", "app_name": APP, "metric_type": "answer", "metric_value": 0}
-        direct.store(judge_values([answer], received_at=now, rules=Rules()), received_at=now)
+        direct.store(validate_values([answer], received_at=now, rules=Rules()), received_at=now)
 
     run_until(worker_at(clock), clock, clock.now + dt.timedelta(seconds=60), before_step=answer_wrong)
 

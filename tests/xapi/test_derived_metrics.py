@@ -490,10 +490,11 @@ def ranked(selection: Any, **scale: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize(
-    ("kind", "action"), [pair for pair in caliper._MAKERS if pair[0] not in ("GradeEvent", "FeedbackEvent")]
+    ("kind", "action"),
+    [pair for pair in caliper._TRANSLATORS if pair[0] not in ("GradeEvent", "FeedbackEvent")],
 )
 def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> None:
-    made = caliper.meaning_of(simple(kind, action), app_name="maths")
+    made = caliper.translate_event(simple(kind, action), app_name="maths")
 
     assert isinstance(made, dict)
     assert made["student_id"] == "ada"
@@ -501,8 +502,8 @@ def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> 
 
 
 def test_grade_event_becomes_an_answer_by_the_attempts_assignee() -> None:
-    wrong = caliper.meaning_of(graded(), app_name="maths")
-    right = caliper.meaning_of(graded(generated={"maxScore": 2, "scoreGiven": 2}), app_name="")
+    wrong = caliper.translate_event(graded(), app_name="maths")
+    right = caliper.translate_event(graded(generated={"maxScore": 2, "scoreGiven": 2}), app_name="")
 
     assert isinstance(wrong, dict)
     assert isinstance(right, dict)
@@ -516,7 +517,7 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
     times = {"startedAtTime": "2026-03-01T12:00:00.000Z", "endedAtTime": "2026-03-01T12:00:42.500Z"}
     event = graded(object=attempt(assignable=item | {"type": "AssessmentItem"}, **times))
 
-    made = caliper.meaning_of(event, app_name="maths")
+    made = caliper.translate_event(event, app_name="maths")
 
     assert isinstance(made, dict)
     assert (made["metadata"]["skill"], made["metadata"]["duration_ms"]) == ("maths.example/halves", 42_500)
@@ -540,7 +541,7 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
     ],
 )
 def test_rejected_caliper_event_reports_the_reason(reason: str, event: Any) -> None:
-    made = caliper.meaning_of(event, app_name="maths")
+    made = caliper.translate_event(event, app_name="maths")
 
     assert isinstance(made, LeftOut)
     assert made.reason == reason
@@ -605,7 +606,7 @@ def test_ranked_event_becomes_a_rating_scaled_from_1_to_5(key: Callable[..., str
 def test_numeric_scales_rank_by_value_and_word_scales_by_position(
     selection: Any, points: list[Any], rating: int
 ) -> None:
-    made = caliper.meaning_of(ranked(selection, type="LikertScale", itemValues=points), app_name="maths")
+    made = caliper.translate_event(ranked(selection, type="LikertScale", itemValues=points), app_name="maths")
 
     assert isinstance(made, caliper.Rating)
     assert made.rating == rating

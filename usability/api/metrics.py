@@ -25,7 +25,7 @@ from usability.api.endpoint import UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField
 from usability.ingest import direct, health
 from usability.ingest.decode import BATCH_ID_LIMIT, METRIC_TYPES, Rules
-from usability.ingest.endpoint import asks_for_trial, decode_body, owner_of
+from usability.ingest.endpoint import decode_body, is_validate_only, owner_of
 from usability.ingest.repeats import Outcome, first_delivery, may_have_passed
 from usability.services.metrics import own_types
 
@@ -253,7 +253,7 @@ class Metrics(UsabilityEndpoint):
     def post(self, request: Request) -> Response:
         """Store the valid metrics and return 202, or with `validate_only` just validate and return 200."""
         self.only("validate_only", "key")
-        is_trial = asks_for_trial(request.query_params.get("validate_only"))
+        is_trial = is_validate_only(request.query_params.get("validate_only"))
         received_at = dt.datetime.now(tz=dt.UTC)
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()

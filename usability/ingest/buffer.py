@@ -212,9 +212,9 @@ class WriteBuffer:
     def _start(self) -> None:
         self._writers = [writer for writer in self._writers if not writer.done()]
         while len(self._writers) < CONNECTIONS and not self._closing:
-            self._writers.append(asyncio.create_task(self._write_for_ever(), name="ingest-writer"))
+            self._writers.append(asyncio.create_task(self._run_writer(), name="ingest-writer"))
 
-    async def _write_for_ever(self) -> None:
+    async def _run_writer(self) -> None:
         connection: psycopg.AsyncConnection | None = None
         writer = asyncio.current_task()
         try:
@@ -228,7 +228,7 @@ class WriteBuffer:
                         return
                     await self._wait_for_work()
                 if connection is None and self._connected:
-                    connection = await self._second_connection()
+                    connection = await self._try_second_connection()
                     continue
                 if self._committing:
                     await self._gather()
@@ -244,7 +244,7 @@ class WriteBuffer:
             if connection is not None:
                 await connection.close()
 
-    async def _second_connection(self) -> psycopg.AsyncConnection | None:
+    async def _try_second_connection(self) -> psycopg.AsyncConnection | None:
         """Connect while the other writer has a connection, or return None after a pause.
 
         This runs before any batch is dequeued. If the database has no connection to spare, no request fails
@@ -321,7 +321,7 @@ class WriteBuffer:
         counts = self._take_counts()
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
-                if connection is not None and _was_ended(connection):
+                if connection is not None and _is_closed_by_server(connection):
                     await connection.close()
                     connection = None
                 if connection is None:
@@ -354,9 +354,11 @@ class WriteBuffer:
     ) -> None:
         """Handle a database that is down or too slow: fail `group`, disconnect and pause before retrying."""
         FAILURES.labels("unavailable").inc()
-        told = {"batches": len(group), "error": type(error).__name__}
+        log_fields = {"batches": len(group), "error": type(error).__name__}
         # The message is safe to log only if we never connected, since it then cannot quote a row.
-        log.error("ingest_database_unavailable", extra=told | ({} if connection else {"reason": str(error)}))
+        log.error(
+            "ingest_database_unavailable", extra=log_fields | ({} if connection else {"reason": str(error)})
+        )
         self._fail_group(group, Unavailable("the database is not available"))
         if connection is not None:
             # Closing the socket aborts a running statement without waiting for the server to answer.
@@ -394,8 +396,8 @@ class WriteBuffer:
             application_name="gaia-ingest",
             prepare_threshold=settings.DATABASES["default"]["OPTIONS"]["prepare_threshold"],
         )
-        with socket.socket(fileno=os.dup(connection.fileno())) as wire:
-            wire.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
+        with socket.socket(fileno=os.dup(connection.fileno())) as sock:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, SEND_BUFFER_BYTES)
         try:
             await connection.execute(SET_UP, prepare=False)
             # These are not passed as connection `options`, which PgBouncer rejects. PgBouncer tracks the time
@@ -425,7 +427,7 @@ class WriteBuffer:
     async def _commit(
         self, connection: psycopg.AsyncConnection, group: list[Batch], counts: Counter[CountKey]
     ) -> None:
-        repeated, fresh = _without_repetitions(group)
+        repeated, fresh = _split_off_repeats(group)
         with COMMITS.time():
             try:
                 stored = await self._write(connection, fresh, counts)
@@ -441,7 +443,7 @@ class WriteBuffer:
         for batch in fresh:
             batch.settle(is_duplicate=id(batch) not in was_stored)
         for batch, first in repeated:
-            _settle_repetition(batch, first)
+            _settle_repeat(batch, first)
         if stored:
             self._committed([batch.encoded for batch in stored])
 
@@ -581,14 +583,14 @@ class WriteBuffer:
             await connection.execute(ADD_COUNTS, columns_of(counts))
 
 
-def _was_ended(idle: psycopg.AsyncConnection) -> bool:
+def _is_closed_by_server(idle: psycopg.AsyncConnection) -> bool:
     """Return whether the server has closed an idle connection.
 
     The only thing a server sends unprompted is its notice of termination, so a readable socket means closed.
     """
-    wire = select.poll()
-    wire.register(idle.fileno(), select.POLLIN)
-    return bool(wire.poll(0))
+    poller = select.poll()
+    poller.register(idle.fileno(), select.POLLIN)
+    return bool(poller.poll(0))
 
 
 def _without_overdue(group: list[Batch]) -> list[Batch]:
@@ -600,7 +602,7 @@ def _without_overdue(group: list[Batch]) -> list[Batch]:
     return [batch for batch in group if batch.made_s >= oldest_s]
 
 
-def _without_repetitions(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]], list[Batch]]:
+def _split_off_repeats(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]], list[Batch]]:
     """Split off the batches whose id appears earlier in `group`.
 
     Return the (repeat, first occurrence) pairs, and the group without the repeats.
@@ -617,7 +619,7 @@ def _without_repetitions(group: list[Batch]) -> tuple[list[tuple[Batch, Batch]],
     return repeated, fresh
 
 
-def _settle_repetition(batch: Batch, first: Batch) -> None:
+def _settle_repeat(batch: Batch, first: Batch) -> None:
     # If the id was known before this group, `first` was not stored and may itself be a mismatch.
     stored = first.fingerprint if first.stored_fingerprint is None else first.stored_fingerprint
     if batch.fingerprint == stored:

@@ -41,7 +41,7 @@ _NULL = _LENGTH.pack(-1)
 # PostgreSQL counts microseconds from the beginning of 2000.
 _PG_EPOCH_US = 946_684_800_000_000
 _JSONB_VERSION = b"\x01"
-_MEMORY_LIMIT = 100_000
+_CACHE_LIMIT = 100_000
 
 _encode_json = msgspec.json.Encoder().encode
 
@@ -103,7 +103,7 @@ def copy_data(stored: Iterable[Encoded]) -> bytes:
     return b"".join([_HEADER, *rows, _TRAILER])
 
 
-class _Placed(msgspec.Struct, gc=False):
+class _SittingPrefix(msgspec.Struct, gc=False):
     """What the rows of one `Sitting` share. `fields` is their encoded prefix, from student to classroom."""
 
     fields: bytes
@@ -134,13 +134,13 @@ class Encoder:
     def __init__(self, classroom_of: Callable[[str, str], UUID | None]) -> None:
         self._classroom_of = classroom_of
         self._texts: dict[str, bytes] = {}
-        self._placed: dict[Sitting, _Placed] = {}
+        self._placed: dict[Sitting, _SittingPrefix] = {}
 
     def forget(self) -> None:
         """Drop all cached classrooms."""
         self._placed = {}
 
-    def forget_learners(self, student_ids: Container[str]) -> None:
+    def forget_students(self, student_ids: Container[str]) -> None:
         """Drop the cached classrooms of these students."""
         for sitting in [sitting for sitting in self._placed if sitting[0] in student_ids]:
             del self._placed[sitting]
@@ -158,8 +158,8 @@ class Encoder:
         rows: list[bytes] = []
         entries: defaultdict[int, list[tuple[object, ...]]] = defaultdict(list)
         help_calls: list[HelpCall] = []
-        each = zip(decoded.metrics, decoded.sittings, decoded.at_us, strict=True)
-        for number, (metric, sitting, at) in enumerate(each, low):
+        timed_metrics = zip(decoded.metrics, decoded.sittings, decoded.at_us, strict=True)
+        for number, (metric, sitting, at) in enumerate(timed_metrics, low):
             metric_type, value, metadata = metric.metric_type, metric.metric_value, metric.metadata
             place = placed.get(sitting) or self._place(sitting)
             fixed = pack(begin, number, 8, at - _PG_EPOCH_US, 8, value)
@@ -177,10 +177,10 @@ class Encoder:
             )
             if metric_type == "help_request":
                 help_calls.append(HelpCall(metric_id, student_id, app_name, classroom, at, value <= 0))
-        parts = {partition: packed(some) for partition, some in entries.items()}
+        parts = {partition: packed(partition_rows) for partition, partition_rows in entries.items()}
         # Evict only after encoding, because the caller has looked up only the students that `unplaced`
         # returned.
-        if max(len(texts), len(placed)) > _MEMORY_LIMIT:
+        if max(len(texts), len(placed)) > _CACHE_LIMIT:
             self._texts, self._placed = {}, {}
         return Encoded(rows, ids, parts, help_calls)
 
@@ -188,7 +188,7 @@ class Encoder:
         raw = text.encode()
         return self._texts.setdefault(text, _LENGTH.pack(len(raw)) + raw)
 
-    def _place(self, sitting: Sitting) -> _Placed:
+    def _place(self, sitting: Sitting) -> _SittingPrefix:
         student_id, app_name, session_id = sitting
         classroom_id = self._classroom_of(student_id, app_name)
         classroom = None if classroom_id is None else classroom_id.bytes
@@ -196,4 +196,4 @@ class Encoder:
         session = _NULL if session_id is None else self._text(session_id)
         fields = _FIELDS + self._text(student_id) + self._text(app_name) + session + room
         partition = partition_of(classroom_id=str(classroom_id or ""), student_id=student_id)
-        return self._placed.setdefault(sitting, _Placed(fields, partition, classroom))
+        return self._placed.setdefault(sitting, _SittingPrefix(fields, partition, classroom))

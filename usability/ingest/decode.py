@@ -182,11 +182,11 @@ class Decoded:
     def joined(cls, batches: Iterable[Decoded]) -> Decoded:
         """Concatenate `batches`, so that they can be stored and counted together."""
         whole = cls([], [], [])
-        for one in batches:
-            whole.metrics += one.metrics
-            whole.sittings += one.sittings
-            whole.at_us += one.at_us
-            whole.rejected += one.rejected
+        for batch in batches:
+            whole.metrics += batch.metrics
+            whole.sittings += batch.sittings
+            whole.at_us += batch.at_us
+            whole.rejected += batch.rejected
         return whole
 
     def clear(self) -> None:
@@ -229,15 +229,15 @@ def decode(body: bytes, *, is_lines: bool, received_at: dt.datetime, rules: Rule
 
     Raises `Malformed` if the body cannot be split into metrics, and `TooManyItems` beyond `BATCH_LIMIT`.
     """
-    batch = _lines(body) if is_lines else _parse_document(body)
+    batch = _parse_lines(body) if is_lines else _parse_document(body)
     if batch.size > BATCH_LIMIT:
         raise TooManyItems(f"{batch.size} metrics in one batch; at most {BATCH_LIMIT}")
-    return _judge(batch, received_at, rules)
+    return _validate(batch, received_at, rules)
 
 
-def judge_values(items: list[Any], *, received_at: dt.datetime, rules: Rules) -> Decoded:
+def validate_values(items: list[Any], *, received_at: dt.datetime, rules: Rules) -> Decoded:
     """Validate metrics that are already parsed into mappings, as if they were the list in a body."""
-    return _judge(_converted(items, ("body",)), received_at, rules)
+    return _validate(_convert_items(items, ("body",)), received_at, rules)
 
 
 @dataclass(slots=True)
@@ -261,21 +261,21 @@ def _parse_document(body: bytes) -> _Batch:
     """Parse one JSON document: in a single call if it is well formed, otherwise item by item."""
     try:
         if body.lstrip(b" \t\r\n")[:1] == b"[":
-            return _typed(_metrics_decoder.decode(body), ("body",))
+            return _batch_of(_metrics_decoder.decode(body), ("body",))
         if b'"metrics"' in body:
             envelope = _envelope_decoder.decode(body)
-            batch = _typed(envelope.metrics, ("body", "metrics"))
+            batch = _batch_of(envelope.metrics, ("body", "metrics"))
             return _with_envelope(batch, envelope.batch_id, envelope.sent_at)
         return _Batch([_metric_decoder.decode(body)], [-1], 1, ("body",), [])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        document, was_cut = _lenient(body)
-        batch = _item_by_item(document)
+        document, was_cut = _parse_leniently(body)
+        batch = _parse_item_by_item(document)
         if was_cut and not batch.metrics:
             raise Malformed(("body",), "nested too deeply") from None
         return batch
 
 
-def _typed(metrics: list[Metric], prefix: Place) -> _Batch:
+def _batch_of(metrics: list[Metric], prefix: Place) -> _Batch:
     return _Batch(metrics, range(len(metrics)), len(metrics), prefix, [])
 
 
@@ -286,7 +286,7 @@ def _with_envelope(batch: _Batch, batch_id: str | None, sent_at: dt.datetime | N
     return batch
 
 
-def _lenient(body: bytes) -> tuple[Any, bool]:
+def _parse_leniently(body: bytes) -> tuple[Any, bool]:
     """Parse `body` with Python's json module. Return the document and whether it was truncated.
 
     Unlike msgspec, json accepts NaN, lone surrogates and huge numbers, so these reject only the metric that
@@ -297,9 +297,9 @@ def _lenient(body: bytes) -> tuple[Any, bool]:
     text = body.decode("utf-8-sig", "surrogateescape")  # .NET clients send a byte order mark
     try:
         try:
-            return json.loads(text, parse_int=_whole_number), False
+            return json.loads(text, parse_int=_parse_integer), False
         except RecursionError:
-            return json.loads(_cut(text), parse_int=_whole_number), True
+            return json.loads(_truncate_nesting(text), parse_int=_parse_integer), True
     except json.JSONDecodeError as error:
         # Report the problem and its position, but never the text itself.
         why = f"not JSON: {error.msg} (line {error.lineno}, column {error.colno})"
@@ -311,12 +311,12 @@ def _check_value_count(body: bytes) -> None:
         raise TooManyItems("the body has more values than a full batch can have")
 
 
-def _whole_number(digits: str) -> float:
+def _parse_integer(digits: str) -> float:
     """Parse a JSON integer. One too long for `int` to convert is out of range anyway, so it becomes infinity."""
     return int(digits) if len(digits) <= _DIGITS_LIMIT else float(digits)
 
 
-def _cut(text: str) -> str:
+def _truncate_nesting(text: str) -> str:
     """Return `text` with every list and object nested deeper than `_DEPTH_KEPT` replaced by null."""
     kept: list[str] = []
     depth = begin = 0
@@ -337,29 +337,35 @@ def _cut(text: str) -> str:
     return "".join(kept)
 
 
-def _item_by_item(document: Any) -> _Batch:
+def _parse_item_by_item(document: Any) -> _Batch:
     if isinstance(document, list):
-        return _converted(document, ("body",))
+        return _convert_items(document, ("body",))
     if not isinstance(document, dict):
         raise Malformed(("body",), "expected a metric, a list of metrics or an envelope")
     if "metrics" not in document:
-        batch = _converted([document], ("body",))
-        return _Batch(batch.metrics, [-1] * len(batch.metrics), 1, ("body",), _single(batch.rejected))
+        batch = _convert_items([document], ("body",))
+        return _Batch(
+            batch.metrics,
+            [-1] * len(batch.metrics),
+            1,
+            ("body",),
+            _as_single_metric_rejections(batch.rejected),
+        )
     try:
         envelope = msgspec.convert(document, _OpenEnvelope)
     except (msgspec.ValidationError, UnicodeError) as error:
-        found = _refusal(0, ("body",), error)
+        found = _rejection_of(0, ("body",), error)
         raise Malformed(found.loc, found.msg) from error
-    batch = _converted(envelope.metrics, ("body", "metrics"))
+    batch = _convert_items(envelope.metrics, ("body", "metrics"))
     return _with_envelope(batch, envelope.batch_id, envelope.sent_at)
 
 
-def _single(rejected: list[Rejection]) -> list[Rejection]:
+def _as_single_metric_rejections(rejected: list[Rejection]) -> list[Rejection]:
     """Adjust rejections for a body that is a single metric: the location has no index, and `index` is 0."""
     return [Rejection(0, ("body", *r.loc[2:]), r.msg, r.reason, r.app_name) for r in rejected]
 
 
-def _converted(items: list[Any], prefix: Place) -> _Batch:
+def _convert_items(items: list[Any], prefix: Place) -> _Batch:
     if len(items) > BATCH_LIMIT:
         raise TooManyItems(f"{len(items)} metrics in one batch; at most {BATCH_LIMIT}")
     metrics, indexes, rejected = [], [], []
@@ -368,13 +374,13 @@ def _converted(items: list[Any], prefix: Place) -> _Batch:
             metrics.append(msgspec.convert(item, Metric))
             indexes.append(index)
         except (msgspec.ValidationError, UnicodeError) as error:
-            rejected.append(_refusal(index, (*prefix, index), error, item))
+            rejected.append(_rejection_of(index, (*prefix, index), error, item))
         except RecursionError:
             rejected.append(Rejection(index, (*prefix, index), "nested too deeply", "not_json"))
     return _Batch(metrics, indexes, len(items), prefix, rejected)
 
 
-def _lines(body: bytes) -> _Batch:
+def _parse_lines(body: bytes) -> _Batch:
     """Parse NDJSON, one metric per line. Blank lines are skipped and get no index."""
     _check_value_count(body)
     metrics, indexes, rejected, index = [], [], [], 0
@@ -382,43 +388,45 @@ def _lines(body: bytes) -> _Batch:
     for found in _LINE.finditer(body):
         if index == BATCH_LIMIT:
             raise TooManyItems(f"more than {BATCH_LIMIT} metrics in one batch")
-        one = _line(found[0], index)
-        if isinstance(one, Rejection):
-            rejected.append(one)
+        parsed = _parse_line(found[0], index)
+        if isinstance(parsed, Rejection):
+            rejected.append(parsed)
         else:
-            metrics.append(one)
+            metrics.append(parsed)
             indexes.append(index)
         index += 1
     return _Batch(metrics, indexes, index, ("body",), rejected)
 
 
-def _line(line: bytes, index: int) -> Metric | Rejection:
+def _parse_line(line: bytes, index: int) -> Metric | Rejection:
     try:
         return _metric_decoder.decode(line)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         pass
     try:
-        document, was_cut = _lenient(line)
+        document, was_cut = _parse_leniently(line)
         if was_cut:
             return Rejection(index, ("body", index), "nested too deeply", "not_json")
         return msgspec.convert(document, Metric)
     except Malformed as error:
         return Rejection(index, ("body", index), error.msg, "not_json")
     except (msgspec.ValidationError, UnicodeError) as error:
-        return _refusal(index, ("body", index), error, document)
+        return _rejection_of(index, ("body", index), error, document)
 
 
-def _refusal(index: int, place: Place, error: Exception, item: Any = None) -> Rejection:
+def _rejection_of(index: int, place: Place, error: Exception, item: Any = None) -> Rejection:
     """Turn a msgspec error into a `Rejection`. Unknown keys are echoed truncated, and values never are."""
     text = str(error) if isinstance(error, msgspec.ValidationError) else "not valid UTF-8"
     found = _PLACE.search(text)
     inner = tuple(part for part in re.split(r"[.\[\]]+", found[1]) if part) if found else ()
     loc = (*place, *(int(part) if part.isdigit() else part for part in inner))
     msg = text[: found.start()] if found else text
-    app_name = _app_named(item.get("app_name") if isinstance(item, dict) else None)
+    app_name = _valid_app_name(item.get("app_name") if isinstance(item, dict) else None)
     if unknown := _UNKNOWN.match(msg):
         known = f"; known: {', '.join(Metadata.__struct_fields__)}" if inner[-1:] == ("metadata",) else ""
-        return Rejection(index, (*loc, _shown(unknown[1])), f"unknown key{known}", "unknown_key", app_name)
+        return Rejection(
+            index, (*loc, _truncate_key(unknown[1])), f"unknown key{known}", "unknown_key", app_name
+        )
     if missing := _MISSING.match(msg):
         return Rejection(index, (*loc, missing[1]), "required", "missing", app_name)
     if inner == ("metric_value",) and msg.startswith(("Expected `float` <=", "Expected `float` >=")):
@@ -429,12 +437,12 @@ def _refusal(index: int, place: Place, error: Exception, item: Any = None) -> Re
     return Rejection(index, loc, msg.replace("`", ""), reason, app_name)
 
 
-def _app_named(name: Any) -> str:
+def _valid_app_name(name: Any) -> str:
     """Return the app name of a rejected metric for the health counts, or "" if it is not a valid name."""
     return name if isinstance(name, str) and is_id(name, APP_NAME_LIMIT) else ""
 
 
-def _shown(key: str) -> str:
+def _truncate_key(key: str) -> str:
     return key[:KEY_SHOWN_LIMIT].encode("utf-8", "replace").decode()
 
 
@@ -469,7 +477,7 @@ def _id_rule(limit: int) -> str:
     return f"expected 1 to {limit} characters: ASCII letters, digits and . _ : / -"
 
 
-def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
+def _validate(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
     """Keep the metrics that pass validation, each with its event time on the server's clock.
 
     Client timestamps are corrected by the clock skew, which is the receipt time minus the envelope's
@@ -481,27 +489,27 @@ def _judge(batch: _Batch, received_at: dt.datetime, rules: Rules) -> Decoded:
         received_us - _microseconds(_EPOCH + TIMESTAMP_BEFORE_RECEIPT),
         received_us + _microseconds(_EPOCH + TIMESTAMP_AFTER_RECEIPT),
     )
-    seen = _seen_by(rules)
+    cache = _cache_for(rules)
     list_at = None if batch.indexes == [-1] else batch.prefix
-    judged = Decoded([], [], [], batch.rejected, batch.batch_id, list_at)
+    decoded = Decoded([], [], [], batch.rejected, batch.batch_id, list_at)
     for begin in range(0, len(batch.metrics), _CHUNK_METRICS):
         metrics = batch.metrics[begin : begin + _CHUNK_METRICS]
-        at = _moments_us(metrics, received_at, received_us, skew_us)
-        known = seen.sittings_of(metrics)
+        at = _event_times_us(metrics, received_at, received_us, skew_us)
+        known = cache.sittings_of(metrics)
         is_own = not rules.student_id or {one.student_id for one in metrics} == {rules.student_id}
-        if is_own and seen.are_right(metrics, known, at, bounds_us):
-            sittings = cast("list[Sitting]", known)  # `are_right` found no None
+        if is_own and cache.are_valid(metrics, known, at, bounds_us):
+            sittings = cast("list[Sitting]", known)  # `are_valid` found no None
         else:
-            metrics, sittings, at = _judge_each(batch, begin, at, bounds_us, rules, seen)
-        judged.metrics += metrics
-        judged.sittings += sittings
-        judged.at_us += at
-    judged.rejected.sort(key=attrgetter("index"))
-    return judged
+            metrics, sittings, at = _validate_each(batch, begin, at, bounds_us, rules, cache)
+        decoded.metrics += metrics
+        decoded.sittings += sittings
+        decoded.at_us += at
+    decoded.rejected.sort(key=attrgetter("index"))
+    return decoded
 
 
-def _judge_each(
-    batch: _Batch, begin: int, at: list[int], bounds_us: _Bounds, rules: Rules, seen: _Seen
+def _validate_each(
+    batch: _Batch, begin: int, at: list[int], bounds_us: _Bounds, rules: Rules, cache: _ValidIdCache
 ) -> tuple[list[Metric], list[Sitting], list[int]]:
     """Validate one by one the chunk of metrics that starts at `begin` and has the event times `at`.
 
@@ -512,15 +520,17 @@ def _judge_each(
     kept_at: list[int] = []
     part = slice(begin, begin + len(at))
     for index, metric, at_us in zip(batch.indexes[part], batch.metrics[part], at, strict=True):
-        wrong = _wrong_field(metric, rules) or _wrong_time(at_us, bounds_us)
-        if wrong is None:
+        violation = _field_violation(metric, rules) or _time_violation(at_us, bounds_us)
+        if violation is None:
             kept.append(metric)
-            sittings.append(seen.remember(metric))
+            sittings.append(cache.remember(metric))
             kept_at.append(at_us)
         else:
-            where, msg, reason = wrong
+            where, msg, reason = violation
             place = (*batch.place(index), *where)
-            batch.rejected.append(Rejection(max(index, 0), place, msg, reason, _app_named(metric.app_name)))
+            batch.rejected.append(
+                Rejection(max(index, 0), place, msg, reason, _valid_app_name(metric.app_name))
+            )
     return kept, sittings, kept_at
 
 
@@ -533,7 +543,7 @@ class _Bounds:
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
+class _ValidIdCache:
     """A cache of the sittings and metadata strings of metrics that passed validation.
 
     Each of the two is emptied when it is full. Sittings are interned, so later dictionary lookups match by
@@ -548,7 +558,7 @@ class _Seen:
         known = self.sittings.get
         return [known((metric.student_id, metric.app_name, metric.session_id)) for metric in metrics]
 
-    def are_right(
+    def are_valid(
         self, metrics: list[Metric], sittings: list[Sitting | None], at: list[int], bounds_us: _Bounds
     ) -> bool:
         """Return True if all `metrics` are certainly valid, and False if they must be checked one by one.
@@ -589,19 +599,19 @@ _CHUNK_METRICS = 100
 
 # One cache per app that callers are bound to, because what is valid for one app may not be for another. There
 # are normally few apps, but nothing guarantees that.
-_APPS_SEEN_LIMIT = 100
-_seen: dict[str, _Seen] = {}
+_CACHED_APPS_LIMIT = 100
+_caches_by_app: dict[str, _ValidIdCache] = {}
 
 
-def _seen_by(rules: Rules) -> _Seen:
+def _cache_for(rules: Rules) -> _ValidIdCache:
     """Return the cache for the caller's app.
 
     The app's student tokens share it, so a cache hit does not prove that the caller may send for that
     student.
     """
-    if rules.app_name not in _seen and len(_seen) >= _APPS_SEEN_LIMIT:
-        _seen.clear()
-    return _seen.setdefault(rules.app_name, _Seen())
+    if rules.app_name not in _caches_by_app and len(_caches_by_app) >= _CACHED_APPS_LIMIT:
+        _caches_by_app.clear()
+    return _caches_by_app.setdefault(rules.app_name, _ValidIdCache())
 
 
 def _microseconds(moment: dt.datetime) -> int:
@@ -609,21 +619,23 @@ def _microseconds(moment: dt.datetime) -> int:
     return round(moment.timestamp() * 1e6)
 
 
-def _moments_us(metrics: list[Metric], received_at: dt.datetime, received_us: int, skew_us: int) -> list[int]:
+def _event_times_us(
+    metrics: list[Metric], received_at: dt.datetime, received_us: int, skew_us: int
+) -> list[int]:
     """Return the event time of each metric, computed from the receipt because small integers multiply faster."""
     begin_us = received_us + skew_us
     at: list[int] = []
     for metric in metrics:
         moment = metric.timestamp
         if moment is None:
-            at.append(_moment_by_age_us(metric, received_us))
+            at.append(_event_time_by_age_us(metric, received_us))
         else:
             since = moment - received_at
             at.append((since.days * 86_400 + since.seconds) * 1_000_000 + since.microseconds + begin_us)
     return at
 
 
-def _moment_by_age_us(metric: Metric, received_us: int) -> int:
+def _event_time_by_age_us(metric: Metric, received_us: int) -> int:
     """Return the event time of a metric without a timestamp: the receipt time minus `age_ms`, if given."""
     if metric.metadata is not None and metric.metadata.age_ms is not UNSET:
         return received_us - round(metric.metadata.age_ms * 1000)
@@ -650,7 +662,7 @@ TOO_NEW: Violation = (
 )
 
 
-def _wrong_field(metric: Metric, rules: Rules) -> Violation | None:
+def _field_violation(metric: Metric, rules: Rules) -> Violation | None:
     """Return the location, message and reason code of the first invalid field, or None."""
     if not is_id(metric.student_id, STUDENT_ID_LIMIT):
         return ("student_id",), _id_rule(STUDENT_ID_LIMIT), "bad_id"
@@ -664,13 +676,13 @@ def _wrong_field(metric: Metric, rules: Rules) -> Violation | None:
         return ("student_id",), "the token belongs to another student", "foreign_student"
     if metric.session_id is not None and not is_id(metric.session_id, SESSION_ID_LIMIT):
         return ("session_id",), _id_rule(SESSION_ID_LIMIT), "bad_id"
-    wrong = _wrong_value(metric, rules)
-    if wrong is None and metric.metadata is not None:
-        return _wrong_metadata(metric.metadata)
-    return wrong
+    violation = _value_violation(metric, rules)
+    if violation is None and metric.metadata is not None:
+        return _metadata_violation(metric.metadata)
+    return violation
 
 
-def _wrong_value(metric: Metric, rules: Rules) -> Violation | None:
+def _value_violation(metric: Metric, rules: Rules) -> Violation | None:
     value = metric.metric_value
     if metric.metric_type in METRIC_TYPES:
         if value < 0:
@@ -685,7 +697,7 @@ def _wrong_value(metric: Metric, rules: Rules) -> Violation | None:
     return None
 
 
-def _wrong_metadata(metadata: Metadata) -> Violation | None:
+def _metadata_violation(metadata: Metadata) -> Violation | None:
     for name, text in (("item", metadata.item), ("skill", metadata.skill), ("element", metadata.element)):
         if text is not UNSET and not is_id(text, METADATA_ID_LIMIT):
             return ("metadata", name), _id_rule(METADATA_ID_LIMIT), "bad_id"
@@ -695,7 +707,7 @@ def _wrong_metadata(metadata: Metadata) -> Violation | None:
     return None
 
 
-def _wrong_time(at_us: int, bounds_us: _Bounds) -> Violation | None:
+def _time_violation(at_us: int, bounds_us: _Bounds) -> Violation | None:
     if at_us < bounds_us.oldest:
         return TOO_OLD
     if at_us > bounds_us.newest:

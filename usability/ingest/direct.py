@@ -41,7 +41,7 @@ def store(decoded: Decoded, *, received_at: dt.datetime, committed: Committed | 
     """
     if not decoded.metrics:
         return []
-    encoder = Encoder(_classrooms(decoded.metrics).classroom_of)
+    encoder = Encoder(_roster_for(decoded.metrics).classroom_of)
     received_us = round(received_at.timestamp() * 1e6)
     ids = ids_from(received_us, len(decoded.metrics))
     encoded = encoder.encode(decoded, ids, received_us)
@@ -71,7 +71,7 @@ def store_once(decoded: Decoded, *, scope: str, received_at: dt.datetime) -> lis
 def _store(encoded: Encoded, committed: Committed | None) -> None:
     with transaction.atomic():
         copy_rows([encoded])
-        _keep_help_calls(encoded.help_calls)
+        _insert_help_requests(encoded.help_calls)
         if committed is not None:
             transaction.on_commit(lambda: committed(encoded))
 
@@ -86,7 +86,7 @@ def copy_rows(encoded: Sequence[Encoded]) -> None:
         copy.write(copy_data(encoded))
 
 
-def _classrooms(metrics: Sequence[Metric]) -> roster.Roster:
+def _roster_for(metrics: Sequence[Metric]) -> roster.Roster:
     return roster.Roster(roster.look_up({metric.student_id: metric.app_name for metric in metrics}))
 
 
@@ -109,7 +109,7 @@ def claim(scope: str, batch_ids: Sequence[str | None]) -> list[bool]:
     return [batch_id is None or new.pop(batch_id, False) for batch_id in batch_ids]
 
 
-def _keep_help_calls(calls: list[HelpCall]) -> None:
+def _insert_help_requests(calls: list[HelpCall]) -> None:
     HelpRequest.objects.bulk_create(
         HelpRequest(
             id=call.uuid,

@@ -67,9 +67,9 @@ ROW_WAIT_MS = 250
 PUPILS_EVERY_S = 0.08
 
 
-def _look_up_together(asked: list[dict[str, str]]) -> list[dict[str, tuple[roster.Place, ...]]]:
-    apps = {student_id: app for some in asked for student_id, app in some.items()}
-    return [roster.look_up(apps, make_rows=_make_rows_unless_locked)] * len(asked)
+def _look_up_together(lookups: list[dict[str, str]]) -> list[dict[str, tuple[roster.Place, ...]]]:
+    apps = {student_id: app for lookup in lookups for student_id, app in lookup.items()}
+    return [roster.look_up(apps, make_rows=_make_rows_unless_locked)] * len(lookups)
 
 
 def _make_rows_unless_locked(apps: Mapping[str, str]) -> None:
@@ -120,13 +120,13 @@ class Ingest:
         arrived_at = dt.datetime.now(tz=dt.UTC)
         try:
             if request.principal.is_pupil or "origin" in request.headers:
-                await self._let_page_wait(request.body)
+                await self._throttle_browser(request.body)
             async with asyncio.timeout(TAKE_TIMEOUT_S):
                 return await self._take(request, arrived_at)
         except TimeoutError as error:
-            raise _not_now() from error
+            raise _timeout_problem() from error
 
-    async def _let_page_wait(self, body: bytes) -> None:
+    async def _throttle_browser(self, body: bytes) -> None:
         if len(body) > BACKLOG_BYTES:
             async with asyncio.timeout(BACKLOG_WAIT_S):
                 await self._backlogs.next()
@@ -136,37 +136,39 @@ class Ingest:
     async def _take(self, request: HotRequest, arrived_at: dt.datetime) -> HotResponse:
         """Validate and store the batch. Ages count from `arrived_at`."""
         request.only("validate_only", "key")
-        is_trial = asks_for_trial(request.query.get("validate_only"))
-        decoded = await self._decoded(request, arrived_at)
+        validate_only = is_validate_only(request.query.get("validate_only"))
+        decoded = await self._decode(request, arrived_at)
         verdict = Verdict.of(decoded, request.principal, dt.datetime.now(tz=dt.UTC))
-        if is_trial:
-            return _answer(200, verdict.outcome, is_duplicate=False)
-        call = _call_of(request)
+        if validate_only:
+            return _response(200, verdict.outcome, is_duplicate=False)
+        call = _idempotent_call_of(request)
         if call is not None and (decoded.batch_id is not None or not verdict.outcome.accepted):
             return await self._take_with_separate_key(request, decoded, verdict, call)
-        is_known, outcome = await self._keep(request, decoded, verdict, call)
+        is_known, outcome = await self._store_metrics(request, decoded, verdict, call)
         # A repeated Idempotency-Key replays the first response, which did not say "duplicate".
         is_replay = is_known and call is not None
-        return _answer(202, outcome, is_duplicate=is_known and not is_replay, is_replay=is_replay)
+        return _response(202, outcome, is_duplicate=is_known and not is_replay, is_replay=is_replay)
 
     async def _take_with_separate_key(
-        self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call
+        self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: IdempotentCall
     ) -> HotResponse:
         """Handle an Idempotency-Key that cannot be the batch's key: the batch has its own id, or no valid rows.
 
         The key is recorded after the rows are durable. If the process dies in between, the key is still
         unused and the batch id stops the retry from storing the rows again, so nothing is lost or duplicated.
         """
-        first = await in_database_urgent(_first_answer, call, verdict.outcome)
+        first = await in_database_urgent(_first_response, call, verdict.outcome)
         if first is not None:
             return first
-        is_duplicate, outcome = await self._keep(request, decoded, verdict, None)
-        ours = _answer(202, outcome, is_duplicate=is_duplicate)
-        if await self._note(call, outcome, is_duplicate=is_duplicate):
+        is_duplicate, outcome = await self._store_metrics(request, decoded, verdict, None)
+        ours = _response(202, outcome, is_duplicate=is_duplicate)
+        if await self._record_idempotency_key(call, outcome, is_duplicate=is_duplicate):
             return ours
-        return await in_database_urgent(_first_answer, call, verdict.outcome) or ours
+        return await in_database_urgent(_first_response, call, verdict.outcome) or ours
 
-    async def _note(self, call: Call, outcome: Outcome, *, is_duplicate: bool) -> bool:
+    async def _record_idempotency_key(
+        self, call: IdempotentCall, outcome: Outcome, *, is_duplicate: bool
+    ) -> bool:
         """Record the Idempotency-Key with its outcome. Return False if a concurrent request did so first."""
         nothing = Encoded([], range(0), {}, [])
         fingerprint = call.fingerprint(is_duplicate=is_duplicate)
@@ -182,8 +184,8 @@ class Ingest:
                 raise
             return False
 
-    async def _keep(
-        self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: Call | None
+    async def _store_metrics(
+        self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: IdempotentCall | None
     ) -> tuple[bool, Outcome]:
         """Store the metrics. Return whether the batch was a duplicate, and the outcome of its first delivery.
 
@@ -192,15 +194,15 @@ class Ingest:
         """
         outcome = verdict.outcome
         if not outcome.accepted:
-            key = _own_key(request, decoded)
+            key = _batch_id_key(request, decoded)
             if key is not None and may_have_passed(outcome.rejected):
                 first = await in_database_urgent(first_delivery, key, outcome)
                 if first is not None:
                     return True, first.outcome
             self._count(verdict)
             return False, outcome
-        await self._learn(decoded, dict(_help_requesters(decoded)))
-        batch = self._batch(request, decoded, call)
+        await self._look_up_classrooms(decoded, dict(_help_requesters(decoded)))
+        batch = self._encode_batch(request, decoded, call)
         decoded.clear()
         if await self._store(batch):
             assert batch.batch_key is not None  # only a batch with a key can be a duplicate
@@ -208,12 +210,12 @@ class Ingest:
             return True, outcome if first is None else first.outcome
         self._count(verdict)
         if calls := batch.encoded.help_calls:
-            outcome = replace(outcome, help_ids=[str(asked.uuid) for asked in calls])
+            outcome = replace(outcome, help_ids=[str(help_call.uuid) for help_call in calls])
         return False, outcome
 
     # ------------------------------------------------------------ steps
 
-    async def _decoded(self, request: HotRequest, arrived_at: dt.datetime) -> Decoded:
+    async def _decode(self, request: HotRequest, arrived_at: dt.datetime) -> Decoded:
         age_s = time.monotonic() - self._own_types_read_s
         await self._refresh_ahead.refresh_if_due("types", age_s, OWN_TYPES_MAX_S, self._read_own_types)
         if len(request.body) > SHORT_BYTES:
@@ -225,7 +227,7 @@ class Ingest:
         )
         return decode_body(request.content_type, request.body, received_at=arrived_at, rules=rules)
 
-    async def _learn(self, decoded: Decoded, asking: dict[str, str]) -> None:
+    async def _look_up_classrooms(self, decoded: Decoded, asking: dict[str, str]) -> None:
         """Look up the classrooms of students who are not cached, and of those in `asking` for help."""
         age_s = time.monotonic() - self._roster_read_s
         await self._refresh_ahead.refresh_if_due("roster", age_s, ROSTER_MAX_S, self._read_roster)
@@ -234,7 +236,7 @@ class Ingest:
             # nobody.
             found = await _look_up(asking)
             self._roster.learn(found)
-            self._encoder.forget_learners(asking)
+            self._encoder.forget_students(asking)
         # Check again after each lookup, because a refresh may have replaced the cache in the meantime.
         while unknown := self._roster.unknown(self._encoder.unplaced(decoded.sittings)):
             found = await _look_up(unknown)
@@ -269,7 +271,7 @@ class Ingest:
         self._roster_read_s = began_s
         self._encoder.forget()
 
-    def _batch(self, request: HotRequest, decoded: Decoded, call: Call | None) -> Batch:
+    def _encode_batch(self, request: HotRequest, decoded: Decoded, call: IdempotentCall | None) -> Batch:
         # The receipt time is taken after every wait but the buffer's, because detection expects a row to be
         # committed soon after it.
         received_us = time.time_ns() // 1000
@@ -277,7 +279,7 @@ class Ingest:
         encoded = self._encoder.encode(decoded, ids, received_us)
         if decoded.batch_id is not None:
             # A batch id needs no fingerprint: a client may resend the same batch with a different `sent_at`.
-            key, fingerprint = _own_key(request, decoded), b""
+            key, fingerprint = _batch_id_key(request, decoded), b""
         elif call is not None:
             key, fingerprint = call.key, call.fingerprint(is_duplicate=False)
         else:
@@ -293,9 +295,9 @@ class Ingest:
                 "overloaded", "Too many metrics are waiting to be stored. Send the batch again later."
             ) from error
         except Unavailable as error:
-            raise _not_now() from error
+            raise _timeout_problem() from error
         except Mismatch as error:
-            raise _mismatch() from error
+            raise _mismatch_problem() from error
         except Refused as error:
             raise Problem(
                 "internal-error", "The database refused this batch; nothing of it was stored."
@@ -306,7 +308,7 @@ class Ingest:
             self._buffer.count(key, amount)
 
 
-def asks_for_trial(validate_only: str | None) -> bool:
+def is_validate_only(validate_only: str | None) -> bool:
     """Return whether the request asks only for validation. Raises a `Problem` for an ambiguous value."""
     if validate_only not in (None, "1", "true", "0", "false"):
         raise invalid(("query", "validate_only"), "Must be 1, true, 0 or false.")
@@ -319,11 +321,11 @@ def decode_body(content_type: str, body: bytes, *, received_at: dt.datetime, rul
     Raises a `Problem` if the body is not a batch or the quota is used up.
     """
     if not rules.student_id:
-        return _read(content_type, body, received_at, rules)
+        return _decode_or_raise(content_type, body, received_at, rules)
     student_budget = StudentBudget("metrics", app_name=rules.app_name, student_id=rules.student_id)
     values = values_in(body)
     try:
-        decoded = _read(content_type, body, received_at, rules)
+        decoded = _decode_or_raise(content_type, body, received_at, rules)
     except Problem:
         # Each value or line may have been parsed as a metric.
         student_budget.spend(values=values, items=values + body.count(b"\n"))
@@ -335,7 +337,7 @@ def decode_body(content_type: str, body: bytes, *, received_at: dt.datetime, rul
     return decoded
 
 
-def _read(content_type: str, body: bytes, received_at: dt.datetime, rules: Rules) -> Decoded:
+def _decode_or_raise(content_type: str, body: bytes, received_at: dt.datetime, rules: Rules) -> Decoded:
     if content_type not in JSON_TYPES and content_type not in LINES_TYPES:
         raise Problem("unsupported-media-type", "Send application/json, application/x-ndjson or text/plain.")
     try:
@@ -361,7 +363,7 @@ class Verdict:
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class IdempotentCall:
     """A request with an Idempotency-Key, which identifies one body and one response."""
 
     key: tuple[str, str]
@@ -372,16 +374,18 @@ class Call:
         return self.body_digest + bytes([is_duplicate])
 
 
-def _call_of(request: HotRequest) -> Call | None:
+def _idempotent_call_of(request: HotRequest) -> IdempotentCall | None:
     key = read_key(request.headers)
     if key is None:
         return None
     # Hash the key, because the header may be longer than the column and may contain anything.
     name = hashlib.sha256(key.encode()).hexdigest()
-    return Call((f"i:{owner_of(request.principal)}", name), hashlib.sha256(request.body).digest()[:15])
+    return IdempotentCall(
+        (f"i:{owner_of(request.principal)}", name), hashlib.sha256(request.body).digest()[:15]
+    )
 
 
-def _own_key(request: HotRequest, decoded: Decoded) -> BatchKey | None:
+def _batch_id_key(request: HotRequest, decoded: Decoded) -> BatchKey | None:
     return None if decoded.batch_id is None else (f"b:{owner_of(request.principal)}", decoded.batch_id)
 
 
@@ -392,7 +396,7 @@ def owner_of(principal: Principal) -> str:
     return f"app:{principal.app_name}"
 
 
-def _first_answer(call: Call, now: Outcome) -> HotResponse | None:
+def _first_response(call: IdempotentCall, now: Outcome) -> HotResponse | None:
     """Return the response that this Idempotency-Key got before, or None if the key is new.
 
     Raises the problem idempotency-mismatch if the key was used with a different body.
@@ -401,17 +405,17 @@ def _first_answer(call: Call, now: Outcome) -> HotResponse | None:
     if first is None:
         return None
     if first.fingerprint[:-1] != call.body_digest:
-        raise _mismatch()
-    return _answer(202, first.outcome, is_duplicate=bool(first.fingerprint[-1]), is_replay=True)
+        raise _mismatch_problem()
+    return _response(202, first.outcome, is_duplicate=bool(first.fingerprint[-1]), is_replay=True)
 
 
-def _not_now() -> Problem:
+def _timeout_problem() -> Problem:
     return Problem(
         "overloaded", "The metrics could not be stored in time. Send the batch again.", retry_after_s=2
     )
 
 
-def _mismatch() -> Problem:
+def _mismatch_problem() -> Problem:
     return Problem("idempotency-mismatch", "This Idempotency-Key was already used with a different body.")
 
 
@@ -424,7 +428,7 @@ def _help_requesters(decoded: Decoded) -> list[tuple[str, str]]:
     ]
 
 
-def _answer(status: int, outcome: Outcome, *, is_duplicate: bool, is_replay: bool = False) -> HotResponse:
+def _response(status: int, outcome: Outcome, *, is_duplicate: bool, is_replay: bool = False) -> HotResponse:
     body = outcome.as_json(is_duplicate=is_duplicate)
     return HotResponse(status, body, {"Idempotent-Replayed": "true"} if is_replay else {})
 

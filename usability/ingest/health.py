@@ -59,14 +59,14 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
             counts[metric.app_name, hour, HealthMeasure.SDK, metadata.sdk] += 1
     for app_name, amount in Counter([app_name for _, app_name, _ in decoded.sittings]).items():
         counts[app_name, hour, HealthMeasure.ACCEPTED, ""] += amount
-    sole = caller_app or (decoded.metrics[0].app_name if decoded.metrics else "")
+    fallback_app = caller_app or (decoded.metrics[0].app_name if decoded.metrics else "")
     late_us = round((received_at - LATE_AFTER).timestamp() * 1e6)
     if min(decoded.at_us, default=late_us) < late_us:
         timed = zip(decoded.metrics, decoded.at_us, strict=True)
         for app_name, amount in Counter([one.app_name for one, at_us in timed if at_us < late_us]).items():
             counts[app_name, hour, HealthMeasure.LATE, ""] += amount
     for rejection in decoded.rejected:
-        app_name = caller_app or rejection.app_name or sole
+        app_name = caller_app or rejection.app_name or fallback_app
         if app_name and rejection.reason not in _FOREIGN:
             counts[app_name, hour, HealthMeasure.REJECTED, rejection.reason] += 1
     return counts

@@ -60,9 +60,9 @@ def codes_of(rejected: list[Rejection]) -> bytes | None:
     """Return a code for each metric up to the last rejected one, or None if none was rejected."""
     if not rejected:
         return None
-    codes = bytearray(max(one.index for one in rejected) + 1)
-    for one in rejected:
-        codes[one.index] = _CODES.get(one.reason, _ALWAYS_REJECTED)
+    codes = bytearray(max(rejection.index for rejection in rejected) + 1)
+    for rejection in rejected:
+        codes[rejection.index] = _CODES.get(rejection.reason, _ALWAYS_REJECTED)
     return bytes(codes)
 
 
@@ -71,10 +71,10 @@ def may_have_passed(rejected: list[Rejection]) -> bool:
     return any(one.reason in _CODES for one in rejected)
 
 
-def first_delivery(key: tuple[str, str], now: Outcome) -> Delivery | None:
+def first_delivery(key: tuple[str, str], current: Outcome) -> Delivery | None:
     """Return the first delivery with `key`, or None if the key is not known.
 
-    `now` is the result of validating the repeated body.
+    `current` is the result of validating the repeated body.
     """
     scope, batch_id = key
     noted = IngestBatch.objects.filter(scope=scope, batch_id=batch_id)
@@ -82,25 +82,27 @@ def first_delivery(key: tuple[str, str], now: Outcome) -> Delivery | None:
     if row is None:
         return None
     fingerprint, rejections, first_help_id = row
-    outcome = _corrected(now, bytes(rejections or b""))
+    outcome = _corrected(current, bytes(rejections or b""))
     return Delivery(bytes(fingerprint), replace(outcome, help_ids=_help_ids(first_help_id)))
 
 
-def _corrected(now: Outcome, stored_codes: bytes) -> Outcome:
-    """Return `now` with its changeable rejections replaced by those of the first delivery."""
-    size = now.accepted + len(now.rejected)
+def _corrected(current: Outcome, stored_codes: bytes) -> Outcome:
+    """Return `current` with its changeable rejections replaced by those of the first delivery."""
+    size = current.accepted + len(current.rejected)
     # A batch id may be reused with a shorter body.
     codes = stored_codes[:size].ljust(size, bytes([_ACCEPTED]))
     by_index = {
-        one.index: one for one in now.rejected if one.reason not in _CODES or codes[one.index] != _ACCEPTED
+        one.index: one
+        for one in current.rejected
+        if one.reason not in _CODES or codes[one.index] != _ACCEPTED
     }
     for index, code in enumerate(codes):
         if code in _CHANGEABLE:
             where, msg, reason = _CHANGEABLE[code]
-            place = ("body",) if now.list_at is None else (*now.list_at, index)
+            place = ("body",) if current.list_at is None else (*current.list_at, index)
             by_index[index] = Rejection(index, (*place, *where), msg, reason)
     rejected = [by_index[index] for index in sorted(by_index)]
-    return replace(now, accepted=size - len(rejected), rejected=rejected)
+    return replace(current, accepted=size - len(rejected), rejected=rejected)
 
 
 def _help_ids(first: uuid.UUID | None) -> list[str]:

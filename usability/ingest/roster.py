@@ -17,7 +17,7 @@ from django.utils import timezone
 
 from usability.models import App, Enrollment, Student
 
-REMEMBER_LIMIT = 200_000
+CACHE_LIMIT = 200_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +42,7 @@ class Roster:
 
     def learn(self, places: dict[str, tuple[Place, ...]]) -> None:
         """Cache the result of `look_up`."""
-        if len(self._places) > REMEMBER_LIMIT:
+        if len(self._places) > CACHE_LIMIT:
             self._places = {}
         self._places.update(places)
 
@@ -55,7 +55,9 @@ class Roster:
         return places[0].classroom_id if places else None
 
 
-def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[str, tuple[Place, ...]]:
+def places_of(
+    student_ids: Collection[str], *, use_current_lesson: bool = True
+) -> dict[str, tuple[Place, ...]]:
     """Return the classes of each student who has a `Student` row, latest enrollment first.
 
     A student who is in a lesson right now gets only that lesson's class. Pass `is_of_now=False` for
@@ -76,7 +78,9 @@ def places_of(student_ids: Collection[str], *, is_of_now: bool = True) -> dict[s
     if classless := [student_id for student_id in student_ids if student_id not in found]:
         known = Student.objects.filter(student_id__in=classless).values_list("student_id", flat=True)
         found |= dict.fromkeys(known, ())
-    if is_of_now and (in_several := [student_id for student_id, places in found.items() if len(places) > 1]):
+    if use_current_lesson and (
+        in_several := [student_id for student_id, places in found.items() if len(places) > 1]
+    ):
         now = timezone.now()
         for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=in_several).lessons(
             now, now
@@ -92,11 +96,11 @@ def _place_of(classroom_id: str, app_names: str) -> Place:
 def look_up(
     apps: Mapping[str, str],
     *,
-    is_of_now: bool = True,
+    use_current_lesson: bool = True,
     make_rows: Callable[[Mapping[str, str]], object] = Student.objects.ensure,
 ) -> dict[str, tuple[Place, ...]]:
     """Return `places_of` the students in `apps` (student id to app name), creating missing `Student` rows."""
-    found = places_of(apps.keys(), is_of_now=is_of_now)
+    found = places_of(apps.keys(), use_current_lesson=use_current_lesson)
     missing = {student_id: app_name for student_id, app_name in apps.items() if student_id not in found}
     if missing:
         make_rows(missing)

@@ -111,7 +111,7 @@ def next_rows_of_class(
     With `any_of_them`, return any `limit` such rows, which avoids reading them all. Only each student's
     latest `PUPIL_ROWS_MAX` rows and latest help request are considered.
     """
-    asked = {
+    params = {
         "classroom": classroom_id,
         "students": list(student_ids),
         "since": moment_of(after) - late,
@@ -122,7 +122,7 @@ def next_rows_of_class(
         "limit": limit,
     }
     with prefer_index_scans(), connection.cursor() as cursor:
-        cursor.execute(_NEXT_ROWS.format(order="" if any_of_them else "ORDER BY id"), asked)
+        cursor.execute(_NEXT_ROWS.format(order="" if any_of_them else "ORDER BY id"), params)
         return [_stream_row(row) for row in cursor.fetchall()]
 
 
@@ -195,10 +195,10 @@ def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list
 
 
 def _stream_row(row: tuple[Any, ...]) -> StreamRow:
-    fields: tuple[Any, ...] = (*row[:-1], _object(row[-1]))
+    fields: tuple[Any, ...] = (*row[:-1], _decode_metadata(row[-1]))
     return StreamRow(*fields)
 
 
-def _object(metadata: Any) -> dict[str, Any] | None:
+def _decode_metadata(metadata: Any) -> dict[str, Any] | None:
     """Return jsonb as a dictionary. Django's cursor returns it as text, a plain psycopg cursor decoded."""
     return msgspec.json.decode(metadata) if isinstance(metadata, str) else metadata

@@ -49,11 +49,11 @@ WAITING_LIMIT_ROWS = 100_000
 # Rows stored within this time share an entry. That delays nothing, as detection runs 200 ms behind receipt.
 GATHER_S = 0.05
 # How long an idle connection stays open.
-STAY_S = 1.0
+IDLE_CLOSE_S = 1.0
 TIMEOUT_S = 2.0
 PAUSE_S = 2.0
 
-HANDED = Counter("gaia_stream_metrics_total", "Metrics handed over to detection by the stream")
+PUBLISHED = Counter("gaia_stream_metrics_total", "Metrics handed over to detection by the stream")
 DROPPED = Counter("gaia_stream_dropped_total", "Metrics whose hand-over failed; detection reads them as rows")
 
 
@@ -172,14 +172,14 @@ class Streamer:
             return
         count = sum(part.count for _, part in parts)
         if self._url is None or self._waiting_rows + count > WAITING_LIMIT_ROWS:
-            self._leave_out({partition for partition, _ in parts}, count)
+            self._drop({partition for partition, _ in parts}, count)
             return
         for partition, part in parts:
             self._waiting[partition].append(part)
         self._waiting_rows += count
         self._arrived.set()
         if self._task is None or self._task.done():
-            self._task = asyncio.create_task(self._send_for_a_while(), name="ingest-stream")
+            self._task = asyncio.create_task(self._publish_until_idle(), name="ingest-stream")
 
     async def close(self) -> None:
         """Flush the queue, giving up if Redis does not accept it in time."""
@@ -200,28 +200,28 @@ class Streamer:
             self._url, socket_timeout=TIMEOUT_S, socket_connect_timeout=TIMEOUT_S
         )
 
-    async def _send_for_a_while(self) -> None:
+    async def _publish_until_idle(self) -> None:
         """Publish the queue over one connection, and return once it stays empty so that no idle task remains."""
         while self._waiting:  # more rows may have arrived while the connection was closing
             try:
                 async with self._client as client:
                     while self._waiting:
                         await self._send(client)
-                        await self._rest()
+                        await self._wait_for_rows()
             except (RedisError, OSError, TimeoutError) as error:
                 log.warning("stream_unavailable", extra={"error": type(error).__name__})
-                self._leave_out(*self._take())
+                self._drop(*self._take())
                 await asyncio.sleep(PAUSE_S)
-                self._leave_out(*self._take())
+                self._drop(*self._take())
 
-    async def _rest(self) -> None:
+    async def _wait_for_rows(self) -> None:
         """Wait for more rows. An entry costs its writer and readers the same however many rows it has."""
         if not self._closing:
             await asyncio.sleep(GATHER_S)
         if not self._waiting and not self._closing:
             self._arrived.clear()
             with suppress(TimeoutError):
-                async with asyncio.timeout(STAY_S):
+                async with asyncio.timeout(IDLE_CLOSE_S):
                     await self._arrived.wait()
 
     def _take(self) -> tuple[dict[int, list[Packed]], int]:
@@ -255,9 +255,9 @@ class Streamer:
             for partition, position in zip(waiting, positions, strict=True)
             if ms_of(position.decode()) > now_ms + KEEP_MS
         }
-        HANDED.inc(count)
+        PUBLISHED.inc(count)
 
-    def _leave_out(self, partitions: Iterable[int], count: int) -> None:
+    def _drop(self, partitions: Iterable[int], count: int) -> None:
         for partition in partitions:
             # Skip an entry number: the gap tells readers that rows were dropped.
             self._numbers[partition] += 1

@@ -16,7 +16,7 @@ from usability.ingest import direct, health
 from usability.ingest.adapters import caliper as adapter
 from usability.ingest.adapters.caliper import Rating
 from usability.ingest.adapters.xapi import LeftOut
-from usability.ingest.decode import Decoded, Rejection, Rules, judge_values
+from usability.ingest.decode import Decoded, Rejection, Rules, validate_values
 from usability.ingest.direct import Recorded
 from usability.models import SatisfactionRating, Student
 from usability.querysets import TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
@@ -68,7 +68,7 @@ def _record(
     received_at, rules = timezone.now(), Rules(app_name, "", own_types)
     with transaction_of(envelopes):
         judged = [
-            judge_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
+            validate_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
             for one in envelopes
         ]
         names = [
@@ -105,7 +105,7 @@ def _split_events(
     """Split the events into metrics (each with its event's index), ratings and rejections."""
     metrics, ratings, rejected = [], [], []
     for index, event in enumerate(data):
-        made = adapter.meaning_of(event, app_name=app_name, skew=skew)
+        made = adapter.translate_event(event, app_name=app_name, skew=skew)
         if isinstance(made, Rating):
             made = _time_rejection(made.created_at, received_at) or made
         match made:

@@ -8,7 +8,7 @@ from typing import Any
 from django.utils import timezone
 
 from usability.ingest import direct
-from usability.ingest.decode import Rules, judge_values
+from usability.ingest.decode import Rules, validate_values
 from usability.ingest.direct import Recorded
 from usability.models import App
 
@@ -19,7 +19,7 @@ def record_metrics(metrics: Sequence[Mapping[str, Any]]) -> Recorded:
     They are durable once the surrounding transaction has committed.
     """
     now = timezone.now()
-    decoded = judge_values(list(metrics), received_at=now, rules=Rules(own_types=own_types))
+    decoded = validate_values(list(metrics), received_at=now, rules=Rules(own_types=own_types))
     direct.store(decoded, received_at=now)
     return Recorded(len(decoded.metrics), decoded.rejected)
 

@@ -15,7 +15,7 @@ from gaia_site.models import Scope
 from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted
 from usability.ingest import direct, roster
-from usability.ingest.decode import Rules, judge_values
+from usability.ingest.decode import Rules, validate_values
 from usability.models import SatisfactionRating
 
 if TYPE_CHECKING:
@@ -142,7 +142,7 @@ def _store_as_metrics(
         for one in changed
     ]
     rules = Rules(own_types=lambda _app_name: (MetricType.RATING,))
-    direct.store(judge_values(metrics, received_at=now, rules=rules), received_at=now, committed=committed)
+    direct.store(validate_values(metrics, received_at=now, rules=rules), received_at=now, committed=committed)
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ from gaia_site.bodies import decode_json
 from gaia_site.group_commit import GroupCommit, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import xapi as adapter
-from usability.ingest.decode import Decoded, Rules, judge_values
+from usability.ingest.decode import Decoded, Rules, validate_values
 from usability.ingest.direct import Committed
 from usability.xapi import multipart, pupils, signatures, statement, store
 from usability.xapi.clocks import Clock, clocks_of
@@ -304,7 +304,7 @@ def _meaning_of(
             if one.given:  # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
                 found = clock.dated(found, one.given) if clock else found | {"timestamp": one.given}
             items.append(found)
-    return _Meaning(judge_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
+    return _Meaning(validate_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
 
 
 def one_statement(body: Body) -> Any:

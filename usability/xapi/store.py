@@ -21,7 +21,7 @@ import msgspec
 from django.db import connection, transaction
 
 from gaia_site.bodies import LIMIT_BYTES, stored_bytes, too_large
-from usability.ingest.adapters.ids import kept_under
+from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import fingerprint, values
 from usability.xapi.activities import join
 from usability.xapi.actors import pseudonym_of
@@ -234,7 +234,7 @@ def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _R
     return _Row(
         statement_id=one.id,
         stored=stored,
-        student_id=kept_under(pseudonym),
+        student_id=erasure_id_of(pseudonym),
         verb=one.statement["verb"]["id"],
         body=msgspec.Raw(_encode(one.statement)),
         digest=one.digest.hex(),

@@ -57,7 +57,7 @@ def envelope(value: Any, loc: Place = ("body",)) -> Envelope:
     return Envelope(moment(value["sendTime"], (*loc, "sendTime")), data)
 
 
-def meaning_of(
+def translate_event(
     event: Any, *, app_name: str, skew: dt.timedelta = dt.timedelta()
 ) -> Metric | Rating | LeftOut:
     """Translate one entry of an envelope's `data`.
@@ -68,8 +68,8 @@ def meaning_of(
         return LeftOut("wrong_type", "expected an object with a string as its type")
     if "eventTime" not in event:
         return LeftOut("no_event", "not an event: it has no eventTime")
-    maker = _MAKERS.get((event["type"], str(event.get("action"))))
-    if maker is None:
+    translator = _TRANSLATORS.get((event["type"], str(event.get("action"))))
+    if translator is None:
         return LeftOut("unknown_event", "detection does not use events with this type and action")
     try:
         at = moment(event["eventTime"], ("eventTime",)) + skew
@@ -77,32 +77,32 @@ def meaning_of(
         return LeftOut("bad_time", "eventTime is not an RFC 3339 timestamp")
     learner = student_id(last_part(_id(event.get("actor"))))
     app = app_name or _app_of(event)
-    made = maker(_Event(event, learner, app, at))
-    if not isinstance(made, LeftOut) and not (
-        made.student_id if isinstance(made, Rating) else made["student_id"]
+    translated = translator(_Event(event, learner, app, at))
+    if not isinstance(translated, LeftOut) and not (
+        translated.student_id if isinstance(translated, Rating) else translated["student_id"]
     ):
         return LeftOut("no_pseudonym", "the last part of actor.id is not a valid student id")
-    return made
+    return translated
 
 
 @dataclass(frozen=True, slots=True)
 class _Event:
-    """An event with the student, app and time that every `Maker` needs."""
+    """An event with the student, app and time that every `Translator` needs."""
 
-    event: dict[str, Any]
+    raw: dict[str, Any]
     learner: str
     app_name: str
     at: dt.datetime
 
     def part(self, name: str) -> dict[str, Any]:
         """Return the entity under `name`, or an empty dictionary if it is absent or given only as an id."""
-        found = self.event.get(name)
+        found = self.raw.get(name)
         return found if isinstance(found, dict) else {}
 
     @property
     def session_id(self) -> str | None:
         """The id of the event's session, or None if it has no valid one."""
-        name = last_part(_id(self.event.get("session")))
+        name = last_part(_id(self.raw.get("session")))
         return name if name and is_id(name, SESSION_ID_LIMIT) else None
 
     def metric(
@@ -121,7 +121,7 @@ class _Event:
         }
 
 
-Maker = Callable[[_Event], Metric | Rating | LeftOut]
+Translator = Callable[[_Event], Metric | Rating | LeftOut]
 
 
 def _id(entity: Any) -> str:
@@ -135,16 +135,16 @@ def _app_of(event: dict[str, Any]) -> str:
     return name if name and is_id(name, APP_NAME_LIMIT) else "caliper"
 
 
-def _of_object(metric_type: str) -> Maker:
-    return lambda told: told.metric(metric_type, 1.0, _id(told.event.get("object")))
+def _metric_for_object(metric_type: str) -> Translator:
+    return lambda event: event.metric(metric_type, 1.0, _id(event.raw.get("object")))
 
 
-def _graded(told: _Event) -> Metric | LeftOut:
+def _translate_grade(event: _Event) -> Metric | LeftOut:
     """Translate a graded attempt at an item into an answer, which is right if it has full marks.
 
     The student is the attempt's assignee, because the event's actor is the grader.
     """
-    attempt, score = told.part("object"), told.part("generated")
+    attempt, score = event.part("object"), event.part("generated")
     given, most = score.get("scoreGiven"), score.get("maxScore")
     if not _is_number(given) or not _is_number(most) or most <= 0:
         return LeftOut("no_score", "generated must have a numeric scoreGiven and a positive maxScore")
@@ -158,12 +158,12 @@ def _graded(told: _Event) -> Metric | LeftOut:
     if kind not in ("AssessmentItem", ""):
         return LeftOut("no_item", "object.assignable is not an AssessmentItem")
     is_right = given >= most
-    return told.metric(
-        "answer", float(is_right), _id(assignable), learner, correct=is_right, **_details(attempt)
+    return event.metric(
+        "answer", float(is_right), _id(assignable), learner, correct=is_right, **_attempt_metadata(attempt)
     )
 
 
-def _details(attempt: dict[str, Any]) -> dict[str, Any]:
+def _attempt_metadata(attempt: dict[str, Any]) -> dict[str, Any]:
     """Return an attempt's metadata: its number, its item's parent as the skill, and its duration.
 
     The duration comes from the attempt, because the time between two grades reflects the grader, not the
@@ -182,25 +182,25 @@ def _details(attempt: dict[str, Any]) -> dict[str, Any]:
     return found
 
 
-def _ranked(told: _Event) -> Rating | LeftOut:
+def _translate_ranking(event: _Event) -> Rating | LeftOut:
     """Translate a selection on a scale into a rating from 1 to 5."""
-    rating = told.part("generated")
+    rating = event.part("generated")
     question = rating.get("question")
     scale = question.get("scale") if isinstance(question, dict) else None
     selections = rating.get("selections")
     if not isinstance(scale, dict) or not isinstance(selections, list) or len(selections) != 1:
         return LeftOut("no_scale", "generated must have a question.scale and exactly one selection")
-    share = _share(scale, selections[0])
+    share = _scale_position(scale, selections[0])
     if share is None:
         return LeftOut("no_scale", "the selection is not a value of the scale")
     least, most = RATINGS
-    session = told.session_id or last_part(_id(told.event))
+    session = event.session_id or last_part(_id(event.raw))
     if not is_id(session, SESSION_ID_LIMIT):
         return LeftOut("no_session", "a rating needs a valid session id or event id")
-    return Rating(told.learner, told.app_name, session, round(least + share * (most - least)), told.at)
+    return Rating(event.learner, event.app_name, session, round(least + share * (most - least)), event.at)
 
 
-def _share(scale: dict[str, Any], selection: Any) -> float | None:
+def _scale_position(scale: dict[str, Any], selection: Any) -> float | None:
     """Return the position of `selection` on its scale from 0 to 1, or None if it is not on the scale."""
     points, chosen = scale.get("itemValues"), _as_number(selection)
     if isinstance(points, list) and len(points) > 1:
@@ -230,24 +230,24 @@ def _is_number(value: Any) -> TypeGuard[float]:
     return is_number and abs(value) <= NUMBER_LIMIT
 
 
-_MAKERS: dict[tuple[str, str], Maker] = {
-    ("GradeEvent", "Graded"): _graded,
-    ("FeedbackEvent", "Ranked"): _ranked,
-    ("AssessmentItemEvent", "Started"): _of_object("navigation"),
-    ("AssessmentItemEvent", "Skipped"): _of_object("navigation"),
+_TRANSLATORS: dict[tuple[str, str], Translator] = {
+    ("GradeEvent", "Graded"): _translate_grade,
+    ("FeedbackEvent", "Ranked"): _translate_ranking,
+    ("AssessmentItemEvent", "Started"): _metric_for_object("navigation"),
+    ("AssessmentItemEvent", "Skipped"): _metric_for_object("navigation"),
     # This only says that a response was submitted, right or wrong. As a completion, it would end every streak
     # of wrong answers before the grade arrives.
-    ("AssessmentItemEvent", "Completed"): _of_object("navigation"),
-    ("AssessmentEvent", "Started"): _of_object("focus"),
-    ("AssessmentEvent", "Resumed"): _of_object("focus"),
-    ("AssessmentEvent", "Paused"): _of_object("blur"),
-    ("AssessmentEvent", "Submitted"): _of_object("completion"),
-    ("AssignableEvent", "Started"): _of_object("focus"),
-    ("AssignableEvent", "Completed"): _of_object("completion"),
-    ("AssignableEvent", "Submitted"): _of_object("completion"),
-    ("NavigationEvent", "NavigatedTo"): _of_object("navigation"),
-    ("ViewEvent", "Viewed"): _of_object("navigation"),
-    ("ToolUseEvent", "Used"): _of_object("navigation"),
-    ("ToolLaunchEvent", "Launched"): _of_object("focus"),
-    ("SessionEvent", "LoggedIn"): _of_object("focus"),
+    ("AssessmentItemEvent", "Completed"): _metric_for_object("navigation"),
+    ("AssessmentEvent", "Started"): _metric_for_object("focus"),
+    ("AssessmentEvent", "Resumed"): _metric_for_object("focus"),
+    ("AssessmentEvent", "Paused"): _metric_for_object("blur"),
+    ("AssessmentEvent", "Submitted"): _metric_for_object("completion"),
+    ("AssignableEvent", "Started"): _metric_for_object("focus"),
+    ("AssignableEvent", "Completed"): _metric_for_object("completion"),
+    ("AssignableEvent", "Submitted"): _metric_for_object("completion"),
+    ("NavigationEvent", "NavigatedTo"): _metric_for_object("navigation"),
+    ("ViewEvent", "Viewed"): _metric_for_object("navigation"),
+    ("ToolUseEvent", "Used"): _metric_for_object("navigation"),
+    ("ToolLaunchEvent", "Launched"): _metric_for_object("focus"),
+    ("SessionEvent", "LoggedIn"): _metric_for_object("focus"),
 }

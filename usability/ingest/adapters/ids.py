@@ -42,7 +42,7 @@ def student_id(text: str) -> str:
     return text if is_id(text, STUDENT_ID_LIMIT) and can_be_linked(text) else ""
 
 
-def kept_under(name: str) -> str:
+def erasure_id_of(name: str) -> str:
     """Return the id under which the record store exports and erases an account's rows, or "" if invalid.
 
     Unlike `student_id`, this also accepts ids with `.` or `..` segments, which no metric may have.

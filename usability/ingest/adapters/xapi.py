@@ -41,18 +41,18 @@ _SKILL_TYPES = frozenset({"objective", "skill", "competency"})
 def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
     """Translate a validated statement. `app_name` is the app that the API key is bound to, or ""."""
     verb = last_part(statement["verb"]["id"]).lower().replace("_", "-")
-    maker = _MAKERS.get(verb)
-    if maker is None:
+    translator = _TRANSLATORS.get(verb)
+    if translator is None:
         return LeftOut("unknown_verb", "detection does not use this verb")
     if statement["object"].get("objectType", "Activity") != "Activity":
         return LeftOut("no_activity", "the object is not an Activity")
-    learner = _learner(statement["actor"])
+    learner = _student_id_of(statement["actor"])
     if not learner:
         return LeftOut("no_pseudonym", "the actor must be an Agent whose account.name is a valid student id")
-    told = maker(statement)
-    if isinstance(told, LeftOut):
-        return told
-    metric_type, value, metadata = told
+    parts = translator(statement)
+    if isinstance(parts, LeftOut):
+        return parts
+    metric_type, value, metadata = parts
     return {
         "student_id": learner,
         "app_name": app_name or _app_of(statement),
@@ -60,7 +60,7 @@ def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
         "metric_value": value,
         "timestamp": statement.get("timestamp"),
         "session_id": statement.get("context", {}).get("registration"),
-        "metadata": _place(statement) | metadata,
+        "metadata": _item_and_skill(statement) | metadata,
     }
 
 
@@ -104,25 +104,25 @@ def _is_right(result: dict[str, Any]) -> bool | None:
     return score["scaled"] >= 1 if "scaled" in score else None
 
 
-def _always(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], MetricParts]:
+def _constant_metric(metric_type: str, **metadata: Any) -> Callable[[dict[str, Any]], MetricParts]:
     return lambda _statement: (metric_type, 1.0, dict(metadata))
 
 
-_MAKERS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
+_TRANSLATORS: dict[str, Callable[[dict[str, Any]], MetricParts | LeftOut]] = {
     **dict.fromkeys(ANSWERS, _answer),
     "attempted": _attempt,
     "completed": _completion,
-    **dict.fromkeys(PASSES, _always("completion")),
-    "failed": _always("completion", correct=False),
-    **dict.fromkeys(HINTS, _always("hint")),
-    **dict.fromkeys(HELP, _always("help_request")),
-    **dict.fromkeys(FOCUS, _always("focus")),
-    **dict.fromkeys(NAVIGATION, _always("navigation")),
-    "interacted": _always("click"),
+    **dict.fromkeys(PASSES, _constant_metric("completion")),
+    "failed": _constant_metric("completion", correct=False),
+    **dict.fromkeys(HINTS, _constant_metric("hint")),
+    **dict.fromkeys(HELP, _constant_metric("help_request")),
+    **dict.fromkeys(FOCUS, _constant_metric("focus")),
+    **dict.fromkeys(NAVIGATION, _constant_metric("navigation")),
+    "interacted": _constant_metric("click"),
 }
 
 
-def _learner(actor: dict[str, Any]) -> str:
+def _student_id_of(actor: dict[str, Any]) -> str:
     """Return the actor's account name as the student id, or "".
 
     An email address, its hash or an OpenID could identify a person, so none of them is accepted as a
@@ -145,14 +145,18 @@ def _app_of(statement: dict[str, Any]) -> str:
     return host if host and is_id(host, APP_NAME_LIMIT) else "xapi"
 
 
-def _place(statement: dict[str, Any]) -> dict[str, str]:
+def _item_and_skill(statement: dict[str, Any]) -> dict[str, str]:
     """Return the item and skill. The skill is an objective in the context, or else the item's parent."""
     found = {"item": item_id(statement["object"]["id"])}
-    told = statement.get("context", {}).get("contextActivities", {})
-    around = [one for name in ("parent", "grouping", "category", "other") for one in _listed(told.get(name))]
-    skills = [one for one in around if _type_of(one) in _SKILL_TYPES]
+    context_activities = statement.get("context", {}).get("contextActivities", {})
+    related = [
+        one
+        for name in ("parent", "grouping", "category", "other")
+        for one in _as_list(context_activities.get(name))
+    ]
+    skills = [one for one in related if _type_of(one) in _SKILL_TYPES]
     # An attempt belongs to one student and ends with the quiz, so as a skill it would never accumulate tries.
-    parents = [one for one in _listed(told.get("parent")) if _type_of(one) != "attempt"]
+    parents = [one for one in _as_list(context_activities.get("parent")) if _type_of(one) != "attempt"]
     nearest = [*skills, *parents]
     if nearest:
         found["skill"] = item_id(nearest[0]["id"])
@@ -163,7 +167,7 @@ def _type_of(activity: dict[str, Any]) -> str:
     return last_part(activity.get("definition", {}).get("type", ""))
 
 
-def _listed(inner: Any) -> list[dict[str, Any]]:
+def _as_list(inner: Any) -> list[dict[str, Any]]:
     if inner is None:
         return []
     return inner if isinstance(inner, list) else [inner]

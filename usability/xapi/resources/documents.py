@@ -13,7 +13,7 @@ from django.utils.http import http_date
 
 from gaia_site.bodies import decode_json
 from gaia_site.problems import Problem
-from usability.ingest.adapters.ids import kept_under
+from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import documents, pupils, query_params
 from usability.xapi.actors import identifier_of, pseudonym_of
 from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, ScopeFull, Unconditional
@@ -171,7 +171,7 @@ class State(Documents):
             kind=self.kind,
             activity=query_params.iri(call, "activityId") or "",
             agent=identifier_of(found),
-            student_id=kept_under(pseudonym_of(found)),
+            student_id=erasure_id_of(pseudonym_of(found)),
             registration=query_params.identity(call, "registration"),
         )
 
@@ -206,5 +206,5 @@ class AgentProfile(Documents):
             app_name=call.app_name,
             kind=self.kind,
             agent=identifier_of(found),
-            student_id=kept_under(pseudonym_of(found)),
+            student_id=erasure_id_of(pseudonym_of(found)),
         )
