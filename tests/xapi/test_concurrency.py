@@ -38,7 +38,7 @@ def unfinished(sent: dict[str, Any], app_name: str = "maths") -> Iterator[thread
 
     def write() -> None:
         with transaction.atomic():
-            one = records.arrival(judged(sent, (), Version.V1), uuid.uuid4())
+            one = records.make_arrival(judged(sent, (), Version.V1), uuid.uuid4())
             records.store([one], {}, app_name=app_name, authority=AUTHORITY, version=Version.V1)
             is_stored.set()
             may_end.wait(WAIT_S)
@@ -259,7 +259,7 @@ def test_students_request_waits_only_for_their_own_earlier_request(
     asked = partial(Store(ada), "POST", resource, body, headers={"Authorization": f"Bearer {ada}"})
 
     with transaction.atomic():
-        pupils.check_day(app_name="maths", student_ids=["ada"])
+        pupils.check_daily_limit(app_name="maths", student_ids=["ada"])
         first = beside(Store(ada), "POST", "statements", statement())
         until_waited_for()
         second = asked()

@@ -199,7 +199,7 @@ def test_malformed_durations_are_refused(text: str) -> None:
 
 
 def test_ids_format_drops_names_and_definitions() -> None:
-    whole = shapes.arranged(
+    whole = shapes.normalise(
         statement(
             actor={"account": ACCOUNT, "name": "Ada"},
             object=ITEM | {"objectType": "Activity", "definition": {"name": {"en": "Seven"}}},

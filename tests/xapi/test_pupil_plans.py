@@ -65,6 +65,6 @@ def test_clock_lag_lookup_reads_one_statement_per_student(in_a_lesson) -> None:
 
 
 def test_daily_limit_check_does_not_read_other_students_statements(in_a_lesson) -> None:
-    read = in_a_lesson(lambda: pupils.check_day(app_name="maths", student_ids=ASKING))
+    read = in_a_lesson(lambda: pupils.check_daily_limit(app_name="maths", student_ids=ASKING))
 
     assert read <= EACH * len(ASKING)

@@ -226,7 +226,7 @@ def test_long_urls_invalid_at_their_end_are_refused_in_linear_time(store: Store)
 
 def test_many_definitions_of_one_activity_are_merged_in_linear_time() -> None:
     told = [{"id": "a:b", "definition": {"name": {f"x-{number}": ""}}} for number in range(50_000)]
-    one = records.arrival(statement(context={"contextActivities": {"other": told}}), uuid.uuid4())
+    one = records.make_arrival(statement(context={"contextActivities": {"other": told}}), uuid.uuid4())
     begun_s = time.process_time()
 
     records.store([one], {}, app_name="maths", authority=statement()["actor"], version=Version.V1)

@@ -18,7 +18,7 @@ from usability.api.fields import ABOUT_APP_NAME, IdField, NoteField, PseudonymFi
 from usability.api.rows import RatingPage, RatingSerializer
 from usability.models import SatisfactionRating
 from usability.selectors import RatingsSummary
-from usability.xapi.receiving import handing_over
+from usability.xapi.receiving import publisher_for
 
 TAG = "ratings"
 ORDERINGS = ("-created_at", "rating")
@@ -110,7 +110,7 @@ class Ratings(UsabilityEndpoint):
         self.only()
         given = self.body(NewRatingSerializer)
         check_own(self.caller, app_name=given["app_name"], student_id=given["student_id"])
-        committed = handing_over(request._request)  # noqa: SLF001  DRF has no other name for it
+        committed = publisher_for(request._request)  # noqa: SLF001  DRF has no other name for it
         kept = services.record_rating(**given, committed=committed)
         return Response(RatingSerializer(kept).data, status=201)
 

@@ -89,7 +89,7 @@ class XapiStatements(UsabilityEndpoint):
                 versions.HEADER,
                 OpenApiTypes.STR,
                 OpenApiParameter.HEADER,
-                enum=versions.SPOKEN,
+                enum=versions.SUPPORTED,
                 description="The xAPI version of the statements. Defaults to 2.0.0.",
             ),
             answer_header(versions.HEADER, "The xAPI version of this response.", 200),
@@ -111,9 +111,9 @@ class XapiStatements(UsabilityEndpoint):
         """Store the statements and return their ids."""
         self.only()
         told = request.headers.get(versions.HEADER)
-        version = Version.V2 if told is None else versions.asked_for(told)
+        version = Version.V2 if told is None else versions.parse_version(told)
         if version is None:
-            raise invalid(("header", versions.HEADER), f"must be one of {', '.join(versions.SPOKEN)}")
+            raise invalid(("header", versions.HEADER), f"must be one of {', '.join(versions.SUPPORTED)}")
         sender = receiving.sender_of(self.caller, request.build_absolute_uri("/xapi/"), version)
         try:
             # For an empty body DRF skips the parser, so `request.data` is not bytes.
@@ -154,7 +154,7 @@ class CaliperEvents(UsabilityEndpoint):
                 app_name=app_name,
                 owner=f"app:{app_name}" if app_name else self.caller.subject,
                 received_at=dt.datetime.now(tz=dt.UTC),
-                committed=receiving.handing_over(request._request),  # noqa: SLF001  DRF has no other name for it
+                committed=receiving.publisher_for(request._request),  # noqa: SLF001  DRF has no other name for it
             )
         except InvalidValue as wrong:
             raise validation([FieldError(wrong.loc, wrong.msg)]) from wrong

@@ -54,11 +54,11 @@ def definition(value: Any, loc: Place) -> dict[str, Any]:
         values.irl(found["moreInfo"], (*loc, "moreInfo"))
     if "extensions" in found:
         values.extensions(found["extensions"], (*loc, "extensions"))
-    _interaction(found, loc)
+    _check_interaction(found, loc)
     return found
 
 
-def _interaction(found: dict[str, Any], loc: Place) -> None:
+def _check_interaction(found: dict[str, Any], loc: Place) -> None:
     """Validate the interaction properties of a definition, which describe a question."""
     kind = found.get("interactionType")
     if kind is not None and (not isinstance(kind, str) or kind not in COMPONENTS):
@@ -72,12 +72,12 @@ def _interaction(found: dict[str, Any], loc: Place) -> None:
         if name in found:
             if name not in allowed:
                 raise InvalidValue((*loc, name), "not allowed for this interactionType")
-            _components(found[name], (*loc, name))
+            _check_components(found[name], (*loc, name))
     if kind is None and "correctResponsesPattern" in found:
         raise InvalidValue((*loc, "interactionType"), "required when correctResponsesPattern is given")
 
 
-def _components(value: Any, loc: Place) -> None:
+def _check_components(value: Any, loc: Place) -> None:
     seen: set[str] = set()
     for index, component in enumerate(list_at(value, loc)):
         place = (*loc, index)
@@ -90,14 +90,14 @@ def _components(value: Any, loc: Place) -> None:
             values.language_map(found["description"], (*place, "description"))
 
 
-def join(known: dict[str, Any], newer: dict[str, Any]) -> None:
+def merge_definition(known: dict[str, Any], newer: dict[str, Any]) -> None:
     """Merge the definition `newer` into `known` in place.
 
     Newer properties replace older ones, while language maps and extensions are merged key by key. `known`
     must have started as an empty dict, because its nested maps are modified.
     """
-    for name, told in newer.items():
+    for name, value in newer.items():
         if name in (*_MAPS, "extensions"):
-            known.setdefault(name, {}).update(told)
+            known.setdefault(name, {}).update(value)
         else:
-            known[name] = told
+            known[name] = value

@@ -30,8 +30,8 @@ def agent(value: Any, loc: Place) -> dict[str, Any]:
     found = object_at(value, loc, _AGENT)
     if found.get("objectType", "Agent") != "Agent":
         raise InvalidValue((*loc, "objectType"), "must be Agent")
-    _named(found, loc)
-    if _identified(found, loc) is None:
+    _check_name(found, loc)
+    if _check_identifier(found, loc) is None:
         raise InvalidValue(loc, f"needs exactly one of {', '.join(IDENTIFIERS)}")
     return found
 
@@ -41,11 +41,11 @@ def group(value: Any, loc: Place) -> dict[str, Any]:
     found = object_at(value, loc, _GROUP)
     if found.get("objectType") != "Group":
         raise InvalidValue((*loc, "objectType"), "must be Group")
-    _named(found, loc)
+    _check_name(found, loc)
     members = list_at(found.get("member", []), (*loc, "member"))
     for index, member in enumerate(members):
         agent(member, (*loc, "member", index))
-    if _identified(found, loc) is None and not members:
+    if _check_identifier(found, loc) is None and not members:
         raise InvalidValue((*loc, "member"), "an anonymous group needs at least one member")
     return found
 
@@ -58,12 +58,12 @@ def authority(value: Any, loc: Place) -> dict[str, Any]:
     return found
 
 
-def _named(found: dict[str, Any], loc: Place) -> None:
+def _check_name(found: dict[str, Any], loc: Place) -> None:
     if "name" in found:
         values.string(found["name"], (*loc, "name"))
 
 
-def _identified(found: dict[str, Any], loc: Place) -> str | None:
+def _check_identifier(found: dict[str, Any], loc: Place) -> str | None:
     """Validate the actor's identifier and return its property name, or None if it has none."""
     present = [name for name in IDENTIFIERS if name in found]
     if len(present) > 1:

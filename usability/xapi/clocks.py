@@ -57,8 +57,10 @@ class Clock:
 
     def dated(self, metric: Metric, given: dt.datetime) -> Metric:
         """Return `metric` dated by `age_ms`, as gaia.js does it, from the statement's timestamp `given`."""
-        is_call = metric["metric_type"] == "help_request" and self.received_at - given < HELP_LAG_LIMIT
-        age_ms = 0 if is_call else (self.sent_at - given) // dt.timedelta(milliseconds=1)
+        is_help_request = (
+            metric["metric_type"] == "help_request" and self.received_at - given < HELP_LAG_LIMIT
+        )
+        age_ms = 0 if is_help_request else (self.sent_at - given) // dt.timedelta(milliseconds=1)
         return metric | {"timestamp": None, "metadata": metric["metadata"] | {"age_ms": age_ms}}
 
 

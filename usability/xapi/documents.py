@@ -33,7 +33,7 @@ class Exists(Exception):
     """The document exists, and the request has no precondition that allows replacing it."""
 
 
-class Unconditional(Exception):
+class PreconditionMissing(Exception):
     """The document does not exist, and the request lacks the precondition required to create it."""
 
 
@@ -79,7 +79,7 @@ class Conditions:
     def check(self, etag: str | None, *, is_replacing: bool) -> None:
         """Check the preconditions against the current `etag`, which is None if there is no document.
 
-        Raises `ConditionFailed` if one fails, and `Exists` or `Unconditional` if a required one is missing.
+        Raises `ConditionFailed` if one fails, and `Exists` or `PreconditionMissing` if a required one is missing.
         """
         if self.if_match and (etag is None or not _matches_etag(self.if_match, etag)):
             raise ConditionFailed
@@ -89,7 +89,7 @@ class Conditions:
             if self.is_required and etag is not None:
                 raise Exists
             if self.is_always_required:
-                raise Unconditional
+                raise PreconditionMissing
 
 
 def _matches_etag(header: str, etag: str) -> bool:
@@ -98,7 +98,7 @@ def _matches_etag(header: str, etag: str) -> bool:
     return "*" in tags or etag in tags
 
 
-def _of(owner: Owner) -> dict[str, object]:
+def _owner_filter(owner: Owner) -> dict[str, object]:
     return {"app_name": owner.app_name, "kind": owner.kind, "owner_key": owner.key}
 
 
@@ -109,12 +109,12 @@ def find(owner: Owner, document_id: str) -> XapiDocument | None:
     found = XapiDocument.objects.raw(
         "SELECT id, content_type, content, etag, updated_at FROM xapi_document"
         " WHERE (app_name, kind, owner_key, registration, document_id) = (%s, %s, %s, %s, %s)",
-        _name(owner, document_id),
+        _document_key(owner, document_id),
     )
     return next(iter(found), None)
 
 
-def _name(owner: Owner, document_id: str) -> tuple[object, ...]:
+def _document_key(owner: Owner, document_id: str) -> tuple[object, ...]:
     return owner.app_name, str(owner.kind), owner.key, owner.registration or NO_REGISTRATION, document_id
 
 
@@ -123,7 +123,7 @@ def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime
 
     An owner without a registration matches documents with any registration.
     """
-    found = XapiDocument.objects.filter(**_of(owner))
+    found = XapiDocument.objects.filter(**_owner_filter(owner))
     if owner.registration is not None:
         found = found.filter(registration=owner.registration)
     if since is not None:
@@ -135,12 +135,12 @@ def ids(owner: Owner, since: dt.datetime | None) -> tuple[list[str], dt.datetime
 def replace(
     owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions
 ) -> None:
-    """Create or replace a document. Raises `Exists`, `Unconditional`, `ConditionFailed` or `ScopeFull`."""
+    """Create or replace a document. Raises `Exists`, `PreconditionMissing`, `ConditionFailed` or `ScopeFull`."""
     with transaction.atomic():
-        known = _locked(owner, document_id)
+        known = _lock_and_find(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=True)
         if known is None:
-            _check_room(owner)
+            _check_scope_limit(owner)
         _write(owner, document_id, content_type, content)
 
 
@@ -150,20 +150,20 @@ def merge(owner: Owner, document_id: str, content_type: str, content: bytes, con
     Raises `ConditionFailed`, `ScopeFull`, `InvalidValue` if either is not a JSON object, and payload-too-large
     if the result exceeds the limit for a request body.
     """
-    told = object_in(content, "body") if _is_json(content_type) else None
+    posted = parse_object(content, "body") if _is_json(content_type) else None
     with transaction.atomic():
-        known = _locked(owner, document_id)
+        known = _lock_and_find(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=False)
         if known is None:
-            _check_room(owner)
+            _check_scope_limit(owner)
         else:
-            if told is None or not _is_json(known.content_type):
+            if posted is None or not _is_json(known.content_type):
                 raise InvalidValue(
                     ("header", "content-type"),
                     "to merge, both this body and the stored document must be application/json",
                 )
-            before = object_in(bytes(known.content), "stored document")
-            content = msgspec.json.encode(before | told)
+            before = parse_object(bytes(known.content), "stored document")
+            content = msgspec.json.encode(before | posted)
             if len(content) > LIMIT_BYTES:
                 raise too_large("The merged document")
         _write(owner, document_id, content_type, content)
@@ -171,18 +171,18 @@ def merge(owner: Owner, document_id: str, content_type: str, content: bytes, con
 
 def delete(owner: Owner, document_id: str | None, conditions: Conditions) -> None:
     """Delete a document, or all of the owner's if `document_id` is None. Raises `ConditionFailed`."""
-    found = XapiDocument.objects.filter(**_of(owner))
+    found = XapiDocument.objects.filter(**_owner_filter(owner))
     with transaction.atomic():
         if document_id is None:
             (found if owner.registration is None else found.filter(registration=owner.registration)).delete()
             return
-        known = _locked(owner, document_id)
+        known = _lock_and_find(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=False)
         if known is not None:
             known.delete()
 
 
-def _locked(owner: Owner, document_id: str) -> XapiDocument | None:
+def _lock_and_find(owner: Owner, document_id: str) -> XapiDocument | None:
     """Lock the document's name for this transaction and return the document, or None.
 
     An advisory lock also blocks concurrent creation, which a row lock would not.
@@ -193,7 +193,7 @@ def _locked(owner: Owner, document_id: str) -> XapiDocument | None:
     return find(owner, document_id)
 
 
-def _check_room(owner: Owner) -> None:
+def _check_scope_limit(owner: Owner) -> None:
     """Raise `ScopeFull` unless the owner may have another document.
 
     This takes no lock, so concurrent requests can each add one document beyond the limit. Those are listed too.
@@ -209,14 +209,14 @@ def _check_room(owner: Owner) -> None:
 
 def _write(owner: Owner, document_id: str, content_type: str, content: bytes) -> None:
     etag = hashlib.sha1(content, usedforsecurity=False).hexdigest()
-    told = owner.activity, owner.student_id, content_type, content, etag, timezone.now()
+    values = owner.activity, owner.student_id, content_type, content, etag, timezone.now()
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO xapi_document (app_name, kind, owner_key, registration, document_id, activity, student_id,"
             " content_type, content, etag, updated_at) VALUES (%s, %s, %s, %s, %s, %s, %s, %s, %s, %s, %s)"
             " ON CONFLICT ON CONSTRAINT document_stored_once DO UPDATE SET content_type = excluded.content_type,"
             " content = excluded.content, etag = excluded.etag, updated_at = excluded.updated_at",
-            [*_name(owner, document_id), *told],
+            [*_document_key(owner, document_id), *values],
         )
 
 
@@ -224,7 +224,7 @@ def _is_json(content_type: str) -> bool:
     return content_type.partition(";")[0].strip().lower() == JSON
 
 
-def object_in(content: bytes, where: str) -> dict[str, msgspec.Raw]:
+def parse_object(content: bytes, where: str) -> dict[str, msgspec.Raw]:
     """Split a JSON object into its members, leaving the values undecoded. Raises `InvalidValue` at `where`."""
     try:
         return msgspec.json.decode(content, type=dict[str, msgspec.Raw])

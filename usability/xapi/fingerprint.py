@@ -70,11 +70,11 @@ def _actor(found: dict[str, Any]) -> dict[str, Any]:
 
 def _context(found: dict[str, Any]) -> dict[str, Any]:
     form = dict(found)
-    told = form.get("contextActivities", {})
+    context_activities = form.get("contextActivities", {})
     form["contextActivities"] = {
         name: sorted(one["id"] for one in (inner if isinstance(inner, list) else [inner]))
         for name in CONTEXT_ACTIVITIES
-        if (inner := told.get(name))
+        if (inner := context_activities.get(name))
     }
     for name in ("instructor", "team"):
         if name in form:

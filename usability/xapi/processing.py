@@ -111,7 +111,7 @@ class _Request:
 
 
 @dataclass(frozen=True, slots=True)
-class _Meaning:
+class _DerivedMetrics:
     """The validated metrics from a request's new statements, and counts of why others produced none."""
 
     decoded: Decoded
@@ -122,7 +122,7 @@ def body_of(content_type: str, content: bytes) -> Body:
     """Parse a JSON or multipart/mixed body. Raises `InvalidValue`."""
     media_type = content_type.partition(";")[0].strip().lower()
     if media_type == JSON:
-        return _body(decode_json(content), {}, len(content))
+        return _make_body(decode_json(content), {}, len(content))
     if media_type != MIXED:
         raise InvalidValue(("header", "content-type"), f"must be {JSON} or {MIXED}")
     first, *rest = multipart.parse_parts(content, multipart.boundary_of(content_type))
@@ -139,10 +139,10 @@ def body_of(content_type: str, content: bytes) -> Body:
         if algorithm is None or algorithm(part.content).hexdigest() != digest:
             raise InvalidValue(("body", index), "X-Experience-API-Hash is not the SHA-2 of the attachment")
         contents[digest] = part.content
-    return _body(decode_json(first.content), contents, len(content))
+    return _make_body(decode_json(first.content), contents, len(content))
 
 
-def _body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
+def _make_body(value: Any, contents: dict[str, bytes], size_bytes: int) -> Body:
     if isinstance(value, list):
         if len(value) > store.BATCH_LIMIT:
             raise InvalidValue(("body",), f"must have at most {store.BATCH_LIMIT} statements")
@@ -160,7 +160,7 @@ def validate_statements(body: Body, version: Version) -> list[Arrival]:
             _check_attachments(found, body, body.place(index), version, signed)
             # UUID version 4, not 7 as elsewhere: clients that follow RFC 4122 reject version 7, and with it
             # every page that contains such an id.
-            arrivals.append(store.arrival(found, uuid.uuid4()))
+            arrivals.append(store.make_arrival(found, uuid.uuid4()))
         except InvalidValue as error:
             # The traceback would keep a decoded signature in memory.
             errors.append(error.with_traceback(None))
@@ -188,18 +188,18 @@ def _check_attachments(
     claims by digest.
     """
     claims = Claims()
-    for index, one in enumerate(attachments_of(found)):
+    for index, attachment in enumerate(attachments_of(found)):
         place = (*loc, "attachments", index)
-        sha2 = one["sha2"].lower()
+        sha2 = attachment["sha2"].lower()
         content = body.contents.get(sha2)
         if content is None:
-            if "fileUrl" not in one:
+            if "fileUrl" not in attachment:
                 raise InvalidValue(
                     place, "needs a fileUrl, or a part in this request whose hash matches its sha2"
                 )
             continue
-        if signatures.is_signature(one):
-            signatures.check_type(one, place)
+        if signatures.is_signature(attachment):
+            signatures.check_type(attachment, place)
             claims = claims or signatures.claims_of(found)
             if sha2 not in signed:
                 signed[sha2] = Claims()  # stays empty if the next line rejects the signature
@@ -208,39 +208,42 @@ def _check_attachments(
                 raise InvalidValue(place, "this signature was refused with an earlier statement")
             if not signed[sha2] <= claims:
                 raise InvalidValue(place, "the signature's payload does not match this statement")
-    for index, one in enumerate(found.get("attachments", ())):
-        if signatures.is_signature(one) and one["sha2"].lower() not in body.contents:
+    for index, attachment in enumerate(found.get("attachments", ())):
+        if signatures.is_signature(attachment) and attachment["sha2"].lower() not in body.contents:
             raise InvalidValue(
                 (*loc, "attachments", index),
                 "a signature must be sent as a part of the request, not by fileUrl",
             )
 
 
-def take(arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None) -> Receipt:
+def store_request(
+    arrivals: list[Arrival], body: Body, sender: Sender, committed: Committed | None = None
+) -> Receipt:
     """Store the statements and their metrics atomically.
 
     Raises `store.Conflict`, or rate-limited if a student has reached the daily limit.
     """
     request = _Request(arrivals, body.contents, sender.student_id)
-    return _take(request, replace(sender, student_id=""), committed, size_bytes=body.size_bytes)
+    return _store_group(request, replace(sender, student_id=""), committed, size_bytes=body.size_bytes)
 
 
 @GroupCommit
-def _take(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Receipt]:
+def _store_group(requests: list[_Request], sender: Sender, committed: Committed | None) -> list[Receipt]:
     received_at, app_name = dt.datetime.now(tz=dt.UTC), sender.app_name
     has_store = settings.GAIA.xapi_lrs_enabled
     with transaction_of(requests):
-        new = _stored(requests, sender) if has_store else _deduplicated(requests, app_name)
+        new = _store_statements(requests, sender) if has_store else _deduplicate(requests, app_name)
         sent = [(request.student_id, request.arrivals) for request in requests]
         clocks = clocks_of(sent, app_name=app_name, account=sender.account, received_at=received_at)
-        meanings = [
-            _meaning_of(some, clock, app_name, received_at) for some, clock in zip(new, clocks, strict=True)
+        derived = [
+            _derive_metrics(arrivals, clock, app_name, received_at)
+            for arrivals, clock in zip(new, clocks, strict=True)
         ]
-        decoded = Decoded.joined(one.decoded for one in meanings)
+        decoded = Decoded.joined(one.decoded for one in derived)
         direct.store(decoded, received_at=received_at, committed=committed)
     # Count after the commit: all of an app's requests update the same health row, so none may hold it for
     # long.
-    left_out = sum((one.left_out for one in meanings), Counter())
+    left_out = sum((one.left_out for one in derived), Counter())
     health.count(decoded, left_out, app_name=app_name, received_at=received_at)
     through = None
     if has_store:
@@ -249,22 +252,22 @@ def _take(requests: list[_Request], sender: Sender, committed: Committed | None)
     return [
         Receipt(
             [str(one.id) for one in request.arrivals],
-            len(meaning.decoded.metrics),
-            meaning.left_out + Counter(rejection.reason for rejection in meaning.decoded.rejected),
+            len(result.decoded.metrics),
+            result.left_out + Counter(rejection.reason for rejection in result.decoded.rejected),
             through,
         )
-        for request, meaning in zip(requests, meanings, strict=True)
+        for request, result in zip(requests, derived, strict=True)
     ]
 
 
-def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]:
+def _store_statements(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]:
     """Store the statements of all requests as one batch, and return the new ones of each request."""
     arrivals = [one for request in requests for one in request.arrivals]
     if len({one.id for one in arrivals}) < len(arrivals):
         raise ValueError("two requests in the group share a statement id, so they must be stored separately")
     student_ids = {request.student_id for request in requests if request.student_id}
     if student_ids:
-        pupils.check_day(app_name=sender.app_name, student_ids=student_ids)
+        pupils.check_daily_limit(app_name=sender.app_name, student_ids=student_ids)
     new = store.store(
         arrivals,
         {sha2: content for request in requests for sha2, content in request.contents.items()},
@@ -277,7 +280,7 @@ def _stored(requests: Sequence[_Request], sender: Sender) -> list[list[Arrival]]
     return [[one for one in request.arrivals if one.id in new_ids] for request in requests]
 
 
-def _deduplicated(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
+def _deduplicate(requests: Sequence[_Request], app_name: str) -> list[list[Arrival]]:
     """Return the new statements of each request without storing them, for when the store is disabled.
 
     Duplicates are recognised by id. A statement without an id is always new.
@@ -291,20 +294,24 @@ def _deduplicated(requests: Sequence[_Request], app_name: str) -> list[list[Arri
     return [[one for one in request.arrivals if next(are_new)] for request in requests]
 
 
-def _meaning_of(
+def _derive_metrics(
     new: Sequence[Arrival], clock: Clock | None, app_name: str, received_at: dt.datetime
-) -> _Meaning:
+) -> _DerivedMetrics:
     items = []
     left_out: Counter[str] = Counter()
-    for one in new:
-        found = adapter.metric_of(one.statement, app_name=app_name)
+    for arrival in new:
+        found = adapter.metric_of(arrival.statement, app_name=app_name)
         if isinstance(found, adapter.LeftOut):
             left_out[found.reason] += 1
         elif settings.GAIA.usability_metrics_enabled:
-            if one.given:  # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
-                found = clock.dated(found, one.given) if clock else found | {"timestamp": one.given}
+            if (
+                arrival.given
+            ):  # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
+                found = clock.dated(found, arrival.given) if clock else found | {"timestamp": arrival.given}
             items.append(found)
-    return _Meaning(validate_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out)
+    return _DerivedMetrics(
+        validate_values(items, received_at=received_at, rules=Rules(app_name=app_name)), left_out
+    )
 
 
 def one_statement(body: Body) -> Any:

@@ -65,11 +65,17 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
     """
     assert pupil.issuer is not None
     if method not in METHODS.get(resource, ()):
-        raise _refused("can only send statements, and read and write its pupil's state and agent profile")
+        raise _permission_denied(
+            "can only send statements, and read and write its pupil's state and agent profile"
+        )
     if pupil.issuer.app_name != pupil.app_name:
-        raise _refused("can use the record store only if the key that issued it is bound to the app")
+        raise _permission_denied(
+            "can use the record store only if the key that issued it is bound to the app"
+        )
     if method == "GET" and not pupil.issuer.has_any(Scope.METRICS_READ):
-        raise _refused(f"can read only if the key that issued it has the scope {Scope.METRICS_READ}")
+        raise _permission_denied(
+            f"can read only if the key that issued it has the scope {Scope.METRICS_READ}"
+        )
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
     # Other document types are stored without being parsed.
@@ -82,10 +88,10 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
 # ---------------------------------------------------------------- statements
 
 
-def check_parts(contents: Mapping[str, bytes]) -> None:
+def check_no_attachments(contents: Mapping[str, bytes]) -> None:
     """Raise permission-denied if the request has attachments. Call it before the slow signature check."""
     if contents:
-        raise _refused("cannot send attachments")
+        raise _permission_denied("cannot send attachments")
 
 
 def check_statements(
@@ -94,10 +100,10 @@ def check_statements(
     """Raise permission-denied unless all `statements`, already validated, concern only this student."""
     for index, statement in enumerate(statements):
         for loc, reason in _violations(statement, student_id):
-            raise _refused(reason, (*place(index), *loc))
+            raise _permission_denied(reason, (*place(index), *loc))
 
 
-def check_day(*, app_name: str, student_ids: Collection[str]) -> None:
+def check_daily_limit(*, app_name: str, student_ids: Collection[str]) -> None:
     """Raise rate-limited if any of the students has reached the limit for 24 hours.
 
     Call this in the transaction that stores the statements. It takes a lock that makes the students' other
@@ -142,13 +148,15 @@ def check_document(pupil: Principal, owner: Owner, document_id: str | None, *, i
     Call this before looking the document up, so that the response does not reveal whether it exists.
     """
     if owner.student_id != pupil.student_id:
-        raise _refused("can only access an agent whose account name is its pupil's id", ("query", "agent"))
+        raise _permission_denied(
+            "can only access an agent whose account name is its pupil's id", ("query", "agent")
+        )
     if is_changing and document_id in (None, LAUNCH_DATA):
-        raise _refused(f"can only change one document at a time, and cannot change {LAUNCH_DATA}")
+        raise _permission_denied(f"can only change one document at a time, and cannot change {LAUNCH_DATA}")
 
 
 @contextmanager
-def within_room(pupil: Principal) -> Iterator[None]:
+def within_document_quota(pupil: Principal) -> Iterator[None]:
     """Serialise a change to the student's documents, and roll it back if it grows them beyond a limit.
 
     Raises permission-denied in that case. A change that adds nothing is always allowed, so that a student who
@@ -157,18 +165,19 @@ def within_room(pupil: Principal) -> Iterator[None]:
     limits = (DOCUMENTS_LIMIT, DOCUMENTS_LIMIT_BYTES, BODY_LIMIT_BYTES)
     with transaction.atomic():
         _lock_students(pupil.app_name, [pupil.student_id])
-        before = _room_taken(pupil)
+        before = _document_usage(pupil)
         yield
         if any(
-            now > max(was, limit) for now, was, limit in zip(_room_taken(pupil), before, limits, strict=True)
+            now > max(was, limit)
+            for now, was, limit in zip(_document_usage(pupil), before, limits, strict=True)
         ):
-            raise _refused(
+            raise _permission_denied(
                 f"can store at most {DOCUMENTS_LIMIT:,} documents of {BODY_LIMIT_BYTES // 1024} KiB each"
                 f" and {DOCUMENTS_LIMIT_BYTES // 1024**2} MiB in total"
             )
 
 
-def _room_taken(pupil: Principal) -> tuple[int, int, int]:
+def _document_usage(pupil: Principal) -> tuple[int, int, int]:
     """Return the number of the student's documents, their total size and the largest size, in bytes."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -186,6 +195,6 @@ def _lock_students(app_name: str, student_ids: Collection[str]) -> None:
         cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(unnest(%s::text[]), 0))", [names])
 
 
-def _refused(reason: str, loc: Place = ()) -> Problem:
+def _permission_denied(reason: str, loc: Place = ()) -> Problem:
     errors = [FieldError(loc, "not allowed with a session token")] if loc else []
     return Problem("permission-denied", f"A session token {reason}.", errors=errors)

@@ -34,7 +34,7 @@ _VOIDED = (
 
 
 @dataclass(frozen=True, slots=True)
-class Found:
+class StoredStatement:
     """A stored statement: its position `(stored, id)`, its JSON body and its attachments' digests."""
 
     id: int
@@ -63,11 +63,11 @@ class Filter:
 class Page:
     """A page of statements in order, and whether more follow."""
 
-    statements: list[Found] = field(default_factory=list)
+    statements: list[StoredStatement] = field(default_factory=list)
     has_more: bool = False
 
 
-def one(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -> Found | None:
+def find_statement(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -> StoredStatement | None:
     """Return the statement with this id if its voided status equals `is_voided`, else None."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -76,26 +76,26 @@ def one(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -> Found | N
             [app_name, statement_id, is_voided],
         )
         row = cursor.fetchone()
-    return None if row is None else _found(row)
+    return None if row is None else _statement_from_row(row)
 
 
-def page(app_name: str, asked: Filter) -> Page:
-    """Return the statements that match all filters, up to `asked.limit` and `PAGE_BYTES`."""
-    order, beyond = ("", ">") if asked.is_ascending else (" DESC", "<")
+def page(app_name: str, filters: Filter) -> Page:
+    """Return the statements that match all filters, up to `filters.limit` and `PAGE_BYTES`."""
+    order, beyond = ("", ">") if filters.is_ascending else (" DESC", "<")
     conditions = ["s.app_name = %s", f"NOT {_VOIDED}"]
     values: list[object] = [app_name]
     for condition, value in (
-        ("s.keys @> %s::uuid[]", list(asked.keys) or None),
-        ("s.stored > %s", asked.since),
-        ("s.stored <= %s", asked.until),
+        ("s.keys @> %s::uuid[]", list(filters.keys) or None),
+        ("s.stored > %s", filters.since),
+        ("s.stored <= %s", filters.until),
     ):
         if value is not None:
             conditions.append(condition)
             values.append(value)
-    if asked.after is not None:
+    if filters.after is not None:
         # With a row comparison on (stored, id), every page would scan the index from `since` or `until`.
         conditions.append(f"s.stored {beyond}= %s AND (s.stored {beyond} %s OR s.id {beyond} %s)")
-        values += [asked.after[0], *asked.after]
+        values += [filters.after[0], *filters.after]
     # A cached generic plan assumes that every key is rare, and would sort all statements that have it.
     with without_prepared_statements(), connection.cursor() as cursor:
         cursor.execute(
@@ -106,16 +106,16 @@ def page(app_name: str, asked: Filter) -> Page:
             f" row_number() OVER (ORDER BY s.stored{order}, s.id{order}) AS place FROM ("
             f" SELECT * FROM xapi_statement s WHERE {' AND '.join(conditions)}"
             f" ORDER BY s.stored{order}, s.id{order} LIMIT %s) s) p) q ORDER BY place",
-            [asked.limit, PAGE_BYTES, *values, asked.limit + 1],
+            [filters.limit, PAGE_BYTES, *values, filters.limit + 1],
         )
         rows = cursor.fetchall()
-    within = [_found(row[:4]) for row in rows if row[4]]
+    within = [_statement_from_row(row[:4]) for row in rows if row[4]]
     return Page(within, len(within) < len(rows))
 
 
-def _found(row: Sequence[Any]) -> Found:
+def _statement_from_row(row: Sequence[Any]) -> StoredStatement:
     identity, stored, body, attachments = row
-    return Found(identity, stored, body.encode(), tuple(attachments))
+    return StoredStatement(identity, stored, body.encode(), tuple(attachments))
 
 
 def contents(app_name: str, digests: Collection[str]) -> dict[str, bytes]:

@@ -37,7 +37,7 @@ def iri(call: Call, name: str) -> str | None:
     return None if text is None else values.iri(text, ("query", name))
 
 
-def identity(call: Call, name: str) -> uuid.UUID | None:
+def parse_uuid(call: Call, name: str) -> uuid.UUID | None:
     """Parse a UUID."""
     text = call.parameters.get(name)
     return None if text is None else uuid.UUID(values.uuid(text, ("query", name)))
@@ -65,7 +65,7 @@ def whole_number(call: Call, name: str) -> int:
     return int(text)
 
 
-def name_of(call: Call, name: str, limit: int = 500) -> str | None:
+def bounded_string(call: Call, name: str, limit: int = 500) -> str | None:
     """Return a string of 1 to `limit` characters."""
     text = call.parameters.get(name)
     if text is not None and not 0 < len(text) <= limit:
@@ -73,7 +73,7 @@ def name_of(call: Call, name: str, limit: int = 500) -> str | None:
     return text
 
 
-def place(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
+def parse_cursor(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
     """Parse a pagination cursor into the `(stored, id)` of the previous page's last statement."""
     text = call.parameters.get(name)
     if text is None:
@@ -89,7 +89,7 @@ def place(call: Call, name: str = "cursor") -> tuple[dt.datetime, int] | None:
         ) from error
 
 
-def place_text(stored: dt.datetime, identity_number: int) -> str:
-    """Encode a pagination cursor, as the inverse of `place`."""
+def encode_cursor(stored: dt.datetime, identity_number: int) -> str:
+    """Encode a pagination cursor, as the inverse of `parse_cursor`."""
     stored_us = (stored - dt.datetime.fromtimestamp(0, dt.UTC)) // dt.timedelta(microseconds=1)
     return base64.urlsafe_b64encode(f"{stored_us}.{identity_number}".encode()).decode().rstrip("=")

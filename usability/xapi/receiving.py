@@ -31,12 +31,12 @@ def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
 def receive(body: Body, sender: Sender, request: HttpRequest) -> Receipt:
     """Validate and store a request's statements. Raises a `Problem` that lists the invalid locations."""
     if sender.student_id:
-        pupils.check_parts(body.contents)
+        pupils.check_no_attachments(body.contents)
     try:
         arrivals = processing.validate_statements(body, sender.version)
         if sender.student_id:
             pupils.check_statements(body.statements, body.place, student_id=sender.student_id)
-        return processing.take(arrivals, body, sender, handing_over(request))
+        return processing.store_request(arrivals, body, sender, publisher_for(request))
     except InvalidStatements as several:
         raise validation([FieldError(error.loc, error.msg) for error in several.errors]) from several
     except InvalidValue as error:
@@ -50,7 +50,7 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Receipt:
         ) from conflict
 
 
-def handing_over(request: HttpRequest) -> Committed | None:
+def publisher_for(request: HttpRequest) -> Committed | None:
     """Return the callback that publishes committed metrics to detection at once.
 
     Return None if there is no event loop; detection then finds the metrics in the table.
@@ -67,7 +67,7 @@ def _hand_over(encoded: Encoded) -> None:
     async_to_sync(hand_over)(encoded)
 
 
-def headers_of(found: Receipt) -> dict[str, str]:
+def headers_of(receipt: Receipt) -> dict[str, str]:
     """Return the header that says how many new statements became metrics, and why the others did not."""
-    left_out = [f"{reason}={count}" for reason, count in sorted(found.left_out.items())]
-    return {METRICS: ", ".join([f"stored={found.metrics}", *left_out])}
+    left_out = [f"{reason}={count}" for reason, count in sorted(receipt.left_out.items())]
+    return {METRICS: ", ".join([f"stored={receipt.metrics}", *left_out])}

@@ -73,7 +73,7 @@ def activities_in(statement: dict[str, Any]) -> Iterator[dict[str, Any]]:
             yield found
         case "SubStatement":
             yield from activities_in(found)
-    told = statement.get("context", {}).get("contextActivities", {})
+    context_activities = statement.get("context", {}).get("contextActivities", {})
     for name in CONTEXT_ACTIVITIES:
-        inner = told.get(name, [])
+        inner = context_activities.get(name, [])
         yield from inner if isinstance(inner, list) else [inner]

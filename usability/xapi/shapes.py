@@ -17,36 +17,38 @@ TAG_LIMIT = 35
 """The maximum length of a requested language tag. All tags in use fit (RFC 5646, section 4.4.1)."""
 
 
-def arranged(statement: dict[str, Any]) -> dict[str, Any]:
+def normalise(statement: dict[str, Any]) -> dict[str, Any]:
     """Return a copy of the statement in its stored form, where context activities are always lists."""
     whole = dict(statement)
     if whole["object"].get("objectType") == "SubStatement":
-        whole["object"] = arranged(whole["object"])
-    told = whole.get("context", {}).get("contextActivities")
-    if told:
-        listed = {name: inner if isinstance(inner, list) else [inner] for name, inner in told.items()}
+        whole["object"] = normalise(whole["object"])
+    context_activities = whole.get("context", {}).get("contextActivities")
+    if context_activities:
+        listed = {
+            name: inner if isinstance(inner, list) else [inner] for name, inner in context_activities.items()
+        }
         whole["context"] = whole["context"] | {"contextActivities": listed}
     return whole
 
 
 def ids_only(statement: dict[str, Any]) -> dict[str, Any]:
     """Return the statement with its agents, groups, activities and verbs reduced to their identifiers."""
-    small = dict(statement)
-    small["actor"] = as_ids(statement["actor"])
-    small["verb"] = {"id": statement["verb"]["id"]}
+    reduced = dict(statement)
+    reduced["actor"] = as_ids(statement["actor"])
+    reduced["verb"] = {"id": statement["verb"]["id"]}
     found = statement["object"]
     match found.get("objectType", "Activity"):
         case "Activity":
-            small["object"] = _activity_ids(found)
+            reduced["object"] = _activity_ids(found)
         case "Agent" | "Group":
-            small["object"] = as_ids(found)
+            reduced["object"] = as_ids(found)
         case "SubStatement":
-            small["object"] = ids_only(found)
-    if "authority" in small:
-        small["authority"] = as_ids(small["authority"])
-    if "context" in small:
-        small["context"] = _context_ids(small["context"])
-    return small
+            reduced["object"] = ids_only(found)
+    if "authority" in reduced:
+        reduced["authority"] = as_ids(reduced["authority"])
+    if "context" in reduced:
+        reduced["context"] = _context_ids(reduced["context"])
+    return reduced
 
 
 def _activity_ids(found: dict[str, Any]) -> dict[str, Any]:
@@ -54,17 +56,19 @@ def _activity_ids(found: dict[str, Any]) -> dict[str, Any]:
 
 
 def _context_ids(context: dict[str, Any]) -> dict[str, Any]:
-    small = dict(context)
+    reduced = dict(context)
     for name in ("instructor", "team"):
-        if name in small:
-            small[name] = as_ids(small[name])
-    if "contextActivities" in small:
-        told = small["contextActivities"]
-        small["contextActivities"] = {name: [_activity_ids(one) for one in told[name]] for name in told}
+        if name in reduced:
+            reduced[name] = as_ids(reduced[name])
+    if "contextActivities" in reduced:
+        context_activities = reduced["contextActivities"]
+        reduced["contextActivities"] = {
+            name: [_activity_ids(one) for one in context_activities[name]] for name in context_activities
+        }
     for name, inner in (("contextAgents", "agent"), ("contextGroups", "group")):
-        if name in small:
-            small[name] = [one | {inner: as_ids(one[inner])} for one in small[name]]
-    return small
+        if name in reduced:
+            reduced[name] = [one | {inner: as_ids(one[inner])} for one in reduced[name]]
+    return reduced
 
 
 def canonical(
@@ -73,19 +77,19 @@ def canonical(
     """Return the statement with the store's `definitions`, and only the best entry of each language map."""
     whole = dict(statement)
     if "display" in whole["verb"]:
-        whole["verb"] = whole["verb"] | {"display": _best(whole["verb"]["display"], languages)}
+        whole["verb"] = whole["verb"] | {"display": _best_language_entry(whole["verb"]["display"], languages)}
     found = whole["object"]
     match found.get("objectType", "Activity"):
         case "Activity":
             whole["object"] = _activity(found, definitions, languages)
         case "SubStatement":
             whole["object"] = canonical(found, definitions, languages)
-    told = whole.get("context", {}).get("contextActivities", {})
-    if told:
+    context_activities = whole.get("context", {}).get("contextActivities", {})
+    if context_activities:
         listed = {
-            name: [_activity(one, definitions, languages) for one in told[name]]
+            name: [_activity(one, definitions, languages) for one in context_activities[name]]
             for name in CONTEXT_ACTIVITIES
-            if name in told
+            if name in context_activities
         }
         whole["context"] = whole["context"] | {"contextActivities": listed}
     if "attachments" in whole:
@@ -112,20 +116,20 @@ def canonical_definition(known: dict[str, Any], languages: list[str]) -> dict[st
 
 
 def _in_one_language(found: dict[str, Any], names: tuple[str, ...], languages: list[str]) -> dict[str, Any]:
-    return found | {name: _best(found[name], languages) for name in names if name in found}
+    return found | {name: _best_language_entry(found[name], languages) for name in names if name in found}
 
 
-def _best(told: dict[str, str], languages: list[str]) -> dict[str, str]:
+def _best_language_entry(language_map: dict[str, str], languages: list[str]) -> dict[str, str]:
     """Return the entry that best matches `languages` (RFC 4647, section 3.4), or else the first entry."""
-    by_tag = {tag.lower(): tag for tag in told}
+    by_tag = {tag.lower(): tag for tag in language_map}
     for wanted in languages:
         prefix = wanted
         while prefix:
             near = by_tag.get(prefix) or next((by_tag[t] for t in by_tag if t.startswith(prefix + "-")), None)
             if near is not None:
-                return {near: told[near]}
+                return {near: language_map[near]}
             prefix = prefix.rpartition("-")[0]
-    return dict(list(told.items())[:1])
+    return dict(list(language_map.items())[:1])
 
 
 def languages_of(header: str) -> list[str]:

@@ -53,12 +53,12 @@ def signed_claims(content: bytes, loc: Place, version: Version) -> Claims:
     parts = content.split(b".")
     if len(parts) != 3:
         raise InvalidValue(loc, "a signature must be a JWS in compact form")
-    header = _json(parts[0], loc, "the header of the JWS")
+    header = _decode_json_part(parts[0], loc, "the header of the JWS")
     algorithm = header.get("alg")
     if not isinstance(algorithm, str) or algorithm not in ALGORITHMS:
         raise InvalidValue(loc, f"a signature needs one of the algorithms {', '.join(ALGORITHMS)}")
-    payload = _json(parts[1], loc, "the payload of the JWS")
-    _check_key(header, parts, ALGORITHMS[algorithm](), loc)
+    payload = _decode_json_part(parts[1], loc, "the payload of the JWS")
+    _verify_signature(header, parts, ALGORITHMS[algorithm](), loc)
     return claims_of(statement(payload, loc, version))
 
 
@@ -68,8 +68,8 @@ def claims_of(whole: dict[str, Any]) -> Claims:
     A signature matches a statement if the signed claims are a subset of the statement's. The statement may
     have more, because a forwarding store adds an id and a timestamp, and some signers leave out attachments.
     """
-    told = {name: inner for name, inner in whole.items() if name != "attachments"}
-    claims: set[tuple[str, object]] = {("digest", fingerprint.digest(told))}
+    without_attachments = {name: inner for name, inner in whole.items() if name != "attachments"}
+    claims: set[tuple[str, object]] = {("digest", fingerprint.digest(without_attachments))}
     if "id" in whole:
         claims.add(("id", whole["id"].lower()))
     if "timestamp" in whole:
@@ -81,9 +81,9 @@ def claims_of(whole: dict[str, Any]) -> Claims:
     return frozenset(claims)
 
 
-def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:
+def _decode_json_part(part: bytes, loc: Place, what: str) -> dict[str, Any]:
     try:
-        raw = _bytes(part)
+        raw = _decode_base64url(part)
         check_values(raw)
         found = any_json(raw)
     except (ValueError, RecursionError) as error:
@@ -93,11 +93,11 @@ def _json(part: bytes, loc: Place, what: str) -> dict[str, Any]:
     return found
 
 
-def _bytes(part: bytes) -> bytes:
+def _decode_base64url(part: bytes) -> bytes:
     return base64.urlsafe_b64decode(part + b"=" * (-len(part) % 4))
 
 
-def _check_key(
+def _verify_signature(
     header: dict[str, Any], parts: list[bytes], algorithm: hashes.HashAlgorithm, loc: Place
 ) -> None:
     """Verify the signature against the certificate in the JWS header, if there is one."""
@@ -112,6 +112,6 @@ def _check_key(
     if not isinstance(key, rsa.RSAPublicKey) or key.key_size > KEY_BITS_LIMIT:
         raise InvalidValue(loc, f"the certificate needs an RSA key of at most {KEY_BITS_LIMIT:,} bits")
     try:
-        key.verify(_bytes(parts[2]), parts[0] + b"." + parts[1], padding.PKCS1v15(), algorithm)
+        key.verify(_decode_base64url(parts[2]), parts[0] + b"." + parts[1], padding.PKCS1v15(), algorithm)
     except (InvalidSignature, ValueError) as error:
         raise InvalidValue(loc, "the signature was not made with the key of its certificate") from error

@@ -59,8 +59,8 @@ def _check_common(found: dict[str, Any], loc: Place, version: Version, *, is_inn
     if "timestamp" in found:
         values.moment(found["timestamp"], (*loc, "timestamp"))
     if "attachments" in found:
-        for index, one in enumerate(list_at(found["attachments"], (*loc, "attachments"))):
-            _attachment(one, (*loc, "attachments", index))
+        for index, attachment in enumerate(list_at(found["attachments"], (*loc, "attachments"))):
+            _attachment(attachment, (*loc, "attachments", index))
 
 
 def _version(value: Any, loc: Place, version: Version) -> None:
@@ -153,27 +153,27 @@ def _context(value: Any, loc: Place, version: Version, *, is_activity: bool) -> 
         statement_ref(found["statement"], (*loc, "statement"))
     if "extensions" in found:
         values.extensions(found["extensions"], (*loc, "extensions"))
-    _relevant(found, loc, "contextAgents", "agent")
-    _relevant(found, loc, "contextGroups", "group")
+    _context_actors(found, loc, "contextAgents", "agent")
+    _context_actors(found, loc, "contextGroups", "group")
 
 
 def _context_activities(value: Any, loc: Place) -> None:
     found = object_at(value, loc, CONTEXT_ACTIVITIES)
     for name, inner in found.items():
         if isinstance(inner, list):
-            for index, one in enumerate(inner):
-                activity(one, (*loc, name, index))
+            for index, item in enumerate(inner):
+                activity(item, (*loc, name, index))
         else:
             activity(inner, (*loc, name))
 
 
-def _relevant(context: dict[str, Any], loc: Place, name: str, inner: str) -> None:
+def _context_actors(context: dict[str, Any], loc: Place, name: str, inner: str) -> None:
     """Validate `contextAgents` or `contextGroups`, including their `relevantTypes` (xAPI 2.0)."""
     if name not in context:
         return
-    for index, one in enumerate(list_at(context[name], (*loc, name))):
+    for index, entry in enumerate(list_at(context[name], (*loc, name))):
         place = (*loc, name, index)
-        found = object_at(one, place, ("objectType", inner, "relevantTypes"), ("objectType", inner))
+        found = object_at(entry, place, ("objectType", inner, "relevantTypes"), ("objectType", inner))
         kind = f"context{inner.title()}"
         if found["objectType"] != kind:
             raise InvalidValue((*place, "objectType"), f"must be {kind}")

@@ -23,12 +23,12 @@ from django.db import connection, transaction
 from gaia_site.bodies import LIMIT_BYTES, stored_bytes, too_large
 from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import fingerprint, values
-from usability.xapi.activities import join
+from usability.xapi.activities import merge_definition
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.models import XapiStatement
 from usability.xapi.query import PAGE_BYTES
 from usability.xapi.references import Role, activities_in, key, keys_of
-from usability.xapi.shapes import arranged
+from usability.xapi.shapes import normalise
 from usability.xapi.statement import VOIDED, attachments_of
 from usability.xapi.versions import Version
 
@@ -38,9 +38,9 @@ BATCH_LIMIT = 500
 # The first key of the advisory locks: "xapi" in ASCII. The second key is a hash of the app's name.
 LOCK = 0x78617069
 CHAIN_LIMIT = 20
-NAMES_LIMIT = 50_000
+KEYS_LIMIT = 50_000
 """The maximum number of search keys (agents, activities, verbs) per request. Each is an index entry."""
-PASSED_ON_LIMIT = 100
+PROPAGATED_KEYS_LIMIT = 100
 """A statement with more search keys than this does not pass them on to statements that reference it.
 
 Otherwise a small request could have thousands of keys copied to each of its 500 references.
@@ -90,7 +90,7 @@ class Arrival:
         return self.statement["verb"]["id"] == VOIDED
 
 
-def arrival(statement: dict[str, Any], new_id: uuid.UUID) -> Arrival:
+def make_arrival(statement: dict[str, Any], new_id: uuid.UUID) -> Arrival:
     """Wrap a validated statement as an `Arrival`, using `new_id` if it has no id."""
     given = statement.get("timestamp")
     return Arrival(
@@ -118,31 +118,33 @@ def store(
     differs. Must be called in a transaction, which that exception rolls back.
     """
     assert connection.in_atomic_block
-    begin = _begin(app_name, is_alone=any(one.target for one in arrivals))
+    begin = _lock_app(app_name, is_exclusive=any(arrival.target for arrival in arrivals))
     # Check for conflicts before writing: keys stay in the GIN index for good, even if the insert is rolled
     # back.
-    known = _known(arrivals, {one.id for one in arrivals if "id" in one.statement}, app_name)
-    unknown = [one for one in arrivals if one.id not in known]
-    for place, one in enumerate(unknown):
-        _complete(one, begin + dt.timedelta(microseconds=place), authority, version)
+    known = _check_stored_ids(
+        arrivals, {arrival.id for arrival in arrivals if "id" in arrival.statement}, app_name
+    )
+    unknown = [arrival for arrival in arrivals if arrival.id not in known]
+    for place, arrival in enumerate(unknown):
+        _add_store_properties(arrival, begin + dt.timedelta(microseconds=place), authority, version)
     new_ids = _insert(unknown, contents, app_name, begin)
     # Also check the ids that a concurrent writer inserted first.
-    _known(arrivals, {one.id for one in unknown} - new_ids, app_name)
-    new = [one for one in unknown if one.id in new_ids]
+    _check_stored_ids(arrivals, {arrival.id for arrival in unknown} - new_ids, app_name)
+    new = [arrival for arrival in unknown if arrival.id in new_ids]
     if new:
-        _pass_on_keys(new, app_name)
-        _keep_attachments(new, contents, app_name)
+        _propagate_keys(new, app_name)
+        _store_attachments(new, contents, app_name)
         if is_defining:
-            _keep_definitions(new, app_name)
+            _store_definitions(new, app_name)
     return new
 
 
-def _begin(app_name: str, *, is_alone: bool) -> dt.datetime:
-    """Take the app's lock, exclusively if `is_alone`, and return the database time after acquiring it.
+def _lock_app(app_name: str, *, is_exclusive: bool) -> dt.datetime:
+    """Take the app's lock, exclusively if `is_exclusive`, and return the database time after acquiring it.
 
     That time is the `stored` of the batch's first statement.
     """
-    lock = "pg_advisory_xact_lock" if is_alone else "pg_advisory_xact_lock_shared"
+    lock = "pg_advisory_xact_lock" if is_exclusive else "pg_advisory_xact_lock_shared"
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT clock_timestamp() FROM {lock}(%s, %s)", [LOCK, _lock_of(app_name)])  # noqa: S608 - constants
         return cursor.fetchone()[0]
@@ -168,15 +170,17 @@ def consistent_through(app_name: str) -> dt.datetime:
         return cursor.fetchone()[0]
 
 
-def _complete(one: Arrival, stored: dt.datetime, authority: dict[str, Any], version: Version) -> None:
+def _add_store_properties(
+    arrival: Arrival, stored: dt.datetime, authority: dict[str, Any], version: Version
+) -> None:
     """Add the properties that the store sets: id, stored, timestamp, authority and version."""
-    whole = arranged(one.statement)
-    whole["id"] = str(one.id)
+    whole = normalise(arrival.statement)
+    whole["id"] = str(arrival.id)
     whole["stored"] = values.moment_text(stored)
-    whole["timestamp"] = values.moment_text(one.given or stored)
+    whole["timestamp"] = values.moment_text(arrival.given or stored)
     whole["authority"] = authority
     whole.setdefault("version", _DEFAULT_VERSION[version])
-    one.statement = whole
+    arrival.statement = whole
 
 
 def _insert(
@@ -185,8 +189,8 @@ def _insert(
     """Insert the statements and return the ids that were new. Inserting in id order avoids deadlocks."""
     ordered = sorted(enumerate(arrivals), key=lambda pair: pair[1].id)
     rows = [_row(one, begin + dt.timedelta(microseconds=place), contents) for place, one in ordered]
-    if sum(len(row.keys) for row in rows) > NAMES_LIMIT:
-        raise too_large("The number of agents, activities and verbs in these statements", f"{NAMES_LIMIT:,}")
+    if sum(len(row.keys) for row in rows) > KEYS_LIMIT:
+        raise too_large("The number of agents, activities and verbs in these statements", f"{KEYS_LIMIT:,}")
     # Send one JSON document instead of an array per column, since psycopg quotes each array element in
     # Python.
     document = _encode(rows)
@@ -226,28 +230,28 @@ class _Row(msgspec.Struct):
     attached_bytes: int
 
 
-def _row(one: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _Row:
-    pseudonym = pseudonym_of(one.statement["actor"])
+def _row(arrival: Arrival, stored: dt.datetime, contents: Mapping[str, bytes]) -> _Row:
+    pseudonym = pseudonym_of(arrival.statement["actor"])
     # Only attachments sent with the statement are returned with it. Content that others uploaded under the
     # digest of a `fileUrl` attachment would not be counted in its size.
-    brought = [sha2 for sha2 in one.attachments if sha2 in contents]
+    digests_sent = [sha2 for sha2 in arrival.attachments if sha2 in contents]
     return _Row(
-        statement_id=one.id,
+        statement_id=arrival.id,
         stored=stored,
         student_id=erasure_id_of(pseudonym),
-        verb=one.statement["verb"]["id"],
-        body=msgspec.Raw(_encode(one.statement)),
-        digest=one.digest.hex(),
-        timestamp_given=one.given,
-        keys=keys_of(one.statement),
-        target_id=one.target,
-        is_voiding=one.is_voiding,
-        attachments=brought,
-        attached_bytes=sum(len(contents[sha2]) for sha2 in brought),
+        verb=arrival.statement["verb"]["id"],
+        body=msgspec.Raw(_encode(arrival.statement)),
+        digest=arrival.digest.hex(),
+        timestamp_given=arrival.given,
+        keys=keys_of(arrival.statement),
+        target_id=arrival.target,
+        is_voiding=arrival.is_voiding,
+        attachments=digests_sent,
+        attached_bytes=sum(len(contents[sha2]) for sha2 in digests_sent),
     )
 
 
-def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> set[uuid.UUID]:
+def _check_stored_ids(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> set[uuid.UUID]:
     """Return those of `ids` that are already stored. Raises `Conflict` if one differs from its arrival."""
     if not ids:
         return set()
@@ -258,22 +262,22 @@ def _known(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name: str) -> s
             [app_name, list(ids)],
         )
         rows = cursor.fetchall()
-    arrived = {one.id: (place, one) for place, one in enumerate(arrivals)}
+    arrived = {arrival.id: (place, arrival) for place, arrival in enumerate(arrivals)}
     for statement_id, digest, given in rows:
-        place, one = arrived[statement_id]
-        is_other_time = one.given is not None and given is not None and one.given != given
-        if is_other_time or (bytes(digest) != one.digest and not _matches_stored_body(one, app_name)):
+        place, arrival = arrived[statement_id]
+        is_other_time = arrival.given is not None and given is not None and arrival.given != given
+        if is_other_time or (bytes(digest) != arrival.digest and not _matches_stored_body(arrival, app_name)):
             raise Conflict(place)
     return {row[0] for row in rows}
 
 
-def _matches_stored_body(one: Arrival, app_name: str) -> bool:
-    """Compare `one` with the body stored under its id, whose digest may be of an older canonical form."""
-    stored = XapiStatement.objects.filter(app_name=app_name, statement_id=one.id)
-    return any(fingerprint.digest(body) == one.digest for body in stored.values_list("body", flat=True))
+def _matches_stored_body(arrival: Arrival, app_name: str) -> bool:
+    """Compare `arrival` with the body stored under its id, whose digest may be of an older canonical form."""
+    stored = XapiStatement.objects.filter(app_name=app_name, statement_id=arrival.id)
+    return any(fingerprint.digest(body) == arrival.digest for body in stored.values_list("body", flat=True))
 
 
-def _pass_on_keys(new: Sequence[Arrival], app_name: str) -> None:
+def _propagate_keys(new: Sequence[Arrival], app_name: str) -> None:
     """Copy search keys from referenced statements to those that reference them, along chains of references.
 
     This lets filters match a statement through its target. It covers both new references and stored
@@ -299,11 +303,11 @@ def _pass_on_keys(new: Sequence[Arrival], app_name: str) -> None:
             " gathered AS (SELECT p.id, array_agg(k) AS keys FROM pointing p, unnest(p.keys) k GROUP BY p.id)"
             " UPDATE xapi_statement s SET keys = ARRAY(SELECT DISTINCT unnest(s.keys || g.keys))"
             " FROM gathered g WHERE s.id = g.id",
-            [app_name, ids, ids, PASSED_ON_LIMIT, app_name, CHAIN_LIMIT],
+            [app_name, ids, ids, PROPAGATED_KEYS_LIMIT, app_name, CHAIN_LIMIT],
         )
 
 
-def _keep_attachments(new: Sequence[Arrival], contents: Mapping[str, bytes], app_name: str) -> None:
+def _store_attachments(new: Sequence[Arrival], contents: Mapping[str, bytes], app_name: str) -> None:
     used = sorted({sha2 for one in new for sha2 in one.attachments if sha2 in contents})
     if not used:
         return
@@ -316,17 +320,19 @@ def _keep_attachments(new: Sequence[Arrival], contents: Mapping[str, bytes], app
         )
 
 
-def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
+def _store_definitions(new: Sequence[Arrival], app_name: str) -> None:
     """Merge the statements' activity definitions into the stored ones. Later statements take precedence."""
-    told: dict[str, dict[str, Any]] = {}
-    for one in new:
-        for activity in activities_in(one.statement):
+    definitions: dict[str, dict[str, Any]] = {}
+    for arrival in new:
+        for activity in activities_in(arrival.statement):
             if activity.get("definition"):
-                join(told.setdefault(activity["id"], {}), activity["definition"])
-    if not told:
+                merge_definition(definitions.setdefault(activity["id"], {}), activity["definition"])
+    if not definitions:
         return
-    ordered = sorted((key(Role.ACTIVITY, iri), iri, _encode(told[iri]).decode()) for iri in told)
-    joined = _joined("a.definition", "excluded.definition")
+    ordered = sorted(
+        (key(Role.ACTIVITY, iri), iri, _encode(definitions[iri]).decode()) for iri in definitions
+    )
+    joined = _merge_definition_sql("a.definition", "excluded.definition")
     with connection.cursor() as cursor:
         cursor.execute(
             "INSERT INTO xapi_activity AS a (app_name, key, iri, definition, updated_at)"  # noqa: S608 - constants
@@ -334,7 +340,7 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
             " FROM unnest(%s::uuid[], %s::text[], %s::text[]::jsonb[]) AS u (key, iri, definition)"
             # Skip unchanged definitions. ON CONFLICT locks the row even if it changes nothing, which would
             # serialise all students working on one item.
-            f" WHERE (SELECT k.definition = {_joined('k.definition', 'u.definition')} FROM xapi_activity k"
+            f" WHERE (SELECT k.definition = {_merge_definition_sql('k.definition', 'u.definition')} FROM xapi_activity k"
             " WHERE k.app_name = %s AND k.key = u.key) IS NOT TRUE"
             " ON CONFLICT (app_name, key) DO UPDATE"
             f" SET definition = {joined}, updated_at = now() WHERE a.definition <> {joined}"
@@ -344,8 +350,8 @@ def _keep_definitions(new: Sequence[Arrival], app_name: str) -> None:
         )
 
 
-def _joined(known: str, newer: str) -> str:
-    """Return the SQL equivalent of `activities.join` for two jsonb columns."""
+def _merge_definition_sql(known: str, newer: str) -> str:
+    """Return the SQL equivalent of `activities.merge_definition` for two jsonb columns."""
     deeper = " || ".join(
         f"CASE WHEN {known} ? '{name}' AND {newer} ? '{name}' THEN jsonb_build_object('{name}',"
         f" ({known} -> '{name}') || ({newer} -> '{name}')) ELSE '{{}}' END"
@@ -388,8 +394,8 @@ def delete_student(student_id: str) -> int:
     Activities and attachments that no other statement uses are deleted with them.
     """
     deleted = 0
-    while some := _delete_statements("student_id = %s AND student_id <> ''", student_id, ERASED_AT_ONCE):
-        deleted += some
+    while count := _delete_statements("student_id = %s AND student_id <> ''", student_id, ERASED_AT_ONCE):
+        deleted += count
     with connection.cursor() as cursor:
         cursor.execute("DELETE FROM xapi_document WHERE student_id = %s", [student_id])
         return deleted + cursor.rowcount
@@ -437,7 +443,7 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
             # Block the app's writers. A writer relies on a definition that it has found, while its own
             # statement is invisible until it commits. It also updates referencing statements in a different
             # order than this deletes them, which could deadlock.
-            _begin(app_name, is_alone=True)
+            _lock_app(app_name, is_exclusive=True)
             if iris:
                 cursor.execute(
                     "DELETE FROM xapi_activity WHERE app_name = %s AND key = ANY(%s)",
@@ -445,7 +451,7 @@ def _delete_statements(condition: str, value: object, most: int) -> int:
                 )
             _keep_voided(ids, app_name)
             cursor.execute("DELETE FROM xapi_statement WHERE id = ANY(%s) RETURNING attachments", [ids])
-            if digests := {sha2 for (brought,) in cursor.fetchall() for sha2 in brought}:
+            if digests := {sha2 for (digests_sent,) in cursor.fetchall() for sha2 in digests_sent}:
                 _delete_attachments(digests, app_name)
     return sum(len(ids) for _, ids in parts)
 

@@ -14,7 +14,7 @@ from enum import Enum
 HEADER = "X-Experience-API-Version"
 CALLERS_REMEMBERED = 10_000
 
-_ASKED = re.compile(r"(1|2)\.0(?:\.\d{1,3})?")
+_VERSION_PATTERN = re.compile(r"(1|2)\.0(?:\.\d{1,3})?")
 
 
 class Version(Enum):
@@ -24,14 +24,14 @@ class Version(Enum):
     V2 = "2.0.0"
 
 
-SPOKEN = ("1.0.0", "1.0.1", "1.0.2", "1.0.3", "2.0.0")
+SUPPORTED = ("1.0.0", "1.0.1", "1.0.2", "1.0.3", "2.0.0")
 
 _last: OrderedDict[str, Version] = OrderedDict()
 
 
-def asked_for(text: str | None) -> Version | None:
+def parse_version(text: str | None) -> Version | None:
     """Return the version that a header value requests, or None if it is missing or unsupported."""
-    found = _ASKED.fullmatch(text or "")
+    found = _VERSION_PATTERN.fullmatch(text or "")
     if found is None:
         return None
     return Version.V1 if found[1] == "1" else Version.V2

@@ -153,8 +153,8 @@ class Resource(View):
         """
         if self.is_public and "authorization" not in call.headers:
             return call
-        principal = _caller(call)
-        version = versions.asked_for(call.headers.get(versions.HEADER.lower()))
+        principal = _authenticate_caller(call)
+        version = versions.parse_version(call.headers.get(versions.HEADER.lower()))
         call = replace(call, principal=principal, version=version or versions.last_of(principal.subject))
         allowance = throttling.take("pupil" if principal.is_pupil else "default", principal.subject)
         extra |= allowance.headers
@@ -166,9 +166,9 @@ class Resource(View):
         if self.is_public:
             return call
         if version is None:
-            raise _refused(
+            raise _validation_problem(
                 ("header", versions.HEADER),
-                f"required, and must be one of {', '.join(versions.SPOKEN)}",
+                f"required, and must be one of {', '.join(versions.SUPPORTED)}",
                 call,
             )
         versions.remember(principal.subject, version)
@@ -194,8 +194,8 @@ class Resource(View):
         for name in allowed.required:
             if not call.parameters.get(name):
                 raise InvalidValue(("query", name), "required")
-        is_pupils = not self.is_public and call.caller.is_pupil
-        with throttling.turn_of(call.caller.subject) if is_pupils else nullcontext():
+        is_pupil = not self.is_public and call.caller.is_pupil
+        with throttling.turn_of(call.caller.subject) if is_pupil else nullcontext():
             return getattr(self, f"do_{method.lower()}")(call)
 
     def _permit(self, call: Call, method: str) -> None:
@@ -225,22 +225,22 @@ def _call_of(request: HttpRequest) -> Call:
         raise too_large()
     headers = {name.lower(): value for name, value in request.headers.items()}
     try:
-        told = request.META.get("QUERY_STRING", "")
-        pairs = parse_qsl(told, keep_blank_values=True, max_num_fields=PARAMETERS_LIMIT)
+        query_string = request.META.get("QUERY_STRING", "")
+        pairs = parse_qsl(query_string, keep_blank_values=True, max_num_fields=PARAMETERS_LIMIT)
     except ValueError as error:
         raise InvalidValue(("query",), f"must have at most {PARAMETERS_LIMIT} parameters") from error
     return Call(
         method=request.method or "",
         path=request.path,
         base_url=request.build_absolute_uri("/xapi/"),
-        parameters=_once_each(pairs, "query"),
+        parameters=_unique_parameters(pairs, "query"),
         headers=headers,
         body=body,
         request=request,
     )
 
 
-def _once_each(pairs: list[tuple[str, str]], where: str) -> dict[str, str]:
+def _unique_parameters(pairs: list[tuple[str, str]], where: str) -> dict[str, str]:
     found: dict[str, str] = {}
     for name, value in pairs:
         if name in found:
@@ -259,31 +259,35 @@ def _from_alternate_syntax(call: Call) -> Call:
     method = call.parameters.get("method")
     if method is None:
         return call
-    spoken = versions.asked_for(call.headers.get(versions.HEADER.lower()))
-    if spoken is Version.V2 or call.method != "POST" or method not in READING | WRITING:
-        raise _refused(
+    requested = versions.parse_version(call.headers.get(versions.HEADER.lower()))
+    if requested is Version.V2 or call.method != "POST" or method not in READING | WRITING:
+        raise _validation_problem(
             ("query", "method"),
             "the alternate request syntax needs xAPI 1.0, a POST, and one of GET, HEAD, PUT, POST, DELETE here",
             call,
         )
     if len(call.parameters) > 1:
-        raise _refused(("query",), "the alternate request syntax allows only `method` in the URL", call)
+        raise _validation_problem(
+            ("query",), "the alternate request syntax allows only `method` in the URL", call
+        )
     if call.content_type != "application/x-www-form-urlencoded" and call.body:
-        raise _refused(("header", "content-type"), "must be application/x-www-form-urlencoded here", call)
+        raise _validation_problem(
+            ("header", "content-type"), "must be application/x-www-form-urlencoded here", call
+        )
     try:
         pairs = fields_of(call.body.decode())
     except ValueError as error:
-        raise _refused(("body",), "must be an uncompressed URL-encoded form", call) from error
-    form = _once_each(pairs, "body")
+        raise _validation_problem(("body",), "must be an uncompressed URL-encoded form", call) from error
+    form = _unique_parameters(pairs, "body")
     content = form.pop("content", None)
     if content is None and method in ("PUT", "POST"):
-        raise _refused(("body", "content"), "required", call)
-    told = {name.lower(): form.pop(name) for name in list(form) if name.lower() in _FORM_HEADERS}
-    if not all(value.isprintable() for value in told.values()):
-        raise _refused(
+        raise _validation_problem(("body", "content"), "required", call)
+    form_headers = {name.lower(): form.pop(name) for name in list(form) if name.lower() in _FORM_HEADERS}
+    if not all(value.isprintable() for value in form_headers.values()):
+        raise _validation_problem(
             ("body",), "a form field that stands for a header must be a single printable line", call
         )
-    headers = {name: value for name, value in call.headers.items() if name != "content-type"} | told
+    headers = {name: value for name, value in call.headers.items() if name != "content-type"} | form_headers
     headers.pop("content-encoding", None)  # the `content` field is plain text, never compressed
     if content is not None:
         headers.setdefault("content-type", "application/json")
@@ -309,15 +313,15 @@ def _unescaped(text: str) -> str:
     return ours.decode("unicode_escape").encode("latin-1").decode(errors="replace")
 
 
-def _refused(loc: tuple[str | int, ...], msg: str, call: Call) -> Problem:
+def _validation_problem(loc: tuple[str | int, ...], msg: str, call: Call) -> Problem:
     """Return a validation problem that carries the requested xAPI version, if that is a supported one."""
-    spoken = versions.asked_for(call.headers.get(versions.HEADER.lower())) or call.version
+    requested = versions.parse_version(call.headers.get(versions.HEADER.lower())) or call.version
     problem = validation([FieldError(loc, msg)])
-    problem.headers[versions.HEADER] = spoken.value
+    problem.headers[versions.HEADER] = requested.value
     return problem
 
 
-def _caller(call: Call) -> Principal:
+def _authenticate_caller(call: Call) -> Principal:
     """Authenticate the caller. Raises not-authenticated; such failures are rate-limited by IP address."""
     try:
         return principal_of(basic_or_bearer(call.headers.get("authorization", "")))
@@ -327,13 +331,13 @@ def _caller(call: Call) -> Principal:
         raise
 
 
-def json_answer(value: Any, headers: Mapping[str, str] | None = None) -> HttpResponse:
+def json_response(value: Any, headers: Mapping[str, str] | None = None) -> HttpResponse:
     """Return a JSON response."""
     return HttpResponse(
         msgspec.json.encode(value), content_type="application/json", headers=dict(headers or {})
     )
 
 
-def done(headers: Mapping[str, str] | None = None) -> HttpResponse:
+def no_content(headers: Mapping[str, str] | None = None) -> HttpResponse:
     """Return a 204 No Content response."""
     return HttpResponse(status=204, headers=dict(headers or {}))

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django.http import HttpResponse
 
-from usability.xapi.versions import SPOKEN
-from usability.xapi.web import Allowed, Call, Resource, json_answer
+from usability.xapi.versions import SUPPORTED
+from usability.xapi.web import Allowed, Call, Resource, json_response
 
 
 class About(Resource):
@@ -17,4 +17,4 @@ class About(Resource):
 
     def do_get(self, call: Call) -> HttpResponse:
         """Return the supported versions, newest first."""
-        return json_answer({"version": list(reversed(SPOKEN))})
+        return json_response({"version": list(reversed(SUPPORTED))})

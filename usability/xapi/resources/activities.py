@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.http import HttpResponse
 
 from usability.xapi import query, query_params
-from usability.xapi.web import Allowed, Call, Resource, json_answer
+from usability.xapi.web import Allowed, Call, Resource, json_response
 
 
 class Activities(Resource):
@@ -19,4 +19,4 @@ class Activities(Resource):
         iri = query_params.iri(call, "activityId") or ""
         known = query.definitions(call.app_name, [iri]).get(iri)
         definition = {} if known is None else {"definition": known}
-        return json_answer({"objectType": "Activity", "id": iri} | definition)
+        return json_response({"objectType": "Activity", "id": iri} | definition)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.http import HttpResponse
 
 from usability.xapi import actors, query_params
-from usability.xapi.web import Allowed, Call, Resource, json_answer
+from usability.xapi.web import Allowed, Call, Resource, json_response
 
 
 class Agents(Resource):
@@ -16,4 +16,4 @@ class Agents(Resource):
 
     def do_get(self, call: Call) -> HttpResponse:
         """Return the requested agent as a Person object, without adding stored data."""
-        return json_answer(actors.person(query_params.agent(call) or {}))
+        return json_response(actors.person(query_params.agent(call) or {}))

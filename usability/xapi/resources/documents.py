@@ -16,11 +16,18 @@ from gaia_site.problems import Problem
 from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import documents, pupils, query_params
 from usability.xapi.actors import identifier_of, pseudonym_of
-from usability.xapi.documents import ConditionFailed, Conditions, Exists, Owner, ScopeFull, Unconditional
+from usability.xapi.documents import (
+    ConditionFailed,
+    Conditions,
+    Exists,
+    Owner,
+    PreconditionMissing,
+    ScopeFull,
+)
 from usability.xapi.models import DocumentKind, XapiDocument
 from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
-from usability.xapi.web import WRITING, Allowed, Call, Resource, done, json_answer
+from usability.xapi.web import WRITING, Allowed, Call, Resource, json_response, no_content
 
 CONTENT_TYPE_LIMIT = 255
 _DEFAULT_CONTENT_TYPE = "application/octet-stream"
@@ -52,38 +59,38 @@ class Documents(Resource):
 
     def do_get(self, call: Call) -> HttpResponse:
         """Return the named document, or the list of document ids if none is named."""
-        owner, name = self._named(call)
+        owner, name = self._owner_and_id(call)
         if name is not None:
             found = documents.find(owner, name)
             if found is None:
                 raise Problem("not-found", "There is no such document.")
-            return _document(found)
+            return _document_response(found)
         names, newest = documents.ids(owner, query_params.moment(call, "since"))
-        return json_answer(
+        return json_response(
             names, headers={"Last-Modified": http_date(newest.timestamp())} if newest else None
         )
 
     def do_put(self, call: Call) -> HttpResponse:
         """Create or replace the document."""
-        return self._written(documents.replace, call)
+        return self._write_document(documents.replace, call)
 
     def do_post(self, call: Call) -> HttpResponse:
         """Create the document, or merge it into the existing JSON object."""
-        return self._written(documents.merge, call)
+        return self._write_document(documents.merge, call)
 
     def do_delete(self, call: Call) -> HttpResponse:
         """Delete the named document, or all of the owner's state documents if none is named."""
-        return self._apply(documents.delete, *self._named(call), self.conditions(call))
+        return self._apply(documents.delete, *self._owner_and_id(call), self.conditions(call))
 
-    def _named(self, call: Call) -> tuple[Owner, str | None]:
+    def _owner_and_id(self, call: Call) -> tuple[Owner, str | None]:
         """Return the requested owner and document id. Raises permission-denied if a token may not use them."""
-        name, owner = query_params.name_of(call, self.id_name), self.owner(call)
+        name, owner = query_params.bounded_string(call, self.id_name), self.owner(call)
         if call.caller.is_pupil:
             pupils.check_document(call.caller, owner, name, is_changing=call.method in WRITING)
         return owner, name
 
-    def _written(self, write: Any, call: Call) -> HttpResponse:
-        owner, name = self._named(call)
+    def _write_document(self, write: Any, call: Call) -> HttpResponse:
+        owner, name = self._owner_and_id(call)
         content_type = call.headers.get("content-type") or _DEFAULT_CONTENT_TYPE
         if len(content_type) > CONTENT_TYPE_LIMIT:
             raise InvalidValue(
@@ -91,13 +98,13 @@ class Documents(Resource):
             )
         if call.content_type == documents.JSON:
             decode_json(call.body)
-        with pupils.within_room(call.caller) if call.caller.is_pupil else nullcontext():
+        with pupils.within_document_quota(call.caller) if call.caller.is_pupil else nullcontext():
             return self._apply(write, owner, name, content_type, call.body, self.conditions(call))
 
     @staticmethod
-    def _apply(change: Any, *told: Any) -> HttpResponse:
+    def _apply(change: Any, *arguments: Any) -> HttpResponse:
         try:
-            change(*told)
+            change(*arguments)
         except ConditionFailed as error:
             raise Problem(
                 "precondition-failed", "The document does not meet the If-Match or If-None-Match condition."
@@ -113,14 +120,14 @@ class Documents(Resource):
                 f"At most {documents.SCOPE_LIMIT:,} documents can be stored for the same activity and/or agent."
                 " Delete some before you create another.",
             ) from error
-        except Unconditional as error:
+        except PreconditionMissing as error:
             raise InvalidValue(
                 ("header", "if-none-match"), "send If-None-Match: * to create a profile"
             ) from error
-        return done()
+        return no_content()
 
 
-def _document(found: XapiDocument) -> HttpResponse:
+def _document_response(found: XapiDocument) -> HttpResponse:
     headers = {
         "ETag": f'"{found.etag}"',
         "Last-Modified": http_date(found.updated_at.timestamp()),
@@ -137,21 +144,21 @@ def _agent(call: Call) -> dict[str, Any]:
     return found
 
 
-def _allowed(
-    owner: tuple[str, ...], name: str, *beside: str, may_delete_all: bool = False
+def _allowed_parameters(
+    owner: tuple[str, ...], name: str, *optional: str, may_delete_all: bool = False
 ) -> dict[str, Allowed]:
     """Return the allowed query parameters for each method.
 
-    The `owner` parameters are always required, and the document id `name` is required for changes. `beside`
+    The `owner` parameters are always required, and the document id `name` is required for changes. `optional`
     lists optional parameters.
     """
-    known = frozenset({*owner, name, *beside})
-    one = Allowed(known, (*owner, name))
+    known = frozenset({*owner, name, *optional})
+    single = Allowed(known, (*owner, name))
     return {
-        "PUT": one,
-        "POST": one,
+        "PUT": single,
+        "POST": single,
         "GET": Allowed(known | {"since"}, owner),
-        "DELETE": Allowed(known, owner) if may_delete_all else one,
+        "DELETE": Allowed(known, owner) if may_delete_all else single,
     }
 
 
@@ -161,7 +168,7 @@ class State(Documents):
     name = "activities/state"
     kind = DocumentKind.STATE
     id_name = "stateId"
-    allowed = _allowed(("activityId", "agent"), "stateId", "registration", may_delete_all=True)
+    allowed = _allowed_parameters(("activityId", "agent"), "stateId", "registration", may_delete_all=True)
 
     def owner(self, call: Call) -> Owner:
         """Return the owner for the requested agent, activity and optional registration."""
@@ -172,7 +179,7 @@ class State(Documents):
             activity=query_params.iri(call, "activityId") or "",
             agent=identifier_of(found),
             student_id=erasure_id_of(pseudonym_of(found)),
-            registration=query_params.identity(call, "registration"),
+            registration=query_params.parse_uuid(call, "registration"),
         )
 
 
@@ -182,7 +189,7 @@ class ActivityProfile(Documents):
     name = "activities/profile"
     kind = DocumentKind.ACTIVITY_PROFILE
     id_name = "profileId"
-    allowed = _allowed(("activityId",), "profileId")
+    allowed = _allowed_parameters(("activityId",), "profileId")
 
     def owner(self, call: Call) -> Owner:
         """Return the owner for the requested activity."""
@@ -197,7 +204,7 @@ class AgentProfile(Documents):
     name = "agents/profile"
     kind = DocumentKind.AGENT_PROFILE
     id_name = "profileId"
-    allowed = _allowed(("agent",), "profileId")
+    allowed = _allowed_parameters(("agent",), "profileId")
 
     def owner(self, call: Call) -> Owner:
         """Return the owner for the requested agent."""

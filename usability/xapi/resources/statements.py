@@ -15,16 +15,16 @@ from gaia_site.problems import Problem
 from usability.xapi import multipart, processing, query, query_params, receiving, shapes, store, values
 from usability.xapi.actors import identifier_of
 from usability.xapi.multipart import Part
-from usability.xapi.query import Filter, Found
+from usability.xapi.query import Filter, StoredStatement
 from usability.xapi.references import Role, activities_in, key
 from usability.xapi.values import InvalidValue
-from usability.xapi.web import Allowed, Call, Resource, done, json_answer
+from usability.xapi.web import Allowed, Call, Resource, json_response, no_content
 
 CONSISTENT_THROUGH = "X-Experience-API-Consistent-Through"
 
-_ONE = frozenset({"statementId", "voidedStatementId"})
-_BESIDE_ONE = frozenset({"format", "attachments"})
-_MANY = frozenset(
+_ID_PARAMETERS = frozenset({"statementId", "voidedStatementId"})
+_FORMAT_PARAMETERS = frozenset({"format", "attachments"})
+_QUERY_PARAMETERS = frozenset(
     {
         "agent",
         "verb",
@@ -50,7 +50,7 @@ class Statements(Resource):
     allowed = {
         "PUT": Allowed(frozenset({"statementId"}), ("statementId",)),
         "POST": Allowed(),
-        "GET": Allowed(_ONE | _MANY),
+        "GET": Allowed(_ID_PARAMETERS | _QUERY_PARAMETERS),
     }
 
     def finish(self, call: Call | None, answer: HttpResponse) -> None:
@@ -69,31 +69,31 @@ class Statements(Resource):
 
     def do_put(self, call: Call) -> HttpResponse:
         """Store one statement under the id in the `statementId` parameter."""
-        statement_id = query_params.identity(call, "statementId")
+        statement_id = query_params.parse_uuid(call, "statementId")
         body = processing.body_of(call.headers.get("content-type", ""), call.body)
         value = processing.one_statement(body)
         if isinstance(value, dict):
-            told = value.setdefault("id", str(statement_id))
-            if isinstance(told, str) and told.lower() != str(statement_id):
+            body_id = value.setdefault("id", str(statement_id))
+            if isinstance(body_id, str) and body_id.lower() != str(statement_id):
                 raise InvalidValue(("body", "id"), "must match the statementId in the URL")
-        return done(_headers_of(_received(call, body)))
+        return no_content(_headers_of(_receive(call, body)))
 
     def do_post(self, call: Call) -> HttpResponse:
         """Store one or more statements and return their ids."""
         body = processing.body_of(call.headers.get("content-type", ""), call.body)
-        found = _received(call, body)
-        return json_answer(found.ids, headers=_headers_of(found))
+        found = _receive(call, body)
+        return json_response(found.ids, headers=_headers_of(found))
 
     def do_get(self, call: Call) -> HttpResponse:
         """Return one statement by id, or a page of the statements that match the filters."""
         through = store.consistent_through(call.app_name)
-        names = _ONE & call.parameters.keys()
-        answer = _one(call, names) if names else _page(call)
+        names = _ID_PARAMETERS & call.parameters.keys()
+        answer = _statement_response(call, names) if names else _page_response(call)
         answer.headers[CONSISTENT_THROUGH] = values.moment_text(through)
         return answer
 
 
-def _received(call: Call, body: processing.Body) -> processing.Receipt:
+def _receive(call: Call, body: processing.Body) -> processing.Receipt:
     sender = receiving.sender_of(call.caller, call.base_url, call.version)
     return receiving.receive(body, sender, call.request)
 
@@ -108,42 +108,42 @@ def _headers_of(found: processing.Receipt) -> dict[str, str]:
 # ---------------------------------------------------------------- queries
 
 
-def _one(call: Call, names: frozenset[str] | set[str]) -> HttpResponse:
+def _statement_response(call: Call, names: frozenset[str] | set[str]) -> HttpResponse:
     """Return one statement. A voided statement is found only by `voidedStatementId`."""
-    extra = call.parameters.keys() - names - _BESIDE_ONE
+    extra = call.parameters.keys() - names - _FORMAT_PARAMETERS
     if len(names) > 1 or extra:
         raise InvalidValue(
             ("query", min(extra or names)), "cannot be combined with statementId or voidedStatementId"
         )
     name = next(iter(names))
-    statement_id = query_params.identity(call, name)
+    statement_id = query_params.parse_uuid(call, name)
     assert statement_id is not None
-    found = query.one(call.app_name, statement_id, is_voided=name == "voidedStatementId")
+    found = query.find_statement(call.app_name, statement_id, is_voided=name == "voidedStatementId")
     if found is None:
         raise Problem("not-found", "There is no such statement.")
-    body = _shaped([found], call)[0]
+    body = _encode_in_format([found], call)[0]
     headers = {"Last-Modified": http_date(found.stored.timestamp())}
-    return _answer(body, [found], call, headers)
+    return _response(body, [found], call, headers)
 
 
-def _page(call: Call) -> HttpResponse:
-    asked = _filter(call)
-    found = query.page(call.app_name, asked)
+def _page_response(call: Call) -> HttpResponse:
+    filters = _parse_filter(call)
+    found = query.page(call.app_name, filters)
     more = ""
     if found.has_more:
         last = found.statements[-1]
-        told = call.parameters | {"cursor": query_params.place_text(last.stored, last.id)}
-        more = f"{call.path}?{urlencode(told)}"
-    bodies = b",".join(_shaped(found.statements, call))
+        next_parameters = call.parameters | {"cursor": query_params.encode_cursor(last.stored, last.id)}
+        more = f"{call.path}?{urlencode(next_parameters)}"
+    bodies = b",".join(_encode_in_format(found.statements, call))
     body = b'{"statements":[' + bodies + b'],"more":' + query.encode(more) + b"}"
     headers = {}
     if found.statements:
         newest = max(one.stored for one in found.statements)
         headers["Last-Modified"] = http_date(newest.timestamp())
-    return _answer(body, found.statements, call, headers)
+    return _response(body, found.statements, call, headers)
 
 
-def _filter(call: Call) -> Filter:
+def _parse_filter(call: Call) -> Filter:
     keys = []
     agent = query_params.agent(call, or_group=True)
     if agent is not None:
@@ -160,7 +160,7 @@ def _filter(call: Call) -> Filter:
     if activity is not None:
         is_any = query_params.flag(call, "related_activities")
         keys.append(key(Role.ANY_ACTIVITY if is_any else Role.ACTIVITY, activity))
-    registration = query_params.identity(call, "registration")
+    registration = query_params.parse_uuid(call, "registration")
     if registration is not None:
         keys.append(key(Role.REGISTRATION, str(registration)))
     query_params.flag(call, "related_agents")
@@ -171,11 +171,11 @@ def _filter(call: Call) -> Filter:
         until=query_params.moment(call, "until"),
         limit=min(query_params.whole_number(call, "limit") or query.PAGE_MAX, query.PAGE_MAX),
         is_ascending=query_params.flag(call, "ascending"),
-        after=query_params.place(call),
+        after=query_params.parse_cursor(call),
     )
 
 
-def _shaped(found: Sequence[Found], call: Call) -> list[bytes]:
+def _encode_in_format(found: Sequence[StoredStatement], call: Call) -> list[bytes]:
     """Encode the statements in the requested format. `exact` returns the stored JSON without decoding it."""
     form = call.parameters.get("format", "exact")
     if form not in shapes.FORMATS:
@@ -185,34 +185,36 @@ def _shaped(found: Sequence[Found], call: Call) -> list[bytes]:
     decoded = [one.decoded() for one in found]
     if form == "ids":
         return [query.encode(shapes.ids_only(one)) for one in decoded]
-    return _canonical(decoded, call)
+    return _encode_canonical(decoded, call)
 
 
-def _canonical(decoded: Sequence[dict[str, Any]], call: Call) -> list[bytes]:
+def _encode_canonical(decoded: Sequence[dict[str, Any]], call: Call) -> list[bytes]:
     """Encode the statements in canonical format, with the store's definitions of their activities.
 
     A definition is repeated wherever its activity is named, which may be a hundred thousand times. Once the
     definitions have added `PAGE_BYTES`, the remaining statements keep the definitions that they were stored
     with.
     """
-    named = [[activity["id"] for activity in activities_in(one)] for one in decoded]
+    named = [[activity["id"] for activity in activities_in(statement)] for statement in decoded]
     known = query.definitions(call.app_name, set(chain.from_iterable(named)))
     sizes = {iri: len(query.encode(definition)) for iri, definition in known.items()}
     languages = shapes.languages_of(call.headers.get("accept-language", ""))
     room_bytes, shaped = query.PAGE_BYTES, []
-    for one, iris in zip(decoded, named, strict=True):
+    for statement, iris in zip(decoded, named, strict=True):
         room_bytes -= sum(sizes.get(iri, 0) for iri in iris)
-        shaped.append(query.encode(shapes.canonical(one, known if room_bytes >= 0 else {}, languages)))
+        shaped.append(query.encode(shapes.canonical(statement, known if room_bytes >= 0 else {}, languages)))
     return shaped
 
 
-def _answer(body: bytes, found: Sequence[Found], call: Call, headers: dict[str, str]) -> HttpResponse:
+def _response(
+    body: bytes, found: Sequence[StoredStatement], call: Call, headers: dict[str, str]
+) -> HttpResponse:
     """Build the response, as multipart with the attachments after the JSON if they were requested."""
     if not query_params.flag(call, "attachments"):
         return HttpResponse(body, content_type="application/json", headers=headers)
     digests = list(dict.fromkeys(sha2 for one in found for sha2 in one.attachments))
     contents = query.contents(call.app_name, digests)
-    types = _types(found)
+    types = _attachment_types(found)
     parts = [Part(body, {"Content-Type": "application/json"})]
     parts += [
         Part(
@@ -230,11 +232,11 @@ def _answer(body: bytes, found: Sequence[Found], call: Call, headers: dict[str, 
     return HttpResponse(whole, content_type=content_type, headers=headers)
 
 
-def _types(found: Sequence[Found]) -> dict[str, str]:
+def _attachment_types(found: Sequence[StoredStatement]) -> dict[str, str]:
     """Return each attachment's declared media type by digest. Validation made it safe for a header."""
-    told: dict[str, Any] = {}
-    for one in found:
-        if one.attachments:
-            for attachment in processing.attachments_of(one.decoded()):
-                told.setdefault(attachment["sha2"].lower(), attachment["contentType"])
-    return told
+    types: dict[str, Any] = {}
+    for statement in found:
+        if statement.attachments:
+            for attachment in processing.attachments_of(statement.decoded()):
+                types.setdefault(attachment["sha2"].lower(), attachment["contentType"])
+    return types
