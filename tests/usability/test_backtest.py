@@ -367,10 +367,10 @@ def test_unlabelled_alerts_and_unmatched_labels_are_not_counted():
 def test_parallel_backtest_gives_the_same_result_as_a_serial_one(committed, room, lesson, monkeypatch):
     spec = spec_for(room, lesson, "episodes.hold_s=120")
     in_turn = run(spec, processes=1)
-    monkeypatch.setattr("usability.backtest.run.SMALL", 0)
+    monkeypatch.setattr("usability.backtest.run.SERIAL_METRICS_MAX", 0)
     told: list[int] = []
 
-    apart = run(spec, processes=2, tell=told.append)
+    apart = run(spec, processes=2, on_progress=told.append)
 
     assert apart | {"elapsed_s": 0} == in_turn | {"elapsed_s": 0}
     assert told[-1] == 88
@@ -571,7 +571,7 @@ def test_connection_is_free_for_progress_updates_and_after_a_failure(room, lesso
     is_held = connection.connection.lock.locked
     told = []
 
-    run(spec_for(room, lesson), tell=lambda count: told.append((count, is_held())))
+    run(spec_for(room, lesson), on_progress=lambda count: told.append((count, is_held())))
     assert told == [(88, False)]
 
     with pytest.raises(TooLongError) as _kept:
@@ -625,7 +625,7 @@ def test_concurrent_runners_do_not_both_claim_a_backtest(committed, room, lesson
         queue.ask(spec_for(room, lesson), who=operator)
 
     with transaction.atomic():
-        assert queue._take()
+        assert queue._claim_next()
         second = beside(queue.run_next, processes=1)
         until_waited_for()
 

@@ -54,9 +54,9 @@ class Difference:
 def difference(before: Sequence[Raised], after: Sequence[Raised], *, hold_ms: int) -> Difference:
     """Match alerts of the same student, app and family by time. A pair more than `hold_ms` apart has moved."""
     found = Difference()
-    theirs = _by_key(after)
+    after_by_key = _by_key(after)
     for key, own in _by_key(before).items():
-        others = theirs.pop(key, [])
+        others = after_by_key.pop(key, [])
         pairs = [Pair(one, other) for one in own for other in others if _is_same_struggle(one, other)]
         # Match the closest pairs first, or an alert could take the next alert's partner.
         for pair in sorted(pairs, key=_apart_ms):
@@ -66,10 +66,10 @@ def difference(before: Sequence[Raised], after: Sequence[Raised], *, hold_ms: in
                 (found.moved if _apart_ms(pair) > hold_ms else found.kept).append(pair)
         found.lost += own
         found.new += others
-    found.new += [one for others in theirs.values() for one in others]
-    found.new.sort(key=_opening)
-    found.lost.sort(key=_opening)
-    found.moved.sort(key=lambda pair: _opening(pair.before))
+    found.new += [one for others in after_by_key.values() for one in others]
+    found.new.sort(key=_opening_order)
+    found.lost.sort(key=_opening_order)
+    found.moved.sort(key=lambda pair: _opening_order(pair.before))
     return found
 
 
@@ -77,27 +77,27 @@ def _apart_ms(pair: Pair) -> int:
     return abs(pair.after.opened_ms - pair.before.opened_ms)
 
 
-def _opening(one: Raised) -> tuple[int, str]:
-    return one.opened_ms, one.key
+def _opening_order(alert: Raised) -> tuple[int, str]:
+    return alert.opened_ms, alert.key
 
 
 def _by_key(raised: Iterable[Raised]) -> dict[Key, list[Raised]]:
     found: dict[Key, list[Raised]] = defaultdict(list)
-    for one in raised:
-        topic = one.item if not one.student_id else ""
-        found[(one.student_id, one.app_name, one.family, topic)].append(one)
+    for alert in raised:
+        topic = alert.item if not alert.student_id else ""
+        found[(alert.student_id, alert.app_name, alert.family, topic)].append(alert)
     return found
 
 
-def _is_same_struggle(one: Raised, other: Raised) -> bool:
-    if abs(one.opened_ms - other.opened_ms) <= SAME_STRUGGLE_MS:
+def _is_same_struggle(alert: Raised, other: Raised) -> bool:
+    if abs(alert.opened_ms - other.opened_ms) <= SAME_STRUGGLE_MS:
         return True
-    overlap = min(_end(one), _end(other)) - max(one.onset_ms, other.onset_ms)
+    overlap = min(_end_ms(alert), _end_ms(other)) - max(alert.onset_ms, other.onset_ms)
     return overlap > 0
 
 
-def _end(one: Raised) -> int:
-    return one.closed_ms or one.opened_ms + SAME_STRUGGLE_MS
+def _end_ms(alert: Raised) -> int:
+    return alert.closed_ms or alert.opened_ms + SAME_STRUGGLE_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +136,7 @@ def matched(raised: Iterable[Raised], labels: Sequence[Label]) -> list[bool]:
     return [
         any(
             abs(one.onset_ms - label.onset_ms) <= SAME_STRUGGLE_MS
-            or one.onset_ms <= label.onset_ms <= _end(one)
+            or one.onset_ms <= label.onset_ms <= _end_ms(one)
             for one in by_key.get((label.student_id, label.app_name, label.family, ""), ())
         )
         for label in labels

@@ -25,7 +25,7 @@ UNFINISHED_MAX = 10
 # A run regularly reports its progress. One that has been silent for this long is assumed to have lost its
 # process.
 SILENT = dt.timedelta(seconds=60)
-TELL_EVERY_S = 0.5
+PROGRESS_EVERY_S = 0.5
 KEPT = dt.timedelta(days=180)
 
 
@@ -46,7 +46,7 @@ def is_waiting(now: dt.datetime) -> bool:
 
 def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
     """Run the oldest queued back-test, and return whether there was one. A failure is recorded in its row."""
-    row = _take()
+    row = _claim_next()
     if row is None:
         return False
     try:
@@ -55,23 +55,23 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
             rows.count_of(one, spec.since, spec.until, spec.app_name) for one in spec.classroom_ids
         )
         BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
-        result = run(spec, processes=processes, limit_s=limit_s, tell=_ProgressWriter(row))
+        result = run(spec, processes=processes, limit_s=limit_s, on_progress=_ProgressWriter(row))
     except TooLongError:
         late = f"The back-test took more than {limit_s:g} s. Choose a shorter period or fewer classes."
-        _end(row, RunState.FAILED, error=late)
+        _finish(row, RunState.FAILED, error=late)
     except SpecError as refusal:
-        _end(row, RunState.FAILED, error=str(refusal))
+        _finish(row, RunState.FAILED, error=str(refusal))
     except Exception as error:
         # One failed back-test must not end the loop. The row records the failure, and the log the cause.
         log.exception("backtest_failed", extra={"backtest": str(row.pk)})
-        _end(row, RunState.FAILED, error=f"The back-test failed with {type(error).__name__}. See the log.")
+        _finish(row, RunState.FAILED, error=f"The back-test failed with {type(error).__name__}. See the log.")
     else:
-        _end(row, RunState.DONE, result=result, metrics_total=total, metrics_done=total)
+        _finish(row, RunState.DONE, result=result, metrics_total=total, metrics_done=total)
         erase_late_examples(result)
     return True
 
 
-def _take() -> BackTest | None:
+def _claim_next() -> BackTest | None:
     with transaction.atomic():
         # Lock all unfinished rows, so that a concurrent caller waits and then finds this one running.
         held = BackTest.objects.select_for_update().filter(state__in=[RunState.QUEUED, RunState.RUNNING])
@@ -111,11 +111,11 @@ class _ProgressWriter:
 
     def __call__(self, done: int) -> None:
         at_s = time.monotonic()
-        if at_s - self._written_s >= TELL_EVERY_S:
+        if at_s - self._written_s >= PROGRESS_EVERY_S:
             self._written_s = at_s
             BackTest.objects.filter(pk=self._row.pk).update(metrics_done=done, updated_at=timezone.now())
 
 
-def _end(row: BackTest, state: RunState, **fields: Any) -> None:
+def _finish(row: BackTest, state: RunState, **fields: Any) -> None:
     now = timezone.now()
     BackTest.objects.filter(pk=row.pk).update(state=state, ended_at=now, updated_at=now, **fields)

@@ -146,14 +146,14 @@ class Replay:
                     interrupted_ms=card.opened_ms if interrupts else 0,
                 )
 
-    def _record_episode(self, told: EpisodeOpened | EpisodeUpdated | EpisodeEscalated) -> None:
-        episode = told.episode
+    def _record_episode(self, decision: EpisodeOpened | EpisodeUpdated | EpisodeEscalated) -> None:
+        episode = decision.episode
         if episode.family == SignalFamily.REFERENCE:
             return  # the reference detector produces events but no alerts
         known = self._raised.get(episode.id)
         if known is not None:
             known.severity = str(episode.severity)
-            if told.interrupts:
+            if decision.interrupts:
                 known.interrupt(episode.changed_ms)
             return
         self._raised[episode.id] = Raised(
@@ -167,7 +167,7 @@ class Replay:
             severity=str(episode.severity),
             reason=episode.reason.text,
             item=episode.item,
-            interrupted_ms=episode.opened_ms if told.interrupts else 0,
+            interrupted_ms=episode.opened_ms if decision.interrupts else 0,
         )
 
 
@@ -182,7 +182,7 @@ def replay(
     """Replay the same chunks under several policies. Yield the size of each chunk, and finally the outcomes."""
     replays = [Replay(classroom_id, policy, time_zone) for policy in policies]
     for chunk in chunks:
-        for one in replays:
-            one.take(chunk)
+        for policy_replay in replays:
+            policy_replay.take(chunk)
         yield len(chunk)
-    yield [one.outcome(until) for one in replays]
+    yield [policy_replay.outcome(until) for policy_replay in replays]

@@ -36,8 +36,8 @@ _decode_json = msgspec.json.Decoder(dict).decode
 def _parameters(
     classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str
 ) -> list[object]:
-    sat_here = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
-    return [sorted(set(sat_here)), since, until, classroom_id, app_name, app_name]
+    ever_enrolled = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
+    return [sorted(set(ever_enrolled)), since, until, classroom_id, app_name, app_name]
 
 
 def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str = "") -> int:
@@ -67,11 +67,11 @@ def observations(
         # Use psycopg's own cursor, because under DEBUG Django's wrapper accepts no parameters for COPY.
         with cursor.cursor.copy(_SELECT, parameters) as copy:
             for block in copy:
-                one = _observation(bytes(block))
-                if len(chunk) >= CHUNK and one.received_ms != chunk[-1].received_ms:
+                observation = _observation(bytes(block))
+                if len(chunk) >= CHUNK and observation.received_ms != chunk[-1].received_ms:
                     yield chunk
                     chunk = []
-                chunk.append(one)
+                chunk.append(observation)
     if chunk:
         yield chunk
 

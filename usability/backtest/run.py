@@ -43,9 +43,9 @@ PRESENT, CANDIDATE = "present", "candidate"
 LIMIT_S = 600.0
 POLL_S = 0.25
 BINS_AN_HOUR = 12
-SMALL = 50_000
+SERIAL_METRICS_MAX = 50_000
 
-Tell = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 """A progress callback. It receives the number of metrics replayed so far, counted once per policy."""
 
 
@@ -64,24 +64,28 @@ class UnitResult:
 
 
 def run(
-    spec: BackTestSpec, *, processes: int = 1, limit_s: float = LIMIT_S, tell: Tell = lambda _count: None
+    spec: BackTestSpec,
+    *,
+    processes: int = 1,
+    limit_s: float = LIMIT_S,
+    on_progress: ProgressCallback = lambda _count: None,
 ) -> dict[str, Any]:
     """Run a back-test, and return its result in the form that is stored and printed. Raises `TooLongError`."""
     began_s = time.monotonic()
     deadline_s = began_s + limit_s
     if _is_small(spec):
-        folded = _in_turn(spec, _units(spec, 1), deadline_s, tell)
+        results = _run_serially(spec, _units(spec, 1), deadline_s, on_progress)
     else:
-        folded = _in_processes(spec, _units(spec, processes), processes, deadline_s, tell)
-    return _result(spec, folded, time.monotonic() - began_s)
+        results = _run_in_processes(spec, _units(spec, processes), processes, deadline_s, on_progress)
+    return _result(spec, results, time.monotonic() - began_s)
 
 
 def _is_small(spec: BackTestSpec) -> bool:
     """Return whether the back-test would finish in less time than it takes to start child processes."""
     count = 0
-    for one in spec.classroom_ids:
-        count += rows.count_of(one, spec.since, spec.until, spec.app_name)
-        if count > SMALL:
+    for classroom_id in spec.classroom_ids:
+        count += rows.count_of(classroom_id, spec.since, spec.until, spec.app_name)
+        if count > SERIAL_METRICS_MAX:
             return False
     return True
 
@@ -96,22 +100,28 @@ def _units(spec: BackTestSpec, processes: int) -> list[Unit]:
     return [(one, (side,)) for one in spec.classroom_ids for side in both]
 
 
-def _in_turn(spec: BackTestSpec, units: Sequence[Unit], deadline_s: float, tell: Tell) -> list[UnitResult]:
+def _run_serially(
+    spec: BackTestSpec, units: Sequence[Unit], deadline_s: float, on_progress: ProgressCallback
+) -> list[UnitResult]:
     """Run the units one after another in this process.
 
     Progress is only reported between units. During one, the connection is busy with COPY and a query would
     block forever.
     """
     counts: list[int] = []
-    folded = []
+    results = []
     for unit in units:
-        folded.append(fold_class(spec, unit, deadline_s, counts.append))
-        tell(sum(counts))
-    return folded
+        results.append(replay_unit(spec, unit, deadline_s, counts.append))
+        on_progress(sum(counts))
+    return results
 
 
-def _in_processes(
-    spec: BackTestSpec, units: Sequence[Unit], processes: int, deadline_s: float, tell: Tell
+def _run_in_processes(
+    spec: BackTestSpec,
+    units: Sequence[Unit],
+    processes: int,
+    deadline_s: float,
+    on_progress: ProgressCallback,
 ) -> list[UnitResult]:
     # Use spawn, because a forked process would share this one's connections and inherit the state of its
     # threads.
@@ -121,19 +131,19 @@ def _in_processes(
     with ProcessPoolExecutor(
         min(processes, len(units)), mp_context=context, initializer=child.begin, initargs=(database, shared)
     ) as pool:
-        waiting = {pool.submit(_fold_in_child, spec, unit, deadline_s) for unit in units}
-        folded = []
+        waiting = {pool.submit(_replay_in_child, spec, unit, deadline_s) for unit in units}
+        results = []
         try:
             while waiting:
                 ended, waiting = wait(waiting, timeout=POLL_S, return_when=FIRST_COMPLETED)
-                tell(shared.value)
-                folded += [one.result() for one in ended]
+                on_progress(shared.value)
+                results += [one.result() for one in ended]
         finally:
             pool.shutdown(wait=False, cancel_futures=True)
-    return folded
+    return results
 
 
-def _fold_in_child(spec: BackTestSpec, unit: Unit, deadline_s: float) -> UnitResult:
+def _replay_in_child(spec: BackTestSpec, unit: Unit, deadline_s: float) -> UnitResult:
     shared = child.counter
     assert shared is not None, "child.begin has run"
 
@@ -142,12 +152,12 @@ def _fold_in_child(spec: BackTestSpec, unit: Unit, deadline_s: float) -> UnitRes
             shared.value += count
 
     try:
-        return fold_class(spec, unit, deadline_s, add)
+        return replay_unit(spec, unit, deadline_s, add)
     finally:
         connections.close_all()
 
 
-def fold_class(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Tell) -> UnitResult:
+def replay_unit(spec: BackTestSpec, unit: Unit, deadline_s: float, add: ProgressCallback) -> UnitResult:
     """Replay one unit, calling `add` with the number of metrics in each chunk. Raises `TooLongError`."""
     classroom_id, sides = unit
     policies = policies_of(spec, classroom_id)
@@ -156,7 +166,7 @@ def fold_class(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Tell) -> 
     chunks = rows.observations(classroom_id, spec.since, spec.until, spec.app_name)
     found = replay(
         str(classroom_id),
-        _noted(chunks, bins),
+        _collect_bins(chunks, bins),
         [policies[side] for side in sides],
         time_zone=Classroom.objects.get(pk=classroom_id).school.time_zone,
         until=spec.until,
@@ -189,7 +199,7 @@ def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPo
     }
 
 
-def _noted(chunks: Iterator[Any], bins: set[int]) -> Iterator[Any]:
+def _collect_bins(chunks: Iterator[Any], bins: set[int]) -> Iterator[Any]:
     for chunk in chunks:
         bins |= bins_with_work(one.at_ms for one in chunk)
         yield chunk
@@ -228,9 +238,9 @@ Examples = dict[str, list[list[dict[str, Any]]]]
 """Examples by kind (new, lost or moved), with one list per classroom."""
 
 
-def _result(spec: BackTestSpec, folded: Sequence[UnitResult], elapsed_s: float) -> dict[str, Any]:
+def _result(spec: BackTestSpec, results: Sequence[UnitResult], elapsed_s: float) -> dict[str, Any]:
     by_class: dict[uuid.UUID, list[UnitResult]] = {}
-    for one in folded:
+    for one in results:
         by_class.setdefault(one.classroom_id, []).append(one)
     names = dict(Classroom.objects.filter(pk__in=by_class).values_list("pk", "name"))
     tallies = {PRESENT: Tally(), CANDIDATE: Tally()}
@@ -269,7 +279,7 @@ def _result(spec: BackTestSpec, folded: Sequence[UnitResult], elapsed_s: float) 
         CANDIDATE: tallies[CANDIDATE].as_json(hours),
         "difference": counts,
         "labels": labelled,
-        "examples": {kind: _by_turns(of_classes) for kind, of_classes in examples.items()},
+        "examples": {kind: _interleave(of_classes) for kind, of_classes in examples.items()},
         "classes": classes,
         "apps_not_reached": [] if spec.app_name else _apps_with_own_profiles(spec.classroom_ids),
         "elapsed_s": round(elapsed_s, 2),
@@ -304,7 +314,7 @@ def _add_examples(examples: Examples, found: Difference, classroom_id: uuid.UUID
     """Add a classroom's examples, which let a person check the counts. New and lost ones go most severe first."""
     for kind, raised in (("new", found.new), ("lost", found.lost)):
         examples[kind].append(
-            [_example(one, classroom_id, name) for one in sorted(raised, key=_gravest)[:EXAMPLES]]
+            [_example(one, classroom_id, name) for one in sorted(raised, key=_severity_order)[:EXAMPLES]]
         )
     moved = []
     for pair in found.moved[:EXAMPLES]:
@@ -313,28 +323,28 @@ def _add_examples(examples: Examples, found: Difference, classroom_id: uuid.UUID
     examples["moved"].append(moved)
 
 
-def _by_turns(of_classes: list[list[dict[str, Any]]]) -> list[dict[str, Any]]:
+def _interleave(of_classes: list[list[dict[str, Any]]]) -> list[dict[str, Any]]:
     """Interleave the classrooms' examples round-robin, up to `EXAMPLES` in total."""
     return [one for one in chain.from_iterable(zip_longest(*of_classes)) if one][:EXAMPLES]
 
 
-_GRAVITY = {"critical": 0, "high": 1, "medium": 2, "low": 3}
+_SEVERITY_ORDER = {"critical": 0, "high": 1, "medium": 2, "low": 3}
 
 
-def _gravest(one: Raised) -> tuple[int, int]:
-    return _GRAVITY.get(one.severity, 4), one.opened_ms
+def _severity_order(alert: Raised) -> tuple[int, int]:
+    return _SEVERITY_ORDER.get(alert.severity, 4), alert.opened_ms
 
 
-def _example(one: Raised, classroom_id: uuid.UUID, name: str) -> dict[str, Any]:
+def _example(alert: Raised, classroom_id: uuid.UUID, name: str) -> dict[str, Any]:
     return {
         "classroom": str(classroom_id),
         "classroom_name": name,
-        "student_id": one.student_id,
-        "app_name": one.app_name,
-        "family": one.family,
-        "at": from_ms(one.opened_ms).isoformat(),
-        "severity": one.severity,
-        "interrupts": one.interrupts,
-        "reason": one.reason,
-        "key": one.key,
+        "student_id": alert.student_id,
+        "app_name": alert.app_name,
+        "family": alert.family,
+        "at": from_ms(alert.opened_ms).isoformat(),
+        "severity": alert.severity,
+        "interrupts": alert.interrupts,
+        "reason": alert.reason,
+        "key": alert.key,
     }

@@ -47,7 +47,7 @@ def count_due(now: dt.datetime, *, limit_s: float = LIMIT_S) -> int:
     for profile, classroom, since, until in sorted(_due(now), key=itemgetter(2)):
         if time.monotonic() > deadline_s:
             break
-        written += _count(profile, classroom, since, until, now)
+        written += _count_windows(profile, classroom, since, until, now)
     return written
 
 
@@ -82,7 +82,7 @@ def _classrooms(profile: DetectorProfile) -> list[Classroom]:
     return list(open_rooms.exclude(pk__in=own.values("classroom")))
 
 
-def _count(
+def _count_windows(
     profile: DetectorProfile,
     classroom: Classroom,
     since: dt.datetime,
@@ -92,7 +92,7 @@ def _count(
     # Check the previous window too, because idle, away and signals with a hold time are raised after the last
     # metric.
     if not rows.count_of(classroom.pk, since - WINDOW, until):
-        return _note_silence(profile, classroom.pk, since, until)
+        return _record_silence(profile, classroom.pk, since, until)
     chunks = rows.observations(classroom.pk, since - WARM_UP, until)
     policies = [
         room_policies([classroom.pk], now, trying=trying, since=since - WARM_UP)[classroom.pk]
@@ -103,12 +103,12 @@ def _count(
     )
     assert isinstance(outcomes, list)
     raised = [outcome.raised for outcome in outcomes]
-    counts = [_counted(profile, classroom.pk, window, raised) for window in _windows(since, until)]
+    counts = [_count_window(profile, classroom.pk, window, raised) for window in _windows(since, until)]
     ShadowCount.objects.bulk_create(counts, ignore_conflicts=True)
     return len(counts)
 
 
-def _note_silence(
+def _record_silence(
     profile: DetectorProfile, classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
 ) -> int:
     """Record that nothing arrived up to `until`. Consecutive silent windows extend a single row."""
@@ -134,7 +134,7 @@ def _windows(since: dt.datetime, until: dt.datetime) -> list[dt.datetime]:
     return [since + index * WINDOW for index in range(int((until - since) / WINDOW))]
 
 
-def _counted(
+def _count_window(
     profile: DetectorProfile, classroom_id: uuid.UUID, window: dt.datetime, raised: list[list[Raised]]
 ) -> ShadowCount:
     """Count the alerts that opened in the window, and those that first interrupted in it.

@@ -92,7 +92,7 @@ def make_spec(
     `changes` are lines such as `error_streak.warn=4`. Raises `SpecError`.
     """
     errors: list[tuple[str, str]] = []
-    rooms = _classrooms(classrooms, errors)
+    rooms = _parse_classrooms(classrooms, errors)
     if since >= until:
         errors.append(("until", f"must be after since ({since.isoformat()}), not {until.isoformat()}"))
     elif until - since > LONGEST:
@@ -100,7 +100,7 @@ def make_spec(
             ("since", f"must be at most {LONGEST.days} days before the end: metrics are not kept longer")
         )
     stored = _stored_profile(profile, errors) if profile and profile not in PRESETS else None
-    parsed = _changes(changes, errors)
+    parsed = _parse_changes(changes, errors)
     if app_name:
         errors += [
             ("set", f"{name}: applies to a whole class and cannot be set for one app")
@@ -109,8 +109,8 @@ def make_spec(
         ]
     if not errors:
         try:
-            for base in _bases(profile, stored, rooms, app_name):
-                changed(base, parsed)
+            for base in _base_profiles(profile, stored, rooms, app_name):
+                apply_changes(base, parsed)
         except SpecError as wrong:
             errors += wrong.errors
         except InvalidProfile as invalid:
@@ -122,20 +122,20 @@ def make_spec(
     return BackTestSpec(tuple(rooms), since, until, app_name, profile, parsed)
 
 
-def _classrooms(given: Iterable[str], errors: list[tuple[str, str]]) -> list[uuid.UUID]:
-    asked = [one for one in given if one]
-    if asked == ["all"]:
+def _parse_classrooms(given: Iterable[str], errors: list[tuple[str, str]]) -> list[uuid.UUID]:
+    requested = [one for one in given if one]
+    if requested == ["all"]:
         found = Classroom.objects.filter(is_archived=False).order_by("pk").values_list("pk", flat=True)
         if found.count() > CLASSES_MAX:
             errors.append(("classroom", f"there are more than {CLASSES_MAX} classes: name the ones to test"))
         return list(found[:CLASSES_MAX])
-    if not asked:
+    if not requested:
         errors.append(("classroom", "name at least one class, or all"))
-    if len(asked) > CLASSES_MAX:
-        errors.append(("classroom", f"at most {CLASSES_MAX} classes, not {len(asked)}"))
+    if len(requested) > CLASSES_MAX:
+        errors.append(("classroom", f"at most {CLASSES_MAX} classes, not {len(requested)}"))
         return []
     keys = []
-    for one in asked:
+    for one in requested:
         try:
             keys.append(uuid.UUID(one))
         except ValueError:
@@ -157,7 +157,7 @@ def _stored_profile(profile: str, errors: list[tuple[str, str]]) -> DetectorProf
     return row
 
 
-def _changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Change, ...]:
+def _parse_changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Change, ...]:
     found: list[Change] = []
     for line in lines:
         name, sign, value = (part.strip() for part in line.partition("="))
@@ -166,13 +166,13 @@ def _changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple[Chang
         if not sign or not name or not value:
             errors.append(("set", f"{line.strip()!r} is not of the form detector.parameter=value"))
             continue
-        found.append((name, _value(value)))
+        found.append((name, _parse_value(value)))
     if len(found) > CHANGES_MAX:
         errors.append(("set", f"at most {CHANGES_MAX} changes, not {len(found)}"))
     return tuple(found)
 
 
-def _value(text: str) -> Any:
+def _parse_value(text: str) -> Any:
     """Parse a JSON number, boolean or null. Anything else stays text, for the profile's validation to judge."""
     text = text.encode(errors="backslashreplace").decode()  # a command's argument may not be valid UTF-8
     try:
@@ -181,12 +181,12 @@ def _value(text: str) -> Any:
         return text
 
 
-def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
+def apply_changes(profile: Profile, changes: Iterable[Change]) -> Profile:
     """Return `profile` with `changes` applied. Raises a `SpecError` that names every invalid change."""
     changes = tuple(changes)
     raw, errors = to_dict(profile), []
     for name, value in changes:
-        where, message = _place(raw, name)
+        where, message = _find_parameter(raw, name)
         if message:
             errors.append(("set", f"{name}: {message}"))
         else:
@@ -201,7 +201,7 @@ def changed(profile: Profile, changes: Iterable[Change]) -> Profile:
         ) from invalid
 
 
-def _place(raw: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
+def _find_parameter(raw: dict[str, Any], name: str) -> tuple[dict[str, Any], str]:
     """Return the dictionary that holds the parameter with the dotted `name`, and an error message if none does."""
     first, *inner = name.split(".")
     if not inner:
@@ -225,15 +225,15 @@ def _error_text(place: tuple[str, ...], message: str, changes: tuple[Change, ...
     return f"{name}: {message}" + (f", not {given!r}" if name in dict(changes) else "")
 
 
-def _bases(
+def _base_profiles(
     preset: str, stored: DetectorProfile | None, rooms: list[uuid.UUID], app_name: str
 ) -> set[Profile]:
     """Return the profiles to apply the changes to: `stored`, or else each classroom's with `preset`."""
     if stored is not None:
         return {profile_of(stored)}
     policies = room_policies(rooms, timezone.now()).values()
-    holds = {one.app_profiles.get(app_name, one.profile) for one in policies} or {Profile()}
-    return {from_dict(with_preset(to_dict(one), preset)) for one in holds}
+    current = {one.app_profiles.get(app_name, one.profile) for one in policies} or {Profile()}
+    return {from_dict(with_preset(to_dict(one), preset)) for one in current}
 
 
 def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfile:
@@ -255,7 +255,7 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
         quiet_hours=source.quiet_hours,
     )
     for name, value in spec.changes:
-        _set(row, name, value)
+        _set_parameter(row, name, value)
     try:
         profile_of(row)
     except InvalidProfile as invalid:
@@ -265,7 +265,7 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
     return row
 
 
-def _set(row: DetectorProfile, name: str, value: Any) -> None:
+def _set_parameter(row: DetectorProfile, name: str, value: Any) -> None:
     first, *inner = name.split(".")
     if name == "budget.burst":
         row.alert_burst = value
@@ -291,23 +291,23 @@ def parameters() -> list[Parameter]:
     """Return every parameter of every detector and profile section, sorted by detector or section."""
     named = {detector.name: params for detector, params in zip(DETECTORS, Profile().detectors, strict=True)}
     named |= {part: getattr(Profile(), part) for part in PARTS}
-    return [one for name in sorted(named) for one in _of_struct(name, named[name])]
+    return [one for name in sorted(named) for one in _parameters_of(name, named[name])]
 
 
-def _of_struct(prefix: str, struct: Any) -> list[Parameter]:
+def _parameters_of(prefix: str, struct: Any) -> list[Parameter]:
     found = []
     info = msgspec.inspect.type_info(type(struct))
     assert isinstance(info, msgspec.inspect.StructType)
     for field in info.fields:
         value = getattr(struct, field.name)
         if isinstance(value, msgspec.Struct):
-            found += _of_struct(f"{prefix}.{field.name}", value)
+            found += _parameters_of(f"{prefix}.{field.name}", value)
         else:
-            found.append(Parameter(f"{prefix}.{field.name}", value, _allowed(field.type)))
+            found.append(Parameter(f"{prefix}.{field.name}", value, _describe_allowed(field.type)))
     return found
 
 
-def _allowed(kind: Any) -> str:
+def _describe_allowed(kind: Any) -> str:
     """Describe a parameter's type and bounds in words."""
     if isinstance(kind, msgspec.inspect.BoolType):
         return "true or false"

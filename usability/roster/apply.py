@@ -46,39 +46,41 @@ def import_roster(roster: RosterFile, *, now: dt.datetime, is_dry_run: bool = Fa
 
 
 def _write(plan: Plan, now: dt.datetime) -> None:
-    _schools(plan, now)
-    school_keys = _keys(
-        School, [row.school for row in _rows(plan.classes)] + [r.school for r in _rows(plan.pupils)]
+    _write_schools(plan, now)
+    school_keys = _primary_keys(
+        School,
+        [row.school for row in _added_and_changed(plan.classes)]
+        + [r.school for r in _added_and_changed(plan.pupils)],
     )
-    _classes(plan, school_keys, now)
-    _accounts(plan)
-    class_keys = _keys(
+    _write_classes(plan, school_keys, now)
+    _write_accounts(plan)
+    class_keys = _primary_keys(
         Classroom,
         [row.classroom for row in plan.places.added] + [row.classroom for row in plan.teachers.added],
     )
-    _places(plan, class_keys, now)
-    _teachers(plan, class_keys, now)
+    _write_enrollments(plan, class_keys, now)
+    _write_teachers(plan, class_keys, now)
     # Write students last, because a help request blocks on the row of a student who is being inserted. The
     # enrollments above may refer to them already, since foreign keys are checked at the commit.
-    _pupils(plan, school_keys, now)
+    _write_pupils(plan, school_keys, now)
 
 
-def _rows(diff: Any) -> list[Any]:
+def _added_and_changed(diff: Any) -> list[Any]:
     return [*diff.added, *(change.row for change in diff.changed)]
 
 
-def _keys(model: Any, sourced_ids: Iterable[str]) -> dict[str, Any]:
+def _primary_keys(model: Any, sourced_ids: Iterable[str]) -> dict[str, Any]:
     found = model.objects.filter(sourced_id__any=set(sourced_ids))
     return dict(found.values_list("sourced_id", "pk"))
 
 
-def _schools(plan: Plan, now: dt.datetime) -> None:
+def _write_schools(plan: Plan, now: dt.datetime) -> None:
     _create(School, (School(sourced_id=row.sourced_id, name=row.name) for row in plan.schools.added))
     changed = [School(pk=change.key, name=change.row.name, updated_at=now) for change in plan.schools.changed]
     _update(School, changed, ["name"])
 
 
-def _classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
+def _write_classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
     def room(row: Any, **more: Any) -> Classroom:
         school = school_keys[row.school]
         return Classroom(
@@ -96,7 +98,7 @@ def _classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
     Classroom.objects.filter(pk__any=ended).update(is_archived=True, updated_at=now)
 
 
-def _pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
+def _write_pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
     # Insert in the same order as `StudentQuerySet.ensure`, to avoid a deadlock with an app that is reporting
     # the same students.
     added = sorted(plan.pupils.added, key=lambda row: row.student_id)
@@ -132,7 +134,7 @@ def _pupils(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) -> None:
     _update(Student, unplaced, ["sourced_id", "display_name"])
 
 
-def _accounts(plan: Plan) -> None:
+def _write_accounts(plan: Plan) -> None:
     users = get_user_model()
     _create(
         users,
@@ -149,7 +151,7 @@ def _accounts(plan: Plan) -> None:
     )
 
 
-def _places(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
+def _write_enrollments(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
     """Write the enrollments: free sourcedIds, then end, change and add rows.
 
     In this order, no step needs a sourcedId or a place in a class that another row still holds.
@@ -202,7 +204,7 @@ def _by_day(endings: Iterable[Ending]) -> dict[dt.date | None, list[Any]]:
     return days
 
 
-def _teachers(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
+def _write_teachers(plan: Plan, class_keys: dict[str, Any], now: dt.datetime) -> None:
     ClassroomTeacher.objects.filter(pk__any=[ending.key for ending in plan.teachers.ended]).delete()
     changed = [
         ClassroomTeacher(

@@ -208,7 +208,7 @@ class _Issues:
 
 
 @lru_cache(maxsize=1024)
-def _key(column: str) -> str:
+def _normalise_column(column: str) -> str:
     """Normalise a column name, ignoring case, spaces, underscores and hyphens.
 
     A variant spelling must not be skipped as an unknown column: ignoring `enableduser` would let a disabled
@@ -218,7 +218,7 @@ def _key(column: str) -> str:
 
 
 def _by_key(cells: dict[str, str]) -> dict[str, str]:
-    return {_key(column): value for column, value in cells.items()}
+    return {_normalise_column(column): value for column, value in cells.items()}
 
 
 class _Cells:
@@ -228,43 +228,43 @@ class _Cells:
         self._file, self.line, self._cells, self._issues = file, line, _by_key(cells), issues
         for column, value in cells.items():
             if CONTROL.search(value):
-                self._wrong(column, "has a control character")
+                self._add_issue(column, "has a control character")
         self.is_deleted = self._status(mode)
         self.sourced_id = self.text("sourcedId", limit=255, is_needed=True)
 
     def _cell(self, column: str) -> str:
-        return self._cells.get(_key(column), "")
+        return self._cells.get(_normalise_column(column), "")
 
-    def _wrong(self, column: str, msg: str) -> None:
+    def _add_issue(self, column: str, msg: str) -> None:
         self._issues.add(self._file, self.line, column, msg)
 
     def _status(self, mode: Mode) -> bool:
         status = self._cell("status").casefold()
         if mode == "delta":
             if not self.moment("dateLastModified"):
-                self._wrong("dateLastModified", "a delta file needs the date and time of the change here")
+                self._add_issue("dateLastModified", "a delta file needs the date and time of the change here")
             if not status:
-                self._wrong("status", "is empty, but a delta file needs active or tobedeleted")
+                self._add_issue("status", "is empty, but a delta file needs active or tobedeleted")
         if status not in {"", "active", "tobedeleted"}:
-            self._wrong("status", f"must be active or tobedeleted, not {_shown(status)}")
+            self._add_issue("status", f"must be active or tobedeleted, not {_quote_value(status)}")
         return status == "tobedeleted"
 
     def text(self, column: str, *, limit: int = 255, is_needed: bool = False) -> str:
         value = self._cell(column)
         if is_needed and not value and (column == "sourcedId" or not self.is_deleted):
-            self._wrong(column, "is empty")
+            self._add_issue(column, "is empty")
         if len(value) > limit:
-            self._wrong(column, f"must have at most {limit} characters, not {len(value)}")
+            self._add_issue(column, f"must have at most {limit} characters, not {len(value)}")
             return ""
         return value
 
     def names(self, column: str) -> tuple[str, ...]:
         return tuple(name for part in self._cell(column).split(",") if (name := part.strip()))
 
-    def truth(self, column: str, *, default: bool) -> bool:
+    def boolean(self, column: str, *, default: bool) -> bool:
         value = self._cell(column).casefold()
         if value not in {"", "true", "false"}:
-            self._wrong(column, f"must be true or false, not {_shown(value)}")
+            self._add_issue(column, f"must be true or false, not {_quote_value(value)}")
         return value == "true" if value else default
 
     def date(self, column: str) -> dt.date | None:
@@ -272,7 +272,7 @@ class _Cells:
         try:
             return dt.date.fromisoformat(value) if value else None
         except ValueError:
-            self._wrong(column, f"must be a date such as 2026-09-01, not {_shown(value)}")
+            self._add_issue(column, f"must be a date such as 2026-09-01, not {_quote_value(value)}")
             return None
 
     def moment(self, column: str) -> dt.datetime | None:
@@ -280,7 +280,9 @@ class _Cells:
         try:
             return dt.datetime.fromisoformat(value) if value else None
         except ValueError:
-            self._wrong(column, f"must be a date and time such as 2026-09-01T08:00:00Z, not {_shown(value)}")
+            self._add_issue(
+                column, f"must be a date and time such as 2026-09-01T08:00:00Z, not {_quote_value(value)}"
+            )
             return None
 
 
@@ -319,7 +321,7 @@ def _user(row: _Cells) -> User:
         row.sourced_id,
         row.line,
         row.is_deleted,
-        is_enabled=row.truth("enabledUser", default=True),
+        is_enabled=row.boolean("enabledUser", default=True),
         username=row.text("username"),
         identifier=row.text("identifier"),
         given_name=row.text("preferredGivenName", limit=100) or row.text("givenName", limit=100),
@@ -351,7 +353,7 @@ def _enrolled(row: _Cells) -> Enrolled:
         classroom=row.text("classSourcedId", is_needed=True),
         user=row.text("userSourcedId", is_needed=True),
         role=row.text("role", is_needed=True).casefold(),
-        is_primary=row.truth("primary", default=False),
+        is_primary=row.boolean("primary", default=False),
         begin_date=row.date("beginDate"),
         end_date=row.date("endDate"),
     )
@@ -372,10 +374,10 @@ READ: dict[str, tuple[Callable[[_Cells], object], tuple[str, ...]]] = {
 def read_roster(path: Path) -> RosterFile:
     """Parse a roster zip. Raises `RosterError` if it is invalid, and `OSError` if it cannot be read."""
     issues = _Issues()
-    texts = _texts(path, issues)
-    modes = _manifest(texts, issues)
+    texts = _read_zip(path, issues)
+    modes = _parse_manifest(texts, issues)
     issues.stop_if_any()
-    tables = {name: _table(name, modes[name], texts, issues) for name in READ}
+    tables = {name: _parse_table(name, modes[name], texts, issues) for name in READ}
     issues.stop_if_any()
     return RosterFile(**{"sessions" if name == "academicSessions" else name: t for name, t in tables.items()})
 
@@ -383,7 +385,7 @@ def read_roster(path: Path) -> RosterFile:
 # ---------------------------------------------------------------- the zip
 
 
-def _texts(path: Path, issues: _Issues) -> dict[str, str]:
+def _read_zip(path: Path, issues: _Issues) -> dict[str, str]:
     """Return the text of each needed file in the zip, keyed by its name without `.csv`."""
     size = path.stat().st_size
     if size > ZIP_LIMIT_BYTES:
@@ -392,12 +394,12 @@ def _texts(path: Path, issues: _Issues) -> dict[str, str]:
         )
     try:
         with zipfile.ZipFile(path) as archive:
-            return _members(path.name, archive, issues)
+            return _read_members(path.name, archive, issues)
     except (zipfile.BadZipFile, zlib.error, EOFError, NotImplementedError, UnicodeDecodeError) as error:
         raise RosterError([Issue(path.name, 0, "", f"is not a readable zip file ({error})")]) from error
 
 
-def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[str, str]:
+def _read_members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[str, str]:
     entries = archive.infolist()
     if len(entries) > ENTRIES_LIMIT:
         raise RosterError(
@@ -405,7 +407,7 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
         )
     wanted = {f"{name}.csv": name for name in (MANIFEST, *READ)}
     texts: dict[str, str] = {}
-    room = TOTAL_LIMIT_BYTES
+    remaining_bytes = TOTAL_LIMIT_BYTES
     for entry in entries:
         name = wanted.get(entry.filename)
         if name is None:
@@ -420,13 +422,13 @@ def _members(zip_name: str, archive: zipfile.ZipFile, issues: _Issues) -> dict[s
             # Python decompresses other methods without a size limit, however few bytes are requested.
             issues.add(entry.filename, 0, "", "is not compressed with deflate, which OneRoster requires")
         else:
-            raw = _bytes(archive, entry, min(FILE_LIMIT_BYTES, room))
-            room -= len(raw)
-            texts[name] = _text(entry.filename, raw, issues)
+            raw = _read_entry(archive, entry, min(FILE_LIMIT_BYTES, remaining_bytes))
+            remaining_bytes -= len(raw)
+            texts[name] = _decode_text(entry.filename, raw, issues)
     return texts
 
 
-def _bytes(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, limit: int) -> bytes:
+def _read_entry(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, limit: int) -> bytes:
     # The entry's declared size cannot be trusted, so limit the read itself.
     with archive.open(entry) as stream:
         raw = stream.read(limit + 1)
@@ -435,7 +437,7 @@ def _bytes(archive: zipfile.ZipFile, entry: zipfile.ZipInfo, limit: int) -> byte
     return raw
 
 
-def _text(file: str, raw: bytes, issues: _Issues) -> str:
+def _decode_text(file: str, raw: bytes, issues: _Issues) -> str:
     if encoding := WRONG_BOMS.get(raw[:2]):
         issues.add(file, 1, "", f"is {encoding}; save it as UTF-8")
         return ""
@@ -453,25 +455,27 @@ def _text(file: str, raw: bytes, issues: _Issues) -> str:
 # ---------------------------------------------------------------- the files
 
 
-def _manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
+def _parse_manifest(texts: dict[str, str], issues: _Issues) -> dict[str, Mode]:
     file = f"{MANIFEST}.csv"
     if MANIFEST not in texts:
         issues.add(file, 0, "", "is missing; it must be at the top level of the zip")
         issues.stop_if_any()
     issues.stop_if_any()
-    rows = _lines(file, texts[MANIFEST], ("propertyName", "value"), issues)
+    rows = _parse_csv(file, texts[MANIFEST], ("propertyName", "value"), issues)
     keyed = ((line, _by_key(cells)) for line, cells in rows)
-    said = {cells["propertyname"]: (line, cells["value"]) for line, cells in keyed}
+    properties = {cells["propertyname"]: (line, cells["value"]) for line, cells in keyed}
     issues.stop_if_any()
-    line, version = said.get("oneroster.version", (0, ""))
+    line, version = properties.get("oneroster.version", (0, ""))
     if version not in VERSIONS:
-        msg = f"oneroster.version must be {' or '.join(VERSIONS)}, not {_shown(version)}"
+        msg = f"oneroster.version must be {' or '.join(VERSIONS)}, not {_quote_value(version)}"
         issues.add(file, line, "value", msg)
-    return {name: _mode(name, said, texts, issues) for name in READ}
+    return {name: _parse_mode(name, properties, texts, issues) for name in READ}
 
 
-def _mode(name: str, said: dict[str, tuple[int, str]], texts: Collection[str], issues: _Issues) -> Mode:
-    line, value = said.get(f"file.{name}", (0, "absent"))
+def _parse_mode(
+    name: str, properties: dict[str, tuple[int, str]], texts: Collection[str], issues: _Issues
+) -> Mode:
+    line, value = properties.get(f"file.{name}", (0, "absent"))
     is_there = name in texts
     match value.casefold():
         case "bulk" | "delta" as mode:
@@ -484,12 +488,12 @@ def _mode(name: str, said: dict[str, tuple[int, str]], texts: Collection[str], i
                     f"{name}.csv", 0, "", "is in the zip, but the manifest does not list it as bulk or delta"
                 )
         case _:
-            msg = f"file.{name} must be bulk, delta or absent, not {_shown(value)}"
+            msg = f"file.{name} must be bulk, delta or absent, not {_quote_value(value)}"
             issues.add(f"{MANIFEST}.csv", line, "value", msg)
     return "absent"
 
 
-def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Table:
+def _parse_table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Table:
     if mode == "absent":
         return Table()
     read, columns = READ[name]
@@ -498,10 +502,10 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
     rows: dict[str, object] = {}
     seen: dict[str, int] = {}
     found_before = issues.found
-    for line, cells in _lines(file, texts[name], needed, issues):
+    for line, cells in _parse_csv(file, texts[name], needed, issues):
         row = _Cells(file, line, mode, cells, issues)
         if row.sourced_id in seen:
-            msg = f"{_shown(row.sourced_id)} is already used on line {seen[row.sourced_id]}"
+            msg = f"{_quote_value(row.sourced_id)} is already used on line {seen[row.sourced_id]}"
             issues.add(file, line, "sourcedId", msg)
         seen.setdefault(row.sourced_id, line)
         rows[row.sourced_id] = read(row)
@@ -515,7 +519,7 @@ def _table(name: str, mode: Mode, texts: dict[str, str], issues: _Issues) -> Tab
     return Table(mode, rows)
 
 
-def _lines(
+def _parse_csv(
     file: str, text: str, needed: tuple[str, ...], issues: _Issues
 ) -> list[tuple[int, dict[str, str]]]:
     """Return each data row as the number of its first line and its cells by column name."""
@@ -530,7 +534,7 @@ def _lines(
                 continue
             if header is None:
                 header = [cell.strip() for cell in cells]
-                if not _is_header(file, begun, header, needed, issues):
+                if not _check_header(file, begun, header, needed, issues):
                     return []
             elif len(cells) != len(header):
                 issues.add(file, begun, "", f"has {len(cells)} columns, but the header has {len(header)}")
@@ -546,20 +550,20 @@ def _lines(
     return rows
 
 
-def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...], issues: _Issues) -> bool:
+def _check_header(file: str, line: int, header: list[str], needed: tuple[str, ...], issues: _Issues) -> bool:
     before = issues.found
     for separator, called in WRONG_SEPARATORS.items():
         if len(header) == 1 and separator in header[0]:
             issues.add(file, line, "", f"has {called} between its cells; save it with commas")
             return False
-    counts = Counter(map(_key, header))
-    missing = [column for column in needed if _key(column) not in counts]
+    counts = Counter(map(_normalise_column, header))
+    missing = [column for column in needed if _normalise_column(column) not in counts]
     if len(missing) == len(needed):
         issues.add(
             file, line, "", f"is not a header; the first line must name the columns {', '.join(needed)}"
         )
         return False
-    for key, column in {_key(column): column for column in header}.items():
+    for key, column in {_normalise_column(column): column for column in header}.items():
         if key and counts[key] > 1:  # spreadsheets add unnamed columns, which may repeat
             issues.add(file, line, column, "appears more than once in the header")
     for column in missing:
@@ -567,6 +571,6 @@ def _is_header(file: str, line: int, header: list[str], needed: tuple[str, ...],
     return issues.found == before
 
 
-def _shown(value: str) -> str:
+def _quote_value(value: str) -> str:
     """Format a value for an error message: quoted, on one line, and truncated."""
     return repr(value if len(value) <= 40 else f"{value[:39]}…")

@@ -215,20 +215,20 @@ def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -
 
     Raises `RosterError` if a teacher's username is unusable, or if a student or class has another's sourcedId.
     """
-    return _Planner(roster, now, pseudonym).plan()
+    return _Planner(roster, now, pseudonym).build()
 
 
 class _Planner:
     def __init__(self, roster: RosterFile, now: dt.datetime, pseudonym: Pseudonym) -> None:
         self.roster, self.now, self.pseudonym = roster, now, pseudonym
-        self.made = Plan()
+        self.plan = Plan()
         self.schools = {row.sourced_id: row for row in School.objects.exclude(sourced_id=None)}
         self.classes = {
             row.sourced_id: row for row in Classroom.objects.exclude(sourced_id=None).select_related("school")
         }
         self.school_ids = set(self.schools)
         self.gone_schools: set[str] = set()
-        # The classes that will be active. This starts from the database, and `_classes` applies the file to
+        # The classes that will be active. This starts from the database, and `_plan_classes` applies the file to
         # it.
         self.live_classes = {key for key, row in self.classes.items() if not row.is_archived}
         self.gone_classes: dict[str, str] = {}
@@ -236,19 +236,19 @@ class _Planner:
         self.named_schools |= {row.school for row in roster.classes.rows.values()}
         self.scope = self._scope()
 
-    def plan(self) -> Plan:
-        self._schools()
-        self._classes()
-        enrolled = self._enrolled()
+    def build(self) -> Plan:
+        self._plan_schools()
+        self._plan_classes()
+        enrolled = self._current_enrollments()
         pupils = [row for row in enrolled if row.role in PUPIL_ROLES]
-        student_ids = self._pupils({row.user for row in pupils})
-        self._places(pupils, student_ids)
-        self._teachers([row for row in enrolled if row.role in TEACHER_ROLES])
+        student_ids = self._plan_pupils({row.user for row in pupils})
+        self._plan_places(pupils, student_ids)
+        self._plan_teachers([row for row in enrolled if row.role in TEACHER_ROLES])
         if self.roster.enrollments.mode == "delta":
-            self.made.bulk_needed_on = min(self._days_to_come(), default=None)
-        return self.made
+            self.plan.bulk_needed_on = min(self._future_dates(), default=None)
+        return self.plan
 
-    def _days_to_come(self) -> Iterable[dt.date]:
+    def _future_dates(self) -> Iterable[dt.date]:
         for row in self.roster.enrollments.rows.values():
             if not row.is_deleted and row.role in PUPIL_ROLES | TEACHER_ROLES:
                 today = self._today_in(row.classroom)
@@ -256,25 +256,25 @@ class _Planner:
 
     def _today(self, school: str | None) -> dt.date:
         """Return today's date in the school's time zone, or in UTC if the school is not stored yet."""
-        there = self.schools.get(school or "")
-        return self.now.astimezone(zone_of(there.time_zone if there else "UTC")).date()
+        stored = self.schools.get(school or "")
+        return self.now.astimezone(zone_of(stored.time_zone if stored else "UTC")).date()
 
     def _today_in(self, classroom: str) -> dt.date:
         return self._today(self._school_of(classroom))
 
     def _school_of(self, classroom: str) -> str | None:
-        said, there = self.roster.classes.rows.get(classroom), self.classes.get(classroom)
-        return said.school if said else there.school.sourced_id if there else None
+        listed, stored = self.roster.classes.rows.get(classroom), self.classes.get(classroom)
+        return listed.school if listed else stored.school.sourced_id if stored else None
 
-    def _orphan(self, file: str, row: Any, reason: str) -> None:
-        self.made.orphans.append(IgnoredRow(file, row.line, row.sourced_id, reason))
+    def _report_orphan(self, file: str, row: Any, reason: str) -> None:
+        self.plan.orphans.append(IgnoredRow(file, row.line, row.sourced_id, reason))
 
     def _skip(self, file: str, row: Any, reason: str) -> None:
-        self.made.skipped.append(IgnoredRow(file, row.line, row.sourced_id, reason))
+        self.plan.skipped.append(IgnoredRow(file, row.line, row.sourced_id, reason))
 
     # ------------------------------------------------------------ schools and classes
 
-    def _schools(self) -> None:
+    def _plan_schools(self) -> None:
         for org in self.roster.orgs.rows.values():
             # A deleted row may omit its type.
             if org.kind != "school" and not (org.is_deleted and org.sourced_id in self.schools):
@@ -284,13 +284,13 @@ class _Planner:
                 self._skip("orgs.csv", org, "an import never deletes a school; its classes are archived")
                 continue
             self.school_ids.add(org.sourced_id)
-            row, there = SchoolRow(org.sourced_id, org.name), self.schools.get(org.sourced_id)
-            if there is None:
-                self.made.schools.added.append(row)
+            row, stored = SchoolRow(org.sourced_id, org.name), self.schools.get(org.sourced_id)
+            if stored is None:
+                self.plan.schools.added.append(row)
             else:
-                _compare(self.made.schools, there.pk, row, {"name": there.name != row.name})
+                _record_comparison(self.plan.schools, stored.pk, row, {"name": stored.name != row.name})
 
-    def _classes(self) -> None:
+    def _plan_classes(self) -> None:
         """Plan the classes in the file, and archive those that have dropped out of the roster."""
         table = self.roster.classes
         staying_archived = self._staying_archived() if table.mode == "delta" else set()
@@ -302,17 +302,17 @@ class _Planner:
             elif self._is_over(row):
                 self._end_class(row.sourced_id, "all terms of the class are over")
             elif row.school not in self.school_ids:
-                self._orphan("classes.csv", row, f"no school has the sourcedId {row.school}")
+                self._report_orphan("classes.csv", row, f"no school has the sourcedId {row.school}")
                 # The class's school is unknown, so any stored class is left unchanged.
             elif row.sourced_id in staying_archived:
                 self._skip(
                     "classes.csv", row, "stays archived: the delta lacks its terms and enrols nobody in it"
                 )
             else:
-                self._class(row)
-        told_in_full = self.gone_schools | (self.scope if table.mode == "bulk" else set())
-        for key, there in self.classes.items():
-            if key not in table.rows and there.school.sourced_id in told_in_full:
+                self._plan_class(row)
+        fully_listed = self.gone_schools | (self.scope if table.mode == "bulk" else set())
+        for key, stored in self.classes.items():
+            if key not in table.rows and stored.school.sourced_id in fully_listed:
                 self._end_class(key, "the class is not in the roster any more")
 
     def _staying_archived(self) -> set[str]:
@@ -326,38 +326,38 @@ class _Planner:
             for row in self.roster.enrollments.rows.values()
             if not row.is_deleted and not _is_past(row.end_date, self._today_in(row.classroom))
         }
-        archived = {key for key, there in self.classes.items() if there.is_archived}
+        archived = {key for key, stored in self.classes.items() if stored.is_archived}
         terms = self.roster.sessions.rows.keys()
-        untold = {key for key, row in self.roster.classes.rows.items() if not terms >= set(row.terms)}
-        return (archived & untold) - attended
+        lacking_terms = {key for key, row in self.roster.classes.rows.items() if not terms >= set(row.terms)}
+        return (archived & lacking_terms) - attended
 
-    def _class(self, row: Class) -> None:
-        there = self.classes.get(row.sourced_id)
+    def _plan_class(self, row: Class) -> None:
+        stored = self.classes.get(row.sourced_id)
         course = self.roster.courses.rows.get(row.course)
-        subject = row.subject or (course.subject if course else "") or (there.subject if there else "")
+        subject = row.subject or (course.subject if course else "") or (stored.subject if stored else "")
         wanted = ClassRow(row.sourced_id, row.school, row.title, subject)
         self.live_classes.add(row.sourced_id)
-        if there is None:
-            self.made.classes.added.append(wanted)
+        if stored is None:
+            self.plan.classes.added.append(wanted)
             return
-        school = there.school.sourced_id
-        if school and school not in self.named_schools | self.gone_schools and there.name != row.title:
+        school = stored.school.sourced_id
+        if school and school not in self.named_schools | self.gone_schools and stored.name != row.title:
             raise RosterError([Issue("classes.csv", row.line, "sourcedId", _TAKEN.format("class"))])
         differs = {
-            "school": there.school.sourced_id != row.school,
-            "name": there.name != row.title,
-            "subject": there.subject != subject,
-            "is_archived": there.is_archived,
+            "school": stored.school.sourced_id != row.school,
+            "name": stored.name != row.title,
+            "subject": stored.subject != subject,
+            "is_archived": stored.is_archived,
         }
-        _compare(self.made.classes, there.pk, wanted, differs)
+        _record_comparison(self.plan.classes, stored.pk, wanted, differs)
 
     def _end_class(self, sourced_id: str, reason: str) -> None:
         self.gone_classes[sourced_id] = reason
         self.live_classes.discard(sourced_id)
-        there = self.classes.get(sourced_id)
-        if there is not None and not there.is_archived:
-            row = ClassRow(sourced_id, there.school.sourced_id or "", there.name, there.subject)
-            self.made.classes.ended.append(Ending(there.pk, row))
+        stored = self.classes.get(sourced_id)
+        if stored is not None and not stored.is_archived:
+            row = ClassRow(sourced_id, stored.school.sourced_id or "", stored.name, stored.subject)
+            self.plan.classes.ended.append(Ending(stored.pk, row))
 
     def _is_over(self, row: Class) -> bool:
         terms = [self.roster.sessions.rows.get(term) for term in row.terms]
@@ -373,9 +373,9 @@ class _Planner:
 
     # ------------------------------------------------------------ who is in which class
 
-    def _enrolled(self) -> list[Enrolled]:
+    def _current_enrollments(self) -> list[Enrolled]:
         """Return the enrollments that are in effect today in active classes, and report why others are not."""
-        holding = []
+        current = []
         for row in self.roster.enrollments.rows.values():
             if row.is_deleted:
                 continue
@@ -395,18 +395,18 @@ class _Planner:
                 if user is not None and user.is_deleted:
                     self._skip("enrollments.csv", row, f"the user {row.user} is deleted")
                 else:
-                    holding.append(row)
+                    current.append(row)
             elif row.classroom in self.gone_classes:
                 self._skip("enrollments.csv", row, self.gone_classes[row.classroom])
             elif row.classroom in self.classes:
                 self._skip("enrollments.csv", row, "the class is archived")
             else:
-                self._orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
-        return holding
+                self._report_orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
+        return current
 
     # ------------------------------------------------------------ students
 
-    def _pupils(self, enrolled: set[str]) -> dict[str, str]:
+    def _plan_pupils(self, enrolled: set[str]) -> dict[str, str]:
         """Plan the students, and return their pseudonyms by sourcedId."""
         users = self.roster.users.rows
         at_school = self._roles()
@@ -427,7 +427,7 @@ class _Planner:
         _check_sourced_ids(pupils, known)
         self._check_newcomers(pupils, known, at_school)
         student_ids = {key: row.student_id for key, row in known.items()}
-        student_ids |= self._pseudonyms([user for user in pupils if user.sourced_id not in known])
+        student_ids |= self._choose_pseudonyms([user for user in pupils if user.sourced_id not in known])
         by_pseudonym = {
             row.student_id: row
             for row in Student.objects.filter(student_id__any=student_ids.values()).select_related("school")
@@ -441,8 +441,8 @@ class _Planner:
                 _name_of(user),
                 school if school in self.school_ids else "",
             )
-            self._pupil(row, by_pseudonym.get(row.student_id))
-            if (ids := _ids_of(user)) and row.student_id not in ids:
+            self._plan_pupil(row, by_pseudonym.get(row.student_id))
+            if (ids := _usable_ids_of(user)) and row.student_id not in ids:
                 why = (
                     f"the pupil keeps the pseudonym {row.student_id}; "
                     f"what an app sends as {ids[0]} will not count for this pupil"
@@ -455,13 +455,13 @@ class _Planner:
     ) -> None:
         """Raise `RosterError` if the file would rename a student who is known only at schools it does not cover."""
         renamed = [
-            (user, there)
+            (user, stored)
             for user in pupils
-            if (there := known.get(user.sourced_id)) and not _may_be_called(user, there.display_name)
+            if (stored := known.get(user.sourced_id)) and not _matches_name(user, stored.display_name)
         ]
         attended: defaultdict[str, set[str | None]] = defaultdict(set)
         places = Enrollment.objects.filter(
-            student__student_id__any=[there.student_id for _, there in renamed]
+            student__student_id__any=[stored.student_id for _, stored in renamed]
         )
         for student_id, school in places.values_list("student_id", "classroom__school__sourced_id"):
             attended[student_id].add(school)
@@ -470,8 +470,10 @@ class _Planner:
         covered = self.named_schools | {self._school_of(row.classroom) or "" for row in enrollments}
         enrolled = {row.user for row in enrollments}
         issues = []
-        for user, there in renamed:
-            before = {there.school.sourced_id if there.school else None, *attended[there.student_id]} - {None}
+        for user, stored in renamed:
+            before = {stored.school.sourced_id if stored.school else None, *attended[stored.student_id]} - {
+                None
+            }
             own = {*user.orgs, at_school.get((user.sourced_id, "student"), "")} & self.school_ids
             if self.roster.users.mode == "delta" and not own and user.sourced_id not in enrolled:
                 continue  # a plain rename: the delta's other rows say nothing about this student's school
@@ -481,17 +483,17 @@ class _Planner:
         if issues:
             raise RosterError(issues)
 
-    def _pupil(self, row: PupilRow, there: Student | None) -> None:
-        if there is None:
-            self.made.pupils.added.append(row)
+    def _plan_pupil(self, row: PupilRow, stored: Student | None) -> None:
+        if stored is None:
+            self.plan.pupils.added.append(row)
             return
-        school = there.school.sourced_id if there.school else None
+        school = stored.school.sourced_id if stored.school else None
         differs = {
-            "sourced_id": there.sourced_id != row.sourced_id,
-            "display_name": there.display_name != row.display_name,
+            "sourced_id": stored.sourced_id != row.sourced_id,
+            "display_name": stored.display_name != row.display_name,
             "school": bool(row.school) and school != row.school,
         }
-        _compare(self.made.pupils, there.pk, row, differs)
+        _record_comparison(self.plan.pupils, stored.pk, row, differs)
 
     def _roles(self) -> dict[tuple[str, str], str]:
         """Return the org of each (user, role) that is in effect today."""
@@ -510,7 +512,7 @@ class _Planner:
             row for row in rows if not row.is_deleted and not _is_past(row.end_date, self._today(row.org))
         ]
 
-    def _pseudonyms(self, users: list[User]) -> dict[str, str]:
+    def _choose_pseudonyms(self, users: list[User]) -> dict[str, str]:
         """Choose pseudonyms for new sourcedIds: the identifier, else the username, else the keyed hash.
 
         A renumbered student keeps the stored pseudonym, even one that would no longer be chosen.
@@ -522,36 +524,36 @@ class _Planner:
         def choose(user: User) -> str:
             unique = [value for value in _all_ids_of(user) if holders[value] == 1]
             kept = [value for value in unique if value in taken and self._is_renumbered(taken[value], user)]
-            free = [value for value in _ids_of(user) if value in unique and value not in taken]
+            free = [value for value in _usable_ids_of(user) if value in unique and value not in taken]
             return (kept or free or [self.pseudonym(user.sourced_id)])[0]
 
         return {user.sourced_id: choose(user) for user in users}
 
-    def _is_renumbered(self, there: Student, user: User) -> bool:
-        """Return whether `user` is the stored student `there` under a new sourcedId.
+    def _is_renumbered(self, stored: Student, user: User) -> bool:
+        """Return whether `user` is the stored student `stored` under a new sourcedId.
 
         The old sourcedId must be gone and the names must match. A matching id is not enough, because the id
         of a student who has left may be reissued.
         """
-        old = self.roster.users.rows.get(there.sourced_id or "")
-        is_gone = old.is_deleted if old else self._has_all_users_of(there.school)
-        return is_gone and there.display_name == _name_of(user) != ""
+        old = self.roster.users.rows.get(stored.sourced_id or "")
+        is_gone = old.is_deleted if old else self._has_all_users_of(stored.school)
+        return is_gone and stored.display_name == _name_of(user) != ""
 
     def _has_all_users_of(self, school: School | None) -> bool:
         return self.roster.users.mode == "bulk" and school is not None and school.sourced_id in self.scope
 
     # ------------------------------------------------------------ places
 
-    def _places(self, rows: list[Enrolled], student_ids: dict[str, str]) -> None:
+    def _plan_places(self, rows: list[Enrolled], student_ids: dict[str, str]) -> None:
         """Plan the students' enrollments.
 
         An enrollment is matched by class and student first and by sourcedId second. An export that renumbers
         its enrollments therefore neither empties a class nor loses its seats.
         """
-        there = list(
+        stored = list(
             Enrollment.objects.select_related("classroom").filter(classroom__sourced_id__any=self.classes)
         )
-        current = {(row.classroom.sourced_id, row.student_id): row for row in there if row.ended_on is None}
+        current = {(row.classroom.sourced_id, row.student_id): row for row in stored if row.ended_on is None}
         by_id = {
             row.sourced_id: row
             for row in Enrollment.objects.exclude(sourced_id=None).select_related("classroom")
@@ -560,7 +562,7 @@ class _Planner:
         wanted: set[tuple[str, str]] = set()
         for row in rows:
             if row.user not in student_ids:
-                self._orphan("enrollments.csv", row, f"no pupil has the sourcedId {row.user}")
+                self._report_orphan("enrollments.csv", row, f"no pupil has the sourcedId {row.user}")
                 continue
             place = PlaceRow(row.sourced_id, row.classroom, student_ids[row.user])
             pair = (place.classroom, place.student_id)
@@ -569,39 +571,39 @@ class _Planner:
                 continue
             wanted.add(pair)
             holder = by_id.get(row.sourced_id)
-            mine = current.get(pair) or (holder if holder and _pair_of(holder) == pair else None)
-            self._place(place, mine, holder)
-            if mine is not None:
-                kept.add(mine.pk)
-        self._end_places(there, kept)
+            existing = current.get(pair) or (holder if holder and _pair_of(holder) == pair else None)
+            self._plan_place(place, existing, holder)
+            if existing is not None:
+                kept.add(existing.pk)
+        self._end_places(stored, kept)
 
-    def _place(self, place: PlaceRow, mine: Enrollment | None, holder: Enrollment | None) -> None:
-        if holder is not None and (mine is None or holder.pk != mine.pk):
-            self.made.freed.append(holder.pk)
-        if mine is None:
-            self.made.places.added.append(place)
+    def _plan_place(self, place: PlaceRow, existing: Enrollment | None, holder: Enrollment | None) -> None:
+        if holder is not None and (existing is None or holder.pk != existing.pk):
+            self.plan.freed.append(holder.pk)
+        if existing is None:
+            self.plan.places.added.append(place)
             return
         differs = {
-            "sourced_id": mine.sourced_id != place.sourced_id,
-            "ended_on": mine.ended_on is not None,
+            "sourced_id": existing.sourced_id != place.sourced_id,
+            "ended_on": existing.ended_on is not None,
         }
-        _compare(self.made.places, mine.pk, place, differs)
+        _record_comparison(self.plan.places, existing.pk, place, differs)
 
-    def _end_places(self, there: list[Enrollment], kept: set[Any]) -> None:
+    def _end_places(self, stored: list[Enrollment], kept: set[Any]) -> None:
         table = self.roster.enrollments
         named = {row.sourced_id: row for row in table.rows.values()}
         left = self._students_of(user for user in self.roster.users.rows.values() if user.is_deleted)
         scope = self.scope if table.mode == "bulk" else set()
-        freed = set(self.made.freed)
+        freed = set(self.plan.freed)
         # An orphaned row is no evidence that the stored enrollment has ended.
-        orphans = {orphan.sourced_id for orphan in self.made.orphans if orphan.file == "enrollments.csv"}
-        for row in there:
+        orphans = {orphan.sourced_id for orphan in self.plan.orphans if orphan.file == "enrollments.csv"}
+        for row in stored:
             key = row.classroom.sourced_id
             if row.ended_on is not None or row.pk in kept or row.sourced_id is None or key is None:
                 continue
-            said = named.get(row.sourced_id)
+            listed = named.get(row.sourced_id)
             is_over = (
-                said is not None
+                listed is not None
                 or row.pk in freed
                 or key in self.gone_classes
                 or row.student_id in left
@@ -609,9 +611,9 @@ class _Planner:
             )
             if is_over and row.sourced_id not in orphans:
                 today = self._today_in(key)
-                on = said.end_date if said and said.end_date and said.end_date < today else today
+                on = listed.end_date if listed and listed.end_date and listed.end_date < today else today
                 place = PlaceRow(row.sourced_id, key, row.student_id)
-                self.made.places.ended.append(Ending(row.pk, place, on))
+                self.plan.places.ended.append(Ending(row.pk, place, on))
 
     def _students_of(self, users: Iterable[User]) -> set[str]:
         keys = [user.sourced_id for user in users]
@@ -619,45 +621,45 @@ class _Planner:
 
     # ------------------------------------------------------------ teachers
 
-    def _teachers(self, rows: list[Enrolled]) -> None:
+    def _plan_teachers(self, rows: list[Enrolled]) -> None:
         taught = ClassroomTeacher.objects.exclude(classroom__sourced_id=None)
-        there = {
-            (str(has.classroom.sourced_id), has.user.get_username()): has
-            for has in taught.select_related("classroom__school", "user")
+        stored = {
+            (str(assignment.classroom.sourced_id), assignment.user.get_username()): assignment
+            for assignment in taught.select_related("classroom__school", "user")
         }
-        wanted = self._wanted_teachers(rows, there)
+        wanted = self._wanted_teachers(rows, stored)
         for pair, row in wanted.items():
-            if has := there.get(pair):
+            if assignment := stored.get(pair):
                 fields = ("sourced_id", "user_sourced_id", "role")
-                differs = {name: getattr(has, name) != getattr(row, name) for name in fields}
-                _compare(self.made.teachers, has.pk, row, differs)
+                differs = {name: getattr(assignment, name) != getattr(row, name) for name in fields}
+                _record_comparison(self.plan.teachers, assignment.pk, row, differs)
             else:
-                self.made.teachers.added.append(row)
-        self._end_teachers(there, wanted.keys())
+                self.plan.teachers.added.append(row)
+        self._end_teachers(stored, wanted.keys())
 
-    def _wanted_teachers(self, rows: list[Enrolled], there: Taught) -> dict[tuple[str, str], TeacherRow]:
+    def _wanted_teachers(self, rows: list[Enrolled], stored: Taught) -> dict[tuple[str, str], TeacherRow]:
         roles = self._roles()
         aides = {user for user, role in roles if role == "aide" and (user, "teacher") not in roles}
-        known = {(key, has.user_sourced_id): has for (key, _), has in there.items()}
+        known = {(key, assignment.user_sourced_id): assignment for (key, _), assignment in stored.items()}
         wanted: dict[tuple[str, str], TeacherRow] = {}
         issues: list[Issue] = []
         accounts: dict[str, User] = {}
-        namesakes = self._namesakes({row.user for row in rows}, there)
+        namesakes = self._namesakes({row.user for row in rows}, stored)
         for row in rows:
             user = self.roster.users.rows.get(row.user)
             if user is None:
                 # A delta lists only the users who changed. A teacher who already has the class is found
                 # through that assignment.
-                has = known.get((row.classroom, row.user))
-                if has is None or self.roster.users.mode == "bulk":
-                    self._no_teacher(row)
-                if has is None:
+                assignment = known.get((row.classroom, row.user))
+                if assignment is None or self.roster.users.mode == "bulk":
+                    self._report_missing_teacher(row)
+                if assignment is None:
                     continue
-                username, is_aide = has.user.get_username(), has.role == TeacherRole.ASSISTANT
+                username, is_aide = assignment.user.get_username(), assignment.role == TeacherRole.ASSISTANT
             elif not user.is_enabled:
                 self._skip("enrollments.csv", row, f"the user {row.user} is not enabled")
                 continue
-            elif msg := _wrong_username(user, accounts):
+            elif msg := _username_error(user, accounts):
                 issues.append(Issue("users.csv", user.line, "username", msg))
                 continue
             elif row.user in namesakes:
@@ -677,10 +679,10 @@ class _Planner:
                 wanted[pair] = TeacherRow(row.sourced_id, row.classroom, username, role, row.user)
         if issues:
             raise RosterError(list(dict.fromkeys(issues)))
-        self._accounts(accounts)
+        self._plan_accounts(accounts)
         return wanted
 
-    def _namesakes(self, sourced_ids: set[str], there: Taught) -> set[str]:
+    def _namesakes(self, sourced_ids: set[str], stored: Taught) -> set[str]:
         """Return those of `sourced_ids` whose username belongs to a different person's account.
 
         That person may have left, or may teach at another school.
@@ -692,52 +694,66 @@ class _Planner:
         }
         # A different name is only a name change if the account already has an imported class under this
         # user's sourcedId, or one for which no user sourcedId is stored.
-        theirs = {(username, has.user_sourced_id) for (_, username), has in there.items() if has.sourced_id}
+        imported = {
+            (username, assignment.user_sourced_id)
+            for (_, username), assignment in stored.items()
+            if assignment.sourced_id
+        }
         return {
             user.sourced_id
             for user in users
-            if theirs.isdisjoint({(user.username, user.sourced_id), (user.username, None)})
+            if imported.isdisjoint({(user.username, user.sourced_id), (user.username, None)})
             and _is_other_name(user, names.get(user.username, ()))
         }
 
-    def _accounts(self, accounts: dict[str, User]) -> None:
+    def _plan_accounts(self, accounts: dict[str, User]) -> None:
         known = set(
             get_user_model().objects.filter(username__any=accounts).values_list("username", flat=True)
         )
-        self.made.accounts.unchanged = len(known)
+        self.plan.accounts.unchanged = len(known)
         for username, user in accounts.items():
             if username not in known:
                 row = AccountRow(username, user.given_name, user.family_name)
-                self.made.accounts.added.append(row)
+                self.plan.accounts.added.append(row)
 
-    def _end_teachers(self, there: Taught, wanted: Collection[tuple[str, str]]) -> None:
-        leaving = self._leaving(there)
-        staying = self._staying()
-        ended = self._ended_by_name({has.sourced_id for has in there.values()})
+    def _end_teachers(self, stored: Taught, wanted: Collection[tuple[str, str]]) -> None:
+        leaving = self._assignments_of_leavers(stored)
+        staying = self._school_memberships()
+        ended = self._ended_by_name({assignment.sourced_id for assignment in stored.values()})
         # Handle active classes first: a teacher who keeps one has not left the school.
-        for (key, username), has in sorted(there.items(), key=lambda one: one[0][0] not in self.live_classes):
-            school = has.classroom.school
+        for (key, username), assignment in sorted(
+            stored.items(), key=lambda one: one[0][0] not in self.live_classes
+        ):
+            school = assignment.classroom.school
             if key in self.live_classes:
-                is_over = self._must_be_listed(has) or (not has.user_sourced_id and (key, username) in ended)
+                is_over = self._must_be_listed(assignment) or (
+                    not assignment.user_sourced_id and (key, username) in ended
+                )
             else:
                 stays = (school.sourced_id, username) in staying or (None, username) in staying
                 is_over = not stays and self._has_all_users_of(school)
             has_left = (key, username) in leaving and not self._is_of_other_schools_than(school)
             if (key, username) not in wanted and (is_over or has_left):
-                row = TeacherRow(has.sourced_id or "", key, username, has.role, has.user_sourced_id or "")
-                self.made.teachers.ended.append(Ending(has.pk, row))
+                row = TeacherRow(
+                    assignment.sourced_id or "",
+                    key,
+                    username,
+                    assignment.role,
+                    assignment.user_sourced_id or "",
+                )
+                self.plan.teachers.ended.append(Ending(assignment.pk, row))
             elif key in self.live_classes and school.sourced_id in self.scope:
                 staying.add((school.sourced_id, username))
 
-    def _must_be_listed(self, has: ClassroomTeacher) -> bool:
+    def _must_be_listed(self, assignment: ClassroomTeacher) -> bool:
         """Return whether the teacher keeps this active class only if the file lists the assignment."""
         # This class is being restored. While archived, it kept its teachers even if their enrollments ended.
-        if has.classroom.is_archived:
+        if assignment.classroom.is_archived:
             return True
         table = self.roster.enrollments
         if table.mode == "bulk":  # a bulk file may renumber all enrollments
-            return has.classroom.school.sourced_id in self.scope
-        return has.sourced_id in table.rows
+            return assignment.classroom.school.sourced_id in self.scope
+        return assignment.sourced_id in table.rows
 
     def _ended_by_name(self, kept: set[str | None]) -> set[tuple[str, str]]:
         """Return (class, username) for each teacher enrollment that the file deletes or ends.
@@ -754,13 +770,13 @@ class _Planner:
                 if row.is_deleted or _is_past(row.end_date, self._today_in(row.classroom)):
                     ended.add((row.classroom, user.username))
             elif row.is_deleted and row.sourced_id not in kept:
-                self._no_teacher(row)
+                self._report_missing_teacher(row)
         return ended
 
-    def _no_teacher(self, row: Enrolled) -> None:
-        self._orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
+    def _report_missing_teacher(self, row: Enrolled) -> None:
+        self._report_orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
 
-    def _staying(self) -> set[tuple[str | None, str]]:
+    def _school_memberships(self) -> set[tuple[str | None, str]]:
         """Return (school, username) for each school that a user still belongs to.
 
         A school of None means any school: the file gives the user a district, or no org at all.
@@ -776,8 +792,8 @@ class _Planner:
         }
         return teaching | {
             (org if org in self.school_ids else None, users[key].username)
-            for key, theirs in orgs.items()
-            for org in theirs or {""}
+            for key, user_orgs in orgs.items()
+            for org in user_orgs or {""}
         }
 
     def _is_teaching(self, row: Enrolled) -> bool:
@@ -794,7 +810,7 @@ class _Planner:
     def _is_of_other_schools_than(self, school: School) -> bool:
         return self.roster.users.mode == "bulk" and bool(self.scope) and school.sourced_id not in self.scope
 
-    def _leaving(self, there: Taught) -> set[tuple[str, str]]:
+    def _assignments_of_leavers(self, stored: Taught) -> set[tuple[str, str]]:
         """Return (class, username) for each assignment of a teacher who is disabled or deleted."""
         # Ignore students: one may have the same username as a staff account that was created by hand.
         roles = self._roles()
@@ -808,7 +824,7 @@ class _Planner:
             for user in self.roster.users.rows.values()
             if user.username and (user.sourced_id, "student") not in roles and user.sourced_id not in pupils
         ]
-        namesakes = self._namesakes({user.sourced_id for user in staff}, there)
+        namesakes = self._namesakes({user.sourced_id for user in staff}, stored)
         staff = [user for user in staff if user.sourced_id not in namesakes]
         # One person may have two user records, of which the old one is disabled.
         active = {user.username for user in staff if user.is_enabled and not user.is_deleted}
@@ -817,8 +833,8 @@ class _Planner:
         gone = {key for key, user in self.roster.users.rows.items() if user.is_deleted or not user.is_enabled}
         return {
             (key, username)
-            for (key, username), has in there.items()
-            if username not in active and (username in usernames or has.user_sourced_id in gone)
+            for (key, username), assignment in stored.items()
+            if username not in active and (username in usernames or assignment.user_sourced_id in gone)
         }
 
 
@@ -831,7 +847,7 @@ def _role_of(row: Enrolled, *, is_aide: bool) -> TeacherRole:
     return TeacherRole.LEAD if row.is_primary else TeacherRole.CO_TEACHER
 
 
-def _compare(diff: Diff[T], key: Any, row: T, differs: dict[str, bool]) -> None:
+def _record_comparison(diff: Diff[T], key: Any, row: T, differs: dict[str, bool]) -> None:
     """Record an existing row in `diff` as changed or unchanged."""
     fields = tuple(name for name, is_other in differs.items() if is_other)
     if fields:
@@ -858,7 +874,7 @@ def _all_ids_of(user: User) -> tuple[str, ...]:
     return tuple(dict.fromkeys(filter(None, (user.identifier, user.username))))
 
 
-def _ids_of(user: User) -> tuple[str, ...]:
+def _usable_ids_of(user: User) -> tuple[str, ...]:
     """Return the user's ids that can serve as a pseudonym: well-formed, and not revealing the name."""
     parts = _all_names_of(user)
     names = {part for part in parts if len(part) >= NAME_PART_MIN}
@@ -880,24 +896,24 @@ def _is_other_name(user: User, name: Collection[str]) -> bool:
 
     It does if both names are complete and either part of `name` shares no word with the user's names.
     """
-    is_whole = all(map(_as_in_ids, (user.given_name, user.family_name, *name)))
-    return is_whole and any(_all_names_of(user).isdisjoint(_as_in_ids(part)) for part in name)
+    is_whole = all(map(_normalised_words, (user.given_name, user.family_name, *name)))
+    return is_whole and any(_all_names_of(user).isdisjoint(_normalised_words(part)) for part in name)
 
 
-def _may_be_called(user: User, name: str) -> bool:
+def _matches_name(user: User, name: str) -> bool:
     """Return whether `name` and the user's name agree, apart from spelling and words that one of them omits."""
     return (
         name == _name_of(user)
-        or _as_in_ids(name) <= _all_names_of(user)
-        or _as_in_ids(_name_of(user)) <= _as_in_ids(name)
+        or _normalised_words(name) <= _all_names_of(user)
+        or _normalised_words(_name_of(user)) <= _normalised_words(name)
     )
 
 
 def _all_names_of(user: User) -> set[str]:
-    return _as_in_ids(f"{_name_of(user)} {user.official_name}")
+    return _normalised_words(f"{_name_of(user)} {user.official_name}")
 
 
-def _as_in_ids(name: str) -> set[str]:
+def _normalised_words(name: str) -> set[str]:
     """Return the words of a name as ids would spell them: Müller gives muller and mueller."""
     lower = unicodedata.normalize("NFC", name.casefold())
     both = f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN)
@@ -912,17 +928,17 @@ def _check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
     lines = {(one, _name_of(user)): user.line for user in pupils for one in _all_ids_of(user)}
     issues = []
     for user in pupils:
-        there = known.get(user.sourced_id)
-        if there is None or there.display_name in ("", _name_of(user)):
+        stored = known.get(user.sourced_id)
+        if stored is None or stored.display_name in ("", _name_of(user)):
             continue
-        if line := lines.get((there.student_id, there.display_name)):
+        if line := lines.get((stored.student_id, stored.display_name)):
             msg = f"previously belonged to the pupil on line {line}, whose data would go to this pupil"
             issues.append(Issue("users.csv", user.line, "sourcedId", msg))
     if issues:
         raise RosterError(issues)
 
 
-def _wrong_username(user: User, accounts: dict[str, User]) -> str:
+def _username_error(user: User, accounts: dict[str, User]) -> str:
     """Return why the user's username cannot be used for an account, or "" if it can."""
     if not user.username:
         return "is empty, but a teacher needs a username to sign in"
