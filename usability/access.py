@@ -189,39 +189,39 @@ def _of_students(rows: QuerySet, who: Any) -> QuerySet:
 
 def get_classroom(who: Any, classroom_id: Any) -> Classroom:
     """Return the classroom, with its school loaded. Raises `NotFound` unless the caller may see it."""
-    return _one(visible_classrooms(who).select_related("school"), id=_uuid(classroom_id))
+    return _get_or_not_found(visible_classrooms(who).select_related("school"), id=_parse_uuid(classroom_id))
 
 
 def get_student(who: Any, student_id: str) -> Student:
     """Return the student with this pseudonym. Raises `NotFound` unless the caller may see the student."""
-    return _one(visible_students(who), student_id=student_id)
+    return _get_or_not_found(visible_students(who), student_id=student_id)
 
 
 def get_alert(who: Any, alert_id: Any) -> TeacherDashboardAlert:
     """Return the alert. Raises `NotFound` unless the caller may see it."""
-    return _one(visible_alerts(who), id=_uuid(alert_id))
+    return _get_or_not_found(visible_alerts(who), id=_parse_uuid(alert_id))
 
 
 def get_event(who: Any, event_id: Any) -> FrustrationEvent:
     """Return the frustration event. Raises `NotFound` unless the caller may see it."""
-    return _one(visible_events(who), id=_uuid(event_id))
+    return _get_or_not_found(visible_events(who), id=_parse_uuid(event_id))
 
 
 def get_help_request(who: Any, request_id: Any) -> HelpRequest:
     """Return the help request. Raises `NotFound` unless the caller may see it."""
-    return _one(
-        visible_help_requests(who).select_related("alert").defer("alert__details"), id=_uuid(request_id)
+    return _get_or_not_found(
+        visible_help_requests(who).select_related("alert").defer("alert__details"), id=_parse_uuid(request_id)
     )
 
 
-def _one(rows: QuerySet, **where: Any) -> Any:
+def _get_or_not_found(rows: QuerySet, **where: Any) -> Any:
     try:
         return rows.get(**where)
     except rows.model.DoesNotExist:
         raise NotFound from None
 
 
-def _uuid(value: Any) -> uuid.UUID:
+def _parse_uuid(value: Any) -> uuid.UUID:
     if isinstance(value, uuid.UUID):
         return value
     try:

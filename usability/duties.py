@@ -154,13 +154,13 @@ class Duties:
         if due is None or overdue[due] < dt.timedelta():
             return False
         self._done_at[due] = now
-        return self._do(due, duties[due][1]) > 0
+        return self._run_duty(due, duties[due][1]) > 0
 
     def stop(self) -> None:
         """Stop the back-test process. A back-test that it was running will be reported as interrupted."""
         self._backtest_process.stop()
 
-    def _do(self, name: str, duty: Callable[[], int]) -> int:
+    def _run_duty(self, name: str, duty: Callable[[], int]) -> int:
         try:
             return duty()
         except DatabaseError as error:
@@ -186,9 +186,9 @@ class Duties:
     def _take_snapshots(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Take the snapshots of the next few classrooms. A new round starts only when all have had their turn."""
         due = self._left.get("snapshots") or list(classroom_ids)
-        some, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
-        missed = self._catch_up(set(some) - self._caught_up, now)
-        return missed + snapshots.take_due(some, now=now, behind=set(some) - self._caught_up)
+        batch, self._left["snapshots"] = due[:CLASSES_A_STEP], due[CLASSES_A_STEP:]
+        missed = self._catch_up(set(batch) - self._caught_up, now)
+        return missed + snapshots.take_due(batch, now=now, behind=set(batch) - self._caught_up)
 
     def _catch_up(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime) -> int:
         """Backfill the snapshots from before the last gap, for classrooms where detection has passed those windows.
@@ -275,13 +275,13 @@ def forget_old_rows(now: dt.datetime) -> bool:
         LogEntry.objects.filter(action_time__lt=looked_at),
         StudentAccess.objects.filter(at__lt=looked_at),
     )
-    counts = [_delete_some(rows) for rows in kinds]
+    counts = [_delete_batch(rows) for rows in kinds]
     statements_kept = dt.timedelta(milliseconds=settings.GAIA.xapi_kept_ms)
     counts.append(xapi.delete_older_than(now - statements_kept, most=OLD_ROWS_A_CALL))
     return max(counts) >= OLD_ROWS_A_CALL
 
 
-def _delete_some(rows: QuerySet[Any]) -> int:
+def _delete_batch(rows: QuerySet[Any]) -> int:
     keys = list(rows.values_list("pk", flat=True)[:OLD_ROWS_A_CALL])
     if keys:
         rows.filter(pk__in=keys).delete()

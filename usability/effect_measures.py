@@ -91,7 +91,7 @@ class MeasureSeries:
         return Share(len(worked), len(counted))
 
 
-_GIVEN = """
+_STRETCHES = """
   unnest(%(keys)s::int[], %(students)s::text[], %(apps)s::text[], %(rooms)s::uuid[], %(starts)s::timestamptz[],
          %(begins)s::timestamptz[], %(ends)s::timestamptz[]) AS s(k, student, app, room, start, begins, ends)
 """
@@ -99,7 +99,7 @@ _OF_ALL = 'm."timestamp" >= %(first)s AND m."timestamp" < %(last)s'
 _IS_HERE = "coalesce(m.classroom_id = s.room, true)"
 _BIN = f'floor(extract(epoch FROM m."timestamp" - s.start) / {BIN_S})::int'
 _ROWS = f"""
-  FROM {_GIVEN} JOIN usability_metrics m ON m.student_id = s.student
+  FROM {_STRETCHES} JOIN usability_metrics m ON m.student_id = s.student
     AND m."timestamp" >= s.begins AND m."timestamp" < s.ends AND (m.app_name = s.app OR s.app = '')
   WHERE {_OF_ALL} AND {_IS_HERE}
 """
@@ -127,7 +127,7 @@ GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_MIN}
 # not from another classroom. The query stops at the required number of classmates, and reads one row of each.
 _LESSON = f"""
 SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int
-FROM {_GIVEN}
+FROM {_STRETCHES}
 CROSS JOIN LATERAL (
   SELECT array_agg(student_id) AS pupils, ceil(count(*) * {LESSON_SHARE}) AS needed FROM (
     SELECT student_id FROM usability_enrollment
@@ -172,7 +172,7 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
         return []
     begins = [one.start - WINDOW for _, _, one in lines]
     ends = [one.start + dt.timedelta(seconds=one.length_s) + WINDOW for _, _, one in lines]
-    asked = {
+    params = {
         "keys": [key for key, _, _ in lines],
         "students": [student for _, student, _ in lines],
         "apps": [one.app_name for _, _, one in lines],
@@ -187,5 +187,5 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
     # On TimescaleDB, a cached plan may scan the whole day, and a bitmap scan reads a whole bin where one row
     # would do.
     with without_prepared_statements(), prefer_index_scans(), connection.cursor() as cursor:
-        cursor.execute(query, asked)
+        cursor.execute(query, params)
         return cursor.fetchall()

@@ -132,7 +132,7 @@ def measure_helped(*, now: dt.datetime, limit: int = 100) -> int:
     found = measured([_stretch_of(one) for one in due])
     count = 0
     for intervention, series in zip(due, found, strict=True):
-        effect = _effect(intervention, series.around())
+        effect = _effect_json(intervention, series.around())
         count += Intervention.objects.filter(pk=intervention.pk, effect__isnull=True).update(effect=effect)
     return count
 
@@ -153,9 +153,9 @@ def _on_card_since(card: TeacherDashboardAlert, began: dt.datetime) -> tuple[str
     return *card.details.get("students", ()), *left_since
 
 
-def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
+def _effect_json(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
     change = gap(own.before, own.after)
-    unhelped, compared = _compared(intervention, own)
+    unhelped, compared = _compare_with_controls(intervention, own)
     return {
         "before": own.before.as_json(),
         "after": own.after.as_json(),
@@ -169,7 +169,7 @@ def _effect(intervention: Intervention, own: BeforeAfter) -> dict[str, Any]:
     }
 
 
-def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, Any] | None, str]:
+def _compare_with_controls(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, Any] | None, str]:
     alert, criteria = intervention.alert, match_criteria_of(intervention)
     if criteria is None:
         return None, INSUFFICIENT
@@ -183,7 +183,7 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
         found = list(moments.filter(where).exclude(event=alert.event).order_by("-at", "id")[:COMPARED_MAX])
         if len(found) >= EPISODES_MIN:
             others = [counts_of(one) for one in found]
-            both = together(others)
+            both = pool_counts(others)
             change, compared = gap(both.before, both.after), comparison_of(own, both, len(found))
             return {
                 "before": both.before.as_json(),
@@ -198,8 +198,12 @@ def _compared(intervention: Intervention, own: BeforeAfter) -> tuple[dict[str, A
 
 def _is_unusual(own: BeforeAfter, others: Sequence[BeforeAfter]) -> bool:
     """Return whether `own` is an outlier among the controls, which vary by more than sampling error."""
-    mine, *theirs = (change.value for one in (own, *others) if (change := gap(one.before, one.after)))
-    return len(theirs) >= EPISODES_MIN and abs(mine - fmean(theirs)) > UNUSUAL * stdev(theirs)
+    own_change, *other_changes = (
+        change.value for one in (own, *others) if (change := gap(one.before, one.after))
+    )
+    return len(other_changes) >= EPISODES_MIN and abs(own_change - fmean(other_changes)) > UNUSUAL * stdev(
+        other_changes
+    )
 
 
 def landmark_of(lasted_s: float) -> int:
@@ -218,12 +222,12 @@ def counts_of(moment: UnhelpedMoment) -> BeforeAfter:
     return BeforeAfter(Share(moment.before_good, moment.before_n), Share(moment.after_good, moment.after_n))
 
 
-def together(moments: Sequence[BeforeAfter]) -> BeforeAfter:
+def pool_counts(moments: Sequence[BeforeAfter]) -> BeforeAfter:
     """Pool the counts of several moments."""
     return BeforeAfter(pooled([one.before for one in moments]), pooled([one.after for one in moments]))
 
 
-def matched(
+def match_controls(
     helped: Sequence[Intervention], moments: Sequence[UnhelpedMoment]
 ) -> list[tuple[Intervention, UnhelpedMoment]]:
     """Pair each intervention with the comparable unhelped moment nearest in time, if there is one.
@@ -235,18 +239,18 @@ def matched(
     for moment in moments:
         by_landmark.setdefault((moment.family, moment.after_s), []).append(moment)
     pairs, taken = [], set()
-    for one in helped:
-        if (criteria := match_criteria_of(one)) is None:
+    for intervention in helped:
+        if (criteria := match_criteria_of(intervention)) is None:
             continue
         free = [
-            (abs(moment.at - one.at), moment.pk, moment)
+            (abs(moment.at - intervention.at), moment.pk, moment)
             for moment in by_landmark.get((criteria.family, criteria.after_s), ())
             if moment.severity in criteria.severities and moment.event_id not in taken
         ]
         if free:
             *_, nearest = min(free)
             taken.add(nearest.event_id)
-            pairs.append((one, nearest))
+            pairs.append((intervention, nearest))
     return pairs
 
 
@@ -281,7 +285,7 @@ def measure_unhelped(*, now: dt.datetime, limit: int = 100, among: Sequence[uuid
         for event in events
     ]
     rows = [
-        _moment(event, landmark, series.around(landmark))
+        _unhelped_moment(event, landmark, series.around(landmark))
         for event, series in zip(events, measured(stretches), strict=True)
         for landmark in _landmarks_reached(event)
     ]
@@ -293,7 +297,7 @@ def _landmarks_reached(event: Any) -> list[int]:
     return [one for one in LANDMARKS_S if one <= lasted_s]
 
 
-def _moment(event: Any, after_s: int, counted: BeforeAfter) -> UnhelpedMoment:
+def _unhelped_moment(event: Any, after_s: int, counted: BeforeAfter) -> UnhelpedMoment:
     return UnhelpedMoment(
         event=event,
         classroom_id=event.classroom_id,

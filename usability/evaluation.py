@@ -140,15 +140,15 @@ def quality(
     ordered = _by_score(judged)
     students = sorted({each.student for each in judged})
     rng = random.Random(seed)
-    whole = _figures(ordered, dict.fromkeys(students, 1), threshold)
-    drawn = []
+    whole = _statistics(ordered, dict.fromkeys(students, 1), threshold)
+    resampled = []
     for _ in range(resamples):
         weights: dict[str, int] = defaultdict(int)
         for student in rng.choices(students, k=len(students)) if students else ():
             weights[student] += 1
-        drawn.append(_figures(ordered, weights, threshold))
+        resampled.append(_statistics(ordered, weights, threshold))
     auc, precision, recall, flagged = (
-        _interval(value, [each[place] for each in drawn]) for place, value in enumerate(whole)
+        _interval(value, [each[place] for each in resampled]) for place, value in enumerate(whole)
     )
     return Quality(
         k=k,
@@ -165,12 +165,12 @@ def quality(
 def _by_score(judged: list[Sample]) -> list[list[Sample]]:
     """Group the pairs by score, lowest first."""
     groups: dict[float, list[Sample]] = defaultdict(list)
-    for each in judged:
-        groups[each.score].append(each)
+    for sample in judged:
+        groups[sample.score].append(sample)
     return [groups[score] for score in sorted(groups)]
 
 
-def _figures(
+def _statistics(
     ordered: list[list[Sample]], weights: dict[str, int], threshold: float
 ) -> tuple[float, float, float, float]:
     """Return the AUC, precision, recall and flagged share, weighting each student by `weights`.
@@ -181,9 +181,9 @@ def _figures(
     below = wins = spinning_total = hits = flagged = 0.0
     for group in ordered:
         spinning = others = 0
-        for each in group:
-            weight = weights.get(each.student, 0)
-            if each.is_spinning:
+        for sample in group:
+            weight = weights.get(sample.student, 0)
+            if sample.is_spinning:
                 spinning += weight
             else:
                 others += weight
@@ -202,8 +202,8 @@ def _figures(
     )
 
 
-def _interval(value: float, drawn: list[float]) -> Interval:
-    known = sorted(each for each in drawn if each == each)  # noqa: PLR0124  filters out NaN
+def _interval(value: float, resampled: list[float]) -> Interval:
+    known = sorted(each for each in resampled if each == each)  # noqa: PLR0124  filters out NaN
     return Interval(value, _quantile(known, 0.025), _quantile(known, 0.975))
 
 

@@ -34,13 +34,13 @@ class FloodLimiter:
         # memory.
         self._counts: defaultdict[str, dict[str, int]] = defaultdict(dict)
         self._ends_s = float("-inf")
-        self.passed_over: set[Series] = set()  # the series that are skipped until the window ends
+        self.skipped: set[Series] = set()  # the series that are skipped until the window ends
 
-    def pass_time(self, at_s: float) -> None:
+    def advance(self, at_s: float) -> None:
         """Start a new window if the current one has ended. `at_s` is monotonic time."""
         if at_s >= self._ends_s:
             self._ends_s = at_s + WINDOW_S
-            self.passed_over.clear()
+            self.skipped.clear()
             self._counts.clear()
 
     def admits(self, row: StreamRow) -> bool:
@@ -50,7 +50,7 @@ class FloodLimiter:
         counts, student_id = self._counts[row.metric_type], sys.intern(row.student_id)
         count = counts[student_id] = counts.get(student_id, 0) + 1
         if count == ROWS_A_WINDOW:
-            self.passed_over.add((student_id, row.metric_type))
+            self.skipped.add((student_id, row.metric_type))
             FLOODS.inc()
             about = {"classroom": row.classroom, "app": row.app_name, "metric_type": row.metric_type}
             log.warning("flood_passed_over", extra=about)

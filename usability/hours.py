@@ -128,8 +128,8 @@ _ADD_RECEIVED = _ADD.format(
     which='received_at >= %s AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s'
 )
 _ADD_IDS = _ADD.format(which='id = ANY(%s) AND received_at < %s AND "timestamp" >= %s AND "timestamp" <= %s')
-_DELETE_LINES = f"DELETE FROM {TABLE} WHERE last_received >= %s RETURNING {_KEY}"  # noqa: S608 - a constant
-_ADD_LINES = _ADD.format(
+_DELETE_ROLLUP_ROWS = f"DELETE FROM {TABLE} WHERE last_received >= %s RETURNING {_KEY}"  # noqa: S608 - a constant
+_ADD_ROLLUP_ROWS = _ADD.format(
     which='received_at < %s AND "timestamp" >= %s AND student_id = ANY(%s)'  # noqa: S608 - constants alone
     " AND (student_id, date_bin('1 hour', \"timestamp\", TIMESTAMPTZ '2000-01-01Z'), app_name, metric_type,"
     f" {_CLASS}) IN (SELECT * FROM unnest(%s::text[], %s::timestamptz[], %s::text[], %s::text[], %s::uuid[]))"
@@ -270,7 +270,7 @@ def _count_step(settled: dt.datetime) -> int:
             ],
         )
         counted = cursor.fetchone()[0]
-    mark.step_s = next_length_s(mark.step_s, counted, was_whole=until == wanted)
+    mark.step_s = next_length_s(mark.step_s, counted, was_full_step=until == wanted)
     mark.counted_until = until
     mark.save()
     return counted
@@ -282,19 +282,19 @@ def _rewind(mark: MetricHoursMark, to: dt.datetime) -> None:
     This is needed after the clock was set back, because new metrics would be received below the watermark.
     """
     with connection.cursor() as cursor:
-        cursor.execute(_DELETE_LINES, [to])
+        cursor.execute(_DELETE_ROLLUP_ROWS, [to])
         if lines := cursor.fetchall():
             pupils, begins, *rest = map(list, zip(*lines, strict=True))
-            cursor.execute(_ADD_LINES, [to, min(begins), list(set(pupils)), pupils, begins, *rest])
+            cursor.execute(_ADD_ROLLUP_ROWS, [to, min(begins), list(set(pupils)), pupils, begins, *rest])
     mark.counted_until = to
     mark.save()
 
 
-def next_length_s(length_s: float, rows: int, *, was_whole: bool) -> float:
+def next_length_s(length_s: float, rows: int, *, was_full_step: bool) -> float:
     """Return the interval of the next step, given that a step of `length_s` counted `rows` metrics."""
     if rows > ROWS_A_STEP:
         return max(SHORTEST_S, length_s / 2)
-    if was_whole and rows < ROWS_A_STEP / 4:
+    if was_full_step and rows < ROWS_A_STEP / 4:
         return min(LONGEST_S, length_s * 2)
     return length_s
 

@@ -62,13 +62,13 @@ def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
     imported, roster, own_types = Imported(), Roster(), types_by_app()
     encoder = Encoder(roster.classroom_of)
     rules = Rules(own_types=lambda app_name: own_types.get(app_name, ()))
-    for batches in _commits(timed, rules):
+    for batches in _decode_in_commits(timed, rules):
         since, until = from_ms(batches[0][0] - 1000), from_ms(batches[-1][0])
-        stored = _stored_of(batches, since, until)
+        stored = _count_stored(batches, since, until)
         encoded = []
         for received_ms, decoded in batches:
-            _learn(decoded, roster)
-            new = _without(decoded, stored)
+            _look_up_classrooms(decoded, roster)
+            new = _drop_stored(decoded, stored)
             received_us = received_ms * 1000
             encoded.append(encoder.encode(new, ids_from(received_us, len(new.metrics)), received_us))
             imported.stored += len(new.metrics)
@@ -81,7 +81,7 @@ def import_metrics(timed: Iterable[Timed]) -> Iterator[Imported]:
         yield imported
 
 
-def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
+def _decode_in_commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
     """Decode the metrics, and yield the batches of one commit at a time.
 
     A second is never split between commits, or identical metrics in the later commit would be skipped as
@@ -105,7 +105,7 @@ def _commits(timed: Iterable[Timed], rules: Rules) -> Iterator[list[_Batch]]:
         yield batches
 
 
-def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Counter[tuple]:
+def _count_stored(batches: list[_Batch], since: datetime, until: datetime) -> Counter[tuple]:
     """Count the stored rows of these batches' students at exactly their timestamps.
 
     In a sparse file one commit spans months, and the whole range could hold millions of rows.
@@ -119,7 +119,7 @@ def _stored_of(batches: list[_Batch], since: datetime, until: datetime) -> Count
         return Counter(cursor.fetchall())
 
 
-def _without(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
+def _drop_stored(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
     """Return the metrics that match no stored row, and remove the matched rows from `stored`."""
     is_new = []
     for metric, at_us in zip(decoded.metrics, decoded.at_us, strict=True):
@@ -134,7 +134,7 @@ def _without(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
     )
 
 
-def _learn(decoded: Decoded, roster: Roster) -> None:
+def _look_up_classrooms(decoded: Decoded, roster: Roster) -> None:
     if unknown := roster.unknown({metric.student_id: metric.app_name for metric in decoded.metrics}):
         roster.learn(look_up(unknown, use_current_lesson=False))
 

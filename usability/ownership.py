@@ -56,14 +56,14 @@ def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Le
     because the workers' clocks may disagree.
     """
     with _transaction():
-        _make_rows()
+        _ensure_partition_rows()
         _renew_liveness(name, now)
         _release_disconnected()
-        share = _share()
-        kept = _keep(name, sorted(held)[:share])
-        _let_go(name, but=[holding.partition for holding in kept])
-        taken = _take(name, share - len(kept))
-    return {holding.partition: holding for holding in (*kept, *taken)}
+        share = _fair_share()
+        kept = _renew_leases(name, sorted(held)[:share])
+        _release_others(name, keep=[lease.partition for lease in kept])
+        taken = _acquire_leases(name, share - len(kept))
+    return {lease.partition: lease for lease in (*kept, *taken)}
 
 
 def release(name: str) -> None:
@@ -74,18 +74,20 @@ def release(name: str) -> None:
 
 
 @contextmanager
-def fenced(name: str, holdings: Collection[Lease]) -> Iterator[None]:
+def fenced(name: str, leases: Collection[Lease]) -> Iterator[None]:
     """Open a transaction during which the worker keeps these partitions. Raises `Fenced` if it has lost one."""
     with _transaction(), connection.cursor() as cursor:
         cursor.execute(
             "SELECT partition, epoch FROM usability_streampartition WHERE partition = ANY(%s) AND owner = %s"
             " ORDER BY partition FOR UPDATE",
-            [[one.partition for one in holdings], name],
+            [[lease.partition for lease in leases], name],
         )
         epochs = dict(cursor.fetchall())
-        for one in holdings:
-            if epochs.get(one.partition) != one.epoch:
-                raise Fenced(f"partition {one.partition} is no longer owned by {name} at epoch {one.epoch}")
+        for lease in leases:
+            if epochs.get(lease.partition) != lease.epoch:
+                raise Fenced(
+                    f"partition {lease.partition} is no longer owned by {name} at epoch {lease.epoch}"
+                )
         yield
 
 
@@ -108,14 +110,14 @@ def is_tended(partition: int, *, judged_within: dt.timedelta) -> bool:
     """Return whether a worker owns the partition, or its watermark is no older than `judged_within`."""
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT FROM usability_streampartition WHERE partition = %s AND ({_is_leased()}"
+            f"SELECT FROM usability_streampartition WHERE partition = %s AND ({_lease_is_valid_sql()}"
             " OR cursor_received_at BETWEEN clock_timestamp() - %s AND clock_timestamp() + %s)",
             [partition, judged_within, CLOCK_AHEAD],
         )
         return cursor.rowcount > 0
 
 
-def _is_leased() -> str:
+def _lease_is_valid_sql() -> str:
     """Return an SQL condition that is true while a row's lease is valid.
 
     A lease that ends implausibly far in the future dates from before the clock was set back, and counts as
@@ -138,7 +140,7 @@ def _transaction() -> Iterator[None]:
         yield
 
 
-def _make_rows() -> None:
+def _ensure_partition_rows() -> None:
     if StreamPartition.objects.count() < PARTITIONS:
         StreamPartition.objects.bulk_create(
             [StreamPartition(partition=number) for number in range(PARTITIONS)], ignore_conflicts=True
@@ -153,7 +155,7 @@ def _release_disconnected() -> None:
     """
     with connection.cursor() as cursor:
         cursor.execute(
-            f"SELECT name FROM usability_detectionworker WHERE {_is_leased()}"  # noqa: S608 - constants
+            f"SELECT name FROM usability_detectionworker WHERE {_lease_is_valid_sql()}"  # noqa: S608 - constants
             " AND backend_pid NOT IN (SELECT pid FROM pg_stat_activity) FOR UPDATE SKIP LOCKED"
         )
         for (other,) in cursor.fetchall():
@@ -175,46 +177,46 @@ def _renew_liveness(name: str, now: dt.datetime) -> None:
         )
 
 
-def _share() -> int:
+def _fair_share() -> int:
     """Return the number of partitions per live worker, rounded up."""
     with connection.cursor() as cursor:
         # Delete expired rows, because one from before the clock was set back would become valid again when
         # its time came. A locked row is being renewed, and is skipped.
         cursor.execute(
             "DELETE FROM usability_detectionworker WHERE name IN (SELECT name FROM usability_detectionworker"  # noqa: S608 - constants
-            f" WHERE NOT {_is_leased()} FOR UPDATE SKIP LOCKED)"
+            f" WHERE NOT {_lease_is_valid_sql()} FOR UPDATE SKIP LOCKED)"
         )
-        cursor.execute(f"SELECT count(*) FROM usability_detectionworker WHERE {_is_leased()}")  # noqa: S608 - constants
+        cursor.execute(f"SELECT count(*) FROM usability_detectionworker WHERE {_lease_is_valid_sql()}")  # noqa: S608 - constants
         alive = cursor.fetchone()[0]
     return -(-PARTITIONS // max(1, alive))
 
 
-def _keep(name: str, partitions: list[int]) -> list[Lease]:
-    return _update(
+def _renew_leases(name: str, partitions: list[int]) -> list[Lease]:
+    return _update_leases(
         "UPDATE usability_streampartition SET until = clock_timestamp() + %s"
         " WHERE partition = ANY(%s) AND owner = %s RETURNING partition, epoch, cursor_received_at",
         [LEASE, partitions, name],
     )
 
 
-def _let_go(name: str, *, but: list[int]) -> None:
-    StreamPartition.objects.filter(owner=name).exclude(partition__in=but).update(owner="", until=None)
+def _release_others(name: str, *, keep: list[int]) -> None:
+    StreamPartition.objects.filter(owner=name).exclude(partition__in=keep).update(owner="", until=None)
 
 
-def _take(name: str, count: int) -> list[Lease]:
+def _acquire_leases(name: str, count: int) -> list[Lease]:
     """Take up to `count` partitions that have no valid lease, including any that this name held before a restart."""
     if count <= 0:
         return []
-    return _update(
+    return _update_leases(
         "UPDATE usability_streampartition SET owner = %s, epoch = epoch + 1, until = clock_timestamp() + %s"  # noqa: S608 - constants
         " WHERE partition IN (SELECT partition FROM usability_streampartition"
-        f"   WHERE NOT {_is_leased()} ORDER BY partition LIMIT %s FOR UPDATE SKIP LOCKED)"
+        f"   WHERE NOT {_lease_is_valid_sql()} ORDER BY partition LIMIT %s FOR UPDATE SKIP LOCKED)"
         " RETURNING partition, epoch, cursor_received_at",
         [name, LEASE, count],
     )
 
 
-def _update(sql: str, parameters: list[object]) -> list[Lease]:
+def _update_leases(sql: str, parameters: list[object]) -> list[Lease]:
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
         return [Lease(*row) for row in cursor.fetchall()]

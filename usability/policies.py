@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from django.db.models import QuerySet
 
     ByApp = Mapping[str, DetectorProfile]
-    Places = Mapping[uuid.UUID | None, ByApp]
+    ByScope = Mapping[uuid.UUID | None, ByApp]
     """Stored profiles by classroom and then by app. None stands for every classroom, and "" for every app."""
     Profiles = tuple[Profile, Mapping[str, Profile]]
     """A classroom's general profile, and the profiles of the apps that have a different one there."""
@@ -64,9 +64,9 @@ _CACHE_KEY_FIELDS = (
 # have active.
 CLASSES_KEPT = 2_048
 
-# The query of `_answered`. It runs every second, so it returns one row per classroom, and it starts from the
+# The query of `_muted_periods`. It runs every second, so it returns one row per classroom, and it starts from the
 # alert steps, which are far fewer than the alerts.
-_ANSWERED = """
+_MUTED_PERIODS = """
 SELECT classroom_id, json_object_agg(name, ARRAY[since_ms, until_ms]) FROM (
   SELECT a.classroom_id, coalesce(a.event_id, a.id) AS name,
     (date_part('epoch', min(s.at)) * 1000)::bigint AS since_ms,
@@ -125,7 +125,7 @@ def profile_of(row: DetectorProfile) -> Profile:
             "name": row.app_name or "every app",
             "version": max(1, row.version),
             "budget": budget,
-            "quiet_hours": [_quiet(entry) for entry in row.quiet_hours],
+            "quiet_hours": [_convert_quiet_hours(entry) for entry in row.quiet_hours],
         }
     )
 
@@ -145,7 +145,7 @@ def with_preset(stored: Mapping[str, Any], preset: str | None) -> dict[str, Any]
     return parts
 
 
-def _quiet(entry: Mapping[str, Any]) -> dict[str, Any]:
+def _convert_quiet_hours(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Convert stored quiet hours, where Monday is 1 (ISO 8601), to detection's form, where Monday is 0."""
     days = entry.get("days") or range(1, 8)
     return {"start": entry["from"], "end": entry["until"], "days": [day - 1 for day in days]}
@@ -172,12 +172,14 @@ def room_policies(
     rooms = classrooms.values_list("pk", "paused_until", "lesson_ends_at", "school__time_zone")
     ends_ms = {one: to_ms(ends_at) if ends_at else 0 for one, _, ends_at, _ in rooms}
     profiles = _profiles_in(classroom_ids, trying)
-    answered = _answered(classroom_ids, since, now)
-    enrolled, snoozed = _enrolled_and_snoozed(_places_in(classroom_ids), now)
+    answered = _muted_periods(classroom_ids, since, now)
+    enrolled, snoozed = _enrolled_and_snoozed(_current_enrollments(classroom_ids), now)
     away = {
         one: had.elsewhere for one, had in (recent or {}).items() if had.lesson_ends_ms == ends_ms.get(one)
     }
-    away |= _elsewhere({one: pupils for one, pupils in enrolled.items() if one not in away}, since, now)
+    away |= _lessons_elsewhere(
+        {one: pupils for one, pupils in enrolled.items() if one not in away}, since, now
+    )
     return {
         one: RoomPolicy(
             enrolled.get(one, frozenset()),
@@ -195,18 +197,18 @@ def room_policies(
     }
 
 
-def _places_in(classroom_ids: Collection[uuid.UUID]) -> QuerySet[Enrollment]:
+def _current_enrollments(classroom_ids: Collection[uuid.UUID]) -> QuerySet[Enrollment]:
     return Enrollment.objects.current().filter(classroom__in=classroom_ids)
 
 
-def _elsewhere(
+def _lessons_elsewhere(
     rosters: Mapping[uuid.UUID, frozenset[str]], since: dt.datetime, now: dt.datetime
 ) -> dict[uuid.UUID, dict[str, list[Stretch]]]:
     """Return, by classroom and student, the periods of the student's lessons in other classrooms."""
     if not rosters:
         return {}
     lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
-    of_pupils = Enrollment.objects.filter(student_id__in=_places_in(rosters).values("student_id"))
+    of_pupils = Enrollment.objects.filter(student_id__in=_current_enrollments(rosters).values("student_id"))
     for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since, now):
         lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
@@ -238,7 +240,7 @@ def _enrolled_and_snoozed(
     return enrolled, {one: dict(zip(who, map(to_ms, ends), strict=True)) for one, _, who, ends in rows if who}
 
 
-def _answered(
+def _muted_periods(
     classroom_ids: Collection[uuid.UUID], since: dt.datetime, now: dt.datetime
 ) -> dict[uuid.UUID, dict[str, Stretch]]:
     """Return, by classroom, the period in which each episode or class-wide card must not interrupt the teacher.
@@ -247,7 +249,7 @@ def _answered(
     (`REOPEN_AFTER`). A class-wide card is muted for the same time after any action on it, and while it is
     snoozed.
     """
-    asked = {
+    params = {
         "classrooms": list(classroom_ids),
         "verbs": AlertVerb.values,
         "since": since,
@@ -257,7 +259,7 @@ def _answered(
         "never": NEVER,
     }
     with connection.cursor() as cursor:
-        cursor.execute(_ANSWERED, asked)
+        cursor.execute(_MUTED_PERIODS, params)
         return {
             classroom_id: {name: Stretch(*moments_ms) for name, moments_ms in cards.items()}
             for classroom_id, cards in cursor.fetchall()
@@ -270,8 +272,8 @@ def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stret
     A lesson of `classroom_id` cuts short any other lesson that started before it.
     """
     found: list[Stretch] = []
-    for there, lesson in lessons:
-        if there == classroom_id:
+    for lesson_classroom_id, lesson in lessons:
+        if lesson_classroom_id == classroom_id:
             begun_ms = lesson.since_ms
             found = [one if one.until_ms <= begun_ms else Stretch(one.since_ms, begun_ms) for one in found]
         else:
@@ -300,7 +302,7 @@ def _active_for(classroom_ids: Collection[uuid.UUID]) -> QuerySet[DetectorProfil
     )
 
 
-def _by_place(rows: Iterable[DetectorProfile]) -> Places:
+def _by_scope(rows: Iterable[DetectorProfile]) -> ByScope:
     """Index profiles by classroom and app. If two have the same classroom and app, the later one wins."""
     found: dict[uuid.UUID | None, dict[str, DetectorProfile]] = {}
     for row in rows:
@@ -312,24 +314,24 @@ def _profiles_in(
     classroom_ids: Collection[uuid.UUID], trying: DetectorProfile | None
 ) -> dict[uuid.UUID | None, Profiles]:
     """Return the profiles of each classroom that has its own, and under None those of all other classrooms."""
-    places = _by_place([*_active_for(classroom_ids), *([trying] if trying else [])])
-    own = {one: _text_of(rows) for one, rows in places.items() if one}
-    common, copied = _text_of(places.get(None, {})), _copied_by(own, places)
+    places = _by_scope([*_active_for(classroom_ids), *([trying] if trying else [])])
+    own = {one: _cache_key_of(rows) for one, rows in places.items() if one}
+    common, copied = _cache_key_of(places.get(None, {})), _copied_parameters(own, places)
     return {
         one: _profiles_of(text, common, json.dumps(copied.get(one, {})))
         for one, text in (own | {None: "{}"}).items()
     }
 
 
-def _text_of(rows: ByApp) -> str:
-    told = {
+def _cache_key_of(rows: ByApp) -> str:
+    fields = {
         app_name: {name: getattr(row, name) for name in _CACHE_KEY_FIELDS} for app_name, row in rows.items()
     }
-    return json.dumps(told, default=str)
+    return json.dumps(fields, default=str)
 
 
-def _rows_in(text: str) -> ByApp:
-    return {app_name: DetectorProfile(**told) for app_name, told in json.loads(text).items()}
+def _rows_from_cache_key(text: str) -> ByApp:
+    return {app_name: DetectorProfile(**fields) for app_name, fields in json.loads(text).items()}
 
 
 @lru_cache(maxsize=CLASSES_KEPT)
@@ -340,13 +342,20 @@ def _profiles_of(own_text: str, common_text: str, copied_text: str) -> Profiles:
     requested every second, and validating a classroom's takes as long as running detection on one second of
     its lesson.
     """
-    own, common, copied = _rows_in(own_text), _rows_in(common_text), json.loads(copied_text)
-    found = {app: _usable(_holding_among(own, common, app, copied)) for app in sorted({"", *own, *common})}
+    own, common, copied = (
+        _rows_from_cache_key(own_text),
+        _rows_from_cache_key(common_text),
+        json.loads(copied_text),
+    )
+    found = {
+        app: _profile_or_default(_most_specific(own, common, app, copied))
+        for app in sorted({"", *own, *common})
+    }
     return found.pop(""), found
 
 
-def _copied_by(
-    classroom_ids: Collection[uuid.UUID], profiles: Places
+def _copied_parameters(
+    classroom_ids: Collection[uuid.UUID], profiles: ByScope
 ) -> dict[uuid.UUID | None, dict[str, Any]]:
     """Return, by classroom, the global parameters that its first profile was copied from, if now retired.
 
@@ -366,7 +375,7 @@ def _copied_by(
     return {classroom_id: parameters for classroom_id, parameters in found if parameters}
 
 
-def _holding_among(
+def _most_specific(
     here: ByApp, everywhere: ByApp, app_name: str, copied: Mapping[str, Any]
 ) -> DetectorProfile | None:
     """Return the most specific profile: classroom and app, then classroom, then app, then global.
@@ -382,13 +391,13 @@ def _holding_among(
         return of_both or of_class or of_app or of_all
     own, tuned, common = (parts_of(row.parameters if row else {}) for row in (of_class, of_app, of_all))
     layers = own, tuned, common, parts_of(copied)
-    detectors = _over(*(parts["detectors"] for parts in layers))
+    detectors = _merge_parameters(*(parts["detectors"] for parts in layers))
     both = copy(of_class)
-    both.parameters = _over(*layers) | {"detectors": detectors}
+    both.parameters = _merge_parameters(*layers) | {"detectors": detectors}
     return both
 
 
-def _over(
+def _merge_parameters(
     own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any], copied: Mapping[str, Any]
 ) -> dict[str, Any]:
     """Merge parameters: start from the app's (`tuned`) and apply the entries that the classroom (`own`) changed.
@@ -405,7 +414,7 @@ def _over(
     return kept | {name: value for name, value in own.items() if name in changed}
 
 
-def _usable(row: DetectorProfile | None) -> Profile:
+def _profile_or_default(row: DetectorProfile | None) -> Profile:
     """Return the profile of `row`, or the defaults if it is None or invalid. An invalid row is logged.
 
     Forms reject invalid rows, but one can come from a restored backup or from detectors that had other
@@ -420,12 +429,12 @@ def _usable(row: DetectorProfile | None) -> Profile:
         return DEFAULT
 
 
-def holding(classroom: Classroom | None, app_name: str) -> DetectorProfile:
+def effective_profile(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """Return the profile that applies to this classroom and app, or an unsaved one with the defaults."""
-    profiles = _by_place(_active_for([classroom.pk] if classroom else []))
-    copied = _copied_by([classroom.pk], profiles).get(classroom.pk, {}) if classroom else {}
+    profiles = _by_scope(_active_for([classroom.pk] if classroom else []))
+    copied = _copied_parameters([classroom.pk], profiles).get(classroom.pk, {}) if classroom else {}
     own = profiles.get(classroom.pk, {}) if classroom else {}
-    return _holding_among(own, profiles.get(None, {}), app_name, copied) or DetectorProfile()
+    return _most_specific(own, profiles.get(None, {}), app_name, copied) or DetectorProfile()
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:
@@ -460,7 +469,7 @@ def quiet_until(profile: DetectorProfile | None, time_zone: str, now: dt.datetim
     ends = [
         _next_at(entry["until"], local)
         for entry in profile.quiet_hours
-        if is_quiet(to_ms(now), (QuietHours(**_quiet(entry)),), offset)
+        if is_quiet(to_ms(now), (QuietHours(**_convert_quiet_hours(entry)),), offset)
     ]
     return max(ends).astimezone(dt.UTC) if ends else None
 

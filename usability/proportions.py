@@ -68,12 +68,12 @@ def gap(before: Share, after: Share) -> Gap | None:
 
     The interval is built from the two Wilson intervals (Newcombe 1998, method 10).
     """
-    one, other = after.interval(), before.interval()
-    if one is None or other is None or after.value is None or before.value is None:
+    after_interval, before_interval = after.interval(), before.interval()
+    if after_interval is None or before_interval is None or after.value is None or before.value is None:
         return None
     value = after.value - before.value
-    low = value - sqrt((after.value - one[0]) ** 2 + (other[1] - before.value) ** 2)
-    high = value + sqrt((one[1] - after.value) ** 2 + (before.value - other[0]) ** 2)
+    low = value - sqrt((after.value - after_interval[0]) ** 2 + (before_interval[1] - before.value) ** 2)
+    high = value + sqrt((after_interval[1] - after.value) ** 2 + (before.value - before_interval[0]) ** 2)
     return Gap(value, max(-1.0, low), min(1.0, high))
 
 
@@ -104,7 +104,7 @@ def pooled(parts: Sequence[Share]) -> Share:
     # The fallback for zero variance between parts. Equal proportions strictly between 0 and 1 show no
     # correlation, so every answer counts. At 0 or 1 the correlation cannot be estimated, so each part counts
     # once.
-    unlike = total if 0 < share < 1 else size
-    worth = share * (1 - share) / between if between > 0 else unlike
-    n = int(min(total, max(size, worth)))
+    fallback_n = total if 0 < share < 1 else size
+    effective_n = share * (1 - share) / between if between > 0 else fallback_n
+    n = int(min(total, max(size, effective_n)))
     return Share(share * n, n)

@@ -97,8 +97,8 @@ class StudentQuerySet(models.QuerySet):
         Existing students are unchanged. They are filtered out before the INSERT, which would otherwise block
         on rows that a roster import is updating.
         """
-        there = self.filter(student_id__in=apps).values_list("student_id", flat=True)
-        missing = sorted(apps.keys() - set(there))
+        existing = self.filter(student_id__in=apps).values_list("student_id", flat=True)
+        missing = sorted(apps.keys() - set(existing))
         rows = [self.model(student_id=name, first_seen_app=apps[name]) for name in missing]
         self.bulk_create(rows, ignore_conflicts=True)
 

@@ -109,7 +109,7 @@ def play(
         wait_ms = due_ms - clock_ms()
         if wait_ms > 0:
             sleep(wait_ms / 1000)
-        answer = _sent(metrics, post=post, clock_ms=clock_ms, sleep=sleep, tally=tally)
+        answer = _send_with_retries(metrics, post=post, clock_ms=clock_ms, sleep=sleep, tally=tally)
         tally.batches += 1
         tally.accepted += answer.body.get("accepted", 0)
         tally.rejected += len(answer.body.get("rejected", ()))
@@ -121,7 +121,7 @@ def rfc3339(at_ms: int) -> str:
     return (_EPOCH + timedelta(milliseconds=at_ms)).isoformat(timespec="milliseconds") + "Z"
 
 
-def _sent(
+def _send_with_retries(
     metrics: list[Metric],
     *,
     post: Post,

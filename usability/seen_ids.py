@@ -50,11 +50,11 @@ class SeenIds:
         is_known = self.since(since).__contains__
         # Nearly all strings hold only a few ids. Joining them avoids a setup cost per string that would
         # exceed the cost of scanning it.
-        short = b"".join(one for one in series if len(one) <= most * ID_BYTES)
+        short = b"".join(joined for joined in series if len(joined) <= most * ID_BYTES)
         unknown = list(filterfalse(is_known, _ids_in(short)))
-        for one in series:
-            if len(one) > most * ID_BYTES:
-                unknown += islice(filterfalse(is_known, _ids_in(one)), most)
+        for joined in series:
+            if len(joined) > most * ID_BYTES:
+                unknown += islice(filterfalse(is_known, _ids_in(joined)), most)
         return unknown
 
     def pack(self, *, oldest: dt.datetime, newest: dt.datetime) -> None:

@@ -77,8 +77,8 @@ def take_snapshot(
         raise ValueError(f"the window must end after it begins ({window_start}), but ends at {window_end}")
     pupils = pupils_of(classroom.pk)
     totals = totals_of(pupils, since=window_start, until=window_end, app_name=app_name, within=[classroom.pk])
-    here = Q(Q(classroom=classroom) | Q(classroom=None), student_id__in=pupils, app_name=app_name)
-    worst = _worst_severities(here, window_start, window_end)
+    scope = Q(Q(classroom=classroom) | Q(classroom=None), student_id__in=pupils, app_name=app_name)
+    worst = _worst_severities(scope, window_start, window_end)
     present = totals.pupils.union(worst)
     row = ClassroomMetricsSnapshot(
         classroom=classroom,
@@ -89,7 +89,7 @@ def take_snapshot(
         active_count=totals.active,
         struggling_student_count=len(worst),
         average_frustration_level=sum(worst.values()) / len(present) if present else None,
-        average_satisfaction_rating=_average_rating(here, window_start, window_end),
+        average_satisfaction_rating=_average_rating(scope, window_start, window_end),
         error_rate=totals.error_rate,
         correction_rate=totals.correction_share,
         hint_rate=totals.hint_rate,
@@ -135,10 +135,10 @@ def take_due(
     for classroom in Classroom.objects.filter(pk__in=list(classroom_ids)).order_by("pk"):
         for after in [dt.timedelta()] if classroom.pk in behind else [AGAIN_AFTER, dt.timedelta()]:
             begin, end = window_before(now - after)
-            there = classroom.snapshots.filter(
+            existing = classroom.snapshots.filter(
                 window_start=begin, window_end=end, updated_at__gte=end + after
             )
-            if there.watched().exists():
+            if existing.watched().exists():
                 continue
             if windows := sorted(_windows_used(classroom, begin, end)):
                 # All or nothing, because one app's snapshot marks the whole window as taken.
@@ -161,10 +161,10 @@ def take_missed(classroom_ids: Collection[uuid.UUID], *, before: dt.datetime, no
     is_final = Q(updated_at__range=(F("window_end") + AGAIN_AFTER, before))
     taken = 0
     for classroom in Classroom.objects.filter(pk__in=classroom_ids).order_by("pk"):
-        there = classroom.snapshots.filter(
+        existing = classroom.snapshots.filter(
             is_final | Q(snapshot_data__has_key="is_imported"), window_start__gte=begin
         )
-        kept = map(Window._make, there.values_list("classroom_id", "app_name", "window_start"))
+        kept = map(Window._make, existing.values_list("classroom_id", "app_name", "window_start"))
         for _, app_name, start in sorted(_windows_used(classroom, begin, end).difference(kept)):
             take_snapshot(classroom, app_name, start, start + WINDOW)
             taken += 1
@@ -179,8 +179,8 @@ def take_imported(windows: Collection[Window]) -> None:
     classrooms = Classroom.objects.in_bulk({window.classroom_id for window in windows})
     for classroom_id, app_name, start in sorted(windows):
         classroom = classrooms[classroom_id]
-        there = classroom.snapshots.filter(app_name=app_name, window_start=start)
-        if not there.watched().exists():
+        existing = classroom.snapshots.filter(app_name=app_name, window_start=start)
+        if not existing.watched().exists():
             take_snapshot(classroom, app_name, start, start + WINDOW, is_imported=True)
 
 
@@ -201,12 +201,12 @@ def _windows_used(classroom: Classroom, begin: dt.datetime, end: dt.datetime) ->
         return {Window(classroom.pk, *row) for row in cursor.fetchall()}
 
 
-def _worst_severities(here: Q, begin: dt.datetime, end: dt.datetime) -> dict[str, int]:
+def _worst_severities(scope: Q, begin: dt.datetime, end: dt.datetime) -> dict[str, int]:
     """Return the rank of the worst severity of each student who had an open event in the window."""
     events = FrustrationEvent.objects.filter(
         Q(ended_at__isnull=True) | Q(ended_at__gt=begin),
         Q(resolved_at__isnull=True) | Q(resolved_at__gt=begin),
-        here,
+        scope,
         detected_at__lt=end,
         detected_at__gte=begin - dt.timedelta(days=1),
     ).without_reference()
@@ -216,8 +216,8 @@ def _worst_severities(here: Q, begin: dt.datetime, end: dt.datetime) -> dict[str
     return worst
 
 
-def _average_rating(here: Q, begin: dt.datetime, end: dt.datetime) -> float | None:
-    rows = SatisfactionRating.objects.filter(here, created_at__gte=begin, created_at__lt=end)
+def _average_rating(scope: Q, begin: dt.datetime, end: dt.datetime) -> float | None:
+    rows = SatisfactionRating.objects.filter(scope, created_at__gte=begin, created_at__lt=end)
     return rows.aggregate(mean=Avg("rating"))["mean"]
 
 

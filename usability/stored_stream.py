@@ -101,7 +101,7 @@ class StreamReader:
                 for partition in sorted(new):
                     self._positions[partition] = self._end_of(partition)
             except (RedisError, OSError) as error:
-                self._lose(error)
+                self._handle_connection_loss(error)
 
     def read(self, block_ms: int) -> list[StreamRow]:
         """Return the new rows, waiting up to `block_ms` for the first. Returns nothing while Redis is down."""
@@ -119,10 +119,10 @@ class StreamReader:
                 rows += more
             self._probe()
         except (RedisError, OSError) as error:
-            self._lose(error)
+            self._handle_connection_loss(error)
         return rows
 
-    def go_back(self, now: dt.datetime) -> None:
+    def rewind_recreated(self, now: dt.datetime) -> None:
         """Rewind to the start of any stream that was recreated with ids below the current position.
 
         Stream ids come from Redis's clock. If that clock is set back, the ids stay ahead of it until the
@@ -134,7 +134,7 @@ class StreamReader:
                 if self.is_up and ahead_ms < ms_of(position) > ms_of(self._end_of(partition)):
                     self._positions[partition] = "0-0"
         except (RedisError, OSError) as error:
-            self._lose(error)
+            self._handle_connection_loss(error)
 
     def close(self) -> None:
         """Close the connection."""
@@ -188,7 +188,7 @@ class StreamReader:
             # Resume at the current end. A sweep will find the rows that arrived while disconnected.
             self._positions = {partition: self._end_of(partition) for partition in self._positions}
         except (RedisError, OSError) as error:
-            self._lose(error)
+            self._handle_connection_loss(error)
             return False
         self.is_up, self.has_gap = True, True
         STREAM_UP.set(1)
@@ -209,7 +209,7 @@ class StreamReader:
         newest: Any = self._client.xrevrange(key_of(partition), count=1)  # Any, as in `_read_page`
         return newest[0][0].decode() if newest else "0-0"
 
-    def _lose(self, error: Exception) -> None:
+    def _handle_connection_loss(self, error: Exception) -> None:
         is_first_try = self._retry_at_s == float("-inf")
         if self.is_up or is_first_try:
             # The error text distinguishes a bad certificate from a wrong port. It is safe to log, because a
@@ -246,7 +246,7 @@ class StoredStream:
         self._reader = StreamReader(redis_url, monotonic_s)
         self._monotonic_s = monotonic_s
         self._sweeper = sweeper
-        self._under_way: _Sweep | None = None
+        self._running_sweep: _Sweep | None = None
         self._floods = floods.FloodLimiter()
         self._seen = SeenIds()
         self._packed_at_s = float("-inf")
@@ -262,7 +262,7 @@ class StoredStream:
         self._reader.follow(partitions)
         if not partitions:
             # Reset, so that no later sweep has to reach back to this point, however long ago it is by then.
-            self.settled = self._under_way = None
+            self.settled = self._running_sweep = None
 
     def sweep_from(self, moment: dt.datetime) -> None:
         """Make the next read sweep the table, reaching back at least to rows received at `moment`."""
@@ -274,7 +274,7 @@ class StoredStream:
 
         The most recent of them also count towards the flood limit.
         """
-        self._floods.pass_time(self._monotonic_s())
+        self._floods.advance(self._monotonic_s())
         lately_ms = (now.timestamp() - floods.WINDOW_S) * 1000
         new = [row for row in rows if row.id not in self._seen.slice_of(row.id)]
         for row in new:
@@ -303,12 +303,12 @@ class StoredStream:
             # Discard this read, or the entries still in the stream would overtake those it has dropped.
             self._is_missing_rows = True
             return []
-        self._floods.pass_time(at_s)
-        rows = self._fresh(_of_classes(streamed, classroom_ids))
+        self._floods.advance(at_s)
+        rows = self._keep_unseen(_of_classes(streamed, classroom_ids))
         READ.labels("stream").inc(len(rows))
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
-        rows += self._from_rows(classroom_ids, now, at_s, waited_s=waited_s)
+        rows += self._read_from_table(classroom_ids, now, at_s, waited_s=waited_s)
         # A read sees rows that arrive while it blocks on the stream, but not those that arrive while the
         # process is paused or between two polls.
         seen_s = min(waited_s, block_ms / 1000) if self._reader.is_up else self._polled_at_s - at_s
@@ -322,7 +322,7 @@ class StoredStream:
         """Close the connection to Redis."""
         self._reader.close()
 
-    def _from_rows(
+    def _read_from_table(
         self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, waited_s: float
     ) -> list[StreamRow]:
         """Return rows that the stream missed, if a sweep or poll is due.
@@ -331,16 +331,18 @@ class StoredStream:
         """
         is_due = at_s - self._swept_at_s >= SWEEP_EVERY_S
         if is_due:
-            self._reader.go_back(now)
+            self._reader.rewind_recreated(now)
         if self._is_missing_rows or (is_due and self._sweeper is None):
-            self._under_way, self._swept_at_s, self._polled_at_s = None, at_s, at_s
+            self._running_sweep, self._swept_at_s, self._polled_at_s = None, at_s, at_s
             since, until = self._unsettled_since(now), now + dt.timedelta(seconds=waited_s)
-            rows = self._fresh_among(self._search(classroom_ids, since, until)(), classroom_ids, since)
+            rows = self._fetch_unseen(self._search(classroom_ids, since, until)(), classroom_ids, since)
             self.settled, self._is_missing_rows = now - SETTLE, False
             return rows
-        return self._swept(classroom_ids, now, at_s, is_due=is_due) + self._polled(classroom_ids, now, at_s)
+        return self._sweep_in_background(classroom_ids, now, at_s, is_due=is_due) + self._poll(
+            classroom_ids, now, at_s
+        )
 
-    def _swept(
+    def _sweep_in_background(
         self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, is_due: bool
     ) -> list[StreamRow]:
         """Return the rows that the background sweep found, once it is done.
@@ -349,19 +351,19 @@ class StoredStream:
         """
         # Wait for a sweep that is still running when the next is due. Otherwise a room's clock could get
         # further past a missed row than a successor looks back from the checkpoint.
-        if (sweep := self._under_way) and (is_due or sweep.found.done()):
-            self._under_way = None
-            rows = self._fresh_among(sweep.found.result(), classroom_ids, sweep.since)
+        if (sweep := self._running_sweep) and (is_due or sweep.found.done()):
+            self._running_sweep = None
+            rows = self._fetch_unseen(sweep.found.result(), classroom_ids, sweep.since)
             self.settled = sweep.until - SETTLE
             return rows
         if is_due:
-            assert self._sweeper is not None  # without one, `_from_rows` does the sweep itself
+            assert self._sweeper is not None  # without one, `_read_from_table` does the sweep itself
             self._swept_at_s, since = at_s, self._unsettled_since(now)
             found = self._sweeper.submit(run_and_release_connection, self._search(classroom_ids, since, now))
-            self._under_way = _Sweep(found, since, now)
+            self._running_sweep = _Sweep(found, since, now)
         return []
 
-    def _polled(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
+    def _poll(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
         """While the stream is down, return the rows received since the last poll."""
         if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
             return []
@@ -369,7 +371,7 @@ class StoredStream:
         # late for detection.
         polled_at = now - dt.timedelta(seconds=at_s - self._polled_at_s)
         self._polled_at_s, since = at_s, max(polled_at - POLL_BACK, self._unsettled_since(now))
-        return self._fresh_among(self._search(classroom_ids, since, now)(), classroom_ids, since)
+        return self._fetch_unseen(self._search(classroom_ids, since, now)(), classroom_ids, since)
 
     def _unsettled_since(self, now: dt.datetime) -> dt.datetime:
         """Return the time before which every row was visible at the last sweep.
@@ -389,24 +391,24 @@ class StoredStream:
             since=since,
             until=until,
             at_oldest=since - OLDEST_THAT_COUNTS,
-            without=list(self._floods.passed_over),
+            without=list(self._floods.skipped),
         )
 
-    def _fresh_among(
+    def _fetch_unseen(
         self, found: Found, classroom_ids: Collection[uuid.UUID], since: dt.datetime
     ) -> list[StreamRow]:
         """Fetch the rows of the few ids in `found` that are unseen, keeping those of the classrooms still wanted."""
         # A seen row whose id is older than its receipt time is reported as unknown here. It is fetched, and
-        # `_fresh` then filters it out.
+        # `_keep_unseen` then filters it out.
         unknown = self._seen.unknown_in(found, since=since, most=floods.ROWS_A_WINDOW)
         stored = rows_with_ids(
             [uuid.UUID(bytes=key) for key in unknown], at_oldest=since - OLDEST_THAT_COUNTS
         )
-        rows = self._fresh(_of_classes(stored, classroom_ids))
+        rows = self._keep_unseen(_of_classes(stored, classroom_ids))
         READ.labels("rows").inc(len(rows))
         return rows
 
-    def _fresh(self, rows: Iterable[StreamRow]) -> list[StreamRow]:
+    def _keep_unseen(self, rows: Iterable[StreamRow]) -> list[StreamRow]:
         fresh = []
         for row in rows:
             seen = self._seen.slice_of(row.id)

@@ -70,11 +70,11 @@ async def _no_site(*_: Any) -> None:
     raise AssertionError("ingest asks nothing of the rest of the site")
 
 
-async def sent(ingest: endpoint.Ingest, body: Any, **more: Any) -> HotResponse:
+async def send_batch(ingest: endpoint.Ingest, body: Any, **more: Any) -> HotResponse:
     return await ingest.take(request(body, **more))
 
 
-def stored_of(student_ids: Collection[str]) -> list[StreamRow]:
+def stored_rows_of(student_ids: Collection[str]) -> list[StreamRow]:
     """Return these students' rows as detection reads them, ordered by event time."""
     ids = UsabilityMetric.objects.filter(student_id__in=student_ids).values_list("id", flat=True)
     rows = rows_with_ids(ids, at_oldest=dt.datetime.fromtimestamp(0, dt.UTC))

@@ -19,7 +19,7 @@ from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
 from gaia_site.problems import Problem
-from tests.ingest.senders import app_key, metric, request, sent
+from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import until
 from tests.relay import Relay
 from usability import partitions
@@ -73,11 +73,11 @@ async def test_consecutive_student_requests_share_one_commit(
         Ingest(_conninfo(), None),
         replace(app_key("maths", student_id="stu-0001"), kind="student"),
     )
-    await sent(ingest, metric(), principal=pupil)
+    await send_batch(ingest, metric(), principal=pupil)
     waiting = []
     for _ in range(3):
-        waiting.append(asyncio.create_task(sent(ingest, metric(metric_value=7), principal=pupil)))
-        await sent(ingest, metric())  # an app's server does not wait for the ticker
+        waiting.append(asyncio.create_task(send_batch(ingest, metric(metric_value=7), principal=pupil)))
+        await send_batch(ingest, metric())  # an app's server does not wait for the ticker
 
     ingest._pupils._tick(ingest._pupils._coming)
     await asyncio.gather(*waiting)
@@ -129,9 +129,9 @@ def test_django_connection_has_its_own_application_name_so_ingest_never_kills_it
 
 
 async def test_batch_is_not_acknowledged_before_it_is_committed(ingest: Ingest) -> None:
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
     with locked_table():
-        waiting = asyncio.create_task(sent(ingest, metric()))
+        waiting = asyncio.create_task(send_batch(ingest, metric()))
         done, _ = await asyncio.wait({waiting}, timeout=0.3)
         assert not done
     assert (await waiting).status == 202
@@ -146,7 +146,7 @@ async def test_decoded_metrics_are_freed_while_the_batch_waits_for_its_commit(
     monkeypatch.setattr("usability.ingest.endpoint.decode_body", lambda *_, **__: decoded)
 
     with locked_table():
-        waiting = asyncio.create_task(sent(ingest, metric()))
+        waiting = asyncio.create_task(send_batch(ingest, metric()))
         await until(lambda: not decoded.metrics)
 
     assert ((await waiting).body["accepted"], await count()) == (1, 1)
@@ -179,7 +179,8 @@ async def test_missing_daily_partition_is_created_on_ingest(ingest: Ingest) -> N
     await forget_days()
 
     answers = await asyncio.gather(
-        sent(ingest, metric()), sent(ingest, {"batch_id": str(uuid7()), "metrics": [metric(), metric()]})
+        send_batch(ingest, metric()),
+        send_batch(ingest, {"batch_id": str(uuid7()), "metrics": [metric(), metric()]}),
     )
 
     assert [answer.status for answer in answers] == [202, 202]
@@ -197,10 +198,10 @@ async def test_ingest_is_503_while_the_missing_partition_cannot_be_created(
     with psycopg.connect(_conninfo()) as reader:
         reader.execute("SELECT count(*) FROM usability_metrics")
         with pytest.raises(Problem) as refused:
-            await sent(ingest, metric())
+            await send_batch(ingest, metric())
 
     assert refused.value.status == 503
-    assert (await sent(ingest, metric())).status == 202
+    assert (await send_batch(ingest, metric())).status == 202
 
 
 async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.WriteBuffer) -> None:
@@ -270,12 +271,12 @@ async def test_key_repeated_within_a_group_is_compared_with_the_stored_body(
 async def test_full_buffer_answers_503_and_loses_no_acknowledged_batch(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
     monkeypatch.setattr(buffer, "WAITING_BYTES_LIMIT", 40_000)
     with locked_table():
         tasks = []
         for _ in range(30):
-            tasks.append(asyncio.create_task(sent(ingest, [metric()] * 3)))
+            tasks.append(asyncio.create_task(send_batch(ingest, [metric()] * 3)))
             await asyncio.sleep(0.005)
         await until(lambda: any(task.done() for task in tasks))
     answers = await asyncio.gather(*tasks, return_exceptions=True)
@@ -356,7 +357,7 @@ async def test_role_that_may_not_terminate_backends_can_still_store(stored: None
 
 
 async def test_buffer_reconnects_after_its_connections_are_terminated(ingest: Ingest) -> None:
-    await asyncio.gather(*(sent(ingest, metric()) for _ in range(4)))
+    await asyncio.gather(*(send_batch(ingest, metric()) for _ in range(4)))
     await until(lambda: not end_connections())
 
     answers = [await answer_of(ingest, {"metrics": [metric()]}) for _ in range(4)]
@@ -453,15 +454,15 @@ async def test_retried_batches_are_stored_once_while_connections_are_killed(
 
 
 async def test_cancelled_request_stores_all_of_its_batch_or_none(ingest: Ingest) -> None:
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
     blocked = "SELECT FROM pg_locks WHERE NOT granted AND relation = 'usability_metrics'::regclass"
     with locked_table(), psycopg.connect(_conninfo(), autocommit=True) as asking:
-        leaving = asyncio.create_task(sent(ingest, [metric()] * 5))
+        leaving = asyncio.create_task(send_batch(ingest, [metric()] * 5))
         await until(lambda: asking.execute(blocked).fetchall())
         leaving.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await leaving
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
     await ingest.close()
 
     assert await count() in (2, 7)
@@ -530,6 +531,6 @@ async def test_receipt_time_is_taken_after_the_roster_lookup(
         learned_at.append(dt.datetime.now(tz=dt.UTC))
 
     monkeypatch.setattr(ingest, "_look_up_classrooms", noting)
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
 
     assert (await UsabilityMetric.objects.aget()).received_at >= learned_at[0]

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from gaia_site.problems import Problem
-from tests.ingest.senders import app_key, metric, sent
+from tests.ingest.senders import app_key, metric, send_batch
 from usability.ingest import endpoint
 from usability.ingest.endpoint import Ingest
 from usability.models import UsabilityMetric
@@ -34,11 +34,13 @@ def backlog() -> list[dict[str, Any]]:
 
 
 async def test_help_request_does_not_wait_for_the_ticker(ingest: Ingest, page: dict[str, Any]) -> None:
-    await sent(ingest, metric(), **page)
+    await send_batch(ingest, metric(), **page)
     ingest._pupils._every_s = 3600
-    routine = asyncio.create_task(sent(ingest, metric(), **page))
+    routine = asyncio.create_task(send_batch(ingest, metric(), **page))
 
-    await asyncio.wait_for(sent(ingest, metric(metric_type="help_request", metric_value=1), **page), SOON_S)
+    await asyncio.wait_for(
+        send_batch(ingest, metric(metric_type="help_request", metric_value=1), **page), SOON_S
+    )
 
     assert routine.cancel(), "the routine batch should still be waiting"
 
@@ -47,8 +49,11 @@ async def test_backlog_queue_does_not_delay_small_batches_or_app_servers(
     ingest: Ingest, page: dict[str, Any]
 ) -> None:
     async with ingest._backlogs._turn:
-        kept = asyncio.create_task(sent(ingest, backlog(), **page))
-        of_now, of_a_server = sent(ingest, [metric()] * 10, **page), sent(ingest, [metric()] * 500)
+        kept = asyncio.create_task(send_batch(ingest, backlog(), **page))
+        of_now, of_a_server = (
+            send_batch(ingest, [metric()] * 10, **page),
+            send_batch(ingest, [metric()] * 500),
+        )
 
         await asyncio.wait_for(asyncio.gather(of_now, of_a_server), SOON_S)
 
@@ -61,8 +66,8 @@ async def test_queueing_delays_the_receipt_time_but_not_the_event_time(
 ) -> None:
     """Otherwise batches with different waits would seem to overlap, and detection skips what is out of order."""
     async with ingest._backlogs._turn:
-        kept = asyncio.create_task(sent(ingest, backlog(), **page))
-        await sent(ingest, metric())
+        kept = asyncio.create_task(send_batch(ingest, backlog(), **page))
+        await send_batch(ingest, metric())
         waited_until = dt.datetime.now(tz=dt.UTC)
     await kept
 
@@ -77,7 +82,7 @@ async def test_backlog_that_waits_too_long_is_503_with_retry_after(
 
     async with ingest._backlogs._turn:
         with pytest.raises(Problem) as refused:
-            await sent(ingest, backlog(), **page)
+            await send_batch(ingest, backlog(), **page)
 
     assert (refused.value.status, refused.value.retry_after_s) == (503, 2)
     assert not await UsabilityMetric.objects.aexists()

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.ingest.senders import app_key, metric, sent
+from tests.ingest.senders import app_key, metric, send_batch
 from usability.ingest import decode
 from usability.ingest.endpoint import Ingest
 from usability.models import App, IngestBatch, UsabilityMetric
@@ -39,10 +39,10 @@ async def test_replay_does_not_report_a_metric_as_accepted_that_was_never_stored
 ) -> None:
     one = metric(metric_type="drag")
     body = {"single": one, "list": [one], "envelope": {"batch_id": "b-1", "metrics": [one]}}[shape]
-    first = await sent(ingest, body, **sender("k-1"))
+    first = await send_batch(ingest, body, **sender("k-1"))
     await register(ingest, "drag")
 
-    again = await sent(ingest, body, **sender("k-1"))
+    again = await send_batch(ingest, body, **sender("k-1"))
 
     assert first.body["accepted"] == 0
     assert again.body == first.body
@@ -53,7 +53,7 @@ async def test_replay_does_not_report_a_metric_as_accepted_that_was_never_stored
 async def test_replay_of_a_mixed_batch_keeps_its_first_rejections_after_rules_change(
     ingest: Ingest, monkeypatch: pytest.MonkeyPatch, batch_id: str | None, key: str | None
 ) -> None:
-    await sent(ingest, metric(metric_type="help_request", metric_value=1))
+    await send_batch(ingest, metric(metric_type="help_request", metric_value=1))
     await register(ingest, "drop")
     metrics = [
         metric(),
@@ -65,11 +65,11 @@ async def test_replay_of_a_mixed_batch_keeps_its_first_rejections_after_rules_ch
         metric(secret="x"),
     ]
     body = {"batch_id": batch_id, "metrics": metrics}
-    first = await sent(ingest, body, **sender(key))
+    first = await send_batch(ingest, body, **sender(key))
     await register(ingest, "drag")
     monkeypatch.setattr(decode, "TIMESTAMP_AFTER_RECEIPT", dt.timedelta(minutes=15))
 
-    again = await sent(ingest, body, **sender(key))
+    again = await send_batch(ingest, body, **sender(key))
 
     assert first.body["accepted"] == 2
     assert again.body == first.body | {"duplicate": key is None}
@@ -83,10 +83,10 @@ async def test_replay_of_a_stored_batch_is_still_accepted_once_it_is_too_old(
 ) -> None:
     asking = metric(metric_type="help_request", metric_value=1, timestamp=from_now(minutes=-2))
     body = {"batch_id": batch_id, "metrics": [asking]}
-    first = await sent(ingest, body, **sender(key))
+    first = await send_batch(ingest, body, **sender(key))
     monkeypatch.setattr(decode, "TIMESTAMP_BEFORE_RECEIPT", dt.timedelta(minutes=1))
 
-    again = await sent(ingest, body, **sender(key))
+    again = await send_batch(ingest, body, **sender(key))
 
     assert (first.body["accepted"], len(first.body["help_requests"])) == (1, 1)
     assert again.body == first.body | {"duplicate": key is None}

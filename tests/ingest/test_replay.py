@@ -24,7 +24,7 @@ from django.db import connection
 from django.utils import timezone
 
 from tests.detection.test_evaluation import SHARED, plain_groups
-from tests.ingest.senders import app_key, sent, stored_of
+from tests.ingest.senders import app_key, send_batch, stored_rows_of
 from usability import snapshots
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
@@ -67,7 +67,7 @@ def recording(path: Path = OURS, **options: Any) -> list[Any]:
 
 
 def observations(student_ids: list[str]) -> list[Any]:
-    return [observation_of(row) for row in stored_of(student_ids)]
+    return [observation_of(row) for row in stored_rows_of(student_ids)]
 
 
 # Loading a recording
@@ -222,7 +222,7 @@ async def test_recording_played_through_ingest_is_stored_with_its_intervals(inge
     loop, key = asyncio.get_running_loop(), app_key()
 
     def post(body: dict[str, Any]) -> Answer:
-        answer = asyncio.run_coroutine_threadsafe(sent(ingest, body, principal=key), loop).result(20)
+        answer = asyncio.run_coroutine_threadsafe(send_batch(ingest, body, principal=key), loop).result(20)
         return Answer(answer.status, answer.body)
 
     timed = recording(students=3)

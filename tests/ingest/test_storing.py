@@ -13,7 +13,7 @@ from uuid_utils.compat import uuid7
 
 from gaia_site.hot import HotResponse
 from gaia_site.problems import Problem
-from tests.ingest.senders import app_key, metric, sent
+from tests.ingest.senders import app_key, metric, send_batch
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.health import CLICKS_A_METRIC
 from usability.models import (
@@ -49,7 +49,7 @@ async def test_acknowledged_metric_is_stored_with_every_field(ingest: Ingest) ->
     at = dt.datetime.now(tz=dt.UTC) - dt.timedelta(seconds=30)
     details = {"item": "fractions/7", "correct": True, "attempt": 2, "sdk": "1.2.0"}
 
-    answer = await sent(
+    answer = await send_batch(
         ingest, metric(metric_type="answer", metric_value=1, timestamp=at.isoformat(), metadata=details)
     )
 
@@ -67,7 +67,7 @@ async def test_acknowledged_metric_is_stored_with_every_field(ingest: Ingest) ->
 
 
 async def test_a_stored_metric_is_found_by_its_id(ingest: Ingest) -> None:
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
     (row,) = await rows()
 
     found = await sync_to_async(UsabilityMetric.objects.with_id)(row.id)
@@ -76,7 +76,7 @@ async def test_a_stored_metric_is_found_by_its_id(ingest: Ingest) -> None:
 
 
 async def test_valid_metrics_of_a_mixed_batch_are_stored(ingest: Ingest) -> None:
-    answer = await sent(ingest, [metric(), metric(metric_type="nonsense"), metric(student_id="stu-2")])
+    answer = await send_batch(ingest, [metric(), metric(metric_type="nonsense"), metric(student_id="stu-2")])
 
     assert answer.body["accepted"] == 2
     assert [(r["index"], r["loc"]) for r in answer.body["rejected"]] == [(1, ["body", 1, "metric_type"])]
@@ -85,7 +85,7 @@ async def test_valid_metrics_of_a_mixed_batch_are_stored(ingest: Ingest) -> None
 
 async def test_ids_preserve_the_order_of_a_batch(ingest: Ingest) -> None:
     moment = dt.datetime.now(tz=dt.UTC).isoformat()
-    await sent(ingest, [metric(metric_value=n, timestamp=moment) for n in range(200)])
+    await send_batch(ingest, [metric(metric_value=n, timestamp=moment) for n in range(200)])
 
     assert [row.metric_value for row in await rows()] == list(range(200))
 
@@ -94,8 +94,8 @@ async def test_duplicate_batch_id_is_acknowledged_and_not_stored_again(ingest: I
     caller = app_key("maths")
     batch = {"batch_id": "b-1", "metrics": [metric(), metric()]}
 
-    first = await sent(ingest, batch, principal=caller)
-    second = await sent(ingest, batch, principal=caller)
+    first = await send_batch(ingest, batch, principal=caller)
+    second = await send_batch(ingest, batch, principal=caller)
 
     assert (first.body["duplicate"], second.body["duplicate"]) == (False, True)
     assert second.body["accepted"] == 2
@@ -108,7 +108,7 @@ async def test_concurrent_copies_of_a_batch_are_stored_once(ingest: Ingest, sett
     batch = {"batch_id": f"b-{uuid7()}", "metrics": [metric(metric_value=n) for n in range(5)]}
 
     answers = await asyncio.gather(
-        *(sent((ingest, other)[n % 2], batch, principal=caller) for n in range(20))
+        *(send_batch((ingest, other)[n % 2], batch, principal=caller) for n in range(20))
     )
     await other.close()
 
@@ -119,7 +119,7 @@ async def test_concurrent_copies_of_a_batch_are_stored_once(ingest: Ingest, sett
 async def test_batch_ids_are_scoped_per_app(ingest: Ingest) -> None:
     for app_name in ("maths", "piano"):
         batch = {"batch_id": "b-1", "metrics": [metric(app_name=app_name)]}
-        answer = await sent(ingest, batch, principal=app_key(app_name))
+        answer = await send_batch(ingest, batch, principal=app_key(app_name))
         assert answer.body["duplicate"] is False
 
     assert len(await rows()) == 2
@@ -135,9 +135,9 @@ async def test_batch_ids_and_idempotency_keys_are_scoped_per_student_and_appless
     for caller in callers:
         body, named = {"metrics": [metric(student_id=caller.student_id or "cleo")]}, {name: "b-1"}
         if name == "batch_id":
-            await sent(ingest, body | named, principal=caller)
+            await send_batch(ingest, body | named, principal=caller)
         else:
-            await sent(ingest, body, principal=caller, **named)
+            await send_batch(ingest, body, principal=caller, **named)
 
     assert len(await rows()) == len(callers)
 
@@ -146,8 +146,8 @@ async def test_repeated_idempotency_key_replays_the_first_response(ingest: Inges
     caller = app_key("maths")
     body = [metric()]
 
-    first = await sent(ingest, body, principal=caller, idempotency_key="once")
-    second = await sent(ingest, body, principal=caller, idempotency_key="once")
+    first = await send_batch(ingest, body, principal=caller, idempotency_key="once")
+    second = await send_batch(ingest, body, principal=caller, idempotency_key="once")
 
     assert first.body == second.body
     assert second.headers["Idempotent-Replayed"] == "true"
@@ -157,17 +157,17 @@ async def test_repeated_idempotency_key_replays_the_first_response(ingest: Inges
 
 async def test_an_idempotency_key_with_another_body_is_refused(ingest: Ingest) -> None:
     caller = app_key("maths")
-    await sent(ingest, [metric()], principal=caller, idempotency_key="once")
+    await send_batch(ingest, [metric()], principal=caller, idempotency_key="once")
 
     with pytest.raises(Problem) as refused:
-        await sent(ingest, [metric(metric_value=9)], principal=caller, idempotency_key="once")
+        await send_batch(ingest, [metric(metric_value=9)], principal=caller, idempotency_key="once")
 
     assert refused.value.slug == "idempotency-mismatch"
     assert len(await rows()) == 1
 
 
 async def test_validate_only_stores_no_metrics_or_students(ingest: Ingest) -> None:
-    answer = await sent(ingest, [metric(), metric(metric_value=-1)], query={"validate_only": "1"})
+    answer = await send_batch(ingest, [metric(), metric(metric_value=-1)], query={"validate_only": "1"})
 
     assert (answer.status, answer.body["accepted"], len(answer.body["rejected"])) == (200, 1, 1)
     assert await rows() == []
@@ -175,7 +175,7 @@ async def test_validate_only_stores_no_metrics_or_students(ingest: Ingest) -> No
 
 
 async def test_unknown_student_is_created_as_unassigned(ingest: Ingest) -> None:
-    await sent(ingest, metric(student_id="stranger"))
+    await send_batch(ingest, metric(student_id="stranger"))
 
     (row,) = await rows()
     assert row.classroom_id is None
@@ -184,7 +184,7 @@ async def test_unknown_student_is_created_as_unassigned(ingest: Ingest) -> None:
 
 
 async def test_help_request_gets_a_row_and_an_id_shared_with_its_metric(ingest: Ingest) -> None:
-    answer = await sent(ingest, [metric(), metric(metric_type="help_request", metric_value=1)])
+    answer = await send_batch(ingest, [metric(), metric(metric_type="help_request", metric_value=1)])
 
     (help_id,) = answer.body["help_requests"]
     asked = await HelpRequest.objects.select_related("alert").aget(id=help_id)
@@ -193,7 +193,7 @@ async def test_help_request_gets_a_row_and_an_id_shared_with_its_metric(ingest: 
 
 
 async def test_help_request_withdrawal_is_stored_as_done(ingest: Ingest) -> None:
-    answer = await sent(ingest, metric(metric_type="help_request", metric_value=0))
+    answer = await send_batch(ingest, metric(metric_type="help_request", metric_value=0))
 
     (help_id,) = answer.body["help_requests"]
     taken_back = await HelpRequest.objects.aget(id=help_id)
@@ -204,8 +204,8 @@ async def test_retried_help_request_returns_the_same_id(ingest: Ingest) -> None:
     caller = app_key("maths")
     batch = {"batch_id": "h-1", "metrics": [metric(metric_type="help_request", metric_value=1)]}
 
-    first = await sent(ingest, batch, principal=caller)
-    second = await sent(ingest, batch, principal=caller)
+    first = await send_batch(ingest, batch, principal=caller)
+    second = await send_batch(ingest, batch, principal=caller)
 
     assert first.body["help_requests"] == second.body["help_requests"]
     assert await HelpRequest.objects.acount() == 1
@@ -218,10 +218,10 @@ async def test_retried_batch_returns_only_its_own_help_request_ids(
     asking = metric(metric_type="help_request", metric_value=1)
     batch = {"batch_id": batch_id, "metrics": [metric(), asking, metric(), asking]}
     how = {"principal": app_key("maths")} | ({"idempotency_key": key} if key else {})
-    first = await sent(ingest, batch, **how)
-    await sent(ingest, metric(metric_type="help_request", metric_value=0))
+    first = await send_batch(ingest, batch, **how)
+    await send_batch(ingest, metric(metric_type="help_request", metric_value=0))
 
-    again = await sent(ingest, batch, **how)
+    again = await send_batch(ingest, batch, **how)
 
     assert again.body["help_requests"] == first.body["help_requests"]
 
@@ -229,10 +229,10 @@ async def test_retried_batch_returns_only_its_own_help_request_ids(
 async def test_concurrent_requests_each_get_their_own_response(
     ingest: Ingest,
 ) -> None:
-    await sent(ingest, metric())
+    await send_batch(ingest, metric())
     bodies = [[metric(student_id=f"s-{n}", metric_value=n) for _ in range(n % 4 + 1)] for n in range(40)]
 
-    answers = await asyncio.gather(*(sent(ingest, body) for body in bodies))
+    answers = await asyncio.gather(*(send_batch(ingest, body) for body in bodies))
 
     assert [answer.body["accepted"] for answer in answers] == [len(body) for body in bodies]
     assert len(await rows()) == 1 + sum(map(len, bodies))
@@ -243,7 +243,7 @@ async def test_idempotency_key_is_bound_to_one_body_independently_of_the_batch_i
 
     async def call(batch_id: str, value: int, key: str) -> HotResponse:
         body = {"batch_id": batch_id, "metrics": [metric(metric_value=value, timestamp=None)]}
-        return await sent(ingest, body, principal=caller, idempotency_key=key)
+        return await send_batch(ingest, body, principal=caller, idempotency_key=key)
 
     first = await call("b-1", 1, "k-1")
     again = await call("b-1", 1, "k-1")
@@ -264,7 +264,7 @@ async def test_concurrent_requests_with_one_idempotency_key_get_the_same_respons
     body = {"batch_id": "b-1", "metrics": [metric(timestamp=None)]}
 
     answers = await asyncio.gather(
-        *(sent(ingest, body, principal=caller, idempotency_key="k") for _ in range(12))
+        *(send_batch(ingest, body, principal=caller, idempotency_key="k") for _ in range(12))
     )
 
     assert all(answer.body == answers[0].body for answer in answers)
@@ -276,9 +276,9 @@ async def test_idempotency_key_is_recorded_even_if_every_metric_is_rejected(inge
     caller = app_key()
     refused = [metric(metric_type="feeling", timestamp=None)]
 
-    answers = [await sent(ingest, refused, principal=caller, idempotency_key="k") for _ in range(2)]
+    answers = [await send_batch(ingest, refused, principal=caller, idempotency_key="k") for _ in range(2)]
     with pytest.raises(Problem) as refusal:
-        await sent(ingest, [metric()], principal=caller, idempotency_key="k")
+        await send_batch(ingest, [metric()], principal=caller, idempotency_key="k")
 
     assert answers[0].body == answers[1].body
     assert [bool(answer.headers) for answer in answers] == [False, True]
@@ -296,7 +296,7 @@ async def test_retried_batch_is_counted_once_in_app_health(
     }
 
     for _ in range(3):
-        await sent(ingest, body, principal=caller)
+        await send_batch(ingest, body, principal=caller)
     await ingest.close()
 
     counts = await health_counts()
@@ -304,7 +304,7 @@ async def test_retried_batch_is_counted_once_in_app_health(
 
 
 async def test_click_metric_with_value_0_adds_no_clicks_to_app_health(ingest: Ingest) -> None:
-    await sent(ingest, metric(app_name=COUNTED, metric_type="dead_click", metric_value=0))
+    await send_batch(ingest, metric(app_name=COUNTED, metric_type="dead_click", metric_value=0))
     await ingest.close()
 
     assert await health_counts() == {"accepted": 1}
@@ -314,7 +314,7 @@ async def test_absurd_click_counts_are_capped_in_app_health(ingest: Ingest) -> N
     absurd = [metric(app_name=COUNTED, metric_type="dead_click", metric_value=1e15)] * 5_000
 
     for _ in range(2):
-        assert (await sent(ingest, absurd)).status == 202
+        assert (await send_batch(ingest, absurd)).status == 202
     await ingest.close()
 
     counts = await health_counts()
@@ -330,7 +330,7 @@ async def test_health_counts_with_ever_new_labels_do_not_pile_up_beyond_the_limi
         for n in range(50)
     ]
 
-    await sent(ingest, clicks)
+    await send_batch(ingest, clicks)
     await ingest.close()
 
     assert len(await rows()) == 50
@@ -346,10 +346,12 @@ async def test_student_keeps_the_class_when_the_roster_is_refreshed_mid_request(
         return room
 
     room = await sync_to_async(enroll)()
-    await sent(ingest, metric(student_id="ada"))
+    await send_batch(ingest, metric(student_id="ada"))
 
     # One of the two students must be looked up. Meanwhile, a refresh evicts the other from the cache.
-    under_way = asyncio.create_task(sent(ingest, [metric(student_id="ada"), metric(student_id="nobody-yet")]))
+    under_way = asyncio.create_task(
+        send_batch(ingest, [metric(student_id="ada"), metric(student_id="nobody-yet")])
+    )
     await asyncio.sleep(0)
     ingest._sent.clear()
     await ingest._read_roster()
@@ -360,7 +362,7 @@ async def test_student_keeps_the_class_when_the_roster_is_refreshed_mid_request(
 
 async def test_roster_refresh_evicts_students_who_have_stopped_sending(ingest: Ingest) -> None:
     for names in (["ada", "ben"], ["ada"], ["ada"]):
-        await sent(ingest, [metric(student_id=name) for name in names])
+        await send_batch(ingest, [metric(student_id=name) for name in names])
         await ingest._read_roster()
 
     assert ingest._roster.unknown({"ada": "maths", "ben": "maths"}) == {"ben": "maths"}
@@ -371,10 +373,10 @@ async def test_help_request_of_a_just_moved_student_goes_to_the_new_class(ingest
     school = await School.objects.acreate(name="A school")
     old, new = [await Classroom.objects.acreate(school=school, name=name) for name in ("7a", "7b")]
     await Enrollment.objects.acreate(student=await Student.objects.acreate(student_id="ada"), classroom=old)
-    await sent(ingest, metric(student_id="ada"))
+    await send_batch(ingest, metric(student_id="ada"))
     await Enrollment.objects.aupdate(classroom=new)
 
-    await sent(ingest, metric(student_id="ada", metric_type="help_request", metric_value=1))
+    await send_batch(ingest, metric(student_id="ada", metric_type="help_request", metric_value=1))
 
     assert [row.classroom_id for row in await rows()] == [old.pk, new.pk]
     assert (await HelpRequest.objects.aget()).classroom_id == new.pk
@@ -386,7 +388,9 @@ async def test_help_request_does_not_wait_for_an_import_that_locks_the_student(i
     with psycopg.connect(_conninfo()) as importing:
         importing.execute("UPDATE usability_student SET display_name = 'Ada', sourced_id = 'u1'")
 
-        answer = await sent(ingest, metric(student_id="ada", metric_type="help_request", metric_value=1))
+        answer = await send_batch(
+            ingest, metric(student_id="ada", metric_type="help_request", metric_value=1)
+        )
 
         assert answer.status == 202
 
@@ -398,6 +402,8 @@ async def test_metrics_do_not_wait_for_an_import_that_is_inserting_the_student(i
             " VALUES (gen_random_uuid(), 'ada', 'Ada', '', now())"
         )
 
-        answers = await asyncio.gather(*(sent(ingest, metric(student_id=name)) for name in ("ada", "ben")))
+        answers = await asyncio.gather(
+            *(send_batch(ingest, metric(student_id=name)) for name in ("ada", "ben"))
+        )
 
         assert [answer.status for answer in answers] == [202, 202]

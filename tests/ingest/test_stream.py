@@ -16,7 +16,7 @@ from asgiref.sync import sync_to_async
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.ingest.senders import app_key, metric, sent, stored_of
+from tests.ingest.senders import app_key, metric, send_batch, stored_rows_of
 from usability.ingest import stream
 from usability.ingest.copy import ids_from
 from usability.ingest.endpoint import Ingest, _conninfo
@@ -73,7 +73,7 @@ async def test_stream_carries_the_same_rows_as_the_table(ingest: Ingest, setting
     reader = Reader(settings.GAIA.redis_url)
     details = {"item": "i-1", "correct": False, "duration_ms": 1200}
 
-    await sent(
+    await send_batch(
         ingest,
         [
             metric(student_id="told-1", metric_type="answer", metric_value=0, metadata=details),
@@ -82,7 +82,7 @@ async def test_stream_carries_the_same_rows_as_the_table(ingest: Ingest, setting
     )
 
     streamed = await reader.until(2, "told-1", "told-2")
-    stored = await sync_to_async(stored_of)(["told-1", "told-2"])
+    stored = await sync_to_async(stored_rows_of)(["told-1", "told-2"])
     by_id = lambda rows: sorted(rows, key=lambda row: row.id)  # noqa: E731
     assert by_id(streamed) == by_id(stored)
     assert [observation_of(row) for row in by_id(streamed)] == [observation_of(row) for row in by_id(stored)]
@@ -103,7 +103,9 @@ async def test_stream_is_partitioned_by_class_or_by_student_if_unassigned(
     room = await enroll()
     reader = Reader(settings.GAIA.redis_url)
 
-    await sent(ingest, [metric(student_id=student_id) for student_id in ("ada", "ben", "cleo", "stranger")])
+    await send_batch(
+        ingest, [metric(student_id=student_id) for student_id in ("ada", "ben", "cleo", "stranger")]
+    )
 
     rows = {row.student_id: row for row in await reader.until(4, "ada", "ben", "cleo", "stranger")}
     where = {
@@ -123,7 +125,7 @@ async def test_stream_is_partitioned_by_class_or_by_student_if_unassigned(
 async def test_entries_of_a_partition_are_numbered_without_gaps(ingest: Ingest, settings: Any) -> None:
     reader = Reader(settings.GAIA.redis_url)
     for count in range(1, 6):
-        await sent(ingest, metric(student_id="numbered"))
+        await send_batch(ingest, metric(student_id="numbered"))
         await reader.until(count, "numbered")
 
     entries = reader.entries_of("numbered")
@@ -134,7 +136,7 @@ async def test_entries_of_a_partition_are_numbered_without_gaps(ingest: Ingest, 
 async def test_stream_key_has_an_expiry(ingest: Ingest, settings: Any) -> None:
     reader = Reader(settings.GAIA.redis_url)
 
-    await sent(ingest, metric(student_id="leaver"))
+    await send_batch(ingest, metric(student_id="leaver"))
 
     await reader.until(1, "leaver")
     key = key_of(partition_of(classroom_id="", student_id="leaver"))
@@ -149,7 +151,7 @@ async def test_new_entry_removes_a_single_old_one_from_a_quiet_stream(ingest: In
     old = client.xadd(key, {FIELD: b""}, id=int(time.time() - 3_000) * 1000)
     reader = Reader(settings.GAIA.redis_url)
 
-    await sent(ingest, metric(student_id="trickle"))
+    await send_batch(ingest, metric(student_id="trickle"))
 
     await reader.until(1, "trickle")
     assert client.xrange(key, old, old) == []
@@ -167,7 +169,7 @@ async def test_stream_with_ids_ahead_of_the_clock_is_trimmed_by_length(
             client.xadd(key, {FIELD: b""})
         reader = Reader(settings.GAIA.redis_url)
         for count in (1, 2):
-            await sent(ingest, metric(student_id="ahead"))
+            await send_batch(ingest, metric(student_id="ahead"))
             await reader.until(count, "ahead")
 
         assert client.xlen(key) == 10
@@ -179,13 +181,13 @@ async def test_dropped_rows_leave_a_gap_in_the_entry_numbers(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     reader = Reader(settings.GAIA.redis_url)
-    await sent(ingest, metric(student_id="holed"))
+    await send_batch(ingest, metric(student_id="holed"))
     await reader.until(1, "holed")
     streamer = ingest._streamer
     monkeypatch.setattr(streamer, "_url", None)
-    await sent(ingest, metric(student_id="holed"))
+    await send_batch(ingest, metric(student_id="holed"))
     monkeypatch.undo()
-    await sent(ingest, metric(student_id="holed"))
+    await send_batch(ingest, metric(student_id="holed"))
 
     await reader.until(2, "holed")
 
@@ -196,11 +198,11 @@ async def test_dropped_rows_leave_a_gap_in_the_entry_numbers(
 async def test_metrics_are_stored_and_acknowledged_while_redis_is_down(stored: None) -> None:
     alone = Ingest(_conninfo(), "unix:///nowhere/at/all.sock")
 
-    answers = [await sent(alone, metric()) for _ in range(3)]
+    answers = [await send_batch(alone, metric()) for _ in range(3)]
     await alone.close()
 
     assert [answer.status for answer in answers] == [202] * 3
-    assert len(await sync_to_async(stored_of)(["stu-0001"])) == 3
+    assert len(await sync_to_async(stored_rows_of)(["stu-0001"])) == 3
 
 
 async def test_tls_certificates_are_loaded_once_across_reconnects(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -229,10 +231,10 @@ async def test_rows_stored_while_the_connection_closes_are_still_published(
 
     monkeypatch.setattr(stream, "IDLE_CLOSE_S", 0.01)
     monkeypatch.setattr(redis.asyncio.Redis, "__aexit__", close_slowly)
-    await sent(ingest, metric(student_id="in-time"))
+    await send_batch(ingest, metric(student_id="in-time"))
     await closing.wait()
 
-    await sent(ingest, metric(student_id="while-closing"))
+    await send_batch(ingest, metric(student_id="while-closing"))
     may_close.set()
 
     await reader.until(1, "while-closing")
@@ -242,8 +244,10 @@ async def test_duplicate_batch_is_not_published_again(ingest: Ingest, settings: 
     reader = Reader(settings.GAIA.redis_url)
     caller = app_key("maths")
     for _ in range(3):
-        await sent(ingest, {"batch_id": "b-1", "metrics": [metric(student_id="thrice")]}, principal=caller)
-    await sent(ingest, metric(student_id="last"))
+        await send_batch(
+            ingest, {"batch_id": "b-1", "metrics": [metric(student_id="thrice")]}, principal=caller
+        )
+    await send_batch(ingest, metric(student_id="last"))
     await ingest.close()  # publishes whatever is still queued
 
     await reader.until(1, "last")

@@ -13,7 +13,9 @@ import uuid
 import django
 
 
-def written(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> dict[str, list[object]]:
+def stored_episodes(
+    classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
+) -> dict[str, list[object]]:
     """Return the student, type and onset of each stored episode that began between `since` and `until`.
 
     An episode that ended before `until` also has its severity and end time.
@@ -38,8 +40,10 @@ def written(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> 
     }
 
 
-def judged(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> dict[str, list[object]]:
-    """Recompute the episodes from the stored metrics in one pass, in the format of `written`."""
+def recomputed_episodes(
+    classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
+) -> dict[str, list[object]]:
+    """Recompute the episodes from the stored metrics in one pass, in the format of `stored_episodes`."""
     from usability.detection import classroom as room_fold
     from usability.ingest.rows import rows_of_class
     from usability.ingest.stream import observation_of
@@ -63,13 +67,13 @@ def judged(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> d
         app_profiles=policy.app_profiles,
         controls=policy.controls,
     )
-    told = (
+    episode_decisions = (
         room_fold.EpisodeOpened,
         room_fold.EpisodeUpdated,
         room_fold.EpisodeEscalated,
         room_fold.EpisodeClosed,
     )
-    last = {one.episode.id: one.episode for one in decided if isinstance(one, told)}
+    last = {one.episode.id: one.episode for one in decided if isinstance(one, episode_decisions)}
     return {
         str(uuid.UUID(key)): [
             episode.student_id,
@@ -90,7 +94,9 @@ def main(classroom: str, since: str, until: str) -> None:
     """Print both sets of episodes for a class and a time range given in RFC 3339."""
     django.setup()
     stretch = (uuid.UUID(classroom), dt.datetime.fromisoformat(since), dt.datetime.fromisoformat(until))
-    sys.stdout.write(json.dumps({"written": written(*stretch), "judged": judged(*stretch)}))
+    sys.stdout.write(
+        json.dumps({"written": stored_episodes(*stretch), "judged": recomputed_episodes(*stretch)})
+    )
 
 
 if __name__ == "__main__":

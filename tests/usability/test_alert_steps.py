@@ -6,7 +6,7 @@ import datetime as dt
 
 import pytest
 from django.utils import timezone
-from usability_lessons import quiet, settle
+from usability_lessons import quiet, save_class_settings
 
 from usability import selectors, services
 from usability.errors import Conflict, Invalid, NotFound
@@ -288,8 +288,8 @@ def test_changing_the_budget_creates_a_new_profile_version_and_keeps_the_old_one
     from usability.models import DetectorProfile
     from usability.policies import room_policies
 
-    settle(room.pk, alice, burst=4)
-    settle(room.pk, alice, alerts=2, burst=5)
+    save_class_settings(room.pk, alice, burst=4)
+    save_class_settings(room.pk, alice, alerts=2, burst=5)
 
     versions = DetectorProfile.objects.filter(classroom=room).order_by("version")
     budget = room_policies([room.pk], timezone.now())[room.pk].profile.budget
@@ -300,7 +300,7 @@ def test_changing_the_budget_creates_a_new_profile_version_and_keeps_the_old_one
 def test_quiet_hours_use_the_schools_time_zone(room, alice):
     room.school.time_zone = "Asia/Tokyo"
     room.school.save()
-    settle(room.pk, alice, quiet_hours=quiet("12:00", "13:00"))
+    save_class_settings(room.pk, alice, quiet_hours=quiet("12:00", "13:00"))
     noon_in_tokyo = dt.datetime(2026, 6, 1, 3, 30, tzinfo=dt.UTC)
 
     inside = selectors.live_class(room.pk, who=alice, now=noon_in_tokyo).pause
@@ -311,7 +311,7 @@ def test_quiet_hours_use_the_schools_time_zone(room, alice):
 
 
 def test_overnight_quiet_hours_belong_to_the_day_they_start_on(room, alice):
-    settle(room.pk, alice, quiet_hours=quiet("22:00", "06:00", 1))
+    save_class_settings(room.pk, alice, quiet_hours=quiet("22:00", "06:00", 1))
     tuesday_early = dt.datetime(2026, 6, 2, 3, tzinfo=dt.UTC)
 
     assert selectors.live_class(room.pk, who=alice, now=tuesday_early).pause.why == "quiet_hours"
@@ -320,7 +320,7 @@ def test_overnight_quiet_hours_belong_to_the_day_they_start_on(room, alice):
 
 def test_class_settings_keep_the_app_tuning_that_the_teacher_did_not_override(room, alice):
     from usability.detection.registry import BY_NAME
-    from usability.policies import holding, profile_of, room_policies
+    from usability.policies import effective_profile, profile_of, room_policies
     from usability.services.profiles import save_version
 
     for app_name, parameters in (
@@ -329,17 +329,17 @@ def test_class_settings_keep_the_app_tuning_that_the_teacher_did_not_override(ro
     ):
         save_version(who=alice, classroom=None, app_name=app_name, changes={"parameters": parameters})
 
-    settle(room.pk, alice, burst=5, preset="later", off={"away"})
+    save_class_settings(room.pk, alice, burst=5, preset="later", off={"away"})
 
     profile = room_policies([room.pk], timezone.now())[room.pk].app_profiles["slides"]
     params = dict(zip(BY_NAME, profile.detectors, strict=True))
     assert (params["error_streak"].warn, params["idle"].enabled) == (2, False)
     assert (params["away"].enabled, profile.episodes.hold_s, profile.budget.burst) == (False, 60, 5)
-    assert profile_of(holding(room, "slides")) == profile
+    assert profile_of(effective_profile(room, "slides")) == profile
 
 
 def test_later_global_change_does_not_override_app_tuning_in_a_class(room, alice):
-    from usability.policies import holding
+    from usability.policies import effective_profile
     from usability.services.profiles import save_version
 
     def tune(app_name, **parameters):
@@ -352,12 +352,12 @@ def test_later_global_change_does_not_override_app_tuning_in_a_class(room, alice
 
     tune("", away={"enabled": False}, idle={"warn_s": 200})
 
-    assert holding(room, "slides").parameters["detectors"] == {"idle": {"enabled": False}}
+    assert effective_profile(room, "slides").parameters["detectors"] == {"idle": {"enabled": False}}
 
 
 @pytest.mark.parametrize("later", [{"error_streak": {"warn": 3}}, {}], ids=["changed", "taken out"])
 def test_global_values_copied_into_a_class_profile_never_override_app_tuning(room, alice, later):
-    from usability.policies import holding, profile_of, room_policies
+    from usability.policies import effective_profile, profile_of, room_policies
     from usability.services.profiles import save_version
 
     def tune(app_name, **parameters):
@@ -367,12 +367,12 @@ def test_global_values_copied_into_a_class_profile_never_override_app_tuning(roo
     tune("", away={"enabled": False})
     tune("", error_streak={"warn": 4})
     tune("slides", error_streak={"warn": 2}, away={"away_s": 90})
-    settle(room.pk, alice, burst=5)
+    save_class_settings(room.pk, alice, burst=5)
 
     tune("", **later)
-    settle(room.pk, alice, off={"away"})
+    save_class_settings(room.pk, alice, off={"away"})
 
-    row = holding(room, "slides")
+    row = effective_profile(room, "slides")
     assert row.parameters["detectors"] == {"error_streak": {"warn": 2}, "away": {"enabled": False}}
     assert room_policies([room.pk], timezone.now())[room.pk].app_profiles["slides"] == profile_of(row)
 
@@ -381,7 +381,7 @@ def test_class_settings_apply_a_preset_and_disable_detectors(room, alice):
     from usability.detection.registry import DETECTORS
     from usability.policies import room_policies
 
-    settle(room.pk, alice, preset="later", off={"idle"})
+    save_class_settings(room.pk, alice, preset="later", off={"idle"})
 
     profile = room_policies([room.pk], timezone.now())[room.pk].profile
     by_name = {detector.name: params for detector, params in zip(DETECTORS, profile.detectors, strict=True)}
@@ -393,10 +393,10 @@ def test_class_settings_apply_a_preset_and_disable_detectors(room, alice):
 @pytest.mark.parametrize(
     "change",
     [
-        lambda room, who: settle(room, who, alerts=21),
-        lambda room, who: settle(room, who, quiet_hours=quiet("25:00", "06:00")),
-        lambda room, who: settle(room, who, preset="wild"),
-        lambda room, who: settle(room, who, off={"mood"}),
+        lambda room, who: save_class_settings(room, who, alerts=21),
+        lambda room, who: save_class_settings(room, who, quiet_hours=quiet("25:00", "06:00")),
+        lambda room, who: save_class_settings(room, who, preset="wild"),
+        lambda room, who: save_class_settings(room, who, off={"mood"}),
         lambda room, who: services.pause_class(room, who=who, minutes=0),
         lambda room, who: services.set_seats(room, who=who, seats={"p1": "12"}),
         lambda room, who: services.set_seats(room, who=who, seats={"p1": "A1"}),

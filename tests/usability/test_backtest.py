@@ -18,7 +18,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
-from usability_lessons import APP, Clock, Lesson, run_until, settle, worker_at
+from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
 
 from tests.detection.lesson import START_MS, Pupil
 from tests.locks import beside, until_waited_for
@@ -141,7 +141,7 @@ def test_backtest_of_the_present_profile_matches_the_workers_alerts(room, lesson
 
 
 def test_preview_of_the_current_budget_matches_the_actual_interruptions(room, alice, begin):
-    settle(room.pk, alice, alerts=20, burst=20)
+    save_class_settings(room.pk, alice, alerts=20, burst=20)
     written = Lesson(room, begin)
     for number in range(6):
         written.answers(f"p{number}", "----", begin_s=5 + 10 * number, item="item-1")
@@ -692,7 +692,7 @@ def test_profile_with_invalid_parameters_is_not_stored(room, alice):
 
 
 def test_saved_candidate_applies_its_changes_on_top_of_the_active_profile(room, alice, lesson):
-    settle(room.pk, alice, preset="later")
+    save_class_settings(room.pk, alice, preset="later")
     spec = spec_for(room, lesson, "error_streak.warn=4", "budget.interval_s=300")
 
     row = save_candidate(spec, who=alice, classroom_id=room.pk, state="draft")

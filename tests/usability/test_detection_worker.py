@@ -11,7 +11,7 @@ from django.db import ProgrammingError
 from django.db.models import F
 from django.utils import timezone
 from prometheus_client import REGISTRY
-from usability_lessons import APP, Clock, Lesson, arriving, run_until, settle, worker_at
+from usability_lessons import APP, Clock, Lesson, arriving, run_until, save_class_settings, worker_at
 
 from usability import effects, ownership, selectors, services
 from usability.ingest import direct
@@ -639,7 +639,7 @@ def test_catching_up_on_metrics_from_before_the_help_does_not_reopen_the_alert(r
 
 
 def test_alert_over_budget_is_listed_without_interrupting(room, alice):
-    settle(room.pk, alice, alerts=0)
+    save_class_settings(room.pk, alice, alerts=0)
     lesson = Lesson(room, begin_of_lesson())
     lesson.answers("p1", "++------", item="8")
     clock = Clock(lesson.begin)

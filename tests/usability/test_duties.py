@@ -365,7 +365,7 @@ def test_upkeep_only_worker_does_not_chase_batch_ids_that_expire_meanwhile(db, m
     looks = itertools.count()
     monkeypatch.setattr(timezone, "now", lambda: now + dt.timedelta(seconds=next(looks)))
 
-    usability_worker._keep_up_days(UntilItRests())
+    usability_worker._run_upkeep(UntilItRests())
 
     assert {batch.batch_id for batch in IngestBatch.objects.all()} == {"1", "2", "3"}
 
@@ -375,7 +375,7 @@ def test_upkeep_only_worker_expires_stale_alerts(raised, monkeypatch):
     tomorrow = timezone.now() + dt.timedelta(days=1)
     monkeypatch.setattr(timezone, "now", lambda: tomorrow)
 
-    usability_worker._keep_up_days(UntilItRests())
+    usability_worker._run_upkeep(UntilItRests())
 
     alert.refresh_from_db()
     assert alert.state == "expired"

@@ -296,7 +296,7 @@ def test_explanation_over_the_concurrency_limit_is_refused_as_overloaded(lesson,
         return in_class(lesson, 60, who=alice)
 
     with monkeypatch.context() as patch:
-        patch.setattr(explaining, "_in_class", judged_beside_the_next)
+        patch.setattr(explaining, "_explain_in_class", judged_beside_the_next)
         with pytest.raises(UsabilityError) as refused:
             in_class(lesson, 60, who=alice)
 

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 from django.utils import timezone
-from usability_lessons import Clock, Lesson, arriving, run_until, settle, worker_at
+from usability_lessons import Clock, Lesson, arriving, run_until, save_class_settings, worker_at
 
 from usability import effects, selectors, services
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, RoomCheckpoint
@@ -127,7 +127,7 @@ def test_rebuild_leaves_one_open_card_for_a_class_that_is_still_stuck(room, alic
     for number in range(4):
         lesson.answers(f"p{number}", "-----", item="8")
     watch = Watch(lesson).until(140)
-    settle(room.pk, alice, preset=preset)
+    save_class_settings(room.pk, alice, preset=preset)
 
     rebuilt(watch).until(160)
 
@@ -139,7 +139,7 @@ def test_dismissed_signal_stays_dismissed_when_a_rebuild_detects_it_again(room, 
     lesson.answers("p1", "+++--+" + "-" * answers, begin_s=10, every_s=20, item="8")
     watch = Watch(lesson).until(300, step_s=60)
     services.dismiss_alert(room.alerts.get().pk, who=alice, now=lesson.at(300))
-    settle(room.pk, alice, off={"error_streak"})
+    save_class_settings(room.pk, alice, off={"error_streak"})
     watch.until(420, step_s=60)
 
     rebuilt(watch).until(520)
@@ -152,7 +152,7 @@ def test_card_expired_by_a_longer_hold_reopens_once_that_hold_has_passed(room, a
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     if state == "helping":
         services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
-    settle(room.pk, alice, preset="later")
+    save_class_settings(room.pk, alice, preset="later")
 
     rebuilt(watch).until(50, step_s=10)
     assert room.alerts.get().state == "expired"
@@ -163,7 +163,7 @@ def test_card_expired_by_a_longer_hold_reopens_once_that_hold_has_passed(room, a
 def test_card_keeps_updating_after_a_rebuild_with_fewer_episode_revisions(room, alice, lesson):
     lesson.answers("p1", "-" * 24, every_s=4, item="8").does(150, "p1", "answer", 0, item="8")
     watch = Watch(lesson).until(110, step_s=55)
-    settle(room.pk, alice, preset="later")
+    save_class_settings(room.pk, alice, preset="later")
 
     rebuilt(watch).until(130).until(330, step_s=100)
 
@@ -176,7 +176,7 @@ def test_card_keeps_updating_after_a_rebuild_with_fewer_episode_revisions(room, 
 )
 def test_two_signals_merged_by_a_rebuild_share_one_card(room, alice, lesson, dismissed, state):
     """The signal lapses for 15 s, which ends an episode under `balanced` but not under `later`."""
-    settle(room.pk, alice, off={"low_recent_success"})
+    save_class_settings(room.pk, alice, off={"low_recent_success"})
     lesson.answers("p1", "-" * 16 + "+" + "-" * 80, every_s=5, item="8")
     watch = Watch(lesson).until(60, step_s=60)
     first = room.alerts.get()
@@ -186,7 +186,7 @@ def test_two_signals_merged_by_a_rebuild_share_one_card(room, alice, lesson, dis
     second = room.alerts.exclude(pk=first.pk).get()
     if dismissed == "second":
         services.dismiss_alert(second.pk, who=alice, now=lesson.at(420))
-    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+    save_class_settings(room.pk, alice, preset="later", off={"low_recent_success"})
 
     rebuilt(watch).until(460)
 
@@ -197,7 +197,7 @@ def test_two_signals_merged_by_a_rebuild_share_one_card(room, alice, lesson, dis
 
 def two_signals(room, alice, lesson):
     """Run a lesson with two signals that `later` would merge, and return the watch and the second card."""
-    settle(room.pk, alice, off={"low_recent_success"})
+    save_class_settings(room.pk, alice, off={"low_recent_success"})
     lesson.answers("p1", "-" * 16 + "+" + "-" * 150, every_s=5, item="8")
     watch = Watch(lesson).until(420, step_s=60)
     return watch, room.alerts.open().get()
@@ -206,7 +206,7 @@ def two_signals(room, alice, lesson):
 def test_help_on_the_second_of_two_merged_signals_lasts_five_minutes(room, alice, lesson):
     watch, second = two_signals(room, alice, lesson)
     services.helped(second.pk, who=alice, category="explained", now=lesson.at(420))
-    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+    save_class_settings(room.pk, alice, preset="later", off={"low_recent_success"})
 
     rebuilt(watch).until(460)
     assert not room.alerts.open().exists()
@@ -216,9 +216,9 @@ def test_help_on_the_second_of_two_merged_signals_lasts_five_minutes(room, alice
 
 def test_second_merged_signal_regains_its_card_when_the_profile_is_reverted(room, alice, lesson):
     watch, second = two_signals(room, alice, lesson)
-    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+    save_class_settings(room.pk, alice, preset="later", off={"low_recent_success"})
     rebuilt(watch).until(460)
-    settle(room.pk, alice, preset="balanced", off={"low_recent_success"})
+    save_class_settings(room.pk, alice, preset="balanced", off={"low_recent_success"})
 
     rebuilt(watch).until(500)
 
@@ -232,7 +232,7 @@ def test_rebuild_does_not_reopen_an_event_that_is_now_open_in_another_class(
     lesson.rows += Lesson(other_room, lesson.at(420)).answers("p1", "-" * 12, item="8").rows
     watch, _ = two_signals(room, alice, lesson)
     watch.until(480, step_s=60)  # A separate step, because within a step classes are processed in id order.
-    settle(room.pk, alice, preset="later", off={"low_recent_success"})
+    save_class_settings(room.pk, alice, preset="later", off={"low_recent_success"})
     assert FrustrationEvent.objects.open().get().classroom == other_room
 
     rebuilt(watch).until(520)
@@ -244,7 +244,7 @@ def test_rebuild_does_not_reopen_an_event_that_is_now_open_in_another_class(
 def test_card_reopened_after_a_rebuild_drops_a_helper_who_has_already_helped(room, alice, lesson):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))
-    settle(room.pk, alice, preset="later")
+    save_class_settings(room.pk, alice, preset="later")
     rebuilt(watch).until(50, step_s=10)
 
     services.helped(room.alerts.get().pk, who=alice, category="explained", now=lesson.at(55))

@@ -308,7 +308,7 @@ def test_shortest_rollup_step_is_exempt_from_the_step_timeout(table, monkeypatch
     ],
 )
 def test_rollup_step_length_adapts_to_the_row_count(length_s, rows, was_whole, then_s):
-    assert hours.next_length_s(length_s, rows, was_whole=was_whole) == then_s
+    assert hours.next_length_s(length_s, rows, was_full_step=was_whole) == then_s
 
 
 @pytest.mark.django_db(transaction=True)

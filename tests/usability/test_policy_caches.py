@@ -15,7 +15,7 @@ from usability.detection import engine
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Stretch
 from usability.detection.policy import DEFAULT, Profile
 from usability.models import DetectorProfile, Enrollment
-from usability.policies import CLASSES_KEPT, holding, profile_of, room_policies, to_ms
+from usability.policies import CLASSES_KEPT, effective_profile, profile_of, room_policies, to_ms
 from usability.worker import LESSONS_EVERY_S
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -68,8 +68,8 @@ def test_profile_row_updated_in_place_takes_effect_at_once(room, other_room, tun
 
 def test_cached_profiles_equal_those_built_from_the_rows(room, other_room, tuned):
     for one in (room, other_room):
-        assert policy_of(one).profile == profile_of(holding(one, ""))
-        assert policy_of(one).app_profiles == {APP: profile_of(holding(one, APP))}
+        assert policy_of(one).profile == profile_of(effective_profile(one, ""))
+        assert policy_of(one).app_profiles == {APP: profile_of(effective_profile(one, APP))}
 
 
 def test_unusable_profile_falls_back_to_the_default_and_is_logged_once(room, caplog):

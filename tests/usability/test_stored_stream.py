@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 import pytest
 from django.utils import timezone
-from usability_lessons import Clock, Lesson, hand_over
+from usability_lessons import Clock, Lesson, publish_rows
 
 from usability import floods
 from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
@@ -63,7 +63,7 @@ def test_one_read_returns_all_entries_that_the_stream_retains(own_redis, lesson)
     reader.follow([3])
     row, pipeline = lesson.does(1, "p1", "hint"), own_redis.client.pipeline()
     for number in range(KEEP_ENTRIES):
-        hand_over(pipeline, [row], number)
+        publish_rows(pipeline, [row], number)
     pipeline.execute()
 
     assert len(reader.read(block_ms=0)) == KEEP_ENTRIES
@@ -74,7 +74,7 @@ def test_row_in_both_the_stream_and_the_table_is_delivered_once(own_redis, lesso
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     rows = kept([lesson.does(1, "p1", "hint"), lesson.does(2, "p1", "error")])
-    hand_over(own_redis.client, rows, 1)
+    publish_rows(own_redis.client, rows, 1)
 
     found = stream.read([lesson.classroom.pk], clock(), block_ms=1)
     clock.now += dt.timedelta(seconds=6)
@@ -92,7 +92,7 @@ def test_row_streamed_long_after_a_sweep_found_it_is_not_delivered_again(own_red
     (swept,) = kept([lesson.does(25, "p1", "hint")])
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {swept.id}
     beside = lesson.does(25, "p2", "hint")  # This row is not stored, so only the stream can deliver it.
-    hand_over(own_redis.client, [swept, beside], 1)
+    publish_rows(own_redis.client, [swept, beside], 1)
     clock.now = lesson.at(55)
 
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {beside.id}
@@ -104,8 +104,8 @@ def test_row_missing_from_the_stream_is_found_in_the_table(own_redis, lesson):
     stream.follow([3])
     stream.read([lesson.classroom.pk], clock(), block_ms=1)
     first, lost, third = kept([lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2, 3)])
-    hand_over(own_redis.client, [first], 1)
-    hand_over(own_redis.client, [third], 3)
+    publish_rows(own_redis.client, [first], 1)
+    publish_rows(own_redis.client, [third], 3)
 
     found = [
         *stream.read([lesson.classroom.pk], clock(), block_ms=1),
@@ -120,10 +120,10 @@ def test_row_lost_by_a_killed_web_process_is_delivered_with_its_successors_first
     clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
-    hand_over(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
+    publish_rows(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
     stream.read(classes, clock(), block_ms=0)
     lost, later = kept([lesson.does(28, "p1", "answer"), lesson.does(29, "p1", "answer")])
-    hand_over(own_redis.client, [later], 1, origin=b"its successor")
+    publish_rows(own_redis.client, [later], 1, origin=b"its successor")
 
     assert ids(stream.read(classes, clock(), block_ms=0)) == {lost.id, later.id}
 
@@ -133,10 +133,10 @@ def test_row_lost_during_a_blocking_read_is_delivered_with_the_next_entry(own_re
     # The clock advances by 0.1 s each time it is read.
     stream = StoredStream(own_redis.url, itertools.count(0.0, 0.1).__next__)
     stream.follow([3])
-    hand_over(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
+    publish_rows(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
     stream.read(classes, lesson.at(29), block_ms=100)
     lost, later = kept([lesson.does(30, "p1", "answer", delay_s=delay_s) for delay_s in (0.01, 0.05)])
-    hand_over(own_redis.client, [later], 3)
+    publish_rows(own_redis.client, [later], 3)
 
     assert ids(stream.read(classes, lesson.at(30), block_ms=100)) == {lost.id, later.id}
 
@@ -149,7 +149,7 @@ def test_table_is_swept_at_once_only_if_redis_was_flushed(own_redis, lesson, is_
     stream.read(classes, clock(), block_ms=0)
     (lost,) = kept([lesson.does(29, "p1", "answer")])
     if is_emptied:
-        hand_over(own_redis.client, [lost], 1)
+        publish_rows(own_redis.client, [lost], 1)
         own_redis.client.flushall()
     another.follow([4])
 
@@ -201,7 +201,7 @@ def sweeping(transactional_db, own_redis, lesson) -> Iterator[Sweeping]:
 
 def test_stream_is_still_read_while_a_sweep_is_running(sweeping, own_redis, lesson):
     (streamed,) = kept([lesson.does(33, "p2", "hint")])
-    hand_over(own_redis.client, [streamed], 1)
+    publish_rows(own_redis.client, [streamed], 1)
     settled = sweeping.stream.settled
 
     assert sweeping.read() == {streamed.id}
@@ -251,7 +251,7 @@ def test_table_is_polled_while_redis_is_down_and_streaming_resumes_afterwards(ow
     clock.now += dt.timedelta(seconds=3)
     stream.read([lesson.classroom.pk], clock(), block_ms=1)
     with_it = kept([lesson.does(32, "p1", "error")])
-    hand_over(own_redis.client, with_it, 1)
+    publish_rows(own_redis.client, with_it, 1)
     streamed = stream.read([lesson.classroom.pk], clock(), block_ms=1)
 
     assert not was_streaming
@@ -294,7 +294,7 @@ def test_partitions_followed_while_redis_is_down_are_streamed_when_it_returns(ow
     clock.now += dt.timedelta(seconds=3)
     stream.read([lesson.classroom.pk], clock(), block_ms=1)
     rows = kept([lesson.does(32, "p1", "error")])
-    hand_over(own_redis.client, rows, 1)
+    publish_rows(own_redis.client, rows, 1)
 
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=1)) == {row.id for row in rows}
     assert stream._reader.is_up
@@ -320,7 +320,7 @@ def test_recreated_stream_is_read_although_its_old_entry_ids_were_in_the_future(
     own_redis.client.delete(key_of(3))
     stream.read([lesson.classroom.pk], clock(), block_ms=0)
     row = lesson.does(31, "p1", "hint")  # This row is not stored, so only the stream can deliver it.
-    hand_over(own_redis.client, [row], 1)
+    publish_rows(own_redis.client, [row], 1)
 
     assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
 
@@ -382,7 +382,7 @@ def test_malformed_stream_entry_is_skipped_and_flagged_as_a_gap(own_redis, lesso
     reader.follow([3])
     reader.read(1)
     own_redis.client.xadd(key_of(3), {b"d": b"\xff\x00nonsense"})
-    hand_over(own_redis.client, [lesson.does(1, "p1", "hint")], 1)
+    publish_rows(own_redis.client, [lesson.does(1, "p1", "hint")], 1)
     reader.has_gap = False
 
     rows = reader.read(1)
@@ -411,7 +411,7 @@ def test_rows_of_another_workers_classes_are_not_delivered(own_redis, lesson, ot
     ours, theirs = kept(
         [lesson.does(25, "p1", "hint"), Lesson(other_room, lesson.begin).does(25, "q0", "hint")]
     )
-    hand_over(own_redis.client, [theirs], 1)
+    publish_rows(own_redis.client, [theirs], 1)
 
     assert ids(stream.read([lesson.classroom.pk], lesson.at(30), block_ms=1)) == {ours.id}
 
@@ -427,7 +427,7 @@ def test_flood_is_capped_without_dropping_help_requests_classmates_or_later_rows
     kept([lesson.does(25 + n / 100, "p1", "keypress") for n in range(50)])
     beside = kept([lesson.does(26, "p1", "help_request"), lesson.does(26, "p2", "keypress")])
     if is_streamed:
-        hand_over(own_redis.client, lesson.rows, 1)
+        publish_rows(own_redis.client, lesson.rows, 1)
     after = kept([lesson.does(155, "p1", "keypress")])
 
     found = []

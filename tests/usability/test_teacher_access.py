@@ -8,7 +8,7 @@ import pytest
 from django.contrib.auth.models import AnonymousUser
 from django.test import Client
 from django.utils import timezone
-from usability_lessons import APP, Lesson, settle
+from usability_lessons import APP, Lesson, save_class_settings
 
 from gaia_site.keys import principal_of
 from tests.described import undescribed_answer
@@ -124,7 +124,7 @@ QUESTIONS = {
     "end": lambda room, who, span: services.end_lesson(room, who=who),
     "pause": lambda room, who, span: services.pause_class(room, who=who, minutes=5),
     "resume": lambda room, who, span: services.resume_class(room, who=who),
-    "settings": lambda room, who, span: settle(room, who, alerts=2),
+    "settings": lambda room, who, span: save_class_settings(room, who, alerts=2),
     "seats": lambda room, who, span: services.set_seats(room, who=who, seats={"p1": "D9"}),
 }
 

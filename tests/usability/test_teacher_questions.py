@@ -7,7 +7,7 @@ import datetime as dt
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from usability_lessons import APP, Lesson, quiet, settle
+from usability_lessons import APP, Lesson, quiet, save_class_settings
 
 from usability import effects, selectors, services, snapshots
 from usability.effects import verdict_of
@@ -161,7 +161,7 @@ def test_todays_alert_delay_uses_the_schools_time_zone(room, alice, raised):
 def test_budget_preview_applies_quiet_hours_correctly_across_a_dst_change(room, alice, raised):
     room.school.time_zone = "Europe/Berlin"
     room.school.save()
-    settle(room.pk, alice, quiet_hours=quiet("15:00", "16:00"))
+    save_class_settings(room.pk, alice, quiet_hours=quiet("15:00", "16:00"))
     raised(now=dt.datetime(2026, 10, 23, 13, 30, tzinfo=dt.UTC))  # 15:30 summer time
 
     in_winter = dt.datetime(2026, 10, 27, 9, 0, tzinfo=dt.UTC)

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 import pytest
 from django.db import connection, transaction
 from redis.connection import AbstractConnection
-from usability_lessons import Clock, Lesson, arriving, hand_over, run_until, worker_at
+from usability_lessons import Clock, Lesson, arriving, publish_rows, run_until, worker_at
 
 from usability.ingest.stream import KEEP_MS
 from usability.models import FrustrationEvent
@@ -59,7 +59,7 @@ def told(
         if store(now - dt.timedelta(milliseconds=KEEP_MS)):
             next(numbers)  # Skip a number, since the stream has already trimmed that entry.
         if (rows := store(now)) and broker:
-            hand_over(broker.client, rows, next(numbers), partition)
+            publish_rows(broker.client, rows, next(numbers), partition)
 
     def answered(ask: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         answer = ask(*args, **kwargs)

@@ -90,7 +90,7 @@ class Clock:
         return self.now.timestamp()
 
 
-def settle(classroom_id: Any, who: Any, **chosen: Any) -> None:
+def save_class_settings(classroom_id: Any, who: Any, **chosen: Any) -> None:
     """Save the class's settings with the defaults of a new class, overridden by `chosen`."""
     page = {"alerts": 1, "per_minutes": 10, "burst": 3, "preset": None, "off": frozenset(), "quiet_hours": ()}
     active = DetectorProfile.objects.filter(classroom=classroom_id, app_name="", state="active").first()
@@ -149,7 +149,7 @@ def arriving(rows: Iterable[UsabilityMetric]) -> Callable[[dt.datetime], list[Us
     return store
 
 
-def hand_over(
+def publish_rows(
     client: redis.Redis,
     rows: list[UsabilityMetric],
     number: int,

@@ -48,14 +48,14 @@ class Store:
         named = {"X-Experience-API-Version": self._version} | headers
         if "Authorization" not in named:
             named["Authorization"] = "Basic " + base64.b64encode(f"any:{self._secret}".encode()).decode()
-        told = {
+        query = {
             name: json.dumps(value) if isinstance(value, dict) else value
             for name, value in more.items()
             if value is not None
         }
         address = resource if resource.startswith("/") else f"/xapi/{resource}"
-        if told:
-            address += "?" + urlencode(told)
+        if query:
+            address += "?" + urlencode(query)
         data = body if isinstance(body, bytes) else b"" if body is None else json.dumps(body).encode()
         return Client().generic(
             method,

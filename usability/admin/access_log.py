@@ -18,7 +18,7 @@ class AccessLoggedAdmin(admin.ModelAdmin):
 
     look: ClassVar[str]
 
-    def learner_of(self, row: Any) -> str | None:
+    def student_id_of(self, row: Any) -> str | None:
         """Return the pseudonym of the row's student, or None if the row is about a whole class."""
         return row.student_id
 
@@ -28,7 +28,7 @@ class AccessLoggedAdmin(admin.ModelAdmin):
         """Log the access and render the row's page."""
         row = kwargs.get("obj")
         if row is not None:
-            self._note(request, {self.learner_of(row)})
+            self._log_if_single_student(request, {self.student_id_of(row)})
         return super().render_change_form(request, context, *args, **kwargs)
 
     def changelist_view(
@@ -38,11 +38,11 @@ class AccessLoggedAdmin(admin.ModelAdmin):
         answer = super().changelist_view(request, extra_context)
         shown = (getattr(answer, "context_data", None) or {}).get("cl")
         if shown is not None:
-            learners = {self.learner_of(row) for row in shown.result_list}
+            student_ids = {self.student_id_of(row) for row in shown.result_list}
             # A search for a pseudonym also finds those that contain it, so prefer the exact match.
-            self._note(request, learners & {shown.query.strip()} or learners)
+            self._log_if_single_student(request, student_ids & {shown.query.strip()} or student_ids)
         return answer
 
-    def _note(self, request: HttpRequest, learners: set[str | None]) -> None:
-        if len(learners) == 1 and (access_log := learners.pop()):
-            services.log_access(request.user, student_id=access_log, action=self.look)
+    def _log_if_single_student(self, request: HttpRequest, student_ids: set[str | None]) -> None:
+        if len(student_ids) == 1 and (student_id := student_ids.pop()):
+            services.log_access(request.user, student_id=student_id, action=self.look)

@@ -146,7 +146,7 @@ class AppHealthCountAdmin(LargeTableAdmin):
     def _span(self, request: HttpRequest) -> tuple[str, Any, Any]:
         if not self.has_view_permission(request):
             raise PermissionDenied
-        asked = request.GET.get("span", "")
-        span = asked if asked in SPANS else DEFAULT_SPAN
+        requested = request.GET.get("span", "")
+        span = requested if requested in SPANS else DEFAULT_SPAN
         until = timezone.now()
         return span, hour_of(until - SPANS[span]), until

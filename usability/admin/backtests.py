@@ -54,7 +54,7 @@ def moment_field(label: str) -> forms.DateTimeField:
     )
 
 
-class AskForm(forms.ModelForm):
+class BackTestForm(forms.ModelForm):
     """A request for a back-test: which metrics to replay, and with which parameters."""
 
     classrooms = forms.ModelMultipleChoiceField(
@@ -94,7 +94,7 @@ class AskForm(forms.ModelForm):
             *((name, f"preset: {words.PRESETS[name][0]}") for name in PRESETS),
             *(
                 (str(row.pk), f"{row} ({row.get_state_display()})")
-                for row in _profiles(self["profile"].value())
+                for row in _offered_profiles(self["profile"].value())
             ),
         ]
         now = timezone.now().replace(second=0, microsecond=0)
@@ -121,7 +121,7 @@ class AskForm(forms.ModelForm):
         return found
 
 
-def _profiles(named: str | None) -> list[DetectorProfile]:
+def _offered_profiles(named: str | None) -> list[DetectorProfile]:
     """Return the profiles to offer: those not retired, plus the one with the id `named`, whatever its state."""
     rows = DetectorProfile.objects.select_related("classroom")
     found = list(
@@ -140,7 +140,7 @@ class BackTestAdmin(Window):
     list_filter = ["state", "created_at"]
     list_select_related = ["created_by"]
     ordering = ["-created_at"]
-    form = AskForm
+    form = BackTestForm
     add_form_template = "admin/usability/backtest/ask.html"
     change_form_template = "admin/usability/backtest/result.html"
     fieldsets = [
@@ -173,7 +173,7 @@ class BackTestAdmin(Window):
         obj.pk, obj.created_by = row.pk, row.created_by
         obj._state.adding = False
 
-    def _refused(self, request: HttpRequest, refusal: UsabilityError) -> HttpResponse:
+    def _redirect_with_error(self, request: HttpRequest, refusal: UsabilityError) -> HttpResponse:
         """Return to the list and show the error."""
         messages.error(request, refusal.detail)
         return HttpResponseRedirect(reverse("admin:usability_backtest_changelist"))
@@ -191,7 +191,7 @@ class BackTestAdmin(Window):
         try:
             return super().changeform_view(request, object_id, form_url, extra_context)
         except UsabilityError as refusal:
-            return self._refused(request, refusal)
+            return self._redirect_with_error(request, refusal)
 
     def response_add(
         self, request: HttpRequest, obj: BackTest, post_url_continue: str | None = None
@@ -231,19 +231,19 @@ class BackTestAdmin(Window):
             return back
         try:
             with transaction.atomic():
-                made = save_candidate(
+                version = save_candidate(
                     from_json(row.wish),
                     who=principal_in_admin(request.user),
                     classroom_id=request.POST.get("classroom") or None,
                     state=request.POST.get("state", ProfileState.DRAFT),
                     note=request.POST.get("note", "").replace("\0", ""),
                 )
-                self.log_change(request, row, f"Saved as {made} ({made.get_state_display()}).")
+                self.log_change(request, row, f"Saved as {version} ({version.get_state_display()}).")
         except UsabilityError as refusal:
             messages.error(request, refusal.detail)
             return back
-        messages.success(request, f"Saved: {made}, {made.get_state_display()}.")
-        return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[made.pk]))
+        messages.success(request, f"Saved: {version}, {version.get_state_display()}.")
+        return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[version.pk]))
 
     def _row(self, request: HttpRequest, key: UUID) -> BackTest:
         if not self.has_view_permission(request):
@@ -257,9 +257,9 @@ class BackTestAdmin(Window):
 
     @admin.display(description="changes")
     def changes_in_words(self, row: BackTest) -> str:
-        said = [f"{name}={json.dumps(value)}" for name, value in row.wish["changes"][:3]]
+        parts = [f"{name}={json.dumps(value)}" for name, value in row.wish["changes"][:3]]
         more = len(row.wish["changes"]) - 3
-        return ", ".join(said) + (f" and {more} more" if more > 0 else "") or "none"
+        return ", ".join(parts) + (f" and {more} more" if more > 0 else "") or "none"
 
     @admin.display(description="outcome")
     def outcome(self, row: BackTest) -> str:
@@ -307,7 +307,7 @@ def _result_context(row: BackTest) -> dict[str, Any]:
                 for name in families
             ],
             "examples": [
-                (kind, title, [_shown(one) for one in result["examples"][kind]])
+                (kind, title, [_example_context(one) for one in result["examples"][kind]])
                 for kind, title in (
                     ("new", "New: only the candidate raises these"),
                     ("lost", "Lost: only the current parameters raise these"),
@@ -318,7 +318,7 @@ def _result_context(row: BackTest) -> dict[str, Any]:
     return context
 
 
-def _shown(example: dict[str, Any]) -> dict[str, Any]:
+def _example_context(example: dict[str, Any]) -> dict[str, Any]:
     """Add to an example its parsed time, its family's display name and a link to the student's page then."""
     at = parse_datetime(example["at"])
     link = ""

@@ -54,22 +54,22 @@ class StateFilter(admin.ChoicesFieldListFilter):
         return rows.open() if set(self.lookup_val or ()) & set(OPEN_ALERT_STATES) else rows
 
 
-def each(request: HttpRequest, rows: QuerySet, verb: Callable[..., Any], done: str) -> None:
-    """Call the service `verb` for each row. Report how many succeeded, and the reason for each refusal."""
-    taken = 0
+def apply_to_rows(request: HttpRequest, rows: QuerySet, service: Callable[..., Any], done: str) -> None:
+    """Call `service` for each row. Report how many succeeded, and the reason for each refusal."""
+    succeeded = 0
     for row in rows:
         try:
-            verb(row.pk, who=principal_in_admin(request.user))
-            taken += 1
+            service(row.pk, who=principal_in_admin(request.user))
+            succeeded += 1
         except UsabilityError as refusal:
             messages.warning(request, f"{row}: {refusal.detail}")
-    if taken:
-        messages.success(request, f"{taken} {done}.")
+    if succeeded:
+        messages.success(request, f"{succeeded} {done}.")
 
 
 def numbers_in_words(details: dict[str, Any]) -> str:
     """Describe what each detector found in an episode, with the thresholds that applied."""
-    said = []
+    parts = []
     for finding in details.get("findings", ()):
         thresholds = finding.get("thresholds", {})
         numbers = ", ".join(
@@ -78,8 +78,8 @@ def numbers_in_words(details: dict[str, Any]) -> str:
             for name, value in finding.get("numbers", {}).items()
         )
         detector = str(finding.get("detector", "")).replace("_", " ")
-        said.append(f"{detector}: {finding.get('reason', '')}" + (f" – {numbers}" if numbers else ""))
-    return "; ".join(said) or "–"
+        parts.append(f"{detector}: {finding.get('reason', '')}" + (f" – {numbers}" if numbers else ""))
+    return "; ".join(parts) or "–"
 
 
 @admin.register(FrustrationEvent)
@@ -173,11 +173,11 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.action(description="Acknowledge", permissions=["act"])
     def acknowledge(self, request: HttpRequest, queryset: QuerySet) -> None:
-        each(request, queryset, services.acknowledge_event, "acknowledged")
+        apply_to_rows(request, queryset, services.acknowledge_event, "acknowledged")
 
     @admin.action(description="Resolve", permissions=["act"])
     def resolve(self, request: HttpRequest, queryset: QuerySet) -> None:
-        each(request, queryset, services.resolve_event, "resolved")
+        apply_to_rows(request, queryset, services.resolve_event, "resolved")
 
 
 class InterventionInline(admin.TabularInline):
@@ -291,11 +291,11 @@ class TeacherDashboardAlertAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.action(description="Resolve", permissions=["act"])
     def resolve(self, request: HttpRequest, queryset: QuerySet) -> None:
-        each(request, queryset, services.resolve_alert, "resolved")
+        apply_to_rows(request, queryset, services.resolve_alert, "resolved")
 
     @admin.action(description="Dismiss as not a problem", permissions=["act"])
     def dismiss(self, request: HttpRequest, queryset: QuerySet) -> None:
-        each(request, queryset, services.dismiss_alert, "dismissed")
+        apply_to_rows(request, queryset, services.dismiss_alert, "dismissed")
 
 
 @admin.register(Intervention)
@@ -322,7 +322,7 @@ class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
         ("Technical details", {"fields": ["id", "alert", "stored"], "classes": ["collapse"]}),
     ]
 
-    def learner_of(self, row: Intervention) -> str | None:
+    def student_id_of(self, row: Intervention) -> str | None:
         return row.alert.student_id
 
     @admin.display(description="pupil")
@@ -348,7 +348,7 @@ class InterventionAdmin(AccessLoggedAdmin, LargeTableAdmin):
         return as_text(intervention.effect)
 
 
-def rounded(mean: float | None) -> str:
+def format_mean(mean: float | None) -> str:
     """Format a mean with two decimals, and None as a dash."""
     return "–" if mean is None else f"{mean:.2f}"
 
@@ -400,11 +400,11 @@ class ClassroomMetricsSnapshotAdmin(LargeTableAdmin):
 
     @admin.display(description="mean severity, 0 to 4")
     def frustration(self, snapshot: ClassroomMetricsSnapshot) -> str:
-        return rounded(snapshot.average_frustration_level)
+        return format_mean(snapshot.average_frustration_level)
 
     @admin.display(description="mean rating, 1 to 5")
     def satisfaction(self, snapshot: ClassroomMetricsSnapshot) -> str:
-        return rounded(snapshot.average_satisfaction_rating)
+        return format_mean(snapshot.average_satisfaction_rating)
 
     @admin.display(description="counts")
     def stored(self, snapshot: ClassroomMetricsSnapshot) -> str:

@@ -118,8 +118,8 @@ class ProfileForm(forms.ModelForm):
             raise ValidationError('Enter a JSON object, such as {"error_streak": {"warn": 4}}.')
         if found.keys() & {"budget", "quiet_hours"}:
             raise ValidationError("Budget and quiet hours are set in the fields above.")
-        if unheeded := found.keys() & {"preset", "name", "version"}:  # `profile_of` ignores these
-            raise ValidationError(f"{min(unheeded)}: is not a parameter")
+        if ignored := found.keys() & {"preset", "name", "version"}:  # `profile_of` ignores these
+            raise ValidationError(f"{min(ignored)}: is not a parameter")
         return found
 
     def clean(self) -> dict[str, Any]:
@@ -138,7 +138,7 @@ class ProfileForm(forms.ModelForm):
             self.data = self.data.copy()
             self.data["opened_at"] = newer.state_at.isoformat()  # so that the next save goes through
             words = "Nothing was saved: {} since this form was opened. Copy any of its changes that you want to keep, and save again."
-            raise ValidationError(format_html(words, _made_active(newer)))
+            raise ValidationError(format_html(words, _activation_link(newer)))
         return found
 
 
@@ -216,7 +216,7 @@ class DetectorProfileAdmin(Window):
     def save_model(self, request: HttpRequest, obj: DetectorProfile, form: Any, change: bool) -> None:  # noqa: FBT001
         """Save through the service, which assigns the next version number for the class and app."""
         names = ("alerts_per_10_min", "alert_burst", "quiet_hours", "parameters")
-        made = save_version(
+        version = save_version(
             who=principal_in_admin(request.user),
             classroom=obj.classroom,
             app_name=obj.app_name,
@@ -224,7 +224,7 @@ class DetectorProfileAdmin(Window):
             note=obj.note,
             changes={name: getattr(obj, name) for name in names},
         )
-        obj.pk, obj.version, obj.created_by = made.pk, made.version, made.created_by
+        obj.pk, obj.version, obj.created_by = version.pk, version.version, version.created_by
         obj._state.adding = False
 
     # ------------------------------------------------------------ states
@@ -276,7 +276,7 @@ class DetectorProfileAdmin(Window):
             messages.success(request, f"{moved}: {moved.get_state_display()}.")
             if moved.is_active and newer not in (None, moved):
                 words = "{} after version {} was written. The linked version is retired now, so its changes no longer apply."
-                messages.warning(request, format_html(words, _made_active(newer), moved.version))
+                messages.warning(request, format_html(words, _activation_link(newer), moved.version))
 
     # ------------------------------------------------------------ displayed fields
 
@@ -300,16 +300,16 @@ class DetectorProfileAdmin(Window):
         except InvalidProfile as wrong:
             return f"This profile is invalid: {wrong}"
         named = {**found["detectors"], "episodes": found["episodes"], "class_stuck": found["class_stuck"]}
-        said = [
+        parts = [
             f"{one.name} is {json.dumps(value)} (default {json.dumps(one.default)})"
             for one in _parameters()
-            if (value := _value(named, one.name)) != one.default
+            if (value := _parameter_value(named, one.name)) != one.default
         ]
         if found["late_s"] != DEFAULT.late_s:
-            said.append(f"late_s is {found['late_s']} (default {DEFAULT.late_s})")
-        if not said:
+            parts.append(f"late_s is {found['late_s']} (default {DEFAULT.late_s})")
+        if not parts:
             return "None. All parameters have their default values."
-        return format_html("<ul>{}</ul>", format_html_join("", "<li>{}</li>", ((one,) for one in said)))
+        return format_html("<ul>{}</ul>", format_html_join("", "<li>{}</li>", ((one,) for one in parts)))
 
     @admin.display(description="daily counts")
     def shadow(self, row: DetectorProfile) -> SafeString | str:
@@ -340,7 +340,7 @@ class DetectorProfileAdmin(Window):
         return format_html("<ul>{}</ul>", lines)
 
 
-def _made_active(row: DetectorProfile) -> SafeString:
+def _activation_link(row: DetectorProfile) -> SafeString:
     return format_html(
         '{} made <a href="{}" target="_blank">version {}</a> active',
         name_of(row.state_by) or "Somebody",
@@ -354,7 +354,7 @@ def _parameters() -> list[Parameter]:
     return [one for one in parameters() if not one.name.startswith("budget.")]
 
 
-def _value(named: dict[str, Any], name: str) -> Any:
+def _parameter_value(named: dict[str, Any], name: str) -> Any:
     where: Any = named
     for part in name.split("."):
         where = where[part]

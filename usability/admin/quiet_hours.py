@@ -16,7 +16,7 @@ DAYS = {day + 1: name for day, name in WEEKDAYS_ABBR.items()}
 EMPTY_LINE = {"from": "", "until": "", "days": [1, 2, 3, 4, 5]}
 EMPTY_LINES = 3
 
-Stretches = list[dict[str, Any]]
+Periods = list[dict[str, Any]]
 
 
 class QuietHoursWidget(forms.Widget):
@@ -24,14 +24,14 @@ class QuietHoursWidget(forms.Widget):
 
     use_fieldset = True
 
-    def render(self, name: str, value: Stretches | None, *args: Any, **kwargs: Any) -> SafeString:
+    def render(self, name: str, value: Periods | None, *args: Any, **kwargs: Any) -> SafeString:
         """Render with the project's template engine, because the form renderer cannot find this template."""
         lines = [*(value or ()), *[EMPTY_LINE] * EMPTY_LINES]
         return render_to_string(
             "admin/usability/_quiet_hours.html", {"name": name, "lines": lines, "days": DAYS}
         )
 
-    def value_from_datadict(self, data: Any, files: Any, name: str) -> Stretches:
+    def value_from_datadict(self, data: Any, files: Any, name: str) -> Periods:
         """Return the lines in which at least one time was entered."""
         times = zip_longest(data.getlist(f"{name}_from"), data.getlist(f"{name}_until"), fillvalue="")
         return [
@@ -46,10 +46,10 @@ class QuietHoursField(forms.Field):
 
     widget = QuietHoursWidget
 
-    def validate(self, value: Stretches) -> None:
+    def validate(self, value: Periods) -> None:
         """Require two valid times and at least one day on each line."""
-        for line, one in enumerate(value, 1):
-            if not (CLOCK.fullmatch(one["from"]) and CLOCK.fullmatch(one["until"])):
+        for line, period in enumerate(value, 1):
+            if not (CLOCK.fullmatch(period["from"]) and CLOCK.fullmatch(period["until"])):
                 raise forms.ValidationError(f"Line {line} needs two times, such as 12:00 and 13:00.")
-            if not one["days"]:
+            if not period["days"]:
                 raise forms.ValidationError(f"Line {line} needs at least one day.")

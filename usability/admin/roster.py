@@ -84,7 +84,7 @@ class SchoolForm(forms.ModelForm):
         ]
 
 
-def number_of(rows: QuerySet, *, by: str) -> Coalesce:
+def count_subquery(rows: QuerySet, *, by: str) -> Coalesce:
     """Return an annotation that counts the `rows` whose field `by` refers to the outer row.
 
     It is a subquery because joins would multiply: a year's alerts would appear once per student.
@@ -135,8 +135,8 @@ class SchoolAdmin(RosterAdmin):
             super()
             .get_queryset(request)
             .annotate(
-                class_count=number_of(Classroom.objects.all(), by="school"),
-                pupil_count=number_of(Student.objects.all(), by="school"),
+                class_count=count_subquery(Classroom.objects.all(), by="school"),
+                pupil_count=count_subquery(Student.objects.all(), by="school"),
             )
         )
 
@@ -219,8 +219,10 @@ class ClassroomAdmin(RosterAdmin):
             super()
             .get_queryset(request)
             .annotate(
-                pupil_count=number_of(Enrollment.objects.current(), by="classroom"),
-                open_count=number_of(TeacherDashboardAlert.objects.filter(closed_at=None), by="classroom"),
+                pupil_count=count_subquery(Enrollment.objects.current(), by="classroom"),
+                open_count=count_subquery(
+                    TeacherDashboardAlert.objects.filter(closed_at=None), by="classroom"
+                ),
             )
             .prefetch_related("teachers__user")
         )
@@ -303,7 +305,7 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
             return None
         student_id = pupils[0].student_id
         return StreamingHttpResponse(
-            _read_aside(services.export_pupil(student_id, who=principal_in_admin(request.user))),
+            _stream_in_batches(services.export_pupil(student_id, who=principal_in_admin(request.user))),
             content_type="application/jsonl",
             headers={
                 "Content-Disposition": f'attachment; filename="{services.export_name(student_id)}"',
@@ -340,14 +342,14 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
         return None
 
 
-async def _read_aside(lines: Generator[bytes, None, None]) -> AsyncIterator[bytes]:
+async def _stream_in_batches(lines: Generator[bytes, None, None]) -> AsyncIterator[bytes]:
     """Stream `lines` in batches, reading them in the request's own thread.
 
     Under ASGI, Django would read a synchronous iterator to its end before sending anything.
     """
     take = sync_to_async(lambda: b"".join(islice(lines, LINES_A_READ)))
     try:
-        while some := await take():
-            yield some
+        while chunk := await take():
+            yield chunk
     finally:
         await sync_to_async(lines.close)()

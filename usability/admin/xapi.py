@@ -21,7 +21,7 @@ from usability.xapi.models import XapiActivity, XapiDocument, XapiStatement
 SHOWN_CHARACTERS = 20_000
 
 
-def _shown(value: Any) -> str:
+def _format_json(value: Any) -> str:
     """Pretty-print a JSON value, truncated to `SHOWN_CHARACTERS`."""
     return format_html("<pre>{}</pre>", json.dumps(value, indent=2, ensure_ascii=False)[:SHOWN_CHARACTERS])
 
@@ -65,7 +65,7 @@ class XapiStatementAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.display(description="statement")
     def statement(self, row: XapiStatement) -> str:
-        return _shown(row.body)
+        return _format_json(row.body)
 
 
 @admin.register(XapiDocument)
@@ -102,4 +102,4 @@ class XapiActivityAdmin(LargeTableAdmin):
 
     @admin.display(description="definition")
     def known(self, row: XapiActivity) -> str:
-        return _shown(row.definition)
+        return _format_json(row.definition)

@@ -36,7 +36,7 @@ ALREADY_CLOSED = (
 class AlertFilter(django_filters.FilterSet):
     """The query filters of the alert list."""
 
-    state = choices_filter(AlertState, method="in_state", help_text="Only alerts in this state.")
+    state = choices_filter(AlertState, method="filter_state", help_text="Only alerts in this state.")
     severity = choices_filter(AlertSeverity, help_text="Only alerts of this severity.")
     app_name = django_filters.CharFilter(max_length=100, help_text="Only alerts about this app.")
     student_id = django_filters.CharFilter(
@@ -49,7 +49,7 @@ class AlertFilter(django_filters.FilterSet):
         field_name="classroom_id", help_text="Only alerts of this class."
     )
     unacknowledged = Flag(
-        method="unnoticed",
+        method="filter_unacknowledged",
         help_text=(
             "If true, only alerts that nobody has acknowledged since they were raised or came back. "
             "If false, only the others."
@@ -77,13 +77,13 @@ class AlertFilter(django_filters.FilterSet):
         model = TeacherDashboardAlert
         fields: tuple[str, ...] = ()
 
-    def in_state(
+    def filter_state(
         self, rows: TeacherDashboardAlertQuerySet, _name: str, state: str
     ) -> TeacherDashboardAlertQuerySet:
         """Filter by state. For an open state, narrow the search to the few open alerts first."""
         return (rows.open() if state in OPEN_ALERT_STATES else rows).filter(state=state)
 
-    def unnoticed(
+    def filter_unacknowledged(
         self,
         rows: TeacherDashboardAlertQuerySet,
         _name: str,
@@ -182,7 +182,7 @@ class AlertStep(UsabilityEndpoint):
     scopes = {"POST": TEACHERS}
     remark: ClassVar[type[serializers.Serializer]] = RemarkSerializer
 
-    def done(self, step: Callable[..., Any], alert_id: uuid.UUID) -> Response:
+    def apply_step(self, step: Callable[..., Any], alert_id: uuid.UUID) -> Response:
         """Call the service `step` with the validated body, and respond with the updated alert."""
         self.only()
         given = self.body(self.remark)
@@ -216,7 +216,7 @@ class AcknowledgeAlert(AlertStep):
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Acknowledge the alert and return it."""
-        return self.done(services.acknowledge_alert, alert_id)
+        return self.apply_step(services.acknowledge_alert, alert_id)
 
 
 class ResolveAlert(AlertStep):
@@ -232,7 +232,7 @@ class ResolveAlert(AlertStep):
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Resolve the alert and return it."""
-        return self.done(services.resolve_alert, alert_id)
+        return self.apply_step(services.resolve_alert, alert_id)
 
 
 class DismissAlert(AlertStep):
@@ -248,7 +248,7 @@ class DismissAlert(AlertStep):
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Dismiss the alert and return it."""
-        return self.done(services.dismiss_alert, alert_id)
+        return self.apply_step(services.dismiss_alert, alert_id)
 
 
 class OnMyWay(AlertStep):
@@ -268,7 +268,7 @@ class OnMyWay(AlertStep):
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Mark the alert as being helped and return it."""
-        return self.done(services.on_my_way, alert_id)
+        return self.apply_step(services.on_my_way, alert_id)
 
 
 class UndoAlert(AlertStep):
@@ -292,7 +292,7 @@ class UndoAlert(AlertStep):
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Undo the step and return the alert."""
-        return self.done(services.undo, alert_id)
+        return self.apply_step(services.undo, alert_id)
 
 
 class SnoozeAlert(AlertStep):
@@ -311,7 +311,7 @@ class SnoozeAlert(AlertStep):
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Snooze the alert and return it."""
-        return self.done(services.snooze_alert, alert_id)
+        return self.apply_step(services.snooze_alert, alert_id)
 
 
 class Interventions(UsabilityEndpoint):

@@ -14,12 +14,12 @@ from gaia_site.keys import TOKEN_TTL_LIMIT_S
 from gaia_site.schema import NOT_FOUND, describes
 from usability import selectors, services
 from usability.api.endpoint import SINCE, UNTIL, UsabilityEndpoint
-from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField, described
+from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField, serializer_for
 from usability.selectors.shapes import AppHealth
 
 TAG = "apps"
 
-AppHealthSerializer = described(AppHealth)
+AppHealthSerializer = serializer_for(AppHealth)
 
 
 class NewSessionTokenSerializer(StrictSerializer):

@@ -14,7 +14,7 @@ from gaia_site.pagination import page
 from gaia_site.schema import NOT_FOUND, describes, help_texts, page_of, page_parameters
 from usability import access, selectors
 from usability.api.endpoint import APP_NAME, SINCE, UNTIL, UsabilityEndpoint, results
-from usability.api.fields import described
+from usability.api.fields import serializer_for
 from usability.models import ClassroomMetricsSnapshot
 from usability.selectors.shapes import ClassCard, ClassroomMetrics, LiveClass, Struggling
 
@@ -24,10 +24,10 @@ SNAPSHOT_ORDERINGS = ("window_start",)
 READERS = ("teacher", "admin")
 METRICS_SPAN = dt.timedelta(hours=1)
 
-ClassroomSerializer = described(ClassCard, name="Classroom")
-ClassroomMetricsSerializer = described(ClassroomMetrics)
-LiveClassSerializer = described(LiveClass)
-StrugglingSerializer = described(Struggling)
+ClassroomSerializer = serializer_for(ClassCard, name="Classroom")
+ClassroomMetricsSerializer = serializer_for(ClassroomMetrics)
+LiveClassSerializer = serializer_for(LiveClass)
+StrugglingSerializer = serializer_for(Struggling)
 
 
 class SnapshotSerializer(RowSerializer):

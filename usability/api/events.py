@@ -38,7 +38,7 @@ class EventFilter(django_filters.FilterSet):
         field_name="classroom_id", help_text="Only events in this class."
     )
     unresolved = Flag(
-        method="going_on",
+        method="filter_unresolved",
         help_text=(
             "If true, only events that have neither ended nor been resolved. If false, only the others."
         ),
@@ -54,7 +54,7 @@ class EventFilter(django_filters.FilterSet):
         model = FrustrationEvent
         fields: tuple[str, ...] = ()
 
-    def going_on(self, rows: QuerySet, _name: str, wanted: bool) -> QuerySet:  # noqa: FBT001 - as django-filter calls it
+    def filter_unresolved(self, rows: QuerySet, _name: str, wanted: bool) -> QuerySet:  # noqa: FBT001 - as django-filter calls it
         """Keep the open events if `wanted`, and otherwise all the others.
 
         Checking `resolved_at` would not be enough: an episode whose state was lost has ended without being

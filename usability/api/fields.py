@@ -81,7 +81,7 @@ _PLAIN: dict[Any, type[serializers.Field]] = {
 }
 
 
-def described(shape: type, *, name: str | None = None) -> type[serializers.Serializer]:
+def serializer_for(shape: type, *, name: str | None = None) -> type[serializers.Serializer]:
     """Build a serializer class that describes a frozen dataclass in the OpenAPI schema.
 
     It serves only as documentation. Responses encode the dataclass directly.
@@ -117,8 +117,8 @@ def _field(hint: Any, **options: Any) -> serializers.Field:
 
 def _nested_serializer(shape: Any) -> type[serializers.Serializer]:
     """Return the cached serializer for a nested dataclass, so that the schema defines each only once."""
-    made = _serializers.get(shape)
-    if made is None:
+    serializer = _serializers.get(shape)
+    if serializer is None:
         # The suffix avoids a clash with a model serializer of the same name.
-        made = _serializers[shape] = described(shape, name=f"{shape.__name__}Shape")
-    return made
+        serializer = _serializers[shape] = serializer_for(shape, name=f"{shape.__name__}Shape")
+    return serializer

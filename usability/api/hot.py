@@ -60,5 +60,5 @@ async def _session_token(request: HotRequest) -> HotResponse:
 async def _help_request_state(request: HotRequest) -> HotResponse:
     """Return a help request's state. This is hot because each waiting student polls every few seconds."""
     request.only()
-    told = await in_database(selectors.help_request_state, request.path_values["id"], who=request.principal)
-    return HotResponse(200, told)
+    state = await in_database(selectors.help_request_state, request.path_values["id"], who=request.principal)
+    return HotResponse(200, state)

@@ -253,14 +253,14 @@ class Metrics(UsabilityEndpoint):
     def post(self, request: Request) -> Response:
         """Store the valid metrics and return 202, or with `validate_only` just validate and return 200."""
         self.only("validate_only", "key")
-        is_trial = is_validate_only(request.query_params.get("validate_only"))
+        validate_only = is_validate_only(request.query_params.get("validate_only"))
         received_at = dt.datetime.now(tz=dt.UTC)
         rules = Rules(self.caller.app_name, self.caller.student_id, own_types)
         media_type = (request.content_type or "").partition(";")[0].strip().lower()
         body = request.data or b""  # DRF calls no parser for an empty body, and returns an empty mapping
         decoded = decode_body(media_type, body, received_at=received_at, rules=rules)
-        outcome, is_known = Outcome.of(decoded), False
-        if not is_trial:
+        outcome, is_duplicate = Outcome.of(decoded), False
+        if not validate_only:
             scope = f"b:{owner_of(self.caller)}"
             help_ids = (
                 direct.store_once(decoded, scope=scope, received_at=received_at) if decoded.metrics else None
@@ -269,9 +269,9 @@ class Metrics(UsabilityEndpoint):
                 outcome = replace(outcome, help_ids=help_ids)
             elif decoded.batch_id and (decoded.metrics or may_have_passed(decoded.rejected)):
                 first = first_delivery((scope, decoded.batch_id), outcome)
-                is_known = first is not None or bool(decoded.metrics)
+                is_duplicate = first is not None or bool(decoded.metrics)
                 if first is not None:
                     outcome = first.outcome
-        if not is_trial and not is_known:
+        if not validate_only and not is_duplicate:
             health.count(decoded, {}, app_name=self.caller.app_name, received_at=received_at)
-        return Response(outcome.as_json(is_duplicate=is_known), status=200 if is_trial else 202)
+        return Response(outcome.as_json(is_duplicate=is_duplicate), status=200 if validate_only else 202)

@@ -14,7 +14,7 @@ from gaia_site.problems import Problem
 from gaia_site.schema import describes, list_parameters
 from usability import access, selectors, services
 from usability.api.endpoint import APP_NAME, SINCE, UsabilityEndpoint
-from usability.api.fields import ABOUT_APP_NAME, IdField, NoteField, PseudonymField, described
+from usability.api.fields import ABOUT_APP_NAME, IdField, NoteField, PseudonymField, serializer_for
 from usability.api.rows import RatingPage, RatingSerializer
 from usability.models import SatisfactionRating
 from usability.selectors import RatingsSummary
@@ -24,7 +24,7 @@ TAG = "ratings"
 ORDERINGS = ("-created_at", "rating")
 FEEDBACK_MAX = 1_000
 
-RatingsSummarySerializer = described(RatingsSummary)
+RatingsSummarySerializer = serializer_for(RatingsSummary)
 
 
 class NewRatingSerializer(StrictSerializer):
@@ -109,13 +109,13 @@ class Ratings(UsabilityEndpoint):
         """Store the rating and return it with 201."""
         self.only()
         given = self.body(NewRatingSerializer)
-        check_own(self.caller, app_name=given["app_name"], student_id=given["student_id"])
+        check_caller_may_rate(self.caller, app_name=given["app_name"], student_id=given["student_id"])
         committed = publisher_for(request._request)  # noqa: SLF001  DRF has no other name for it
         kept = services.record_rating(**given, committed=committed)
         return Response(RatingSerializer(kept).data, status=201)
 
 
-def check_own(caller: Principal, *, app_name: str, student_id: str) -> None:
+def check_caller_may_rate(caller: Principal, *, app_name: str, student_id: str) -> None:
     """Raise permission-denied if the caller is bound to a different app or student."""
     if caller.app_name and caller.app_name != app_name:
         raise Problem("permission-denied", "The key belongs to another app.")

@@ -110,8 +110,8 @@ class XapiStatements(UsabilityEndpoint):
     def post(self, request: Request) -> Response:
         """Store the statements and return their ids."""
         self.only()
-        told = request.headers.get(versions.HEADER)
-        version = Version.V2 if told is None else versions.parse_version(told)
+        requested = request.headers.get(versions.HEADER)
+        version = Version.V2 if requested is None else versions.parse_version(requested)
         if version is None:
             raise invalid(("header", versions.HEADER), f"must be one of {', '.join(versions.SUPPORTED)}")
         sender = receiving.sender_of(self.caller, request.build_absolute_uri("/xapi/"), version)

@@ -27,7 +27,7 @@ from usability.api.endpoint import (
     UsabilityEndpoint,
     results,
 )
-from usability.api.fields import described
+from usability.api.fields import serializer_for
 from usability.api.rows import FrustrationEventSerializer, MetricSerializer, RatingPage, RatingSerializer
 from usability.selectors.explain import StudentWhy
 from usability.selectors.shapes import Bucket, StudentPage
@@ -39,9 +39,9 @@ RATING_ORDERINGS = ("-created_at",)
 READERS = ("metrics:read", "teacher", "admin")
 YEAR = dt.timedelta(days=365)
 
-BucketSerializer = described(Bucket)
-TimelineSerializer = described(StudentPage, name="Timeline")
-ExplainedSerializer = described(StudentWhy, name="Explained")
+BucketSerializer = serializer_for(Bucket)
+TimelineSerializer = serializer_for(StudentPage, name="Timeline")
+ExplainedSerializer = serializer_for(StudentWhy, name="Explained")
 
 
 class StudentMetricsSerializer(serializers.Serializer):
@@ -232,9 +232,9 @@ class StudentTimeline(StudentEndpoint):
             app_name=app_name,
             metric_type=metric_type,
         )
-        return Response(self._nameless(found))
+        return Response(self._hide_name(found))
 
-    def _nameless(self, found: StudentPage) -> Any:
+    def _hide_name(self, found: StudentPage) -> Any:
         """Replace the name with the pseudonym and clear the seat, unless the caller may see names."""
         if self.sees_names:
             return found

@@ -14,7 +14,7 @@ from django.utils import timezone
 from usability.detection.policy import InvalidProfile, Profile, from_dict, to_dict
 from usability.detection.registry import DETECTORS
 from usability.models import Classroom, DetectorProfile
-from usability.policies import PRESETS, WINDOW_S, holding, profile_of, room_policies, with_preset
+from usability.policies import PRESETS, WINDOW_S, effective_profile, profile_of, room_policies, with_preset
 
 LONGEST = dt.timedelta(days=92)
 CLASSES_MAX = 500
@@ -243,7 +243,9 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
     """
     errors: list[tuple[str, str]] = []
     is_stored = spec.profile and spec.profile not in PRESETS
-    source = _stored_profile(spec.profile, errors) if is_stored else holding(classroom, spec.app_name)
+    source = (
+        _stored_profile(spec.profile, errors) if is_stored else effective_profile(classroom, spec.app_name)
+    )
     if source is None:
         raise SpecError(errors)
     row = DetectorProfile(

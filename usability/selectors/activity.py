@@ -72,7 +72,7 @@ CROSS JOIN LATERAL (
 """  # noqa: S608 - constants alone
 
 
-def _rows(sql: str, parameters: Sequence[Any] | Mapping[str, Any]) -> list[tuple[Any, ...]]:
+def _fetch_all(sql: str, parameters: Sequence[Any] | Mapping[str, Any]) -> list[tuple[Any, ...]]:
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
         return cursor.fetchall()
@@ -86,11 +86,11 @@ def presence_of(student_ids: Iterable[str], *, since: dt.datetime, until: dt.dat
 
     This runs every few seconds for every class being watched, so it reads only each student's newest rows.
     """
-    asked = {"students": list(student_ids), "since": since, "until": until + dt.timedelta(minutes=5)}
+    params = {"students": list(student_ids), "since": since, "until": until + dt.timedelta(minutes=5)}
     # A prepared statement's generic plan has to serve all daily partitions. When students send little, it
     # expects one row per partition and sorts all the rows it finds.
     with without_prepared_statements():
-        rows = _rows(_PRESENCE, asked)
+        rows = _fetch_all(_PRESENCE, params)
     return {student_id: Presence(*found) for student_id, *found in rows}
 
 
@@ -102,7 +102,9 @@ def present_in(
     A class must not learn what its students do in other classes.
     """
     return {
-        key: one for key in pupils if (one := presence.get(key)) and one.classroom_id in (None, classroom_id)
+        key: seen
+        for key in pupils
+        if (seen := presence.get(key)) and seen.classroom_id in (None, classroom_id)
     }
 
 
@@ -118,7 +120,7 @@ def strips_of(
     marks: dict[str, list[Mark]] = {student_id: [] for student_id in wanted}
     if not wanted:
         return {}
-    rows = _rows(
+    rows = _fetch_all(
         "SELECT student_id, metric_type, timestamp, metric_value,"
         " coalesce((metadata->>'correct')::boolean, metric_value >= 0.5)"
         " FROM unnest(%s::text[]) AS pupil, LATERAL ("
@@ -156,7 +158,7 @@ def _mark(metric_type: str, at_s: float, value: float, *, is_right: bool) -> Mar
 def _correction_bins(
     student_ids: list[str], begin: dt.datetime, until: dt.datetime, within: list[uuid.UUID] | None
 ) -> list[tuple[str, dt.datetime, float]]:
-    return _rows(
+    return _fetch_all(
         "SELECT student_id, date_bin(make_interval(secs => %s), timestamp, %s) AS bin,"
         " sum(metric_value) FILTER (WHERE metric_type = 'backspace')"
         " / sum(metric_value)"
@@ -175,8 +177,10 @@ def _in_words(marks: Iterable[Mark]) -> str:
     for mark in marks:
         counts[mark.kind] = counts.get(mark.kind, 0) + 1
     named = ("right", "right"), ("wrong", "wrong"), ("hint", "hints"), ("pause", "pauses")
-    said = [f"{counts[kind]} {kind if counts[kind] == 1 else many}" for kind, many in named if kind in counts]
-    return "Last 10 minutes: " + (", ".join(said) if said else "no answers, no hints")
+    parts = [
+        f"{counts[kind]} {kind if counts[kind] == 1 else many}" for kind, many in named if kind in counts
+    ]
+    return "Last 10 minutes: " + (", ".join(parts) if parts else "no answers, no hints")
 
 
 _IS_RIGHT = Q(metadata__correct=True) | Q(metadata__correct__isnull=True, metric_value__gte=0.5)
@@ -202,25 +206,25 @@ def buckets_of(
     Buckets are aligned to a fixed origin, so a timestamp falls into the same bucket whatever the range. If
     `bucket_s` is a whole number of hours, the hourly rollups (`usability.hours`) are used where they exist.
     """
-    asked: dict[str, Any] = {"student_id__in": list(student_ids)}
+    params: dict[str, Any] = {"student_id__in": list(student_ids)}
     if app_name is not None:
-        asked["app_name"] = app_name
+        params["app_name"] = app_name
     if metric_type is not None:
-        asked["metric_type"] = metric_type
-    by_rows, counted = [(since, until)], None
-    rows, kept = UsabilityMetric.objects.filter(**asked), MetricHour.objects.filter(**asked)
+        params["metric_type"] = metric_type
+    raw_ranges, counted = [(since, until)], None
+    rows, rollups = UsabilityMetric.objects.filter(**params), MetricHour.objects.filter(**params)
     if within is not None:
         rows = rows.filter(Q(classroom=None) | Q(classroom__in=within))
-        kept = kept.filter(classroom_id__in=[hours.NO_CLASS, *within])
+        rollups = rollups.filter(classroom_id__in=[hours.NO_CLASS, *within])
     if bucket_s % hours.HOUR_S == 0:
-        by_rows, counted = hours.stretches(since, until)
+        raw_ranges, counted = hours.stretches(since, until)
     found: dict[dt.datetime, Counter[str]] = {}
-    for begin, end in by_rows:
+    for begin, end in raw_ranges:
         metrics = rows.filter(timestamp__gte=begin, timestamp__lt=end)
         _add(found, _sums_of_rows(metrics.annotate(at=bucket_start(bucket_s))))
     if counted is not None:
-        kept = kept.filter(hour__gte=counted[0], hour__lt=counted[1])
-        _add(found, _sums_of_hours(kept.annotate(at=bucket_start(bucket_s, field="hour"))))
+        rollups = rollups.filter(hour__gte=counted[0], hour__lt=counted[1])
+        _add(found, _sums_of_hours(rollups.annotate(at=bucket_start(bucket_s, field="hour"))))
     return [_bucket(at, found[at]) for at in sorted(found)]
 
 
@@ -238,8 +242,8 @@ def _sums_of_rows(metrics: QuerySet[UsabilityMetric]) -> QuerySet[Any, dict[str,
     )
 
 
-def _sums_of_hours(kept: QuerySet[MetricHour]) -> QuerySet[Any, dict[str, Any]]:
-    return kept.values("at").annotate(
+def _sums_of_hours(rollups: QuerySet[MetricHour]) -> QuerySet[Any, dict[str, Any]]:
+    return rollups.values("at").annotate(
         keypresses=_summed("total", "keypress"),
         backspaces=_summed("total", "backspace"),
         errors=_summed("total", "error"),
@@ -341,7 +345,7 @@ _ACTIVE = "SELECT DISTINCT student_id FROM ({parts}) AS part"
 _LAST = "SELECT max(last_received) FROM ({parts}) AS part"
 
 
-def _parts(
+def _activity_sql(
     student_ids: Iterable[str],
     since: dt.datetime,
     until: dt.datetime,
@@ -352,16 +356,16 @@ def _parts(
 
     The query is a union of the hourly rollups and the raw rows that those do not cover.
     """
-    by_rows, counted = hours.stretches(since, until)
-    asked: dict[str, Any] = {"students": list(student_ids), "app": app_name, "within": within}
+    raw_ranges, counted = hours.stretches(since, until)
+    params: dict[str, Any] = {"students": list(student_ids), "app": app_name, "within": within}
     parts = []
-    for number, (begin, end) in enumerate(by_rows):
+    for number, (begin, end) in enumerate(raw_ranges):
         parts.append(_OF_ROWS.format(number=number))
-        asked |= {f"since_{number}": begin, f"until_{number}": end}
+        params |= {f"since_{number}": begin, f"until_{number}": end}
     if counted is not None:
         parts.append(_OF_HOURS)
-        asked |= {"begin": counted[0], "end": counted[1]}
-    return " UNION ALL ".join(parts), asked
+        params |= {"begin": counted[0], "end": counted[1]}
+    return " UNION ALL ".join(parts), params
 
 
 def totals_of(
@@ -376,10 +380,10 @@ def totals_of(
 
     Answers and hints are counted, because their values are a verdict and a level. Other values are summed.
     """
-    parts, asked = _parts(student_ids, since, until, app_name, within)
-    rows = _rows(_TOTALS.format(parts=parts), asked)
+    parts, params = _activity_sql(student_ids, since, until, app_name, within)
+    rows = _fetch_all(_TOTALS.format(parts=parts), params)
     return Totals(
-        pupils=frozenset(row[0] for row in _rows(_ACTIVE.format(parts=parts), asked)),
+        pupils=frozenset(row[0] for row in _fetch_all(_ACTIVE.format(parts=parts), params)),
         counts={metric_type: float(total) for metric_type, total, *_ in rows},
         attempts=sum(count for metric_type, _, count, *_ in rows if metric_type == "answer"),
         right=sum(right for *_, right, _ in rows),
@@ -397,5 +401,5 @@ def last_received_of(
     within: list[uuid.UUID] | None = None,
 ) -> dt.datetime | None:
     """Return when the student's last metric in the time range was received, or None if there is none."""
-    parts, asked = _parts([student_id], since, until + dt.timedelta(minutes=5), app_name, within)
-    return _rows(_LAST.format(parts=parts), asked)[0][0]
+    parts, params = _activity_sql([student_id], since, until + dt.timedelta(minutes=5), app_name, within)
+    return _fetch_all(_LAST.format(parts=parts), params)[0][0]

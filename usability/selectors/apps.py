@@ -38,7 +38,7 @@ def app_health(app_name: str, *, who: Any, since: dt.datetime, until: dt.datetim
     if not _may_see(app_name, who, since, until):
         raise NotFound
     counts: dict[str, list[tuple[str, int]]] = {}
-    for measure, label, total in _counted(since, until, app_name=app_name).values_list(
+    for measure, label, total in _totals(since, until, app_name=app_name).values_list(
         "measure", "label", "total"
     ):
         counts.setdefault(measure, []).append((label, total))
@@ -54,7 +54,7 @@ def health_of_apps(*, who: Any, since: dt.datetime, until: dt.datetime) -> list[
         return []
     names = App.objects.order_by("name").values_list("name", flat=True)[:APPS_SHOWN]
     counts: dict[str, dict[str, list[tuple[str, int]]]] = {name: {} for name in names}
-    rows = _counted(since, until).values_list("app_name", "measure", "label", "total")
+    rows = _totals(since, until).values_list("app_name", "measure", "label", "total")
     for app_name, measure, label, total in rows[:COUNTS_READ]:
         counts.setdefault(app_name, {}).setdefault(measure, []).append((label, total))
     found = [_health(app_name, since, until, counted) for app_name, counted in counts.items()]
@@ -75,7 +75,7 @@ def refusals(
     )
 
 
-def _counted(since: dt.datetime, until: dt.datetime, **which: str) -> Any:
+def _totals(since: dt.datetime, until: dt.datetime, **which: str) -> Any:
     """Return the totals by app, measure and label, largest first."""
     rows = AppHealthCount.objects.filter(hour__gte=hour_of(since), hour__lt=until, **which)
     sums = rows.values("app_name", "measure", "label").annotate(total=Sum("count"))

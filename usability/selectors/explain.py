@@ -56,10 +56,10 @@ TURN_WAIT_S = 1.0  # most replays finish within this time
 PRESENT = timedelta(seconds=5)
 SNOOZE_LONGEST = timedelta(days=1)
 
-_turns = threading.BoundedSemaphore(AT_ONCE)
+_replay_slots = threading.BoundedSemaphore(AT_ONCE)
 
 _WITH_EPISODE = ("interrupted", "listed", "closing")
-_TAKEN = {AlertState.RESOLVED, AlertState.DISMISSED}
+_CLOSED_BY_TEACHER = {AlertState.RESOLVED, AlertState.DISMISSED}
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,31 +148,33 @@ def student_why(
         raise Invalid("at", f"must not be after now ({now.isoformat(timespec='seconds')})")
     student = access.get_student(who, student_id)
     places = Enrollment.objects.filter(student=student).select_related("classroom__school")
-    sat_in = [one.classroom_id for one in places if (one.ended_on or date.max) >= day_of(one.classroom, at)]
-    rooms = access.visible_classrooms(who).filter(pk__in=sat_in).select_related("school")
+    classroom_ids = [
+        one.classroom_id for one in places if (one.ended_on or date.max) >= day_of(one.classroom, at)
+    ]
+    rooms = access.visible_classrooms(who).filter(pk__in=classroom_ids).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
     release_connection()
-    if not _turns.acquire(timeout=TURN_WAIT_S):
+    if not _replay_slots.acquire(timeout=TURN_WAIT_S):
         raise UsabilityError("overloaded", "Too many explanations are being computed; try again.")
     try:
         found = [
-            _in_class(room, student_id, who, at, now, app_name)
+            _explain_in_class(room, student_id, who, at, now, app_name)
             for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
         ]
     finally:
-        _turns.release()
+        _replay_slots.release()
     return StudentWhy(student_id, at, tuple(found))
 
 
-def _in_class(
+def _explain_in_class(
     room: Classroom, student_id: str, who: Any, at: datetime, now: datetime, app_name: str | None
 ) -> ClassWhy:
     is_present = now - at <= PRESENT
-    policy = _policy(room, student_id, at, is_present=is_present)
+    policy = _policy_at(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
     alerts = _alerts_at(room.pk, student_id, who, at)
-    state = _with_the_truth(_folded(room, observations, policy, to_ms(at)), alerts, at)
+    state = _apply_stored_alerts(_replay(room, observations, policy, to_ms(at)), alerts, at)
     found = explain(
         state,
         student_id,
@@ -182,14 +184,14 @@ def _in_class(
         controls=policy.controls,
     )
     why = [_why(one, alerts, at) for one in found]
-    told = {(one.app_name, one.family) for one in why if one.status in _WITH_EPISODE}
-    lost = [_why_of_alert(alert, at) for key, alert in alerts.items() if key not in told]
+    reproduced = {(one.app_name, one.family) for one in why if one.status in _WITH_EPISODE}
+    lost = [_why_of_alert(alert, at) for key, alert in alerts.items() if key not in reproduced]
     if lost:
         why = [one for one in why if one.status != "unknown"]
-    asked = [one for one in (*lost, *why) if app_name in (None, one.app_name) or one.status == "unknown"]
+    selected = [one for one in (*lost, *why) if app_name in (None, one.app_name) or one.status == "unknown"]
     not_known = [
         *(() if is_present else ("pauses",)),
-        *(("profile",) if _has_changed(room, at) else ()),
+        *(("profile",) if _has_profile_changed(room, at) else ()),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -197,16 +199,16 @@ def _in_class(
         classroom_id=room.pk,
         rows_since=from_ms(observations[0].received_ms) if is_cut else at - LOOK_BACK,
         rows=len(observations),
-        resting=tuple(_resting(policy, student_id, to_ms(at))),
+        resting=tuple(_suppressions(policy, student_id, to_ms(at))),
         not_known=tuple(not_known),
-        explanations=tuple(asked) or (_why(Explanation("unknown"), {}, at),),
+        explanations=tuple(selected) or (_why(Explanation("unknown"), {}, at),),
     )
 
 
 # ---------------------------------------------------------------- the policy at the time
 
 
-def _policy(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
+def _policy_at(room: Classroom, student_id: str, at: datetime, *, is_present: bool) -> RoomPolicy:
     """Return the policy for the replay.
 
     It combines today's rules, the roster at `at`, and as much of the teachers' controls at `at` as is stored.
@@ -246,11 +248,11 @@ def _snooze_end(step: AlertStep) -> datetime | None:
     following = AlertStep.objects.filter(alert=step.alert, at__gt=step.at).order_by("at", "id").first()
     if following is None:
         return step.alert.snoozed_until
-    told = following.before.get("snoozed_until")
-    return datetime.fromisoformat(told) if told else None
+    snoozed_until = following.before.get("snoozed_until")
+    return datetime.fromisoformat(snoozed_until) if snoozed_until else None
 
 
-def _has_changed(room: Classroom, at: datetime) -> bool:
+def _has_profile_changed(room: Classroom, at: datetime) -> bool:
     """Return whether a detector profile for the class has been activated or retired since `at`."""
     return DetectorProfile.objects.filter(
         Q(classroom=room) | Q(classroom__isnull=True),
@@ -259,7 +261,7 @@ def _has_changed(room: Classroom, at: datetime) -> bool:
     ).exists()
 
 
-def _resting(policy: RoomPolicy, student_id: str, at_ms: int) -> Iterator[str]:
+def _suppressions(policy: RoomPolicy, student_id: str, at_ms: int) -> Iterator[str]:
     controls = policy.controls
     if is_quiet(at_ms, policy.profile.quiet_hours, controls.utc_offset_minutes):
         yield "quiet_hours"
@@ -279,14 +281,14 @@ def _observations(
 
     The second value says whether the oldest were cut off at `ROWS_LIMIT`.
     """
-    sat_here = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
+    ever_enrolled = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
     try:
         with transaction.atomic():
             with connection.cursor() as cursor:
                 cursor.execute("SELECT set_config('statement_timeout', %s, true)", [f"{QUERY_LIMIT_S}s"])
             found = rows_of_class(
                 classroom_id,
-                set(sat_here),
+                set(ever_enrolled),
                 since=at - LOOK_BACK,
                 until=at,
                 late=policy.late,
@@ -299,7 +301,7 @@ def _observations(
     return [observation_of(row) for row in found[-ROWS_LIMIT:]], len(found) > ROWS_LIMIT
 
 
-def _folded(
+def _replay(
     room: Classroom, observations: list[Observation], policy: RoomPolicy, at_ms: int
 ) -> ClassroomState:
     """Replay the observations and return the class's state at `at_ms`.
@@ -345,7 +347,7 @@ def _alerts_at(
     return {(one.app_name, one.alert_type): one for one in alerts.order_by("created_at", "id")}
 
 
-def _with_the_truth(
+def _apply_stored_alerts(
     state: ClassroomState, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime
 ) -> ClassroomState:
     """Correct the state's record of which episodes interrupted, using the stored alerts.
@@ -411,7 +413,7 @@ def _why_of_alert(alert: TeacherDashboardAlert, at: datetime) -> Why:
 
 
 def _recorded(alert: TeacherDashboardAlert, at: datetime) -> Recorded:
-    is_over = alert.closed_at is not None and alert.closed_at <= at and alert.state in _TAKEN
+    is_over = alert.closed_at is not None and alert.closed_at <= at and alert.state in _CLOSED_BY_TEACHER
     return Recorded(
         alert_id=alert.pk,
         raised_at=alert.created_at,

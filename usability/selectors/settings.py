@@ -97,7 +97,7 @@ def preset_of(parameters: Mapping[str, Any]) -> str:
     return next((name for name, one in PRESETS.items() if one.get("episodes", {}) == episodes), "custom")
 
 
-def _tuned(parameters: Mapping[str, Any]) -> tuple[Any, ...]:
+def _admin_parameters(parameters: Mapping[str, Any]) -> tuple[Any, ...]:
     """Return the parameters that only an admin can set, for comparing two versions."""
     thresholds = {
         (name, key): value
@@ -115,11 +115,11 @@ def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Versi
         by=name_of(row.created_by),
         at=row.created_at,
         note=row.note,
-        changes=tuple(_changes(_held_at(row.created_at, versions), row)),
+        changes=tuple(_changes(_profile_at(row.created_at, versions), row)),
     )
 
 
-def _held_at(at: dt.datetime, versions: Sequence[DetectorProfile]) -> DetectorProfile:
+def _profile_at(at: dt.datetime, versions: Sequence[DetectorProfile]) -> DetectorProfile:
     """Return the profile that was in force at `at`.
 
     A row stores only its latest state, so this is inferred. Among the versions that existed then, it is the
@@ -144,7 +144,7 @@ def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str,
         found.append(("budget", _budget(before), _budget(after)))
     if before.quiet_hours != after.quiet_hours:
         found.append(("quiet_hours", quiet_in_words(before.quiet_hours), quiet_in_words(after.quiet_hours)))
-    if _tuned(before.parameters) != _tuned(after.parameters):
+    if _admin_parameters(before.parameters) != _admin_parameters(after.parameters):
         found.append(("preset", preset_of(before.parameters), "custom"))
     elif preset_of(before.parameters) != preset_of(after.parameters):
         found.append(("preset", preset_of(before.parameters), preset_of(after.parameters)))
@@ -163,12 +163,12 @@ def _budget(row: DetectorProfile) -> str:
 
 def quiet_in_words(quiet_hours: Iterable[Mapping[str, Any]]) -> str:
     """Format a profile's quiet hours as text. The days are named unless a period applies on all of them."""
-    said = []
-    for one in quiet_hours:
-        days = [str(name) for day, name in WEEKDAYS_ABBR.items() if day + 1 in (one.get("days") or ())]
+    parts = []
+    for period in quiet_hours:
+        days = [str(name) for day, name in WEEKDAYS_ABBR.items() if day + 1 in (period.get("days") or ())]
         on = f" ({', '.join(days)})" if 0 < len(days) < len(WEEKDAYS_ABBR) else ""
-        said.append(f"{one.get('from')}–{one.get('until')}{on}")
-    return ", ".join(said)
+        parts.append(f"{period.get('from')}–{period.get('until')}{on}")
+    return ", ".join(parts)
 
 
 # ---------------------------------------------------------------- what a budget would have meant

@@ -59,7 +59,7 @@ def short_name(name: str) -> str:
     return f"{words[0]} {words[-1][0]}." if len(words) > 1 else name
 
 
-def register_key(name: str) -> tuple[str, str]:
+def name_sort_key(name: str) -> tuple[str, str]:
     """Return the sort key of a name in a class list. Accents and case only break ties."""
     return without_accents(name).casefold(), name
 
@@ -87,11 +87,11 @@ def rosters_of(classroom_ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, dict[str, 
         "classroom_id", "student_id", "student__display_name", "seat"
     ):
         enrolled[classroom_id].append(pupil_of(*pupil))
-    return {classroom_id: _register(pupils) for classroom_id, pupils in enrolled.items()}
+    return {classroom_id: _sort_and_disambiguate(pupils) for classroom_id, pupils in enrolled.items()}
 
 
-def _register(pupils: list[Pupil]) -> dict[str, Pupil]:
-    pupils = sorted(pupils, key=lambda one: (register_key(one.name), one.student_id))
+def _sort_and_disambiguate(pupils: list[Pupil]) -> dict[str, Pupil]:
+    pupils = sorted(pupils, key=lambda one: (name_sort_key(one.name), one.student_id))
     times = Counter(pupil.short_name for pupil in pupils)
     return {
         pupil.student_id: replace(pupil, short_name=pupil.name) if times[pupil.short_name] > 1 else pupil
@@ -240,5 +240,5 @@ def help_request_state(request_id: Any, *, who: Any) -> dict[str, Any]:
 
     Raise `NotFound` if `who` may not see the request.
     """
-    asked = access.get_help_request(who, request_id)
-    return {"state": asked.state, **({"unanswered": True} if asked.is_unanswered else {})}
+    request = access.get_help_request(who, request_id)
+    return {"state": request.state, **({"unanswered": True} if request.is_unanswered else {})}

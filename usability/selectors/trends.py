@@ -15,7 +15,14 @@ from django.db.models import Count, F, Max, Q, Sum
 from usability import access
 from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, WINDOW, BeforeAfter, measure_of
-from usability.effects import comparison_of, counts_of, match_criteria_of, matched, together, verdict_of
+from usability.effects import (
+    comparison_of,
+    counts_of,
+    match_controls,
+    match_criteria_of,
+    pool_counts,
+    verdict_of,
+)
 from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
@@ -137,7 +144,7 @@ def trends(
         .order_by("kind", "at", "id")
     )
     measured = [row for row in helped if row.effect is not None]
-    help_kinds, unhelped = _help(measured, _moments_like(measured, classroom, since, until))
+    help_kinds, unhelped = _effects_by_kind(measured, _comparable_moments(measured, classroom, since, until))
     was_there = Q(ended_on=None) | Q(ended_on__gte=day_of(classroom, since))
     pupils = Enrollment.objects.filter(was_there, classroom=classroom).values("student").distinct().count()
     return Trends(
@@ -160,7 +167,7 @@ def trends(
 
 # Nearly every student stops to think once per lesson. If low-severity signals counted, a calm class would
 # look like any other.
-_IS_NOT_SLIGHT = "event_type <> 'reference' AND severity <> 'low'"
+_IS_MEDIUM_OR_WORSE = "event_type <> 'reference' AND severity <> 'low'"
 # Imported metrics never went through the detectors, so they would look like lessons without any signal.
 _IS_WATCHED = "NOT snapshot_data ? 'is_imported'"
 _SPANS = f"""
@@ -169,7 +176,7 @@ WITH spans AS (
 ), signalled AS (
   SELECT width_bucket(detected_at, %(mornings)s::timestamptz[]) AS day, count(DISTINCT student_id) AS pupils
   FROM frustration_events
-  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s AND {_IS_NOT_SLIGHT}
+  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s AND {_IS_MEDIUM_OR_WORSE}
   GROUP BY 1
 ), worked AS (
   SELECT width_bucket(window_start, %(mornings)s::timestamptz[]) AS day, sum(active_count) AS work
@@ -225,10 +232,10 @@ def _spans(
     first -= dt.timedelta(days=first.weekday() % length)
     days = [first + dt.timedelta(days=n) for n in range((last - first).days + 1)]
     mornings = [dt.datetime.combine(day, dt.time(), zone) for day in days]
-    asked = {"room": classroom.pk, "since": since, "until": until, "mornings": mornings, "length": length}
-    asked |= {"days": days[::length], "begins": mornings[::length]}
+    params = {"room": classroom.pk, "since": since, "until": until, "mornings": mornings, "length": length}
+    params |= {"days": days[::length], "begins": mornings[::length]}
     with connection.cursor() as cursor:
-        cursor.execute(_SPANS, asked)
+        cursor.execute(_SPANS, params)
         rows = cursor.fetchall()
     return [_span(*row, pupils=pupils) for row in rows]
 
@@ -305,7 +312,7 @@ def _counts(row: Intervention) -> BeforeAfter:
     return BeforeAfter(*(Share.from_json((row.effect or {}).get(part)) for part in ("before", "after")))
 
 
-def _moments_like(
+def _comparable_moments(
     helped: list[Intervention], classroom: Classroom, since: dt.datetime, until: dt.datetime
 ) -> list[UnhelpedMoment]:
     alike = [one.moments() for one in {match_criteria_of(row) for row in helped} if one is not None]
@@ -315,7 +322,7 @@ def _moments_like(
     return list(moments.filter(Q(*alike, _connector=Q.OR)).order_by("-at", "id")[:MOMENTS_MAX])
 
 
-def _help(
+def _effects_by_kind(
     rows: list[Intervention], moments: list[UnhelpedMoment]
 ) -> tuple[tuple[HelpKind, ...], tuple[Unhelped, ...]]:
     """Return the effect of each kind of help against its matched unhelped moments.
@@ -326,20 +333,20 @@ def _help(
     for row in rows:
         groups.setdefault((row.kind, _measure(row)), []).append(row)
     kinds: list[HelpKind] = []
-    beside: dict[str, dict[UnhelpedMoment, BeforeAfter]] = {}
+    controls: dict[str, dict[UnhelpedMoment, BeforeAfter]] = {}
     for (kind, measure), found in sorted(
         groups.items(), key=lambda pair: (pair[0][1] != RIGHT_ANSWERS, pair[0][1], -len(pair[1]))
     ):
         if len(found) < GROUP_MIN:
             continue
-        pairs = matched(found, moments)
+        pairs = match_controls(found, moments)
         if len(pairs) < GROUP_MIN:
             pairs = []
         kinds.append(HelpKind(kind, len(found), _pooled_effect(found, measure, pairs)))
-        beside.setdefault(measure, {}).update((moment, counts_of(moment)) for _, moment in pairs)
-    all_of = {measure: together(list(some.values())) for measure, some in beside.items() if some}
+        controls.setdefault(measure, {}).update((moment, counts_of(moment)) for _, moment in pairs)
+    all_of = {measure: pool_counts(list(counts.values())) for measure, counts in controls.items() if counts}
     return tuple(kinds), tuple(
-        Unhelped(measure, len(beside[measure]), both.before, both.after) for measure, both in all_of.items()
+        Unhelped(measure, len(controls[measure]), both.before, both.after) for measure, both in all_of.items()
     )
 
 
@@ -347,23 +354,23 @@ def _pooled_effect(
     rows: list[Intervention], measure: str, pairs: list[tuple[Intervention, UnhelpedMoment]]
 ) -> Effect:
     """Pool the interventions in `rows` into one effect. Only those in `pairs` are compared with no help."""
-    each = [_counts(row) for row in rows]
-    own, other = together(each), together([counts_of(moment) for _, moment in pairs])
+    counts = [_counts(row) for row in rows]
+    own, other = pool_counts(counts), pool_counts([counts_of(moment) for _, moment in pairs])
     before_low, before_high = own.before.interval() or (None, None)
     after_low, after_high = own.after.interval() or (None, None)
     return Effect(
         verdict=verdict_of(own.before, own.after),
         before=own.before.value,
-        before_n=sum(one.before.n for one in each),
+        before_n=sum(one.before.n for one in counts),
         before_low=before_low,
         before_high=before_high,
         after=own.after.value,
-        after_n=sum(one.after.n for one in each),
+        after_n=sum(one.after.n for one in counts),
         after_low=after_low,
         after_high=after_high,
         window_s=WINDOW.seconds,
         measure=measure,
-        compared=comparison_of(together([_counts(row) for row, _ in pairs]), other, len(pairs)),
+        compared=comparison_of(pool_counts([_counts(row) for row, _ in pairs]), other, len(pairs)),
         unhelped_before=other.before.value,
         unhelped_after=other.after.value,
         unhelped_episodes=len(pairs),
@@ -392,7 +399,7 @@ def _families(
         cursor.execute(
             "SELECT event_type, count(*), sum(extract(epoch FROM coalesce(ended_at, resolved_at, least(%s, now()))"  # noqa: S608
             " - detected_at))::float / 60 FROM frustration_events"
-            f" WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND {_IS_NOT_SLIGHT}"
+            f" WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND {_IS_MEDIUM_OR_WORSE}"
             " GROUP BY 1 ORDER BY 3 DESC, 1",
             [until, classroom_id, since, until],
         )

@@ -48,7 +48,7 @@ SNOOZE_LIMIT_MINUTES = 24 * 60
 NOTE_LIMIT = 1000
 KIND_PATTERN = re.compile(r"[a-z0-9_-]{1,50}")
 EXPIRE_AFTER = dt.timedelta(minutes=60)
-NEWS_EXPIRES_AFTER = dt.timedelta(minutes=10)
+RECOVERED_EXPIRES_AFTER = dt.timedelta(minutes=10)
 LOST_AFTER = dt.timedelta(hours=3)
 
 # The alert fields that a step may change, and that undo therefore restores.
@@ -66,7 +66,7 @@ _RESTORED = (
 )
 
 
-_HOW_IT_ENDED = frozenset({"state", "closed_at", "closed_by_id"})
+_CLOSING_FIELDS = frozenset({"state", "closed_at", "closed_by_id"})
 CLOSING = frozenset({AlertVerb.HELPED, AlertVerb.DISMISS, AlertVerb.RESOLVE})
 
 
@@ -125,7 +125,7 @@ def acknowledge_alert(
         _acknowledge(alert, who, at)
         alert.note = note or alert.note
 
-    return _step(alert_id, AlertVerb.ACKNOWLEDGE, change, who=who, note=note, now=now)
+    return _apply_step(alert_id, AlertVerb.ACKNOWLEDGE, change, who=who, note=note, now=now)
 
 
 def on_my_way(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> TeacherDashboardAlert:
@@ -137,7 +137,7 @@ def on_my_way(alert_id: Any, *, who: Any, now: dt.datetime | None = None) -> Tea
             alert.state = AlertState.HELPING
             alert.helping_at, alert.helping_by = at, person(who)
 
-    return _step(alert_id, AlertVerb.ON_MY_WAY, change, who=who, now=now)
+    return _apply_step(alert_id, AlertVerb.ON_MY_WAY, change, who=who, now=now)
 
 
 def helped(
@@ -157,7 +157,7 @@ def helped(
             _close(alert, AlertState.RESOLVED, who, at)
 
     kept = {"kind": category, "note": note}
-    return _step(
+    return _apply_step(
         alert_id, AlertVerb.HELPED, change, who=who, note=note, now=now, closed=True, intervention=kept
     )
 
@@ -172,7 +172,7 @@ def dismiss_alert(
         alert.note = note or alert.note
         _close(alert, AlertState.DISMISSED, who, at)
 
-    return _step(alert_id, AlertVerb.DISMISS, change, who=who, note=note, now=now)
+    return _apply_step(alert_id, AlertVerb.DISMISS, change, who=who, note=note, now=now)
 
 
 def resolve_alert(
@@ -185,7 +185,7 @@ def resolve_alert(
         alert.note = note or alert.note
         _close(alert, AlertState.RESOLVED, who, at)
 
-    return _step(alert_id, AlertVerb.RESOLVE, change, who=who, note=note, now=now)
+    return _apply_step(alert_id, AlertVerb.RESOLVE, change, who=who, note=note, now=now)
 
 
 def snooze_alert(
@@ -203,7 +203,7 @@ def snooze_alert(
         alert.snoozed_until, alert.snoozed_by = until, person(who)
         _snooze_pupil(alert, until)
 
-    return _step(alert_id, AlertVerb.SNOOZE, change, who=who, now=now)
+    return _apply_step(alert_id, AlertVerb.SNOOZE, change, who=who, now=now)
 
 
 def record_intervention(
@@ -245,22 +245,22 @@ def undo(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        alert = _locked(found.pk)
+        alert = _lock_alert(found.pk)
         steps = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id")
         step, me = steps.first(), getattr(person(who), "pk", None)
-        meant = alert.steps.filter(actor=me, at__in=of).order_by("-at", "-id").first()
-        if meant is not None and meant.undone_at is not None:
+        requested = alert.steps.filter(actor=me, at__in=of).order_by("-at", "-id").first()
+        if requested is not None and requested.undone_at is not None:
             return alert
-        is_mine = step is not None and step.actor_id == me and (not of or step == meant)
+        is_mine = step is not None and step.actor_id == me and (not of or step == requested)
         is_visit = is_mine and step.verb == AlertVerb.ON_MY_WAY
-        is_still_going = is_visit and alert.closed_by_id is None and not _is_noted(step)
-        set_out = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
-        may_call_off = set_out is not None and (not of or set_out == meant)
+        is_still_going = is_visit and alert.closed_by_id is None and not _has_intervention_since(step)
+        visit = steps.filter(verb=AlertVerb.ON_MY_WAY, actor=me, at=alert.helping_at).last()
+        may_withdraw = visit is not None and (not of or visit == requested)
         if is_still_going or (is_mine and now - step.at <= UNDO_WITHIN + UNDO_GRACE):
-            _put_back(alert, step, seq)
-        elif may_call_off and alert.closed_by_id is None and not _is_noted(set_out):
-            step = set_out
-            _call_off(alert, seq)
+            _restore_before(alert, step, seq)
+        elif may_withdraw and alert.closed_by_id is None and not _has_intervention_since(visit):
+            step = visit
+            _withdraw_visit(alert, seq)
         elif is_mine:
             raise Conflict(
                 f"Too late to undo: an action can only be undone within {UNDO_WITHIN.seconds} seconds."
@@ -351,16 +351,16 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
     now = now or timezone.now()
     _end_lost_episodes(now)
     is_over = Q(event__isnull=True) | Q(event__ended_at__isnull=False) | Q(event__resolved_at__isnull=False)
-    is_old_news = Q(alert_type="recovered") & _untouched(NEWS_EXPIRES_AFTER, now)
+    is_old_news = Q(alert_type="recovered") & _not_updated_for(RECOVERED_EXPIRES_AFTER, now)
     stale = TeacherDashboardAlert.objects.open().filter(
-        is_old_news | (is_over & _untouched(EXPIRE_AFTER, now)),
+        is_old_news | (is_over & _not_updated_for(EXPIRE_AFTER, now)),
         Q(snoozed_until__isnull=True) | Q(snoozed_until__lt=now),
     )
     found = stale.order_by("classroom_id", "id").values_list("classroom_id", "pk")[:limit]
     return sum(_expire(classroom_id, alert_id, now) for classroom_id, alert_id in list(found))
 
 
-def _untouched(length: dt.timedelta, now: dt.datetime) -> Q:
+def _not_updated_for(length: dt.timedelta, now: dt.datetime) -> Q:
     """Match rows last updated more than `length` ago, or that far ahead if the clock was set back."""
     return ~Q(updated_at__range=(now - length, now + length))
 
@@ -373,7 +373,7 @@ def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> i
         seq = take_seq(classroom_id)
         changed = (
             TeacherDashboardAlert.objects.open()
-            .filter(_untouched(NEWS_EXPIRES_AFTER, now), pk=alert_id)
+            .filter(_not_updated_for(RECOVERED_EXPIRES_AFTER, now), pk=alert_id)
             .update(state=AlertState.EXPIRED, closed_at=closed_at, closed_by=None, seq=seq, updated_at=now)
         )
         hint_after_commit(classroom_id, seq)
@@ -381,7 +381,7 @@ def _expire(classroom_id: uuid.UUID, alert_id: uuid.UUID, now: dt.datetime) -> i
 
 
 def _end_lost_episodes(now: dt.datetime) -> None:
-    FrustrationEvent.objects.open().exclude(revision=0).filter(_untouched(LOST_AFTER, now)).update(
+    FrustrationEvent.objects.open().exclude(revision=0).filter(_not_updated_for(LOST_AFTER, now)).update(
         ended_at=Greatest(F("detected_at"), F("updated_at")), updated_at=now
     )
 
@@ -389,7 +389,7 @@ def _end_lost_episodes(now: dt.datetime) -> None:
 # ---------------------------------------------------------------- one step
 
 
-def _step(
+def _apply_step(
     alert_id: Any,
     verb: AlertVerb,
     change: Callable[[TeacherDashboardAlert, dt.datetime], None],
@@ -410,14 +410,14 @@ def _step(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        alert = _locked(found.pk)
+        alert = _lock_alert(found.pk)
         if _is_repeat(alert, verb, who, note):
             return alert
         if not alert.is_open and not closed:
             raise Conflict(
                 f"The alert was already {alert.state} at {timezone.localtime(alert.closed_at):%H:%M %Z}."
             )
-        before = {name: _plain(getattr(alert, name)) for name in (*_RESTORED, "seq")}
+        before = {name: _to_json_value(getattr(alert, name)) for name in (*_RESTORED, "seq")}
         change(alert, now)
         alert.seq = seq
         alert.save()
@@ -429,7 +429,7 @@ def _step(
     return alert
 
 
-def _locked(alert_id: uuid.UUID) -> TeacherDashboardAlert:
+def _lock_alert(alert_id: uuid.UUID) -> TeacherDashboardAlert:
     """Lock and return the alert. Raises `NotFound` if it was erased after it was looked up."""
     alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk=alert_id).first()
     if alert is None:
@@ -449,7 +449,7 @@ def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: st
     last = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id").first()
     if last is None or last.verb != verb or verb == AlertVerb.SNOOZE or alert.state == AlertState.NEW:
         return False
-    if (note and note != alert.note) or (verb == AlertVerb.HELPED and _has_closed_anew(alert, last)):
+    if (note and note != alert.note) or (verb == AlertVerb.HELPED and _has_closed_again(alert, last)):
         return False
     if last.actor_id != getattr(person(who), "pk", None):
         # The same action by a co-teacher counts as a repeat, except that two teachers who helped made two
@@ -460,9 +460,9 @@ def _is_repeat(alert: TeacherDashboardAlert, verb: AlertVerb, who: Any, note: st
     return True
 
 
-def _has_closed_anew(alert: TeacherDashboardAlert, step: AlertStep) -> bool:
+def _has_closed_again(alert: TeacherDashboardAlert, step: AlertStep) -> bool:
     """Return whether the alert was reopened after `step` left it closed, and has closed again since."""
-    return alert.closed_at != (_parsed("closed_at", step.before["closed_at"]) or step.at)
+    return alert.closed_at != (_from_json_value("closed_at", step.before["closed_at"]) or step.at)
 
 
 def _acknowledge(alert: TeacherDashboardAlert, who: Any, at: dt.datetime) -> None:
@@ -488,7 +488,7 @@ def _snooze_pupil(alert: TeacherDashboardAlert, until: dt.datetime | None) -> No
         ).update(snoozed_until=until)
 
 
-def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
+def _restore_before(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
     """Restore the alert to what it was before `step`.
 
     What detection has done since then is kept: an alert that it closed stays closed, and one that it reopened
@@ -496,12 +496,12 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
     """
     kept: Collection[str] = ()
     if alert.state == AlertState.NEW:
-        kept = {*_HOW_IT_ENDED, "helping_at", "helping_by_id"}
+        kept = {*_CLOSING_FIELDS, "helping_at", "helping_by_id"}
     elif not alert.is_open and step.verb not in CLOSING:
-        kept = _HOW_IT_ENDED
+        kept = _CLOSING_FIELDS
     for name in _RESTORED:
         if name not in kept:
-            setattr(alert, name, _parsed(name, step.before[name]))
+            setattr(alert, name, _from_json_value(name, step.before[name]))
     if alert.is_open and alert.how_it_ended is not None:
         # The signal ended while the alert was closed, so detection will not close it again. Close it here.
         alert.state, alert.closed_at, alert.closed_by = alert.how_it_ended, step.at, None
@@ -525,21 +525,21 @@ def _put_back(alert: TeacherDashboardAlert, step: AlertStep, seq: int) -> None:
         Intervention.objects.filter(pk=uuid.UUID(step.before["intervention"]), alert=alert).delete()
 
 
-def _is_noted(set_out: AlertStep) -> bool:
-    """Return whether the teacher has recorded an intervention since the "On my way" step `set_out`.
+def _has_intervention_since(visit: AlertStep) -> bool:
+    """Return whether the teacher has recorded an intervention since the "On my way" step `visit`.
 
     The alert's `closed_by` cannot show this, because help that is recorded after the signal has ended does
     not close the alert.
     """
-    return set_out.alert.interventions.filter(teacher=set_out.actor_id, at__gte=set_out.at).exists()
+    return visit.alert.interventions.filter(teacher=visit.actor_id, at__gte=visit.at).exists()
 
 
-def _call_off(alert: TeacherDashboardAlert, seq: int) -> None:
+def _withdraw_visit(alert: TeacherDashboardAlert, seq: int) -> None:
     """Withdraw "On my way" while keeping the steps taken since.
 
     Their saved states are rewritten, so that undoing one of them does not bring the visit back.
     """
-    for later in alert.steps.filter(before__helping_at=_plain(alert.helping_at)):
+    for later in alert.steps.filter(before__helping_at=_to_json_value(alert.helping_at)):
         later.before |= {"helping_at": None, "helping_by_id": None}
         if later.before["state"] == AlertState.HELPING:
             later.before["state"] = AlertState.ACKNOWLEDGED
@@ -550,11 +550,11 @@ def _call_off(alert: TeacherDashboardAlert, seq: int) -> None:
     alert.save()
 
 
-def _plain(value: Any) -> Any:
+def _to_json_value(value: Any) -> Any:
     return value.isoformat() if isinstance(value, dt.datetime) else value
 
 
-def _parsed(name: str, value: Any) -> Any:
+def _from_json_value(name: str, value: Any) -> Any:
     is_time = name.endswith(("_at", "_until"))
     return dt.datetime.fromisoformat(value) if is_time and value is not None else value
 

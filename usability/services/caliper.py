@@ -55,9 +55,9 @@ def record_envelope(
     not an envelope.
     """
     envelope = adapter.envelope(value)
-    meant = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
+    parts = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
     events = msgspec.json.encode(envelope.data)
-    read = _Envelope(hashlib.sha256(events).hexdigest(), *meant)
+    read = _Envelope(hashlib.sha256(events).hexdigest(), *parts)
     return _record(read, app_name, owner, committed, size_bytes=len(events))
 
 
@@ -67,16 +67,16 @@ def _record(
 ) -> list[Recorded]:
     received_at, rules = timezone.now(), Rules(app_name, "", own_types)
     with transaction_of(envelopes):
-        judged = [
-            validate_values([made for _, made in one.metrics], received_at=received_at, rules=rules)
+        batches = [
+            validate_values([metric for _, metric in one.metrics], received_at=received_at, rules=rules)
             for one in envelopes
         ]
         names = [
-            one.name if made.metrics or one.ratings else None
-            for one, made in zip(envelopes, judged, strict=True)
+            one.name if validated.metrics or one.ratings else None
+            for one, validated in zip(envelopes, batches, strict=True)
         ]
         are_new = direct.claim(f"c:{owner}", names)
-        new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(judged, are_new))
+        new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(batches, are_new))
         ratings = [SatisfactionRating(**asdict(rating)) for one in new for rating in one.ratings]
         if ratings:
             # Create all the students up front and in one order, to avoid a deadlock with another transaction
@@ -89,13 +89,15 @@ def _record(
     left_out = Counter(event.reason for one in new for event in one.left_out)
     health.count(decoded, left_out, app_name=app_name, received_at=received_at)
     return [
-        Recorded(len(made.metrics) + len(one.ratings), _rejected(one, made), duplicate=not is_new)
-        for one, made, is_new in zip(envelopes, judged, are_new, strict=True)
+        Recorded(
+            len(validated.metrics) + len(one.ratings), _rejections_of(one, validated), duplicate=not is_new
+        )
+        for one, validated, is_new in zip(envelopes, batches, are_new, strict=True)
     ]
 
 
-def _rejected(envelope: _Envelope, judged: Decoded) -> list[Rejection]:
-    wrong = [_of_event(one, envelope.metrics[one.index][0]) for one in judged.rejected]
+def _rejections_of(envelope: _Envelope, validated: Decoded) -> list[Rejection]:
+    wrong = [_relocate_to_event(one, envelope.metrics[one.index][0]) for one in validated.rejected]
     return sorted([*envelope.left_out, *wrong], key=lambda one: one.index)
 
 
@@ -105,16 +107,16 @@ def _split_events(
     """Split the events into metrics (each with its event's index), ratings and rejections."""
     metrics, ratings, rejected = [], [], []
     for index, event in enumerate(data):
-        made = adapter.translate_event(event, app_name=app_name, skew=skew)
-        if isinstance(made, Rating):
-            made = _time_rejection(made.created_at, received_at) or made
-        match made:
+        translated = adapter.translate_event(event, app_name=app_name, skew=skew)
+        if isinstance(translated, Rating):
+            translated = _time_rejection(translated.created_at, received_at) or translated
+        match translated:
             case LeftOut():
-                rejected.append(Rejection(index, ("body", "data", index), made.msg, made.reason))
+                rejected.append(Rejection(index, ("body", "data", index), translated.msg, translated.reason))
             case Rating():
-                ratings.append(made)
+                ratings.append(translated)
             case _:
-                metrics.append((index, made))
+                metrics.append((index, translated))
     return metrics, ratings, rejected
 
 
@@ -129,7 +131,7 @@ def _time_rejection(at: dt.datetime, received_at: dt.datetime) -> LeftOut | None
     return None
 
 
-def _of_event(rejection: Rejection, index: int) -> Rejection:
+def _relocate_to_event(rejection: Rejection, index: int) -> Rejection:
     """Return a metric's rejection with its location changed to the event that the metric came from."""
     return Rejection(
         index, ("body", "data", index), f"{rejection.loc[-1]}: {rejection.msg}", rejection.reason

@@ -20,7 +20,7 @@ from usability.detection.policy import ALERTS_LIMIT
 from usability.errors import Conflict, Invalid, NotFound
 from usability.kinds import AlertState
 from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment, HelpRequest
-from usability.policies import PRESETS, holding, parts_of, with_preset
+from usability.policies import PRESETS, effective_profile, parts_of, with_preset
 from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
 from usability.selectors.classrooms import pupils_of
@@ -48,7 +48,7 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
     """
     now = now or timezone.now()
     with transaction.atomic():
-        classroom = _set(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
+        classroom = _update_times(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = pupils_of(classroom.pk)
         log_accesses(who, student_ids=pupils, action="begin_lesson")
         waiting = HelpRequest.objects.filter(
@@ -66,7 +66,7 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
 def end_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> Classroom:
     """End the current lesson, if there is one. A lesson that is already over keeps its end time."""
     now, classroom = now or timezone.now(), get_classroom(who, classroom_id)
-    return _set(classroom_id, who, lesson_ends_at=now) if classroom.lesson_until(now) else classroom
+    return _update_times(classroom_id, who, lesson_ends_at=now) if classroom.lesson_until(now) else classroom
 
 
 def note_help(
@@ -100,15 +100,15 @@ def pause_class(classroom_id: Any, *, who: Any, minutes: float, now: dt.datetime
     if not 0 < minutes <= PAUSE_LIMIT_MINUTES:
         raise Invalid("minutes", f"must be more than 0 and at most {PAUSE_LIMIT_MINUTES}, not {minutes}")
     until = (now or timezone.now()) + dt.timedelta(minutes=minutes)
-    return _set(classroom_id, who, paused_until=until)
+    return _update_times(classroom_id, who, paused_until=until)
 
 
 def resume_class(classroom_id: Any, *, who: Any) -> Classroom:
     """End the class's pause."""
-    return _set(classroom_id, who, paused_until=None)
+    return _update_times(classroom_id, who, paused_until=None)
 
 
-def _set(classroom_id: Any, who: Any, **moments: dt.datetime | None) -> Classroom:
+def _update_times(classroom_id: Any, who: Any, **moments: dt.datetime | None) -> Classroom:
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
         seq = take_seq(classroom.pk)
@@ -168,10 +168,10 @@ def save_settings(
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom.pk)
-        base = holding(classroom, "")
+        base = effective_profile(classroom, "")
         changes["parameters"] = _parameters(base.parameters, wanted, offered)
-        holds = {name: getattr(base, name) for name in changes} | {"parameters": parts_of(base.parameters)}
-        if holds == changes:
+        current = {name: getattr(base, name) for name in changes} | {"parameters": parts_of(base.parameters)}
+        if current == changes:
             # Checked before the version, because a retried save has already advanced the version itself.
             return None
         own = base if base.classroom_id else None
@@ -217,7 +217,7 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
             raise NotFound(f"{unknown[0]} is not in this class.")
         plan = {student_id: seats.get(student_id, row.seat) for student_id, row in rows.items()}
         moved = [row for student_id, row in rows.items() if plan[student_id] != row.seat]
-        _check_places(plan, moved={row.student_id for row in moved})
+        _check_seats(plan, moved={row.student_id for row in moved})
         # Clear the old seats first, so that two students can swap without violating uniqueness.
         Enrollment.objects.filter(pk__in=[row.pk for row in moved]).update(seat="")
         for row in moved:
@@ -227,7 +227,7 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
     return plan
 
 
-def _check_places(plan: Mapping[str, str], *, moved: set[str]) -> None:
+def _check_seats(plan: Mapping[str, str], *, moved: set[str]) -> None:
     """Raise `Invalid` if two students share a seat. The error is for the one who moved and names the other."""
     taken: dict[str, str] = {}
     for student_id, place in sorted(plan.items(), key=lambda one: (one[0] in moved, one[0])):

@@ -53,34 +53,34 @@ def record_event(
             params_version=params_version,
         )
         # The partial unique index decides a race between two inserts; the loser reads the winner's row.
-        kept = None
-        while kept is None:  # retry if the winner's event ends between the insert and the read
+        stored = None
+        while stored is None:  # retry if the winner's event ends between the insert and the read
             FrustrationEvent.objects.bulk_create([event], ignore_conflicts=True)
-            kept = (
+            stored = (
                 FrustrationEvent.objects.open()
                 .select_for_update(no_key=True)
                 .filter(student_id=student_id, app_name=app_name, event_type=event_type)
                 .first()
             )
-        if kept.pk != event.pk and EVENT_SEVERITY_RANK[severity] > EVENT_SEVERITY_RANK[kept.severity]:
-            kept.severity, kept.details = severity, details
-            kept.save(update_fields=["severity", "details", "updated_at"])
-    return kept
+        if stored.pk != event.pk and EVENT_SEVERITY_RANK[severity] > EVENT_SEVERITY_RANK[stored.severity]:
+            stored.severity, stored.details = severity, details
+            stored.save(update_fields=["severity", "details", "updated_at"])
+    return stored
 
 
 def acknowledge_event(event_id: Any, *, who: Any, now: dt.datetime | None = None) -> FrustrationEvent:
     """Mark the event as seen. Only the first acknowledgement's time and user are kept."""
-    return _settle(event_id, "acknowledged", who, now or timezone.now())
+    return _stamp_once(event_id, "acknowledged", who, now or timezone.now())
 
 
 def resolve_event(event_id: Any, *, who: Any, now: dt.datetime | None = None) -> FrustrationEvent:
     """Mark the event as resolved, and as seen if it was not. Only the first time and user are kept."""
     now = now or timezone.now()
-    _settle(event_id, "acknowledged", who, now)
-    return _settle(event_id, "resolved", who, now)
+    _stamp_once(event_id, "acknowledged", who, now)
+    return _stamp_once(event_id, "resolved", who, now)
 
 
-def _settle(event_id: Any, what: str, who: Any, now: dt.datetime) -> FrustrationEvent:
+def _stamp_once(event_id: Any, what: str, who: Any, now: dt.datetime) -> FrustrationEvent:
     event = get_event(who, event_id)
     FrustrationEvent.objects.filter(pk=event.pk, **{f"{what}_at__isnull": True}).update(
         **{f"{what}_at": now, f"{what}_by": person(who), "updated_at": now}

@@ -37,10 +37,10 @@ def ask_again(requests: QuerySet[HelpRequest], classroom_id: uuid.UUID) -> int:
     hands: defaultdict[tuple[str, str], list[uuid.UUID]] = defaultdict(list)
     for key, student_id, app_name in waiting.values_list("pk", "student_id", "app_name"):
         hands[student_id, app_name].append(key)
-    for hand in _taken_back({student_id for student_id, _ in hands}):
+    for hand in _withdrawn({student_id for student_id, _ in hands}):
         hands.pop(hand, None)
-    there = TeacherDashboardAlert.objects.open().filter(classroom=classroom_id, alert_type="help")
-    cards = {(one.student_id, one.app_name): one for one in there}
+    open_alerts = TeacherDashboardAlert.objects.open().filter(classroom=classroom_id, alert_type="help")
+    cards = {(one.student_id, one.app_name): one for one in open_alerts}
     for hand, keys in hands.items():
         HelpRequest.objects.filter(pk__any=keys).update(
             classroom=classroom_id, alert=cards.get(hand, F("alert"))
@@ -60,7 +60,7 @@ def pass_on_hands(*, now: dt.datetime) -> int:
     This polls instead of being notified of a move, because a move can be a roster import, or two separate
     admin forms with a pause between them.
     """
-    waiting = _left_behind(now)
+    waiting = _stranded_requests(now)
     # Only the latest request decides: the student may have asked again and been answered.
     latest = latest_requests(set(waiting.values_list("student_id", flat=True)))
     hands = list(waiting.filter(pk__in=latest).values_list("student_id", "app_name")[:HANDS_A_CALL])
@@ -73,7 +73,7 @@ def pass_on_hands(*, now: dt.datetime) -> int:
     return passed_on
 
 
-def _taken_back(student_ids: set[str]) -> list[tuple[str, str]]:
+def _withdrawn(student_ids: set[str]) -> list[tuple[str, str]]:
     """Return the (student, app) pairs whose latest request was withdrawn.
 
     The alert does not show this if the withdrawal counted in another class.
@@ -94,7 +94,7 @@ def latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
     return list(latest_first.distinct("student_id", "app_name").values_list("pk", flat=True))
 
 
-def _left_behind(now: dt.datetime) -> QuerySet[HelpRequest]:
+def _stranded_requests(now: dt.datetime) -> QuerySet[HelpRequest]:
     """Return the pending requests of students who have left the class they asked in and are in another.
 
     Requests to which a teacher is already on the way are excluded.

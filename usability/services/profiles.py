@@ -25,7 +25,7 @@ from usability.policies import profile_of
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seq
 
-SETTLED = ("parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
+SETTING_FIELDS = ("parameters", "alerts_per_10_min", "alert_burst", "quiet_hours")
 # The advisory lock that serialises changes to profiles without a classroom: "gprf" in ASCII.
 _LOCK = 0x67707266
 
@@ -61,10 +61,10 @@ def save_version(
             version=newest.version + 1 if newest else 1,
             created_by=person(who),
             note=note[:200],
-            **{name: getattr(source, name) for name in SETTLED} | dict(changes),
+            **{name: getattr(source, name) for name in SETTING_FIELDS} | dict(changes),
         )
-        checked(row)
-        _enter(row, state, who, timezone.now())
+        validate_profile(row)
+        _enter_state(row, state, who, timezone.now())
         row.save(force_insert=True)
     return row
 
@@ -89,8 +89,8 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
         # A version that is no longer valid (restored from a backup, or written for other detectors) can still
         # be retired.
         if state != ProfileState.RETIRED:
-            checked(row)
-        _enter(row, state, who, timezone.now())
+            validate_profile(row)
+        _enter_state(row, state, who, timezone.now())
         row.save(update_fields=["state", "state_at", "state_by", "updated_at"])
     return row
 
@@ -107,7 +107,7 @@ def made_active_since(
     return here.filter(state=ProfileState.ACTIVE, state_at__gt=moment).first()
 
 
-def checked(row: DetectorProfile) -> None:
+def validate_profile(row: DetectorProfile) -> None:
     """Raise `Invalid`, naming the parameter, if detection would not accept the profile."""
     try:
         profile_of(row)
@@ -120,7 +120,7 @@ def checked(row: DetectorProfile) -> None:
         ) from wrong
 
 
-def _enter(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -> None:
+def _enter_state(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -> None:
     """Set the state of `row` without saving it, and retire the active or shadow version it replaces."""
     row.state, row.state_at, row.state_by = state, now, person(who)
     if state in (ProfileState.ACTIVE, ProfileState.SHADOW):
@@ -162,5 +162,5 @@ def save_candidate(
         app_name=spec.app_name,
         state=state,
         note=note or "from a back-test",
-        changes={name: getattr(tried, name) for name in SETTLED},
+        changes={name: getattr(tried, name) for name in SETTING_FIELDS},
     )

@@ -56,7 +56,7 @@ def export_pupil(student_id: str, *, who: Any) -> Generator[bytes, None, None]:
     if not is_known(student_id):
         raise NotFound
     log_access(who, student_id=student_id, action="export")
-    return _lines(student_id)
+    return _export_lines(student_id)
 
 
 def erase_pupil(student_id: str, *, who: Any) -> Iterator[tuple[str, int]]:
@@ -71,7 +71,7 @@ def erase_pupil(student_id: str, *, who: Any) -> Iterator[tuple[str, int]]:
     if not is_known(student_id):
         raise NotFound
     log_access(who, student_id=student_id, action="erase")
-    return _erasing(student_id)
+    return _erase_in_steps(student_id)
 
 
 def erase_gone(*, since: dt.datetime) -> int:
@@ -81,10 +81,10 @@ def erase_gone(*, since: dt.datetime) -> int:
     still need the name.
     """
     in_use = Q(classroom__is_archived=False) | Q(classroom__updated_at__gte=since)
-    there = Enrollment.objects.filter(Q(ended_on__gte=since.date()) | Q(in_use, ended_on=None))
-    said = {"alerts": None, "frustration_events": None, "help_requests": None, "ratings": None}
+    recent = Enrollment.objects.filter(Q(ended_on__gte=since.date()) | Q(in_use, ended_on=None))
+    unreferenced = {"alerts": None, "frustration_events": None, "help_requests": None, "ratings": None}
     rows = Student.objects.filter(
-        ~Exists(there.filter(student=OuterRef("student_id"))), created_at__lt=since, **said
+        ~Exists(recent.filter(student=OuterRef("student_id"))), created_at__lt=since, **unreferenced
     )
     with transaction.atomic():
         free = rows.select_for_update(of=["self"], skip_locked=True)
@@ -114,13 +114,13 @@ def is_known(student_id: str) -> bool:
     if not student_id:
         return False
     return (
-        any(rows.exists() for _, rows in _kept(student_id))
+        any(rows.exists() for _, rows in _querysets_of(student_id))
         or _cards_naming(student_id).exists()
-        or _tests_showing(student_id).exists()
+        or _backtests_naming(student_id).exists()
     )
 
 
-def _kept(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
+def _querysets_of(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
     """Return the querysets of the student's rows, each with its record name in the export."""
     of_alert = Q(alert__student_id=student_id)
     return [
@@ -139,17 +139,17 @@ def _kept(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
     ]
 
 
-def _lines(student_id: str) -> Generator[bytes, None, None]:
+def _export_lines(student_id: str) -> Generator[bytes, None, None]:
     looks = StudentAccess.objects.filter(student_id=student_id).order_by("at", "id")
-    for kind, rows in [*_kept(student_id), ("look", looks)]:
-        for row in _in_parts(rows):
-            yield msgspec.json.encode({"record": kind, **_plain(row)}) + b"\n"
+    for kind, rows in [*_querysets_of(student_id), ("look", looks)]:
+        for row in _iterate_in_batches(rows):
+            yield msgspec.json.encode({"record": kind, **_columns_of(row)}) + b"\n"
     for row_id in attachments_of_student(student_id):  # one at a time, since each can be megabytes
         for row in XapiAttachment.objects.filter(pk=row_id):
-            yield msgspec.json.encode({"record": "attachment", **_plain(row)}) + b"\n"
-    for card in _in_parts(_cards_naming(student_id).order_by("id")):
+            yield msgspec.json.encode({"record": "attachment", **_columns_of(row)}) + b"\n"
+    for card in _iterate_in_batches(_cards_naming(student_id).order_by("id")):
         yield msgspec.json.encode({"record": "mention", **_mention(card, student_id)}) + b"\n"
-    for test in _in_parts(_tests_showing(student_id).order_by("id")):
+    for test in _iterate_in_batches(_backtests_naming(student_id).order_by("id")):
         for example in _examples(test, student_id):
             yield msgspec.json.encode({"record": "example", **example}) + b"\n"
 
@@ -175,7 +175,7 @@ def _mention(card: Any, student_id: str) -> dict[str, Any]:
     }
 
 
-def _in_parts(rows: QuerySet[Any]) -> Iterator[Model]:
+def _iterate_in_batches(rows: QuerySet[Any]) -> Iterator[Model]:
     """Yield `rows` in batches, using keyset pagination on their first ordering field and primary key.
 
     A server-side cursor would keep a transaction open for as long as the client takes to read.
@@ -188,12 +188,12 @@ def _in_parts(rows: QuerySet[Any]) -> Iterator[Model]:
         left = rows.filter(**{f"{by}__gte": reached}).exclude(**{by: reached, "pk__lte": part[-1].pk})
 
 
-def _plain(row: Model) -> dict[str, Any]:
+def _columns_of(row: Model) -> dict[str, Any]:
     """Return the row's columns by attribute name, so foreign keys end in `_id`."""
     return {field.attname: getattr(row, field.attname) for field in row._meta.concrete_fields}  # noqa: SLF001
 
 
-def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
+def _erase_in_steps(student_id: str) -> Iterator[tuple[str, int]]:
     classrooms = _classrooms_of(student_id)
     yield "checkpoint", RoomCheckpoint.objects.filter(classroom_id__in=classrooms).delete()[0]
     yield from _erase_metrics(student_id)
@@ -213,8 +213,10 @@ def _erasing(student_id: str) -> Iterator[tuple[str, int]]:
 
 def _classrooms_of(student_id: str) -> list[uuid.UUID]:
     enrolled = Enrollment.objects.filter(student_id=student_id).values_list("classroom_id", flat=True)
-    told = TeacherDashboardAlert.objects.filter(student_id=student_id).values_list("classroom_id", flat=True)
-    return list(enrolled.union(told))
+    alerted = TeacherDashboardAlert.objects.filter(student_id=student_id).values_list(
+        "classroom_id", flat=True
+    )
+    return list(enrolled.union(alerted))
 
 
 def _erase_metrics(student_id: str) -> Iterator[tuple[str, int]]:
@@ -251,7 +253,7 @@ def _erase_mentions(student_id: str) -> Iterator[tuple[str, int]]:
         yield "mention", len(keys)
 
 
-def _tests_showing(student_id: str) -> QuerySet[BackTest]:
+def _backtests_naming(student_id: str) -> QuerySet[BackTest]:
     of_pupil = Q()
     for kind in ("new", "lost", "moved"):
         of_pupil |= Q(**{f"result__examples__{kind}__contains": [{"student_id": student_id}]})
@@ -260,7 +262,7 @@ def _tests_showing(student_id: str) -> QuerySet[BackTest]:
 
 def _erase_examples(student_id: str) -> Iterator[tuple[str, int]]:
     """Remove the student's examples from back-tests. Their counts identify nobody and are kept."""
-    tests = _tests_showing(student_id)
+    tests = _backtests_naming(student_id)
     for key in list(tests.values_list("pk", flat=True)):
         with transaction.atomic():
             test = tests.select_for_update().filter(pk=key).first()
@@ -289,7 +291,7 @@ def _erase_rows(kind: str, student_id: str, classrooms: list[uuid.UUID]) -> Iter
     Workers and teachers lock the classroom first, so during a batch they neither hold these rows nor add to
     them.
     """
-    rows = dict(_kept(student_id))[kind]
+    rows = dict(_querysets_of(student_id))[kind]
     while keys := list(rows.values_list("pk", flat=True)[:ROWS_A_STEP]):
         with transaction.atomic():
             list(Classroom.objects.select_for_update(no_key=True).filter(pk__in=classrooms).order_by("pk"))

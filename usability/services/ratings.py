@@ -47,19 +47,19 @@ def record_rating(
         raise Invalid("rating", f"must be a whole number from 1 to 5, not {rating!r}")
     if len(feedback_text) > FEEDBACK_LIMIT or "\0" in feedback_text:
         raise Invalid("feedback_text", f"must be text of at most {FEEDBACK_LIMIT} characters, without NUL")
-    told = SatisfactionRating(
+    row = SatisfactionRating(
         student_id=student_id,
         app_name=app_name,
         session_id=session_id,
         rating=rating,
         feedback_text=feedback_text,
     )
-    return _record_now(told, app_name, now, committed, size_bytes=len(feedback_text))
+    return _record_group(row, app_name, now, committed, size_bytes=len(feedback_text))
 
 
 @GroupCommit
-def _record_now(
-    told: list[SatisfactionRating],
+def _record_group(
+    ratings: list[SatisfactionRating],
     _app_name: str,
     now: dt.datetime | None,
     committed: direct.Committed | None,
@@ -69,14 +69,14 @@ def _record_now(
     Of two ratings for the same session, the later one wins.
     """
     now = now or timezone.now()
-    for one in told:
-        one.created_at = now
-    with transaction_of(told):
-        return record_ratings(told, now=now, committed=committed)
+    for rating in ratings:
+        rating.created_at = now
+    with transaction_of(ratings):
+        return record_ratings(ratings, now=now, committed=committed)
 
 
 def record_ratings(
-    told: Sequence[SatisfactionRating],
+    ratings: Sequence[SatisfactionRating],
     *,
     now: dt.datetime,
     committed: direct.Committed | None = None,
@@ -86,35 +86,36 @@ def record_ratings(
     The ratings are applied, and their rows returned, in order of `created_at`, which is when each was given.
     A row carries the time of its current rating.
     """
-    told = sorted(told, key=lambda one: one.created_at)
+    ratings = sorted(ratings, key=lambda rating: rating.created_at)
     with transaction.atomic():
-        places = roster.Roster(roster.look_up({one.student_id: one.app_name for one in told}))
-        for one in told:
-            one.classroom_id = places.classroom_of(one.student_id, one.app_name)
+        places = roster.Roster(roster.look_up({rating.student_id: rating.app_name for rating in ratings}))
+        for rating in ratings:
+            rating.classroom_id = places.classroom_of(rating.student_id, rating.app_name)
         # Insert in a fixed order, so that two requests cannot deadlock.
-        SatisfactionRating.objects.bulk_create(sorted(told, key=_session_key), ignore_conflicts=True)
-        there = SatisfactionRating.objects.select_for_update().filter(
-            student_id__in={one.student_id for one in told}, session_id__in={one.session_id for one in told}
+        SatisfactionRating.objects.bulk_create(sorted(ratings, key=_session_key), ignore_conflicts=True)
+        stored = SatisfactionRating.objects.select_for_update().filter(
+            student_id__in={rating.student_id for rating in ratings},
+            session_id__in={rating.session_id for rating in ratings},
         )
-        rows = {_session_key(row): row for row in there.order_by("student_id", "app_name", "session_id")}
-        changed, again = {}, []
-        for one in told:
-            row = rows[_session_key(one)]
+        rows = {_session_key(row): row for row in stored.order_by("student_id", "app_name", "session_id")}
+        changed, replaced = {}, []
+        for rating in ratings:
+            row = rows[_session_key(rating)]
             # A later rating arrived first. A rating that is given right now is never skipped.
-            if one.created_at < min(row.created_at, now):
+            if rating.created_at < min(row.created_at, now):
                 continue
-            if row.pk == one.pk or row.rating != one.rating:
-                changed[row.pk] = one
-            if (row.rating, row.feedback_text) != (one.rating, one.feedback_text):
-                row.classroom_id = one.classroom_id  # an app session may outlast a lesson
-            if row.pk != one.pk:
-                row.rating, row.feedback_text, row.updated_at = one.rating, one.feedback_text, now
-                row.created_at = one.created_at
-                again.append(row)
-        told_anew = ["rating", "feedback_text", "classroom", "created_at", "updated_at"]
-        SatisfactionRating.objects.bulk_update(again, told_anew)
+            if row.pk == rating.pk or row.rating != rating.rating:
+                changed[row.pk] = rating
+            if (row.rating, row.feedback_text) != (rating.rating, rating.feedback_text):
+                row.classroom_id = rating.classroom_id  # an app session may outlast a lesson
+            if row.pk != rating.pk:
+                row.rating, row.feedback_text, row.updated_at = rating.rating, rating.feedback_text, now
+                row.created_at = rating.created_at
+                replaced.append(row)
+        updated_fields = ["rating", "feedback_text", "classroom", "created_at", "updated_at"]
+        SatisfactionRating.objects.bulk_update(replaced, updated_fields)
         _store_as_metrics(list(changed.values()), now, committed)
-    return [rows[_session_key(one)] for one in told]
+    return [rows[_session_key(rating)] for rating in ratings]
 
 
 def _session_key(rating: SatisfactionRating) -> tuple[str, str, str]:

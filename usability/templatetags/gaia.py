@@ -35,11 +35,11 @@ def part(context: template.Context, name: str, **given: Hashable) -> SafeString:
     """
     if part not in context.render_context:
         context.render_context[part] = translation.get_language(), timezone.get_current_timezone()
-    return _drawn(name, context.render_context[part], **given)
+    return _render_cached(name, context.render_context[part], **given)
 
 
 @lru_cache(PARTS_KEPT)
-def _drawn(name: str, _locale: Hashable, **given: Hashable) -> SafeString:
+def _render_cached(name: str, _locale: Hashable, **given: Hashable) -> SafeString:
     return render_to_string(name, given)
 
 
@@ -137,9 +137,9 @@ def verdict(effect: Effect) -> str:
 @register.filter
 def in_words(effect: Effect) -> str:
     """Return the effect's verdict and figures, worded so as not to claim that the help caused them."""
-    said = verdict(effect)
+    verdict_text = verdict(effect)
     if effect.verdict == "insufficient_data" or effect.before is None or effect.after is None:
-        return said
+        return verdict_text
     template = str(EFFECT_FACTS.get(effect.measure, EFFECT_FACTS["right_answers"]))
     facts = template % {
         "before": round(100 * effect.before),
@@ -147,7 +147,7 @@ def in_words(effect: Effect) -> str:
         "after": round(100 * effect.after),
         "after_n": effect.after_n,
     }
-    return f"{said}: {facts}"
+    return f"{verdict_text}: {facts}"
 
 
 @register.filter
@@ -162,7 +162,7 @@ def beside_unhelped(effect: Effect) -> str:
         "before": round(100 * effect.unhelped_before),
         "after": round(100 * effect.unhelped_after),
     }
-    said = {
+    templates = {
         "more_than_without_help": _(
             "More than in %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
         ),
@@ -173,7 +173,7 @@ def beside_unhelped(effect: Effect) -> str:
             "Not clearly different from %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
         ),
     }
-    template = said.get(
+    template = templates.get(
         effect.compared, _("Too little data to compare with %(n)d similar moments without help.")
     )
     return template % facts

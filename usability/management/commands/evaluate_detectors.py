@@ -56,15 +56,15 @@ class Command(BaseCommand):
         try:
             # Write to a temporary file first, so that a mistyped input path, or swapped paths, cannot
             # truncate an existing file.
-            with TemporaryFile("w+", newline="", encoding="utf-8") as aside:
-                rows = csv.writer(aside)
+            with TemporaryFile("w+", newline="", encoding="utf-8") as temporary:
+                rows = csv.writer(temporary)
                 rows.writerow(["student", "skill", "k", "score"])
                 for score in scores(read_sequences(options["path"])):
                     rows.writerow([score.student, score.skill, score.k, f"{score.score:.6f}"])
                     collector.add(score)
-                aside.seek(0)
+                temporary.seek(0)
                 with options["scores"].open("w", newline="", encoding="utf-8") as out:
-                    out.writelines(aside)
+                    out.writelines(temporary)
         except OSError as error:
             raise CommandError(str(error)) from error
         except RecordingError as error:

@@ -37,7 +37,7 @@ class Command(BaseCommand):
         except OSError as error:
             raise CommandError(f"{path}: cannot be read ({error.strerror}). Nothing was changed.") from error
         except RosterError as error:
-            raise CommandError(_refusal(path, error)) from error
+            raise CommandError(_error_text(path, error)) from error
         except IntegrityError as error:
             raise CommandError(
                 f"{path}: somebody else changed the roster during the import. Nothing was imported; try again."
@@ -48,7 +48,7 @@ class Command(BaseCommand):
             self.stdout.write("\n".join(_as_text(plan, is_dry_run=is_dry_run)))
 
 
-def _refusal(path: Path, error: RosterError) -> str:
+def _error_text(path: Path, error: RosterError) -> str:
     more = error.found - len(error.issues)
     return "\n".join(
         [
@@ -65,9 +65,9 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
         counts = f"{len(diff.added):8}{len(diff.changed):9}{len(diff.ended):8}{diff.unchanged:11}"
         lines.append(f"{table:10}{counts}")
     for table, diff in plan.tables().items():
-        lines += _shown([f"  {verb} {table}: {what}" for verb, what in _changes(diff)])
-    lines += _shown([f"  orphan {row}" for row in plan.orphans])
-    lines += _shown([f"  skipped {row}" for row in plan.skipped])
+        lines += _truncate_lines([f"  {verb} {table}: {what}" for verb, what in _changes(diff)])
+    lines += _truncate_lines([f"  orphan {row}" for row in plan.orphans])
+    lines += _truncate_lines([f"  skipped {row}" for row in plan.skipped])
     if plan.schools.added:
         lines.append("A roster names no time zone: new schools have UTC until it is set in the admin.")
     if plan.accounts.added:
@@ -81,7 +81,7 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
     return [*lines, "Dry run: nothing was written." if is_dry_run else "Applied."]
 
 
-def _shown(lines: list[str]) -> list[str]:
+def _truncate_lines(lines: list[str]) -> list[str]:
     more = len(lines) - LINES_SHOWN
     return [*lines[:LINES_SHOWN], *([f"  and {more} more (--json lists all)"] if more > 0 else [])]
 
@@ -95,22 +95,24 @@ def _changes(diff: Diff) -> list[tuple[str, str]]:
 
 
 def _name(row: Any) -> str:
-    return " ".join(map(str, _ids(row).values()))
+    return " ".join(map(str, _identifying_fields(row).values()))
 
 
-def _ids(row: Any) -> dict[str, str]:
+def _identifying_fields(row: Any) -> dict[str, str]:
     """Return the fields that identify a row: ids and the names of schools and classes, but never a person's name."""
-    told = ("sourced_id", "student_id", "classroom", "username", "role", "name")
-    return {name: str(getattr(row, name)) for name in told if hasattr(row, name)}
+    fields = ("sourced_id", "student_id", "classroom", "username", "role", "name")
+    return {name: str(getattr(row, name)) for name in fields if hasattr(row, name)}
 
 
 def _as_json(plan: Plan, *, is_dry_run: bool) -> dict[str, Any]:
     tables = {
         table: {
-            "added": [_ids(row) for row in diff.added],
-            "changed": [_ids(change.row) | {"fields": list(change.fields)} for change in diff.changed],
+            "added": [_identifying_fields(row) for row in diff.added],
+            "changed": [
+                _identifying_fields(change.row) | {"fields": list(change.fields)} for change in diff.changed
+            ],
             "ended": [
-                _ids(ending.row) | ({"on": ending.on.isoformat()} if ending.on else {})
+                _identifying_fields(ending.row) | ({"on": ending.on.isoformat()} if ending.on else {})
                 for ending in diff.ended
             ],
             "unchanged": diff.unchanged,

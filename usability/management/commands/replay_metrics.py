@@ -108,7 +108,7 @@ class Command(BaseCommand):
             if options["classroom"]:
                 timed = with_students(timed, _pupils(options["classroom"]))
             if options["is_import"]:
-                self._import(_until_midnight(timed) if is_sequence_file(options["file"]) else timed)
+                self._import(_shift_to_last_midnight(timed) if is_sequence_file(options["file"]) else timed)
             else:
                 self._play(timed, options)
         except (OSError, RecordingError, ReplayRefusedError) as error:
@@ -139,13 +139,13 @@ class Command(BaseCommand):
             self.stderr.write(f"  {'.'.join(map(str, refusal.loc))}: {refusal.msg}")
 
     def _play(self, timed: list[Timed], options: dict[str, Any]) -> None:
-        url = options["url"] or _of_this_checkout("run.json", "url")
-        key = options["key"] or _of_this_checkout("demo.json", "keys", "metrics")
+        url = options["url"] or _read_run_value("run.json", "url")
+        key = options["key"] or _read_run_value("demo.json", "keys", "metrics")
         tally = Tally()
         for tally in play(
             timed,
             speed=options["speed"],
-            post=_poster(url, key),
+            post=_make_post(url, key),
             clock_ms=lambda: time.time_ns() // 1_000_000,
             sleep=time.sleep,
         ):
@@ -157,7 +157,7 @@ class Command(BaseCommand):
         )
 
 
-def _until_midnight(timed: list[Timed]) -> list[Timed]:
+def _shift_to_last_midnight(timed: list[Timed]) -> list[Timed]:
     """Shift attempt sequences, which have no times of their own, to end just before last midnight (UTC).
 
     A second import on the same day then produces the same timestamps.
@@ -181,7 +181,7 @@ def _pupils(classroom: str) -> list[str]:
     return found
 
 
-def _of_this_checkout(name: str, *keys: str) -> str:
+def _read_run_value(name: str, *keys: str) -> str:
     """Return the string under the nested `keys` of a JSON file that `make run` wrote. Raises CommandError."""
     path = Path(settings.GAIA.data_dir) / name
     advice = "give --url and --key"
@@ -200,7 +200,7 @@ def _of_this_checkout(name: str, *keys: str) -> str:
     return found
 
 
-def _poster(url: str, key: str) -> Post:
+def _make_post(url: str, key: str) -> Post:
     pool = urllib3.PoolManager(timeout=urllib3.Timeout(TIMEOUT_S), retries=False)
     address = f"{url.rstrip('/')}/api/v1/usability/metrics"
     headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}

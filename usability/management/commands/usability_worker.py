@@ -55,7 +55,7 @@ class Command(BaseCommand):
                 " partitions and cleans up old data."
             )
             monitor.serve(settings.GAIA.metrics_addr)
-            asyncio.run(_side_by_side(_keep_up_days))
+            asyncio.run(_run_in_threads(_run_upkeep))
             return
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         sweeper = ThreadPoolExecutor(1, "sweep")
@@ -64,10 +64,12 @@ class Command(BaseCommand):
         detection = monitor.Watchdog("detection")
         duties = monitor.Watchdog("duties", hangs_after_s=DUTIES_HANG_AFTER_S)
         monitor.serve(settings.GAIA.metrics_addr, detection, duties)
-        asyncio.run(_side_by_side(partial(_detect, worker, detection), partial(_do_duties, worker, duties)))
+        asyncio.run(
+            _run_in_threads(partial(_run_detection, worker, detection), partial(_run_duties, worker, duties))
+        )
 
 
-async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
+async def _run_in_threads(*loops: Callable[[threading.Event], None]) -> None:
     """Run each loop in its own thread, until a signal arrives or one of them ends.
 
     Their hints are sent through this event loop, which keeps its Redis connection open between hints.
@@ -89,7 +91,7 @@ async def _side_by_side(*loops: Callable[[threading.Event], None]) -> None:
             raise failure
 
 
-def _keep_up_days(stopping: threading.Event) -> None:
+def _run_upkeep(stopping: threading.Event) -> None:
     """Run the maintenance that is needed even while detection is disabled.
 
     Ingest continues, so future partitions must still be created. Open alerts must still expire too, because
@@ -113,7 +115,7 @@ def _keep_up_days(stopping: threading.Event) -> None:
         stopping.wait(rest_s)
 
 
-def _detect(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
+def _run_detection(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
     log.info("worker_started", extra={"worker": worker.name})
     _repeat(worker.step, worker.name, watchdog, stopping, rest_s=REST_S)
     try:
@@ -123,7 +125,7 @@ def _detect(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Even
         log.warning("worker_ended_without_saving", extra={"error": type(error).__name__})
 
 
-def _do_duties(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
+def _run_duties(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
     """Run the duties in their own thread, so that detection never waits for their queries."""
     duties = Duties(timezone.now())
 
