@@ -1254,9 +1254,10 @@ class Worker:
                     self._claiming_stops.set()
 
     def _work_on(self, work: Work) -> None:
+        """Run a claimed task, even if claiming has stopped: only the goodbye could hand it back."""
         with self._lock:
-            if self._claiming_stops.is_set():
-                return  # claimed during shutdown; the goodbye returns it to the queue
+            if self._everything_stops.is_set():
+                return  # the goodbye is about to return it to the queue
             self._running.append(work)
         self._tell("claimed", task=work.id, type=work.task["task_type"], attempt=work.task["attempt"])
         try:

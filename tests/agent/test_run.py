@@ -795,6 +795,28 @@ def test_sigterm_lets_the_task_finish(server, agent, tmp_path):
     assert kinds(running.events()) == ["registered", "claimed", "completed", "goodbye"]
 
 
+def test_task_granted_to_an_open_long_poll_after_sigterm_is_run(server, agent, tmp_path):
+    """Left unworked, it would be blocked until the other task ends, and its claim could expire."""
+
+    def grant_after_sigterm(_request):
+        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        worker.signal()
+        before = len(server.heard("POST sessions/ann/heartbeat"))
+        eventually(lambda: server.heard("POST sessions/ann/heartbeat")[before + 2 :], "later heartbeats")
+        return 200, {}, {"tasks": [task(2)]}
+
+    server.works().on("POST tasks/claim", {"tasks": [task(1)]}, grant_after_sigterm, server.nothing)
+    worker = agent.begin("run", "--json", "--parallel", "2", "--", *until_there_is(tmp_path / "go"))
+
+    try:
+        eventually(lambda: server.heard("POST tasks/t2/start"), "the late task to start", 10)
+    finally:
+        (tmp_path / "go").touch()
+
+    assert kinds(worker.events()).count("completed") == 2
+    assert len(server.heard("POST tasks/claim")) == 2
+
+
 def test_task_that_outlasts_the_drain_time_is_handed_back(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1))
