@@ -547,7 +547,7 @@ class Session:
         return int(self._granted or self.memory.read().get("lease_token") or 0)
 
     def register(self, options: dict[str, Any], **more: Any) -> dict[str, Any]:
-        """Get a lease, or resume the one stored on this machine."""
+        """Get a lease, or resume the one stored on this machine. A paused or failed session stays so."""
         kept = self.memory.read()
         body = {"session_name": self.name, **options}
         if kept.get("lease_token"):
@@ -568,18 +568,46 @@ class Session:
             claims=kept.get("claims", {}) if is_same else {},
             quiet_until=time.time() + granted["heartbeat_interval_s"] / 2,
         )
+        if kept.get("suspension") and not is_same:
+            granted["status"] = kept["suspension"]["status"]
+            with contextlib.suppress(AgentError):  # the next heartbeat tries again
+                self._restore_suspension(granted["lease_token"], **more)
+        else:
+            self._store_suspension(granted["status"], granted["lease_token"])
         return granted
 
     def heartbeat(self, progress: list[dict[str, Any]], **more: Any) -> dict[str, Any]:
         """Renew the lease and the claims in `progress`; return the session's status and directives."""
-        body = {"lease_token": self.lease_token, "progress": progress}
-        return self.client("POST", f"sessions/{_in_path(self.name)}/heartbeat", body, **more)
+        lease_token = self.lease_token
+        self._restore_suspension(lease_token, **more)
+        body = {"lease_token": lease_token, "progress": progress}
+        answer = self.client("POST", f"sessions/{_in_path(self.name)}/heartbeat", body, **more)
+        self._store_suspension(answer["status"], lease_token)
+        return answer
 
-    def stand_down(self, status: str, **more: Any) -> None:
-        """Set the session's status to `paused` or `failed`."""
+    def _store_suspension(self, status: str, lease_token: int) -> None:
+        """Record whether the session is paused or failed under the lease `lease_token`."""
+        suspension = (
+            {"status": status, "lease_token": lease_token} if status in ("paused", "failed") else None
+        )
+        if lease_token == self._known_token() and suspension != self.memory.read().get("suspension"):
+            with contextlib.suppress(AgentError):  # a full disk must not cost the session its lease
+                self.memory.change(suspension=suspension)
+
+    def _restore_suspension(self, lease_token: int, **more: Any) -> None:
+        """Pause or fail the session if it was so under an earlier lease, because a new lease starts as idle."""
+        suspension = self.memory.read().get("suspension")
+        if not suspension or suspension["lease_token"] == lease_token:
+            return
+        status = suspension["status"]
         verb = "pause" if status == "paused" else "fail"
-        body = {"lease_token": self.lease_token, "reason": f"was {status} when its last lease ran out"}
-        self.client("POST", f"sessions/{_in_path(self.name)}/{verb}", body, **more)
+        body = {"lease_token": lease_token, "reason": f"was {status} when its last lease ran out"}
+        try:
+            self.client("POST", f"sessions/{_in_path(self.name)}/{verb}", body, **more)
+        except AgentError as error:
+            if error.code != REFUSED:  # a conflict means that an operator has set another status since
+                raise
+        self._store_suspension(status, lease_token)
 
     def claim(self, most: int, wait_s: float, task_types: list[str], **more: Any) -> dict[str, Any]:
         """Claim up to `most` tasks, waiting up to `wait_s` for the first.
@@ -1101,10 +1129,7 @@ class Worker:
         granted = self._session.register(session_options(self._arguments), stop=self._needs_no_lease)
         self._interval_s = float(granted["heartbeat_interval_s"])
         self._tell("registered", session=granted["session_name"], lease_token=granted["lease_token"])
-        if self._stood_down:  # a new lease starts as idle, but nobody has resumed the session
-            self._session.stand_down(self._stood_down, stop=self._must_stop)
-        else:
-            self._follow(granted["status"], [])
+        self._follow(granted["status"], [])
 
     def _heed_signals(self) -> None:
         if self._signals:

@@ -784,6 +784,24 @@ def test_paused_or_failed_worker_stays_so_under_a_new_lease(server, agent, statu
     assert kinds(events)[:6] == ["registered", "paused", "lease_lost", "registered", "resumed", "claimed"]
 
 
+def test_pause_is_restored_by_the_next_heartbeat_if_that_failed_at_registration(server, agent):
+    server.works()
+    server.on(
+        "POST sessions", (201, {}, GRANTED | {"status": "paused"}), (201, {}, GRANTED | {"lease_token": 50})
+    )
+    server.on("POST sessions/ann/pause", problem(503, "no-leader"), {})
+    agent.register()
+    agent("register", "--retry-s", "0")
+
+    agent("heartbeat")
+
+    assert [request.verb.rpartition("/")[2] for request in server.requests[2:]] == [
+        "pause",
+        "pause",
+        "heartbeat",
+    ]
+
+
 def test_sigterm_lets_the_task_finish(server, agent, tmp_path):
     pid = tmp_path / "pid"
     server.works(task(1), task(2))
@@ -1777,6 +1795,29 @@ def test_tool_hook_registers_again_after_lease_expiry_and_reports_lost_claims(se
 
     assert "claim on task t1 has ended" in told
     assert len(server.heard("POST sessions")) == 2
+
+
+@pytest.mark.parametrize(
+    ("steps", "paused_leases"),
+    [
+        (["hook PostToolUse"], [50]),
+        (["hook SessionStart"], [50]),
+        (["register"], [50]),
+        (["goodbye", "register"], []),
+    ],
+    ids=str,
+)
+def test_paused_conversation_stays_paused_under_a_new_lease(server, agent, steps, paused_leases):
+    granted = GRANTED | {"heartbeat_interval_s": 0.0}
+    server.on("POST sessions", (201, {}, granted), (201, {}, granted | {"lease_token": 50}))
+    server.on("POST sessions/ann/heartbeat", ALIVE | {"status": "paused"}, problem(409, "lease-expired"))
+
+    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
+        converse(agent, "register", "heartbeat", *steps)
+
+    assert [
+        request.body["lease_token"] for request in server.heard("POST sessions/ann/pause")
+    ] == paused_leases
 
 
 @pytest.mark.parametrize(
