@@ -1709,7 +1709,10 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     if event == "SessionStart":
         _register_conversation(session, arguments)
         keep_alive(session, arguments)
-    elif event == "SessionEnd" and session.has_lease:
+        # A resumed conversation loses its claims if its lease has expired.
+        still_held = session.memory.read().get("claims", {})
+        return [task_id for task_id in claims if task_id not in still_held]
+    if event == "SessionEnd" and session.has_lease:
         session.goodbye()
     elif event == "SessionEnd":
         session.memory.forget()

@@ -1821,6 +1821,19 @@ def test_paused_conversation_stays_paused_under_a_new_lease(server, agent, steps
 
 
 @pytest.mark.parametrize(
+    ("lease_token", "is_reported"), [(7, False), (50, True)], ids=["resumed", "new lease"]
+)
+def test_session_start_hook_reports_the_claims_of_an_expired_lease(
+    server, agent, cancelled, lease_token, is_reported
+):
+    server.on("POST sessions", (201, {}, GRANTED | {"lease_token": lease_token}))
+
+    (output,) = converse(agent, "hook SessionStart")
+
+    assert ("claim on task t1 has ended" in output) == is_reported
+
+
+@pytest.mark.parametrize(
     ("steps", "profile"),
     [
         (["register"], ("manager", ["gpu"])),
