@@ -27,8 +27,9 @@ from coordination.api.fields import (
     capabilities,
 )
 from coordination.api.refusals import item
-from coordination.errors import RejectedError
+from coordination.errors import NotFound, RejectedError
 from coordination.models import ClaudeSession, Health, Lesson, Provider, SessionStatus, Tier
+from coordination.services.enqueueing import sessions_named
 from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer, shared_serializer
 from gaia_site.api.fields import Flag, StrictCharField, StrictIntegerField, choices_filter
@@ -513,7 +514,9 @@ class OneSession(CoordinationEndpoint):
         # A token is the revision that granted it, so the row cannot judge one above the watermark. Read the
         # watermark first, so that the row is at least as new.
         is_projected = lease_token and lease_token <= selectors.projected_revision()
-        session = selectors.session(name)
+        session = sessions_named({name}).get(name)
+        if session is None:
+            raise NotFound("session", name)
         if is_projected and lease_token != session.lease_token:
             raise Problem("lease-expired", "This lease_token is not the session's current one.")
         owner_id = self.caller.user.pk if self.caller.user else None

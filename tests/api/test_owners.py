@@ -205,6 +205,16 @@ def test_superseded_lease_token_is_refused_while_the_projection_lags(site, name,
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
 
+def test_change_to_a_session_that_is_not_projected_yet_is_a_retryable_503(site, name):
+    with transaction.atomic(), connection.cursor() as cursor:
+        lock_watermark(cursor)
+        pause = f"sessions/{site.session(name('own'))['session_name']}/pause"
+        early = site.agent("POST", pause, key="pause")
+
+    assert early.status == 503
+    assert site.agent("POST", pause, key="pause").json()["status"] == "paused"
+
+
 @pytest.mark.parametrize(
     ("method", "step"), [("PATCH", ""), ("POST", "/pause"), ("POST", "/fail"), ("DELETE", "")]
 )
