@@ -5,8 +5,9 @@ and a completion stores its result there before the command is submitted.
 """
 
 import json
+import time
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Any
 
@@ -45,6 +46,7 @@ from coordination.services.submitting import (
     ms_until,
     read_each,
     refusal,
+    sub_id,
     submit,
     submit_async,
     submit_one,
@@ -377,11 +379,14 @@ def claim(
     Raises RejectedError `lease-expired` if the lease has expired or has a different token.
     """
     command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
-    answer, revision = submit_one(command, by, ClaimAnswer, wait_s=wait_s)
-    payloads = _payloads([grant.task_id for grant in answer.grants])
-    lost = _cancellations_of_lost(answer, payloads)
-    if lost:
-        _cancel_lost(lost, by)
+    for attempt, left_s in _claim_attempts(command, wait_s):
+        answer, revision = submit_one(attempt, by, ClaimAnswer, wait_s=left_s)
+        payloads = _payloads([grant.task_id for grant in answer.grants])
+        lost = _cancellations_of_lost(answer, payloads)
+        if lost:
+            _cancel_lost(lost, by)
+        if not lost or len(lost) < len(answer.grants):
+            break
     return _claimed_tasks(answer, payloads, revision)
 
 
@@ -396,15 +401,31 @@ async def claim_async(
 ) -> ClaimedTasks:
     """Run `claim` on an event loop."""
     command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
-    (outcome,) = await submit_async([command], by, wait_s=wait_s)
-    answer, revision = accepted(outcome, ClaimAnswer)
-    if not answer.grants:
-        return ClaimedTasks((), answer.reason, revision)
-    payloads = await _payloads_batched([grant.task_id for grant in answer.grants])
-    lost = _cancellations_of_lost(answer, payloads)
-    if lost:
-        await in_database_slow(_cancel_lost, lost, by)
+    for attempt, left_s in _claim_attempts(command, wait_s):
+        (outcome,) = await submit_async([attempt], by, wait_s=left_s)
+        answer, revision = accepted(outcome, ClaimAnswer)
+        if not answer.grants:
+            return ClaimedTasks((), answer.reason, revision)
+        payloads = await _payloads_batched([grant.task_id for grant in answer.grants])
+        lost = _cancellations_of_lost(answer, payloads)
+        if lost:
+            await in_database_slow(_cancel_lost, lost, by)
+        if len(lost) < len(answer.grants):
+            break
     return _claimed_tasks(answer, payloads, revision)
+
+
+def _claim_attempts(command: commands.TaskClaim, wait_s: float) -> Iterator[tuple[commands.TaskClaim, float]]:
+    """Yield `command` with `wait_s`, then copies with the time that is left, for when all its tasks were lost.
+
+    Each copy's id is derived from the previous one, so a retried request finds the same grants.
+    """
+    ends_s = time.monotonic() + wait_s
+    yield command, wait_s
+    while (left_s := ends_s - time.monotonic()) > 0:
+        # A node derives the ids for a waiting claim in the same way, from part 2 upwards.
+        command = msgspec.structs.replace(command, request_id=sub_id(command.request_id, 0))
+        yield command, left_s
 
 
 def _claim_command(

@@ -4,6 +4,7 @@ import dataclasses
 import time
 import uuid
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
@@ -478,6 +479,25 @@ async def test_payload_read_is_retried_unless_the_database_timed_out(async_clien
     )
 
     assert found.tasks[0].task_data == data
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["thread", "event loop"])
+async def test_long_poll_continues_past_lost_tasks_and_its_retry_gets_the_same_grant(async_client, is_async):
+    session, task_type = await in_database(registered), fresh("type")
+    for _ in range(2):
+        lost = await in_database(enqueued, task_type=task_type, priority=1)
+        await in_database(DistributedTask.objects.filter(pk=lost.pk).delete)
+    intact = await in_database(enqueued, task_type=task_type)
+    by = Caller(actor="key:test", owner="", request_id=uuid.uuid4().bytes)
+    poll = services.claim_async if is_async else partial(in_database, services.claim)
+
+    first, retried = [
+        await poll(session.session_name, session.lease_token, by=by, task_types=(task_type,), wait_s=10)
+        for _ in range(2)
+    ]
+
+    assert [task.id for task in first.tasks] == [intact.pk]
+    assert [task.claim_token for task in retried.tasks] == [first.tasks[0].claim_token]
 
 
 async def test_async_claim_cancels_a_task_whose_row_was_lost(async_client):
