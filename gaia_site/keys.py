@@ -214,7 +214,7 @@ def principal_of(secret: str) -> Principal:
     known = _recall(prefix)
     if known is None or time.monotonic() - known.read_at_s >= CACHE_S:
         try:
-            (known,) = _read_all([prefix])
+            (known,) = _read_all([secret])
         except DatabaseError as error:
             known = _stale(prefix, error)
     return _verify(secret, known)
@@ -225,7 +225,7 @@ async def principal_of_async(secret: str) -> Principal:
     prefix = _prefix(secret)
     known = _recall(prefix)
     age_s = math.inf if known is None else time.monotonic() - known.read_at_s
-    found = await _refresh_ahead.refresh_if_due(prefix, age_s, CACHE_S, lambda: _read_in_time(prefix))
+    found = await _refresh_ahead.refresh_if_due(prefix, age_s, CACHE_S, lambda: _read_in_time(secret))
     known = found or known
     assert known is not None  # without a cache entry, `refresh_if_due` waits for the read
     return _verify(secret, known)
@@ -256,13 +256,13 @@ def has_good_token(authorization: str) -> bool:
         return False
 
 
-async def _read_in_time(prefix: str) -> _Known:
-    """Refresh the cache entry for `prefix`, treating a timeout like a database outage."""
+async def _read_in_time(secret: str) -> _Known:
+    """Refresh the cache entry for the key in `secret`, treating a timeout like a database outage."""
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
-            return await _read_batched(prefix)
+            return await _read_batched(secret)
     except (DatabaseError, TimeoutError) as error:
-        return _stale(prefix, error)
+        return _stale(_prefix(secret), error)
 
 
 def _prefix(secret: str) -> str:
@@ -295,22 +295,28 @@ def _stale(prefix: str, error: Exception) -> _Known:
     return known
 
 
-def _read_all(prefixes: Sequence[str]) -> list[_Known]:
-    """Read and cache the key for each prefix, and update its `last_used_at` at most once a minute.
+def _read_all(credentials: Sequence[str]) -> list[_Known]:
+    """Read and cache the key of each credential. A valid one updates `last_used_at`, at most once a minute.
 
     Caching happens here, so that a revocation is noticed even by a read whose caller has stopped waiting.
     """
     read_at_s, now = time.monotonic(), timezone.now()
-    found = _keys_with_owners(prefixes)
-    keys = {key.prefix: key for key in found if key.is_usable(now) and key.owner.is_active}
-    resolution = timedelta(seconds=USED_RESOLUTION_S)
-    used = [
-        key.pk for key in keys.values() if key.last_used_at is None or now - key.last_used_at > resolution
-    ]
+    prefixes = [_prefix(secret) for secret in credentials]
+    keys = {
+        key.prefix: key for key in _keys_with_owners(prefixes) if key.is_usable(now) and key.owner.is_active
+    }
+    entries = [_remember(prefix, _known_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
+    noted_since = now - timedelta(seconds=USED_RESOLUTION_S)
+    used = []
+    for secret, key, known in zip(credentials, map(keys.get, prefixes), entries, strict=True):
+        if key is not None and (key.last_used_at is None or key.last_used_at < noted_since):
+            with suppress(Problem):
+                _verify(secret, known)
+                used.append(key.pk)
     if used:
         with suppress(DatabaseError), transaction.atomic():  # keys must also work on a read-only database
             _note_use(used, now)
-    return [_remember(prefix, _known_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
+    return entries
 
 
 _read_batched = Batcher(_read_all)

@@ -1,6 +1,7 @@
 """API keys and session tokens: issuing, scopes, expiry, revocation and caching."""
 
 import asyncio
+from contextlib import suppress
 from datetime import timedelta
 from unittest.mock import Mock
 
@@ -151,6 +152,25 @@ def test_last_used_at_is_updated_at_most_once_a_minute(owner, django_assert_num_
 
     key.refresh_from_db()
     assert key.last_used_at == first
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_async", [False, True], ids=["thread", "event loop"])
+def test_last_used_at_is_set_only_by_a_valid_credential(owner, monkeypatch, is_async):
+    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
+    token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
+
+    def counts_as_use(credential):
+        ApiKey.objects.update(last_used_at=None)
+        with suppress(Problem):
+            beside(asyncio.run, keys.principal_of_async(credential)).result() if is_async else principal_of(
+                credential
+            )
+        return ApiKey.objects.get(pk=key.pk).last_used_at is not None
+
+    assert [counts_as_use(credential) for credential in (secret, token)] == [True, True]
+    assert [counts_as_use(credential + "x") for credential in (secret, token)] == [False, False]
 
 
 def test_cached_key_costs_no_query(owner, monkeypatch, django_assert_num_queries):
