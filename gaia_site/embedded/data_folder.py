@@ -18,7 +18,6 @@ from typing import IO, Any
 from gaia_site.embedded import processes
 from gaia_site.env import SettingError, is_copied, split_address
 
-START_TIME_TOLERANCE_S = 1.0
 NODE_PORTS = range(20_000, 30_000)
 """Below the kernel's ephemeral port range, so that a saved port is still free at the next start."""
 
@@ -168,7 +167,7 @@ class DataFolder:
     def end_left_behind(self) -> list[str]:
         """Stop the processes left behind by a killed `up`, and return their names. Requires the lock.
 
-        Process ids are reused, so a process counts as ours only if its start time matches the one in
+        Process ids are reused, so a process counts as ours only if its `start_id` matches the one in
         `run.json`.
         """
         run = self.read("run.json")
@@ -178,8 +177,8 @@ class DataFolder:
         for entry in [*run.get("processes", []), *run.get("others", [])]:
             if entry.get("role") in {"up", "postgres", "redis"}:
                 continue  # `up` is gone, and the servers have their own `end_orphan`
-            began = processes.started_at(entry["pid"])
-            if began is None or abs(began - entry.get("started_at", 0)) > START_TIME_TOLERANCE_S:
+            start_id = processes.start_id(entry["pid"])
+            if start_id is None or start_id != entry.get("start_id"):
                 continue
             processes.end(entry["pid"], (signal.SIGTERM, 15), (signal.SIGKILL, 5))
             ended.append(entry["name"])

@@ -72,22 +72,24 @@ def spawn(
     )
 
 
-def started_at(pid: int) -> float | None:
-    """Return the Unix time at which a process started, to 10 ms; None if it is gone or a zombie."""
+def start_id(pid: int) -> str | None:
+    """Return a value that tells a process from others with the same pid; None if it is gone or a zombie.
+
+    It consists of the boot's id and the start time in ticks since boot, so setting the clock does not change it.
+    """
     try:
         after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        boot = next(line for line in Path("/proc/stat").read_text().splitlines() if line.startswith("btime"))
     except (FileNotFoundError, ProcessLookupError):
         return None
-    state, start_ticks = after_name[0], int(after_name[19])
+    state, start_ticks = after_name[0], after_name[19]
     if state in "ZX":
         return None
-    return int(boot.split()[1]) + start_ticks / os.sysconf("SC_CLK_TCK")
+    return f"{Path('/proc/sys/kernel/random/boot_id').read_text().strip()}/{start_ticks}"
 
 
 def is_alive(pid: int) -> bool:
     """Return whether the process exists and is not a zombie."""
-    return started_at(pid) is not None
+    return start_id(pid) is not None
 
 
 def executable(pid: int) -> str | None:

@@ -80,7 +80,7 @@ class Running:
 
     part: Part
     pid: int
-    started_at: float
+    start_id: str
 
 
 class Supervisor:
@@ -135,9 +135,9 @@ class Supervisor:
         """Return the running children in the order in which they started."""
         found = []
         for child in self._children.values():
-            began = processes.started_at(child.process.pid)
-            if began is not None:
-                found.append(Running(child.part, child.process.pid, began))
+            start_id = processes.start_id(child.process.pid)
+            if start_id is not None:
+                found.append(Running(child.part, child.process.pid, start_id))
         return found
 
     def start(self, part: Part) -> None:

@@ -17,7 +17,7 @@ from gaia_site.embedded import given, postgres, redis
 from gaia_site.embedded.account import Account, choose_account, socket_folder
 from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.data_folder import AlreadyRunning, DataFolder, NodeAddresses
-from gaia_site.embedded.processes import started_at
+from gaia_site.embedded.processes import start_id
 from gaia_site.embedded.supervisor import Part, PartFailed, Stopped, Supervisor
 from gaia_site.env import Demo, Environment, SettingError
 
@@ -322,7 +322,7 @@ class System:
                 "pid": one.pid,
                 "address": one.part.address,
                 "metrics_url": one.part.metrics_url,
-                "started_at": one.started_at,
+                "start_id": one.start_id,
             }
             for one in self._supervisor.running()
         ]
@@ -332,7 +332,7 @@ class System:
             "pid": os.getpid(),
             "address": "",
             "metrics_url": "",
-            "started_at": started_at(os.getpid()),
+            "start_id": start_id(os.getpid()),
         }
         self._data.write(
             "run.json",

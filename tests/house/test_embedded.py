@@ -510,9 +510,24 @@ def test_existing_data_folder_keeps_its_permissions(tmp_path: Path) -> None:
     assert oct(tmp_path.stat().st_mode & 0o7777) == "0o1777"
 
 
-def test_process_start_time_is_known_only_for_a_live_pid() -> None:
-    began = processes.started_at(os.getpid())
+def test_start_id_is_known_only_for_a_live_pid() -> None:
+    assert processes.start_id(os.getpid()) is not None
+    assert processes.start_id(2**22 + 1) is None
 
-    assert began is not None
-    assert abs(time.time() - began) < 24 * 3600
-    assert processes.started_at(2**22 + 1) is None
+
+def test_leftover_process_is_recognised_after_a_clock_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A step of the wall clock changes the boot time that the kernel reports."""
+    data, read_text = DataFolder(tmp_path), Path.read_text
+    with subprocess.Popen(["sleep", "10"]) as leftover:
+        entry = {
+            "role": "web",
+            "name": "web",
+            "pid": leftover.pid,
+            "start_id": processes.start_id(leftover.pid),
+        }
+        data.write("run.json", {"processes": [entry]})
+        monkeypatch.setattr(Path, "read_text", lambda path: read_text(path).replace("btime ", "btime 1"))
+
+        assert data.end_left_behind() == ["web"]

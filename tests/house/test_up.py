@@ -346,7 +346,7 @@ def test_up_reports_a_port_in_use_and_suggests_another(up: Callable[..., Up]) ->
 def test_stale_lock_and_state_files_do_not_block_up(data: Path, up: Callable[..., Up]) -> None:
     data.mkdir()
     (data / "lock").write_text("1\n")
-    stranger = {"role": "web", "name": "web", "pid": os.getpid(), "address": "", "started_at": 1.0}
+    stranger = {"role": "web", "name": "web", "pid": os.getpid(), "address": "", "start_id": "another"}
     (data / "run.json").write_text(json.dumps({"processes": [stranger]}))
     (data / "nodes.json").write_text("{ cut short")
 
