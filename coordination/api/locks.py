@@ -212,9 +212,9 @@ class Lock(CoordinationEndpoint):
     def get(self, request: Request, key: str) -> Response:
         """Return the lock."""
         self.only("consistency", "min_index")
-        # Routing sees the decoded path, so it took an encoded slash for the optional trailing one.
+        # Routing sees the decoded path, so it may have taken an encoded slash for the optional trailing one.
         if getattr(request, "scope", {}).get("raw_path", b"").endswith((b"%2F", b"%2f")):
-            key += "/"
+            key = request.path.partition("/locks/")[2]
         check_key(key)
         revision = self.read_index()
         return self.answer(LockSerializer(selectors.lock(key)).data, revision=revision)

@@ -14,9 +14,10 @@ class LenientRoute(RoutePattern):
 
     def match(self, path: str) -> Any:
         """Match `path`. Lower-casing it is safe, because no route with a UUID also has a case-sensitive name."""
-        path = path.removesuffix("/")
         has_uuid = any(isinstance(one, UUIDConverter) for one in self.converters.values())
-        return super().match(path.lower() if has_uuid else path)
+        path = path.lower() if has_uuid else path
+        # The second form is for a name that is only a slash, as in `locks//`.
+        return super().match(path.removesuffix("/")) or super().match(path)
 
 
 def address(route: str, view: type[APIView]) -> URLPattern:

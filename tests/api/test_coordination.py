@@ -810,6 +810,16 @@ def test_lock_key_with_a_trailing_slash_is_read_and_released_apart_from_the_key_
     assert [key_at(end) for end in ("", "%2F")] == [bare, None]
 
 
+def test_lock_on_the_root_path_is_read_like_any_key_with_a_trailing_slash(site):
+    held = site.agent("POST", "locks///acquire", {"owner_id": "a", "ttl_s": 30})
+
+    def key_at(end):
+        return site.agent("GET", f"locks/{end}?min_index={held.index}").json().get("lock_key")
+
+    assert [key_at(end) for end in ("/", "//", "%2F", "%2F/")] == ["/"] * 4
+    assert key_at("%2F%2F") is None
+
+
 @pytest.mark.parametrize(
     "file", ["app/(shop)/[id]/page.tsx", "$id.tsx", "My notes #2?.md", "50%25 <b>.txt", "Übung/課題🙂.py"]
 )
