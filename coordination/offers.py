@@ -13,7 +13,7 @@ from coordination.machine.commands import TaskEnqueue, TaskSpec
 from coordination.machine.kinds import DependencyPolicy
 from coordination.models import DistributedTask
 
-FINAL_OTHERWISE = ("failed", "cancelled")
+FAILED_OR_CANCELLED = ("failed", "cancelled")
 
 
 def spec_of(task: DistributedTask) -> TaskSpec:
@@ -60,7 +60,7 @@ def depends_of(dependencies: Sequence[tuple[UUID, str]]) -> dict[str, Any]:
     return {
         "depends_on": tuple(str(pk) for pk, _ in dependencies),
         "done_depends": tuple(str(pk) for pk, status in dependencies if status == "completed"),
-        "failed_depends": tuple(str(pk) for pk, status in dependencies if status in FINAL_OTHERWISE),
+        "failed_depends": tuple(str(pk) for pk, status in dependencies if status in FAILED_OR_CANCELLED),
     }
 
 

@@ -28,7 +28,7 @@ from gaia_site.broker import new_channel_in
 log = logging.getLogger("gaia.push")
 
 WATCH_EVERY_S = 0.25
-LOOK_ANYWAY_S = 1.0
+HINT_TIMEOUT_S = 1.0
 CANCELLATIONS = "coordination.given_up"
 BROKER_TIMEOUT_S = 1.0
 
@@ -45,7 +45,7 @@ _watches: WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch] = WeakKeyDictiona
 
 
 @asynccontextmanager
-async def hints(look_anyway_s: float = LOOK_ANYWAY_S) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+async def hints(look_anyway_s: float = HINT_TIMEOUT_S) -> AsyncIterator[Callable[[], Awaitable[None]]]:
     """Subscribe to changes. Yield a function that waits for the next one, for at most `look_anyway_s`."""
     loop = asyncio.get_running_loop()
     watch = _watches.setdefault(loop, _Watch())

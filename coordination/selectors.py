@@ -73,8 +73,8 @@ async def wait_until_projected_async(revision: int, timeout_s: float) -> None:
         await asyncio.sleep(0.02)
 
 
-def _watermarks(askers: list[None]) -> list[int]:
-    return [projected_revision()] * len(askers)
+def _watermarks(callers: list[None]) -> list[int]:
+    return [projected_revision()] * len(callers)
 
 
 _watermark_batched = Batcher(_watermarks)
@@ -90,7 +90,7 @@ def applied_revision() -> int:
     return int(node_client().status()["revision"])
 
 
-def _found(read: Callable[[], Row], kind: str, name: object) -> Row:
+def _get_after_catching_up(read: Callable[[], Row], kind: str, name: object) -> Row:
     """Return the result of `read`, or raise NotFound.
 
     A new object may not be projected yet, so after a miss this lets the projection catch up and reads again.
@@ -115,7 +115,7 @@ def _found(read: Callable[[], Row], kind: str, name: object) -> Row:
 def session(session_name: str) -> ClaudeSession:
     """Return the session with this name. Raises NotFound."""
     query = ClaudeSession.objects.select_related("lesson", "user")
-    return _found(lambda: query.all().by_name(session_name), "session", session_name)
+    return _get_after_catching_up(lambda: query.all().by_name(session_name), "session", session_name)
 
 
 def task(task_id: uuid.UUID) -> DistributedTask:
@@ -141,13 +141,13 @@ def lesson(lesson_id: uuid.UUID) -> Lesson:
 def lock(lock_key: str) -> DistributedLock:
     """Return a held lock. Raises NotFound if nobody holds it."""
     read = lambda: DistributedLock.objects.get(pk=lock_key)  # noqa: E731
-    return _found(read, "lock", lock_key)
+    return _get_after_catching_up(read, "lock", lock_key)
 
 
 def affinity(affinity_id: uuid.UUID) -> SessionAffinity:
     """Return an affinity with its session and lesson. Raises NotFound."""
     query = SessionAffinity.objects.select_related("session", "lesson")
-    return _found(lambda: query.all().get(pk=affinity_id), "affinity", affinity_id)
+    return _get_after_catching_up(lambda: query.all().get(pk=affinity_id), "affinity", affinity_id)
 
 
 def affinity_id(session_name: str, lesson_id: uuid.UUID | None) -> uuid.UUID | None:

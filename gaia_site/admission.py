@@ -58,7 +58,7 @@ PLACE_BYTES = 64 * 1024
 
 
 @dataclass(slots=True)
-class _Room:
+class _Capacity:
     """Capacity: what a gate or flow has free, or what a ticket holds.
 
     A request that has given up its seat still counts against `threads`.
@@ -69,15 +69,15 @@ class _Room:
     places: int
 
 
-_room_of_gate = partial(_Room, seats=6, threads=256, places=PLACES)
-_room_of_flow = partial(_Room, seats=3, threads=32, places=PLACES)
+_gate_capacity = partial(_Capacity, seats=6, threads=256, places=PLACES)
+_flow_capacity = partial(_Capacity, seats=3, threads=32, places=PLACES)
 
 
 @dataclass(slots=True)
 class _Flow:
     """The queued requests and remaining capacity of one caller."""
 
-    room: _Room = field(default_factory=_room_of_flow)
+    room: _Capacity = field(default_factory=_flow_capacity)
     waiting: dict[Ticket, None] = field(default_factory=dict)
 
 
@@ -87,7 +87,7 @@ class Ticket:
 
     flow: tuple[str, Hashable]  # (client address, caller)
     admitted: asyncio.Future[None]
-    held: _Room = field(default_factory=partial(_Room, 0, 0, 0))
+    held: _Capacity = field(default_factory=partial(_Capacity, 0, 0, 0))
 
 
 class Gate:
@@ -97,7 +97,7 @@ class Gate:
     """
 
     def __init__(self) -> None:
-        self._room = _room_of_gate()
+        self._room = _gate_capacity()
         self._flows: dict[Hashable, _Flow] = {}
         self._turns: dict[Hashable, _Flow] = {}  # flows with queued requests, in round-robin order
         self._flows_at: Counter[str] = Counter()
@@ -133,7 +133,7 @@ class Gate:
         flow.waiting.pop(ticket, None)
         if not flow.waiting:
             self._turns.pop(ticket.flow, None)
-        if flow.room == _room_of_flow():
+        if flow.room == _flow_capacity():
             del self._flows[ticket.flow]
             address = ticket.flow[0]
             if left := self._flows_at.pop(address) - 1:
@@ -142,7 +142,9 @@ class Gate:
 
     def _admit(self) -> None:
         while self._room.seats and self._room.threads:
-            flow = next((one for one in self._turns.values() if one.room.seats and one.room.threads), None)
+            flow = next(
+                (queued for queued in self._turns.values() if queued.room.seats and queued.room.threads), None
+            )
             if flow is None:
                 return
             ticket = next(iter(flow.waiting))
@@ -158,7 +160,7 @@ class Gate:
             room.seats += ticket.held.seats - seats
             room.threads += ticket.held.threads - threads
             room.places += ticket.held.places - places
-        ticket.held = _Room(seats, threads, places)
+        ticket.held = _Capacity(seats, threads, places)
 
 
 class _NoRoom(Exception):
@@ -183,7 +185,7 @@ class Admission:
         so a slow client holds none.
         """
         loop, area = asyncio.get_running_loop(), _area_of(scope["path"])
-        gate = self._gates[area, _proof_of(scope, area)]
+        gate = self._gates[area, _credential_kind(scope, area)]
         ticket = Ticket(_flow_of(scope), loop.create_future())
         size_bytes = 0
 
@@ -195,7 +197,7 @@ class Admission:
                 return message
             if not gate.enter(ticket, 1 + size_bytes // PLACE_BYTES):
                 raise _NoRoom
-            if not ticket.admitted.done() and await _hangs_up_waiting(ticket, receive, area):
+            if not ticket.admitted.done() and await _disconnects_while_queued(ticket, receive, area):
                 return {"type": "http.disconnect"}
             loop.call_later(SEATED_MAX_S, gate.stand, ticket)
             return message
@@ -220,19 +222,19 @@ class Admission:
         raise _shed(area)
 
 
-async def _hangs_up_waiting(ticket: Ticket, receive: Receive, area: str) -> bool:
+async def _disconnects_while_queued(ticket: Ticket, receive: Receive, area: str) -> bool:
     """Wait for a seat, and return whether the client disconnected first. Raises `overloaded` on timeout."""
-    leaving = asyncio.ensure_future(receive())
+    disconnect = asyncio.ensure_future(receive())
     try:
         with REQUESTS_WAITING.labels(area).track_inprogress():
             done, _ = await asyncio.wait(
-                (ticket.admitted, leaving), timeout=WAIT_MAX_S, return_when=asyncio.FIRST_COMPLETED
+                (ticket.admitted, disconnect), timeout=WAIT_MAX_S, return_when=asyncio.FIRST_COMPLETED
             )
     finally:
-        leaving.cancel()
+        disconnect.cancel()
     if not done:
         raise _shed(area)
-    return leaving in done
+    return disconnect in done
 
 
 def _shed(area: str) -> Problem:
@@ -248,7 +250,7 @@ def _area_of(path: str) -> str:
     return first if first in AREAS else "portal"
 
 
-def _proof_of(scope: Scope, area: str) -> str:
+def _credential_kind(scope: Scope, area: str) -> str:
     """Return the kind of known-good credential in the request ("key", "token" or "login"), or "" for none.
 
     Each kind has its own gate per area, which requests with invented credentials cannot fill. This makes no

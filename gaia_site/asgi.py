@@ -41,14 +41,14 @@ settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
 WatchedConnection.patience_s = 0.0  # fail fast in an outage: a client is waiting, and can retry
 
 
-def _checked_address(application: Callable[..., Any]) -> Callable[..., Any]:
+def _checked_host(application: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap `application` to reject WebSockets with an unknown Host, or without TLS if HTTPS is required."""
 
     async def route(scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]) -> None:
         headers = hot.headers_of(scope)
-        is_in_clear = settings.GAIA.https_only and not hot.is_secure(scope, headers)
-        is_let_in = hot.is_our_host(headers.get("host", "")) and not is_in_clear
-        await (application if is_let_in else _no_such_socket)(scope, receive, send)
+        is_insecure = settings.GAIA.https_only and not hot.is_secure(scope, headers)
+        is_allowed = hot.is_our_host(headers.get("host", "")) and not is_insecure
+        await (application if is_allowed else _reject_socket)(scope, receive, send)
 
     return route
 
@@ -78,19 +78,19 @@ def _checked_origin(application: Callable[..., Any]) -> Callable[..., Any]:
             or origin.lower() in [scheme + b"://" + host for scheme in schemes]
             or is_trusted(origin)
         )
-        await (application if is_allowed else _no_such_socket)(scope, receive, send)
+        await (application if is_allowed else _reject_socket)(scope, receive, send)
 
     return route
 
 
-async def _no_such_socket(
+async def _reject_socket(
     scope: dict[str, Any], receive: Callable[..., Any], send: Callable[..., Any]
 ) -> None:
     """Reject before the handshake. For an unknown path the router would raise, causing a 500."""
     await send({"type": "websocket.close"})
 
 
-def _in_both_families(networks: tuple[str, ...]) -> list[str]:
+def _with_ipv4_mapped(networks: tuple[str, ...]) -> list[str]:
     """Add the IPv4-mapped form of each IPv4 network, as seen by a listener on `::` (RFC 4291, 2.5.5.2)."""
     of_ipv4 = [network for network in map(ip_network, networks) if network.version == 4]
     return [*networks, *(f"::ffff:{one.network_address}/{96 + one.prefixlen}" for one in of_ipv4)]
@@ -99,7 +99,7 @@ def _in_both_families(networks: tuple[str, ...]) -> list[str]:
 websocket_urlpatterns: list[Any] = [*coordination_consumers.websocket_urlpatterns]
 if settings.GAIA.teacher_dashboard_enabled:
     websocket_urlpatterns += usability_consumers.websocket_urlpatterns
-websocket_urlpatterns.append(re_path("", _no_such_socket))
+websocket_urlpatterns.append(re_path("", _reject_socket))
 
 ending = asyncio.Event()
 http: hot.Application = hot.Hot(Admission(Handler()), hot_routes(), ending)
@@ -111,7 +111,7 @@ drain = Drain(
     ProtocolTypeRouter(
         {
             "http": http,
-            "websocket": _checked_address(
+            "websocket": _checked_host(
                 _checked_origin(SessionMiddlewareStack(URLRouter(websocket_urlpatterns)))
             ),
         }
@@ -121,6 +121,6 @@ drain = Drain(
 drain.end_on_signals()
 application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:
-    application = ProxyHeadersMiddleware(application, _in_both_families(settings.GAIA.trusted_proxies))
+    application = ProxyHeadersMiddleware(application, _with_ipv4_mapped(settings.GAIA.trusted_proxies))
 web_server.arrange()
 tune_gc()

@@ -101,25 +101,25 @@ class RefreshAhead:
         )
 
     async def refresh_if_due(
-        self, what: Hashable, age_s: float, max_s: float, read: Callable[[], Coroutine[Any, Any, R]]
+        self, key: Hashable, age_s: float, max_s: float, read: Callable[[], Coroutine[Any, Any, R]]
     ) -> R | None:
-        """Refresh `what` if due. Return the result of `read` if the cached value was too old to use, else None.
+        """Refresh `key` if due. Return the result of `read` if the cached value was too old to use, else None.
 
         `read` must update the cache itself.
         """
         if age_s < max_s / 2:
             return None
         running = self._running.setdefault(asyncio.get_running_loop(), {})
-        reading = running.get(what)
+        reading = running.get(key)
         if reading is None:
-            reading = running[what] = asyncio.create_task(read())
-            reading.add_done_callback(lambda done: self._end(running, what, done))
+            reading = running[key] = asyncio.create_task(read())
+            reading.add_done_callback(lambda done: self._end(running, key, done))
         # Shield the read, because other callers share it.
         return await asyncio.shield(reading) if age_s >= max_s else None
 
     @staticmethod
-    def _end(running: dict[Hashable, asyncio.Task[Any]], what: Hashable, reading: asyncio.Task[Any]) -> None:
-        del running[what]
+    def _end(running: dict[Hashable, asyncio.Task[Any]], key: Hashable, reading: asyncio.Task[Any]) -> None:
+        del running[key]
         if not reading.cancelled():
             reading.exception()  # Mark it as retrieved. Any waiters get it, and the next caller retries.
 
@@ -135,24 +135,24 @@ class _HoldingThread:
     async def result_of(self, function: Callable[..., R], *args: object) -> R:
         """Run `function` in the thread, and return its result or raise its error. An error releases the connection."""
         loop = asyncio.get_running_loop()
-        promise: asyncio.Future[R] = loop.create_future()
+        future: asyncio.Future[R] = loop.create_future()
 
-        def tell(settle: Callable[[Any], None], value: object) -> None:
+        def settle_in_loop(settle: Callable[[Any], None], value: object) -> None:
             with suppress(RuntimeError):  # the loop has closed, so nobody is waiting
-                loop.call_soon_threadsafe(_settle_open, promise, settle, value)
+                loop.call_soon_threadsafe(_settle_if_pending, future, settle, value)
 
         def job() -> None:
             try:
                 result = function(*args)
             except BaseException as error:  # noqa: BLE001  passed on to the waiting caller
                 connections.close_all()
-                tell(promise.set_exception, error)
+                settle_in_loop(future.set_exception, error)
             else:
-                tell(promise.set_result, result)
+                settle_in_loop(future.set_result, result)
 
         self._start()
         self._jobs.put(job)
-        return await promise
+        return await future
 
     def _start(self) -> None:
         with self._guard:
@@ -193,8 +193,8 @@ def is_database_timeout(error: Exception) -> bool:
     return isinstance(error.__cause__, PoolTimeout | DatabaseUnresponsive | TimeoutError)
 
 
-def _settle_open(promise: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:
-    if not promise.done():
+def _settle_if_pending(future: asyncio.Future[Any], settle: Callable[[Any], None], value: object) -> None:
+    if not future.done():
         settle(value)
 
 
@@ -231,11 +231,11 @@ class Batcher(Generic[Item, Result]):
         batch_queue = self._loops.get(loop)
         if batch_queue is None:
             batch_queue = self._loops[loop] = _BatchQueue()
-        promise: asyncio.Future[Result] = loop.create_future()
-        batch_queue.waiting.append((item, promise))
+        future: asyncio.Future[Result] = loop.create_future()
+        batch_queue.waiting.append((item, future))
         if batch_queue.running is None:
             batch_queue.running = loop.create_task(self._work(batch_queue))
-        return promise
+        return future
 
     async def _work(self, batch_queue: _BatchQueue[Item, Result]) -> None:
         try:
@@ -250,19 +250,19 @@ class Batcher(Generic[Item, Result]):
     async def _settle(self, group: list[tuple[Item, asyncio.Future[Result]]]) -> None:
         parts = deque([group])
         while parts:
-            part = [one for one in parts.popleft() if not one[1].done()]  # skip cancelled items
+            part = [entry for entry in parts.popleft() if not entry[1].done()]  # skip cancelled items
             try:
                 results = await self._call([item for item, _ in part]) if part else []
             except Exception as error:  # noqa: BLE001  passed on to the waiting callers
                 # In an outage fail the whole group, since each single retry would wait for its own timeout.
                 if is_database_timeout(error) or len(part) == 1:
-                    for _, promise in group if is_database_timeout(error) else part:
-                        _settle_open(promise, promise.set_exception, error)
+                    for _, future in group if is_database_timeout(error) else part:
+                        _settle_if_pending(future, future.set_exception, error)
                 else:
-                    parts.extend([one] for one in part)
+                    parts.extend([entry] for entry in part)
             else:
-                for (_, promise), result in zip(part, results, strict=True):
-                    _settle_open(promise, promise.set_result, result)
+                for (_, future), result in zip(part, results, strict=True):
+                    _settle_if_pending(future, future.set_result, result)
 
 
 @dataclass(slots=True)

@@ -56,7 +56,7 @@ _SURROGATE = re.compile("[\ud800-\udfff]")
 _TEXT_OR_EXPONENT = re.compile(rb'"[^"]*"|e[+-]?(\d+)')
 _TEXT = re.compile(rb'"[^"]*"')
 _ONE_BRACKET = bytes.maketrans(b"{}", b"[]")
-_NO_MARK = bytes(range(256)).translate(None, b'"[]{}')
+_NON_STRUCTURAL_BYTES = bytes(range(256)).translate(None, b'"[]{}')
 _GZIP_WBITS = 31
 
 
@@ -239,7 +239,7 @@ def needs_text_check(raw: bytes) -> bool:
 
 def _is_too_deep(raw: bytes) -> bool:
     """Check the depth of valid JSON from its brackets alone, five times faster than walking the decoded value."""
-    marks = _without_escaped_quotes(raw).translate(_ONE_BRACKET, _NO_MARK)
+    marks = _without_escaped_quotes(raw).translate(_ONE_BRACKET, _NON_STRUCTURAL_BYTES)
     brackets = _TEXT.sub(b"", marks.replace(b'""', b""))  # few strings contain brackets
     for _ in range(DEPTH_LIMIT):
         brackets = brackets.replace(b"[]", b"")  # removes the innermost level
@@ -251,31 +251,31 @@ def _walk(value: Any) -> None:
 
     There may be many parts, so a part's location is built only when it is rejected.
     """
-    place: list[str | int] = []
+    loc: list[str | int] = []
     levels: list[Iterator[tuple[str | int, Any]]] = [iter([("body", value)])]
     while levels:
         for name, part in levels[-1]:
             if isinstance(part, str):
-                if wrong := _unstorable(part):
-                    raise invalid((*place, name), f"Must not contain {wrong}.")
+                if unstorable := _unstorable(part):
+                    raise invalid((*loc, name), f"Must not contain {unstorable}.")
             elif isinstance(part, (dict, list)):
-                place.append(name)
-                levels.append(_parts_of(part, place))
+                loc.append(name)
+                levels.append(_parts_of(part, loc))
                 break
         else:
             levels.pop()
-            del place[-1:]
+            del loc[-1:]
 
 
-def _parts_of(part: dict[str, Any] | list[Any], place: list[str | int]) -> Iterator[tuple[str | int, Any]]:
+def _parts_of(part: dict[str, Any] | list[Any], loc: list[str | int]) -> Iterator[tuple[str | int, Any]]:
     """Return the (key or index, value) pairs of an object or list, after validating its depth and keys."""
-    if len(place) > DEPTH_LIMIT:
+    if len(loc) > DEPTH_LIMIT:
         raise invalid(("body",), f"Nested deeper than {DEPTH_LIMIT} levels.")
     if isinstance(part, list):
         return iter(enumerate(part))
     for name in part:
-        if wrong := _unstorable(name):
-            raise invalid(tuple(place), f"A name must not contain {wrong}.")
+        if unstorable := _unstorable(name):
+            raise invalid(tuple(loc), f"A name must not contain {unstorable}.")
     return iter(part.items())
 
 

@@ -50,7 +50,7 @@ def check_writable(client: Redis) -> None:
 
 async def new_channel_in(layer: Any, group: str) -> str:
     """Return a new channel that is subscribed to `group`, retrying for as long as Redis is down."""
-    channel, is_told = "", False
+    channel, is_logged = "", False
     while True:
         try:
             # Check first that Redis is up, because the layer leaks a 3 KB queue for every failed
@@ -59,9 +59,9 @@ async def new_channel_in(layer: Any, group: str) -> str:
             channel = channel or await layer.new_channel()
             await layer.group_add(group, channel)
         except Exception as error:  # noqa: BLE001  redis-py mixes up replies if the layer's reader also reconnects
-            if not is_told:
+            if not is_logged:
                 log.warning("hints_not_heard", extra={"error": type(error).__name__})
-            is_told = True
+            is_logged = True
         else:
             return channel
         await asyncio.sleep(JOIN_AGAIN_S)

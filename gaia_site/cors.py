@@ -99,11 +99,13 @@ def _origins() -> frozenset[str]:
 
 
 async def _origins_async() -> frozenset[str]:
-    await _refresh_ahead.refresh_if_due("origins", time.monotonic() - _known[0], KNOWN_FOR_S, _read_anew)
+    await _refresh_ahead.refresh_if_due(
+        "origins", time.monotonic() - _known[0], KNOWN_FOR_S, _refresh_origins
+    )
     return _known[1]
 
 
-async def _read_anew() -> None:
+async def _refresh_origins() -> None:
     _remember(await in_database_urgent(_read_origins))
 
 

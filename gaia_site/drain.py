@@ -66,7 +66,7 @@ class Drain:
         if scope["type"] != "http":
             await self._application(scope, receive, send)
         elif self._ending.is_set() and scope["path"] == PROBE:
-            await _say_draining(send)
+            await _send_draining(send)
         else:
             scope["ending"] = self._ending
             await self._counted(scope, receive, send)
@@ -75,7 +75,7 @@ class Drain:
         began, status = time.perf_counter(), 0
         # Never take the id from the client, so that no client text reaches the log.
         request_id = uuid4().hex
-        OF_REQUEST.set(of_request := {"request_id": request_id})
+        OF_REQUEST.set(log_fields := {"request_id": request_id})
 
         async def noting_status(message: Message) -> None:
             nonlocal status
@@ -97,9 +97,9 @@ class Drain:
             _seconds(method).observe(took_s)
             if status >= 500 and scope["path"] != PROBE:
                 # Log only the start of the path. The rest may name a student, a session or a lock.
-                place = "/".join(scope["path"].split("/")[:4])
-                log.warning("request_failed", method=scope["method"], path=place, status=status)
-            of_request.clear()
+                path_prefix = "/".join(scope["path"].split("/")[:4])
+                log.warning("request_failed", method=scope["method"], path=path_prefix, status=status)
+            log_fields.clear()
 
     def end_on_signals(self) -> None:
         """Replace the reactor's signal handlers. This waits until it runs, because it installs them at startup."""
@@ -119,8 +119,8 @@ class Drain:
         self._stop_when_empty(time.monotonic() + DRAIN_MAX_S)
 
     def _stop_when_empty(self, deadline: float) -> None:
-        is_asked = self._open or time.perf_counter() - self._quiet_since_s < QUIET_S
-        if is_asked and time.monotonic() < deadline:
+        is_busy = self._open or time.perf_counter() - self._quiet_since_s < QUIET_S
+        if is_busy and time.monotonic() < deadline:
             reactor.callLater(POLL_S, self._stop_when_empty, deadline)  # type: ignore[arg-type]  # zope interfaces omit `self`
         else:
             self._stop()
@@ -130,20 +130,20 @@ class Drain:
             # Force the exit. The threads of these requests wait for the event loop, and Python would wait
             # forever to join them.
             log.warning("cut_off", open_requests=self._open)
-            reactor.addSystemEventTrigger("after", "shutdown", _leave)  # type: ignore[arg-type]  # zope interfaces omit `self`
+            reactor.addSystemEventTrigger("after", "shutdown", _force_exit)  # type: ignore[arg-type]  # zope interfaces omit `self`
         # The thread of a WebSocket, or of a request that arrives after this check, could block the exit too.
-        leaving = threading.Timer(EXIT_MAX_S, _leave)
-        leaving.daemon = True
-        leaving.start()
+        exit_timer = threading.Timer(EXIT_MAX_S, _force_exit)
+        exit_timer.daemon = True
+        exit_timer.start()
         reactor.stop()  # type: ignore[misc]  # zope interfaces omit `self`
 
 
-def _leave() -> None:
+def _force_exit() -> None:
     sys.stdout.flush()
     os._exit(0)
 
 
-async def _say_draining(send: Send) -> None:
+async def _send_draining(send: Send) -> None:
     body = b'{"status": "missing", "missing": ["draining"]}'
     headers = [(b"content-type", b"application/json"), (b"content-length", str(len(body)).encode())]
     await send({"type": "http.response.start", "status": 503, "headers": headers})

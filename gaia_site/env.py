@@ -507,7 +507,7 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     """
     _load_file(folder / ".env")
     data_dir = folder / (os.environ.get("GAIA_DATA_DIR") or ".gaia")
-    left_by_up = _left_by_up(data_dir) if after_up else {}
+    left_by_up = _settings_from_up(data_dir) if after_up else {}
     values: dict[str, Any] = {}
     for declared in fields(Environment):
         variable = declared.metadata["variable"]
@@ -537,10 +537,10 @@ def _load_file(path: Path) -> None:
         raise SettingError(f"{path} is not UTF-8.") from None  # the cause contains the file's secrets
     except OSError as error:
         raise SettingError(f"{path} cannot be read ({error.strerror}).") from error
-    for said in parse_stream(io.StringIO(text)):
-        if said.error or (said.key and said.value is None):
-            written = said.original.string
-            line = said.original.line + written[: -len(written.lstrip())].count("\n")
+    for binding in parse_stream(io.StringIO(text)):
+        if binding.error or (binding.key and binding.value is None):
+            written = binding.original.string
+            line = binding.original.line + written[: -len(written.lstrip())].count("\n")
             raise SettingError(f"{path}, line {line}: expected NAME=value, with its quotes closed.")
     load_dotenv(stream=io.StringIO(text))
 
@@ -579,7 +579,7 @@ def _completed(environment: Environment, folder: Path) -> Environment:
     )
 
 
-def _left_by_up(data_dir: Path) -> Mapping[str, str]:
+def _settings_from_up(data_dir: Path) -> Mapping[str, str]:
     """Return the settings that `up` has saved for other processes of this checkout, if any."""
     secrets, run = _json_object(data_dir / "secrets.json"), _json_object(data_dir / "run.json")
     if is_copied(run, data_dir):

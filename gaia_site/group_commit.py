@@ -25,7 +25,7 @@ SHORT_BYTES = 32 * 1024
 """A larger item gets its own transaction, so that it does not delay a group."""
 LOCK_WAIT_MS = 250
 """A group's lock timeout. After it each item is written alone, so only those that need the lock wait for it."""
-PATIENCE_S = 0.5
+PREVIOUS_GROUP_WAIT_S = 0.5
 """How long a group waits for the previous one before it starts writing concurrently."""
 
 Item = TypeVar("Item")
@@ -46,23 +46,23 @@ def transaction_of(items: Sized) -> Iterator[None]:
 
     For several items, a rollback is reported as `_Blocked` or `_Refused`, so that the group can be split.
     """
-    may_part = len(items) > 1
+    may_split = len(items) > 1
 
     def committed() -> None:
-        nonlocal may_part
-        may_part = False
+        nonlocal may_split
+        may_split = False
 
     try:
         with transaction.atomic():
-            if may_part:
+            if may_split:
                 transaction.on_commit(committed)  # must be the first hook: a later one may raise
                 with connection.cursor() as cursor:
                     cursor.execute(f"SET LOCAL lock_timeout = {LOCK_WAIT_MS}")
             yield
     except Exception as error:
-        if may_part and isinstance(error.__cause__, LockNotAvailable | DeadlockDetected):
+        if may_split and isinstance(error.__cause__, LockNotAvailable | DeadlockDetected):
             raise _Blocked from error
-        if may_part and not isinstance(error, OperationalError | InterfaceError):
+        if may_split and not isinstance(error, OperationalError | InterfaceError):
             raise _Refused from error
         raise
 
@@ -96,34 +96,34 @@ class GroupCommit(Generic[Item, Result]):
     def __call__(self, item: Item, *common: Hashable, size_bytes: int) -> Result:
         """Write `item` and return its result. If the caller has a transaction open, it is written alone, in that."""
         if size_bytes <= SHORT_BYTES and not connection.in_atomic_block:
-            group, place = self._take_part(item, common)
-            if place in group.results:
-                return group.results[place]
+            group, index = self._join_group(item, common)
+            if index in group.results:
+                return group.results[index]
             if group.failure is not None:
                 # Raise a copy, or every thread would add its frames to one shared traceback.
                 raise copy(group.failure) from group.failure.__cause__ or group.failure
         return self._write([item], *common)[0]
 
-    def _take_part(self, item: Item, common: tuple[Hashable, ...]) -> tuple[_Group[Item, Result], int]:
+    def _join_group(self, item: Item, common: tuple[Hashable, ...]) -> tuple[_Group[Item, Result], int]:
         """Join or lead a group, wait for it to finish, and return it with the item's index in it."""
         with self._guard:
-            group = before = self._latest.get(common)
+            group = previous = self._latest.get(common)
             if group is None or not group.is_open or len(group.items) >= GROUP_MAX:
                 group = self._latest[common] = _Group(common)
-            place = len(group.items)
+            index = len(group.items)
             group.items.append(item)
-        if group is before:
+        if group is previous:
             release_connection()
             group.ended.wait()
         else:
-            self._lead(group, before)
-        return group, place
+            self._lead(group, previous)
+        return group, index
 
-    def _lead(self, group: _Group[Item, Result], before: _Group[Item, Result] | None) -> None:
+    def _lead(self, group: _Group[Item, Result], previous: _Group[Item, Result] | None) -> None:
         try:
-            if before is not None and not before.ended.is_set():
+            if previous is not None and not previous.ended.is_set():
                 release_connection()
-                before.ended.wait(PATIENCE_S)
+                previous.ended.wait(PREVIOUS_GROUP_WAIT_S)
             with self._guard:
                 group.is_open = False
             self._settle(group, range(len(group.items)))
@@ -135,14 +135,14 @@ class GroupCommit(Generic[Item, Result]):
             group.is_open = False
             group.ended.set()
 
-    def _settle(self, group: _Group[Item, Result], places: range) -> None:
+    def _settle(self, group: _Group[Item, Result], indexes: range) -> None:
         try:
-            results = self._write([group.items[place] for place in places], *group.common)
+            results = self._write([group.items[index] for index in indexes], *group.common)
         except _Blocked:
             return
         except _Refused:
-            for half in (places[: len(places) // 2], places[len(places) // 2 :]):
+            for half in (indexes[: len(indexes) // 2], indexes[len(indexes) // 2 :]):
                 if len(half) > 1:
                     self._settle(group, half)
         else:
-            group.results.update(zip(places, results, strict=True))
+            group.results.update(zip(indexes, results, strict=True))

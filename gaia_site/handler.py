@@ -43,7 +43,7 @@ class Handler(ASGIHandler):
             response = await self._respond_in_thread(scope, body)
             if response.streaming:
                 if scope["method"] == "HEAD":  # an endless stream would block the connection's next request
-                    response.streaming_content = _nothing()
+                    response.streaming_content = _empty_stream()
                 await self._stream(response, receive, send)
             else:
                 await self.send_response(response, send)
@@ -68,17 +68,17 @@ class Handler(ASGIHandler):
         A stream that calls `sync_to_async` gets a thread of its own.
         """
         sending = asyncio.create_task(self.send_response(response, send))
-        leaving = asyncio.ensure_future(receive())
-        leaving.add_done_callback(lambda _: sending.cancel())
+        disconnect = asyncio.ensure_future(receive())
+        disconnect.add_done_callback(lambda _: sending.cancel())
         try:
             await sending
         except asyncio.CancelledError:
-            if not leaving.done():
+            if not disconnect.done():
                 raise
         finally:
-            leaving.cancel()
+            disconnect.cancel()
             await sync_to_async(response.close)()
 
 
-async def _nothing() -> AsyncIterator[bytes]:
+async def _empty_stream() -> AsyncIterator[bytes]:
     yield b""

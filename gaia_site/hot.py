@@ -54,11 +54,11 @@ from gaia_site.problems import (
 )
 
 BODY_TIMEOUT_S = 30.0
-GIVING_UP_S = 2.0
+CANCEL_GRACE_S = 2.0
 WATCHED_AFTER_S = 0.025
 SHORT_BYTES = 32 * 1024
 HOSTS_REMEMBERED = 256
-_OF_A_BODY = {
+_BODY_HEADERS = {
     "Content-Type": "application/json",
     "Cache-Control": "no-store",
     "X-Content-Type-Options": "nosniff",
@@ -178,32 +178,35 @@ class Hot:
         """Serve one HTTP request."""
         path = scope["path"]
         headers = headers_of(scope)
-        send_of_django, is_in_clear = send, self._is_https_only and not is_secure(scope, headers)
-        if self._is_https_only and not is_in_clear:
+        django_send, is_insecure = send, self._is_https_only and not is_secure(scope, headers)
+        if self._is_https_only and not is_insecure:
             send = _with_header(send, self._hsts)
         if "\0" in path:
             await _send_problem(send, nothing_here(), path)
             return
         route, values = self._route(scope["method"], path)
-        if route is not None and _yields(route, headers):
+        if route is not None and _is_for_django(route, headers):
             route = None
-        if is_in_clear:
+        if is_insecure:
             route = None  # Django redirects it to HTTPS
         body = None
         try:
             if route is not None and route.only_short:
                 body = await read_body(scope, receive, headers)
                 if not _is_object(body):
-                    route, receive = None, _again(body, receive)
-            if scope["method"] == "OPTIONS" and (asked := self._preflighted(headers, path)) is not None:
-                await _send(send, await _preflight(asked, headers))
+                    route, receive = None, _replaying(body, receive)
+            if (
+                scope["method"] == "OPTIONS"
+                and (preflight_route := self._preflighted(headers, path)) is not None
+            ):
+                await _send(send, await _preflight(preflight_route, headers))
             elif route is not None:
                 if not is_our_host(headers.get("host", "")):
                     raise invalid(("header", "host"), "Must be one of this site's names (ALLOWED_HOSTS).")
                 await self._serve(route, values, scope, headers, body, receive, send)
             else:
                 check_declared_size(headers.get("content-length"))
-                await self._django(scope, _bounded(receive), send_of_django)
+                await self._django(scope, _bounded(receive), django_send)
         except ClientGone:
             return
         except Problem as problem:
@@ -234,9 +237,13 @@ class Hot:
     ) -> None:
         extra: dict[str, str] = {}
         try:
-            asked = scope["query_string"]
-            query = dict(parse_qsl(asked.decode("latin-1"), keep_blank_values=True)) if asked else {}
-            principal, is_in_address = await _authenticate(route, headers, query, scope)
+            query_string = scope["query_string"]
+            query = (
+                dict(parse_qsl(query_string.decode("latin-1"), keep_blank_values=True))
+                if query_string
+                else {}
+            )
+            principal, is_in_url = await _authenticate(route, headers, query, scope)
             policy = "pupil" if principal.is_pupil else route.policy
             allowance = await throttling.take_async(policy, principal.subject)
             extra |= allowance.headers
@@ -244,8 +251,8 @@ class Hot:
                 cors.check(principal, headers.get("origin"))
                 extra |= cors.headers(principal, headers.get("origin"))
             allowance.check()
-            if is_in_address:
-                _check_fit_for_address(principal)
+            if is_in_url:
+                _check_allowed_in_url(principal)
             principal.demand(*route.scopes)
             if not route.is_open_to_pages:
                 principal.demand_no_pupil()
@@ -272,11 +279,17 @@ class Hot:
         waits = route.waits(request.body)
         if waits and self._ending.is_set():
             # Reject at once, or a fleet that keeps polling would never let the process drain.
-            raise _ending()
-        work = _once(route, request) if request.attempt else route.handler(request)
+            raise _shutting_down()
+        work = _run_idempotently(route, request) if request.attempt else route.handler(request)
         if waits:
-            return _unless(work, lambda: _end_of_waiting(receive, self._ending, request.principal.key_id))
-        return _unless(work, lambda: _hanging_up(receive)) if route.grants(request.body) else work
+            return _run_until_interrupted(
+                work, lambda: _wait_for_interruption(receive, self._ending, request.principal.key_id)
+            )
+        return (
+            _run_until_interrupted(work, lambda: _wait_for_disconnect(receive))
+            if route.grants(request.body)
+            else work
+        )
 
 
 def headers_of(scope: Scope) -> dict[str, str]:
@@ -297,7 +310,7 @@ def _attempt(
     return idempotency.Attempt(principal.subject, method, path[:600], key, hashlib.sha256(body).digest())
 
 
-async def _once(route: Route, request: HotRequest) -> HotResponse:
+async def _run_idempotently(route: Route, request: HotRequest) -> HotResponse:
     """Replay the stored response for the request's Idempotency-Key, or run the handler and store its response."""
     assert request.attempt is not None
     begun = await idempotency.begin_async(request.attempt)
@@ -324,10 +337,12 @@ class ClientGone(Exception):
     """The client disconnected, so no response is needed."""
 
 
-async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exception]]) -> HotResponse:
-    """Await `work`. If `over()` finishes first, cancel `work` and raise the exception that `over()` returned.
+async def _run_until_interrupted(
+    work: Awaitable[HotResponse], interruption: Callable[[], Awaitable[Exception]]
+) -> HotResponse:
+    """Await `work`. If `interruption()` finishes first, cancel `work` and raise the exception that `interruption()` returned.
 
-    `over()` starts only after WATCHED_AFTER_S, so quick work costs a timer but no task.
+    `interruption()` starts only after WATCHED_AFTER_S, so quick work costs a timer but no task.
     """
     loop = asyncio.get_running_loop()
     reason: Exception | None = None
@@ -335,10 +350,10 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
 
     async def watch() -> None:
         nonlocal reason
-        reason = await over()
-        wanted.reschedule(0)
+        reason = await interruption()
+        cancellation.reschedule(0)
         # Give the cancelled work this long to release its Idempotency-Key before the client retries.
-        patience.reschedule(loop.time() + GIVING_UP_S)
+        cleanup_timeout.reschedule(loop.time() + CANCEL_GRACE_S)
 
     def begin_to_watch() -> None:
         nonlocal watching
@@ -346,7 +361,7 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
 
     watching = loop.call_later(WATCHED_AFTER_S, begin_to_watch)
     try:
-        async with asyncio.timeout(None) as patience, asyncio.timeout(None) as wanted:
+        async with asyncio.timeout(None) as cleanup_timeout, asyncio.timeout(None) as cancellation:
             return await work
     except TimeoutError:
         if reason is None:
@@ -358,27 +373,27 @@ async def _unless(work: Awaitable[HotResponse], over: Callable[[], Awaitable[Exc
         reason = None
 
 
-async def _end_of_waiting(receive: Receive, ending: asyncio.Event, key_id: str) -> Exception:
+async def _wait_for_interruption(receive: Receive, ending: asyncio.Event, key_id: str) -> Exception:
     """Wait for a disconnect, the key's revocation or expiry, or shutdown, and return the matching exception."""
-    leaving, refused = asyncio.ensure_future(_hanging_up(receive)), end_of_key(key_id)
-    ends: list[asyncio.Future[Any]] = [leaving, refused, asyncio.ensure_future(ending.wait())]
+    disconnect, refused = asyncio.ensure_future(_wait_for_disconnect(receive)), end_of_key(key_id)
+    ends: list[asyncio.Future[Any]] = [disconnect, refused, asyncio.ensure_future(ending.wait())]
     try:
         await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-        if leaving.done():
-            return leaving.result()
+        if disconnect.done():
+            return disconnect.result()
         if refused.done():
             return Problem("not-authenticated", "The key has expired or was revoked.")
-        return _ending()
+        return _shutting_down()
     finally:
-        for one in ends:
-            one.cancel()
+        for future in ends:
+            future.cancel()
 
 
-def _ending() -> Problem:
+def _shutting_down() -> Problem:
     return Problem("overloaded", "This server process is shutting down. Try again.")
 
 
-async def _hanging_up(receive: Receive) -> ClientGone:
+async def _wait_for_disconnect(receive: Receive) -> ClientGone:
     while (await receive())["type"] != "http.disconnect":
         pass
     return ClientGone()
@@ -389,8 +404,8 @@ async def _authenticate(
 ) -> tuple[Principal, bool]:
     """Return the caller, and whether the credential came in the URL. Failures are rate-limited by address."""
     try:
-        secret, is_in_address = _credential(route, headers, query)
-        return await principal_of_async(secret), is_in_address
+        secret, is_in_url = _credential(route, headers, query)
+        return await principal_of_async(secret), is_in_url
     except Problem as problem:
         if problem.status == 401:
             address = (scope.get("client") or ("",))[0]
@@ -400,7 +415,7 @@ async def _authenticate(
         raise
 
 
-def _check_fit_for_address(principal: Principal) -> None:
+def _check_allowed_in_url(principal: Principal) -> None:
     """Allow only write-only keys in a URL, because URLs end up in browser histories and proxy logs."""
     if principal.scopes != {KeyScope.METRICS_WRITE}:
         raise Problem("permission-denied", "?key= only accepts a key whose only scope is metrics:write.")
@@ -467,9 +482,9 @@ def _with_whole_numbers(value: Any) -> Any:
         case float():
             return int(value) if value.is_integer() and abs(value) < 2**63 else value
         case dict():
-            return {name: _with_whole_numbers(one) for name, one in value.items()}
+            return {name: _with_whole_numbers(item) for name, item in value.items()}
         case list():
-            return [_with_whole_numbers(one) for one in value]
+            return [_with_whole_numbers(item) for item in value]
     return value
 
 
@@ -494,8 +509,8 @@ def _located(text: str, wanted: Any) -> FieldError:
     field = _FIELD.match(msg)
     if field is not None:
         known = getattr(wanted, "__struct_fields__", ())
-        is_of_the_whole = known and not loc and field["what"] == "contains unknown"
-        hint = f" Known here: {', '.join(known)}." if is_of_the_whole else ""
+        is_top_level = known and not loc and field["what"] == "contains unknown"
+        hint = f" Known here: {', '.join(known)}." if is_top_level else ""
         return FieldError(("body", *loc, field["name"]), _FIELD_MSG[field["what"]] + hint)
     return FieldError(("body", *loc), _readable(msg))
 
@@ -542,7 +557,7 @@ def is_our_host(host: str) -> bool:
     return bool(domain) and validate_host(domain, settings.ALLOWED_HOSTS)
 
 
-def _yields(route: Route, headers: Mapping[str, str]) -> bool:
+def _is_for_django(route: Route, headers: Mapping[str, str]) -> bool:
     if route.only_short and not _announces_short_json(headers):
         return True
     return route.yields_to_django and "authorization" not in headers
@@ -581,7 +596,7 @@ def _is_object(body: bytes) -> bool:
         return False
 
 
-def _again(body: bytes, receive: Receive) -> Receive:
+def _replaying(body: bytes, receive: Receive) -> Receive:
     """Return a `receive` that replays the already consumed `body` first."""
     unread = [{"type": "http.request", "body": body}]
 
@@ -603,9 +618,10 @@ async def _reject_early(send: Send, problem: Problem, path: str, headers: Mappin
     """
     is_busy = problem.slug == "overloaded"
     if is_busy and not path.startswith(API_PREFIXES) and "text/html" in headers.get("accept", ""):
-        of_page = {"Content-Type": "text/html; charset=utf-8"}
+        html_headers = {"Content-Type": "text/html; charset=utf-8"}
         await _send(
-            send, HotResponse(503, render_to_string("503.html").encode(), render(problem).headers | of_page)
+            send,
+            HotResponse(503, render_to_string("503.html").encode(), render(problem).headers | html_headers),
         )
     else:
         await _send_problem(send, problem, path, cors.readable("*") if is_busy else None)
@@ -625,7 +641,7 @@ def _encoded(body: Any) -> bytes:
 async def _send(send: Send, answer: HotResponse, extra: Mapping[str, str] | None = None) -> None:
     body = _encoded(answer.body)
     headers = {
-        **(_OF_A_BODY if body else {}),
+        **(_BODY_HEADERS if body else {}),
         **(extra or {}),
         **answer.headers,
         "Content-Length": str(len(body)),

@@ -52,7 +52,7 @@ This must be longer than a pulse may have to wait for a pooled connection.
 """
 RUNNING_MAX_S = 60.0
 """No request runs this long, so one that has still not reported an outcome stops getting pulses."""
-LOOKS_APART_S = 2.0
+POLL_GAP_MAX_S = 2.0
 """A longer gap between two polls restarts the SILENT_S timer.
 
 Whatever stalled the poller, such as PostgreSQL, may have stalled the pulse too.
@@ -93,8 +93,8 @@ class Attempt:
     @property
     def request_id(self) -> bytes:
         """The 16-byte command id for the replicated log, derived from the caller, method, path and key."""
-        told = f"{self.caller}\0{self.method}\0{self.path}\0{self.key}"
-        return hashlib.sha256(told.encode()).digest()[:16]
+        identity = f"{self.caller}\0{self.method}\0{self.path}\0{self.key}"
+        return hashlib.sha256(identity.encode()).digest()[:16]
 
     @property
     def kept_key(self) -> str:
@@ -146,7 +146,7 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
         _tidy()
     waiting = _WaitState()
     begun = _start(attempt)
-    while begun is None and (begun := _look(attempt, waiting)) is None:
+    while begun is None and (begun := _poll(attempt, waiting)) is None:
         release_connection()
         time.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
@@ -159,18 +159,18 @@ async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     waiting = _WaitState()
     begun = await _released_if_cancelled(_start_batched(attempt))
     while begun is None:
-        if (begun := await _look_async(attempt, waiting)) is None:
+        if (begun := await _poll_async(attempt, waiting)) is None:
             await asyncio.sleep(waiting.next_pause_s())
     return _running.with_pulse(begun)
 
 
-async def _released_if_cancelled(trying: asyncio.Future[Started | None]) -> Started | None:
+async def _released_if_cancelled(acquiring: asyncio.Future[Started | None]) -> Started | None:
     """Await an attempt to acquire a key. If cancelled, release the key, or it would be blocked for SILENT_S."""
     try:
-        return await asyncio.shield(trying)
+        return await asyncio.shield(acquiring)
     except asyncio.CancelledError:
         with suppress(DatabaseError):
-            if begun := await trying:
+            if begun := await acquiring:
                 await finish_async(begun, None)
         raise
 
@@ -181,8 +181,8 @@ class _WaitState:
     def __init__(self) -> None:
         self._give_up_at_s = time.monotonic() + WAIT_S
         self._pause_s = POLL_S / 2
-        self._heard: tuple[datetime, int] | None = None
-        self._heard_at_s = self._looked_at_s = 0.0
+        self._last_pulse: tuple[datetime, int] | None = None
+        self._pulse_changed_at_s = self._polled_at_s = 0.0
 
     def next_pause_s(self) -> float:
         if time.monotonic() >= self._give_up_at_s:
@@ -192,27 +192,27 @@ class _WaitState:
 
     def finds_silent(self, record: IdempotencyRecord) -> bool:
         """Note the record's pulse, and return whether we have seen it stand still for SILENT_S."""
-        heard, now_s = (record.started_at, record.pulse), time.monotonic()
-        if heard != self._heard or now_s - self._looked_at_s > LOOKS_APART_S:
-            self._heard, self._heard_at_s = heard, now_s
-        self._looked_at_s = now_s
-        return now_s - self._heard_at_s >= SILENT_S
+        pulse, now_s = (record.started_at, record.pulse), time.monotonic()
+        if pulse != self._last_pulse or now_s - self._polled_at_s > POLL_GAP_MAX_S:
+            self._last_pulse, self._pulse_changed_at_s = pulse, now_s
+        self._polled_at_s = now_s
+        return now_s - self._pulse_changed_at_s >= SILENT_S
 
 
-def _look(attempt: Attempt, waiting: _WaitState) -> Started | HttpResponse | None:
+def _poll(attempt: Attempt, waiting: _WaitState) -> Started | HttpResponse | None:
     """Poll an existing record: return its response, acquire the key if it is free, or return None to keep waiting."""
     (record,) = _records([attempt])
     if record is None:
         return _start(attempt)
     if _is_free(record, attempt, waiting):
         now = timezone.now()
-        is_taken = _TAKE_OVER.run(_to_take([(record, attempt)], now))
+        is_taken = _TAKE_OVER.run(_take_over_parameters([(record, attempt)], now))
         return Started(record.pk, now, is_successor=True) if is_taken else None
     return None if record.answered_at is None else _replay(record)
 
 
-async def _look_async(attempt: Attempt, waiting: _WaitState) -> Started | HttpResponse | None:
-    """Like `_look`, but batched: when a process dies, all the long polls that it held retry at once."""
+async def _poll_async(attempt: Attempt, waiting: _WaitState) -> Started | HttpResponse | None:
+    """Like `_poll`, but batched: when a process dies, all the long polls that it held retry at once."""
     record = await _records_batched(attempt)
     if record is None:
         return await _released_if_cancelled(_start_batched(attempt))
@@ -253,17 +253,17 @@ def finish(started: Started, response: HttpResponse) -> None:
 
     Never raises a database error: the work is done, and its response must reach the client.
     """
-    _settle(_ended(started, _rendered(response)))
+    _settle(_outcome_of(started, _rendered(response)))
 
 
 def abandon(started: Started) -> None:
     """Release the key for a retry with the same body. Like `finish`, it never raises a database error."""
-    _settle(_ended(started, None))
+    _settle(_outcome_of(started, None))
 
 
 async def finish_async(started: Started, answer: Rendered | None) -> None:
     """Like `finish`, for the event loop, or like `abandon` if `answer` is None. Cancellation does not stop it."""
-    outcome = _ended(started, answer)
+    outcome = _outcome_of(started, answer)
     writing = _write_soon(outcome)
     writing.add_done_callback(partial(_note_written, outcome))
     with suppress(DatabaseError):
@@ -283,7 +283,7 @@ def _rendered(response: HttpResponse) -> Rendered:
     return Rendered(response.status_code, dict(response.items()), response.content)
 
 
-def _ended(started: Started, answer: Rendered | None) -> _Outcome:
+def _outcome_of(started: Started, answer: Rendered | None) -> _Outcome:
     if answer is None or answer.status >= 500 or (answer.status in UNKEPT_STATUSES and started.is_successor):
         return _Outcome(started, FAILED, _FAILURE.headers, _FAILURE.body)
     if answer.status in UNKEPT_STATUSES:
@@ -333,18 +333,22 @@ class _Running:
         else:
             self.forget(outcome.started)
 
-    def show(self, now_s: float) -> None:
+    def tick(self, now_s: float) -> None:
         """Retry the unwritten outcomes, then increment the pulse of requests older than PULSE_EVERY_S."""
         with self._guard:
             waiting = list(self._unwritten.values())
-            for started in [one for one, since_s in self._since_s.items() if since_s < now_s - RUNNING_MAX_S]:
+            for started in [
+                request for request, since_s in self._since_s.items() if since_s < now_s - RUNNING_MAX_S
+            ]:
                 if started not in self._unwritten:
                     del self._since_s[started]
         for outcome in waiting:
             _write(outcome)
             self.forget(outcome.started)
         with self._guard:
-            running = [one for one, since_s in self._since_s.items() if since_s <= now_s - PULSE_EVERY_S]
+            running = [
+                request for request, since_s in self._since_s.items() if since_s <= now_s - PULSE_EVERY_S
+            ]
         if running:
             _PULSE.run(running)
 
@@ -369,7 +373,7 @@ class _Running:
             time.sleep(PULSE_EVERY_S)
             self._changed.clear()
             try:
-                self.show(time.monotonic())
+                self.tick(time.monotonic())
             except Exception as error:  # noqa: BLE001  this thread must survive, or all pulses stop
                 log.warning("idempotency_pulse_failed", extra={"reason": type(error).__name__})
             finally:
@@ -418,19 +422,20 @@ _ANSWER = Statement(
 _FREE = Statement(f"DELETE FROM gaia_site_idempotencyrecord USING given {_IF_STILL_OURS}")  # noqa: S608
 
 
-def _given(outcomes: Sequence[_Outcome]) -> list[tuple[object, ...]]:
+def _outcome_parameters(outcomes: Sequence[_Outcome]) -> list[tuple[object, ...]]:
     return [
-        (one.started.record_id, one.started.started_at, one.status, one.headers, one.body) for one in outcomes
+        (outcome.started.record_id, outcome.started.started_at, outcome.status, outcome.headers, outcome.body)
+        for outcome in outcomes
     ]
 
 
 def _write(outcome: _Outcome) -> bool:
     """Write `outcome` if the record still belongs to its request, and return whether it did."""
-    return bool((_FREE if outcome.status is None else _ANSWER).run(_given([outcome])))
+    return bool((_FREE if outcome.status is None else _ANSWER).run(_outcome_parameters([outcome])))
 
 
 async def _write_all(statement: Statement, outcomes: list[_Outcome]) -> list[None]:
-    await statement.run_async(_given(outcomes))
+    await statement.run_async(_outcome_parameters(outcomes))
     return [None] * len(outcomes)
 
 
@@ -441,9 +446,9 @@ _free_batched = Batcher(partial(_write_all, _FREE))
 def delete_old(now: datetime) -> int:
     """Delete up to TIDY_MAX expired records, and return how many were deleted."""
     old = IdempotencyRecord.objects.filter(started_at__lt=now - KEPT)
-    some = old.order_by("started_at")[:TIDY_MAX].values("pk")
+    oldest = old.order_by("started_at")[:TIDY_MAX].values("pk")
     # Filtering on `old` again rechecks each row, so a record that was taken over meanwhile is spared.
-    return old.filter(pk__in=some).delete()[0]
+    return old.filter(pk__in=oldest).delete()[0]
 
 
 _tidy_at_s = float("-inf")
@@ -525,19 +530,19 @@ _TAKE_OVER = Statement(
 _Overdue = tuple[IdempotencyRecord, Attempt]
 
 
-def _to_take(overdue: list[_Overdue], now: datetime) -> list[tuple[object, ...]]:
+def _take_over_parameters(overdue: list[_Overdue], now: datetime) -> list[tuple[object, ...]]:
     return [
-        (record.pk, record.started_at, record.pulse, record.answered_at, now, attempt.body_digest, place)
-        for place, (record, attempt) in enumerate(overdue)
+        (record.pk, record.started_at, record.pulse, record.answered_at, now, attempt.body_digest, index)
+        for index, (record, attempt) in enumerate(overdue)
     ]
 
 
 async def _take_over_all(overdue: list[_Overdue]) -> list[Started | None]:
     now = timezone.now()
-    taken = {int(place) for (place,) in await _TAKE_OVER.run_async(_to_take(overdue, now))}
+    taken = {int(index) for (index,) in await _TAKE_OVER.run_async(_take_over_parameters(overdue, now))}
     return [
-        Started(record.pk, now, is_successor=True) if place in taken else None
-        for place, (record, _) in enumerate(overdue)
+        Started(record.pk, now, is_successor=True) if index in taken else None
+        for index, (record, _) in enumerate(overdue)
     ]
 
 

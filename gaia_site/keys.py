@@ -62,7 +62,7 @@ TOKEN_TTL_LIMIT_S = 86_400
 _PREFIX = re.compile(r"[0-9a-f]{12}")
 # Any scheme is allowed, because pages embedded in native apps use their own.
 _ORIGIN = re.compile(r"\*|[a-z][a-z0-9+.-]*://([a-z0-9._-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?")
-_USUAL_PORT = re.compile(r"\A(?:(https://.+):443|(http://.+):80)\Z")
+_DEFAULT_PORT = re.compile(r"\A(?:(https://.+):443|(http://.+):80)\Z")
 
 _IMPLIED: dict[str, frozenset[str]] = {
     Scope.ADMIN: frozenset({Scope.AGENT, Scope.METRICS_READ, Scope.TEACHER}),
@@ -122,7 +122,7 @@ class Principal:
 
 
 @dataclass(frozen=True, slots=True)
-class _Known:
+class _CacheEntry:
     """The cache entry for one key prefix. `principal` is None if no usable key has that prefix."""
 
     digest: bytes
@@ -131,8 +131,8 @@ class _Known:
     read_at_s: float
 
 
-_cache: OrderedDict[str, _Known] = OrderedDict()
-_refused: OrderedDict[str, _Known] = OrderedDict()
+_cache: OrderedDict[str, _CacheEntry] = OrderedDict()
+_negative_cache: OrderedDict[str, _CacheEntry] = OrderedDict()
 """The negative cache. It is separate so that invented prefixes cannot evict real keys."""
 _refresh_ahead = RefreshAhead()
 
@@ -140,7 +140,7 @@ _refresh_ahead = RefreshAhead()
 def forget_keys() -> None:
     """Clear this process's key caches, for tests."""
     _cache.clear()
-    _refused.clear()
+    _negative_cache.clear()
 
 
 # --- issuing -------------------------------------------------------------------------------------
@@ -184,7 +184,7 @@ def active_owner(user: AbstractBaseUser) -> AbstractBaseUser:
 
 def origins_of(given: Iterable[str]) -> list[str]:
     """Normalize origins as browsers send them, without default port or slash. Raises ValidationError."""
-    origins = [_USUAL_PORT.sub(r"\1\2", origin.lower().rstrip("/")) for origin in given]
+    origins = [_DEFAULT_PORT.sub(r"\1\2", origin.lower().rstrip("/")) for origin in given]
     for origin in origins:
         if not _ORIGIN.fullmatch(origin):
             raise ValidationError(
@@ -211,24 +211,24 @@ def _digest(secret: str) -> bytes:
 def principal_of(secret: str) -> Principal:
     """Return the caller for a key or session token, querying on a cache miss. Raises `not-authenticated`."""
     prefix = _prefix(secret)
-    known = _recall(prefix)
-    if known is None or time.monotonic() - known.read_at_s >= CACHE_S:
+    entry = _cached_entry(prefix)
+    if entry is None or time.monotonic() - entry.read_at_s >= CACHE_S:
         try:
-            (known,) = _read_all([secret])
+            (entry,) = _read_all([secret])
         except DatabaseError as error:
-            known = _stale(prefix, error)
-    return _verify(secret, known)
+            entry = _stale_entry(prefix, error)
+    return _verify(secret, entry)
 
 
 async def principal_of_async(secret: str) -> Principal:
     """Like :func:`principal_of`, for the event loop. A cache hit involves no thread."""
     prefix = _prefix(secret)
-    known = _recall(prefix)
-    age_s = math.inf if known is None else time.monotonic() - known.read_at_s
-    found = await _refresh_ahead.refresh_if_due(prefix, age_s, CACHE_S, lambda: _read_in_time(secret))
-    known = found or known
-    assert known is not None  # without a cache entry, `refresh_if_due` waits for the read
-    return _verify(secret, known)
+    entry = _cached_entry(prefix)
+    age_s = math.inf if entry is None else time.monotonic() - entry.read_at_s
+    found = await _refresh_ahead.refresh_if_due(prefix, age_s, CACHE_S, lambda: _read_with_timeout(secret))
+    entry = found or entry
+    assert entry is not None  # without a cache entry, `refresh_if_due` waits for the read
+    return _verify(secret, entry)
 
 
 def has_known_key(authorization: str) -> bool:
@@ -239,10 +239,10 @@ def has_known_key(authorization: str) -> bool:
     """
     try:
         secret = basic_or_bearer(authorization)
-        known = _cache.get(_prefix(secret))
+        entry = _cache.get(_prefix(secret))
     except Problem:
         return False
-    return known is not None and hmac.compare_digest(_digest(secret), known.digest)
+    return entry is not None and hmac.compare_digest(_digest(secret), entry.digest)
 
 
 def has_good_token(authorization: str) -> bool:
@@ -256,13 +256,13 @@ def has_good_token(authorization: str) -> bool:
         return False
 
 
-async def _read_in_time(secret: str) -> _Known:
+async def _read_with_timeout(secret: str) -> _CacheEntry:
     """Refresh the cache entry for the key in `secret`, treating a timeout like a database outage."""
     try:
         async with asyncio.timeout(READ_TIMEOUT_S):
             return await _read_batched(secret)
     except (DatabaseError, TimeoutError) as error:
-        return _stale(_prefix(secret), error)
+        return _stale_entry(_prefix(secret), error)
 
 
 def _prefix(secret: str) -> str:
@@ -274,28 +274,28 @@ def _prefix(secret: str) -> str:
     return prefix
 
 
-def _remember(prefix: str, known: _Known) -> _Known:
-    memory, other = (_refused, _cache) if known.principal is None else (_cache, _refused)
+def _cache_entry(prefix: str, entry: _CacheEntry) -> _CacheEntry:
+    target, other = (_negative_cache, _cache) if entry.principal is None else (_cache, _negative_cache)
     other.pop(prefix, None)
-    memory[prefix] = known
-    memory.move_to_end(prefix)
-    while len(memory) > CACHE_SIZE:
-        memory.popitem(last=False)
-    return known
+    target[prefix] = entry
+    target.move_to_end(prefix)
+    while len(target) > CACHE_SIZE:
+        target.popitem(last=False)
+    return entry
 
 
-def _recall(prefix: str) -> _Known | None:
-    return _cache.get(prefix) or _refused.get(prefix)
+def _cached_entry(prefix: str) -> _CacheEntry | None:
+    return _cache.get(prefix) or _negative_cache.get(prefix)
 
 
-def _stale(prefix: str, error: Exception) -> _Known:
-    known = _recall(prefix)
-    if known is None or time.monotonic() - known.read_at_s > STALE_LIMIT_S:
+def _stale_entry(prefix: str, error: Exception) -> _CacheEntry:
+    entry = _cached_entry(prefix)
+    if entry is None or time.monotonic() - entry.read_at_s > STALE_LIMIT_S:
         raise Problem("overloaded", "Keys cannot be checked: the database is not available.") from error
-    return known
+    return entry
 
 
-def _read_all(credentials: Sequence[str]) -> list[_Known]:
+def _read_all(credentials: Sequence[str]) -> list[_CacheEntry]:
     """Read and cache the key of each credential. A valid one updates `last_used_at`, at most once a minute.
 
     Caching happens here, so that a revocation is noticed even by a read whose caller has stopped waiting.
@@ -305,17 +305,17 @@ def _read_all(credentials: Sequence[str]) -> list[_Known]:
     keys = {
         key.prefix: key for key in _keys_with_owners(prefixes) if key.is_usable(now) and key.owner.is_active
     }
-    entries = [_remember(prefix, _known_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
+    entries = [_cache_entry(prefix, _entry_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
     noted_since = now - timedelta(seconds=USED_RESOLUTION_S)
     used = []
-    for secret, key, known in zip(credentials, map(keys.get, prefixes), entries, strict=True):
+    for secret, key, entry in zip(credentials, map(keys.get, prefixes), entries, strict=True):
         if key is not None and (key.last_used_at is None or key.last_used_at < noted_since):
             with suppress(Problem):
-                _verify(secret, known)
+                _verify(secret, entry)
                 used.append(key.pk)
     if used:
         with suppress(DatabaseError), transaction.atomic():  # keys must also work on a read-only database
-            _note_use(used, now)
+            _update_last_used(used, now)
     return entries
 
 
@@ -347,7 +347,7 @@ def _key_of(row: tuple[Any, ...]) -> ApiKey:
     return key
 
 
-def _note_use(key_ids: list[UUID], now: datetime) -> None:
+def _update_last_used(key_ids: list[UUID], now: datetime) -> None:
     """Set `last_used_at`, skipping locked rows: waiting for one would block the lookup of all keys."""
     with connection.cursor() as cursor:
         cursor.execute(
@@ -357,9 +357,9 @@ def _note_use(key_ids: list[UUID], now: datetime) -> None:
         )
 
 
-def _known_of(key: ApiKey | None, read_at_s: float) -> _Known:
+def _entry_of(key: ApiKey | None, read_at_s: float) -> _CacheEntry:
     if key is None:
-        return _Known(b"", None, None, read_at_s)
+        return _CacheEntry(b"", None, None, read_at_s)
     scopes = frozenset(key.scopes).union(*(_IMPLIED.get(scope, frozenset()) for scope in key.scopes))
     principal = Principal(
         kind="key",
@@ -371,18 +371,18 @@ def _known_of(key: ApiKey | None, read_at_s: float) -> _Known:
         app_name=key.app_name,
         origins=tuple(key.allowed_origins),
     )
-    return _Known(bytes(key.digest), key.expires_at, principal, read_at_s)
+    return _CacheEntry(bytes(key.digest), key.expires_at, principal, read_at_s)
 
 
-def _verify(secret: str, known: _Known) -> Principal:
+def _verify(secret: str, entry: _CacheEntry) -> Principal:
     now = timezone.now()
-    if known.principal is None or (known.expires_at is not None and known.expires_at <= now):
+    if entry.principal is None or (entry.expires_at is not None and entry.expires_at <= now):
         raise Problem("not-authenticated", "The key is unknown, expired or revoked.")
     if secret.startswith(TOKEN_MARK + "_"):
-        return _student(secret, known.principal, now)
-    if not hmac.compare_digest(_digest(secret), known.digest):
+        return _student_principal(secret, entry.principal, now)
+    if not hmac.compare_digest(_digest(secret), entry.digest):
         raise Problem("not-authenticated", "The key is unknown, expired or revoked.")
-    return known.principal
+    return entry.principal
 
 
 # --- watching ------------------------------------------------------------------------------------
@@ -414,21 +414,21 @@ async def _watch() -> None:
     try:
         while ends:
             with suppress(DatabaseError):  # keys stay valid while the database is down
-                over = await in_database_urgent(_over_among, set(ends.values()))
+                ended = await in_database_urgent(_ended_among, set(ends.values()))
                 for end, key_id in ends.items():
-                    if key_id in over and not end.done():
+                    if key_id in ended and not end.done():
                         end.set_result(None)
             await asyncio.sleep(WATCH_EVERY_S)
     finally:
         del _watches[loop]
 
 
-def _over_among(key_ids: set[str]) -> set[str]:
+def _ended_among(key_ids: set[str]) -> set[str]:
     # Pass ids as text in both directions. Otherwise each is converted to a UUID twice, and each number of ids
     # is a different statement.
-    asked = RawSQL("SELECT unnest(string_to_array(%s, ',')::uuid[])", [",".join(key_ids)])
-    holding = ApiKey.objects.usable().filter(pk__in=asked, owner__is_active=True).order_by()
-    return key_ids - set(holding.values_list(Cast("pk", TextField()), flat=True))
+    ids = RawSQL("SELECT unnest(string_to_array(%s, ',')::uuid[])", [",".join(key_ids)])
+    usable = ApiKey.objects.usable().filter(pk__in=ids, owner__is_active=True).order_by()
+    return key_ids - set(usable.values_list(Cast("pk", TextField()), flat=True))
 
 
 # --- session tokens ------------------------------------------------------------------------------
@@ -459,20 +459,20 @@ def issue_session_token(
     return token, datetime.fromtimestamp(expires_at_s, UTC)
 
 
-def _student(token: str, issuer: Principal, now: datetime) -> Principal:
+def _student_principal(token: str, issuer: Principal, now: datetime) -> Principal:
     """Return the principal for a session token, if it is valid and its live `issuer` may write metrics."""
-    said = _signed_claims(token, settings.SECRET_KEY)
-    if said.expires_at_s <= now.timestamp() or not issuer.has_any(Scope.METRICS_WRITE):
+    claims = _signed_claims(token, settings.SECRET_KEY)
+    if claims.expires_at_s <= now.timestamp() or not issuer.has_any(Scope.METRICS_WRITE):
         raise _token_refused()
     return Principal(
         kind="student",
-        subject=f"student:{said.app_name} {said.student_id}",  # ids may contain colons, but no spaces
-        name=f"{said.app_name}/{said.student_id}",
+        subject=f"student:{claims.app_name} {claims.student_id}",  # ids may contain colons, but no spaces
+        name=f"{claims.app_name}/{claims.student_id}",
         scopes=frozenset({Scope.METRICS_WRITE}),
         user=None,
         key_id=issuer.key_id,
-        app_name=said.app_name,
-        student_id=said.student_id,
+        app_name=claims.app_name,
+        student_id=claims.student_id,
         origins=issuer.origins,
         issuer=issuer,
     )

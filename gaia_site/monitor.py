@@ -44,16 +44,16 @@ class Watchdog:
         self.loop = loop
         self._hangs_after_s = hangs_after_s
         self._monotonic_s = monotonic_s
-        self._beaten_s = monotonic_s()
+        self._last_beat_s = monotonic_s()
         HANGS.labels(loop).set_function(self.has_stopped)
 
     def beat(self) -> None:
         """Record an iteration of the loop."""
-        self._beaten_s = self._monotonic_s()
+        self._last_beat_s = self._monotonic_s()
 
     def has_stopped(self) -> bool:
         """Return whether the last iteration was more than `hangs_after_s` ago."""
-        return self._monotonic_s() - self._beaten_s > self._hangs_after_s
+        return self._monotonic_s() - self._last_beat_s > self._hangs_after_s
 
 
 def serve(address: str | None, *watchdogs: Watchdog) -> ThreadingTCPServer | None:
@@ -99,8 +99,8 @@ class _Request(BaseHTTPRequestHandler):
                 self._answer(200, *telemetry.exposition())
             case "/healthz":
                 hanging = [watchdog.loop for watchdog in self.server.watchdogs if watchdog.has_stopped()]
-                said = {"status": "hanging", "hanging": hanging} if hanging else {"status": "ok"}
-                self._answer(503 if hanging else 200, json.dumps(said).encode(), "application/json")
+                body = {"status": "hanging", "hanging": hanging} if hanging else {"status": "ok"}
+                self._answer(503 if hanging else 200, json.dumps(body).encode(), "application/json")
             case _:
                 self.send_error(404)
 

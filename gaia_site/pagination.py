@@ -87,13 +87,13 @@ def filtered(
     as UTC. Times are converted to UTC, because PostgreSQL rejects offsets of 16 hours or more.
     """
     check_parameters(query, {*filterset.base_filters, *LIST_PARAMETERS, *extra})
-    asked = query.dict()
-    for name, one in filterset.base_filters.items():
+    values = query.dict()
+    for name, filter_ in filterset.base_filters.items():
         if name in query and not query[name].strip():
             raise invalid(("query", name), "Must not be empty.")
-        if isinstance(one, IsoDateTimeFilter) and (at := moment(query, name)):
-            asked[name] = at.isoformat()
-    bound = filterset(data=asked, queryset=rows)
+        if isinstance(filter_, IsoDateTimeFilter) and (at := moment(query, name)):
+            values[name] = at.isoformat()
+    bound = filterset(data=values, queryset=rows)
     if not bound.is_valid():
         raise validation(
             [
@@ -124,11 +124,11 @@ def page(
     field, is_descending = ordering.lstrip("-"), ordering.startswith("-")
     is_backward = cursor is not None and cursor.is_backward
     if cursor is not None:
-        rows = rows.filter(_beyond(rows.model, field, cursor, is_downward=is_descending != is_backward))
+        rows = rows.filter(_past_cursor(rows.model, field, cursor, is_downward=is_descending != is_backward))
     order = [F(name).desc() if is_descending != is_backward else F(name).asc() for name in (field, "pk")]
     rows = rows.order_by(*order)
     if large:
-        limit = _fitting(rows, limit, large)
+        limit = _rows_that_fit(rows, limit, large)
     found = list(rows[: limit + 1])
     has_more, found = len(found) > limit, found[:limit]
     if is_backward:
@@ -142,7 +142,7 @@ def page(
     )
 
 
-def _fitting(rows: QuerySet[Any], limit: int, large: Sequence[str]) -> int:
+def _rows_that_fit(rows: QuerySet[Any], limit: int, large: Sequence[str]) -> int:
     """Return how many of the first rows fit within PAGE_CHARACTERS, from 1 to `limit`.
 
     Sizes are measured in an outer query, which stops once the page is full. The inner query would measure
@@ -174,15 +174,15 @@ def _limit(query: Mapping[str, str]) -> int:
 
 
 def _ordering(query: Mapping[str, str], orderings: Sequence[str]) -> str:
-    asked = query.get("ordering")
-    if asked is None:
+    ordering = query.get("ordering")
+    if ordering is None:
         return orderings[0]
     known = {name.lstrip("-") for name in orderings}
-    if asked.removeprefix("-") not in known:
+    if ordering.removeprefix("-") not in known:
         raise invalid(
             ("query", "ordering"), f"Must be one of {', '.join(sorted(known))}, with - for descending."
         )
-    return asked
+    return ordering
 
 
 def _cursor_at(row: Any, ordering: str, field: str, *, is_backward: bool) -> _Cursor:
@@ -209,7 +209,7 @@ def _read_cursor(text: str | None, ordering: str) -> _Cursor | None:
     return cursor
 
 
-def _beyond(model: type[models.Model], field: str, cursor: _Cursor, *, is_downward: bool) -> Q:
+def _past_cursor(model: type[models.Model], field: str, cursor: _Cursor, *, is_downward: bool) -> Q:
     """Return the condition for rows past the cursor in the direction of paging."""
     side = "lt" if is_downward else "gt"
     try:

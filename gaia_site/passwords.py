@@ -29,7 +29,7 @@ _turns = threading.Semaphore(os.cpu_count() or 1)
 
 
 @contextmanager
-def _in_turn() -> Iterator[None]:
+def _hashing_slot() -> Iterator[None]:
     release_connection()
     with _turns:
         yield
@@ -45,14 +45,14 @@ class Hasher(Argon2PasswordHasher):
     time_cost = 1
     parallelism = 1
 
-    encode = _in_turn()(Argon2PasswordHasher.encode)
-    verify = _in_turn()(Argon2PasswordHasher.verify)
+    encode = _hashing_slot()(Argon2PasswordHasher.encode)
+    verify = _hashing_slot()(Argon2PasswordHasher.verify)
 
 
 class EarlierHasher(PBKDF2PasswordHasher):
     """The hasher for existing PBKDF2 hashes, each of which is upgraded at its user's next sign-in."""
 
-    encode = _in_turn()(PBKDF2PasswordHasher.encode)
+    encode = _hashing_slot()(PBKDF2PasswordHasher.encode)
 
 
 class Backend(ModelBackend):
@@ -66,14 +66,14 @@ class Backend(ModelBackend):
         if user is None:
             make_password(password)  # hash anyway, or the timing would reveal which usernames exist
             return None
-        is_right = check_password(password, user.password, partial(_hash_anew, user))
+        is_right = check_password(password, user.password, partial(_upgrade_hash, user))
         return user if is_right and self.user_can_authenticate(user) else None
 
     aauthenticate = BaseBackend.aauthenticate  # this delegates to `authenticate`, unlike ModelBackend's
 
 
-def _hash_anew(user: User, password: str) -> None:
+def _upgrade_hash(user: User, password: str) -> None:
     """Upgrade the stored hash, unless it has changed meanwhile. If it has, the new login ends on first use."""
-    anew = make_password(password)
-    if User.objects.filter(pk=user.pk, password=user.password).update(password=anew):
-        user.password = anew
+    new_hash = make_password(password)
+    if User.objects.filter(pk=user.pk, password=user.password).update(password=new_hash):
+        user.password = new_hash

@@ -279,16 +279,16 @@ def page_not_found(request: HttpRequest, exception: Exception) -> HttpResponse:
     if is_api(request):
         return response(nothing_here(), request.path)
     path, tried = request.path_info, request.resolver_match
-    meant = request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/")
-    if meant and (tried is None or meant.route != tried.route):  # the same route would fail again
+    with_slash = request.method in ("GET", "HEAD") and not path.endswith("/") and is_valid_path(f"{path}/")
+    if with_slash and (tried is None or with_slash.route != tried.route):  # the same route would fail again
         return HttpResponseRedirect(request.get_full_path(force_append_slash=True))
     return defaults.page_not_found(request, exception)
 
 
 def server_error(request: HttpRequest) -> HttpResponse:
     """Render a 500, or a 503 in a database outage, as a problem or a page (`handler500`). Django logs the error."""
-    is_passing = isinstance(sys.exception(), OperationalError | InterfaceError)
-    problem = _no_database() if is_passing else Problem("internal-error")
+    is_outage = isinstance(sys.exception(), OperationalError | InterfaceError)
+    problem = _no_database() if is_outage else Problem("internal-error")
     if is_api(request):
         return response(problem, request.path)
     page = defaults.server_error(request)

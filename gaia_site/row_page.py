@@ -67,11 +67,11 @@ class RowPage(admin.ModelAdmin):
     ) -> HttpResponse:
         """Render the change page, adding the row's buttons and links."""
         if (row := kwargs.get("obj")) is not None:
-            fitting = self.actions_for(request, row)
+            offered = self.actions_for(request, row)
             context["verbs"] = [
                 _verb(action, str(description))
                 for _, action, description in self.get_actions(request).values()
-                if action in fitting
+                if action in offered
             ]
             context["related_links"] = self.related_links(request, row)
         return super().render_change_form(request, context, *args, **kwargs)

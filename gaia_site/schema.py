@@ -287,9 +287,12 @@ def filter_parameters(filterset: type[FilterSet]) -> list[OpenApiParameter]:
     """Return the query parameters of a filter set."""
     return [
         OpenApiParameter(
-            name, _filter_type(one), description=str(one.extra.get("help_text", "")), enum=_filter_values(one)
+            name,
+            _filter_type(filter_),
+            description=str(filter_.extra.get("help_text", "")),
+            enum=_filter_values(filter_),
         )
-        for name, one in filterset.base_filters.items()
+        for name, filter_ in filterset.base_filters.items()
     ]
 
 
@@ -382,25 +385,25 @@ def one_or_lines(serializer: type[serializers.Serializer]) -> Any:
     )
 
 
-def _filter_type(one: django_filters.Filter) -> Any:
-    if isinstance(one, django_filters.UUIDFilter):
+def _filter_type(filter_: django_filters.Filter) -> Any:
+    if isinstance(filter_, django_filters.UUIDFilter):
         return OpenApiTypes.UUID
-    if isinstance(one, django_filters.NumberFilter):
-        return {"type": "integer"} | _renamed(one, min_value="minimum", max_value="maximum")
-    if isinstance(one, django_filters.IsoDateTimeFilter):
+    if isinstance(filter_, django_filters.NumberFilter):
+        return {"type": "integer"} | _renamed(filter_, min_value="minimum", max_value="maximum")
+    if isinstance(filter_, django_filters.IsoDateTimeFilter):
         return OpenApiTypes.DATETIME
-    if isinstance(one, django_filters.CharFilter):
-        return {"type": "string", "minLength": 1} | _renamed(one, max_length="maxLength")
+    if isinstance(filter_, django_filters.CharFilter):
+        return {"type": "string", "minLength": 1} | _renamed(filter_, max_length="maxLength")
     return OpenApiTypes.STR
 
 
-def _renamed(one: django_filters.Filter, **names: str) -> dict[str, Any]:
+def _renamed(filter_: django_filters.Filter, **names: str) -> dict[str, Any]:
     """Return a filter's bounds under their JSON Schema names."""
-    return {theirs: one.extra[ours] for ours, theirs in names.items() if ours in one.extra}
+    return {theirs: filter_.extra[ours] for ours, theirs in names.items() if ours in filter_.extra}
 
 
-def _filter_values(one: django_filters.Filter) -> list[str] | None:
-    choices = one.extra.get("choices")
+def _filter_values(filter_: django_filters.Filter) -> list[str] | None:
+    choices = filter_.extra.get("choices")
     return [value for value, _ in choices] if choices else None
 
 
@@ -478,10 +481,10 @@ def complete(result: dict[str, Any], generator: Any, request: Any, public: Any) 
     for name, shape in result.get("components", {}).get("schemas", {}).items():
         if name in ENUMS:
             shape["description"] = ENUMS[name]
-        for said in shape.get("properties", {}).values():
+        for field_schema in shape.get("properties", {}).values():
             # Null matches both alternatives, so a validator would reject it under `oneOf`.
-            if said.get("oneOf") == [{}, {"type": "null"}]:
-                del said["oneOf"]
+            if field_schema.get("oneOf") == [{}, {"type": "null"}]:
+                del field_schema["oneOf"]
     for path, item in result.get("paths", {}).items():
         for verb, operation in item.items():
             if isinstance(operation, dict) and "responses" in operation:

@@ -49,8 +49,8 @@ STRANGERS_MAX = 50
 STRANGERS_AN_ADDRESS = 20
 
 _guard = threading.Lock()
-_turns: WeakValueDictionary[tuple[str, str], threading.Lock] = WeakValueDictionary()
-_shares: WeakValueDictionary[str, threading.Semaphore] = WeakValueDictionary()
+_attempt_locks: WeakValueDictionary[tuple[str, str], threading.Lock] = WeakValueDictionary()
+_slots_by_network: WeakValueDictionary[str, threading.Semaphore] = WeakValueDictionary()
 _strangers = threading.BoundedSemaphore(STRANGERS_MAX)
 _strangers_cores = threading.BoundedSemaphore(max(1, (os.cpu_count() or 1) - 1))
 
@@ -72,7 +72,7 @@ def place_of(request: HttpRequest) -> str:
 
     This is the `AXES_CLIENT_IP_CALLABLE`.
     """
-    return _known_place(request) or _network_of(request)
+    return _known_browser_address(request) or _network_of(request)
 
 
 def _network_of(request: HttpRequest) -> str:
@@ -85,15 +85,15 @@ def _network_of(request: HttpRequest) -> str:
     return str(parsed.ipv4_mapped or IPv6Network((int(parsed), 64), strict=False).network_address)
 
 
-def _known_place(request: HttpRequest) -> str:
+def _known_browser_address(request: HttpRequest) -> str:
     """Return a pseudo-address for this browser if the posted username has signed in from it before, else ""."""
-    shown = request.get_signed_cookie(BROWSER_COOKIE, default="", max_age=KNOWN_FOR)
-    name, marks = request.POST.get("username", "").strip(), shown.split(".")[1:]
+    cookie = request.get_signed_cookie(BROWSER_COOKIE, default="", max_age=KNOWN_FOR)
+    name, marks = request.POST.get("username", "").strip(), cookie.split(".")[1:]
     # Compare the username first, so that an unknown browser causes no query.
     user = User.objects.filter(username=name).first() if marks[:1] == [_digest(name)] else None
     if user is None or marks[1:] != [_password_mark(user)]:
         return ""
-    return str(IPv6Address(b"\xfd" + hashlib.sha256(shown.encode()).digest()[:15]))  # RFC 4193 private range
+    return str(IPv6Address(b"\xfd" + hashlib.sha256(cookie.encode()).digest()[:15]))  # RFC 4193 private range
 
 
 def _password_mark(user: User) -> str:
@@ -105,32 +105,32 @@ def _digest(text: str) -> str:
 
 
 @receiver(pre_save, sender=AccessAttempt)
-def _keep_no_form(instance: AccessAttempt, **_signal: Any) -> None:
+def _drop_form_data(instance: AccessAttempt, **_signal: Any) -> None:
     """Keep django-axes from appending each attempt's form and query to its row, which an attacker could bloat."""
     instance.get_data = instance.post_data = ""
 
 
-def _turn_of(name: str, place: str) -> threading.Lock:
+def _attempt_lock(name: str, address: str) -> threading.Lock:
     """Return the lock that serializes attempts for one username from one address."""
     with _guard:
-        return _turns.setdefault((name, place), threading.Lock())
+        return _attempt_locks.setdefault((name, address), threading.Lock())
 
 
-def _share_of(network: str) -> threading.Semaphore:
+def _slots_of(network: str) -> threading.Semaphore:
     """Return the semaphore that limits the waiting strangers from one address."""
     with _guard:
-        return _shares.setdefault(network, threading.Semaphore(STRANGERS_AN_ADDRESS))
+        return _slots_by_network.setdefault(network, threading.Semaphore(STRANGERS_AN_ADDRESS))
 
 
 @contextmanager
-def _one_of(places: threading.Semaphore) -> Iterator[None]:
-    """Hold one of `places`, or raise ValidationError if none is free."""
-    if not places.acquire(blocking=False):
+def _holding_slot(slots: threading.Semaphore) -> Iterator[None]:
+    """Hold one of `slots`, or raise ValidationError if none is free."""
+    if not slots.acquire(blocking=False):
         raise ValidationError(_("Too many people are signing in just now. Try again in a minute."))
     try:
         yield
     finally:
-        places.release()
+        slots.release()
 
 
 class SignInForm(AuthenticationForm):
@@ -138,13 +138,20 @@ class SignInForm(AuthenticationForm):
 
     def clean(self) -> dict[str, Any]:
         """Authenticate the user, or raise ValidationError."""
-        known = _known_place(self.request)
+        known = _known_browser_address(self.request)
         release_connection()
-        turn = _turn_of(self.cleaned_data.get("username", ""), known or _network_of(self.request))
+        attempt_lock = _attempt_lock(
+            self.cleaned_data.get("username", ""), known or _network_of(self.request)
+        )
         if known:
-            with turn:
+            with attempt_lock:
                 return super().clean()
-        with _one_of(_share_of(_network_of(self.request))), _one_of(_strangers), turn, _strangers_cores:
+        with (
+            _holding_slot(_slots_of(_network_of(self.request))),
+            _holding_slot(_strangers),
+            attempt_lock,
+            _strangers_cores,
+        ):
             return super().clean()
 
 

@@ -30,7 +30,7 @@ from gaia_site.database.watched import WatchedConnection
 TIMEOUT_S = 30.0
 """Timeout for a statement that PostgreSQL is working on. A stalled server is detected sooner."""
 WAKE_EVERY_S = 0.5
-LOOK_EVERY_S = 0.025
+CHECK_WAITERS_EVERY_S = 0.025
 """How often an idle lease checks whether someone else is waiting for its connection."""
 USES_MAX = 1_000
 """Maximum executions of one prepared plan, which may have been made when the table had only a few rows."""
@@ -93,10 +93,10 @@ class _ConnectionLease:
         self._is_prepared = False
         self._taken = threading.Lock()
         self._taken.acquire()
-        self._over = threading.Event()
-        self._lent: Future[tuple[WatchedConnection, ConnectionPool]] = Future()
-        self._lent.set_running_or_notify_cancel()  # so that a waiter's cancellation cannot cancel it
-        threading.Thread(target=self._lend, name="gaia-loan", daemon=True).start()
+        self._ended = threading.Event()
+        self._borrowed: Future[tuple[WatchedConnection, ConnectionPool]] = Future()
+        self._borrowed.set_running_or_notify_cancel()  # so that a waiter's cancellation cannot cancel it
+        threading.Thread(target=self._hold_connection, name="gaia-loan", daemon=True).start()
 
     def take(self) -> bool:
         """Try to reserve the lease for one `execute`. Return False if it is in use or has ended."""
@@ -105,54 +105,58 @@ class _ConnectionLease:
     async def execute(self, parameter: bytes) -> PGresult:
         """Run the statement. The lease ends on any failure, after USES_MAX uses, or if someone waits for the pool."""
         try:
-            lent, pool = self._lent.result() if self._uses else await asyncio.wrap_future(self._lent)
-            if self._uses == lent.prepare_threshold:
-                lent.pgconn.send_prepare(_NAME, self._sql)
+            borrowed, pool = (
+                self._borrowed.result() if self._uses else await asyncio.wrap_future(self._borrowed)
+            )
+            if self._uses == borrowed.prepare_threshold:
+                borrowed.pgconn.send_prepare(_NAME, self._sql)
                 self._is_prepared = True
-                await _result_of(lent)
+                await _result_of(borrowed)
             if self._is_prepared:
-                lent.pgconn.send_query_prepared(_NAME, [parameter])
+                borrowed.pgconn.send_query_prepared(_NAME, [parameter])
             else:
-                lent.pgconn.send_query_params(self._sql, [parameter])
-            result = await _result_of(lent)
+                borrowed.pgconn.send_query_params(self._sql, [parameter])
+            result = await _result_of(borrowed)
         except BaseException:
-            self._over.set()
+            self._ended.set()
             raise
         self._uses, self._used_s = self._uses + 1, time.monotonic()
         if self._uses >= USES_MAX or has_waiters(pool):
-            self._over.set()
+            self._ended.set()
         else:
             self._taken.release()
         return result
 
-    def _lend(self) -> None:
+    def _hold_connection(self) -> None:
         try:
             connection.ensure_connection()
         except Exception as error:  # noqa: BLE001  passed on to the waiting caller
-            self._lent.set_exception(error)
+            self._borrowed.set_exception(error)
             connection.close()
             return
-        lent, pool = connection.connection, connection.pool
-        self._lent.set_result((lent, pool))
-        while not self._over.wait(LOOK_EVERY_S):
+        borrowed, pool = connection.connection, connection.pool
+        self._borrowed.set_result((borrowed, pool))
+        while not self._ended.wait(CHECK_WAITERS_EVERY_S):
             if (time.monotonic() - self._used_s >= HOLD_S or has_waiters(pool)) and self.take():
                 break
-        if lent.pgconn.transaction_status != TransactionStatus.IDLE:
-            lent.close()  # abandoned mid-statement; the pool replaces it
+        if borrowed.pgconn.transaction_status != TransactionStatus.IDLE:
+            borrowed.close()  # abandoned mid-statement; the pool replaces it
         elif self._is_prepared:
             try:
-                lent.pgconn.send_close_prepared(_NAME)
-                lent.wait(execute(lent.pgconn))
+                borrowed.pgconn.send_close_prepared(_NAME)
+                borrowed.wait(execute(borrowed.pgconn))
             except psycopg.Error:
-                lent.close()
+                borrowed.close()
         connection.close()
 
 
-async def _result_of(lent: WatchedConnection) -> PGresult:
+async def _result_of(borrowed: WatchedConnection) -> PGresult:
     """Await the result of what was sent. A failed commit arrives as a second result, so all are checked."""
-    results = await wait_async(lent.watched(execute(lent.pgconn)), lent.pgconn.socket, interval=WAKE_EVERY_S)
+    results = await wait_async(
+        borrowed.watched(execute(borrowed.pgconn)), borrowed.pgconn.socket, interval=WAKE_EVERY_S
+    )
     for result in results:
         if result.status == ExecStatus.FATAL_ERROR:
-            with lent.closing_if_unusable():
+            with borrowed.closing_if_unusable():
                 raise error_from_result(result)
     return results[0]

@@ -80,16 +80,16 @@ class RedactRequestFilter(logging.Filter):
         """Redact the record. Drop only a 5xx without an exception, which `Drain` already logs."""
         if record.name.startswith("django.security"):
             # Both the message and the end of the traceback quote the rejected input.
-            said = record.getMessage().removeprefix("Forbidden (")
-            reason = next((f": {words}" for words in _CSRF_REASONS if said.startswith(words)), "")
+            message = record.getMessage().removeprefix("Forbidden (")
+            reason = next((f": {prefix}" for prefix in _CSRF_REASONS if message.startswith(prefix)), "")
             record.msg, record.args, record.exc_info = record.name.rpartition(".")[2] + reason, (), None
         elif record.name == "django.request":
             error = record.exc_info[1] if record.exc_info else None
             if record.levelno >= logging.ERROR and error is None:
                 return False
             match = getattr(getattr(record, "request", None), "resolver_match", None)
-            said = responses.get(getattr(record, "status_code", 0), "request")
-            record.msg, record.args = "%s: %s", (said, match.route if match else "no such address")
+            message = responses.get(getattr(record, "status_code", 0), "request")
+            record.msg, record.args = "%s: %s", (message, match.route if match else "no such address")
             if record.levelno < logging.ERROR or (
                 error and isinstance(error.__cause__, DatabaseUnresponsive)
             ):

@@ -34,7 +34,7 @@ log = logging.getLogger("gaia.api")
 REDIS_TIMEOUT_S = 0.25
 REDIS_PAUSE_S = 2.0
 LOCAL_SIZE = 50_000
-BLOCKS_A_WINDOW = 1_000
+BLOCKS_PER_WINDOW = 1_000
 """A block is the quota divided by this, and at least one request.
 
 The request that reserves a block waits for Redis. On the fast path that is one in 1,200, too few to affect
@@ -42,7 +42,7 @@ p99 latency.
 """
 ITEMS_A_REQUEST = 50
 """The size of gaia.js's largest batch, so that pages which use it never exhaust a `StudentBudget`."""
-VALUES_AN_ITEM = 20
+VALUES_PER_ITEM = 20
 """How many JSON values count as one item. The largest metric that gaia.js sends has fewer."""
 TURN_WAIT_S = 20.0
 """Equal to gaia.js's request timeout. It limits the waiting threads to about two windows' worth of requests."""
@@ -121,7 +121,7 @@ class LocalCounters:
 
     def add(self, name: str, more: int = 1) -> int:
         """Add `more` to the counter `name`, and return its new value."""
-        with _counting:
+        with _counters_lock:
             count = self.counts.pop(name, 0) + more
             self.counts[name] = count
             if len(self.counts) > LOCAL_SIZE:
@@ -136,13 +136,13 @@ class Block(msgspec.Struct, frozen=True):
     count: int
 
 
-_counting = threading.Lock()  # views count in their threads, the fast path in the event loop
+_counters_lock = threading.Lock()  # views count in their threads, the fast path in the event loop
 _local = LocalCounters()
 _blocks: OrderedDict[str, Block] = OrderedDict()
-_asking: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+_reservation_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 _turns: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
-_finding_a_turn = threading.Lock()
-_redis_rests_until_s = 0.0
+_turns_lock = threading.Lock()
+_redis_paused_until_s = 0.0
 
 
 def take(name: str, subject: str) -> Allowance:
@@ -154,7 +154,7 @@ def take(name: str, subject: str) -> Allowance:
         return allowance(rule, known, now_s)
     if _has_redis():
         try:
-            pipeline = _counting_a_block(_redis(), counter, rule)
+            pipeline = _reserve_block_pipeline(_redis(), counter, rule)
             return allowance(rule, _open_block(counter, rule, pipeline.execute()[0]), now_s)
         except (redis.RedisError, OSError) as error:
             _pause_redis(error)
@@ -168,13 +168,13 @@ async def take_async(name: str, subject: str) -> Allowance:
     known = _from_block(counter, rule)
     if known is not None:
         return allowance(rule, known, now_s)
-    async with _asking.setdefault(counter, asyncio.Lock()):
+    async with _reservation_locks.setdefault(counter, asyncio.Lock()):
         known = _from_block(counter, rule)  # the lock's previous holder may have reserved one
         if known is not None:
             return allowance(rule, known, now_s)
         if _has_redis():
             try:
-                pipeline = _counting_a_block(_redis_async(), counter, rule)
+                pipeline = _reserve_block_pipeline(_redis_async(), counter, rule)
                 return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
             except (redis.RedisError, OSError) as error:
                 _pause_redis(error)
@@ -195,13 +195,13 @@ class StudentBudget:
         if _local.add(self._counter, 0) >= most:
             raise Problem(
                 "rate-limited",
-                f"A pupil may send at most {most:,} metrics or {most * VALUES_AN_ITEM:,} values per {rule.window_s} s.",
+                f"A pupil may send at most {most:,} metrics or {most * VALUES_PER_ITEM:,} values per {rule.window_s} s.",
                 retry_after_s=allowance(rule, 0, now_s).reset_s,
             )
 
     def spend(self, *, values: int, items: int = 0) -> None:
         """Charge one body by its items or by its values, whichever costs more."""
-        _local.add(self._counter, max(items, values // VALUES_AN_ITEM))
+        _local.add(self._counter, max(items, values // VALUES_PER_ITEM))
 
 
 @contextmanager
@@ -211,7 +211,7 @@ def turn_of(subject: str) -> Iterator[None]:
     They would wait for each other in the database anyway, but holding a connection each, so ten would exhaust
     the pool.
     """
-    with _finding_a_turn:
+    with _turns_lock:
         turn = _turns.setdefault(subject, threading.Lock())
     if not turn.acquire(blocking=False):
         release_connection()
@@ -223,7 +223,7 @@ def turn_of(subject: str) -> Iterator[None]:
         turn.release()
 
 
-def _counting_a_block(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:
+def _reserve_block_pipeline(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:
     """Return an unexecuted pipeline that reserves a block. Its first result is the counter's new value."""
     pipeline = client.pipeline(transaction=False)
     pipeline.incrby(counter, _block_size(rule))
@@ -232,12 +232,12 @@ def _counting_a_block(client: redis.Redis | redis.asyncio.Redis, counter: str, r
 
 
 def _block_size(rule: Policy) -> int:
-    return max(1, rule.quota // BLOCKS_A_WINDOW)
+    return max(1, rule.quota // BLOCKS_PER_WINDOW)
 
 
 def _from_block(counter: str, rule: Policy) -> int | None:
     """Take a request from the reserved block and return its number, or None if the block is used up."""
-    with _counting:
+    with _counters_lock:
         block = _blocks.get(counter) or Block(rule.unasked, rule.unasked)
         return _take_one(counter, block) if block.left else None
 
@@ -247,7 +247,7 @@ def _open_block(counter: str, rule: Policy, count: int) -> int:
 
     The rest of a block that another thread reserved meanwhile is merged in, since Redis has counted that too.
     """
-    with _counting:
+    with _counters_lock:
         block, other = Block(_block_size(rule), rule.unasked + count), _blocks.get(counter)
         if other is not None and other.left:
             block = Block(block.left + other.left, max(block.count, other.count))
@@ -268,13 +268,13 @@ def _counter(rule: Policy, subject: str, now_s: float) -> str:
 
 
 def _has_redis() -> bool:
-    return settings.GAIA.redis_url is not None and time.monotonic() >= _redis_rests_until_s
+    return settings.GAIA.redis_url is not None and time.monotonic() >= _redis_paused_until_s
 
 
 def _pause_redis(error: Exception) -> None:
     """Bypass Redis for REDIS_PAUSE_S after a failure, instead of waiting for it on every request."""
-    global _redis_rests_until_s  # noqa: PLW0603  per-process state
-    _redis_rests_until_s = time.monotonic() + REDIS_PAUSE_S
+    global _redis_paused_until_s  # noqa: PLW0603  per-process state
+    _redis_paused_until_s = time.monotonic() + REDIS_PAUSE_S
     log.warning("rate_limit_counts_locally", extra={"reason": type(error).__name__})
 
 

@@ -50,7 +50,7 @@ A request that races with the close is lost, so the proxy should close first. By
 s, Traefik after 90 s and Caddy after 120 s.
 """
 
-LAST_LOOK_S = 0.05
+FINAL_POLL_S = 0.05
 
 SPARE_FOR_S = 3.0
 SPARE_KEPT = 16
@@ -88,7 +88,7 @@ FRAMED_REMEMBERED = 16
 
 BACKLOG = 1024
 
-ACCEPTS_A_TURN = 16
+ACCEPTS_PER_ITERATION = 16
 """How many times the listening socket is registered with the event loop.
 
 Since 1.45, libuv accepts one connection per listener and loop iteration. A busy loop iterates less often than
@@ -179,7 +179,7 @@ class Http(HttpToolsProtocol):
                 # Disable keep-alive until the body has arrived. A client that gets an early response may send
                 # either the body or its next request, and we could not tell which (RFC 9110, 10.1.1).
                 self._keep_alive_when_complete, self.cycle.keep_alive = self.cycle.keep_alive, False
-            self.cycle.transport = _Answer(self)  # type: ignore[assignment]
+            self.cycle.transport = _ResponseTransport(self)  # type: ignore[assignment]
 
     def on_chunk_header(self) -> None:
         """Count a chunk against CHUNKS_MAX."""
@@ -215,7 +215,7 @@ class Http(HttpToolsProtocol):
 
     def timeout_keep_alive_handler(self) -> None:
         """Poll the socket once more before closing it: a request may have arrived while the process was stalled."""
-        self.timeout_keep_alive_task = self.loop.call_later(LAST_LOOK_S, super().timeout_keep_alive_handler)
+        self.timeout_keep_alive_task = self.loop.call_later(FINAL_POLL_S, super().timeout_keep_alive_handler)
 
     def pause_writing(self) -> None:
         """Start a timer that aborts the connection if the client stops reading.
@@ -311,14 +311,14 @@ class Http(HttpToolsProtocol):
         self._deadline = self.loop.call_later(seconds, self.transport.close)
 
     def _start_stall_timer(self, unread_bytes: int) -> None:
-        def look() -> None:
+        def check_progress() -> None:
             left_bytes = self.transport.get_write_buffer_size()
             if left_bytes < unread_bytes:
                 self._start_stall_timer(left_bytes)
             else:
                 self.transport.abort()  # close() would also wait for the client to read
 
-        self._stall_timer = self.loop.call_later(UNREAD_TIMEOUT_S, look)
+        self._stall_timer = self.loop.call_later(UNREAD_TIMEOUT_S, check_progress)
 
     def _cancel_stall_timer(self) -> None:
         if self._stall_timer is not None:
@@ -331,7 +331,7 @@ class Http(HttpToolsProtocol):
             self._deadline = None
 
 
-class _Answer:
+class _ResponseTransport:
     """The transport that uvicorn writes one response to.
 
     It holds back the headers and sends them with the body if that follows in the same loop iteration, so the
@@ -473,7 +473,7 @@ class WebServer(server.Server):
         self, application: Callable[..., Any], listener: socket.socket, ending: asyncio.Event
     ) -> None:
         super().__init__(
-            application, endpoints=["none"], signal_handlers=False, ready_callable=self._arrange, verbosity=0
+            application, endpoints=["none"], signal_handlers=False, ready_callable=self._set_up, verbosity=0
         )
         self.endpoints: list[str] = []  # daphne's constructor insists on an endpoint
         self._listener = listener
@@ -488,7 +488,7 @@ class WebServer(server.Server):
         ours = {"has_room": protocol.transport.has_room, "send_texts": protocol.send_texts}
         return super().create_application(protocol, scope | ours)
 
-    def _arrange(self) -> None:
+    def _set_up(self) -> None:
         # On a protocol violation, send a close code before dropping the connection (RFC 6455, 7.1.7).
         self.ws_factory.setProtocolOptions(failByDrop=False)
         reactor.callWhenRunning(lambda: asyncio.ensure_future(self._listen()))
@@ -513,19 +513,22 @@ class WebServer(server.Server):
                 await loop.create_server(
                     lambda: Http(config, self._state, {}, loop), sock=self._listener.dup(), backlog=BACKLOG
                 )
-                for _ in range(ACCEPTS_A_TURN)
+                for _ in range(ACCEPTS_PER_ITERATION)
             ]
         await self._ending.wait()
         # Stop accepting. A proxy retries a refused connection elsewhere, but not a write whose connection
         # breaks.
-        for one in accepting:
-            one.close()
+        for listener in accepting:
+            listener.close()
         self._state.default_headers.append((b"connection", b"close"))
         loop.call_later(SPARE_FOR_S, self._close_spare)
 
     def _close_spare(self) -> None:
-        timers = {one: getattr(one, "timeout_keep_alive_task", None) for one in self._state.connections}
-        idle_until = {one: timer.when() for one, timer in timers.items() if timer is not None}
+        timers = {
+            protocol: getattr(protocol, "timeout_keep_alive_task", None)
+            for protocol in self._state.connections
+        }
+        idle_until = {protocol: timer.when() for protocol, timer in timers.items() if timer is not None}
         for connection in sorted(idle_until, key=idle_until.__getitem__)[:-SPARE_KEPT]:
             connection.transport.close()
 

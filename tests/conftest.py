@@ -30,7 +30,7 @@ from gaia_site import env
 from gaia_site.embedded.servers import Servers, servers_in
 from tests.broker import OwnRedis
 
-_FOR_TESTS = {
+_POSTGRES_OVERRIDES = {
     "wal_level": "minimal",
     "max_wal_senders": "0",
     "shared_buffers": "128MB",
@@ -55,7 +55,9 @@ def _provide_servers() -> tuple[Servers, Path] | None:
         return None
     folder = Path(tempfile.mkdtemp(prefix="gaia-", dir="/tmp"))
     folder.chmod(0o711)  # the servers may run under another account
-    servers = servers_in(folder, postgres_version=int(os.environ.get("PG") or 18), overrides=_FOR_TESTS)
+    servers = servers_in(
+        folder, postgres_version=int(os.environ.get("PG") or 18), overrides=_POSTGRES_OVERRIDES
+    )
     servers.start()
     os.environ.setdefault("DATABASE_URL", servers.postgres.url)
     os.environ.setdefault("REDIS_URL", servers.redis.url)
@@ -84,13 +86,13 @@ hypothesis.settings.register_profile(
 hypothesis.settings.load_profile("gaia")
 
 
-KEPT = {
+KEPT_TABLES = {
     "django_content_type",
     "auth_permission",
     "coordination_projectionstate",  # without its watermark, a running node would rewrite all its rows
 }
-GROWS = "usability_metrics"
-EMPTIED_MAX = 5
+METRICS_TABLE = "usability_metrics"
+EMPTY_ATTEMPTS_MAX = 5
 
 
 def empty_all_tables() -> None:
@@ -101,15 +103,15 @@ def empty_all_tables() -> None:
     """
     tables = (
         set(connection.introspection.django_table_names(only_existing=True, include_views=False))
-        - KEPT
-        - {GROWS}
+        - KEPT_TABLES
+        - {METRICS_TABLE}
     )
     with connection.cursor() as cursor:
-        cursor.execute(f"SELECT EXISTS (SELECT FROM {GROWS})")
-        grown = f"TRUNCATE {GROWS}; " if cursor.fetchone()[0] else ""
+        cursor.execute(f"SELECT EXISTS (SELECT FROM {METRICS_TABLE})")
+        truncate = f"TRUNCATE {METRICS_TABLE}; " if cursor.fetchone()[0] else ""
     # The order does not matter, because foreign keys are checked at commit.
-    statement = grown + "; ".join(f'DELETE FROM "{table}"' for table in sorted(tables))
-    for left in reversed(range(EMPTIED_MAX)):
+    statement = truncate + "; ".join(f'DELETE FROM "{table}"' for table in sorted(tables))
+    for left in reversed(range(EMPTY_ATTEMPTS_MAX)):
         try:
             with transaction.atomic(), connection.cursor() as cursor:
                 cursor.execute(statement)
@@ -172,18 +174,18 @@ LONGEST = (
     "coordination/test_cluster_time.py",
 )
 # The cluster simulation's tests share nothing, so they are scheduled one by one to fill the remaining time.
-SINGLY = "log/test_simulation.py"
+SCHEDULED_PER_TEST = "log/test_simulation.py"
 
 
 def _unit(nodeid: str) -> str:
     """Return the unit that is sent to one worker: usually a file, but all browser tests share one system."""
     path = nodeid.split("::", 1)[0].removeprefix("tests/")
-    if path == SINGLY:
+    if path == SCHEDULED_PER_TEST:
         return nodeid
     return "browser" if path.startswith("browser/") else path
 
 
-def _turn(item: pytest.Item) -> int:
+def _start_rank(item: pytest.Item) -> int:
     unit = _unit(item.nodeid)
     if unit in LONGEST:
         return LONGEST.index(unit)
@@ -196,7 +198,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     units: dict[str, list[pytest.Item]] = {}
     for item in items:
         units.setdefault(_unit(item.nodeid), []).append(item)
-    items[:] = [item for unit in sorted(units.values(), key=lambda unit: _turn(unit[0])) for item in unit]
+    items[:] = [
+        item for unit in sorted(units.values(), key=lambda unit: _start_rank(unit[0])) for item in unit
+    ]
 
 
 @pytest.hookimpl(optionalhook=True)  # optional, so that `-p no:xdist` works
@@ -212,7 +216,9 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
         def _split_scope(self, nodeid: str) -> str:
             return _unit(nodeid)
 
-    config.option.loadscopereorder = False  # xdist would sort by number of tests; keep the order of `_turn`
+    config.option.loadscopereorder = (
+        False  # xdist would sort by number of tests; keep the order of `_start_rank`
+    )
     return Units(config, log)
 
 

@@ -14,12 +14,12 @@ from gaia_site.api.docs import schema
 
 def undescribed_answer(method: str, path: str, status: int, body: Any) -> list[str]:
     """Return the ways in which a response body violates its schema. `path` is relative to /api/v1/."""
-    return _misfits(_operation(method, path)["responses"][str(status)], body)
+    return _violations(_operation(method, path)["responses"][str(status)], body)
 
 
 def undescribed_body(method: str, path: str, body: Any) -> list[str]:
     """Return the ways in which a request body violates its schema."""
-    return _misfits(_operation(method, path)["requestBody"], body)
+    return _violations(_operation(method, path)["requestBody"], body)
 
 
 def undescribed_headers(method: str, path: str, status: int, headers: Iterable[str]) -> set[str]:
@@ -33,11 +33,11 @@ def undescribed_headers(method: str, path: str, status: int, headers: Iterable[s
 
 def _operation(method: str, path: str) -> Any:
     paths = schema()["paths"]
-    asked = f"/api/v1/{urlsplit(path).path}"
-    found = [one for one in paths if re.fullmatch(re.sub(r"\{\w+\}", "[^/]+", one), asked)]
-    return paths[min(found, key=lambda one: one.count("{"))][method.lower()]
+    full_path = f"/api/v1/{urlsplit(path).path}"
+    found = [template for template in paths if re.fullmatch(re.sub(r"\{\w+\}", "[^/]+", template), full_path)]
+    return paths[min(found, key=lambda template: template.count("{"))][method.lower()]
 
 
-def _misfits(said: Any, body: Any) -> list[str]:
-    shape = said["content"]["application/json"]["schema"] | {"components": schema()["components"]}
+def _violations(spec: Any, body: Any) -> list[str]:
+    shape = spec["content"]["application/json"]["schema"] | {"components": schema()["components"]}
     return [f"{error.json_path}: {error.message}" for error in Draft202012Validator(shape).iter_errors(body)]

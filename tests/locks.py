@@ -18,14 +18,14 @@ from tests.polling import eventually
 def beside(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
     """Call `function` in a new thread with its own database connection, and return a future of the result."""
 
-    def handing_back() -> Any:
+    def run_and_close_connections() -> Any:
         try:
             return function(*args, **kwargs)
         finally:
             connections.close_all()
 
     pool = ThreadPoolExecutor(1)
-    called = pool.submit(handing_back)
+    called = pool.submit(run_and_close_connections)
     pool.shutdown(wait=False)
     return called
 
@@ -49,13 +49,13 @@ def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
     """Run `other` to completion on another connection, right after the first statement that contains `after`."""
     ended = []
 
-    def meeting(execute: Any, sql: str, *rest: Any) -> Any:
+    def run_other_after_match(execute: Any, sql: str, *rest: Any) -> Any:
         result = execute(sql, *rest)
         if not ended and after in sql:
             ended.append(beside(other).result(20))
         return result
 
-    with connection.execute_wrapper(meeting):
+    with connection.execute_wrapper(run_other_after_match):
         yield
     assert ended, f"no statement had {after!r}"
 
@@ -67,10 +67,10 @@ def in_one_group(call: Callable[[Any], Any], items: Iterable[Any]) -> list[Futur
     """
     arrived, all_there, lead = threading.Semaphore(0), threading.Event(), group_commit.GroupCommit._lead
 
-    def lead_later(*told: Any) -> None:
+    def lead_later(*args: Any) -> None:
         arrived.release()
         all_there.wait(20)
-        lead(*told)
+        lead(*args)
 
     called = []
     with (

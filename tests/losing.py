@@ -15,19 +15,19 @@ def lost_at(beginning: str, *, after: int = 0) -> Iterator[None]:
 
     After the block, the next query opens a new connection.
     """
-    met = 0
+    matches = 0
 
-    def losing(execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
-        nonlocal met
+    def drop_connection(execute: Callable[..., Any], sql: str, *rest: Any) -> Any:
+        nonlocal matches
         if sql.startswith(beginning):
-            met += 1
-            if met == after + 1:
+            matches += 1
+            if matches == after + 1:
                 connection.connection.pgconn.finish()
         return execute(sql, *rest)
 
     try:
-        with connection.execute_wrapper(losing):
+        with connection.execute_wrapper(drop_connection):
             yield
     finally:
         connection.close()
-    assert met > after, f"no statement began with {beginning}"
+    assert matches > after, f"no statement began with {beginning}"

@@ -26,7 +26,7 @@ _SUBJECTS: dict[str, tuple[type[Model], str]] = {
 }
 """The model and field that an event's subject refers to, by the first word of the event's kind."""
 
-_OF_THE_LOGICAL_CLOCK = frozenset(
+_LOGICAL_CLOCK_FIELDS = frozenset(
     {
         *("deadline_ms", "expires_ms", "last_used_ms", "lease_expires_ms", "run_after_ms", "until_ms"),
         *("order_ms", "order_seq"),
@@ -54,18 +54,20 @@ class Line:
 def lines_of(request: HttpRequest, events: list[CoordinationEvent]) -> list[Line]:
     """Return a line for each event, using one query for each kind of subject."""
     rows = {
-        word: _rows(request, word, {event.subject for event in events if _word(event) == word})
-        for word in set(map(_word, events)) & set(_SUBJECTS)
+        subject_kind: _rows(
+            request, subject_kind, {event.subject for event in events if _subject_kind(event) == subject_kind}
+        )
+        for subject_kind in set(map(_subject_kind, events)) & set(_SUBJECTS)
     }
-    return [_line(event, rows.get(_word(event), {}).get(event.subject)) for event in events]
+    return [_line(event, rows.get(_subject_kind(event), {}).get(event.subject)) for event in events]
 
 
-def _word(event: CoordinationEvent) -> str:
+def _subject_kind(event: CoordinationEvent) -> str:
     return event.kind.partition("_")[0]
 
 
-def _rows(request: HttpRequest, word: str, subjects: set[str]) -> dict[str, Model]:
-    model, field = _SUBJECTS[word]
+def _rows(request: HttpRequest, subject_kind: str, subjects: set[str]) -> dict[str, Model]:
+    model, field = _SUBJECTS[subject_kind]
     page = admin.site.get_model_admin(model)
     if not page.has_view_permission(request):
         return {}
@@ -87,7 +89,7 @@ def _facts(event: CoordinationEvent) -> str:
     facts = {
         name: value
         for name, value in event.data.items()
-        if name not in _OF_THE_LOGICAL_CLOCK and value not in (None, "", [], {}, event.subject)
+        if name not in _LOGICAL_CLOCK_FIELDS and value not in (None, "", [], {}, event.subject)
     }
     if "session_name" in event.data:
         facts.pop("session_id", None)

@@ -124,8 +124,8 @@ class ClusterAdmin(Window):
     def events_view(self, request: HttpRequest) -> HttpResponse:
         """Show the audit log, newest first, optionally filtered by kind, subject or actor."""
         self._check_view(request)
-        asked = {name: request.GET.get(name, "").strip()[:300] for name in ("kind", "subject", "actor")}
-        rows = CoordinationEvent.objects.filter(**{name: value for name, value in asked.items() if value})
+        filters = {name: request.GET.get(name, "").strip()[:300] for name in ("kind", "subject", "actor")}
+        rows = CoordinationEvent.objects.filter(**{name: value for name, value in filters.items() if value})
         if before := re.fullmatch(r"([0-9]{1,18})\.([0-9]{1,9})", request.GET.get("before", "")):
             rows = rows.filter(pk__lt=tuple(map(int, before.groups())))
         found = list(rows.order_by("-raft_index", "-sequence")[:EVENTS_SHOWN])
@@ -133,7 +133,7 @@ class ClusterAdmin(Window):
             request,
             "admin/coordination/events.html",
             "Audit log",
-            asked=asked,
+            asked=filters,
             lines=lines_of(request, found),
             older=found[-1] if len(found) == EVENTS_SHOWN else None,
             watermark=selectors.projected_revision(),
@@ -144,10 +144,10 @@ class ClusterAdmin(Window):
             raise PermissionDenied
 
 
-def _failure(words: str, error: CoordinationError) -> str:
-    """Return an error message that begins with `words`, unless the change may have been made after all."""
-    known = "It is not known whether this was done" if isinstance(error, OutcomeUnknown) else words
-    return f"{known}: {error}."
+def _failure(prefix: str, error: CoordinationError) -> str:
+    """Return an error message that begins with `prefix`, unless the change may have been made after all."""
+    outcome = "It is not known whether this was done" if isinstance(error, OutcomeUnknown) else prefix
+    return f"{outcome}: {error}."
 
 
 def sentence_of(status: services.ClusterStatus | None) -> str:

@@ -8,8 +8,8 @@ from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
 
 from coordination import services
-from coordination.admin.sessions import left
-from coordination.admin.window import Window, as_seen, related_link_to_history
+from coordination.admin.sessions import describe_time_left
+from coordination.admin.window import Window, related_link_to_history, skip_regranted
 from coordination.models import DistributedLock
 from gaia_site.row_page import RelatedLink
 
@@ -33,7 +33,7 @@ class LockAdmin(Window):
     @admin.display(description="expiry", ordering="expires_at")
     def ends(self, lock: DistributedLock) -> str:
         """Return the time until the lock expires."""
-        return left(lock.expires_at, timezone.now())
+        return describe_time_left(lock.expires_at, timezone.now())
 
     @admin.action(description="Force release", permissions=["act"])
     def force_release(self, request: HttpRequest, locks: QuerySet[DistributedLock]) -> HttpResponse | None:
@@ -49,11 +49,11 @@ class LockAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        free = as_seen(
+        free = skip_regranted(
             request,
             lambda part, by: services.force_release_lock.for_each([row.pk for row in part], reason, by=by),
             granted="fencing_token",
             news=lambda lock: f"it was acquired by {lock.owner_id}",
         )
-        self.perform_in_parts(request, locks, free, done="released")
+        self.perform_in_batches(request, locks, free, done="released")
         return None

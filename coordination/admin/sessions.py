@@ -18,7 +18,7 @@ from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
 from coordination import selectors, services
-from coordination.admin.window import Window, as_seen, badge, related_link_to_history
+from coordination.admin.window import Window, badge, related_link_to_history, skip_regranted
 from coordination.api.fields import TimeWindowSerializer
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
@@ -26,7 +26,7 @@ from gaia_site.row_page import RelatedLink
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
 ATTEMPTS_SHOWN = 50
-FITTING = {
+ACTIONS_BY_STATUS = {
     "idle": ["pause", "drain", "mark_failed"],
     "busy": ["pause", "drain", "mark_failed"],
     "paused": ["resume", "drain", "mark_failed"],
@@ -64,7 +64,7 @@ def session_counts(by_status: Mapping[str, int], status: str | None) -> list[Cou
     ]
 
 
-def _in_words(window: Mapping[str, Any]) -> str:
+def _describe_window(window: Mapping[str, Any]) -> str:
     """Describe a time window, given in the format of `TimeWindowSerializer`."""
     days = ", ".join(window["days"]) or "every day"
     bounds = {"from": window["start"], "until": window["end"]}
@@ -180,7 +180,7 @@ class SessionAdmin(Window):
 
     def actions_for(self, request: HttpRequest, session: ClaudeSession) -> list[str]:
         """Offer the actions that apply to the session's status."""
-        return FITTING[session.status]
+        return ACTIONS_BY_STATUS[session.status]
 
     def related_links(self, request: HttpRequest, session: ClaudeSession) -> list[RelatedLink]:
         """Link to the session's history."""
@@ -231,21 +231,25 @@ class SessionAdmin(Window):
     @admin.display(description="load", ordering="current_task_count")
     def load_now(self, session: ClaudeSession) -> SafeString:
         """Return a meter of the tasks held out of the session's maximum."""
-        taken, places = session.current_task_count, session.max_concurrent_tasks
+        taken, capacity = session.current_task_count, session.max_concurrent_tasks
         return format_html(
             '<meter class="meter" min="0" max="{}" value="{}">{}</meter>{} of {}',
-            places,
+            capacity,
             taken,
             taken,
             taken,
-            places,
+            capacity,
         )
 
     @admin.display(description="lease", ordering="lease_expires_at")
     def lease(self, session: ClaudeSession) -> str:
         """Return the time left on the lease. Deregistering ends a lease before the row's expiry time."""
         until, now = session.lease_expires_at, timezone.now()
-        return "released" if session.status == "offline" and until and until > now else left(until, now)
+        return (
+            "released"
+            if session.status == "offline" and until and until > now
+            else describe_time_left(until, now)
+        )
 
     @admin.display(description="failures in a row", ordering="consecutive_failures")
     def failures(self, session: ClaudeSession) -> int:
@@ -260,7 +264,8 @@ class SessionAdmin(Window):
     def windows(self, session: ClaudeSession) -> str:
         """Describe when the session takes tasks."""
         return (
-            "; ".join(map(_in_words, TimeWindowSerializer(session.time_windows, many=True).data)) or "always"
+            "; ".join(map(_describe_window, TimeWindowSerializer(session.time_windows, many=True).data))
+            or "always"
         )
 
     @admin.display(description="completed / failed", ordering="tasks_completed")
@@ -283,7 +288,7 @@ class SessionAdmin(Window):
     def _set_status(
         self, request: HttpRequest, sessions: QuerySet[ClaudeSession], to: str, *, done: str
     ) -> None:
-        self.perform_in_parts(
+        self.perform_in_batches(
             request,
             sessions,
             lambda part, by: services.set_session_status.for_each(
@@ -306,13 +311,13 @@ class SessionAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        fail = as_seen(
+        fail = skip_regranted(
             request,
             lambda part, by: services.fail_sessions([row.session_name for row in part], reason, by=by),
             granted="lease_token",
             news=lambda _: "it registered again",
         )
-        self.perform_in_parts(request, sessions, fail, done="marked as failed")
+        self.perform_in_batches(request, sessions, fail, done="marked as failed")
         return None
 
 
@@ -327,17 +332,17 @@ def _trouble() -> str:
         return error.detail
 
 
-def left(until: datetime | None, now: datetime) -> str:
+def describe_time_left(until: datetime | None, now: datetime) -> str:
     """Describe the time left until `until`, or how long ago it passed."""
     if until is None:
         return "–"
     seconds = round((until - now).total_seconds())
     if seconds < 0:
-        return f"expired {_span(-seconds)} ago"
-    return f"{_span(seconds)} left"
+        return f"expired {_format_duration(-seconds)} ago"
+    return f"{_format_duration(seconds)} left"
 
 
-def _span(seconds: int) -> str:
+def _format_duration(seconds: int) -> str:
     if seconds < 120:
         return f"{seconds} s"
     if seconds < 7200:

@@ -30,7 +30,7 @@ RELATED_SHOWN = 100
 
 This covers all of its dependencies, but not the thousands of tasks that may depend on it.
 """
-WAY_OUT = "To free it, mark that session as failed, or cancel the task and requeue it."
+CLAIMED_TASK_ADVICE = "To free it, mark that session as failed, or cancel the task and requeue it."
 
 
 def name_of(task: DistributedTask) -> SafeString:
@@ -40,7 +40,7 @@ def name_of(task: DistributedTask) -> SafeString:
     return format_html('<span class="sub">{}</span>{}', task.task_type, shown)
 
 
-def _listed(tasks: QuerySet[DistributedTask]) -> SafeString | str:
+def _html_list(tasks: QuerySet[DistributedTask]) -> SafeString | str:
     """Return an HTML list of `tasks`, oldest first, each with its status and a link to its page."""
     shown = list(tasks.only("task_type", "idempotency_key", "status").order_by("id")[:RELATED_SHOWN])
     if not shown:
@@ -223,11 +223,11 @@ class TaskAdmin(Window):
 
     @admin.display(description="depends on")
     def dependencies(self, task: DistributedTask) -> SafeString | str:
-        return _listed(task.depends_on.all())
+        return _html_list(task.depends_on.all())
 
     @admin.display(description="needed by")
     def needed_by(self, task: DistributedTask) -> SafeString | str:
-        return _listed(task.dependants.all())
+        return _html_list(task.dependants.all())
 
     @admin.display(description="retries", ordering="retry_count")
     def retries(self, task: DistributedTask) -> str:
@@ -264,7 +264,7 @@ class TaskAdmin(Window):
             state=badge(task.status),
             explained=explained,
             answer=answer_of(explained) if explained else "",
-            way_out=WAY_OUT,
+            way_out=CLAIMED_TASK_ADVICE,
             candidates=_candidates(explained or {}),
             most=MAX_CANDIDATES,
         )
@@ -277,12 +277,12 @@ class TaskAdmin(Window):
         """
         count = tasks.count()
         oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MAX]
-        self.perform_in_parts(request, oldest, _requeue, done="requeued")
+        self.perform_in_batches(request, oldest, _requeue, done="requeued")
         if count > ROWS_MAX:
-            words = (
+            message = (
                 f"Only the oldest {ROWS_MAX} of {count} were processed. Filter by status and select the rest."
             )
-            messages.warning(request, words)
+            messages.warning(request, message)
 
     @admin.action(description="Cancel", permissions=["act"])
     def cancel(self, request: HttpRequest, tasks: QuerySet[DistributedTask]) -> HttpResponse | None:
@@ -303,7 +303,7 @@ class TaskAdmin(Window):
         )
         if isinstance(reason, HttpResponse):
             return reason
-        self.perform_in_parts(
+        self.perform_in_batches(
             request,
             tasks,
             lambda part, by: services.cancel_many([task.pk for task in part], by=by, reason=reason),
@@ -318,7 +318,9 @@ def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:
     return [
         next(answers)
         if task.claimed_by is None
-        else CoordinationError(f"Task {task.idempotency_key} is claimed by {task.claimed_by}. {WAY_OUT}")
+        else CoordinationError(
+            f"Task {task.idempotency_key} is claimed by {task.claimed_by}. {CLAIMED_TASK_ADVICE}"
+        )
         for task in tasks
     ]
 
@@ -330,29 +332,31 @@ def answer_of(explained: dict[str, Any]) -> str:
     if explained["obstacles"]:
         return f"This task cannot be claimed yet: {', '.join(explained['obstacles'])}."
     candidates = explained["candidates"]
-    able = next((one["session_name"] for one in candidates if not one["reasons"]), "")
+    able = next((candidate["session_name"] for candidate in candidates if not candidate["reasons"]), "")
     if able:
         return f"{able} is the best match. Any eligible session can claim this task when its turn comes."
     if not candidates:
         return "No session is online."
-    reasons = Counter(reason for one in candidates for reason in one["reasons"])
+    reasons = Counter(reason for candidate in candidates for reason in candidate["reasons"])
     reason, count = reasons.most_common(1)[0]
-    return f"No session can claim this task: {_words(reason)} ({count} of {len(candidates)} sessions)."
+    return (
+        f"No session can claim this task: {_readable_reason(reason)} ({count} of {len(candidates)} sessions)."
+    )
 
 
 def _candidates(explained: dict[str, Any]) -> list[tuple[str, str, dict[str, str]]]:
     """Return (name, reasons, scores) for each candidate session, best first. Scores are from 0 to 1."""
     return [
         (
-            one["session_name"],
-            ", ".join(_words(reason) for reason in one["reasons"]) or "eligible",
-            {part: f"{value / 1000:.2f}" for part, value in (one["score"] or {}).items()},
+            candidate["session_name"],
+            ", ".join(_readable_reason(reason) for reason in candidate["reasons"]) or "eligible",
+            {part: f"{value / 1000:.2f}" for part, value in (candidate["score"] or {}).items()},
         )
-        for one in explained.get("candidates", ())
+        for candidate in explained.get("candidates", ())
     ]
 
 
-def _words(reason: str) -> str:
+def _readable_reason(reason: str) -> str:
     """Turn a code such as no_room into words.
 
     A reason with spaces is left alone, because its underscores may belong to a session or capability name.

@@ -29,16 +29,16 @@ from gaia_site.icons import icon
 from gaia_site.row_page import RelatedLink
 
 REASON_MAX = 500
-REFUSALS_TOLD = 5
+REFUSALS_SHOWN = 5
 ROWS_MAX = 2_000
 """The most rows that one action handles, if it acts on tasks or asks for a reason.
 
 "Select all" can mean millions of tasks, and the form that asks for a reason has a field for each row.
 """
-PART_MAX = 200
+BATCH_MAX = 200
 """The most commands in one request to the node. Agents' requests wait while they are applied."""
 
-InParts = Callable[[list[Any], Caller], Sequence[object]]
+BatchAction = Callable[[list[Any], Caller], Sequence[object]]
 
 BADGES = {
     "idle": ("badge-calm", "check"),
@@ -76,26 +76,28 @@ def badge(state: str) -> SafeString:
     return format_html('<span class="badge {}">{}{}</span>', kind, icon(shape), state.replace("_", " "))
 
 
-def _seen_in(request: HttpRequest) -> int:
+def _form_watermark(request: HttpRequest) -> int:
     """Return the watermark at the time `Window.ask` showed its form, or 0 if it has not shown it yet."""
     seen = request.POST.get("seen", "")
     return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
 
 
-def as_seen(request: HttpRequest, verb: InParts, *, granted: str, news: Callable[[Any], str]) -> InParts:
+def skip_regranted(
+    request: HttpRequest, verb: BatchAction, *, granted: str, news: Callable[[Any], str]
+) -> BatchAction:
     """Wrap `verb` to skip rows that were granted anew after `Window.ask` showed its form.
 
     `granted` names the row's token field. Tokens are revisions, so a token above the form's watermark was
     granted while the operator typed the reason, or as a result of submitting the same form before. `news`
     describes what happened to such a row, given its current state.
     """
-    seen = _seen_in(request)
+    seen = _form_watermark(request)
 
     def guarded(rows: list[Any], by: Caller) -> list[object]:
         selectors.wait_until_projected(selectors.applied_revision())
         newer = type(rows[0]).objects.filter(**{f"{granted}__gt": seen}).in_bulk([row.pk for row in rows])
-        meant = [row for row in rows if row.pk not in newer]
-        answers = iter(verb(meant, by) if meant else ())
+        unchanged = [row for row in rows if row.pk not in newer]
+        answers = iter(verb(unchanged, by) if unchanged else ())
         return [
             CoordinationError(f"{news(newer[row.pk])} after this form was opened, so it was left unchanged")
             if row.pk in newer
@@ -133,34 +135,34 @@ class Window(window.Window):
 
         `done` is the past participle for the success message, such as "paused".
         """
-        self.perform_in_parts(request, rows, lambda part, by: [verb(part[0], by)], done=done, size=1)
+        self.perform_in_batches(request, rows, lambda part, by: [verb(part[0], by)], done=done, size=1)
 
-    def perform_in_parts(
+    def perform_in_batches(
         self,
         request: HttpRequest,
         rows: Iterable[Model],
-        verb: InParts,
+        verb: BatchAction,
         *,
         done: str,
-        size: int = PART_MAX,
+        size: int = BATCH_MAX,
     ) -> None:
         """Work like `perform`, but pass `verb` up to `size` rows at a time.
 
         `verb` returns a result or a CoordinationError for each row. This stops as soon as the log is
         unavailable, because every remaining batch would wait for its own timeout.
         """
-        by, changed, refusals, left = caller_in_admin(request.user), 0, [], iter(rows)
-        while part := list(islice(left, size)):
+        by, changed, refusals, remaining = caller_in_admin(request.user), 0, [], iter(rows)
+        while part := list(islice(remaining, size)):
             try:
                 answers = verb(part, by)
             except (NotAvailable, OutcomeUnknown) as error:
                 which = f"{part[0]} and {len(part) - 1} more" if part[1:] else part[0]
-                known = (
+                effect = (
                     "nothing more was changed"
                     if isinstance(error, NotAvailable)
                     else f"{which} may have changed"
                 )
-                messages.error(request, f"No response from the cluster: {known}. Try again in a moment.")
+                messages.error(request, f"No response from the cluster: {effect}. Try again in a moment.")
                 break
             except CoordinationError as error:
                 answers = [error] * len(part)
@@ -170,10 +172,10 @@ class Window(window.Window):
                     refusals.append(f"{row}: {why.removesuffix('.')}.")
                 else:
                     changed += 1
-        for refusal in refusals[:REFUSALS_TOLD]:
+        for refusal in refusals[:REFUSALS_SHOWN]:
             messages.warning(request, refusal)
-        if untold := refusals[REFUSALS_TOLD:]:
-            messages.warning(request, f"{len(untold)} more could not be changed.")
+        if not_shown := refusals[REFUSALS_SHOWN:]:
+            messages.warning(request, f"{len(not_shown)} more could not be changed.")
         if changed:
             with suppress(NotAvailable):  # the action succeeded even if the projection lags
                 selectors.wait_until_projected(selectors.applied_revision(), selectors.WRITE_SHOWN_S)
@@ -198,5 +200,5 @@ class Window(window.Window):
             count=rows.count(),
             is_missing=bool(request.POST.get("confirmed")),
             reason_max=REASON_MAX,
-            seen=_seen_in(request) or selectors.projected_revision(),
+            seen=_form_watermark(request) or selectors.projected_revision(),
         )

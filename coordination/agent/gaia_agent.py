@@ -40,7 +40,7 @@ VERSION = "1"
 
 DONE, UNEXPECTED, USAGE, NOTHING, REFUSED, STALE, DENIED, UNREACHED, MISSING, INVALID = range(10)
 PERMANENT_FAILURE = 100  # CMD's exit status for "do not retry this task"
-NOT_NOW = os.EX_TEMPFAIL  # CMD's exit status for a temporary failure, such as an outage (sysexits.h)
+TEMPORARY_FAILURE = os.EX_TEMPFAIL  # CMD's exit status for "try again later" (sysexits.h)
 
 LOCK_TTL_S = 60.0
 CALL_TIMEOUT_S = 30.0
@@ -48,7 +48,7 @@ CALL_TIMEOUT_S = 30.0
 HEARTBEAT_TIMEOUT_MIN_S = 1.0
 # How long an idle connection may be reused: longer than the heartbeat interval, and shorter than the usual
 # keep-alive timeout of servers.
-CONNECTION_KEPT_S = 15.0
+CONNECTION_IDLE_MAX_S = 15.0
 REPEATABLE = ("/heartbeat", "/renew", "/start")  # idempotent writes, which need no Idempotency-Key
 BACKOFF_FIRST_S = 0.2
 BACKOFF_MAX_S = 15.0
@@ -65,15 +65,15 @@ LOCK_MARGIN_S = 0.25  # time needed to notice that a lock is expiring and to kil
 LOCK_GRANTS_MAX = 3  # how many grants may arrive already expired before `acquire` gives up
 PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
-HOOK_PATIENCE_S = 3.0  # short, because the assistant blocks on its hooks
+HOOK_TIMEOUT_S = 3.0  # short, because the assistant blocks on its hooks
 MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
 HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
-WAY_BACK = (
+FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
 )
-SANDBOXED = (
+SANDBOX_ADVICE = (
     "Codex's sandbox has no network: use GAIA's MCP tools instead, or ask the user to enable "
     "sandbox_workspace_write.network_access"
 )
@@ -91,8 +91,8 @@ class AgentError(Exception):
 
     def as_json(self) -> dict[str, Any]:
         """Return the error as --json prints it."""
-        told = {"type": self.slug, "status": self.status, "detail": str(self), "exit": self.code}
-        return {"error": told, "problem": self.body}
+        error = {"type": self.slug, "status": self.status, "detail": str(self), "exit": self.code}
+        return {"error": error, "problem": self.body}
 
 
 # HTTP calls ----------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ class Connections:
         self._lock = threading.Lock()
 
     @property
-    def way(self) -> str:
+    def via_proxy(self) -> str:
         """The proxy as a phrase for error messages; empty if there is no proxy."""
         return f" through the proxy {self._proxy.netloc}" if self._proxy else ""
 
@@ -133,7 +133,7 @@ class Connections:
         target = self._site.path + path
         if self._proxy and self._site.scheme == "http":
             target, headers = f"http://{self._site.netloc}{target}", headers | self._proxy_headers()
-        connection = self._kept(timeout_s) or self._new(timeout_s)
+        connection = self._idle_connection(timeout_s) or self._new_connection(timeout_s)
         try:
             connection.request(method, target, data, headers)
             answer = connection.getresponse()
@@ -154,23 +154,23 @@ class Connections:
             while self._idle:
                 self._idle.pop()[1].close()
 
-    def _kept(self, timeout_s: float) -> http.client.HTTPConnection | None:
+    def _idle_connection(self, timeout_s: float) -> http.client.HTTPConnection | None:
         with self._lock:
             while self._idle:
                 since, connection = self._idle.pop()
-                end = select.poll()  # `select` cannot handle file descriptors of 1,024 and above
-                end.register(connection.sock, select.POLLIN)
-                if not end.poll(0) and 0 <= time.time() - since < CONNECTION_KEPT_S:
+                poller = select.poll()  # `select` cannot handle file descriptors of 1,024 and above
+                poller.register(connection.sock, select.POLLIN)
+                if not poller.poll(0) and 0 <= time.time() - since < CONNECTION_IDLE_MAX_S:
                     connection.sock.settimeout(timeout_s)
                     return connection
                 connection.close()
         return None
 
-    def _new(self, timeout_s: float) -> http.client.HTTPConnection:
-        first = self._proxy or self._site
-        is_secure = "https" in (first.scheme, self._site.scheme)
+    def _new_connection(self, timeout_s: float) -> http.client.HTTPConnection:
+        first_hop = self._proxy or self._site
+        is_secure = "https" in (first_hop.scheme, self._site.scheme)
         kind = http.client.HTTPSConnection if is_secure else http.client.HTTPConnection
-        connection = kind(first.netloc.rpartition("@")[2], timeout=timeout_s)
+        connection = kind(first_hop.netloc.rpartition("@")[2], timeout=timeout_s)
         if self._proxy and self._site.scheme == "https":
             connection.set_tunnel(self._site.netloc, headers=self._proxy_headers())
         return connection
@@ -179,8 +179,8 @@ class Connections:
         if not self._proxy_login:
             return {}
         name, _, password = self._proxy_login.partition(":")
-        who = urllib.parse.unquote_to_bytes(f"{name}:{password}")
-        return {"Proxy-Authorization": f"Basic {base64.b64encode(who).decode()}"}
+        credentials = urllib.parse.unquote_to_bytes(f"{name}:{password}")
+        return {"Proxy-Authorization": f"Basic {base64.b64encode(credentials).decode()}"}
 
 
 class Client:
@@ -243,26 +243,26 @@ class Client:
         data = None if body is None else json.dumps(body).encode()
         if data is not None:
             headers["Content-Type"] = "application/json"
-        patience = Patience(self._retry_s if retry_s is None else retry_s)
+        backoff = Backoff(self._retry_s if retry_s is None else retry_s)
         unexpected = 0
         while True:
             try:
-                status, retry_after_s, answer = self._once(
+                status, retry_after_s, answer = self._send_once(
                     method, path, data, headers, timeout_s or self._timeout_s
                 )
             except (OSError, http.client.HTTPException) as error:
                 if isinstance(error, PermissionError) and os.environ.get("CODEX_SANDBOX_NETWORK_DISABLED"):
-                    raise AgentError(UNREACHED, SANDBOXED) from error
-                reason = f"could not reach {self.url}{self._connections.way}: {error}"
+                    raise AgentError(UNREACHED, SANDBOX_ADVICE) from error
+                reason = f"could not reach {self.url}{self._connections.via_proxy}: {error}"
                 problem, retry_after_s = AgentError(UNREACHED, reason), 0.0
             else:
                 if status < 400:
                     return answer
-                problem = _refusal(status, answer)
+                problem = _error_of(status, answer)
                 unexpected += problem.code == UNEXPECTED
                 if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MAX:
                     raise problem
-            pause_s = patience.next_pause_s(retry_after_s)
+            pause_s = backoff.next_pause_s(retry_after_s)
             if pause_s is None or stop():
                 # Whatever the last error was, another attempt might have succeeded.
                 problem.code = UNREACHED
@@ -270,7 +270,7 @@ class Client:
             self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
             _sleep(pause_s, stop)
 
-    def _once(
+    def _send_once(
         self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
     ) -> tuple[int, float, dict[str, Any]]:
         path = path if path.startswith("/") else f"/api/v1/{path}"
@@ -279,16 +279,16 @@ class Client:
         if answer.status == 404:
             # A 404 from something other than GAIA usually means that a gateway has no route while the server
             # is down, so it is retried. On the first registration it means a wrong URL.
-            is_beginning = path == "/api/v1/sessions" and not self._was_reached
-            is_foreign = not (is_beginning or _is_from_gaia(body))
+            is_first_registration = path == "/api/v1/sessions" and not self._was_reached
+            is_foreign = not (is_first_registration or _is_from_gaia(body))
         else:
             is_json = answer.headers.get_content_type().endswith("json")
             is_foreign = answer.status < 300 and not is_json and (answer.status, path) != (202, "/mcp")
         if is_foreign or 300 <= answer.status < 400:
-            place = answer.headers.get("Location")
-            raise OSError(f"it redirects to {place}" if place else "the response is not from GAIA")
+            location = answer.headers.get("Location")
+            raise OSError(f"it redirects to {location}" if location else "the response is not from GAIA")
         self._was_reached |= answer.status < 300
-        return answer.status, _seconds(answer.headers.get("Retry-After")), body
+        return answer.status, _retry_after_s(answer.headers.get("Retry-After")), body
 
 
 def _is_site(url: str) -> bool:
@@ -307,7 +307,7 @@ def _sleep(pause_s: float, stop: Callable[[], bool]) -> None:
         time.sleep(min(0.1, left_s))
 
 
-class Patience:
+class Backoff:
     """A retry schedule: exponential backoff with full jitter, up to a deadline."""
 
     def __init__(self, retry_s: float) -> None:
@@ -332,7 +332,7 @@ def _is_from_gaia(refusal: dict[str, Any]) -> bool:
     return "type" in refusal or "jsonrpc" in refusal
 
 
-def _code_of(status: int, refusal: dict[str, Any]) -> int:
+def _exit_status_of(status: int, refusal: dict[str, Any]) -> int:
     """Return the exit status for an error response.
 
     An error page from a proxy or firewall says nothing about the key, token or result, so it counts as
@@ -347,21 +347,22 @@ def _code_of(status: int, refusal: dict[str, Any]) -> int:
     return {401: DENIED, 403: DENIED, 404: MISSING, 409: REFUSED, 412: STALE}.get(status, INVALID)
 
 
-def _refusal(status: int, body: dict[str, Any]) -> AgentError:
-    code, slug = _code_of(status, body), str(body.get("type", ""))
+def _error_of(status: int, body: dict[str, Any]) -> AgentError:
+    code, slug = _exit_status_of(status, body), str(body.get("type", ""))
     detail = str(
         body.get("detail") or body.get("title") or f"HTTP {status} without a reason; is GAIA_URL right?"
     )
     # A gateway's errors may be plain strings.
-    errors = [one for one in body.get("errors") or [] if isinstance(one, dict)]
+    errors = [error for error in body.get("errors") or [] if isinstance(error, dict)]
     if errors:
         detail = "; ".join(
-            f"{'.'.join(str(part) for part in one.get('loc', ()))}: {one.get('msg', '')}" for one in errors
+            f"{'.'.join(str(part) for part in error.get('loc', ()))}: {error.get('msg', '')}"
+            for error in errors
         )
     return AgentError(code, detail, slug=slug, status=status, body=body)
 
 
-def _seconds(header: str | None) -> float:
+def _retry_after_s(header: str | None) -> float:
     try:
         return max(0.0, float(header or 0))
     except ValueError:  # an HTTP date; fall back on the backoff
@@ -377,7 +378,7 @@ def _json_object(raw: bytes) -> dict[str, Any]:
     return found if isinstance(found, dict) else {"detail": found}
 
 
-def _in_path(name: str) -> str:
+def _quote_path(name: str) -> str:
     # Invalid UTF-8 is passed on for the server to reject.
     return urllib.parse.quote(name, safe="/:._-", errors="surrogateescape")
 
@@ -401,8 +402,8 @@ class Bridge:
         except Exception as error:  # noqa: BLE001  whatever it is: an assistant waits for the answer
             answer = getattr(error, "body", None) or {}
             if "jsonrpc" not in answer:  # an HTTP error or no response at all, rather than a JSON-RPC error
-                told = {"code": -32000, "message": f"GAIA: {error}"}
-                answer = {"jsonrpc": "2.0", "id": message.get("id"), "error": told}
+                rpc_error = {"code": -32000, "message": f"GAIA: {error}"}
+                answer = {"jsonrpc": "2.0", "id": message.get("id"), "error": rpc_error}
         if method == "initialize":
             self._version = answer.get("result", {}).get("protocolVersion", "")
         if "id" in message or not method:
@@ -428,7 +429,7 @@ class Bridge:
 # State kept between commands -----------------------------------------------------------------------------
 
 
-class Memory:
+class StateFile:
     """The state file of one session: its lease and claim tokens, readable only by the user."""
 
     def __init__(self, folder: Path, url: str, name: str) -> None:
@@ -437,10 +438,10 @@ class Memory:
     def read(self) -> dict[str, Any]:
         """Return the stored state; empty if the file is missing or corrupt."""
         try:
-            kept = json.loads(self.path.read_text("utf-8"))
+            state = json.loads(self.path.read_text("utf-8"))
         except (OSError, ValueError):
             return {}
-        return kept if isinstance(kept, dict) else {}
+        return state if isinstance(state, dict) else {}
 
     def change(self, **values: Any) -> None:
         """Store `values`, keeping the other entries."""
@@ -450,9 +451,9 @@ class Memory:
     def add_claims(self, tasks: list[dict[str, Any]]) -> None:
         """Store the claim tokens of `tasks`."""
         with self._writable(), self._locked():
-            kept = self.read()
+            state = self.read()
             tokens = {str(task["id"]): task["claim_token"] for task in tasks}
-            self._write({**kept, "claims": {**kept.get("claims", {}), **tokens}})
+            self._write({**state, "claims": {**state.get("claims", {}), **tokens}})
 
     def forget_claim(self, task_id: str) -> None:
         """Remove the token of a claim that has ended.
@@ -460,9 +461,9 @@ class Memory:
         Write errors are ignored, because the server rejects a stale token anyway.
         """
         with contextlib.suppress(OSError), self._locked():
-            kept = self.read()
-            if kept.get("claims", {}).pop(task_id, None) is not None:
-                self._write(kept)
+            state = self.read()
+            if state.get("claims", {}).pop(task_id, None) is not None:
+                self._write(state)
 
     @contextlib.contextmanager
     def kept_alive(self) -> Iterator[None]:
@@ -477,8 +478,8 @@ class Memory:
             try:
                 fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, int(self.path.stem[:15], 16))
             except BlockingIOError:
-                told = "another process on this machine is using this session name; give each worker its own --name"
-                raise AgentError(REFUSED, told) from None
+                detail = "another process on this machine is using this session name; give each worker its own --name"
+                raise AgentError(REFUSED, detail) from None
             yield
 
     @contextlib.contextmanager
@@ -493,20 +494,22 @@ class Memory:
         try:
             yield
         except OSError as error:
-            told = f"cannot write in {self.path.parent}: {error.strerror}; set GAIA_STATE_DIR to a writable folder"
-            raise AgentError(UNEXPECTED, told) from error
+            detail = f"cannot write in {self.path.parent}: {error.strerror}; set GAIA_STATE_DIR to a writable folder"
+            raise AgentError(UNEXPECTED, detail) from error
 
     def _lock_file(self, name: str) -> IO[str]:
         """Open a lock file shared by all sessions. Per-session files would pile up."""
         self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
         return (self.path.parent / name).open("a")
 
-    def _write(self, kept: dict[str, Any]) -> None:
+    def _write(self, state: dict[str, Any]) -> None:
         """Replace the file atomically with one that only its owner can read."""
-        beside = self.path.with_suffix(".new")
-        with open(beside, "w", encoding="utf-8", opener=lambda path, how: os.open(path, how, 0o600)) as file:
-            json.dump(kept, file)
-        beside.replace(self.path)
+        temporary = self.path.with_suffix(".new")
+        with open(
+            temporary, "w", encoding="utf-8", opener=lambda path, how: os.open(path, how, 0o600)
+        ) as file:
+            json.dump(state, file)
+        temporary.replace(self.path)
 
     def forget(self) -> None:
         """Remove the file."""
@@ -520,13 +523,13 @@ class Memory:
 class Session:
     """The API operations of one session, which store and supply its lease and claim tokens."""
 
-    def __init__(self, client: Client, memory: Memory, name: str) -> None:
+    def __init__(self, client: Client, state_file: StateFile, name: str) -> None:
         self.client = client
-        self.memory = memory
+        self.state_file = state_file
         self.name = name
         # The lease token granted to this process, so that a worker keeps its lease if the state file is
         # deleted.
-        self._granted = 0
+        self._granted_token = 0
 
     @property
     def has_lease(self) -> bool:
@@ -544,44 +547,44 @@ class Session:
         return token
 
     def _known_token(self) -> int:
-        return int(self._granted or self.memory.read().get("lease_token") or 0)
+        return int(self._granted_token or self.state_file.read().get("lease_token") or 0)
 
-    def register(self, options: dict[str, Any], **more: Any) -> dict[str, Any]:
+    def register(self, options: dict[str, Any], **kwargs: Any) -> dict[str, Any]:
         """Get a lease, or resume the one stored on this machine. A paused or failed session stays so."""
-        kept = self.memory.read()
+        state = self.state_file.read()
         body = {"session_name": self.name, **options}
-        if kept.get("lease_token"):
-            body["lease_token"] = kept["lease_token"]
+        if state.get("lease_token"):
+            body["lease_token"] = state["lease_token"]
         try:
-            granted = self.client("POST", "sessions", body, **more)
+            granted = self.client("POST", "sessions", body, **kwargs)
         except AgentError as error:
             # A conflict with `current_task_count` is about our own session's task limit, not about its name.
             if error.code == REFUSED and "current_task_count" not in error.body:
                 error.args = (f"{error} If another agent is using this name, choose a different --name.",)
             raise
-        self._granted = granted["lease_token"]
-        is_same = granted["lease_token"] == kept.get("lease_token")
-        self.memory.change(
+        self._granted_token = granted["lease_token"]
+        is_same = granted["lease_token"] == state.get("lease_token")
+        self.state_file.change(
             session_name=self.name,
             lease_token=granted["lease_token"],
             heartbeat_interval_s=granted["heartbeat_interval_s"],
-            claims=kept.get("claims", {}) if is_same else {},
+            claims=state.get("claims", {}) if is_same else {},
             quiet_until=time.time() + granted["heartbeat_interval_s"] / 2,
         )
-        if kept.get("suspension") and not is_same:
-            granted["status"] = kept["suspension"]["status"]
+        if state.get("suspension") and not is_same:
+            granted["status"] = state["suspension"]["status"]
             with contextlib.suppress(AgentError):  # the next heartbeat tries again
-                self._restore_suspension(granted["lease_token"], **more)
+                self._restore_suspension(granted["lease_token"], **kwargs)
         else:
             self._store_suspension(granted["status"], granted["lease_token"])
         return granted
 
-    def heartbeat(self, progress: list[dict[str, Any]], **more: Any) -> dict[str, Any]:
+    def heartbeat(self, progress: list[dict[str, Any]], **kwargs: Any) -> dict[str, Any]:
         """Renew the lease and the claims in `progress`; return the session's status and directives."""
         lease_token = self.lease_token
-        self._restore_suspension(lease_token, **more)
+        self._restore_suspension(lease_token, **kwargs)
         body = {"lease_token": lease_token, "progress": progress}
-        answer = self.client("POST", f"sessions/{_in_path(self.name)}/heartbeat", body, **more)
+        answer = self.client("POST", f"sessions/{_quote_path(self.name)}/heartbeat", body, **kwargs)
         self._store_suspension(answer["status"], lease_token)
         return answer
 
@@ -590,42 +593,47 @@ class Session:
         suspension = (
             {"status": status, "lease_token": lease_token} if status in ("paused", "failed") else None
         )
-        if lease_token == self._known_token() and suspension != self.memory.read().get("suspension"):
+        if lease_token == self._known_token() and suspension != self.state_file.read().get("suspension"):
             with contextlib.suppress(AgentError):  # a full disk must not cost the session its lease
-                self.memory.change(suspension=suspension)
+                self.state_file.change(suspension=suspension)
 
-    def _restore_suspension(self, lease_token: int, **more: Any) -> None:
+    def _restore_suspension(self, lease_token: int, **kwargs: Any) -> None:
         """Pause or fail the session if it was so under an earlier lease, because a new lease starts as idle."""
-        suspension = self.memory.read().get("suspension")
+        suspension = self.state_file.read().get("suspension")
         if not suspension or suspension["lease_token"] == lease_token:
             return
         status = suspension["status"]
         verb = "pause" if status == "paused" else "fail"
         body = {"lease_token": lease_token, "reason": f"was {status} when its last lease ran out"}
         try:
-            self.client("POST", f"sessions/{_in_path(self.name)}/{verb}", body, **more)
+            self.client("POST", f"sessions/{_quote_path(self.name)}/{verb}", body, **kwargs)
         except AgentError as error:
             if error.code != REFUSED:  # a conflict means that an operator has set another status since
                 raise
         self._store_suspension(status, lease_token)
 
-    def claim(self, most: int, wait_s: float, task_types: list[str], **more: Any) -> dict[str, Any]:
-        """Claim up to `most` tasks, waiting up to `wait_s` for the first.
+    def claim(self, max_tasks: int, wait_s: float, task_types: list[str], **kwargs: Any) -> dict[str, Any]:
+        """Claim up to `max_tasks` tasks, waiting up to `wait_s` for the first.
 
         The response has `tasks`, and a `reason` if there are none.
         """
-        body = {"session_name": self.name, "lease_token": self.lease_token, "max": most, "wait_s": wait_s}
+        body = {
+            "session_name": self.name,
+            "lease_token": self.lease_token,
+            "max": max_tasks,
+            "wait_s": wait_s,
+        }
         if task_types:
             body["task_types"] = task_types
-        answer = self.client("POST", "tasks/claim", body, timeout_s=wait_s + CALL_TIMEOUT_S, **more)
+        answer = self.client("POST", "tasks/claim", body, timeout_s=wait_s + CALL_TIMEOUT_S, **kwargs)
         if answer["tasks"]:
-            self.memory.add_claims(answer["tasks"])
+            self.state_file.add_claims(answer["tasks"])
         return answer
 
-    def fetch_data(self, task: dict[str, Any], **more: Any) -> None:
+    def fetch_data(self, task: dict[str, Any], **kwargs: Any) -> None:
         """Fetch `task_data` if the claim came without it, as happens while the server's database is down."""
         if task["task_data"] is None:
-            task["task_data"] = self.client("GET", f"tasks/{_in_path(task['id'])}", **more)["task_data"]
+            task["task_data"] = self.client("GET", f"tasks/{_quote_path(task['id'])}", **kwargs)["task_data"]
 
     def still_holds(self, task: dict[str, Any], age_s: float) -> bool:
         """Return whether the claim on `task`, requested `age_s` seconds ago, is still valid.
@@ -633,59 +641,61 @@ class Session:
         A retried request returns the original response, however old. So if the claim or the lease has become
         due for renewal since the request, check by renewing the claim.
         """
-        beat_s = self.memory.read().get("heartbeat_interval_s", 10.0)
+        beat_s = self.state_file.read().get("heartbeat_interval_s", 10.0)
         if age_s < min(beat_s, task.get("claim_expires_in_s", math.inf) / 3):
             return True
         try:
-            self.client("POST", f"tasks/{_in_path(task['id'])}/renew", {"claim_token": task["claim_token"]})
+            self.client(
+                "POST", f"tasks/{_quote_path(task['id'])}/renew", {"claim_token": task["claim_token"]}
+            )
         except AgentError as error:
             if error.code not in (STALE, MISSING):
                 raise
-            self.memory.forget_claim(task["id"])
+            self.state_file.forget_claim(task["id"])
             return False
         return True
 
-    def is_overtaken(self, directive: dict[str, Any]) -> bool:
+    def is_superseded(self, directive: dict[str, Any]) -> bool:
         """Return whether `directive` is about an old claim on a task that was claimed here again."""
-        token = self.memory.read().get("claims", {}).get(directive.get("task_id"), 0)
+        token = self.state_file.read().get("claims", {}).get(directive.get("task_id"), 0)
         return bool(directive.get("claim_token", token) < token)
 
     def claim_token(self, task_id: str, given: int | None) -> int:
         """Return `given`, or else the stored claim token for the task."""
-        token = given or self.memory.read().get("claims", {}).get(task_id)
+        token = given or self.state_file.read().get("claims", {}).get(task_id)
         if not token:
             raise AgentError(
                 USAGE, f"this session has no saved claim on task {task_id}; give its claim token with --token"
             )
         return int(token)
 
-    def complete(self, task_id: str, token: int, result: Any, **more: Any) -> dict[str, Any]:
+    def complete(self, task_id: str, token: int, result: Any, **kwargs: Any) -> dict[str, Any]:
         """Report a task as done."""
         body = {"claim_token": token, "result": result}
-        return self._finish(task_id, "complete", body, **more)
+        return self._finish(task_id, "complete", body, **kwargs)
 
-    def fail(self, task_id: str, token: int, error: str, *, retryable: bool, **more: Any) -> dict[str, Any]:
+    def fail(self, task_id: str, token: int, error: str, *, retryable: bool, **kwargs: Any) -> dict[str, Any]:
         """Report a task as failed."""
         body = {"claim_token": token, "error_message": error[:ERROR_TEXT_MAX], "retryable": retryable}
-        return self._finish(task_id, "fail", body, **more)
+        return self._finish(task_id, "fail", body, **kwargs)
 
-    def _finish(self, task_id: str, verb: str, body: dict[str, Any], **more: Any) -> dict[str, Any]:
+    def _finish(self, task_id: str, verb: str, body: dict[str, Any], **kwargs: Any) -> dict[str, Any]:
         try:
-            answer = self.client("POST", f"tasks/{_in_path(task_id)}/{verb}", body, **more)
+            answer = self.client("POST", f"tasks/{_quote_path(task_id)}/{verb}", body, **kwargs)
         except AgentError as error:
-            is_remembered = self.memory.read().get("claims", {}).get(task_id) == body["claim_token"]
+            is_remembered = self.state_file.read().get("claims", {}).get(task_id) == body["claim_token"]
             # If a different token was rejected, the stored one may still be valid.
             if error.code in (STALE, MISSING) and is_remembered:
-                self.memory.forget_claim(task_id)
+                self.state_file.forget_claim(task_id)
             raise
-        self.memory.forget_claim(task_id)
+        self.state_file.forget_claim(task_id)
         return answer
 
-    def goodbye(self, **more: Any) -> dict[str, Any]:
+    def goodbye(self, **kwargs: Any) -> dict[str, Any]:
         """End the session, which returns its claimed tasks to the queue."""
         body = {"lease_token": self.lease_token}
         try:
-            answer = self.client("DELETE", f"sessions/{_in_path(self.name)}", body, **more)
+            answer = self.client("DELETE", f"sessions/{_quote_path(self.name)}", body, **kwargs)
         except AgentError as error:
             # After any other error the lease may still be valid, so keep its token.
             if error.code in (STALE, MISSING):
@@ -695,8 +705,8 @@ class Session:
         return answer
 
     def _forget(self) -> None:
-        self._granted = 0
-        self.memory.forget()
+        self._granted_token = 0
+        self.state_file.forget()
 
 
 # Commands run for a task or a lock -----------------------------------------------------------------------
@@ -730,11 +740,11 @@ for group in groups:
 
     def watch(self, group: int) -> None:
         """Have `group` killed when this process ends."""
-        self._tell(f"watch {group}\n")
+        self._emit(f"watch {group}\n")
 
     def forget(self, group: int) -> None:
         """Stop watching a group that has ended, because its id may be reused."""
-        self._tell(f"forget {group}\n")
+        self._emit(f"forget {group}\n")
 
     def close(self) -> None:
         """Stop the watchdog, which kills the groups that it is still watching."""
@@ -742,7 +752,7 @@ for group in groups:
         self._process.stdin.close()
         self._process.wait()
 
-    def _tell(self, line: str) -> None:
+    def _emit(self, line: str) -> None:
         assert self._process.stdin is not None
         # A watchdog that was killed or closed is no reason to fail a task.
         with contextlib.suppress(OSError, ValueError):
@@ -776,9 +786,9 @@ class Child:
         self._stopping = threading.Lock()
         self._is_stopped = False
         if capture:
-            self._begin(self._write, given)
-            self._begin(self._read, self._process.stdout, self._out, None)
-            self._begin(self._read, self._process.stderr, self._err, sys.stderr)
+            self._start_thread(self._write, given)
+            self._start_thread(self._read, self._process.stdout, self._out, None)
+            self._start_thread(self._read, self._process.stderr, self._err, sys.stderr)
 
     @property
     def output(self) -> bytes:
@@ -792,7 +802,7 @@ class Child:
         return result_of(self.output)
 
     @property
-    def last_words(self) -> str:
+    def error_output(self) -> str:
         """The end of its standard error, or else of its standard output, where `claude -p` reports errors."""
         return text_of(self._err.content).strip() or text_of(self.output).strip()
 
@@ -827,35 +837,35 @@ class Child:
                 self._is_stopped = True
 
     def _stop(self, grace_s: float, is_cut_short: Callable[[], bool]) -> None:
-        until_s, own = time.monotonic() + grace_s, self._process.pid
-        left = self._groups_below()
-        signal_groups({own}, signal.SIGTERM)
+        until_s, pid = time.monotonic() + grace_s, self._process.pid
+        groups = self._descendant_groups()
+        signal_groups({pid}, signal.SIGTERM)
         _sleep(grace_s, lambda: self._process.poll() is not None or is_cut_short())
         if self._process.poll() is None:
             # Freeze the command, or it would start a new subprocess whenever one is stopped.
-            signal_groups({own}, signal.SIGSTOP)
-        left = signal_groups(left | self._groups_below(), signal.SIGTERM)
-        while left and time.monotonic() < until_s and not is_cut_short():
+            signal_groups({pid}, signal.SIGSTOP)
+        groups = signal_groups(groups | self._descendant_groups(), signal.SIGTERM)
+        while groups and time.monotonic() < until_s and not is_cut_short():
             time.sleep(0.05)
-            left = signal_groups(left, 0)
-        signal_groups(left | {own}, signal.SIGKILL)
+            groups = signal_groups(groups, 0)
+        signal_groups(groups | {pid}, signal.SIGKILL)
         self.wait(5.0)
 
-    def _groups_below(self) -> set[int]:
+    def _descendant_groups(self) -> set[int]:
         """Return the other process groups of the command's descendants; empty if `ps` cannot tell."""
-        own = self._process.pid
+        own_pid = self._process.pid
         rows = processes() if self._process.returncode is None else []
-        if (own, os.getpid(), own) not in rows:  # it has exited, or `ps` sees another PID namespace
+        if (own_pid, os.getpid(), own_pid) not in rows:  # it has exited, or `ps` sees another PID namespace
             return set()
         found: dict[int, int] = {}
-        parents = {own}
+        parents = {own_pid}
         while parents:
             children = {pid: group for pid, parent, group in rows if parent in parents and pid not in found}
             found |= children
             parents = set(children)
-        return set(found.values()) - {own}
+        return set(found.values()) - {own_pid}
 
-    def _begin(self, work: Callable[..., None], *arguments: Any) -> None:
+    def _start_thread(self, work: Callable[..., None], *arguments: Any) -> None:
         thread = threading.Thread(target=work, args=arguments, daemon=True)
         self._threads.append(thread)
         thread.start()
@@ -891,16 +901,16 @@ def processes() -> list[tuple[int, int, int]]:
 
 def signal_groups(groups: set[int], number: int) -> set[int]:
     """Send signal `number` to `groups`, and return the groups that it could be sent to."""
-    told = set()
+    signalled = set()
     for group in groups:
         with contextlib.suppress(ProcessLookupError, PermissionError):
             os.killpg(group, number)
-            told.add(group)
-    return told
+            signalled.add(group)
+    return signalled
 
 
-def note_signals(noted: list[int]) -> None:
-    """Install handlers that append SIGTERM, SIGINT and SIGHUP to `noted`, and ignore Ctrl-Z.
+def record_signals(received: list[int]) -> None:
+    """Install handlers that append SIGTERM, SIGINT and SIGHUP to `received`, and ignore Ctrl-Z.
 
     The commands run in their own process groups, so signals from the terminal reach only this process. SIGHUP
     (the terminal closed) therefore counts as a request to stop, unless `nohup` has set it to be ignored.
@@ -912,7 +922,7 @@ def note_signals(noted: list[int]) -> None:
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         if number != signal.SIGHUP or signal.getsignal(number) != signal.SIG_IGN:
             # Only append to a list. Setting an Event takes its lock, which the interrupted code may hold.
-            signal.signal(number, lambda number, _: noted.append(number))
+            signal.signal(number, lambda number, _: received.append(number))
 
 
 class Tail:
@@ -921,25 +931,25 @@ class Tail:
     `beginning` also keeps the first chunks, until they exceed `most` bytes.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_bytes: int) -> None:
+        self._max_bytes = max_bytes
         self._chunks: deque[bytes] = deque()
         self._size = 0
         self.beginning = bytearray()
 
     def add(self, chunk: bytes) -> None:
         """Append `chunk`, and drop the old chunks that are no longer needed."""
-        if len(self.beginning) <= self._most:
+        if len(self.beginning) <= self._max_bytes:
             self.beginning += chunk
         self._chunks.append(chunk)
         self._size += len(chunk)
-        while self._size - len(self._chunks[0]) >= self._most:
+        while self._size - len(self._chunks[0]) >= self._max_bytes:
             self._size -= len(self._chunks.popleft())
 
     @property
     def content(self) -> bytes:
         """The last `most` bytes, or all of them if there are fewer."""
-        return b"".join(self._chunks)[-self._most :]
+        return b"".join(self._chunks)[-self._max_bytes :]
 
 
 def text_of(written: bytes | bytearray) -> str:
@@ -947,7 +957,7 @@ def text_of(written: bytes | bytearray) -> str:
     return written.decode("utf-8", "replace").replace("\0", "\ufffd")
 
 
-def legible(value: Any) -> str:
+def readable_json(value: Any) -> str:
     """Return `value` as JSON for a model to read: non-ASCII stays unescaped if stdout is UTF-8."""
     return json.dumps(value, ensure_ascii=getattr(sys.stdout, "encoding", "") != "utf-8")
 
@@ -988,26 +998,26 @@ class Work:
         self.renewed_every_s = task.get("claim_expires_in_s", math.inf) / 3
         self.cancelled = threading.Event()  # the claim has ended: stop, and report nothing
         self.child: Child | None = None
-        self._beginning = threading.Lock()  # covers the gap between starting the command and setting `child`
-        self.is_waiting = False  # the command exited with NOT_NOW and will be run again
+        self._start_lock = threading.Lock()  # covers the gap between starting the command and setting `child`
+        self.is_waiting = False  # the command exited with TEMPORARY_FAILURE and will be run again
         # Set just before the report is sent. From then on a `cancel_task` may be the effect of that report,
         # and only the report's response tells why the claim ended.
         self.is_reported = False
         # Retry this task's requests for as long as the claim lasts: hours of work may depend on them.
-        self.patience: dict[str, Any] = {"retry_s": math.inf, "stop": self.cancelled.is_set}
+        self.retry_options: dict[str, Any] = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
 
     def begin(self, command: list[str], environment: dict[str, str], watchdog: Watchdog) -> Child | None:
         """Start the command, or return None if the work is already cancelled. Raises OSError."""
-        with self._beginning:
+        with self._start_lock:
             if self.cancelled.is_set():
                 return None
-            self.child = Child(command, environment, legible(self.task).encode(), watchdog)
+            self.child = Child(command, environment, readable_json(self.task).encode(), watchdog)
             return self.child
 
     def stop(self, grace_s: float) -> None:
         """Stop the command after a cancellation, even if another thread is just starting it."""
-        with self._beginning:
+        with self._start_lock:
             child = self.child
         if child is not None:
             child.stop(grace_s)
@@ -1022,7 +1032,7 @@ class Work:
             "GAIA_TASK_ATTEMPT": str(self.task["attempt"]),
             "GAIA_CLAIM_TOKEN": str(self.token),
             "GAIA_LESSON_ID": str(self.task.get("lesson_id") or ""),
-            **speaking_for(session_name),
+            **session_environment(session_name),
             "GAIA_LOCK_OWNER": lock_owner,
             "GAIA_LOCK_SESSION": session_name,
             "GAIA_PROGRESS_FILE": str(self._progress_path),
@@ -1059,34 +1069,34 @@ class Worker:
     """
 
     def __init__(
-        self, session: Session, watchdog: Watchdog, arguments: argparse.Namespace, tell: Callable[..., None]
+        self, session: Session, watchdog: Watchdog, arguments: argparse.Namespace, emit: Callable[..., None]
     ) -> None:
         self._session = session
         self._watchdog = watchdog
         self._arguments = arguments
-        self._tell = tell
+        self._emit = emit
         self._lock = threading.Lock()
-        self._leasing = threading.Lock()
+        self._lease_lock = threading.Lock()
         self._running: list[Work] = []  # may hold two attempts at one task: the old and the new
-        self._claiming_stops = threading.Event()
-        self._everything_stops = threading.Event()
+        self._stop_claiming = threading.Event()
+        self._stop_all = threading.Event()
         # Heartbeats continue until this is set, because a grace period may outlast the lease.
         self._has_stopped = threading.Event()
-        self._stood_down = ""  # "paused" or "failed" while the session waits to be resumed
+        self._suspended_status = ""  # "paused" or "failed" while the session waits to be resumed
         self._is_draining = False  # exit after the last task, unless the session is resumed first
-        self._left = arguments.max_tasks
+        self._claims_left = arguments.max_tasks
         self._idle_since = time.monotonic()
-        self._nothing_at = 0.0  # when a claim last came back empty
+        self._last_empty_claim_at = 0.0  # when a claim last came back empty
         self._signals: list[int] = []
         self._fatal: Exception | None = None
         self._interval_s = 10.0
 
     def run(self) -> int:
         """Work until stopped or until a limit is reached, and return the exit status."""
-        note_signals(self._signals)
-        self._hand_back_what_was_left()
+        record_signals(self._signals)
+        self._end_previous_session()
         self._register()
-        self._heed_signals()
+        self._check_signals()
         self._idle_since = time.monotonic()
         threads = [
             threading.Thread(target=self._stop_on_error, args=(self._claim_and_work,), daemon=True)
@@ -1096,9 +1106,9 @@ class Worker:
         for thread in [*threads, beat]:
             thread.start()
         try:
-            self._wait_for_the_end(threads)
+            self._supervise(threads)
         finally:
-            self._end()
+            self._shut_down()
         if self._fatal is not None:
             raise self._fatal
         return DONE
@@ -1111,11 +1121,11 @@ class Worker:
         try:
             loop()
         except Exception as error:  # noqa: BLE001  the edge of a thread: the main one raises it
-            if not self._everything_stops.is_set():
+            if not self._stop_all.is_set():
                 self._fatal = error
-                self._everything_stops.set()
+                self._stop_all.set()
 
-    def _hand_back_what_was_left(self) -> None:
+    def _end_previous_session(self) -> None:
         """End the session of a killed worker, whose claims would take up slots until they expire."""
         if self._session.has_lease:
             try:
@@ -1128,25 +1138,25 @@ class Worker:
     def _register(self) -> None:
         granted = self._session.register(session_options(self._arguments), stop=self._needs_no_lease)
         self._interval_s = float(granted["heartbeat_interval_s"])
-        self._tell("registered", session=granted["session_name"], lease_token=granted["lease_token"])
-        self._follow(granted["status"], [])
+        self._emit("registered", session=granted["session_name"], lease_token=granted["lease_token"])
+        self._apply_heartbeat(granted["status"], [])
 
-    def _heed_signals(self) -> None:
+    def _check_signals(self) -> None:
         if self._signals:
-            self._claiming_stops.set()
+            self._stop_claiming.set()
 
     def _needs_no_lease(self) -> bool:
         """Return whether to stop asking for a lease. Without one no task runs, so one signal is enough."""
-        return bool(self._signals) or self._everything_stops.is_set()
+        return bool(self._signals) or self._stop_all.is_set()
 
     def _must_stop(self) -> bool:
-        return len(self._signals) > 1 or self._everything_stops.is_set()
+        return len(self._signals) > 1 or self._stop_all.is_set()
 
-    def _wait_for_the_end(self, threads: list[threading.Thread]) -> None:
+    def _supervise(self, threads: list[threading.Thread]) -> None:
         stop_at: float | None = None
         while not self._must_stop():
-            self._heed_signals()
-            if self._claiming_stops.is_set() or self._is_draining:
+            self._check_signals()
+            if self._stop_claiming.is_set() or self._is_draining:
                 # Wait only for running commands: not for a claim thread in its long poll, nor for a task that
                 # is waiting out an outage.
                 with self._lock:
@@ -1159,64 +1169,66 @@ class Worker:
             elif not any(thread.is_alive() for thread in threads):
                 return
             elif self._is_idle_for_long():
-                self._tell("idle")
-                self._claiming_stops.set()
+                self._emit("idle")
+                self._stop_claiming.set()
             time.sleep(0.05)
 
     def _is_idle_for_long(self) -> bool:
         max_s = self._arguments.idle_exit
-        return max_s is not None and not self._running and self._nothing_at - self._idle_since >= max_s
+        return (
+            max_s is not None and not self._running and self._last_empty_claim_at - self._idle_since >= max_s
+        )
 
-    def _end(self) -> None:
+    def _shut_down(self) -> None:
         """Stop the running commands and end the session, which returns their tasks to the queue."""
-        self._claiming_stops.set()
-        self._everything_stops.set()
+        self._stop_claiming.set()
+        self._stop_all.set()
         with self._lock:
-            left = list(self._running)
-        for work in left:
+            unfinished = list(self._running)
+        for work in unfinished:
             # Cancel all of them first, so that their threads stop them in parallel, within one grace period.
             work.cancelled.set()
-        for work in left:
+        for work in unfinished:
             work.stop(self._arguments.grace_s)
             work.forget_progress()
-            self._tell("handed_back", task=work.id)
+            self._emit("handed_back", task=work.id)
         self._has_stopped.set()
         try:
             self._session.goodbye(retry_s=min(GOODBYE_RETRY_S, self._arguments.retry_s))
-            self._tell("goodbye", session=self._session.name)
+            self._emit("goodbye", session=self._session.name)
         except AgentError as error:
-            self._tell("goodbye_failed", reason=str(error))  # the lease will expire
+            self._emit("goodbye_failed", reason=str(error))  # the lease will expire
 
     # Claiming and working
 
     def _claim_and_work(self) -> None:
-        while not self._claiming_stops.is_set() and self._reserve():
+        while not self._stop_claiming.is_set() and self._reserve():
             task = self._next_task()
             if task is None:
-                self._give_back_reservation()
+                self._release_reservation()
                 continue
-            self._work_on(Work(task, self._session.memory.path.parent))
+            self._work_on(Work(task, self._session.state_file.path.parent))
 
     def _reserve(self) -> bool:
         """Reserve one of the claims that --max-tasks allows; return False if none is left."""
         with self._lock:
-            if self._left is None:
+            if self._claims_left is None:
                 return True
-            if self._left == 0:
+            if self._claims_left == 0:
                 return False
-            self._left -= 1
+            self._claims_left -= 1
             return True
 
-    def _give_back_reservation(self) -> None:
+    def _release_reservation(self) -> None:
         with self._lock:
-            if self._left is not None:
-                self._left += 1
+            if self._claims_left is not None:
+                self._claims_left += 1
 
     def _next_task(self) -> dict[str, Any] | None:
         """Claim one task, or return None after a long poll or a pause."""
-        if self._stood_down or self._is_draining:
-            self._claiming_stops.wait(0.5)
-            self._nothing_at = time.monotonic()
+        if self._suspended_status or self._is_draining:
+            self._stop_claiming.wait(0.5)
+            self._last_empty_claim_at = time.monotonic()
             return None
         wait_s = LONG_POLL_S
         if self._arguments.idle_exit is not None:
@@ -1225,73 +1237,73 @@ class Worker:
         lease_token = self._session.lease_token
         try:
             answer = self._session.claim(
-                1, wait_s, self._arguments.task_type, retry_s=math.inf, stop=self._claiming_stops.is_set
+                1, wait_s, self._arguments.task_type, retry_s=math.inf, stop=self._stop_claiming.is_set
             )
         except AgentError as error:
             self._handle_error(error, lease_token)
             return None
         tasks = answer["tasks"]
         if not tasks:
-            self._nothing_at = time.monotonic()
+            self._last_empty_claim_at = time.monotonic()
         if not tasks and answer.get("reason") not in (None, "", "nothing_pending"):
             # The session is paused, full or outside its time windows. The server says so without waiting, so
             # pause to avoid a busy loop.
-            self._claiming_stops.wait(1.0)
+            self._stop_claiming.wait(1.0)
         return tasks[0] if tasks else None
 
     def _handle_error(self, error: AgentError, lease_token: int) -> None:
         """Handle a failed claim or heartbeat made with `lease_token`: recover if possible, otherwise stop."""
-        if self._everything_stops.is_set():
+        if self._stop_all.is_set():
             return
         if error.code in (STALE, MISSING):
             self._lose_lease(error, lease_token)
         elif error.code == UNREACHED:
-            self._tell("unreached", reason=str(error))
+            self._emit("unreached", reason=str(error))
         else:
             self._fatal = error
-            self._claiming_stops.set()
+            self._stop_claiming.set()
             # The key is no longer valid: every report would be rejected, and the tasks will go to other
             # sessions.
             if error.slug == "not-authenticated":
-                self._everything_stops.set()
+                self._stop_all.set()
 
     def _lose_lease(self, error: AgentError, lease_token: int) -> None:
         """Cancel all work under an expired lease, and register again unless the worker is stopping.
 
         If several threads notice the loss, the later ones find a newer token and do nothing.
         """
-        with self._leasing:
+        with self._lease_lock:
             if self._session.lease_token != lease_token:
                 return
-            self._tell("lease_lost", reason=str(error))
+            self._emit("lease_lost", reason=str(error))
             with self._lock:
                 for work in self._running:
                     work.cancelled.set()
             if self._is_draining:
-                self._claiming_stops.set()
-            if self._claiming_stops.is_set():
+                self._stop_claiming.set()
+            if self._stop_claiming.is_set():
                 return
             try:
                 self._register()
             except AgentError as refused:
                 if refused.code != UNREACHED:
                     self._fatal = refused
-                    self._claiming_stops.set()
+                    self._stop_claiming.set()
 
     def _work_on(self, work: Work) -> None:
         """Run a claimed task, even if claiming has stopped: only the goodbye could hand it back."""
         with self._lock:
-            if self._everything_stops.is_set():
+            if self._stop_all.is_set():
                 return  # the goodbye is about to return it to the queue
             self._running.append(work)
-        self._tell("claimed", task=work.id, type=work.task["task_type"], attempt=work.task["attempt"])
+        self._emit("claimed", task=work.id, type=work.task["task_type"], attempt=work.task["attempt"])
         try:
             self._run_command(work)
         except AgentError as error:
-            self._tell("report_refused", task=work.id, reason=str(error))
+            self._emit("report_refused", task=work.id, reason=str(error))
             if error.code not in (STALE, MISSING) and not work.cancelled.is_set():
                 self._give_up(work, error)
-            self._session.memory.forget_claim(work.id)
+            self._session.state_file.forget_claim(work.id)
         finally:
             work.forget_progress()
             with self._lock:
@@ -1303,15 +1315,17 @@ class Worker:
         # Quote neither the error page nor the output: that text may be what a firewall is blocking.
         reason = f"the worker gave up after HTTP {error.status}"
         with contextlib.suppress(AgentError):
-            answer = self._session.fail(work.id, work.token, reason, retryable=True, **work.patience)
-            self._tell("failed", task=work.id, status=answer["status"], reason=reason)
+            answer = self._session.fail(work.id, work.token, reason, retryable=True, **work.retry_options)
+            self._emit("failed", task=work.id, status=answer["status"], reason=reason)
 
     def _run_command(self, work: Work) -> None:
-        self._session.client("POST", f"tasks/{work.id}/start", {"claim_token": work.token}, **work.patience)
-        self._session.fetch_data(work.task, **work.patience)
+        self._session.client(
+            "POST", f"tasks/{work.id}/start", {"claim_token": work.token}, **work.retry_options
+        )
+        self._session.fetch_data(work.task, **work.retry_options)
         status = self._run_once(work)
-        outage = Patience(self._arguments.outage_s)
-        while status == NOT_NOW and (pause_s := outage.next_pause_s(0)) is not None:
+        outage = Backoff(self._arguments.outage_s)
+        while status == TEMPORARY_FAILURE and (pause_s := outage.next_pause_s(0)) is not None:
             status = self._run_again(work, pause_s)
         if status is not None:
             self._report(work, status)
@@ -1320,15 +1334,15 @@ class Worker:
         """Pause, then run the command as `_run_once` does. Heartbeats renew the claim during the pause."""
         assert work.child is not None
         # Drop the finished child, because its process id may be reused.
-        said, work.child = work.child.last_words[-230:], None
-        self._tell("waits", task=work.id, seconds=round(pause_s, 1), reason=said)
-        work.note(f"waits: {said}")
+        output, work.child = work.child.error_output[-230:], None
+        self._emit("waits", task=work.id, seconds=round(pause_s, 1), reason=output)
+        work.note(f"waits: {output}")
         work.is_waiting = True
         if work.cancelled.wait(pause_s):
             self._drop(work)
             return None
         work.is_waiting = False
-        work.note(f"runs again after: {said}")  # the server keeps a note until it is replaced
+        work.note(f"runs again after: {output}")  # the server keeps a note until it is replaced
         return self._run_once(work)
 
     def _run_once(self, work: Work) -> int | None:
@@ -1338,7 +1352,7 @@ class Worker:
             child = work.begin(self._arguments.command, environment, self._watchdog)
         except OSError as error:  # not the task's fault: the goodbye returns it for another worker
             self._fatal = AgentError(USAGE, f"cannot run {self._arguments.command[0]}: {error}")
-            self._claiming_stops.set()
+            self._stop_claiming.set()
             return None
         status = None
         while child is not None and status is None and not work.cancelled.is_set():
@@ -1350,40 +1364,44 @@ class Worker:
         # Systemd signals every process of a service, so this is a shutdown and not a failure of the task.
         # A command that handles the signal exits with 128 plus its number.
         if (status < 0 or status == 128 + signal.SIGTERM) and self._signals:
-            self._tell("handed_back", task=work.id)
+            self._emit("handed_back", task=work.id)
             return None
         return status
 
     def _drop(self, work: Work) -> None:
-        self._session.memory.forget_claim(work.id)
-        if not self._everything_stops.is_set():  # otherwise `_end` reports it as handed back
-            self._tell("stopped", task=work.id)
+        self._session.state_file.forget_claim(work.id)
+        if not self._stop_all.is_set():  # otherwise `_shut_down` reports it as handed back
+            self._emit("stopped", task=work.id)
 
     def _report(self, work: Work, status: int) -> None:
         assert work.child is not None
         work.is_reported = True
         if status == 0:
             try:
-                self._session.complete(work.id, work.token, work.child.result(), **work.patience)
+                self._session.complete(work.id, work.token, work.child.result(), **work.retry_options)
             except AgentError as error:
                 if error.code != INVALID:
                     raise
                 reason = f"the result was refused: {error}"
-                answer = self._session.fail(work.id, work.token, reason, retryable=False, **work.patience)
-                self._tell("failed", task=work.id, status=answer["status"], reason=str(error))
+                answer = self._session.fail(
+                    work.id, work.token, reason, retryable=False, **work.retry_options
+                )
+                self._emit("failed", task=work.id, status=answer["status"], reason=str(error))
                 return
-            self._tell("completed", task=work.id)
+            self._emit("completed", task=work.id)
             return
         reason = f"killed by signal {-status}" if status < 0 else f"exit status {status}"
-        said = work.child.last_words[-(ERROR_TEXT_MAX - len(f"{reason}: ")) :]
-        error_text = f"{reason}: {said}" if said else reason
+        output = work.child.error_output[-(ERROR_TEXT_MAX - len(f"{reason}: ")) :]
+        error_text = f"{reason}: {output}" if output else reason
         is_retryable = status != PERMANENT_FAILURE
-        answer = self._session.fail(work.id, work.token, error_text, retryable=is_retryable, **work.patience)
-        self._tell("failed", task=work.id, status=answer["status"], reason=reason)
+        answer = self._session.fail(
+            work.id, work.token, error_text, retryable=is_retryable, **work.retry_options
+        )
+        self._emit("failed", task=work.id, status=answer["status"], reason=reason)
 
     # Heartbeats
 
-    def _rest(self) -> bool:
+    def _sleep_until_due(self) -> bool:
         """Sleep until the next heartbeat is due; return False once the worker has stopped.
 
         A short claim may need a heartbeat sooner than the lease does.
@@ -1392,7 +1410,7 @@ class Worker:
 
         def is_over() -> bool:
             # During shutdown all work is cancelled, but its claims are ours until the goodbye.
-            is_ending = self._everything_stops.is_set()
+            is_ending = self._stop_all.is_set()
             with self._lock:
                 ours = [work for work in self._running if is_ending or not work.cancelled.is_set()]
             # Recompute on every check, because a new lease may have a different interval.
@@ -1403,7 +1421,7 @@ class Worker:
         return not self._has_stopped.is_set()
 
     def _keep_alive(self) -> None:
-        while self._rest():
+        while self._sleep_until_due():
             with self._lock:
                 progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token
@@ -1412,27 +1430,27 @@ class Worker:
                 answer = self._session.heartbeat(progress, retry_s=self._interval_s / 2, timeout_s=timeout_s)
             except AgentError as error:
                 self._handle_error(error, lease_token)
-                if error.code in (STALE, MISSING) and self._claiming_stops.is_set():
+                if error.code in (STALE, MISSING) and self._stop_claiming.is_set():
                     return  # the lease has ended, and the worker is not taking a new one
             else:
-                self._follow(answer["status"], answer["directives"])
+                self._apply_heartbeat(answer["status"], answer["directives"])
 
-    def _follow(self, status: str, directives: list[dict[str, Any]]) -> None:
+    def _apply_heartbeat(self, status: str, directives: list[dict[str, Any]]) -> None:
         """Act on the status and directives in a heartbeat's response.
 
         Pause, drain and resume are read from `status`, which keeps reporting them for as long as they apply.
         """
-        if status in ("paused", "failed") and status != self._stood_down:
-            self._stood_down = status
-            self._tell("paused", status=status, until=f"POST sessions/{self._session.name}/resume")
+        if status in ("paused", "failed") and status != self._suspended_status:
+            self._suspended_status = status
+            self._emit("paused", status=status, until=f"POST sessions/{self._session.name}/resume")
         # A draining session can be paused only after a resume, which may fall between two heartbeats.
         if status == "paused":
             self._is_draining = False
-        if status in ("idle", "busy") and (self._stood_down or self._is_draining):
-            self._stood_down, self._is_draining = "", False
-            self._tell("resumed")
-        if status == "draining" and not (self._is_draining or self._claiming_stops.is_set()):
-            self._tell("draining")
+        if status in ("idle", "busy") and (self._suspended_status or self._is_draining):
+            self._suspended_status, self._is_draining = "", False
+            self._emit("resumed")
+        if status == "draining" and not (self._is_draining or self._stop_claiming.is_set()):
+            self._emit("draining")
             self._is_draining = True
         for directive in directives:
             if directive["kind"] == "cancel_task":
@@ -1445,7 +1463,7 @@ class Worker:
             # Every response repeats the directive until we stop reporting the claim, so act on it once.
             if directive.get("claim_token") in (None, work.token) and not work.cancelled.is_set():
                 if not work.is_reported:
-                    self._tell("cancelled", task=work.id, reason=directive.get("reason", ""))
+                    self._emit("cancelled", task=work.id, reason=directive.get("reason", ""))
                 work.cancelled.set()
 
 
@@ -1471,15 +1489,15 @@ class HeldLock:
 
     def __init__(self, client: Client, key: str, owner: str, ttl_s: float) -> None:
         self._client = client
-        self._path = f"locks/{_in_path(key)}"
+        self._path = f"locks/{_quote_path(key)}"
         self._owner = owner
         self._ttl_s = ttl_s
-        self._last_s = ttl_s / 6  # with less time left than this, the lock counts as lost
-        self._since_asked = Stopwatch()
+        self._lost_below_s = ttl_s / 6  # with less time left than this, the lock counts as lost
+        self._since_request = Stopwatch()
         self._is_gone = False
         self.fencing_token = 0
         self.is_lost = threading.Event()
-        self._is_over = threading.Event()
+        self._released = threading.Event()
 
     def acquire(self, wait_s: float) -> dict[str, Any]:
         """Acquire the lock, queueing for up to `wait_s`.
@@ -1498,7 +1516,7 @@ class HeldLock:
                 if error.code != STALE:
                     raise
                 continue
-            if self._left_s() > self._last_s:
+            if self._left_s() > self._lost_below_s:
                 return held
         raise AgentError(
             STALE, "the lock kept expiring before the server's response arrived; use a longer --ttl"
@@ -1509,7 +1527,7 @@ class HeldLock:
 
         The server's TTL cannot have started before our request was first sent.
         """
-        return 0.0 if self._is_gone else self._ttl_s - self._since_asked.elapsed_s()
+        return 0.0 if self._is_gone else self._ttl_s - self._since_request.elapsed_s()
 
     def _due_in_s(self) -> float:
         """Return the time until the next renewal, which is due after a third of the TTL."""
@@ -1523,12 +1541,12 @@ class HeldLock:
         """
         self.fencing_token = 0
         while True:
-            self._since_asked = Stopwatch()
-            turn_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
+            self._since_request = Stopwatch()
+            poll_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
             answer: list[dict[str, Any] | Exception] = []
-            call = threading.Thread(target=self._ask, args=(turn_s, answer), daemon=True)
+            call = threading.Thread(target=self._request_lock, args=(poll_s, answer), daemon=True)
             call.start()
-            call.join(turn_s - LOCK_OVERLAP_S if turn_s == LONG_POLL_S else None)
+            call.join(poll_s - LOCK_OVERLAP_S if poll_s == LONG_POLL_S else None)
             if not answer:
                 continue
             if isinstance(answer[0], dict):
@@ -1538,9 +1556,9 @@ class HeldLock:
             if not is_taken or time.monotonic() >= until:
                 raise answer[0]
 
-    def _ask(self, turn_s: float, answer: list[dict[str, Any] | Exception]) -> None:
-        body = {"owner_id": self._owner, "ttl_s": self._ttl_s, "wait_s": turn_s}
-        path, timeout_s = f"{self._path}/acquire", turn_s + CALL_TIMEOUT_S
+    def _request_lock(self, poll_s: float, answer: list[dict[str, Any] | Exception]) -> None:
+        body = {"owner_id": self._owner, "ttl_s": self._ttl_s, "wait_s": poll_s}
+        path, timeout_s = f"{self._path}/acquire", poll_s + CALL_TIMEOUT_S
         try:
             answer.append(
                 self._client("POST", path, body, timeout_s=timeout_s, stop=lambda: self.fencing_token > 0)
@@ -1550,11 +1568,11 @@ class HeldLock:
 
     def keep(self) -> None:
         """Start renewing the lock in the background."""
-        threading.Thread(target=self._keep, daemon=True).start()
+        threading.Thread(target=self._renew_loop, daemon=True).start()
 
     def is_given_up(self) -> bool:
         """Return whether the lock counts as lost, judging by the clock even if a renewal is still hanging."""
-        if self._left_s() < self._last_s:
+        if self._left_s() < self._lost_below_s:
             self.is_lost.set()
         return self.is_lost.is_set()
 
@@ -1564,59 +1582,61 @@ class HeldLock:
 
     def release(self) -> None:
         """Release the lock, or leave it to expire if that fails. Set `is_lost` if it was already lost."""
-        self._is_over.set()
+        self._released.set()
         has_run_out = self._left_s() <= 0
         try:
-            self._client("POST", f"{self._path}/release", self._proof(), retry_s=5.0)
+            self._client("POST", f"{self._path}/release", self._holder_fields(), retry_s=5.0)
         except AgentError as error:
             # A lock that expired only while the release was being retried was not lost: the command had
             # already ended.
             if has_run_out or (error.code == STALE and self._left_s() > 0):
                 self.is_lost.set()
 
-    def _proof(self) -> dict[str, Any]:
+    def _holder_fields(self) -> dict[str, Any]:
         return {"owner_id": self._owner, "fencing_token": self.fencing_token}
 
-    def _renew(self, **more: Any) -> dict[str, Any]:
-        since_asked = Stopwatch()
-        held = self._client("POST", f"{self._path}/renew", {**self._proof(), "ttl_s": self._ttl_s}, **more)
-        self._since_asked = since_asked
+    def _renew(self, **kwargs: Any) -> dict[str, Any]:
+        since_request = Stopwatch()
+        held = self._client(
+            "POST", f"{self._path}/renew", {**self._holder_fields(), "ttl_s": self._ttl_s}, **kwargs
+        )
+        self._since_request = since_request
         return held
 
-    def _keep(self) -> None:
+    def _renew_loop(self) -> None:
         """Renew the lock when due. Retry until a sixth of the TTL is left, then count it as lost."""
-        while self._rest():
+        while self._sleep_until_due():
             try:
                 self._renew(
-                    retry_s=self._left_s() - self._last_s,
-                    timeout_s=self._last_s,
-                    stop=lambda: self._is_over.is_set() or self._left_s() <= 0,
+                    retry_s=self._left_s() - self._lost_below_s,
+                    timeout_s=self._lost_below_s,
+                    stop=lambda: self._released.is_set() or self._left_s() <= 0,
                 )
             except AgentError as error:
                 if error.code == UNEXPECTED:
                     continue  # a 500 or a gateway's page says nothing about the lock, which is still ours
-                if not self._is_over.is_set():
+                if not self._released.is_set():
                     self._is_gone = error.code == STALE
                     self.is_lost.set()
                 return
 
-    def _rest(self) -> bool:
+    def _sleep_until_due(self) -> bool:
         """Sleep until a renewal is due, counting time spent suspended; return False once released."""
-        _sleep(self._due_in_s(), lambda: self._is_over.is_set() or self._due_in_s() <= 0)
-        return not self._is_over.is_set()
+        _sleep(self._due_in_s(), lambda: self._released.is_set() or self._due_in_s() <= 0)
+        return not self._released.is_set()
 
 
 def run_locked(
-    client: Client, watchdog: Watchdog, arguments: argparse.Namespace, tell: Callable[..., None]
+    client: Client, watchdog: Watchdog, arguments: argparse.Namespace, emit: Callable[..., None]
 ) -> int:
     """Run a command under a lock and return its exit status. Raises AgentError if the lock was lost."""
     lock = HeldLock(client, arguments.lock_key, arguments.owner, arguments.ttl)
     lock.acquire(arguments.wait)
     lock.keep()
-    tell("acquired", lock=arguments.lock_key, fencing_token=lock.fencing_token)
+    emit("acquired", lock=arguments.lock_key, fencing_token=lock.fencing_token)
     environment = {"GAIA_LOCK_KEY": arguments.lock_key, "GAIA_FENCING_TOKEN": str(lock.fencing_token)}
     signals: list[int] = []
-    note_signals(signals)
+    record_signals(signals)
     try:
         child = Child(arguments.command, environment, None, watchdog)
     except OSError as error:
@@ -1639,10 +1659,10 @@ def run_locked(
 # Keeping a lease for another process ---------------------------------------------------------------------
 
 
-def live_with(session: Session, pid: int) -> None:
+def heartbeat_while_running(session: Session, pid: int) -> None:
     """Renew the lease, but not the claims, until process `pid` exits; then end the session."""
-    with session.memory.kept_alive():
-        interval_s = session.memory.read().get("heartbeat_interval_s", 10.0)
+    with session.state_file.kept_alive():
+        interval_s = session.state_file.read().get("heartbeat_interval_s", 10.0)
         # With the usual timeout, one heartbeat on a dead connection would outlast the lease.
         timeout_s = max(interval_s, HEARTBEAT_TIMEOUT_MIN_S)
         beat_at = time.monotonic()
@@ -1668,8 +1688,8 @@ def is_running(pid: int) -> bool:
 
 # Hooks ---------------------------------------------------------------------------------------------------
 
-AFTER_A_TOOL = ("PostToolUse", "PostToolUseFailure")
-HOOK_EVENTS = ("SessionStart", *AFTER_A_TOOL, "Stop", "SessionEnd")
+POST_TOOL_EVENTS = ("PostToolUse", "PostToolUseFailure")
+HOOK_EVENTS = ("SessionStart", *POST_TOOL_EVENTS, "Stop", "SessionEnd")
 
 
 def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]:
@@ -1694,7 +1714,7 @@ def _session_option_words(arguments: argparse.Namespace) -> str:
     given = vars(arguments)
     names = ("provider", "tier", "lesson", "metadata", "time_windows", "max_concurrent")
     pairs = [(name.replace("_", "-"), str(given[name])) for name in names if given[name]]
-    pairs += [("capability", one) for one in arguments.capability]
+    pairs += [("capability", capability) for capability in arguments.capability]
     return "".join(f" --{name} {shlex.quote(value)}" for name, value in pairs)
 
 
@@ -1704,58 +1724,58 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     SessionStart registers, a tool use renews the lease and claims (throttled by `quiet_until`), Stop
     completes the claimed tasks, and SessionEnd ends the session.
     """
-    kept = session.memory.read()
-    claims = kept.get("claims", {})
+    state = session.state_file.read()
+    claims = state.get("claims", {})
     if event == "SessionStart":
         _register_conversation(session, arguments)
         keep_alive(session, arguments)
         # A resumed conversation loses its claims if its lease has expired.
-        still_held = session.memory.read().get("claims", {})
+        still_held = session.state_file.read().get("claims", {})
         return [task_id for task_id in claims if task_id not in still_held]
     if event == "SessionEnd" and session.has_lease:
         session.goodbye()
     elif event == "SessionEnd":
-        session.memory.forget()
+        session.state_file.forget()
     elif event == "Stop":
         for task_id, token in claims.items():
             _complete(session, task_id, token)
-    elif event in AFTER_A_TOOL and time.time() >= kept.get("quiet_until", 0):
-        session.memory.change(quiet_until=time.time() + HOOK_PAUSE_S)
-        over = _renew_claims(session, claims, arguments)
+    elif event in POST_TOOL_EVENTS and time.time() >= state.get("quiet_until", 0):
+        session.state_file.change(quiet_until=time.time() + HOOK_PAUSE_S)
+        ended = _renew_claims(session, claims, arguments)
         keep_alive(session, arguments)
-        session.memory.change(quiet_until=time.time() + kept.get("heartbeat_interval_s", 10) / 2)
-        return over
+        session.state_file.change(quiet_until=time.time() + state.get("heartbeat_interval_s", 10) / 2)
+        return ended
     return []
 
 
 def _register_conversation(session: Session, arguments: argparse.Namespace) -> None:
     """Register, and store the options for a later `register` by the assistant, which lacks them."""
     options = session_options(arguments)
-    session.memory.change(hook_options=options)
+    session.state_file.change(hook_options=options)
     session.register(options)
 
 
-def is_pause(given: dict[str, Any]) -> bool:
+def will_resume(hook_input: dict[str, Any]) -> bool:
     """Return whether the assistant will resume after this Stop, for background work or a wake-up."""
-    wakes_up = any(not cron.get("recurring") for cron in given.get("session_crons") or ())
-    return wakes_up or bool(given.get("background_tasks"))
+    wakes_up = any(not cron.get("recurring") for cron in hook_input.get("session_crons") or ())
+    return wakes_up or bool(hook_input.get("background_tasks"))
 
 
-def to_be_told(memory: Memory, over: list[str], *, is_subagent: bool) -> list[str]:
-    """Return the tasks to report as lost after a tool call, given the newly ended claims in `over`.
+def ended_claims_to_report(state_file: StateFile, ended: list[str], *, is_subagent: bool) -> list[str]:
+    """Return the tasks to report as lost after a tool call, given the newly ended claims in `ended`.
 
     Only the caller of the tool sees the hook's output. So what a subagent is told is also saved for the main
     assistant's next tool call, unless the task has been claimed again by then.
     """
-    kept = memory.read()
-    untold = kept.get("untold", [])
+    state = state_file.read()
+    untold = state.get("untold", [])
     if is_subagent:
-        if over:
-            memory.change(untold=untold + over)
-        return over
+        if ended:
+            state_file.change(untold=untold + ended)
+        return ended
     if untold:
-        memory.change(untold=[])
-    return [task_id for task_id in untold if task_id not in kept.get("claims", {})] + over
+        state_file.change(untold=[])
+    return [task_id for task_id in untold if task_id not in state.get("claims", {})] + ended
 
 
 def conversation_of(session_id: str) -> str:
@@ -1772,7 +1792,7 @@ def conversation_name(conversation: str, given: str) -> str:
     return given if given and not is_inherited else f"{default_name()}/{conversation}"
 
 
-def tell_commands(conversation: str, name: str) -> None:
+def export_session_name(conversation: str, name: str) -> None:
     """Export the session name to Claude Code's commands, through the file it names at SessionStart."""
     variables = os.environ.get("CLAUDE_ENV_FILE")
     if variables:
@@ -1787,7 +1807,7 @@ def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
     No hook runs while the assistant is thinking or a tool is working, and either can outlast a lease.
     """
     try:
-        with session.memory.kept_alive():
+        with session.state_file.kept_alive():
             pass
     except AgentError:
         return  # another process is already renewing it
@@ -1797,7 +1817,7 @@ def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
             **os.environ,
             "GAIA_URL": arguments.url,
             "GAIA_KEY": arguments.key,
-            **speaking_for(session.name),
+            **session_environment(session.name),
         },
         stdin=subprocess.DEVNULL,
         stdout=subprocess.DEVNULL,
@@ -1817,10 +1837,12 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
         _register_conversation(session, arguments)  # the lease has expired, or there never was one
         return list(claims)
     cancelled = {
-        one["task_id"] for one in directives if one["kind"] == "cancel_task" and not session.is_overtaken(one)
+        directive["task_id"]
+        for directive in directives
+        if directive["kind"] == "cancel_task" and not session.is_superseded(directive)
     }
     for task_id in cancelled:
-        session.memory.forget_claim(task_id)
+        session.state_file.forget_claim(task_id)
     return [task_id for task_id in claims if task_id in cancelled]
 
 
@@ -2313,7 +2335,7 @@ class Printer:
         """Print one line of a protocol, unchanged."""
         self._write(sys.stdout, text)
 
-    def tell(self, event: str, **fields: object) -> None:
+    def emit(self, event: str, **fields: object) -> None:
         """Print an event of `run` or `lock`: as a JSON line with --json, otherwise as a diagnostic."""
         if self._as_json:
             self._write(sys.stdout, json.dumps({"event": event, **fields}))
@@ -2322,18 +2344,18 @@ class Printer:
 
     def remark(self, event: str, **fields: object) -> None:
         """Print a diagnostic, such as a retry, on standard error."""
-        told = " ".join(f"{name}={value}" for name, value in fields.items())
-        self._write(sys.stderr, f"gaia-agent: {event} {told}".rstrip())
+        details = " ".join(f"{name}={value}" for name, value in fields.items())
+        self._write(sys.stderr, f"gaia-agent: {event} {details}".rstrip())
 
     def error(self, error: AgentError) -> None:
         """Print the error that ended a command."""
         if self._as_json:
             self._write(sys.stdout, json.dumps(error.as_json()))
         else:
-            told = str(error)
+            message = str(error)
             if error.slug == "lease-expired":
-                told += " Its tasks return to the queue. Run `gaia-agent register` to get a new lease."
-            self._write(sys.stderr, f"gaia-agent: {told}")
+                message += " Its tasks return to the queue. Run `gaia-agent register` to get a new lease."
+            self._write(sys.stderr, f"gaia-agent: {message}")
 
     def _write(self, stream: Any, line: str) -> None:
         with self._lock, contextlib.suppress(OSError):  # a broken pipe, a full disk or a closed terminal
@@ -2355,7 +2377,7 @@ def default_name() -> str:
     return re.sub(r"[^A-Za-z0-9._:/-]", "-", socket.gethostname())[:200] or "agent"
 
 
-def speaking_for(session_name: str) -> dict[str, str]:
+def session_environment(session_name: str) -> dict[str, str]:
     """Return the variables that make a child process use this session, even if Codex started its parent."""
     return {"GAIA_SESSION": session_name, "CODEX_SESSION_ID": ""}
 
@@ -2368,7 +2390,7 @@ def lock_owner_of(session_name: str) -> str:
     return inherited if inherited and made_for == session_name else session_name
 
 
-def own_name(given: str) -> str:
+def session_name_of(given: str) -> str:
     """Return the session name for this invocation.
 
     Codex's hooks cannot set variables, so under Codex the name is derived from CODEX_SESSION_ID, which it
@@ -2390,16 +2412,16 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
     for option in ("name", "owner"):
         if getattr(arguments, option, None) == "":  # usually an unset shell variable
             raise AgentError(USAGE, f"--{option} is empty: give a value, or leave the option out")
-    name = own_name(arguments.name or "")
+    name = session_name_of(arguments.name or "")
     client = Client(arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark)
     if arguments.verb == "mcp":
         return perform_mcp(client, printer)
-    session = Session(client, Memory(state_folder(), client.url, name), name)
+    session = Session(client, StateFile(state_folder(), client.url, name), name)
     if arguments.verb == "run":
         if not arguments.command:
             raise AgentError(USAGE, "give the command to run after --")
-        with session.memory.kept_alive(), contextlib.closing(Watchdog()) as watchdog:
-            return Worker(session, watchdog, arguments, printer.tell).run()
+        with session.state_file.kept_alive(), contextlib.closing(Watchdog()) as watchdog:
+            return Worker(session, watchdog, arguments, printer.emit).run()
     if arguments.verb == "lock":
         return perform_lock(client, name, arguments, printer)
     return PERFORM[arguments.verb](session, arguments, printer)
@@ -2407,7 +2429,7 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
 
 def perform_register(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """Run `register`. Without session options, reuse those stored by the conversation's hooks."""
-    hook_options = None if _session_option_words(arguments) else session.memory.read().get("hook_options")
+    hook_options = None if _session_option_words(arguments) else session.state_file.read().get("hook_options")
     granted = session.register(hook_options or session_options(arguments))
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
     return DONE
@@ -2417,11 +2439,11 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
     """Run `claim`, splitting a long wait into several long polls."""
     # Fail now if the state file is not writable, rather than after claiming a task that nobody would learn
     # about.
-    session.memory.change()
+    session.state_file.change()
     until = time.monotonic() + arguments.wait
     while True:
         wait_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
-        since_asked = Stopwatch()
+        since_request = Stopwatch()
         answer = session.claim(arguments.max, wait_s, arguments.task_type)
         if answer["tasks"] or time.monotonic() >= until:
             break
@@ -2430,21 +2452,21 @@ def perform_claim(session: Session, arguments: argparse.Namespace, printer: Prin
     try:
         for task in answer["tasks"]:
             session.fetch_data(task)
-        held = [task for task in answer["tasks"] if session.still_holds(task, since_asked.elapsed_s())]
+        held = [task for task in answer["tasks"] if session.still_holds(task, since_request.elapsed_s())]
     except AgentError:
         for task in answer["tasks"]:  # they are never printed, so no hook may renew or complete them
-            session.memory.forget_claim(task["id"])
+            session.state_file.forget_claim(task["id"])
         raise
     if answer["tasks"] and not held:
         raise AgentError(STALE, "the claim had ended by the time the server's response arrived; claim again")
     answer["tasks"] = held
     lines = [
-        f"{task['id']} {task['task_type']} token={task['claim_token']} {legible(task['task_data'])}"
+        f"{task['id']} {task['task_type']} token={task['claim_token']} {readable_json(task['task_data'])}"
         for task in answer["tasks"]
     ]
     printer.answer(answer, "\n".join(lines) or f"nothing: {answer.get('reason', '')}")
     if answer.get("reason") == "failed":
-        printer.remark(WAY_BACK)
+        printer.remark(FAILED_SESSION_ADVICE)
     return DONE if answer["tasks"] else NOTHING
 
 
@@ -2469,13 +2491,18 @@ def perform_fail(session: Session, arguments: argparse.Namespace, printer: Print
 def perform_heartbeat(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """Run `heartbeat`: once, or with --while until a process exits."""
     if arguments.while_pid and session.has_lease:  # without a lease, the heartbeat below raises the error
-        live_with(session, arguments.while_pid)
+        heartbeat_while_running(session, arguments.while_pid)
         return DONE
     progress = [_progress(session, text) for text in arguments.progress]
     answer = session.heartbeat(progress)
-    answer["directives"] = [one for one in answer["directives"] if not session.is_overtaken(one)]
-    told = [" ".join([one["kind"], str(one.get("task_id", ""))]).strip() for one in answer["directives"]]
-    printer.answer(answer, "\n".join([f"{session.name}: {answer['status']}", *told]))
+    answer["directives"] = [
+        directive for directive in answer["directives"] if not session.is_superseded(directive)
+    ]
+    directive_lines = [
+        " ".join([directive["kind"], str(directive.get("task_id", ""))]).strip()
+        for directive in answer["directives"]
+    ]
+    printer.answer(answer, "\n".join([f"{session.name}: {answer['status']}", *directive_lines]))
     return DONE
 
 
@@ -2489,7 +2516,7 @@ def _progress(session: Session, text: str) -> dict[str, Any]:
 
 def perform_status(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """Run `status`."""
-    found = session.client("GET", f"sessions/{_in_path(session.name)}")
+    found = session.client("GET", f"sessions/{_quote_path(session.name)}")
     words = (
         f"{session.name}: {found['status']}, {found['health_status']}, "
         f"{found['current_task_count']} of {found['max_concurrent_tasks']} tasks"
@@ -2500,12 +2527,12 @@ def perform_status(session: Session, arguments: argparse.Namespace, printer: Pri
 
 def perform_goodbye(session: Session, arguments: argparse.Namespace, printer: Printer) -> int:
     """Run `goodbye`. The conversation may continue, so keep its hooks' options for the next `register`."""
-    hook_options = session.memory.read().get("hook_options")
+    hook_options = session.state_file.read().get("hook_options")
     try:
         answer = session.goodbye()
     finally:
         if hook_options:
-            session.memory.change(hook_options=hook_options)
+            session.state_file.change(hook_options=hook_options)
     printer.answer(answer, f"{session.name}: offline")
     return DONE
 
@@ -2522,7 +2549,7 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
         # Use a unique owner, so that two commands of the same session exclude each other.
         arguments.owner = arguments.owner or f"{name}/{os.getpid()}-{uuid.uuid4().hex[:8]}"
         with contextlib.closing(Watchdog()) as watchdog:
-            return run_locked(client, watchdog, arguments, printer.tell)
+            return run_locked(client, watchdog, arguments, printer.emit)
     if len(arguments.words) != 2 or arguments.words[0] not in ("acquire", "renew", "release"):
         raise AgentError(USAGE, "expected `lock acquire|renew|release KEY` or `lock KEY -- CMD`")
     action, key = arguments.words
@@ -2535,7 +2562,7 @@ def perform_lock(client: Client, name: str, arguments: argparse.Namespace, print
         body = {"owner_id": owner, "fencing_token": arguments.token}
         if action == "renew" and arguments.ttl is not None:
             body["ttl_s"] = arguments.ttl
-        answer = client("POST", f"locks/{_in_path(key)}/{action}", body)
+        answer = client("POST", f"locks/{_quote_path(key)}/{action}", body)
     state = "released" if action == "release" else "held"
     printer.answer(answer, f"{key}: {state}, token {answer.get('fencing_token', arguments.token)}")
     return DONE
@@ -2556,8 +2583,8 @@ def exit_when_stdout_closes() -> None:
     """Exit as soon as standard output has no reader, so that no task is claimed for a killed assistant."""
     output = select.poll()
     output.register(sys.stdout, 0)  # poll reports a closed pipe even with an empty event mask
-    ((_, told),) = output.poll()
-    if told & (select.POLLERR | select.POLLHUP):
+    ((_, events),) = output.poll()
+    if events & (select.POLLERR | select.POLLHUP):
         os._exit(DONE)
 
 
@@ -2581,30 +2608,32 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         return DONE  # the missing URL was already reported at SessionStart
     answer: dict[str, Any] = {}
     try:
-        given = {} if sys.stdin.isatty() else _json_object(sys.stdin.buffer.read())
-        if arguments.event == "Stop" and is_pause(given):
+        hook_input = {} if sys.stdin.isatty() else _json_object(sys.stdin.buffer.read())
+        if arguments.event == "Stop" and will_resume(hook_input):
             return DONE
-        conversation = conversation_of(str(given.get("session_id", ""))) or "hook"
+        conversation = conversation_of(str(hook_input.get("session_id", ""))) or "hook"
         name = conversation_name(conversation, arguments.name or "")
-        tell_commands(conversation, name)
+        export_session_name(conversation, name)
         client = Client(
             arguments.url,
             arguments.key,
-            retry_s=min(HOOK_PATIENCE_S, arguments.retry_s),
+            retry_s=min(HOOK_TIMEOUT_S, arguments.retry_s),
             log=printer.remark,
-            timeout_s=HOOK_PATIENCE_S,
+            timeout_s=HOOK_TIMEOUT_S,
         )
-        session = Session(client, Memory(state_folder(), client.url, name), name)
-        over = on_hook(session, arguments.event, arguments)
-        if arguments.event in AFTER_A_TOOL:
-            over = to_be_told(session.memory, over, is_subagent="agent_id" in given)
-        if over:
-            news = [f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in over]
-            output = {"hookEventName": arguments.event, "additionalContext": "\n".join(news)}
+        session = Session(client, StateFile(state_folder(), client.url, name), name)
+        ended = on_hook(session, arguments.event, arguments)
+        if arguments.event in POST_TOOL_EVENTS:
+            ended = ended_claims_to_report(session.state_file, ended, is_subagent="agent_id" in hook_input)
+        if ended:
+            notices = [
+                f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in ended
+            ]
+            output = {"hookEventName": arguments.event, "additionalContext": "\n".join(notices)}
             answer = {"hookSpecificOutput": output}
     except (AgentError, OSError) as error:
         printer.remark("hook_failed", hook=arguments.event, reason=str(error))
-        if arguments.event not in AFTER_A_TOOL:  # these hooks run too often to show a message each time
+        if arguments.event not in POST_TOOL_EVENTS:  # these hooks run too often to show a message each time
             answer = {"systemMessage": f"GAIA: {error}"}
     if answer:
         printer.answer(answer, json.dumps(answer))

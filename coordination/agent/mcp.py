@@ -60,7 +60,7 @@ Keep the lease_token and each claim_token: later calls need them to prove that t
 Before you change something that other agents may also change, such as a file, call acquire_lock. Call release_lock when you are done.
 """
 
-WAY_BACK = (
+FAILED_SESSION_ADVICE = (
     "Your session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. Waiting will not "
     "help. Tell your user. Only when they tell you to continue, call leave, and then register_session without a lease_token."
 )
@@ -69,7 +69,7 @@ WAY_BACK = (
 The model must ask its user before it registers again, because failing the session is what keeps a broken
 agent from draining the queue.
 """
-NO_DATA = "If a task's task_data is null, the server could not read it just now. Do not start that task until get_task returns its data."
+MISSING_DATA_ADVICE = "If a task's task_data is null, the server could not read it just now. Do not start that task until get_task returns its data."
 
 SessionName = Annotated[
     str,
@@ -106,11 +106,11 @@ Both hints default to true if omitted.
 DELEGATES = ToolAnnotations(destructive_hint=False, open_world_hint=True)
 """Hints for `add_task`. It is open-world: other agents carry out the task, with their own rights."""
 
-TASK = (
+TASK_FIELDS = (
     *("id", "idempotency_key", "task_type", "status", "priority", "claimed_by"),
     *("progress", "progress_note", "created_at"),
 )
-SESSION = (
+SESSION_FIELDS = (
     *("session_name", "provider", "status", "health_status", "capabilities"),
     *("current_task_count", "last_heartbeat"),
 )
@@ -140,29 +140,29 @@ async def answer(request: HotRequest) -> HotResponse:
     """Handle one MCP request. Raises the problem payload-too-large."""
     check_values(request.body)
     _caller.set(request)
-    here = await _running_here()
+    running = await _running_in_this_loop()
     message = _message_of(request.body)
     conversation = request.headers.get(MCP_SESSION_ID_HEADER) or secrets.token_urlsafe()
     if message.method == "notifications/cancelled":
         await push.publish_cancellation(_call_name(request, conversation, message.params.request_id))
     call = _call_name(request, conversation, message.id)
     with anyio.CancelScope() as scope:
-        here.calls[call] = scope
+        running.calls[call] = scope
         try:
             status, headers, body = await _exchange(
-                here.manager.handle_request, "POST", request.path, request.headers, request.body
+                running.manager.handle_request, "POST", request.path, request.headers, request.body
             )
         finally:
-            here.calls.pop(call, None)
+            running.calls.pop(call, None)
     if scope.cancelled_caught:
         error = {"code": REQUEST_CANCELLED, "message": "The request was cancelled by the client."}
         return HotResponse(200, {"jsonrpc": "2.0", "id": message.id, "error": error})
     if status == 400 and headers.get("content-type") == "application/json":
-        body = _with_its_reason(body, request.body)
-    named = {name.title(): value for name, value in headers.items() if name != "content-length"}
+        body = _with_parse_error_detail(body, request.body)
+    response_headers = {name.title(): value for name, value in headers.items() if name != "content-length"}
     if message.method == "initialize":
-        named[MCP_SESSION_ID_HEADER.title()] = conversation
-    return HotResponse(status, body, named)
+        response_headers[MCP_SESSION_ID_HEADER.title()] = conversation
+    return HotResponse(status, body, response_headers)
 
 
 def _message_of(body: bytes) -> Message:
@@ -173,19 +173,19 @@ def _message_of(body: bytes) -> Message:
         return Message()
 
 
-def _with_its_reason(refusal: bytes, asked: bytes) -> bytes:
-    """Replace the SDK's bare "Parse error" in `refusal` with what is wrong with the request body `asked`.
+def _with_parse_error_detail(refusal: bytes, request_body: bytes) -> bytes:
+    """Replace the SDK's bare "Parse error" in `refusal` with what is wrong with the request body `request_body`.
 
     Without the reason, such as a string cut in the middle of an emoji, a model would send the same text
     again.
     """
-    told = json.loads(refusal)
-    if told["error"]["code"] == PARSE_ERROR:
+    response = json.loads(refusal)
+    if response["error"]["code"] == PARSE_ERROR:
         try:
-            decode_json(asked)
+            decode_json(request_body)
         except Problem as problem:
-            told["error"]["message"] = problem.detail
-    return json.dumps(told).encode()
+            response["error"]["message"] = problem.detail
+    return json.dumps(response).encode()
 
 
 def _call_name(request: HotRequest, conversation: str, request_id: int | str | None) -> str:
@@ -217,13 +217,13 @@ async def register_session(
     The session expires 15 minutes after your last call to register_session, claim_tasks or report_progress.
     Its tasks then return to the queue and its locks are released.
     """
-    wish = {
+    body = {
         "session_name": session_name,
         "provider": provider,
         "tier": "worker",
         "capabilities": capabilities,
     }
-    return await _call("POST", "sessions", wish | {"lease_ttl_s": LEASE_TTL_S, "lease_token": lease_token})
+    return await _call("POST", "sessions", body | {"lease_ttl_s": LEASE_TTL_S, "lease_token": lease_token})
 
 
 async def claim_tasks(
@@ -248,23 +248,29 @@ async def claim_tasks(
     claim no more) or cancel_task (stop working on that task).
     """
     lease = {"lease_token": lease_token}
-    heard = await _call("POST", f"sessions/{session_name}/heartbeat", lease)
-    wish = {"session_name": session_name, "max": max, "wait_s": wait_s, "task_types": task_types}
+    heartbeat = await _call("POST", f"sessions/{session_name}/heartbeat", lease)
+    body = {"session_name": session_name, "max": max, "wait_s": wait_s, "task_types": task_types}
     try:
-        claimed = await _call("POST", "tasks/claim", wish | lease)
+        claimed = await _call("POST", "tasks/claim", body | lease)
     except ToolError as refusal:
-        if not heard["directives"]:
+        if not heartbeat["directives"]:
             raise
         # Some directives are delivered only once, and the heartbeat above has consumed them.
-        raise ToolError(f"{refusal}\nFollow these directives: {json.dumps(heard['directives'])}") from refusal
+        raise ToolError(
+            f"{refusal}\nFollow these directives: {json.dumps(heartbeat['directives'])}"
+        ) from refusal
     # An expired claim puts its task at the front of the queue, so this call may have claimed it again. Drop
     # the `cancel_task` for the old claim, or the model would be told both to take the task and to drop it.
     taken = {task["id"] for task in claimed["tasks"]}
-    told = [one for one in heard["directives"] if one["kind"] != "cancel_task" or one["task_id"] not in taken]
-    advice = {"advice": WAY_BACK} if claimed.get("reason") == "failed" else {}
+    directives = [
+        directive
+        for directive in heartbeat["directives"]
+        if directive["kind"] != "cancel_task" or directive["task_id"] not in taken
+    ]
+    advice = {"advice": FAILED_SESSION_ADVICE} if claimed.get("reason") == "failed" else {}
     if any(task["task_data"] is None for task in claimed["tasks"]):
-        advice = {"advice": NO_DATA}
-    return claimed | {"directives": told} | advice
+        advice = {"advice": MISSING_DATA_ADVICE}
+    return claimed | {"directives": directives} | advice
 
 
 async def report_progress(
@@ -281,17 +287,17 @@ async def report_progress(
     claim no more) or cancel_task (stop working on that task).
     """
     progress = {"task_id": str(task_id), "claim_token": claim_token, "percent": percent, "note": note}
-    heard = await _call(
+    heartbeat = await _call(
         "POST", f"sessions/{session_name}/heartbeat", {"lease_token": lease_token, "progress": [progress]}
     )
     # If an earlier claim on this task expired while `claim_tasks` was waiting, its `cancel_task` arrives only
     # now, and would make the model drop a task that it holds.
-    told = [
-        one
-        for one in heard["directives"]
-        if one.get("task_id") != str(task_id) or one["claim_token"] >= claim_token
+    directives = [
+        directive
+        for directive in heartbeat["directives"]
+        if directive.get("task_id") != str(task_id) or directive["claim_token"] >= claim_token
     ]
-    return heard | {"directives": told}
+    return heartbeat | {"directives": directives}
 
 
 async def complete_task(
@@ -310,8 +316,8 @@ async def fail_task(
     retryable: Annotated[bool, Field(description="Whether another attempt could succeed.")] = True,  # noqa: FBT002
 ) -> Answer:
     """Report a task that you claimed as failed. It is retried if it is retryable and has retries left."""
-    wish = {"claim_token": claim_token, "error_message": error_message, "retryable": retryable}
-    return await _call("POST", f"tasks/{task_id}/fail", wish)
+    body = {"claim_token": claim_token, "error_message": error_message, "retryable": retryable}
+    return await _call("POST", f"tasks/{task_id}/fail", body)
 
 
 async def leave(session_name: SessionName, lease_token: LeaseToken) -> Answer:
@@ -353,11 +359,11 @@ async def add_task(
     ] = None,
 ) -> Answer:
     """Add a task to the queue. Any agent may claim it, unless you require capabilities or name a session."""
-    wish = {"idempotency_key": idempotency_key, "task_type": task_type, "task_data": task_data}
+    body = {"idempotency_key": idempotency_key, "task_type": task_type, "task_data": task_data}
     order = {"priority": priority, "depends_on": depends_on, "lesson_id": lesson_id}
-    whom = {"required_capabilities": required_capabilities, "target_session": target_session}
-    added = await _call("POST", "tasks", wish | order | whom)
-    return _in_brief(added, TASK)
+    eligibility = {"required_capabilities": required_capabilities, "target_session": target_session}
+    added = await _call("POST", "tasks", body | order | eligibility)
+    return _select_fields(added, TASK_FIELDS)
 
 
 async def find_tasks(
@@ -371,7 +377,7 @@ async def find_tasks(
 ) -> Answer:
     """List tasks, newest first, without their data and results. Use get_task for those."""
     query = {"status": status, "task_type": task_type, "claimed_by": claimed_by, "limit": limit}
-    return _page_in_brief(await _call("GET", "tasks", query=query | {"brief": "true"}), TASK)
+    return _brief_page(await _call("GET", "tasks", query=query | {"brief": "true"}), TASK_FIELDS)
 
 
 async def get_task(task_id: TaskId) -> Answer:
@@ -382,7 +388,7 @@ async def get_task(task_id: TaskId) -> Answer:
 async def find_sessions(limit: Annotated[int, Field(ge=1, le=100)] = 20) -> Answer:
     """List agents' sessions, most recently updated first, with status, health, capabilities and task count."""
     query = {"limit": limit, "ordering": "-updated_at"}
-    return _page_in_brief(await _call("GET", "sessions", query=query), SESSION)
+    return _brief_page(await _call("GET", "sessions", query=query), SESSION_FIELDS)
 
 
 async def acquire_lock(
@@ -428,14 +434,14 @@ WORKING: tuple[_Tool, ...] = (
 READING: tuple[_Tool, ...] = (find_tasks, get_task, find_sessions)
 
 
-def _page_in_brief(page: Answer, fields: tuple[str, ...]) -> Answer:
+def _brief_page(page: Answer, fields: tuple[str, ...]) -> Answer:
     return {
-        "results": [_in_brief(row, fields) for row in page["results"]],
+        "results": [_select_fields(row, fields) for row in page["results"]],
         "has_more": page["next"] is not None,
     }
 
 
-def _in_brief(row: Answer, fields: tuple[str, ...]) -> Answer:
+def _select_fields(row: Answer, fields: tuple[str, ...]) -> Answer:
     return {name: row[name] for name in fields}
 
 
@@ -453,7 +459,7 @@ async def _call(
         if not name.startswith(PROTOCOL_HEADER_PREFIXES)
     }
     given = {name: value for name, value in (query or {}).items() if value is not None}
-    status, _, answered = await _exchange(
+    status, _, response_body = await _exchange(
         request.site,
         method,
         f"/api/v1/{path}",
@@ -461,19 +467,19 @@ async def _call(
         b"" if body is None else json.dumps(body).encode(),
         urlencode(given),
     )
-    told = json.loads(answered) if answered else {}
+    response = json.loads(response_body) if response_body else {}
     if status >= 300:
-        raise ToolError(_reason(told) if told else f"HTTP {status}")
-    return told
+        raise ToolError(_reason(response) if response else f"HTTP {status}")
+    return response
 
 
 def _reason(problem: Mapping[str, Any]) -> str:
     """Summarise an API problem in one line that a model can act on."""
-    wrong = "; ".join(
+    field_errors = "; ".join(
         f"{'.'.join(map(str, error['loc'][1:]))}: {error['msg']}".removeprefix(": ")
         for error in problem.get("errors", ())
     )
-    return f"{problem['type']}: {wrong or problem['detail']}"
+    return f"{problem['type']}: {field_errors or problem['detail']}"
 
 
 async def _exchange(
@@ -493,27 +499,29 @@ async def _exchange(
         "query_string": query.encode(),
         "headers": [(name.encode("latin-1"), value.encode("latin-1")) for name, value in sent.items()],
     }
-    is_asked = False
-    status, answered = 500, {}
+    is_body_sent = False
+    status, response_headers = 500, {}
     parts: list[bytes] = []
 
     async def receive() -> dict[str, Any]:
-        nonlocal is_asked
-        if is_asked:
+        nonlocal is_body_sent
+        if is_body_sent:
             await asyncio.Future()  # never disconnects; if the real client does, this call is cancelled
-        is_asked = True
+        is_body_sent = True
         return {"type": "http.request", "body": body, "more_body": False}
 
     async def send(message: dict[str, Any]) -> None:
-        nonlocal status, answered
+        nonlocal status, response_headers
         if message["type"] == "http.response.start":
             status = message["status"]
-            answered = {name.decode("latin-1"): value.decode("latin-1") for name, value in message["headers"]}
+            response_headers = {
+                name.decode("latin-1"): value.decode("latin-1") for name, value in message["headers"]
+            }
         else:
             parts.append(message.get("body", b""))
 
     await application(scope, receive, send)
-    return status, answered, b"".join(parts)
+    return status, response_headers, b"".join(parts)
 
 
 # ---------------------------------------------------------------- the SDK
@@ -535,7 +543,7 @@ class _Running:
 _running: WeakKeyDictionary[asyncio.AbstractEventLoop, _Running] = WeakKeyDictionary()
 
 
-async def _running_here() -> _Running:
+async def _running_in_this_loop() -> _Running:
     """Return the MCP state of the running event loop, starting it on first use."""
     loop = asyncio.get_running_loop()
     if loop not in _running:

@@ -134,8 +134,8 @@ class Affinities(CoordinationEndpoint):
     )
     def get(self, request: Request) -> Response:
         """Return a page of affinities."""
-        known = access.affinities(self.caller).select_related("session")
-        return self.one_page(known, AffinityFilter, ORDERINGS, AffinitySerializer)
+        queryset = access.affinities(self.caller).select_related("session")
+        return self.one_page(queryset, AffinityFilter, ORDERINGS, AffinitySerializer)
 
     @describes(
         tag=TAG,
@@ -155,28 +155,28 @@ class Affinities(CoordinationEndpoint):
     def post(self, request: Request) -> Response:
         """Create or replace an affinity."""
         self.only()
-        wish = self.body(NewAffinitySerializer)
-        if wish.get("lesson_id"):
-            check_lesson(wish["lesson_id"])
-        shown = {
+        body = self.body(NewAffinitySerializer)
+        if body.get("lesson_id"):
+            check_lesson(body["lesson_id"])
+        values = {
             "lesson_id": None,
             "time_window_start": None,
             "time_window_end": None,
             "affinity_score": 1.0,
-        } | wish
+        } | body
         new_id, revision = services.set_affinity(
-            wish["session_name"],
-            shown["lesson_id"],
-            shown["affinity_score"],
+            body["session_name"],
+            values["lesson_id"],
+            values["affinity_score"],
             by=self.by,
-            time_window_start=shown["time_window_start"],
-            time_window_end=shown["time_window_end"],
+            time_window_start=values["time_window_start"],
+            time_window_end=values["time_window_end"],
         )
         # If this pair was set a moment ago, the affinity keeps that earlier id. Only the row has it.
-        kept_id = self.as_written(
-            revision, lambda: selectors.affinity_id(wish["session_name"], shown["lesson_id"])
+        kept_id = self.read_after_write(
+            revision, lambda: selectors.affinity_id(body["session_name"], values["lesson_id"])
         )
-        return self.answer({"id": kept_id or new_id, **shown}, revision=revision, status=201)
+        return self.answer({"id": kept_id or new_id, **values}, revision=revision, status=201)
 
 
 class Affinity(CoordinationEndpoint):
@@ -221,8 +221,8 @@ class Affinity(CoordinationEndpoint):
         self.only()
         change = self.body(ChangedAffinitySerializer)
         revision = services.update_affinity(affinity_id, change, by=self.by)
-        shown = self.as_written(revision, lambda: selectors.affinity(affinity_id))
-        return self.answer(AffinitySerializer(shown).data | change, revision=revision)
+        affinity = self.read_after_write(revision, lambda: selectors.affinity(affinity_id))
+        return self.answer(AffinitySerializer(affinity).data | change, revision=revision)
 
     @describes(
         tag=TAG,

@@ -161,10 +161,10 @@ class Members(CoordinationEndpoint):
     def post(self, request: Request) -> Response:
         """Add a member and return the cluster's status."""
         self.only()
-        wish = self.body(NewMemberSerializer)
-        was_there = any(member.id == wish["id"] for member in services.cluster_status().members)
-        seen = services.add_member(wish["id"], wish["address"])
-        return _cluster(self, 200 if was_there else 201, seen)
+        body = self.body(NewMemberSerializer)
+        was_member = any(member.id == body["id"] for member in services.cluster_status().members)
+        cluster = services.add_member(body["id"], body["address"])
+        return _cluster(self, 200 if was_member else 201, cluster)
 
 
 class Member(CoordinationEndpoint):
@@ -221,34 +221,36 @@ class Transfer(CoordinationEndpoint):
     def post(self, request: Request) -> Response:
         """Transfer leadership and return the cluster's status."""
         self.only()
-        wish = self.body(TransferSerializer)
-        seen = services.cluster_status()
-        node_id = wish.get("node_id") or _best_follower(seen)
-        if node_id == seen.leader:
+        body = self.body(TransferSerializer)
+        cluster = services.cluster_status()
+        node_id = body.get("node_id") or _best_follower(cluster)
+        if node_id == cluster.leader:
             return _cluster(self, 200)
         services.transfer_leadership(node_id)
         return _cluster(self, 200, services.status_after_change())
 
 
 def _cluster(
-    endpoint: CoordinationEndpoint, status: int, seen: services.ClusterStatus | None = None
+    endpoint: CoordinationEndpoint, status: int, cluster: services.ClusterStatus | None = None
 ) -> Response:
-    seen = seen or services.cluster_status()
-    answer = endpoint.answer(ClusterSerializer(asdict(seen)).data, revision=seen.revision, status=status)
-    if seen.stale:
+    cluster = cluster or services.cluster_status()
+    answer = endpoint.answer(
+        ClusterSerializer(asdict(cluster)).data, revision=cluster.revision, status=status
+    )
+    if cluster.stale:
         answer.headers[STALE_HEADER] = "true"
     return answer
 
 
-def _best_follower(seen: services.ClusterStatus) -> str:
+def _best_follower(cluster: services.ClusterStatus) -> str:
     """Return the id of the most up-to-date follower, preferring reachable ones.
 
     Reachability comes first because in an idle cluster a follower that is down also has the whole log.
     """
     followers = [
         member
-        for member in seen.members
-        if member.id != seen.leader and member.role not in ("learner", "joining")
+        for member in cluster.members
+        if member.id != cluster.leader and member.role not in ("learner", "joining")
     ]
     if not followers:
         raise Problem("conflict", "There is no other voting member to transfer leadership to.")

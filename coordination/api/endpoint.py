@@ -52,16 +52,16 @@ class CoordinationEndpoint(Endpoint):
         projection does not catch up in time.
         """
         query = self.request.query_params
-        least = whole_number(query, "min_index") or 0
+        min_index = whole_number(query, "min_index") or 0
         consistency = query.get("consistency", "replica")
         if consistency not in ("replica", "linearizable"):
             raise invalid(("query", "consistency"), "Must be replica or linearizable.")
         if consistency == "linearizable":
-            least = max(least, selectors.linearizable_revision())
-        if not least:
+            min_index = max(min_index, selectors.linearizable_revision())
+        if not min_index:
             return selectors.projected_revision()
         try:
-            return selectors.wait_until_projected(least, MIN_INDEX_WAIT_S)
+            return selectors.wait_until_projected(min_index, MIN_INDEX_WAIT_S)
         except NotAvailable as error:
             raise Problem("overloaded", f"The read timed out: {error.detail}. Try again shortly.") from error
 
@@ -78,19 +78,19 @@ class CoordinationEndpoint(Endpoint):
 
     def one_page(
         self,
-        known: QuerySet[Any],
+        queryset: QuerySet[Any],
         filterset: type[FilterSet],
         orderings: Sequence[str],
         serializer: type[serializers.ModelSerializer],
         large: Sequence[str] = (),
     ) -> Response:
-        """Return the page of `known` that the query string selects. For `large`, see `pagination.page`."""
-        rows = filtered(filterset, self.request.query_params, known, extra=READ_PARAMETERS)
+        """Return the page of `queryset` that the query string selects. For `large`, see `pagination.page`."""
+        rows = filtered(filterset, self.request.query_params, queryset, extra=READ_PARAMETERS)
         revision = self.read_index()
         found = page(self.request, rows, orderings=orderings, large=large)
         return self.answer(found.as_json(serializer(found.rows, many=True).data), revision=revision)
 
-    def as_written(self, revision: int, read: Callable[[], Row]) -> Row:
+    def read_after_write(self, revision: int, read: Callable[[], Row]) -> Row:
         """Wait briefly for the projection to reach `revision`, then return `read()` even if it has not."""
         with suppress(NotAvailable):  # The write has succeeded, so a lagging projection must not fail it.
             selectors.wait_until_projected(revision, selectors.WRITE_SHOWN_S)
@@ -100,37 +100,37 @@ class CoordinationEndpoint(Endpoint):
         self, items: list[Any], serializer: type[serializers.Serializer], loc: tuple[str, ...] = ("body",)
     ) -> tuple[dict[int, Any], dict[int, dict[str, Any]]]:
         """Validate each item of the batch at `loc`. Return the valid items and the errors, by position."""
-        good: dict[int, Any] = {}
-        bad: dict[int, dict[str, Any]] = {}
-        for place, one in enumerate(items):
-            if not isinstance(one, Mapping):
-                bad[place] = item(invalid((*loc, place), "Must be a JSON object."))
+        valid: dict[int, Any] = {}
+        errors: dict[int, dict[str, Any]] = {}
+        for index, entry in enumerate(items):
+            if not isinstance(entry, Mapping):
+                errors[index] = item(invalid((*loc, index), "Must be a JSON object."))
                 continue
             try:
-                good[place] = shared_serializer(serializer).run_validation(one)
+                valid[index] = shared_serializer(serializer).run_validation(entry)
             except serializers.ValidationError as error:
-                bad[place] = item(validation(list(field_errors(error.detail, (*loc, place)))))
-        return good, bad
+                errors[index] = item(validation(list(field_errors(error.detail, (*loc, index)))))
+        return valid, errors
 
 
 class Step(CoordinationEndpoint):
-    """A POST action on a resource whose name may contain slashes. `thing` is the resource's own view."""
+    """A POST action on a resource whose name may contain slashes. `resource_view` is the resource's own view."""
 
-    thing: ClassVar[type[CoordinationEndpoint]]
+    resource_view: ClassVar[type[CoordinationEndpoint]]
 
     def http_method_not_allowed(self, request: Request, *args: Any, **kwargs: Any) -> HttpResponseBase:
         """Pass other methods to the resource's view, treating the action as part of its name.
 
         For example, `GET locks/app/release` reads the lock `app/release`.
         """
-        if {"HEAD": "GET"}.get(request.method, request.method) not in self.thing.scopes:
+        if {"HEAD": "GET"}.get(request.method, request.method) not in self.resource_view.scopes:
             return super().http_method_not_allowed(request, *args, **kwargs)
         ((part, name),) = kwargs.items()
         end = request.path.rstrip("/").rpartition("/")[2]
-        return self.thing.as_view()(request._request, **{part: f"{name}/{end}"})  # noqa: SLF001  DRF has no other name
+        return self.resource_view.as_view()(request._request, **{part: f"{name}/{end}"})  # noqa: SLF001  DRF has no other name
 
 
 def in_order(*parts: Mapping[int, dict[str, Any]]) -> list[dict[str, Any]]:
     """Merge results that are keyed by position into one list, in the order of the batch."""
-    merged = {place: one for part in parts for place, one in part.items()}
-    return [merged[place] for place in sorted(merged)]
+    merged = {index: result for part in parts for index, result in part.items()}
+    return [merged[index] for index in sorted(merged)]

@@ -150,9 +150,9 @@ class EventBatch(msgspec.Struct, frozen=True):
             )
         return self._formatted[form, is_whole]
 
-    def _parts(self, one: _EncodedEvent, *, is_whole: bool) -> dict[bytes, int | bytes]:
-        event = one.whole if is_whole else one.public
-        return {b"cursor": max(one.cursor, self.after), b"kind": one.kind, b"event": event}
+    def _parts(self, encoded: _EncodedEvent, *, is_whole: bool) -> dict[bytes, int | bytes]:
+        event = encoded.whole if is_whole else encoded.public
+        return {b"cursor": max(encoded.cursor, self.after), b"kind": encoded.kind, b"event": event}
 
 
 def _read_batch(after: int) -> EventBatch:
@@ -167,17 +167,19 @@ def _read_batch(after: int) -> EventBatch:
     return EventBatch(after, encoded, has_more)
 
 
-def _after_each(indexes: Sequence[int]) -> list[EventBatch]:
+def _batches_after(indexes: Sequence[int]) -> list[EventBatch]:
     found: dict[int, EventBatch] = {}
-    read = None
+    batch = None
     for index in sorted(set(indexes)):
-        if read is None or (read.has_more and index >= read.cursor):
-            read = _read_batch(index)
-        found[index] = EventBatch(index, [one for one in read.events if one.index > index], read.has_more)
+        if batch is None or (batch.has_more and index >= batch.cursor):
+            batch = _read_batch(index)
+        found[index] = EventBatch(
+            index, [event for event in batch.events if event.index > index], batch.has_more
+        )
     return [found[index] for index in indexes]
 
 
-batch_after = Batcher(_after_each)
+batch_after = Batcher(_batches_after)
 """An async function that returns the `EventBatch` after an index.
 
 Concurrent listeners less than a page apart share one query, and have the same cursor from then on.
@@ -233,12 +235,12 @@ class Events(CoordinationEndpoint):
         revision = self.read_index()
         if EVENT_STREAM in request.headers.get("Accept", ""):
             secret = bearer(request.headers.get("Authorization", ""))
-            who = partial(principal_now, secret, request.session.session_key)
-            return self._stream(self._resume_at(after), revision, who)
+            authenticate = partial(principal_now, secret, request.session.session_key)
+            return self._stream(self._resume_at(after), revision, authenticate)
         found, has_more = events_after(after or 0, limit)
         last = found[-1].raft_index if found else (after or 0)
         body = {
-            "next": _address(request, last, limit) if has_more else None,
+            "next": _next_page_url(request, last, limit) if has_more else None,
             "previous": None,
             "results": shown(found, self.caller),
             "last_index": last,
@@ -255,22 +257,22 @@ class Events(CoordinationEndpoint):
         return after
 
     def _stream(
-        self, after: int | None, revision: int, who: Callable[[], Awaitable[Principal]]
+        self, after: int | None, revision: int, authenticate: Callable[[], Awaitable[Principal]]
     ) -> StreamingHttpResponse:
         begin = revision if after is None else after
         return StreamingHttpResponse(
-            _messages(begin, who, self.request.scope["ending"], is_known=after is not None),
+            _messages(begin, authenticate, self.request.scope["ending"], is_known=after is not None),
             content_type=f"{EVENT_STREAM}; charset=utf-8",
             headers={"Cache-Control": "no-store", "X-Accel-Buffering": "no"},
         )
 
 
-def _address(request: Request, last: int, limit: int) -> str:
+def _next_page_url(request: Request, last: int, limit: int) -> str:
     return request.build_absolute_uri(f"{request.path}?after_index={last}&limit={limit}")
 
 
 async def _messages(
-    after: int, who: Callable[[], Awaitable[Principal]], ending: asyncio.Event, *, is_known: bool
+    after: int, authenticate: Callable[[], Awaitable[Principal]], ending: asyncio.Event, *, is_known: bool
 ) -> AsyncIterator[bytes]:
     """Yield server-sent events, read from the database. Hints only reduce the delay.
 
@@ -283,11 +285,11 @@ async def _messages(
     yield b": connected\n\n"
     if not is_known:  # Send a bare id, so that a client cut off before its first event can resume from here.
         yield f"id: {after}\n\n".encode()
-    said_s = loop.time()
+    last_sent_s = loop.time()
     async with push.hints() as hint:
         while loop.time() < ends_s and not ending.is_set():
             try:
-                if (requester := await _listener(who)) is None:
+                if (requester := await _listener(authenticate)) is None:
                     return
                 batch = await batch_after(after)
             except DatabaseError as error:
@@ -295,18 +297,18 @@ async def _messages(
                 return
             if batch.events:
                 yield b"".join(batch.to(requester, SERVER_SENT))
-                after, said_s = batch.cursor, loop.time()
-            elif loop.time() - said_s > COMMENT_EVERY_S:
+                after, last_sent_s = batch.cursor, loop.time()
+            elif loop.time() - last_sent_s > COMMENT_EVERY_S:
                 yield b": still here\n\n"
-                said_s = loop.time()
+                last_sent_s = loop.time()
             if not batch.has_more:
                 await hint()
 
 
-async def _listener(who: Callable[[], Awaitable[Principal]]) -> Principal | None:
+async def _listener(authenticate: Callable[[], Awaitable[Principal]]) -> Principal | None:
     """Authenticate again. Return the caller, or None if its key or login no longer allows reading events."""
     try:
-        requester = await who()
+        requester = await authenticate()
     except Problem:
         return None
     return requester if access.may_use(requester) else None

@@ -215,8 +215,8 @@ class TimeWindowSerializer(StrictSerializer):
             start_ms=unix_ms(start),
             end_ms=end_unix_ms(end),
             days=sum(1 << DAYS.index(day) for day in set(attrs.get("days", ()))),
-            from_minute=_minute(attrs.get("from_time", "00:00")),
-            to_minute=_minute(attrs.get("to_time", "24:00")),
+            from_minute=_parse_minute(attrs.get("from_time", "00:00")),
+            to_minute=_parse_minute(attrs.get("to_time", "24:00")),
         )
         if window.from_minute >= window.to_minute:
             raise serializers.ValidationError(
@@ -231,22 +231,22 @@ class TimeWindowSerializer(StrictSerializer):
         if isinstance(window, TimeWindow):
             window = {name: getattr(window, name) for name in window.__struct_fields__}
         return {
-            "start": _moment(window["start_ms"]),
-            "end": _moment(window["end_ms"]),
+            "start": _datetime_of(window["start_ms"]),
+            "end": _datetime_of(window["end_ms"]),
             "days": [day for bit, day in enumerate(DAYS) if window["days"] & 1 << bit],
-            "from_time": _clock(window["from_minute"]),
-            "to_time": _clock(window["to_minute"]),
+            "from_time": _format_minute(window["from_minute"]),
+            "to_time": _format_minute(window["to_minute"]),
         }
 
 
-def _moment(moment_ms: int) -> datetime | None:
+def _datetime_of(moment_ms: int) -> datetime | None:
     return datetime.fromtimestamp(moment_ms / 1000, UTC) if moment_ms else None
 
 
-def _minute(text: str) -> int:
+def _parse_minute(text: str) -> int:
     hours, minutes = text.split(":")
     return int(hours) * 60 + int(minutes)
 
 
-def _clock(minute: int) -> str:
+def _format_minute(minute: int) -> str:
     return "24:00" if minute == MINUTES_A_DAY else time(minute // 60, minute % 60).strftime("%H:%M")

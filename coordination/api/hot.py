@@ -138,7 +138,7 @@ _named_heartbeat = decoder_of(NamedHeartbeat)
 _heartbeats = decoder_of(Heartbeats)
 
 
-def _translated(handler: Handler) -> Handler:
+def _translate_errors(handler: Handler) -> Handler:
     """Wrap `handler` to reject query parameters and convert coordination errors to problems."""
 
     @functools.wraps(handler)
@@ -158,152 +158,157 @@ async def _answer(body: Any, revision: int, status: int = 200) -> HotResponse:
     return HotResponse(status, body, {INDEX_HEADER: str(index)})
 
 
-@_translated
+@_translate_errors
 async def register(request: HotRequest) -> HotResponse:
     """Handle `POST sessions`."""
-    wish = request.validated(sessions.NewSessionSerializer)
-    if wish.get("lesson_id") and not await selectors.is_lesson(wish["lesson_id"]):
+    body = request.validated(sessions.NewSessionSerializer)
+    if body.get("lesson_id") and not await selectors.is_lesson(body["lesson_id"]):
         raise sessions.no_such_lesson(("body", "lesson_id"))
     grant = await services.register_session_async(
-        sessions.new_session(wish, request.principal), by=_caller(request)
+        sessions.new_session(body, request.principal), by=_caller(request)
     )
-    return await _answer(sessions.granted(wish, grant), grant.revision, 201)
+    return await _answer(sessions.granted(body, grant), grant.revision, 201)
 
 
-@_translated
+@_translate_errors
 async def enqueue(request: HotRequest) -> HotResponse:
     """Handle `POST tasks`."""
-    wish = request.validated(tasks.NewTaskSerializer)
+    body = request.validated(tasks.NewTaskSerializer)
     try:
-        done = await services.enqueue_async(tasks.new_task(wish), by=_caller(request))
+        done = await services.enqueue_async(tasks.new_task(body), by=_caller(request))
     except NotFound as error:
         raise tasks.missing(error, ("body",)) from error
-    shown = shared_serializer(tasks.TaskSerializer).to_representation(done.task)
-    return await _answer(shown, done.revision, 201 if done.is_new else 200)
+    data = shared_serializer(tasks.TaskSerializer).to_representation(done.task)
+    return await _answer(data, done.revision, 201 if done.is_new else 200)
 
 
-@_translated
+@_translate_errors
 async def claim(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/claim`."""
-    wish = _decoded(request, _claim)
+    body = _decoded(request, _claim)
     claimed = await services.claim_async(
-        wish.session_name,
-        wish.lease_token,
-        max_tasks=wish.max,
-        task_types=tuple(wish.task_types),
-        wait_s=wish.wait_s,
+        body.session_name,
+        body.lease_token,
+        max_tasks=body.max,
+        task_types=tuple(body.task_types),
+        wait_s=body.wait_s,
         by=_caller(request),
     )
     return await _answer(tasks.claim_answer(claimed), claimed.revision)
 
 
-@_translated
+@_translate_errors
 async def start(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/start`."""
-    task_id, wish = _task_id(request), request.validated(tasks.TokenSerializer)
-    done = await services.start.from_loop(task_id, **wish, by=_caller(request))
+    task_id, body = _task_id(request), request.validated(tasks.TokenSerializer)
+    done = await services.start.from_loop(task_id, **body, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
-@_translated
+@_translate_errors
 async def renew(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/renew`."""
-    task_id, wish = _task_id(request), request.validated(tasks.RenewTaskSerializer)
-    progress = wish.get("progress") or {}
-    done = await services.renew.from_loop(task_id, wish["claim_token"], **progress, by=_caller(request))
+    task_id, body = _task_id(request), request.validated(tasks.RenewTaskSerializer)
+    progress = body.get("progress") or {}
+    done = await services.renew.from_loop(task_id, body["claim_token"], **progress, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
-@_translated
+@_translate_errors
 async def fail(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/fail`."""
-    task_id, wish = _task_id(request), request.validated(tasks.FailSerializer)
-    done = await services.fail.from_loop(task_id, **wish, by=_caller(request))
+    task_id, body = _task_id(request), request.validated(tasks.FailSerializer)
+    done = await services.fail.from_loop(task_id, **body, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
-@_translated
+@_translate_errors
 async def complete(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/complete`."""
-    task_id, wish = _task_id(request), _decoded(request, _complete)
-    done = await services.complete_async(task_id, wish.claim_token, wish.result, by=_caller(request))
+    task_id, body = _task_id(request), _decoded(request, _complete)
+    done = await services.complete_async(task_id, body.claim_token, body.result, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
 
-@_translated
+@_translate_errors
 async def complete_many(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/complete`."""
     parts = _decoded(request, _completions).completions
-    good, bad = _each(parts, _completion_of, ("body", "completions"))
-    wishes = [services.Completion(one.id, one.claim_token, one.result) for one in good.values()]
+    valid, problems = _decode_batch(parts, _completion_of, ("body", "completions"))
+    completions = [
+        services.Completion(completion.id, completion.claim_token, completion.result)
+        for completion in valid.values()
+    ]
     by = access.caller_of(request.principal)
-    answers = await services.complete_many_async(wishes, by=by) if wishes else []
-    lines = dict(zip(good, tasks.completion_lines(wishes, answers), strict=True))
-    lines |= {place: item(problem) for place, problem in bad.items()}
+    answers = await services.complete_many_async(completions, by=by) if completions else []
+    lines = dict(zip(valid, tasks.completion_lines(completions, answers), strict=True))
+    lines |= {index: item(problem) for index, problem in problems.items()}
     newest = max((getattr(answer, "revision", 0) for answer in answers), default=0)
-    return await _answer([lines[place] for place in sorted(lines)], newest)
+    return await _answer([lines[index] for index in sorted(lines)], newest)
 
 
-@_translated
+@_translate_errors
 async def heartbeat(request: HotRequest) -> HotResponse:
     """Handle `POST sessions/{name}/heartbeat`."""
-    wish = _decoded(request, _heartbeat)
-    beat = _beat(request.path_values["name"], wish)
+    body = _decoded(request, _heartbeat)
+    beat = _service_heartbeat(request.path_values["name"], body)
     (done,) = await services.record_heartbeats_async([beat], by=access.caller_of(request.principal))
     if isinstance(done, CoordinationError):
         raise done
     return await _answer(sessions.heartbeat_answer(done), done.revision)
 
 
-@_translated
+@_translate_errors
 async def heartbeats(request: HotRequest) -> HotResponse:
     """Handle `POST heartbeats`."""
     parts = _decoded(request, _heartbeats).heartbeats
-    good, bad = _each(parts, lambda part: decode(part, _named_heartbeat), ("body", "heartbeats"))
-    beats = [_beat(one.session_name, one) for one in good.values()]
+    valid, problems = _decode_batch(
+        parts, lambda part: decode(part, _named_heartbeat), ("body", "heartbeats")
+    )
+    beats = [_service_heartbeat(one.session_name, one) for one in valid.values()]
     by = access.caller_of(request.principal)
     done = await services.record_heartbeats_async(beats, by=by) if beats else []
     answer = sessions.heartbeats_answer(beats, done)
     answer["rejected"] += [
-        {"session_name": _name_in(parts[place]), "type": problem.slug, "detail": problem.detail}
-        for place, problem in bad.items()
+        {"session_name": _name_in(parts[index]), "type": problem.slug, "detail": problem.detail}
+        for index, problem in problems.items()
     ]
     return await _answer(answer, max((one.revision for one in done), default=0))
 
 
-@_translated
+@_translate_errors
 async def acquire(request: HotRequest) -> HotResponse:
     """Handle `POST locks/{key}/acquire`.
 
     This is a hot route because it may wait, and must leave the lock's queue if its client disconnects.
     """
-    key, wish = _lock_key(request), _decoded(request, _acquire)
+    key, body = _lock_key(request), _decoded(request, _acquire)
     held = await services.acquire_lock_async(
         key,
-        wish.owner_id,
-        ttl_s=wish.ttl_s,
-        wait_s=wish.wait_s,
-        metadata=None if wish.metadata is msgspec.UNSET else wish.metadata,
+        body.owner_id,
+        ttl_s=body.ttl_s,
+        wait_s=body.wait_s,
+        metadata=None if body.metadata is msgspec.UNSET else body.metadata,
         by=_caller(request),
     )
     return await _answer(locks.shown(held), held.revision)
 
 
-@_translated
+@_translate_errors
 async def renew_lock(request: HotRequest) -> HotResponse:
     """Handle `POST locks/{key}/renew`."""
-    key, wish = _lock_key(request), request.validated(locks.RenewLockSerializer)
+    key, body = _lock_key(request), request.validated(locks.RenewLockSerializer)
     held = await services.renew_lock.from_loop(
-        key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, by=_caller(request)
+        key, body["owner_id"], body["fencing_token"], ttl_s=body.get("ttl_s") or 0.0, by=_caller(request)
     )
     return await _answer(locks.shown(held), held.revision)
 
 
-@_translated
+@_translate_errors
 async def release(request: HotRequest) -> HotResponse:
     """Handle `POST locks/{key}/release`."""
-    key, wish = _lock_key(request), request.validated(locks.HolderSerializer)
-    revision = await services.release_lock.from_loop(key, **wish, by=_caller(request))
+    key, body = _lock_key(request), request.validated(locks.HolderSerializer)
+    revision = await services.release_lock.from_loop(key, **body, by=_caller(request))
     return await _answer({"lock_key": key, "released": True}, revision)
 
 
@@ -372,39 +377,39 @@ def _completion_of(part: bytes) -> Completion:
 
     The result's size is checked here, because the service would reject the whole batch for it.
     """
-    one: Completion = decode(part, _completion)
-    if is_too_long(one.result, RESULT_BYTES_MAX):
+    completion: Completion = decode(part, _completion)
+    if is_too_long(completion.result, RESULT_BYTES_MAX):
         raise invalid(("body", "result"), f"Must be at most {RESULT_BYTES_MAX} bytes as JSON.")
-    return one
+    return completion
 
 
-def _each(
+def _decode_batch(
     parts: list[msgspec.Raw], read: Callable[[bytes], Any], loc: tuple[str, ...]
 ) -> tuple[dict[int, Any], dict[int, Problem]]:
     """Decode each item of a batch with `read`. Return the valid items and the problems, by position."""
     check_batch(parts)
-    good: dict[int, Any] = {}
-    bad: dict[int, Problem] = {}
-    for place, part in enumerate(parts):
+    valid: dict[int, Any] = {}
+    problems: dict[int, Problem] = {}
+    for index, part in enumerate(parts):
         try:
-            good[place] = read(bytes(part))
+            valid[index] = read(bytes(part))
         except Problem as problem:
-            errors = [FieldError((*loc, place, *error.loc[1:]), error.msg) for error in problem.errors]
-            bad[place] = validation(errors)
-    return good, bad
+            errors = [FieldError((*loc, index, *error.loc[1:]), error.msg) for error in problem.errors]
+            problems[index] = validation(errors)
+    return valid, problems
 
 
-def _beat(name: str, wish: Heartbeat) -> services.Heartbeat:
+def _service_heartbeat(name: str, body: Heartbeat) -> services.Heartbeat:
     return services.Heartbeat(
         session_name=name,
-        lease_token=wish.lease_token,
-        load=wish.load,
-        status=wish.status,
+        lease_token=body.lease_token,
+        load=body.load,
+        status=body.status,
         progress=tuple(
             services.Progress(
                 step.task_id, step.claim_token, None if step.percent is None else int(step.percent), step.note
             )
-            for step in wish.progress
+            for step in body.progress
         ),
     )
 
@@ -426,8 +431,8 @@ def _task_id(request: HotRequest) -> UUID:
 def _name_in(part: msgspec.Raw) -> str | None:
     """Return the session name in an invalid heartbeat, if any, so that the client can identify it."""
     try:
-        one = any_json(bytes(part))
+        decoded = any_json(bytes(part))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         return None
-    name = one.get("session_name") if isinstance(one, dict) else None
+    name = decoded.get("session_name") if isinstance(decoded, dict) else None
     return name if isinstance(name, str) else None

@@ -196,8 +196,8 @@ class Lessons(CoordinationEndpoint):
     )
     def get(self, request: Request) -> Response:
         """Return a page of lessons."""
-        known = access.lessons(self.caller).select_related("project")
-        return self.one_page(known, LessonFilter, ORDERINGS, LessonSerializer)
+        queryset = access.lessons(self.caller).select_related("project")
+        return self.one_page(queryset, LessonFilter, ORDERINGS, LessonSerializer)
 
     @describes(
         tag=TAG,
@@ -210,8 +210,8 @@ class Lessons(CoordinationEndpoint):
     def post(self, request: Request) -> Response:
         """Create a lesson and return it."""
         self.only()
-        wish = self.body(NewLessonSerializer)
-        lesson = _with_known_project(services.create_lesson, **wish)
+        body = self.body(NewLessonSerializer)
+        lesson = _with_known_project(services.create_lesson, **body)
         return self.answer(LessonSerializer(lesson).data, revision=self.index_of_rows(), status=201)
 
 
@@ -256,10 +256,10 @@ class OneLesson(CoordinationEndpoint):
             if archived is not None:
                 _with_known_project(services.checked_lesson_changes, **change)
                 status, revision = services.archive_lesson(lesson_id, by=self.by, archived=archived)
-            shown = LessonSerializer(_with_known_project(services.update_lesson, lesson_id, **change)).data
+            data = LessonSerializer(_with_known_project(services.update_lesson, lesson_id, **change)).data
         if archived is None:
-            return self.answer(shown, revision=self.index_of_rows())
-        return self.answer(shown | {"status": status}, revision=revision)
+            return self.answer(data, revision=self.index_of_rows())
+        return self.answer(data | {"status": status}, revision=revision)
 
     @describes(
         tag=TAG,

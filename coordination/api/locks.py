@@ -223,7 +223,7 @@ class Lock(CoordinationEndpoint):
 class Acquire(Step):
     """The endpoint that acquires a lock."""
 
-    thing = Lock
+    resource_view = Lock
     scopes = {"POST": AGENTS}
 
     @describes(
@@ -248,13 +248,13 @@ class Acquire(Step):
         """Acquire the lock and return it with its fencing token."""
         self.only()
         check_key(key)
-        wish = self.body(AcquireSerializer)
+        body = self.body(AcquireSerializer)
         held = services.acquire_lock(
             key,
-            wish["owner_id"],
-            ttl_s=wish["ttl_s"],
-            wait_s=wish["wait_s"],
-            metadata=wish.get("metadata"),
+            body["owner_id"],
+            ttl_s=body["ttl_s"],
+            wait_s=body["wait_s"],
+            metadata=body.get("metadata"),
             by=self.by,
         )
         return self.answer(shown(held), revision=held.revision)
@@ -263,7 +263,7 @@ class Acquire(Step):
 class Renew(Step):
     """The endpoint that renews a lock."""
 
-    thing = Lock
+    resource_view = Lock
     scopes = {"POST": AGENTS}
 
     @describes(
@@ -282,9 +282,9 @@ class Renew(Step):
         """Renew the lock and return it with its new expiry."""
         self.only()
         check_key(key)
-        wish = self.body(RenewLockSerializer)
+        body = self.body(RenewLockSerializer)
         held = services.renew_lock(
-            key, wish["owner_id"], wish["fencing_token"], ttl_s=wish.get("ttl_s") or 0.0, by=self.by
+            key, body["owner_id"], body["fencing_token"], ttl_s=body.get("ttl_s") or 0.0, by=self.by
         )
         return self.answer(shown(held), revision=held.revision)
 
@@ -292,7 +292,7 @@ class Renew(Step):
 class Release(Step):
     """The endpoint that releases a lock."""
 
-    thing = Lock
+    resource_view = Lock
     scopes = {"POST": AGENTS}
 
     @describes(
@@ -309,8 +309,8 @@ class Release(Step):
         """Release the lock."""
         self.only()
         check_key(key)
-        wish = self.body(HolderSerializer)
-        revision = services.release_lock(key, wish["owner_id"], wish["fencing_token"], by=self.by)
+        body = self.body(HolderSerializer)
+        revision = services.release_lock(key, body["owner_id"], body["fencing_token"], by=self.by)
         return self.answer({"lock_key": key, "released": True}, revision=revision)
 
 

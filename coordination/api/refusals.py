@@ -13,7 +13,7 @@ INDEX_HEADER = "X-Raft-Index"
 STALE_HEADER = "X-Raft-Stale"
 """The same header that a node sets on its own responses."""
 
-_ABOUT_THE_BODY = {
+_BODY_LOCATIONS = {
     RejectionCode.UNKNOWN_DEPENDENCY: ("body", "depends_on"),
     RejectionCode.DEPENDENCY_CYCLE: ("body", "depends_on"),
     RejectionCode.UNDECODABLE: ("body",),
@@ -54,7 +54,7 @@ def problem_of(error: Exception) -> Exception:
 
 def _rejected(error: RejectedError) -> Problem:
     headers = {INDEX_HEADER: str(error.revision)} if error.revision else {}
-    loc = _ABOUT_THE_BODY.get(RejectionCode(error.code))
+    loc = _BODY_LOCATIONS.get(RejectionCode(error.code))
     if loc is not None:
         errors = [FieldError(loc, error.detail)]
         return Problem("validation-error", error.detail, errors=errors, extra=error.data, headers=headers)

@@ -472,45 +472,47 @@ class Sessions(CoordinationEndpoint):
         items = self.items()
         if items is not None:
             return self._post_many(items)
-        wish = self.body(NewSessionSerializer)
-        check_lesson(wish.get("lesson_id"))
-        grant = services.register_session(new_session(wish, self.caller), by=self.by)
-        return self.answer(granted(wish, grant), revision=grant.revision, status=201)
+        body = self.body(NewSessionSerializer)
+        check_lesson(body.get("lesson_id"))
+        grant = services.register_session(new_session(body, self.caller), by=self.by)
+        return self.answer(granted(body, grant), revision=grant.revision, status=201)
 
     def _post_many(self, items: list[Any]) -> Response:
-        good, bad = self.check_items(items, NewSessionSerializer)
-        lessons = _known_lessons(wish.get("lesson_id") for wish in good.values())
-        for place in [
-            place for place, wish in good.items() if (wish.get("lesson_id") or None) not in {None, *lessons}
+        valid, errors = self.check_items(items, NewSessionSerializer)
+        lessons = _known_lessons(body.get("lesson_id") for body in valid.values())
+        for index in [
+            index for index, body in valid.items() if (body.get("lesson_id") or None) not in {None, *lessons}
         ]:
-            bad[place] = item(no_such_lesson(("body", place, "lesson_id")))
-            del good[place]
+            errors[index] = item(no_such_lesson(("body", index, "lesson_id")))
+            del valid[index]
         answers = (
-            services.register_sessions([new_session(wish, self.caller) for wish in good.values()], by=self.by)
-            if good
+            services.register_sessions(
+                [new_session(body, self.caller) for body in valid.values()], by=self.by
+            )
+            if valid
             else []
         )
         done = {
-            place: item(answer) if isinstance(answer, RejectedError) else item(granted(wish, answer), 201)
-            for (place, wish), answer in zip(good.items(), answers, strict=True)
+            index: item(answer) if isinstance(answer, RejectedError) else item(granted(body, answer), 201)
+            for (index, body), answer in zip(valid.items(), answers, strict=True)
         }
         return self.answer(
-            in_order(done, bad), revision=max((answer.revision for answer in answers), default=0)
+            in_order(done, errors), revision=max((answer.revision for answer in answers), default=0)
         )
 
 
 class OneSession(CoordinationEndpoint):
     """The base class of the views that act on one session."""
 
-    def own_request(self, name: str, serializer: type[serializers.Serializer]) -> dict[str, Any]:
+    def authorized_body(self, name: str, serializer: type[serializers.Serializer]) -> dict[str, Any]:
         """Return the validated body, with a `lease_token` of 0 if it has none.
 
         Raises unless the caller has the session's lease token, owns the session, or is an operator. This is
         only a first check against rows that may lag. The node decides on the token and on ownership.
         """
         self.only()
-        wish = self.body(serializer)
-        lease_token = wish.get("lease_token") or 0
+        body = self.body(serializer)
+        lease_token = body.get("lease_token") or 0
         # A token is the revision that granted it, so the row cannot judge one above the watermark. Read the
         # watermark first, so that the row is at least as new.
         is_projected = lease_token and lease_token <= selectors.projected_revision()
@@ -525,7 +527,7 @@ class OneSession(CoordinationEndpoint):
             raise Problem(
                 "permission-denied", "Use a key of the session's owner, or one with the scope admin."
             )
-        return {**wish, "lease_token": lease_token}
+        return {**body, "lease_token": lease_token}
 
 
 class Session(OneSession):
@@ -570,7 +572,7 @@ class Session(OneSession):
     )
     def patch(self, request: Request, name: str) -> Response:
         """Update the session and return it."""
-        change = self.own_request(name, ChangedSessionSerializer)
+        change = self.authorized_body(name, ChangedSessionSerializer)
         check_lesson(change.get("lesson_id"))
         if "lesson_id" in change:
             change["lesson_id"] = change["lesson_id"] or ""
@@ -578,10 +580,10 @@ class Session(OneSession):
             if listed in change:
                 change[listed] = tuple(change[listed])
         grant = services.update_session(name, by=self.by, **change)
-        session = self.as_written(grant.revision, lambda: selectors.session(name))
-        shown = (
+        session = self.read_after_write(grant.revision, lambda: selectors.session(name))
+        data = (
             SessionSerializer(session).data
-            | _written(change)
+            | _echoed_fields(change)
             | {
                 "status": grant.status,
                 "health_status": grant.health_status,
@@ -590,7 +592,7 @@ class Session(OneSession):
                 "current_task_count": grant.current_task_count,
             }
         )
-        return self.answer(shown, revision=grant.revision)
+        return self.answer(data, revision=grant.revision)
 
     @describes(
         tag=TAG,
@@ -609,9 +611,9 @@ class Session(OneSession):
     )
     def delete(self, request: Request, name: str) -> Response:
         """Deregister the session and report what happened to its tasks."""
-        wish = self.own_request(name, ReasonSerializer)
+        body = self.authorized_body(name, ReasonSerializer)
         released = services.deregister_session(
-            name, by=self.by, lease_token=wish["lease_token"], reason=wish["reason"]
+            name, by=self.by, lease_token=body["lease_token"], reason=body["reason"]
         )
         return self.answer(_released(released, "offline"), revision=released.revision)
 
@@ -619,7 +621,7 @@ class Session(OneSession):
 class Heartbeat(Step):
     """The heartbeat of one session."""
 
-    thing = Session
+    resource_view = Session
     scopes = {"POST": AGENTS}
 
     @describes(
@@ -643,8 +645,8 @@ class Heartbeat(Step):
     def post(self, request: Request, name: str) -> Response:
         """Renew the lease and return any directives."""
         self.only()
-        wish = self.body(HeartbeatSerializer)
-        done = services.record_heartbeat(heartbeat_of(name, wish), by=self.by)
+        body = self.body(HeartbeatSerializer)
+        done = services.record_heartbeat(heartbeat_of(name, body), by=self.by)
         return self.answer(heartbeat_answer(done), revision=done.revision)
 
 
@@ -670,13 +672,13 @@ class Heartbeats(CoordinationEndpoint):
         self.only()
         items = self.body(HeartbeatsSerializer)["heartbeats"]
         check_batch(items)
-        good, bad = self.check_items(items, NamedHeartbeatSerializer, ("body", "heartbeats"))
-        wishes = [heartbeat_of(wish["session_name"], wish) for wish in good.values()]
-        done = services.record_heartbeats(wishes, by=self.by) if wishes else []
-        answer = heartbeats_answer(wishes, done)
+        valid, errors = self.check_items(items, NamedHeartbeatSerializer, ("body", "heartbeats"))
+        heartbeats = [heartbeat_of(body["session_name"], body) for body in valid.values()]
+        done = services.record_heartbeats(heartbeats, by=self.by) if heartbeats else []
+        answer = heartbeats_answer(heartbeats, done)
         answer["rejected"] += [
-            {"session_name": _name_in(items[place]), "type": one["type"], "detail": one["detail"]}
-            for place, one in bad.items()
+            {"session_name": _name_in(items[index]), "type": one["type"], "detail": one["detail"]}
+            for index, one in errors.items()
         ]
         return self.answer(answer, revision=max((one.revision for one in done), default=0))
 
@@ -684,22 +686,22 @@ class Heartbeats(CoordinationEndpoint):
 class _Transition(OneSession, Step):
     """The base class of the views with which an operator or a session's owner changes its status."""
 
-    thing = Session
+    resource_view = Session
     scopes = {"POST": AGENTS}
 
-    def changed(self, name: str, to: str) -> Response:
+    def set_status(self, name: str, to: str) -> Response:
         """Set the session's status to `to` and return the session."""
-        wish = self.own_request(name, ReasonSerializer)
+        body = self.authorized_body(name, ReasonSerializer)
         grant = services.set_session_status(
-            name, to, by=self.by, reason=wish["reason"], lease_token=wish["lease_token"]
+            name, to, by=self.by, reason=body["reason"], lease_token=body["lease_token"]
         )
-        session = self.as_written(grant.revision, lambda: selectors.session(name))
-        shown = SessionSerializer(session).data | {
+        session = self.read_after_write(grant.revision, lambda: selectors.session(name))
+        data = SessionSerializer(session).data | {
             "status": grant.status,
             "health_status": grant.health_status,
             "current_task_count": grant.current_task_count,
         }
-        return self.answer(shown, revision=grant.revision)
+        return self.answer(data, revision=grant.revision)
 
 
 def _describes_transition(verb: str, about: str, *, conflict: str) -> Any:
@@ -727,7 +729,7 @@ class Pause(_Transition):
     )
     def post(self, request: Request, name: str) -> Response:
         """Pause the session and return it."""
-        return self.changed(name, SessionStatus.PAUSED.value)
+        return self.set_status(name, SessionStatus.PAUSED.value)
 
 
 class Resume(_Transition):
@@ -743,7 +745,7 @@ class Resume(_Transition):
     )
     def post(self, request: Request, name: str) -> Response:
         """Resume the session and return it."""
-        return self.changed(name, SessionStatus.IDLE.value)
+        return self.set_status(name, SessionStatus.IDLE.value)
 
 
 class Drain(_Transition):
@@ -759,7 +761,7 @@ class Drain(_Transition):
     )
     def post(self, request: Request, name: str) -> Response:
         """Start draining the session and return it."""
-        return self.changed(name, SessionStatus.DRAINING.value)
+        return self.set_status(name, SessionStatus.DRAINING.value)
 
 
 class Fail(_Transition):
@@ -784,24 +786,24 @@ class Fail(_Transition):
     )
     def post(self, request: Request, name: str) -> Response:
         """Fail the session and report what happened to its tasks."""
-        wish = self.own_request(name, ReasonSerializer)
-        released = services.fail_session(name, wish["reason"], by=self.by, lease_token=wish["lease_token"])
+        body = self.authorized_body(name, ReasonSerializer)
+        released = services.fail_session(name, body["reason"], by=self.by, lease_token=body["lease_token"])
         return self.answer(_released(released, "failed"), revision=released.revision)
 
 
 # --- shared with the hot routes ------------------------------------------------------------------
 
 
-def heartbeat_of(name: str, wish: Mapping[str, Any]) -> services.Heartbeat:
+def heartbeat_of(name: str, body: Mapping[str, Any]) -> services.Heartbeat:
     """Convert a validated body to the service's `Heartbeat`."""
     return services.Heartbeat(
         session_name=name,
-        lease_token=wish["lease_token"],
-        load=wish.get("load"),
-        status=wish.get("status"),
+        lease_token=body["lease_token"],
+        load=body.get("load"),
+        status=body.get("status"),
         progress=tuple(
             services.Progress(step["task_id"], step["claim_token"], step["percent"], step["note"])
-            for step in wish.get("progress", ())
+            for step in body.get("progress", ())
         ),
     )
 
@@ -816,16 +818,16 @@ def heartbeat_answer(done: services.HeartbeatDone) -> dict[str, Any]:
 
 
 def heartbeats_answer(
-    wishes: list[services.Heartbeat], done: list[services.HeartbeatDone | RejectedError]
+    heartbeats: list[services.Heartbeat], done: list[services.HeartbeatDone | RejectedError]
 ) -> dict[str, Any]:
     """Return the response body for a batch of heartbeats."""
     rejected = []
     directives: dict[str, list[dict[str, Any]]] = {}
-    for wish, one in zip(wishes, done, strict=True):
-        if isinstance(one, RejectedError):
-            rejected.append({"session_name": wish.session_name, "type": one.code, "detail": one.detail})
-        elif one.directives:
-            directives.setdefault(wish.session_name, []).extend(one.directives)
+    for body, result in zip(heartbeats, done, strict=True):
+        if isinstance(result, RejectedError):
+            rejected.append({"session_name": body.session_name, "type": result.code, "detail": result.detail})
+        elif result.directives:
+            directives.setdefault(body.session_name, []).extend(result.directives)
     answer = {"accepted": len(done) - len(rejected), "rejected": rejected}
     return answer | {"directives": directives} if directives else answer
 
@@ -846,31 +848,31 @@ def _known_lessons(lesson_ids: Any) -> set[Any]:
     return set(Lesson.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
 
 
-def new_session(wish: Mapping[str, Any], caller: Principal) -> services.NewSession:
+def new_session(body: Mapping[str, Any], caller: Principal) -> services.NewSession:
     """Convert a validated body to the service's `NewSession`."""
     return services.NewSession(
-        session_name=wish["session_name"],
-        tier=wish["tier"],
-        provider=wish["provider"],
-        max_concurrent_tasks=wish["max_concurrent_tasks"],
-        lesson_id=wish.get("lesson_id"),
-        time_windows=tuple(wish.get("time_windows", ())),
-        capabilities=tuple(wish.get("capabilities", ())),
-        metadata=wish.get("metadata", {}),
-        accepts_push=wish["accepts_push"],
+        session_name=body["session_name"],
+        tier=body["tier"],
+        provider=body["provider"],
+        max_concurrent_tasks=body["max_concurrent_tasks"],
+        lesson_id=body.get("lesson_id"),
+        time_windows=tuple(body.get("time_windows", ())),
+        capabilities=tuple(body.get("capabilities", ())),
+        metadata=body.get("metadata", {}),
+        accepts_push=body["accepts_push"],
         user_id=caller.user.pk if caller.user else None,
-        lease_token=wish.get("lease_token") or 0,
-        lease_ttl_s=wish.get("lease_ttl_s"),
+        lease_token=body.get("lease_token") or 0,
+        lease_ttl_s=body.get("lease_ttl_s"),
     )
 
 
-def granted(wish: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, Any]:
+def granted(body: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, Any]:
     """Return the response body for a registration."""
     return {
         "id": grant.id,
         "session_name": grant.session_name,
-        "tier": wish["tier"],
-        "provider": wish["provider"],
+        "tier": body["tier"],
+        "provider": body["provider"],
         "status": grant.status,
         "health_status": grant.health_status,
         "lease_token": grant.lease_token,
@@ -878,25 +880,27 @@ def granted(wish: Mapping[str, Any], grant: services.SessionGrant) -> dict[str, 
         "heartbeat_interval_s": grant.heartbeat_interval_s,
         "current_task_count": grant.current_task_count,
         "max_concurrent_tasks": grant.max_concurrent_tasks,
-        **_written({"lesson_id": None, "time_windows": (), "capabilities": (), "metadata": {}} | dict(wish)),
+        **_echoed_fields(
+            {"lesson_id": None, "time_windows": (), "capabilities": (), "metadata": {}} | dict(body)
+        ),
         "how": grant.how,
     }
 
 
-def _written(wish: Mapping[str, Any]) -> dict[str, Any]:
+def _echoed_fields(body: Mapping[str, Any]) -> dict[str, Any]:
     """Return the request's fields that the response echoes, in their response format."""
-    shown: dict[str, Any] = {}
-    if "lesson_id" in wish:
-        shown["lesson_id"] = wish["lesson_id"] or None
-    if "time_windows" in wish:
-        shown["time_windows"] = list(
-            map(shared_serializer(TimeWindowSerializer).to_representation, wish["time_windows"])
+    data: dict[str, Any] = {}
+    if "lesson_id" in body:
+        data["lesson_id"] = body["lesson_id"] or None
+    if "time_windows" in body:
+        data["time_windows"] = list(
+            map(shared_serializer(TimeWindowSerializer).to_representation, body["time_windows"])
         )
-    if "capabilities" in wish:
-        shown["capabilities"] = list(wish["capabilities"])
-    if "metadata" in wish:
-        shown["metadata"] = wish["metadata"]
-    return shown
+    if "capabilities" in body:
+        data["capabilities"] = list(body["capabilities"])
+    if "metadata" in body:
+        data["metadata"] = body["metadata"]
+    return data
 
 
 def _released(released: services.Released, status: str) -> dict[str, Any]:
@@ -908,6 +912,6 @@ def _released(released: services.Released, status: str) -> dict[str, Any]:
     }
 
 
-def _name_in(one: Any) -> str | None:
-    name = one.get("session_name") if isinstance(one, Mapping) else None
+def _name_in(heartbeat: Any) -> str | None:
+    name = heartbeat.get("session_name") if isinstance(heartbeat, Mapping) else None
     return name if isinstance(name, str) else None

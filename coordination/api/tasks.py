@@ -83,7 +83,7 @@ STALE_CLAIM = (
 _REFERENCES = {"lesson": "lesson_id", "session": "target_session", "task": "depends_on"}
 
 
-def soon_enough(run_after: datetime) -> None:
+def validate_run_after(run_after: datetime) -> None:
     """Reject a `run_after` beyond the longest delay that the state machine accepts."""
     if run_after - datetime.now(UTC) > RUN_AFTER_MAX:
         raise serializers.ValidationError("Must be at most ten years from now.")
@@ -302,7 +302,7 @@ class NewTaskSerializer(StrictSerializer):
         required=False,
         allow_null=True,
         default=None,
-        validators=[soon_enough],
+        validators=[validate_run_after],
         help_text="The task cannot be claimed before this time, which may be up to ten years ahead.",
     )
     max_retries = StrictIntegerField(
@@ -359,7 +359,7 @@ class ChangedTaskSerializer(StrictSerializer):
     )
     run_after = MomentField(
         required=False,
-        validators=[soon_enough],
+        validators=[validate_run_after],
         help_text="The task cannot be claimed before this time. Send a past time to end a delay.",
     )
 
@@ -651,10 +651,10 @@ class Tasks(CoordinationEndpoint):
     )
     def get(self, request: Request) -> Response:
         """Return a page of tasks."""
-        known = access.tasks(self.caller).select_related("claimed_by", "target_session")
+        queryset = access.tasks(self.caller).select_related("claimed_by", "target_session")
         if request.query_params.get("brief") in ("true", "1"):
-            return self.one_page(known.defer(*LARGE), TaskFilter, ORDERINGS, _BriefTaskSerializer)
-        return self.one_page(known, TaskFilter, ORDERINGS, TaskSerializer, large=("task_data", "result"))
+            return self.one_page(queryset.defer(*LARGE), TaskFilter, ORDERINGS, _BriefTaskSerializer)
+        return self.one_page(queryset, TaskFilter, ORDERINGS, TaskSerializer, large=("task_data", "result"))
 
     @describes(
         tag=TAG,
@@ -692,24 +692,24 @@ class Tasks(CoordinationEndpoint):
         items = self.items()
         if items is not None:
             return self._post_many(items)
-        wish = self.body(NewTaskSerializer)
+        body = self.body(NewTaskSerializer)
         try:
-            enqueued = services.enqueue(new_task(wish), by=self.by)
+            enqueued = services.enqueue(new_task(body), by=self.by)
         except NotFound as error:
             raise missing(error, ("body",)) from error
         status = 201 if enqueued.is_new else 200
         return self.answer(TaskSerializer(enqueued.task).data, revision=enqueued.revision, status=status)
 
     def _post_many(self, items: list[Any]) -> Response:
-        good, bad = self.check_items(items, NewTaskSerializer)
+        valid, errors = self.check_items(items, NewTaskSerializer)
         answers = (
-            services.enqueue_many([new_task(wish) for wish in good.values()], by=self.by) if good else []
+            services.enqueue_many([new_task(body) for body in valid.values()], by=self.by) if valid else []
         )
         whole, brief = TaskSerializer(), _BriefTaskSerializer()
         done = {
-            place: _line(place, answer, whole, brief) for place, answer in zip(good, answers, strict=True)
+            index: _line(index, answer, whole, brief) for index, answer in zip(valid, answers, strict=True)
         }
-        return self.answer(in_order(done, bad), revision=_last(answers))
+        return self.answer(in_order(done, errors), revision=_highest_revision(answers))
 
 
 class Task(CoordinationEndpoint):
@@ -730,12 +730,12 @@ class Task(CoordinationEndpoint):
         """Return the task with its attempts. Only operators see the token of a running attempt."""
         self.only("consistency", "min_index")
         revision = self.read_index()
-        shown = TaskWithHistorySerializer(selectors.task(task_id)).data
+        data = TaskWithHistorySerializer(selectors.task(task_id)).data
         if not access.may_operate(self.caller):
-            for attempt in shown["attempts"]:
+            for attempt in data["attempts"]:
                 if attempt["outcome"] == AttemptOutcome.RUNNING:
                     del attempt["claim_token"]
-        return self.answer(shown, revision=revision)
+        return self.answer(data, revision=revision)
 
     @describes(
         tag=TAG,
@@ -823,14 +823,14 @@ class Claim(CoordinationEndpoint):
     def post(self, request: Request) -> Response:
         """Claim tasks and return them with their payloads and tokens."""
         self.only()
-        wish = self.body(ClaimSerializer)
+        body = self.body(ClaimSerializer)
         claimed = services.claim(
-            wish["session_name"],
-            wish["lease_token"],
+            body["session_name"],
+            body["lease_token"],
             by=self.by,
-            max_tasks=wish["max"],
-            task_types=tuple(wish["task_types"]),
-            wait_s=wish["wait_s"],
+            max_tasks=body["max"],
+            task_types=tuple(body["task_types"]),
+            wait_s=body["wait_s"],
         )
         return self.answer(claim_answer(claimed), revision=claimed.revision)
 
@@ -855,8 +855,8 @@ class Start(CoordinationEndpoint):
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
         """Mark the task as in progress and return its state."""
         self.only()
-        wish = self.body(TokenSerializer)
-        done = services.start(task_id, wish["claim_token"], by=self.by)
+        body = self.body(TokenSerializer)
+        done = services.start(task_id, body["claim_token"], by=self.by)
         return self.answer(task_change(done), revision=done.revision)
 
 
@@ -881,11 +881,11 @@ class Renew(CoordinationEndpoint):
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
         """Renew the claim and return the task's state with its new `claim_expires_at`."""
         self.only()
-        wish = self.body(RenewTaskSerializer)
-        progress = wish.get("progress") or {}
+        body = self.body(RenewTaskSerializer)
+        progress = body.get("progress") or {}
         done = services.renew(
             task_id,
-            wish["claim_token"],
+            body["claim_token"],
             by=self.by,
             percent=progress.get("percent"),
             note=progress.get("note", ""),
@@ -913,8 +913,8 @@ class Complete(CoordinationEndpoint):
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
         """Complete the task and return its state."""
         self.only()
-        wish = self.body(CompleteSerializer)
-        done = services.complete(task_id, wish["claim_token"], wish["result"], by=self.by)
+        body = self.body(CompleteSerializer)
+        done = services.complete(task_id, body["claim_token"], body["result"], by=self.by)
         return self.answer(task_change(done), revision=done.revision)
 
 
@@ -942,14 +942,14 @@ class Completions(CoordinationEndpoint):
         self.only()
         items = self.body(CompletionsSerializer)["completions"]
         check_batch(items)
-        good, bad = self.check_items(items, CompletionSerializer, ("body", "completions"))
-        wishes = [
-            services.Completion(wish["id"], wish["claim_token"], wish["result"]) for wish in good.values()
+        valid, errors = self.check_items(items, CompletionSerializer, ("body", "completions"))
+        completions = [
+            services.Completion(body["id"], body["claim_token"], body["result"]) for body in valid.values()
         ]
-        answers = services.complete_many(wishes, by=self.by) if wishes else []
-        lines = completion_lines(wishes, answers)
-        done = dict(zip(good, lines, strict=True))
-        return self.answer(in_order(done, bad), revision=_last(answers))
+        answers = services.complete_many(completions, by=self.by) if completions else []
+        lines = completion_lines(completions, answers)
+        done = dict(zip(valid, lines, strict=True))
+        return self.answer(in_order(done, errors), revision=_highest_revision(answers))
 
 
 class Fail(CoordinationEndpoint):
@@ -975,9 +975,9 @@ class Fail(CoordinationEndpoint):
     def post(self, request: Request, task_id: uuid.UUID) -> Response:
         """Fail the attempt and return the task's `status`, `retry_count` and `run_after`."""
         self.only()
-        wish = self.body(FailSerializer)
+        body = self.body(FailSerializer)
         done = services.fail(
-            task_id, wish["claim_token"], wish["error_message"], by=self.by, retryable=wish["retryable"]
+            task_id, body["claim_token"], body["error_message"], by=self.by, retryable=body["retryable"]
         )
         return self.answer(task_change(done), revision=done.revision)
 
@@ -1068,7 +1068,7 @@ class Explain(CoordinationEndpoint):
         task = selectors.task(task_id)
         live = services.explain_task(task_id)
         if live is None and not task.is_final():  # it may just have finished
-            task = self.as_written(selectors.applied_revision(), lambda: selectors.task(task_id))
+            task = self.read_after_write(selectors.applied_revision(), lambda: selectors.task(task_id))
         return self.answer(_explanation(task, live), revision=self.index_of_rows())
 
 
@@ -1117,32 +1117,32 @@ def task_change(done: services.TaskChange) -> dict[str, Any]:
 
 
 def completion_lines(
-    wishes: list[services.Completion], answers: list[services.TaskChange | CoordinationError]
+    completions: list[services.Completion], answers: list[services.TaskChange | CoordinationError]
 ) -> list[dict[str, Any]]:
     """Return one batch response item for each completion."""
     return [
-        item(answer if isinstance(answer, Exception) else task_change(answer), id=wish.task_id)
-        for wish, answer in zip(wishes, answers, strict=True)
+        item(answer if isinstance(answer, Exception) else task_change(answer), id=completion.task_id)
+        for completion, answer in zip(completions, answers, strict=True)
     ]
 
 
-def new_task(wish: Mapping[str, Any]) -> services.NewTask:
+def new_task(body: Mapping[str, Any]) -> services.NewTask:
     """Convert a validated body to the service's `NewTask`."""
     return services.NewTask(
-        idempotency_key=wish["idempotency_key"],
-        task_type=wish["task_type"],
-        task_data=wish["task_data"],
-        priority=wish["priority"],
-        lesson_id=wish["lesson_id"],
-        target_session=wish["target_session"],
-        required_capabilities=tuple(wish["required_capabilities"]),
-        required_tier=wish["required_tier"] or "",
-        depends_on=tuple(wish["depends_on"]),
-        on_dependency_failure=wish["on_dependency_failure"],
-        run_after=wish["run_after"],
-        max_retries=wish.get("max_retries"),
-        claim_ttl_s=wish["claim_ttl_s"],
-        timeout_s=wish["timeout_s"],
+        idempotency_key=body["idempotency_key"],
+        task_type=body["task_type"],
+        task_data=body["task_data"],
+        priority=body["priority"],
+        lesson_id=body["lesson_id"],
+        target_session=body["target_session"],
+        required_capabilities=tuple(body["required_capabilities"]),
+        required_tier=body["required_tier"] or "",
+        depends_on=tuple(body["depends_on"]),
+        on_dependency_failure=body["on_dependency_failure"],
+        run_after=body["run_after"],
+        max_retries=body.get("max_retries"),
+        claim_ttl_s=body["claim_ttl_s"],
+        timeout_s=body["timeout_s"],
     )
 
 
@@ -1152,16 +1152,16 @@ def missing(error: NotFound, loc: tuple[str | int, ...]) -> Exception:
 
 
 def _line(
-    place: int, answer: services.Enqueued | CoordinationError, whole: TaskSerializer, brief: TaskSerializer
+    index: int, answer: services.Enqueued | CoordinationError, whole: TaskSerializer, brief: TaskSerializer
 ) -> dict[str, Any]:
     if isinstance(answer, NotFound):
-        return item(missing(answer, ("body", place)))
+        return item(missing(answer, ("body", index)))
     if isinstance(answer, CoordinationError):
         return item(answer)
-    shown = brief if answer.task.get_deferred_fields() else whole
-    return item(shown.to_representation(answer.task), 201 if answer.is_new else 200)
+    serializer = brief if answer.task.get_deferred_fields() else whole
+    return item(serializer.to_representation(answer.task), 201 if answer.is_new else 200)
 
 
-def _last(answers: list[Any]) -> int:
+def _highest_revision(answers: list[Any]) -> int:
     """Return the highest revision among a batch's results, or 0."""
     return max((getattr(answer, "revision", 0) for answer in answers), default=0)

@@ -90,10 +90,10 @@ def uuid_or_none(value: str) -> str | None:
     return value if value and is_uuid(value) else None
 
 
-def text(value: str, most: int = 0) -> str:
-    """Return `value` without NULs or lone surrogates, truncated to `most` characters unless that is 0."""
+def text(value: str, max_length: int = 0) -> str:
+    """Return `value` without NULs or lone surrogates, truncated to `max_length` characters unless that is 0."""
     storable = value.encode("utf-8", "replace").decode().replace("\0", "�")
-    return storable[:most] if most else storable
+    return storable[:max_length] if max_length else storable
 
 
 def json_text(value: object) -> str:
@@ -120,7 +120,7 @@ def windows_json(windows: Iterable[TimeWindow]) -> str:
     return json_text([msgspec.structs.asdict(window) for window in windows])
 
 
-def hull(windows: tuple[TimeWindow, ...]) -> Patch:
+def overall_window(windows: tuple[TimeWindow, ...]) -> Patch:
     """Return the span from the earliest start to the latest end. A side is open (None) if any window's is."""
     starts, ends = [w.start_ms for w in windows], [w.end_ms for w in windows]
     return {
@@ -138,7 +138,7 @@ def _user(value: str) -> int | None:
     return int(value) if value.isdecimal() and len(value) < 18 else None
 
 
-def _count(value: int) -> int:
+def _clamped_count(value: int) -> int:
     return max(0, min(value, _INT_MAX))
 
 
@@ -168,7 +168,7 @@ def fold(recorded: Recorded, changes: Changes) -> None:
     event names.
     """
     event = recorded.event
-    _FOLD.get(type(event), _nothing)(changes, event, recorded)
+    _FOLD.get(type(event), _ignore)(changes, event, recorded)
     if event.audited:
         changes.history.append(history_of(recorded))
 
@@ -186,11 +186,11 @@ def history_of(recorded: Recorded) -> Patch:
     }
 
 
-def _wall(recorded: Recorded, logical_ms: int) -> int:
+def _wall_clock_ms(recorded: Recorded, logical_ms: int) -> int:
     return recorded.stamp_ms + logical_ms - recorded.clock_ms
 
 
-def _nothing(changes: Changes, event: Any, recorded: Recorded) -> None:
+def _ignore(changes: Changes, event: Any, recorded: Recorded) -> None:
     """Ignore an event that changes no row."""
 
 
@@ -205,10 +205,10 @@ def _registered(changes: Changes, event: e.SessionRegistered, recorded: Recorded
         status=event.status.value,
         health_status=event.health.value,
         last_heartbeat=recorded.stamp_ms,
-        consecutive_failures=_count(event.consecutive_failures),
+        consecutive_failures=_clamped_count(event.consecutive_failures),
         lease_token=event.lease_token,
-        lease_expires_at=_wall(recorded, event.lease_expires_ms),
-        **_described(event),
+        lease_expires_at=_wall_clock_ms(recorded, event.lease_expires_ms),
+        **_session_settings(event),
     )
 
 
@@ -216,22 +216,22 @@ def _session_id(session_id: str) -> str:
     return uuid_or_none(session_id) or str(uuid5(_ROW_IDS, session_id))
 
 
-def _described(described: "e.SessionRegistered | e.SessionUpdated | Session") -> Patch:
+def _session_settings(source: "e.SessionRegistered | e.SessionUpdated | Session") -> Patch:
     return {
-        "max_concurrent_tasks": _count(described.max_concurrent_tasks),
-        "lesson_id": uuid_or_none(described.lesson_id),
-        "capabilities": json_text(list(described.capabilities)),
-        "time_windows": windows_json(described.time_windows),
-        "metadata": json_of(described.metadata),
-        "accepts_push": described.accepts_push,
-        **hull(described.time_windows),
+        "max_concurrent_tasks": _clamped_count(source.max_concurrent_tasks),
+        "lesson_id": uuid_or_none(source.lesson_id),
+        "capabilities": json_text(list(source.capabilities)),
+        "time_windows": windows_json(source.time_windows),
+        "metadata": json_of(source.metadata),
+        "accepts_push": source.accepts_push,
+        **overall_window(source.time_windows),
     }
 
 
 def _renewed(changes: Changes, event: e.SessionRenewed, recorded: Recorded) -> None:
     changes.session(
         event.session_name,
-        lease_expires_at=_wall(recorded, event.lease_expires_ms),
+        lease_expires_at=_wall_clock_ms(recorded, event.lease_expires_ms),
         health_status=event.health.value,
         last_heartbeat=recorded.stamp_ms,
         load=_load(event.load_milli),
@@ -243,14 +243,14 @@ def _load(load_milli: int) -> float | None:
 
 
 def _session_updated(changes: Changes, event: e.SessionUpdated, recorded: Recorded) -> None:
-    changes.session(event.session_name, **_described(event))
+    changes.session(event.session_name, **_session_settings(event))
 
 
 def _status_changed(changes: Changes, event: e.SessionStatusChanged, recorded: Recorded) -> None:
     changes.session(
         event.session_name,
         status=event.status.value,
-        consecutive_failures=_count(event.consecutive_failures),
+        consecutive_failures=_clamped_count(event.consecutive_failures),
     )
 
 
@@ -258,13 +258,13 @@ def _health_changed(changes: Changes, event: e.SessionHealthChanged, recorded: R
     changes.session(
         event.session_name,
         health_status=event.health.value,
-        consecutive_failures=_count(event.consecutive_failures),
+        consecutive_failures=_clamped_count(event.consecutive_failures),
     )
 
 
 def _session_failed(changes: Changes, event: e.SessionFailed, recorded: Recorded) -> None:
     changes.session(
-        event.session_name, status="failed", consecutive_failures=_count(event.consecutive_failures)
+        event.session_name, status="failed", consecutive_failures=_clamped_count(event.consecutive_failures)
     )
 
 
@@ -278,16 +278,16 @@ def _session_counted(changes: Changes, event: e.SessionCounted, recorded: Record
     changes.session(
         event.session_name,
         status=event.status.value,
-        current_task_count=_count(event.current_task_count),
-        consecutive_failures=_count(event.consecutive_failures),
-        tasks_completed=_count(event.tasks_completed),
-        tasks_failed=_count(event.tasks_failed),
+        current_task_count=_clamped_count(event.current_task_count),
+        consecutive_failures=_clamped_count(event.consecutive_failures),
+        tasks_completed=_clamped_count(event.tasks_completed),
+        tasks_failed=_clamped_count(event.tasks_failed),
         avg_task_s=average_s(event.busy_ms, event.tasks_completed),
     )
 
 
 def _run_after(recorded: Recorded, run_after_ms: int) -> int | None:
-    return _wall(recorded, run_after_ms) if run_after_ms else None
+    return _wall_clock_ms(recorded, run_after_ms) if run_after_ms else None
 
 
 def _enqueued(changes: Changes, event: e.TaskEnqueued, recorded: Recorded) -> None:
@@ -322,7 +322,7 @@ def _claimed(changes: Changes, event: e.TaskClaimed, recorded: Recorded) -> None
         status="assigned",
         claimed_by_id=event.session_name,
         claimed_at=recorded.stamp_ms,
-        claim_expires_at=_wall(recorded, event.expires_ms),
+        claim_expires_at=_wall_clock_ms(recorded, event.expires_ms),
         claim_token=event.claim_token,
         progress=0.0,
         progress_note="",
@@ -331,7 +331,7 @@ def _claimed(changes: Changes, event: e.TaskClaimed, recorded: Recorded) -> None
         event.task_id,
         event.claim_token,
         session_id=event.session_name,
-        attempt_number=_count(event.attempt),
+        attempt_number=_clamped_count(event.attempt),
         started_at=recorded.stamp_ms,
     )
 
@@ -343,7 +343,7 @@ def _started(changes: Changes, event: e.TaskStarted, recorded: Recorded) -> None
 def _task_renewed(changes: Changes, event: e.TaskRenewed, recorded: Recorded) -> None:
     changes.task(
         event.task_id,
-        claim_expires_at=_wall(recorded, event.expires_ms),
+        claim_expires_at=_wall_clock_ms(recorded, event.expires_ms),
         progress=float(min(100, max(0, event.percent))),
         progress_note=text(event.note, 255),
     )
@@ -356,7 +356,7 @@ def _completed(changes: Changes, event: e.TaskCompleted, recorded: Recorded) -> 
         event.task_id,
         **NO_CLAIM
         | {"status": "completed", "progress": 100.0, "error_message": "", "completed_at": recorded.stamp_ms},
-        retry_count=_count(event.retry_count),
+        retry_count=_clamped_count(event.retry_count),
         result=event.claim_token,
     )
     _end_attempt(changes, event, recorded, AttemptOutcome.COMPLETED, "")
@@ -367,7 +367,7 @@ def _requeued(changes: Changes, event: e.TaskRequeued, recorded: Recorded) -> No
         event.task_id,
         **NO_CLAIM,
         status="pending",
-        retry_count=_count(event.retry_count),
+        retry_count=_clamped_count(event.retry_count),
         run_after=_run_after(recorded, event.run_after_ms),
         error_message="",
     )
@@ -379,7 +379,7 @@ def _task_failed(changes: Changes, event: e.TaskFailed, recorded: Recorded) -> N
         event.task_id,
         **NO_CLAIM,
         status="failed",
-        retry_count=_count(event.retry_count),
+        retry_count=_clamped_count(event.retry_count),
         run_after=None,
         error_message=text(event.error),
         completed_at=recorded.stamp_ms,
@@ -392,7 +392,7 @@ def _cancelled(changes: Changes, event: e.TaskCancelled, recorded: Recorded) -> 
         event.task_id,
         **NO_CLAIM,
         status="cancelled",
-        retry_count=_count(event.retry_count),
+        retry_count=_clamped_count(event.retry_count),
         run_after=None,
         error_message=text(event.reason),
         completed_at=recorded.stamp_ms,
@@ -442,9 +442,9 @@ def _lesson_progressed(changes: Changes, event: e.LessonProgressed, recorded: Re
     if is_uuid(event.lesson_id):
         changes.lessons[event.lesson_id] = {
             "id": event.lesson_id,
-            "tasks_total": _count(event.tasks_total),
-            "tasks_completed": _count(event.tasks_completed),
-            "tasks_failed": _count(event.tasks_failed),
+            "tasks_total": _clamped_count(event.tasks_total),
+            "tasks_completed": _clamped_count(event.tasks_completed),
+            "tasks_failed": _clamped_count(event.tasks_failed),
             "status": event.status.value,
         }
 
@@ -460,7 +460,7 @@ def _lock_acquired(changes: Changes, event: e.LockAcquired, recorded: Recorded) 
         "lock_key": key,
         "owner_id": text(event.owner_id),
         "acquired_at": recorded.stamp_ms,
-        "expires_at": _wall(recorded, event.expires_ms),
+        "expires_at": _wall_clock_ms(recorded, event.expires_ms),
         "renewed_count": 0,
         "fencing_token": event.fencing_token,
         "metadata": json_of(event.metadata),
@@ -471,8 +471,8 @@ def _lock_renewed(changes: Changes, event: e.LockRenewed, recorded: Recorded) ->
     key = text(event.lock_key)
     patch = changes.locks.get(key) or {"lock_key": key}
     changes.locks[key] = patch | {
-        "expires_at": _wall(recorded, event.expires_ms),
-        "renewed_count": _count(event.renewed_count),
+        "expires_at": _wall_clock_ms(recorded, event.expires_ms),
+        "renewed_count": _clamped_count(event.renewed_count),
         "metadata": json_of(event.metadata),
     }
 
@@ -484,7 +484,7 @@ def _lock_freed(changes: Changes, event: e.LockReleased | e.LockExpired, recorde
 def _affinity_changed(changes: Changes, event: e.AffinityEvent, recorded: Recorded) -> None:
     if _has_row(event):
         changes.affinities[event.session_name, event.lesson_id] = _affinity(
-            event, event.session_name, _wall(recorded, min(event.last_used_ms, recorded.clock_ms))
+            event, event.session_name, _wall_clock_ms(recorded, min(event.last_used_ms, recorded.clock_ms))
         )
 
 
@@ -560,9 +560,9 @@ def changes_of(state: State) -> Changes:
         if is_uuid(lesson.lesson_id):
             changes.lessons[lesson.lesson_id] = {
                 "id": lesson.lesson_id,
-                "tasks_total": _count(lesson.tasks_total),
-                "tasks_completed": _count(lesson.tasks_completed),
-                "tasks_failed": _count(lesson.tasks_failed),
+                "tasks_total": _clamped_count(lesson.tasks_total),
+                "tasks_completed": _clamped_count(lesson.tasks_completed),
+                "tasks_failed": _clamped_count(lesson.tasks_failed),
                 "status": lesson.status.value,
             }
     for lock in state.locks.values():
@@ -574,7 +574,7 @@ def changes_of(state: State) -> Changes:
                 # The stamp may have been set back since the lock was acquired.
                 "acquired_at": min(lock.acquired_stamp_ms, state.stamp_ms, expires_at),
                 "expires_at": expires_at,
-                "renewed_count": _count(lock.renewed_count),
+                "renewed_count": _clamped_count(lock.renewed_count),
                 "fencing_token": lock.fencing_token,
                 "metadata": json_of(lock.metadata),
             }
@@ -597,15 +597,15 @@ def _session_row(state: State, session: Session) -> Patch:
         "status": session.status.value,
         "health_status": session.health.value,
         "last_heartbeat": session.last_heartbeat_stamp_ms,
-        "consecutive_failures": _count(session.consecutive_failures),
-        "current_task_count": _count(session.current_task_count),
+        "consecutive_failures": _clamped_count(session.consecutive_failures),
+        "current_task_count": _clamped_count(session.current_task_count),
         "load": _load(session.load_milli),
         "lease_token": session.lease_token,
         "lease_expires_at": wall_ms(state, session.lease_expires_ms),
-        "tasks_completed": _count(session.tasks_completed),
-        "tasks_failed": _count(session.tasks_failed),
+        "tasks_completed": _clamped_count(session.tasks_completed),
+        "tasks_failed": _clamped_count(session.tasks_failed),
         "avg_task_s": average_s(session.busy_ms, session.tasks_completed),
-        **_described(session),
+        **_session_settings(session),
     }
 
 
@@ -616,7 +616,7 @@ def _add_task(changes: Changes, state: State, task: Task) -> None:
         "priority": task.spec.priority,
         "target_session_id": task.spec.target_session,
         "max_retries": task.spec.max_retries,
-        "retry_count": _count(task.retry_count),
+        "retry_count": _clamped_count(task.retry_count),
         "run_after": wall_ms(state, task.run_after_ms) if task.run_after_ms else None,
         "error_message": "",
         "completed_at": None,
@@ -636,7 +636,7 @@ def _add_task(changes: Changes, state: State, task: Task) -> None:
             task.task_id,
             claim.token,
             session_id=claim.session_name,
-            attempt_number=_count(task.attempt),
+            attempt_number=_clamped_count(task.attempt),
             started_at=claim.claimed_stamp_ms,
         )
     changes.task(task.task_id, **columns)

@@ -16,31 +16,31 @@ from coordination.models import LIVE, ClaudeSession, CoordinationEvent, Distribu
 from coordination.projection.writer import database_now, delete_tasks, lock_watermark
 
 EVENTS_FORGOTTEN = "events_forgotten"
-READ_AT_ONCE = 50
+READ_CHUNK = 50
 
 
-def delete_old_tasks(before: datetime, most: int) -> int:
-    """Delete up to `most` tasks that ended before `before`, oldest first, and return how many.
+def delete_old_tasks(before: datetime, limit: int) -> int:
+    """Delete up to `limit` tasks that ended before `before`, oldest first, and return how many.
 
     Tasks that a live task depends on are kept.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         lock_watermark(cursor)
         old = DistributedTask.objects.ended_before(before)
-        first = old.filter(pk__in=_first_unneeded(old.order_by("completed_at"), most))
+        first = old.filter(pk__in=_first_unneeded(old.order_by("completed_at"), limit))
         locked = list(first.select_for_update(skip_locked=True).values_list("pk", flat=True))
         # Check again, because a dependent task may have been stored before we took the locks.
-        gone = [str(task_id) for task_id in _unneeded(locked)]
-        delete_tasks(cursor, gone)
-        return len(gone)
+        deleted_ids = [str(task_id) for task_id in _unneeded(locked)]
+        delete_tasks(cursor, deleted_ids)
+        return len(deleted_ids)
 
 
-def _first_unneeded(tasks: QuerySet[DistributedTask], most: int) -> list[uuid.UUID]:
+def _first_unneeded(tasks: QuerySet[DistributedTask], limit: int) -> list[uuid.UUID]:
     found: list[uuid.UUID] = []
-    task_ids = tasks.values_list("pk", flat=True).iterator(most)
-    while len(found) < most and (page := list(itertools.islice(task_ids, most))):
+    task_ids = tasks.values_list("pk", flat=True).iterator(limit)
+    while len(found) < limit and (page := list(itertools.islice(task_ids, limit))):
         found += _unneeded(page)
-    return found[:most]
+    return found[:limit]
 
 
 def _unneeded(task_ids: Sequence[uuid.UUID]) -> list[uuid.UUID]:
@@ -60,9 +60,9 @@ def _unneeded(task_ids: Sequence[uuid.UUID]) -> list[uuid.UUID]:
 
 
 def delete_old_sessions(
-    before: datetime, most: int, forgotten: Callable[[Sequence[str]], Sequence[str]]
+    before: datetime, limit: int, forgotten: Callable[[Sequence[str]], Sequence[str]]
 ) -> int:
-    """Delete up to `most` offline sessions last heard from before `before`, and return how many.
+    """Delete up to `limit` offline sessions last heard from before `before`, and return how many.
 
     Sessions that a task or an attempt refers to are kept. So are those that the state machine still knows:
     `forgotten` filters a list of names down to the ones it does not.
@@ -70,25 +70,27 @@ def delete_old_sessions(
     with transaction.atomic(), connection.cursor() as cursor:
         lock_watermark(cursor)
         old = ClaudeSession.objects.left_before(before).order_by("last_heartbeat")
-        ids = dict(old.values_list("session_name", "pk")[:most])
-        gone = [ids[session_name] for session_name in forgotten(list(ids))]
-        if gone:
-            cursor.execute("DELETE FROM coordination_sessionaffinity WHERE session_id = ANY(%s)", [gone])
-            cursor.execute("DELETE FROM coordination_claudesession WHERE id = ANY(%s)", [gone])
-        return len(gone)
+        ids = dict(old.values_list("session_name", "pk")[:limit])
+        deleted_ids = [ids[session_name] for session_name in forgotten(list(ids))]
+        if deleted_ids:
+            cursor.execute(
+                "DELETE FROM coordination_sessionaffinity WHERE session_id = ANY(%s)", [deleted_ids]
+            )
+            cursor.execute("DELETE FROM coordination_claudesession WHERE id = ANY(%s)", [deleted_ids])
+        return len(deleted_ids)
 
 
-def delete_old_events(before: datetime, most: int) -> int:
-    """Delete the leading events of the history that are older than `before`, about `most` at a time. Return how many.
+def delete_old_events(before: datetime, limit: int) -> int:
+    """Delete the leading events of the history that are older than `before`, about `limit` at a time. Return how many.
 
     A marker event replaces them, so a reader that resumes from too old a cursor learns that it missed events.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         lock_watermark(cursor)
         events = CoordinationEvent.objects.exclude(kind=EVENTS_FORGOTTEN)
-        first = events.order_by("raft_index", "sequence").values_list("raft_index", "occurred_at")[:most]
+        first = events.order_by("raft_index", "sequence").values_list("raft_index", "occurred_at")[:limit]
         # Read in chunks, since usually only a few events are old enough.
-        old = list(itertools.takewhile(_is_older_than(before), first.iterator(READ_AT_ONCE)))
+        old = list(itertools.takewhile(_is_older_than(before), first.iterator(READ_CHUNK)))
         if not old:
             return 0
         through_index, occurred_at = old[-1]

@@ -30,7 +30,7 @@ def _plain(kind: str, name: str) -> Column:
     return Column(kind, f"v.{name}")
 
 
-def _moment(name: str) -> Column:
+def _timestamp(name: str) -> Column:
     return Column("float8", f"to_timestamp(v.{name} / 1000.0)")
 
 
@@ -92,9 +92,9 @@ SESSIONS = Table(
         "status": _plain("text", "status"),
         "health_status": _plain("text", "health_status"),
         "lesson_id": _lesson("lesson_id"),
-        "time_window_start": _moment("time_window_start"),
-        "time_window_end": _moment("time_window_end"),
-        "last_heartbeat": _moment("last_heartbeat"),
+        "time_window_start": _timestamp("time_window_start"),
+        "time_window_end": _timestamp("time_window_end"),
+        "last_heartbeat": _timestamp("last_heartbeat"),
         "consecutive_failures": _plain("int", "consecutive_failures"),
         "max_concurrent_tasks": _plain("int", "max_concurrent_tasks"),
         "current_task_count": _plain("int", "current_task_count"),
@@ -104,7 +104,7 @@ SESSIONS = Table(
         "metadata": _json("metadata"),
         "accepts_push": _plain("bool", "accepts_push"),
         "lease_token": _plain("bigint", "lease_token"),
-        "lease_expires_at": _moment("lease_expires_at"),
+        "lease_expires_at": _timestamp("lease_expires_at"),
         "tasks_completed": _plain("int", "tasks_completed"),
         "tasks_failed": _plain("int", "tasks_failed"),
         "avg_task_s": _plain("float8", "avg_task_s"),
@@ -120,17 +120,17 @@ TASKS = Table(
         "target_session_id": _session("target_session_id"),
         "status": _plain("text", "status"),
         "claimed_by_id": _session("claimed_by_id"),
-        "claimed_at": _moment("claimed_at"),
-        "claim_expires_at": _moment("claim_expires_at"),
+        "claimed_at": _timestamp("claimed_at"),
+        "claim_expires_at": _timestamp("claim_expires_at"),
         "claim_token": _plain("bigint", "claim_token"),
-        "run_after": _moment("run_after"),
+        "run_after": _timestamp("run_after"),
         "retry_count": _plain("int", "retry_count"),
         "max_retries": _plain("int", "max_retries"),
         "progress": _plain("float8", "progress"),
         "progress_note": _plain("text", "progress_note"),
         "result": Column("bigint", result_under("v.result")),
         "error_message": _plain("text", "error_message"),
-        "completed_at": _moment("completed_at"),
+        "completed_at": _timestamp("completed_at"),
         "enqueued_revision": _plain("bigint", "enqueued_revision"),
     },
 )
@@ -144,8 +144,8 @@ ATTEMPTS = Table(
         "claim_token": _plain("bigint", "claim_token"),
         "session_id": _session("session_id"),
         "attempt_number": _plain("int", "attempt_number"),
-        "started_at": _moment("started_at"),
-        "ended_at": _moment("ended_at"),
+        "started_at": _timestamp("started_at"),
+        "ended_at": _timestamp("ended_at"),
         "outcome": _plain("text", "outcome"),
         "error": _plain("text", "error"),
     },
@@ -169,8 +169,8 @@ LOCKS = Table(
     {
         "lock_key": _plain("text", "lock_key"),
         "owner_id": _plain("text", "owner_id"),
-        "acquired_at": _moment("acquired_at"),
-        "expires_at": _moment("expires_at"),
+        "acquired_at": _timestamp("acquired_at"),
+        "expires_at": _timestamp("expires_at"),
         "renewed_count": _plain("int", "renewed_count"),
         "fencing_token": _plain("bigint", "fencing_token"),
         "metadata": _json("metadata"),
@@ -185,9 +185,9 @@ AFFINITIES = Table(
         "session_id": _session("session_id"),
         "lesson_id": _lesson("lesson_id"),
         "affinity_score": _plain("float8", "affinity_score"),
-        "time_window_start": _moment("time_window_start"),
-        "time_window_end": _moment("time_window_end"),
-        "last_used": _moment("last_used"),
+        "time_window_start": _timestamp("time_window_start"),
+        "time_window_end": _timestamp("time_window_end"),
+        "last_used": _timestamp("last_used"),
     },
 )
 
@@ -201,7 +201,7 @@ HISTORY = Table(
         "subject": _plain("text", "subject"),
         "actor": _plain("text", "actor"),
         "data": _json("data"),
-        "occurred_at": _moment("occurred_at"),
+        "occurred_at": _timestamp("occurred_at"),
     },
     has_stamps=False,
 )
@@ -241,12 +241,12 @@ def upsert(
             inserted += ["created_at", "updated_at"]
             values += ["now()", "now()"]
             assignments.append("updated_at = now()")
-        then = f"DO UPDATE SET {', '.join(assignments)}" if assignments and not keep else "DO NOTHING"
+        on_conflict = f"DO UPDATE SET {', '.join(assignments)}" if assignments and not keep else "DO NOTHING"
         source, arrays = _source(table, names, group)
         cursor.execute(
             f"INSERT INTO {table.name} ({', '.join(inserted)})"  # noqa: S608
             f" SELECT {', '.join(values)} FROM {source} {'WHERE ' + only_if if only_if else ''}"
-            f" ON CONFLICT ({', '.join(table.key)}) {then}",
+            f" ON CONFLICT ({', '.join(table.key)}) {on_conflict}",
             arrays,
         )
 
@@ -284,6 +284,7 @@ def array_of(kind: str, values: Sequence[Any]) -> str:
     if kind != "text":
         return "{" + msgspec.json.encode(values)[1:-1].decode() + "}"
     quoted = [
-        "NULL" if one is None else '"' + one.replace("\\", "\\\\").replace('"', '\\"') + '"' for one in values
+        "NULL" if value is None else '"' + value.replace("\\", "\\\\").replace('"', '\\"') + '"'
+        for value in values
     ]
     return "{" + ",".join(quoted) + "}"

@@ -32,7 +32,7 @@ backwards. The heartbeats of 20,000 sessions use 170 million revisions a day.
 """
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
-HANGS_AFTER = "30s"
+IDLE_TRANSACTION_TIMEOUT = "30s"
 """The idle timeout within a projection transaction. Preparing the rows of the largest state takes far less."""
 
 
@@ -129,24 +129,24 @@ def project(events: Sequence[Recorded], writer: WriterIdentity) -> int:
         if not new:
             return watermark.revision
         _write_in_parts(cursor, new)
-        _move(cursor, new[-1].revision, new[-1].clock_ms, writer)
+        _advance_watermark(cursor, new[-1].revision, new[-1].clock_ms, writer)
         return new[-1].revision
 
 
 def lock_watermark(cursor: CursorWrapper) -> Watermark:
     """Lock the watermark's row for this transaction, and return the watermark.
 
-    If this node hangs, PostgreSQL ends the transaction after HANGS_AFTER.
+    If this node hangs, PostgreSQL ends the transaction after IDLE_TRANSACTION_TIMEOUT.
     """
     select = (
         "SELECT revision, cluster_id, set_config('idle_in_transaction_session_timeout', %s, true)"
         " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
     )
-    cursor.execute(select, [HANGS_AFTER])
+    cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
     found = cursor.fetchone()
     if found is None:
         cursor.execute("INSERT INTO coordination_projectionstate (id) VALUES (1) ON CONFLICT DO NOTHING")
-        cursor.execute(select, [HANGS_AFTER])
+        cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
         found = cursor.fetchone()
     return Watermark(*found[:2])
 
@@ -162,7 +162,7 @@ def _require_next(new: Sequence[Recorded], watermark: Watermark, writer: WriterI
         last = recorded.revision
 
 
-def _move(
+def _advance_watermark(
     cursor: CursorWrapper, revision: int, clock_ms: int, writer: WriterIdentity, *, reconciled: int = 0
 ) -> None:
     cursor.execute(
@@ -185,7 +185,7 @@ def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
         if type(event) is TermStarted:
             _extend_deadlines(cursor, event.extended_ms)
         elif type(event) is StampCorrected:
-            _date_locks_back(cursor, event.stamp_ms)
+            _cap_lock_acquired_at(cursor, event.stamp_ms)
         fold(recorded, changes)
         if type(event) is LessonDeleted:
             _write(cursor, changes)
@@ -225,7 +225,7 @@ def _extend_deadlines(cursor: CursorWrapper, extended_ms: int) -> None:
     )
 
 
-def _date_locks_back(cursor: CursorWrapper, stamp_ms: int) -> None:
+def _cap_lock_acquired_at(cursor: CursorWrapper, stamp_ms: int) -> None:
     """Cap each lock's `acquired_at` at the corrected stamp.
 
     Otherwise a renewal could make the lock expire before it was acquired, which violates a constraint.
@@ -383,7 +383,7 @@ def reconcile(state: State, writer: WriterIdentity) -> int:
             return watermark.revision
         _rewrite(cursor, state, watermark, is_lost=is_foreign)
         _note_gap(cursor, state, watermark, is_lost=is_foreign)
-        _move(cursor, state.revision, state.clock_ms, writer, reconciled=1)
+        _advance_watermark(cursor, state.revision, state.clock_ms, writer, reconciled=1)
         return state.revision
 
 
@@ -492,13 +492,13 @@ def _settle_unknown_tasks(
     """
     known = [*state.tasks, *state.finals]
     has_forgotten = not is_lost and state.forgotten_revision > watermark.revision
-    began_again = state.revision >= watermark.revision + REVISION_MARGIN
+    was_restored = state.revision >= watermark.revision + REVISION_MARGIN
     condition = (
         " WHERE status IN ('pending', 'assigned', 'in_progress') AND NOT id::text = ANY(%s::text[])"
         " AND (enqueued_revision IS NOT NULL OR created_at < to_timestamp(%s / 1000.0))"
     )
     maybe_queued_before_ms = state.stamp_ms - OFFERED_WITHIN_MS if has_forgotten else 0
-    if is_lost or (began_again and not has_forgotten):
+    if is_lost or (was_restored and not has_forgotten):
         cursor.execute(
             "UPDATE coordination_distributedtask SET status = 'pending', claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
             " claim_expires_at = NULL, progress = 0, progress_note = '', enqueued_revision = NULL,"

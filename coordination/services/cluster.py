@@ -86,7 +86,7 @@ NODE_ID_LENGTH_MAX = 64
 LAG_MAX = 10_000
 STUCK_MAX_S = 10.0
 SILENCE_MAX_S = 5.0
-SHOWN_S = 3.0
+CHANGE_VISIBLE_WAIT_S = 3.0
 OTHER_ROWS = (
     "this database is not the one that these nodes write to: "
     "check DATABASE_URL and CLUSTER_NODE_URLS, and whether a second cluster is running"
@@ -95,17 +95,21 @@ OTHER_ROWS = (
 
 def cluster_status() -> ClusterStatus:
     """Return the leader's status, or else that of the most up-to-date node. Raises NotAvailable."""
-    seen = node_client().statuses().values()
-    best = max(seen, key=lambda status: (status["role"] == "leader", status["applied_index"]))
+    statuses = node_client().statuses().values()
+    best = max(statuses, key=lambda status: (status["role"] == "leader", status["applied_index"]))
     members = tuple(_member(member) for member in best["members"])
     try:
         projected, is_read_only = projected_revision(), not database_takes_writes()
-        is_apart = has_other_rows(best)
+        is_other_database = has_other_rows(best)
     except (DatabaseError, ImproperlyConfigured):  # membership changes must work without PostgreSQL
-        projected, is_read_only, is_apart = best["projected_revision"], False, False
+        projected, is_read_only, is_other_database = best["projected_revision"], False, False
     stuck_s = best.get("stuck_s", 0.0)  # nodes of an older version do not report this
     states = parted(
-        {one["node_id"]: Fingerprint(*one["fingerprint"]) for one in seen if one.get("fingerprint")}
+        {
+            report["node_id"]: Fingerprint(*report["fingerprint"])
+            for report in statuses
+            if report.get("fingerprint")
+        }
     )
     troubles = {
         f"the nodes' states differ: {' against '.join(', '.join(nodes) for nodes in states)}": bool(states),
@@ -115,7 +119,7 @@ def cluster_status() -> ClusterStatus:
         "the leader cannot reach a majority of the nodes": best["role"] == "leader"
         and not _majority_is_heard(members),
         "PostgreSQL is not accepting writes": is_read_only,
-        OTHER_ROWS: is_apart,
+        OTHER_ROWS: is_other_database,
         f"the projection has been stalled for {stuck_s:.0f} s: check PostgreSQL and its disk": stuck_s
         > STUCK_MAX_S,
         "the projection into PostgreSQL is far behind the log": best["revision"] - projected >= LAG_MAX,
@@ -175,13 +179,13 @@ def transfer_leadership(node_id: str) -> str:
     Raises NotFound, NotAvailable or OutcomeUnknown, or RejectedError if the leader knows that the member
     cannot take over.
     """
-    seen = cluster_status()
-    member = seen.member(node_id)
+    status = cluster_status()
+    member = status.member(node_id)
     try:
         node_client().transfer(node_id)
     except NotAvailable as failure:
         # The transfer can still happen after the leader's timeout, or ours, has expired.
-        if member.counts or seen.role != "leader":
+        if member.counts or status.role != "leader":
             raise OutcomeUnknown(failure.detail) from failure
         why = "the leader cannot reach it" if member.role == "follower" else "it does not vote yet"
         raise RejectedError("conflict", f"{node_id} cannot lead: {why}") from failure
@@ -232,15 +236,15 @@ def status_after_change() -> ClusterStatus:
         return cluster_status()
 
 
-def _status_where(is_shown: Callable[[set[str]], bool]) -> ClusterStatus:
-    """Poll the status until its member ids satisfy `is_shown`, for at most SHOWN_S.
+def _status_where(is_visible: Callable[[set[str]], bool]) -> ClusterStatus:
+    """Poll the status until its member ids satisfy `is_visible`, for at most CHANGE_VISIBLE_WAIT_S.
 
     The change is already committed, so the last status is returned either way.
     """
-    ends_s = time.monotonic() + SHOWN_S
+    ends_s = time.monotonic() + CHANGE_VISIBLE_WAIT_S
     while True:
         status = status_after_change()
-        if is_shown({member.id for member in status.members}) or time.monotonic() > ends_s:
+        if is_visible({member.id for member in status.members}) or time.monotonic() > ends_s:
             return status
         time.sleep(0.05)
 

@@ -60,7 +60,9 @@ from gaia_site.background import Batcher, in_database_slow
 from gaia_site.bodies import stored_bytes
 from gaia_site.statements import Statement
 
-LATER = frozenset({RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED, RejectionCode.CONFLICT})
+TEMPORARY_REJECTIONS = frozenset(
+    {RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED, RejectionCode.CONFLICT}
+)
 """Temporary rejections, after which the row stays in PostgreSQL and the feeder offers it again.
 
 A conflict here means that the row was read from a lagging projection.
@@ -86,14 +88,14 @@ Defaults that must be computed for each row, such as the id, belong to `_COLUMNS
 """
 _TIERS, _POLICIES = frozenset(Tier), frozenset(DependencyPolicy)
 
-_Kept = tuple[DistributedTask, bool] | CoordinationError
+_StoreResult = tuple[DistributedTask, bool] | CoordinationError
 _Dependencies = Sequence[tuple[uuid.UUID, str]]
 _SessionsOf = Callable[[set[str]], dict[str, ClaudeSession]]
-_Wish = tuple[DistributedTask, "NewTask"]
+_RowAndTask = tuple[DistributedTask, "NewTask"]
 
 
-def _inserting(lock: str) -> Statement:
-    """Build the statement that inserts tasks, as encoded by `_given`, and their dependency links.
+def _insert_statement(lock: str) -> Statement:
+    """Build the statement that inserts tasks, as encoded by `_insert_parameters`, and their dependency links.
 
     It skips a task if its key exists, or if a session, lesson or dependency that it refers to is not found.
     `lock` is the locking clause for those lookups. For each inserted task it returns the id, the target
@@ -120,9 +122,9 @@ def _inserting(lock: str) -> Statement:
     )
 
 
-_INSERT = _inserting("")
+_INSERT = _insert_statement("")
 # For group commits, where waiting for one row that is being deleted would block every caller in the group.
-_INSERT_UNLESS_LOCKED = _inserting("FOR KEY SHARE SKIP LOCKED")
+_INSERT_UNLESS_LOCKED = _insert_statement("FOR KEY SHARE SKIP LOCKED")
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,8 +185,8 @@ async def enqueue_async(task: NewTask, *, by: Caller) -> Enqueued:
         (outcome,) = await submit_async([offer], by)
     except (NotAvailable, OutcomeUnknown) as failure:
         raise Stored(failure, [row.pk]) from failure
-    if isinstance(outcome, Rejected) and outcome.code not in LATER:
-        raise await in_database_slow(_take_back, row, outcome)
+    if isinstance(outcome, Rejected) and outcome.code not in TEMPORARY_REJECTIONS:
+        raise await in_database_slow(_delete_rejected, row, outcome)
     _note_failure(row, outcome)
     return Enqueued(row, is_new, outcome.revision)
 
@@ -196,36 +198,41 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     exist, the leader's feeder will queue them, and a retry returns them.
     """
     stored = _store(tasks, by.actor, sessions_named)
-    rows = [one[0] for one in stored if not isinstance(one, CoordinationError)]
-    revisions = iter(_offered(rows, by, has_dependants=any(task.depends_on for task in tasks)))
+    rows = [result[0] for result in stored if not isinstance(result, CoordinationError)]
+    revisions = iter(_offer_unqueued(rows, by, has_dependants=any(task.depends_on for task in tasks)))
     answers: list[Enqueued | CoordinationError] = []
-    for one in stored:
-        if isinstance(one, CoordinationError):
-            answers.append(one)
+    for result in stored:
+        if isinstance(result, CoordinationError):
+            answers.append(result)
         else:
             offered = next(revisions)
-            answers.append(offered if isinstance(offered, RejectedError) else Enqueued(*one, offered))
+            answers.append(offered if isinstance(offered, RejectedError) else Enqueued(*result, offered))
     return answers
 
 
-def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> list[_Kept]:
+def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> list[_StoreResult]:
     """Store `tasks` with one INSERT. Return (row, whether it is new) or the error for each.
 
     Two tasks in the batch with the same key share one row, as they would in separate calls.
     """
-    wishes = _checked(tasks, actor, sessions_of)
-    good = {row: task for row, task in zip(wishes, tasks, strict=True) if isinstance(row, DistributedTask)}
+    checked = _validated_rows(tasks, actor, sessions_of)
+    good = {row: task for row, task in zip(checked, tasks, strict=True) if isinstance(row, DistributedTask)}
     try:
         with transaction.atomic():
-            inserted = {task_id for task_id, *_ in _INSERT.run(_given(good.items()))}
+            inserted = {task_id for task_id, *_ in _INSERT.run(_insert_parameters(good.items()))}
             new = {row.idempotency_key: row for row in good if str(row.pk) in inserted}
             rows = (
-                _known(Counter(row.idempotency_key for row in good if row.idempotency_key not in new)) | new
+                _existing_tasks(
+                    Counter(row.idempotency_key for row in good if row.idempotency_key not in new)
+                )
+                | new
             )
             if all(row.idempotency_key in rows for row in good):
                 return [
-                    one if isinstance(one, CoordinationError) else _compared(one, rows[one.idempotency_key])
-                    for one in wishes
+                    result
+                    if isinstance(result, CoordinationError)
+                    else _match_stored(result, rows[result.idempotency_key])
+                    for result in checked
                 ]
             transaction.set_rollback(True)
     except IntegrityError as error:
@@ -236,18 +243,20 @@ def _store(tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf) -> li
     return _store(tasks, actor, sessions_of)
 
 
-def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
+def _existing_tasks(key_counts: Mapping[str, int]) -> dict[str, DistributedTask]:
     """Return the existing tasks by key, each annotated with the watermark as `seen_revision`.
 
-    `times` maps each key to how often its task appears in the response, which counts towards
+    `key_counts` maps each key to how often its task appears in the response, which counts towards
     KNOWN_BYTES_MAX.
     """
-    if not times:
+    if not key_counts:
         return {}  # Django would compile both queries before noticing that they match nothing
-    rows = DistributedTask.objects.filter(idempotency_key__in=times)
+    rows = DistributedTask.objects.filter(idempotency_key__in=key_counts)
     # Use a cursor so that we can stop early. Measuring up to 5 GB would exceed the statement timeout.
     with closing(rows.values_list("idempotency_key", _LARGE_BYTES).iterator(100)) as sizes:
-        if any(total > KNOWN_BYTES_MAX for total in accumulate(size * times[key] for key, size in sizes)):
+        if any(
+            total > KNOWN_BYTES_MAX for total in accumulate(size * key_counts[key] for key, size in sizes)
+        ):
             rows = rows.defer(*LARGE)
     watermark = Subquery(ProjectionState.objects.values("revision"))
     rows = rows.select_related("target_session", "claimed_by").annotate(seen_revision=Greatest(watermark, 1))
@@ -256,7 +265,7 @@ def _known(times: Mapping[str, int]) -> dict[str, DistributedTask]:
     }
 
 
-def _checked(
+def _validated_rows(
     tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf
 ) -> list[DistributedTask | CoordinationError]:
     """Return an unsaved row or the error for each task. Three queries check all the references."""
@@ -275,8 +284,8 @@ def _checked(
         try:
             _check_references(task, lessons, sessions, known)
             rows.append(_row(task, actor, sessions.get(task.target_session or "")))
-        except (InvalidError, NotFound) as wrong:
-            rows.append(wrong)
+        except (InvalidError, NotFound) as error:
+            rows.append(error)
     return rows
 
 
@@ -371,26 +380,29 @@ def _digest(task: NewTask) -> bytes:
     return hashlib.sha256(f"{as_json_text(rest)}\n{payload}".encode()).digest()
 
 
-def _given(wishes: Iterable[_Wish]) -> list[tuple[Any, ...]]:
+def _insert_parameters(rows_and_tasks: Iterable[_RowAndTask]) -> list[tuple[Any, ...]]:
     names = _COLUMNS.split(", ")
     return [
         (
             row.body_digest,
             {name: getattr(row, name) for name in names},
-            place,
+            index,
             task.target_session or None,
             list(dict.fromkeys(task.depends_on)),
         )
-        for place, (row, task) in enumerate(wishes)
+        for index, (row, task) in enumerate(rows_and_tasks)
     ]
 
 
-async def _insert_all(wishes: list[_Wish]) -> list[_Dependencies | None]:
+async def _insert_all(rows_and_tasks: list[_RowAndTask]) -> list[_Dependencies | None]:
     """Insert the tasks. Return each one's dependencies with their statuses, or None if it was skipped."""
-    inserted = {task_id: found for task_id, *found in await _INSERT_UNLESS_LOCKED.run_async(_given(wishes))}
+    inserted = {
+        task_id: found
+        for task_id, *found in await _INSERT_UNLESS_LOCKED.run_async(_insert_parameters(rows_and_tasks))
+    }
     return [
         _as_stored(row, task, *found) if (found := inserted.get(str(row.pk))) else None
-        for row, task in wishes
+        for row, task in rows_and_tasks
     ]
 
 
@@ -402,7 +414,7 @@ def _as_stored(row: DistributedTask, task: NewTask, session_id: str, statuses: s
     if session_id:
         row.target_session = ClaudeSession(id=uuid.UUID(session_id), session_name=task.target_session)
     status_of = msgspec.json.decode(statuses)
-    return [(one, status_of[str(one)]) for one in dict.fromkeys(task.depends_on)]
+    return [(dependency, status_of[str(dependency)]) for dependency in dict.fromkeys(task.depends_on)]
 
 
 async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool, _Dependencies]:
@@ -431,14 +443,16 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
     return await in_database_slow(store)
 
 
-def _compared(wish: DistributedTask, found: DistributedTask) -> tuple[DistributedTask, bool] | RejectedError:
-    if bytes(found.body_digest) == wish.body_digest:
-        return found, found is wish
-    detail = f"a task with idempotency_key {wish.idempotency_key} already exists with a different body"
-    return RejectedError("conflict", detail, {"task_id": str(found.pk)})
+def _match_stored(
+    new: DistributedTask, stored: DistributedTask
+) -> tuple[DistributedTask, bool] | RejectedError:
+    if bytes(stored.body_digest) == new.body_digest:
+        return stored, stored is new
+    detail = f"a task with idempotency_key {new.idempotency_key} already exists with a different body"
+    return RejectedError("conflict", detail, {"task_id": str(stored.pk)})
 
 
-def _offered(
+def _offer_unqueued(
     rows: Sequence[DistributedTask], by: Caller, *, has_dependants: bool
 ) -> list[int | RejectedError]:
     """Offer the unqueued rows to the state machine. Return the revision or the rejection for every row."""
@@ -462,8 +476,8 @@ def _offered(
         raise Stored(failure, [row.pk for row in waiting]) from failure
     found: dict[uuid.UUID, int | RejectedError] = {}
     for row, outcome in zip(waiting, outcomes, strict=True):
-        if isinstance(outcome, Rejected) and outcome.code not in LATER:
-            found[row.pk] = _take_back(row, outcome)
+        if isinstance(outcome, Rejected) and outcome.code not in TEMPORARY_REJECTIONS:
+            found[row.pk] = _delete_rejected(row, outcome)
         else:
             found[row.pk] = outcome.revision
             _note_failure(row, outcome)
@@ -496,7 +510,7 @@ def _waits_for_offer(row: DistributedTask) -> bool:
     return row.status == "pending" and row.enqueued_revision is None
 
 
-def _take_back(row: DistributedTask, outcome: Rejected) -> RejectedError:
+def _delete_rejected(row: DistributedTask, outcome: Rejected) -> RejectedError:
     """Delete a row that the state machine has rejected for good, and return the rejection.
 
     This is safe because no client has been told that the task was accepted.

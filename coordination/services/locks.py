@@ -27,7 +27,7 @@ from coordination.services.submitting import (
 WAITS_MAX = 20
 """The most waits that one request can start by being cut off and retried.
 
-Each wait that has ended costs the next retry one more command (see `_waits_of`).
+Each wait that has ended costs the next retry one more command (see `_acquire_attempts`).
 """
 
 
@@ -73,9 +73,9 @@ def acquire_lock(
     A renewal without `metadata` keeps the existing metadata. Raises RejectedError `conflict`, with `owner_id`
     and `expires_at` in its data, if somebody else holds the lock.
     """
-    for command in _waits_of(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
+    for command in _acquire_attempts(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
         (outcome,) = submit([command], by, wait_s=command.wait_ms / 1000)
-        if not _was_over(outcome):
+        if not _wait_had_ended(outcome):
             break
     return _held(outcome)
 
@@ -90,14 +90,14 @@ async def acquire_lock_async(
     metadata: Mapping[str, Any] | None = None,
 ) -> HeldLock:
     """Run `acquire_lock` on an event loop. Cancelling the call leaves the lock's queue."""
-    for command in _waits_of(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
+    for command in _acquire_attempts(_acquire_command(lock_key, owner_id, ttl_s, wait_s, metadata, by)):
         (outcome,) = await submit_async([command], by, wait_s=command.wait_ms / 1000)
-        if not _was_over(outcome):
+        if not _wait_had_ended(outcome):
             break
     return _held(outcome)
 
 
-def _waits_of(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
+def _acquire_attempts(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
     """Yield `command`, then copies that wait for the remaining time, with ids derived from its id.
 
     A client that is cut off leaves the queue, and the log remembers that as the outcome of its request id, so
@@ -113,7 +113,7 @@ def _waits_of(command: commands.LockAcquire) -> Iterator[commands.LockAcquire]:
         yield msgspec.structs.replace(command, request_id=sub_id(command.request_id, number), wait_ms=left_ms)
 
 
-def _was_over(outcome: Outcome) -> bool:
+def _wait_had_ended(outcome: Outcome) -> bool:
     return isinstance(outcome, Rejected) and WAIT_WAS_OVER in outcome.data
 
 

@@ -151,11 +151,11 @@ async def register_session_async(session: NewSession, *, by: Caller) -> SessionG
 def register_sessions(sessions: Sequence[NewSession], *, by: Caller) -> list[SessionGrant | RejectedError]:
     """Register a batch. Return the grant or the rejection for each session, in order."""
     known, request = _known_ids(sessions), id_or_fresh(by.request_id)
-    wishes = [
+    batch = [
         _register_command(session, known, by.actor, sub_id(request, part))
         for part, session in enumerate(sessions)
     ]
-    return read_each(submit(wishes, by), _grant)
+    return read_each(submit(batch, by), _grant)
 
 
 _KNOWN_IDS = Statement(
@@ -188,8 +188,8 @@ def _register_command(
         actor=actor,
         session_id=str(known.get(session.session_name) or new_id()),
         session_name=session.session_name,
-        tier=_kind(Tier, session.tier, "tier"),
-        provider=_kind(Provider, session.provider, "provider"),
+        tier=_parse_enum(Tier, session.tier, "tier"),
+        provider=_parse_enum(Provider, session.provider, "provider"),
         max_concurrent_tasks=session.max_concurrent_tasks,
         lesson_id=str(session.lesson_id or ""),
         time_windows=session.time_windows,
@@ -205,7 +205,7 @@ def _register_command(
 _Kind = TypeVar("_Kind", bound=StrEnum)
 
 
-def _kind(kinds: type[_Kind], value: str, field_name: str) -> _Kind:
+def _parse_enum(kinds: type[_Kind], value: str, field_name: str) -> _Kind:
     try:
         return kinds(value)
     except ValueError as error:
@@ -257,8 +257,8 @@ async def record_heartbeats_async(
     heartbeats: Sequence[Heartbeat], *, by: Caller
 ) -> list[HeartbeatDone | RejectedError]:
     """Run `record_heartbeats` on an event loop. Concurrent calls share one request to the node."""
-    wishes = [_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats]
-    return read_each(await submit_async(wishes, by), _heartbeat_done)
+    batch = [_heartbeat_command(heartbeat, by.actor) for heartbeat in heartbeats]
+    return read_each(await submit_async(batch, by), _heartbeat_done)
 
 
 def _heartbeat_command(
@@ -270,7 +270,7 @@ def _heartbeat_command(
         session_name=heartbeat.session_name,
         lease_token=heartbeat.lease_token,
         load_milli=-1 if heartbeat.load is None else round(heartbeat.load * 1000),
-        status=None if heartbeat.status is None else _kind(SessionStatus, heartbeat.status, "status"),
+        status=None if heartbeat.status is None else _parse_enum(SessionStatus, heartbeat.status, "status"),
         progress=tuple(
             commands.TaskProgress(
                 task_id=str(step.task_id),
@@ -295,19 +295,19 @@ def _heartbeat_done(outcome: Outcome) -> HeartbeatDone:
 
 
 def _directive(directive: Directive) -> dict[str, Any]:
-    told: dict[str, Any] = {"kind": directive.kind.value}
+    fields: dict[str, Any] = {"kind": directive.kind.value}
     if directive.task_id:
         # A node voids a token by negating it (see `node.owners`). Report the token that the client sent.
-        told |= {"task_id": directive.task_id, "claim_token": abs(directive.claim_token)}
+        fields |= {"task_id": directive.task_id, "claim_token": abs(directive.claim_token)}
     if directive.reason:
-        told["reason"] = directive.reason
+        fields["reason"] = directive.reason
     if directive.kind is DirectiveKind.ASSIGNED and directive.grant is not None:
-        told |= {
+        fields |= {
             "task_type": directive.grant.task_type,
             "attempt": directive.grant.attempt,
             "claim_expires_at": in_ms(directive.grant.ttl_ms),
         }
-    return told
+    return fields
 
 
 def update_session(
@@ -347,7 +347,7 @@ def set_session_health(session_name: str, health: str, *, by: Caller) -> Session
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
         session_name=session_name,
-        health=_kind(Health, health, "health_status"),
+        health=_parse_enum(Health, health, "health_status"),
     )
     return _grant(submit([command], by)[0])
 
@@ -361,7 +361,7 @@ def set_session_status(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,
         session_name=session_name,
-        to=_kind(SessionStatus, to, "status"),
+        to=_parse_enum(SessionStatus, to, "status"),
         reason=reason,
         lease_token=lease_token,
     )

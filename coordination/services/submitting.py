@@ -123,7 +123,7 @@ def accepted(outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
 
 def read_each(outcomes: Sequence[Outcome], read: Callable[[Outcome], Value]) -> list[Value | RejectedError]:
     """Return `read(outcome)` for each accepted outcome and a RejectedError for each other one, in order."""
-    return [refusal(one) if isinstance(one, Rejected) else read(one) for one in outcomes]
+    return [refusal(outcome) if isinstance(outcome, Rejected) else read(outcome) for outcome in outcomes]
 
 
 def refusal(outcome: Rejected) -> RejectedError:

@@ -171,15 +171,15 @@ def _submit_changes(
     """
     outcomes = submit(changes, by)
     unknown = {
-        place: outcome
-        for place, outcome in enumerate(outcomes)
+        index: outcome
+        for index, outcome in enumerate(outcomes)
         if isinstance(outcome, Rejected) and outcome.code is RejectionCode.NOT_FOUND
     }
-    statuses = _unqueued_or_finished([changes[place].task_id for place in unknown]) if unknown else {}
-    for place, outcome in unknown.items():
-        task_id = changes[place].task_id
+    statuses = _unqueued_or_finished([changes[index].task_id for index in unknown]) if unknown else {}
+    for index, outcome in unknown.items():
+        task_id = changes[index].task_id
         if task_id in statuses:
-            outcomes[place] = _conflict(task_id, statuses[task_id], outcome.revision)
+            outcomes[index] = _conflict(task_id, statuses[task_id], outcome.revision)
     return outcomes
 
 
@@ -217,7 +217,7 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
     except RejectedError as refused:
         # The row can look unqueued merely because the projection lags. Only this rejection proves that the
         # state machine does not have the task.
-        if refused.code == RejectionCode.NOT_FOUND and _delete_unknown(task_id):
+        if refused.code == RejectionCode.NOT_FOUND and _delete_unqueued(task_id):
             return refused.revision
         raise
     # Do not return while the row exists. A new task with the same key would be deduplicated against it, and
@@ -225,11 +225,11 @@ def delete_task(task_id: uuid.UUID, *, by: Caller) -> int:
     try:
         wait_until_projected(revision, timeout_s=2.0)
     except NotAvailable:
-        _delete_in_turn(task_id)
+        _delete_between_projection_steps(task_id)
     return revision
 
 
-def _delete_in_turn(task_id: uuid.UUID) -> None:
+def _delete_between_projection_steps(task_id: uuid.UUID) -> None:
     """Delete the row on behalf of a lagging projection, between two of its steps.
 
     Raises OutcomeUnknown if the projection is stuck in a step.
@@ -263,7 +263,7 @@ def _require_dependants_queued(task_id: uuid.UUID) -> None:
         raise RejectedError(RejectionCode.CONFLICT, detail, {"task_id": str(dependant)})
 
 
-def _delete_unknown(task_id: uuid.UUID) -> bool:
+def _delete_unqueued(task_id: uuid.UUID) -> bool:
     """Delete a task that was never queued. Return whether there was such a row."""
     row = DistributedTask.objects.unqueued().filter(pk=task_id)
     with transaction.atomic(), connection.cursor() as cursor:
@@ -291,8 +291,8 @@ def retry_many(task_ids: Sequence[uuid.UUID], *, by: Caller) -> list[TaskChange 
 
     `by.request_id` is ignored.
     """
-    wishes = _retry_commands(task_ids, by.actor)
-    answers = dict(zip(wishes, read_each(submit(list(wishes.values()), by), _change), strict=True))
+    retries = _retry_commands(task_ids, by.actor)
+    answers = dict(zip(retries, read_each(submit(list(retries.values()), by), _change), strict=True))
     return [answers.get(task_id) or NotFound("task", task_id) for task_id in task_ids]
 
 
@@ -345,8 +345,8 @@ def cancel_many(
 
     `by.request_id` is ignored.
     """
-    wishes = [_cancel_command(task_id, reason, by.actor, b"") for task_id in task_ids]
-    return read_each(_submit_changes(wishes, by), _change)
+    cancellations = [_cancel_command(task_id, reason, by.actor, b"") for task_id in task_ids]
+    return read_each(_submit_changes(cancellations, by), _change)
 
 
 def _cancel_command(task_id: uuid.UUID, reason: str, actor: str, request_id: bytes) -> commands.TaskCancel:
@@ -602,8 +602,8 @@ def _complete_commands(completions: Sequence[Completion], actor: str) -> list[co
         commands.TasksComplete(
             actor=actor,
             tasks=tuple(
-                commands.HeldTask(task_id=str(one.task_id), claim_token=one.claim_token)
-                for one in completions[first : first + commands.COMPLETIONS_MAX]
+                commands.HeldTask(task_id=str(completion.task_id), claim_token=completion.claim_token)
+                for completion in completions[first : first + commands.COMPLETIONS_MAX]
             ),
         )
         for first in range(0, len(completions), commands.COMPLETIONS_MAX)
@@ -618,17 +618,23 @@ def _completed(
     for outcome in outcomes:
         answer, revision = accepted(outcome, CompletedAnswer)
         part = completions[len(answers) :]
-        told: list[TaskChange | CoordinationError] = [
+        changes: list[TaskChange | CoordinationError] = [
             TaskChange(
-                one.task_id, TaskStatus.COMPLETED.value, retries, one.claim_token, None, None, revision
+                completion.task_id,
+                TaskStatus.COMPLETED.value,
+                retries,
+                completion.claim_token,
+                None,
+                None,
+                revision,
             )
-            for one, retries in zip(part, answer.retry_counts, strict=False)
+            for completion, retries in zip(part, answer.retry_counts, strict=False)
         ]
-        for no in answer.refused:
-            told[no.place] = refusal(
-                Rejected(revision=revision, code=no.code, detail=no.detail, data=no.data)
+        for rejection in answer.refused:
+            changes[rejection.place] = refusal(
+                Rejected(revision=revision, code=rejection.code, detail=rejection.detail, data=rejection.data)
             )
-        answers += told
+        answers += changes
     return answers
 
 

@@ -35,10 +35,10 @@ class PersonForm(UserChangeForm):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         user = self.instance
-        shown: list[Any] = [user.username, user.first_name, user.last_name, user.email]
-        shown += [user.is_active, user.is_staff, user.is_superuser]
-        shown += [sorted(rows.values_list("pk", flat=True)) for rows in (user.groups, user.user_permissions)]
-        self.initial["opened"] = hashlib.sha256(repr(shown).encode()).hexdigest()
+        values: list[Any] = [user.username, user.first_name, user.last_name, user.email]
+        values += [user.is_active, user.is_staff, user.is_superuser]
+        values += [sorted(rows.values_list("pk", flat=True)) for rows in (user.groups, user.user_permissions)]
+        self.initial["opened"] = hashlib.sha256(repr(values).encode()).hexdigest()
 
     def clean(self) -> dict[str, Any]:
         """Reject the form if the user has changed since the page was opened."""
@@ -65,8 +65,8 @@ class PersonAdmin(RowPage, UserAdmin):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[User]:
         """Annotate each user with whether they have a second factor."""
-        theirs = SecondFactor.objects.filter(user=OuterRef("pk"))
-        return super().get_queryset(request).annotate(has_factor=Exists(theirs))
+        factor = SecondFactor.objects.filter(user=OuterRef("pk"))
+        return super().get_queryset(request).annotate(has_factor=Exists(factor))
 
     def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> User | None:
         """Lock the user's row on POST. Django saves the whole row, which could restore an old password or *Active*."""
@@ -78,8 +78,8 @@ class PersonAdmin(RowPage, UserAdmin):
 
     def actions_for(self, request: HttpRequest, user: User) -> list[str]:
         """Return the actions that apply to `user`. None applies to one's own account."""
-        fits = {"invite": user.is_active, "remove_second_factor": user.has_factor, "lock_out": True}
-        return [action for action in self.actions if fits[action] and user != request.user]
+        applies = {"invite": user.is_active, "remove_second_factor": user.has_factor, "lock_out": True}
+        return [action for action in self.actions if applies[action] and user != request.user]
 
     @transaction.atomic
     def user_change_password(self, request: HttpRequest, id: str, form_url: str = "") -> HttpResponse:  # noqa: A002
@@ -106,11 +106,11 @@ class PersonAdmin(RowPage, UserAdmin):
         wanted = users if is_one else plain
         rows = list(wanted.filter(is_active=True).exclude(pk=request.user.pk))
         if not rows:
-            words = (
+            message = (
                 "Nobody to invite. Staff and users with a password must be invited one at a time. "
                 "You cannot invite yourself or an inactive user."
             )
-            self.message_user(request, words, messages.WARNING)
+            self.message_user(request, message, messages.WARNING)
             return None
         page = request.build_absolute_uri(reverse("account:invitation"))
         links = [f"{page}#{code}" for code in invitations.invite(rows, by=request.user)]
@@ -137,10 +137,10 @@ class PersonAdmin(RowPage, UserAdmin):
         """Remove second factors after confirmation, but never one's own, which requires password and code."""
         rows = list(users.filter(has_factor=True).exclude(pk=request.user.pk))
         if not rows:
-            words = (
+            message = (
                 "No selected user has a second factor you can remove. Manage your own under Second factor."
             )
-            self.message_user(request, words, messages.WARNING)
+            self.message_user(request, message, messages.WARNING)
             return None
         if "confirmed" not in request.POST:
             return self._ask(request, "remove_second_factor", "Remove the second factor?", rows)

@@ -30,25 +30,25 @@ RECOVERY_LENGTH = 16
 
 def new_sealed_secret() -> str:
     """Return a new TOTP secret, encrypted for storage."""
-    return _seal().encrypt(secrets.token_bytes(SECRET_BYTES)).decode()
+    return _cipher().encrypt(secrets.token_bytes(SECRET_BYTES)).decode()
 
 
 def secret_of(sealed: str) -> bytes | None:
     """Decrypt a secret, or return None if it was encrypted with a different `SECRET_KEY`."""
     try:
-        return _seal().decrypt(sealed)
+        return _cipher().decrypt(sealed)
     except InvalidToken:
         return None
 
 
-def _seal() -> Fernet:
+def _cipher() -> Fernet:
     key = salted_hmac("gaia second factor", "seal", algorithm="sha256").digest()
     return Fernet(base64.urlsafe_b64encode(key))
 
 
 def step_of(code: str, *, sealed: str, now_s: float, after: int = -1) -> int | None:
     """Return the time step of `code` if it is within DRIFT_STEPS of now and later than `after`, else None."""
-    digits, secret = _bare(code), secret_of(sealed)
+    digits, secret = _normalized(code), secret_of(sealed)
     if secret is None or not (len(digits) == DIGITS and digits.isascii() and digits.isdigit()):
         return None
     totp = TOTP(secret, digits=DIGITS)
@@ -58,7 +58,7 @@ def step_of(code: str, *, sealed: str, now_s: float, after: int = -1) -> int | N
 
 def as_text(secret: bytes) -> str:
     """Format the secret for typing into an authenticator app."""
-    return " ".join(_fours(base64.b32encode(secret).decode()))
+    return " ".join(_groups_of_four(base64.b32encode(secret).decode()))
 
 
 def as_qr_code(secret: bytes, *, name: str) -> str:
@@ -74,19 +74,19 @@ def as_qr_code(secret: bytes, *, name: str) -> str:
 def new_recovery_codes() -> list[str]:
     """Return a new set of recovery codes, formatted for display."""
     return [
-        "-".join(_fours("".join(secrets.choice(RECOVERY_LETTERS) for _ in range(RECOVERY_LENGTH))))
+        "-".join(_groups_of_four("".join(secrets.choice(RECOVERY_LETTERS) for _ in range(RECOVERY_LENGTH))))
         for _ in range(RECOVERY_CODES)
     ]
 
 
 def digest_of(code: str, *, salt: str) -> str:
     """Return the salted hash under which a recovery code is stored."""
-    return hashlib.sha256(f"{salt}:{_bare(code)}".encode()).hexdigest()
+    return hashlib.sha256(f"{salt}:{_normalized(code)}".encode()).hexdigest()
 
 
-def _bare(code: str) -> str:
+def _normalized(code: str) -> str:
     return "".join(code.lower().replace("-", "").split())
 
 
-def _fours(text: str) -> list[str]:
+def _groups_of_four(text: str) -> list[str]:
     return [text[at : at + 4] for at in range(0, len(text), 4)]

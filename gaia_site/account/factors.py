@@ -27,7 +27,7 @@ from gaia_site.models import SecondFactor
 log = logging.getLogger("gaia.account")
 
 # The maximum clock skew between web processes. With more, they would not accept the same codes either.
-CLOCKS_APART = timedelta(minutes=1)
+CLOCK_SKEW_MAX = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +58,8 @@ def still_signed_in(request: HttpRequest) -> Iterator[None]:
     compared too, because changing it, as a lock-out does, ends a login without deleting its session row.
     """
     with held(request.user):
-        as_it_began = User.objects.filter(pk=request.user.pk, password=request.user.password)
-        if not (as_it_began.exists() and request.session.exists(request.session.session_key)):
+        unchanged = User.objects.filter(pk=request.user.pk, password=request.user.password)
+        if not (unchanged.exists() and request.session.exists(request.session.session_key)):
             raise SessionInterrupted("This login was ended meanwhile.")
         yield
 
@@ -115,7 +115,7 @@ def spend_code(user: User, code: str) -> Refused | None:
         is_allowed, why = factor.verify_is_allowed()
         # Ignore a failure dated in the future. A wrong clock rejects every code, and once it is corrected the
         # user must not have to wait until that date.
-        if not is_allowed and factor.throttling_failure_timestamp <= now + CLOCKS_APART:
+        if not is_allowed and factor.throttling_failure_timestamp <= now + CLOCK_SKEW_MAX:
             return Refused(wait_s=math.ceil((why["locked_until"] - now).total_seconds()))
         step = codes.step_of(code, sealed=factor.sealed_secret, now_s=now.timestamp(), after=factor.last_step)
         if step is not None:
@@ -159,8 +159,8 @@ def record(event: str, *users: User, by: User | None) -> None:
         fields = {"user_id": user.pk, "by_user_id": by.pk if by else None}
         transaction.on_commit(partial(log.info, event, extra=fields))
     # The admin history requires an acting user, so a command's entry is attributed to the affected user.
-    words = event.replace("_", " ").capitalize() + ("." if by else " by a command on the server.")
-    LogEntry.objects.log_actions((by or users[0]).pk, users, CHANGE, words)
+    message = event.replace("_", " ").capitalize() + ("." if by else " by a command on the server.")
+    LogEntry.objects.log_actions((by or users[0]).pk, users, CHANGE, message)
 
 
 def _save_with_new_codes(factor: SecondFactor) -> list[str]:
@@ -174,5 +174,5 @@ def _save_with_new_codes(factor: SecondFactor) -> list[str]:
 def _end_logins(user: User, *, keeping: str | None) -> None:
     # Session rows have no user column, so decode all live ones, which are those of the last eight hours.
     live = Session.objects.filter(expire_date__gt=timezone.now()).exclude(pk=keeping or "")
-    theirs = [row.pk for row in live.iterator() if row.get_decoded().get(SESSION_KEY) == str(user.pk)]
-    Session.objects.filter(pk__in=theirs).delete()
+    session_keys = [row.pk for row in live.iterator() if row.get_decoded().get(SESSION_KEY) == str(user.pk)]
+    Session.objects.filter(pk__in=session_keys).delete()

@@ -42,13 +42,13 @@ def error_message(refused: factors.Refused) -> str:
     return f"{_('Too many wrong codes.')} {wait % count}"
 
 
-EITHER_KIND = gettext_lazy("The six digits from your authenticator app, or a recovery code.")
+CODE_HELP = gettext_lazy("The six digits from your authenticator app, or a recovery code.")
 
 
 class CodeForm(forms.Form):
     """The second step of a sign-in."""
 
-    code = code_field(EITHER_KIND, autofocus=True)
+    code = code_field(CODE_HELP, autofocus=True)
 
 
 class FirstCodeForm(forms.Form):
@@ -80,7 +80,7 @@ class PasswordAndCodeReauthForm(PasswordReauthForm):
     def __init__(self, request: HttpRequest) -> None:
         super().__init__(request)
         if factors.factor_of(request.user) is not None:
-            self.fields["code"] = code_field(EITHER_KIND)
+            self.fields["code"] = code_field(CODE_HELP)
 
     def clean(self) -> dict[str, Any]:
         """Check the code, but only if the password is correct."""
@@ -137,7 +137,7 @@ class NewPasswordForm(NewPasswordFields, PasswordReauthForm):
         self.fields["password"].label = _("Current password")
 
 
-INVITATION_IS_OVER = gettext_lazy(
+INVITATION_INVALID = gettext_lazy(
     "This link has already been used, has expired or is incomplete. Ask your admin for a new one."
 )
 
@@ -156,7 +156,7 @@ class InvitationForm(forms.Form):
         """Look up the invited user. Expired and invalid links get the same error."""
         self.user = invitations.invited(self.cleaned_data["code"])
         if self.user is None:
-            raise forms.ValidationError(INVITATION_IS_OVER)
+            raise forms.ValidationError(INVITATION_INVALID)
         return self.cleaned_data["code"]
 
 

@@ -18,7 +18,7 @@ from gaia_site.problems import LOAD_ANEW
 CODE_SHOWN = "code_shown"
 # The API is exempt because it rejects such a login with its own error, and accepts a key sent along with the
 # cookie.
-LEFT_OPEN = ("/account/second-factor/", "/admin/logout/", "/sign-out/", "/api/")
+EXEMPT_PATHS = ("/account/second-factor/", "/admin/logout/", "/sign-out/", "/api/")
 
 
 def is_required_of(user: Any) -> bool:
@@ -35,7 +35,7 @@ def confine(get_response: Callable[[HttpRequest], HttpResponse]) -> Callable[[Ht
     """Build the middleware that confines pages. The API and sockets check :func:`is_confined` in `gaia_site.keys`."""
 
     def answer(request: HttpRequest) -> HttpResponse:
-        if request.path_info.startswith(LEFT_OPEN) or not is_confined(request.user, request.session):
+        if request.path_info.startswith(EXEMPT_PATHS) or not is_confined(request.user, request.session):
             return get_response(request)
         if request.htmx:
             return HttpResponse(status=401, headers=LOAD_ANEW)

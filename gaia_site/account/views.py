@@ -21,7 +21,7 @@ from django.views.decorators.debug import sensitive_post_parameters
 
 from gaia_site.account import codes, factors, halfway, invitations
 from gaia_site.account.forms import (
-    INVITATION_IS_OVER,
+    INVITATION_INVALID,
     CodeForm,
     FirstCodeForm,
     InvitationForm,
@@ -41,7 +41,7 @@ OFFERED_FOR_S = 15 * 60
 View = Callable[[HttpRequest], HttpResponse]
 
 
-def own_page(view: View) -> View:
+def private_page(view: View) -> View:
     """Require a login, and forbid caching."""
     return never_cache(sensitive_post_parameters()(login_required(view)))
 
@@ -51,7 +51,7 @@ def own_page(view: View) -> View:
 def code(request: HttpRequest) -> HttpResponse:
     """Ask for the code, as the second step of both sign-in pages."""
     if request.user.is_authenticated:  # signed in from another tab
-        return HttpResponseRedirect(_onward(request) or _home(request))
+        return HttpResponseRedirect(_next_url(request) or _home_url(request))
     user = halfway.awaited(request)
     if user is None:
         return _page(request, "too_late", sign_in_url=settings.LOGIN_URL)
@@ -59,20 +59,20 @@ def code(request: HttpRequest) -> HttpResponse:
     if form.is_valid():
         refused = halfway.finish(request, user, form.cleaned_data["code"])
         if refused is None:
-            answer = HttpResponseRedirect(_onward(request) or _home(request))
+            answer = HttpResponseRedirect(_next_url(request) or _home_url(request))
             remember_browser(answer, request, user)
             return answer
         form.add_error("code", error_message(refused))
     return _page(request, "code", form=form, name=user.get_username(), sign_in_url=settings.LOGIN_URL)
 
 
-@own_page
+@private_page
 def overview(request: HttpRequest) -> HttpResponse:
     """Show whether the user has a second factor, and the available actions."""
     return _page(request, "overview", factor=factors.factor_of(request.user))
 
 
-@own_page
+@private_page
 def set_up(request: HttpRequest) -> HttpResponse:
     """Re-authenticate, then offer a new secret. An existing factor stays valid until the new one is confirmed."""
     form = PasswordAndCodeReauthForm(request)
@@ -81,10 +81,10 @@ def set_up(request: HttpRequest) -> HttpResponse:
     with factors.still_signed_in(request):
         request.session.cycle_key()  # so that a stolen copy of the cookie cannot see the secret
     request.session[OFFER] = [codes.new_sealed_secret(), time.time()]
-    return redirect_to_login(_onward(request), "account:scan")
+    return redirect_to_login(_next_url(request), "account:scan")
 
 
-@own_page
+@private_page
 def scan(request: HttpRequest) -> HttpResponse:
     """Show the offered secret, and enrol it once the user enters a valid code."""
     sealed, offered_s = request.session.get(OFFER, ("", 0))
@@ -108,7 +108,7 @@ def scan(request: HttpRequest) -> HttpResponse:
     return _page(request, "scan", form=form, picture=picture, secret=codes.as_text(secret))
 
 
-@own_page
+@private_page
 def new_codes(request: HttpRequest) -> HttpResponse:
     """Issue new recovery codes. They appear only in this response, never in a message, cookie or log."""
     form = NewCodesForm(request)
@@ -119,7 +119,7 @@ def new_codes(request: HttpRequest) -> HttpResponse:
     return _page(request, "recovery_codes", recovery=form.recovery)
 
 
-@own_page
+@private_page
 def turn_off(request: HttpRequest) -> HttpResponse:
     """Remove the user's second factor, unless they are required to have one."""
     form = PasswordAndCodeReauthForm(request)
@@ -134,7 +134,7 @@ def turn_off(request: HttpRequest) -> HttpResponse:
     return redirect("account:second-factor")
 
 
-@own_page
+@private_page
 def password(request: HttpRequest) -> HttpResponse:
     """Change the password, ending all the user's logins except this one."""
     form = NewPasswordForm(request)
@@ -152,32 +152,32 @@ def password(request: HttpRequest) -> HttpResponse:
 @sensitive_post_parameters()
 def invitation(request: HttpRequest) -> HttpResponse:
     """Validate an invitation code, then let the invited user choose a password."""
-    shown = InvitationForm(posted(request))
-    if not shown.is_valid():
-        return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
-    user, code = shown.user, shown.cleaned_data["code"]
+    link_form = InvitationForm(posted(request))
+    if not link_form.is_valid():
+        return _page(request, "invitation", form=link_form, sign_in_url=settings.LOGIN_URL)
+    user, code = link_form.user, link_form.cleaned_data["code"]
     assert user is not None
     form = InvitedPasswordForm(request, user)
     if not form.is_valid():
         return _page(request, "invited", form=form, code=code, name=user.get_username())
     if not invitations.accept(user, code, form.cleaned_data["new_password1"]):
-        shown.add_error("code", INVITATION_IS_OVER)
-        return _page(request, "invitation", form=shown, sign_in_url=settings.LOGIN_URL)
+        link_form.add_error("code", INVITATION_INVALID)
+        return _page(request, "invitation", form=link_form, sign_in_url=settings.LOGIN_URL)
     logout(request)  # or, on a shared computer, "Sign in" would lead into the previous user's login
     return _page(request, "invited", name=user.get_username(), sign_in_url=settings.LOGIN_URL)
 
 
 def _page(request: HttpRequest, template: str, **context: Any) -> HttpResponse:
     shared = {
-        "next": _onward(request),
-        "home": _home(request),
+        "next": _next_url(request),
+        "home": _home_url(request),
         "is_required": is_required_of(request.user),
         "is_confined": is_confined(request.user, request.session),
     }
     return render(request, f"account/{template}.html", shared | context)
 
 
-def _onward(request: HttpRequest) -> str:
+def _next_url(request: HttpRequest) -> str:
     """Return the `next` URL if it is on this site, else ""."""
     wanted = request.GET.get("next", "")
     if url_has_allowed_host_and_scheme(wanted, {request.get_host()}, require_https=request.is_secure()):
@@ -185,7 +185,7 @@ def _onward(request: HttpRequest) -> str:
     return ""
 
 
-def _home(request: HttpRequest) -> str:
+def _home_url(request: HttpRequest) -> str:
     is_teacher = settings.GAIA.teacher_dashboard_enabled and not request.user.is_staff
     return "/" if is_teacher else reverse("admin:index")
 

@@ -24,10 +24,10 @@ INTEGER_COLUMN_MAX = 2**31 - 1
 @cache
 def schema() -> dict[str, Any]:
     """Return the OpenAPI 3.1 document as plain data. It depends only on the code, so it is cached."""
-    made = SchemaGenerator().get_schema(request=None, public=True)
-    made["info"]["description"] = DESCRIPTION
-    made["tags"] = [{"name": name, "description": about} for name, about in NOUNS.items()]
-    return msgspec.json.decode(msgspec.json.encode(made, enc_hook=str))
+    document = SchemaGenerator().get_schema(request=None, public=True)
+    document["info"]["description"] = DESCRIPTION
+    document["tags"] = [{"name": name, "description": about} for name, about in NOUNS.items()]
+    return msgspec.json.decode(msgspec.json.encode(document, enc_hook=str))
 
 
 @cache
@@ -128,24 +128,24 @@ def shapes(document: Mapping[str, Any], shown: list[Section]) -> list[Shape]:
     found: dict[str, Shape] = {}
     while wanted:
         if (name := wanted.pop()) not in found:
-            said = document["components"]["schemas"][name]
-            found[name] = Shape(name, said.get("description", ""), tuple(_fields(document, said)))
+            spec = document["components"]["schemas"][name]
+            found[name] = Shape(name, spec.get("description", ""), tuple(_fields(document, spec)))
             wanted += [inner for one in found[name].fields for inner in one.objects]
     return [found[name] for name in sorted(found)]
 
 
-def _operation(document: Mapping[str, Any], path: str, verb: str, said: Mapping[str, Any]) -> Operation:
-    body = _content(said.get("requestBody") or {})
-    answers = [_answer(document, status, answer) for status, answer in sorted(said["responses"].items())]
+def _operation(document: Mapping[str, Any], path: str, verb: str, spec: Mapping[str, Any]) -> Operation:
+    body = _content(spec.get("requestBody") or {})
+    answers = [_answer(document, status, answer) for status, answer in sorted(spec["responses"].items())]
     return Operation(
-        anchor=said["operationId"],
+        anchor=spec["operationId"],
         verb=verb.upper(),
         path=path,
-        summary=said.get("summary", ""),
-        about=said.get("description", ""),
+        summary=spec.get("summary", ""),
+        about=spec.get("description", ""),
         parameters=tuple(
             _field(document, one["name"], one["schema"] | one, is_required=one.get("required", False))
-            for one in said.get("parameters", [])
+            for one in spec.get("parameters", [])
         ),
         body=tuple(_fields(document, body)),
         body_objects=_objects(document, body)[1:],
@@ -154,19 +154,19 @@ def _operation(document: Mapping[str, Any], path: str, verb: str, said: Mapping[
     )
 
 
-def _content(said: Mapping[str, Any]) -> Mapping[str, Any]:
+def _content(spec: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the schema of a request body or response, for its first media type."""
-    first: Mapping[str, Any] = next(iter(said.get("content", {}).values()), {})
+    first: Mapping[str, Any] = next(iter(spec.get("content", {}).values()), {})
     return first.get("schema", {})
 
 
-def _answer(document: Mapping[str, Any], status: str, said: Mapping[str, Any]) -> Answer:
+def _answer(document: Mapping[str, Any], status: str, spec: Mapping[str, Any]) -> Answer:
     """Describe a response. A success lists its first alternative's fields and names the others.
 
     An error only names its object type.
     """
-    shape = _content(said)
-    about = said.get("description") or _resolved(document, shape).get("description", "")
+    shape = _content(spec)
+    about = spec.get("description") or _resolved(document, shape).get("description", "")
     if not status.startswith("2"):
         return Answer(status, about, objects=_objects(document, shape))
     if shape.get("type") == "array":
@@ -199,7 +199,7 @@ def _objects(document: Mapping[str, Any], shape: Mapping[str, Any]) -> tuple[str
         name = shape["$ref"].rpartition("/")[2]
         named = document["components"]["schemas"][name]
         return (name,) if "properties" in named else _objects(document, named)
-    inner = [one for how in ALTERNATIVES for one in shape.get(how, ())]
+    inner = [one for keyword in ALTERNATIVES for one in shape.get(keyword, ())]
     inner += [shape[part] for part in ("items", "additionalProperties") if isinstance(shape.get(part), dict)]
     return tuple(dict.fromkeys(name for one in inner for name in _objects(document, one)))
 
@@ -223,9 +223,9 @@ def _kind(document: Mapping[str, Any], shape: Mapping[str, Any]) -> str:
         return _kind(document, document["components"]["schemas"][shape["$ref"].rpartition("/")[2]])
     if "enum" in shape:
         return " · ".join(str(value) or '""' for value in shape["enum"])
-    for how in ALTERNATIVES:
-        if how in shape:
-            return " or ".join(dict.fromkeys(_kind(document, inner) for inner in shape[how]))
+    for keyword in ALTERNATIVES:
+        if keyword in shape:
+            return " or ".join(dict.fromkeys(_kind(document, inner) for inner in shape[keyword]))
     kinds = shape.get("type", "any")
     names = kinds if isinstance(kinds, list) else [kinds]
     named = [

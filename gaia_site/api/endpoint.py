@@ -140,7 +140,7 @@ class Endpoint(APIView):
         """Count the call against the rate limit, then require a scope for its verb. HEAD is treated as GET."""
         if not isinstance(request.auth, Principal):
             raise Problem("not-authenticated", "Send Authorization: Bearer <api key>, or sign in.")
-        self._count("pupil" if self.caller.is_pupil else "default", self.caller.subject)
+        self._check_rate_limit("pupil" if self.caller.is_pupil else "default", self.caller.subject)
         request.auth.demand(*self.scopes["GET" if request.method == "HEAD" else request.method])
 
     def initial(self, request: Request, *args: Any, **kwargs: Any) -> None:
@@ -151,7 +151,7 @@ class Endpoint(APIView):
             super().initial(request, *args, **kwargs)
         except Problem as problem:
             if problem.status == 401:
-                self._count("anonymous", f"address:{request.META.get('REMOTE_ADDR', '')}")
+                self._check_rate_limit("anonymous", f"address:{request.META.get('REMOTE_ADDR', '')}")
             raise
         if self.is_open_to_pages:
             cors.check(self.caller, request.headers.get("Origin"))
@@ -201,12 +201,12 @@ class Endpoint(APIView):
             for name, value in cors.refusal_headers(request.headers.get("Origin")).items():
                 response.headers[name] = value
         if self._started is not None:
-            self._keep(self._started, response)
+            self._store_response(self._started, response)
         return response
 
     # Internals ----------------------------------------------------------------------------------
 
-    def _count(self, policy: str, subject: str) -> None:
+    def _check_rate_limit(self, policy: str, subject: str) -> None:
         self._allowance = throttling.take(policy, subject)
         self._allowance.check()
 
@@ -253,7 +253,7 @@ class Endpoint(APIView):
         self._started = None
         return answer
 
-    def _keep(self, started: idempotency.Started, response: HttpResponseBase) -> None:
+    def _store_response(self, started: idempotency.Started, response: HttpResponseBase) -> None:
         if isinstance(response, Response):
             # Render now. Django would later, but not for a client that has disconnected and will retry.
             response.render()

@@ -34,17 +34,17 @@ class RowSerializer(serializers.ModelSerializer):
     def to_representation(self, row: Model) -> dict[str, Any]:
         """Return every field, in order. All requests share the field objects, so they have no context."""
         layout = _layout_of(type(self))
-        shown = layout.blank.copy()
-        shown.update(zip(layout.columns, layout.read(row), strict=True))
+        data = layout.blank.copy()
+        data.update(zip(layout.columns, layout.read(row), strict=True))
         for name in layout.moments:
-            if shown[name] is not None:
-                shown[name] = shown[name].astimezone(UTC)
+            if data[name] is not None:
+                data[name] = data[name].astimezone(UTC)
         for name, field in layout.others.items():
-            if name in layout.columns and shown[name] is None:
+            if name in layout.columns and data[name] is None:
                 continue
             value = field.get_attribute(row)
-            shown[name] = None if value is None else field.to_representation(value)
-        return shown
+            data[name] = None if value is None else field.to_representation(value)
+        return data
 
 
 class _Layout(NamedTuple):

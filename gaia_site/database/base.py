@@ -47,12 +47,16 @@ class DatabaseWrapper(base.DatabaseWrapper):
             prober.start_probing()  # it is already probing, unless its thread has died
             raise DatabaseUnresponsive("PostgreSQL does not answer")
         try:
-            return self._working(conn_params) if self.pool else super().get_new_connection(conn_params)
+            return (
+                self._working_connection(conn_params)
+                if self.pool
+                else super().get_new_connection(conn_params)
+            )
         except PoolTimeout:
             prober.start_probing()
             raise
 
-    def _working(self, conn_params: dict[str, Any]) -> Any:
+    def _working_connection(self, conn_params: dict[str, Any]) -> Any:
         """Return the first pooled connection that works. A restart or idle timeout kills all of them at once.
 
         The pool's own check would sleep 1, 2 and 4 s between connections, and give up at the fourth.

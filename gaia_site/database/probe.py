@@ -27,7 +27,7 @@ PAUSE_S = 0.1
 """The pause between probes of a server that is down, and so the delay in noticing that it is back."""
 
 # A backend that has only just gone idle still counts as busy, because its reply may be in transit.
-_AT_WORK = (
+_BUSY_BACKENDS = (
     "SELECT pg_backend_pid(), ARRAY(SELECT pid FROM pg_stat_activity"
     " WHERE (state LIKE 'idle%' AND state_change < now() - interval '2 s') IS NOT TRUE)"
 )
@@ -84,7 +84,7 @@ class Prober:
                 began_s, None if _is_refusal(error) else self.last_result.away_since_s or began_s
             )
         with closing(connection):
-            return ProbeResult(began_s, at_work=_at_work(connection))
+            return ProbeResult(began_s, at_work=_busy_backends(connection))
 
 
 class _ProbeConnection(psycopg.Connection):
@@ -92,9 +92,9 @@ class _ProbeConnection(psycopg.Connection):
         return super().wait(gen, timeout=PROBE_TIMEOUT_S)
 
 
-def _at_work(connection: _ProbeConnection) -> frozenset[int] | None:
+def _busy_backends(connection: _ProbeConnection) -> frozenset[int] | None:
     try:
-        ((own_pid, pids),) = connection.execute(_AT_WORK)
+        ((own_pid, pids),) = connection.execute(_BUSY_BACKENDS)
     except psycopg.Error:
         # Report "unknown", not "down": a full pooler makes this query wait. Abandoning statements for that
         # would leave a backend behind for each, still waiting for its lock.

@@ -86,29 +86,29 @@ class WatchedConnection(psycopg.Connection):
         """Wrap `exchange` to raise DatabaseUnresponsive. The caller must resume it periodically, even when nothing is ready."""
         try:
             wanted = next(exchange)
-            heard_s = time.monotonic()
+            received_at_s = time.monotonic()
             while True:
                 ready = yield wanted
                 if ready:
-                    heard_s = time.monotonic()
+                    received_at_s = time.monotonic()
                 else:
-                    self._check_silence(heard_s, time.monotonic())
+                    self._check_silence(received_at_s, time.monotonic())
                 wanted = exchange.send(ready)
         except StopIteration as end:
             return end.value
 
-    def _check_silence(self, heard_s: float, now_s: float) -> None:
+    def _check_silence(self, received_at_s: float, now_s: float) -> None:
         last_result = self._prober.last_result
-        if now_s - heard_s < SILENT_S:
+        if now_s - received_at_s < SILENT_S:
             return
         if (
             last_result.away_since_s is not None
-            and now_s - max(heard_s, last_result.away_since_s) >= self.patience_s
+            and now_s - max(received_at_s, last_result.away_since_s) >= self.patience_s
         ):
             raise DatabaseUnresponsive("PostgreSQL does not answer")
         if (
             last_result.at_work is not None
-            and last_result.began_s - heard_s >= LOST_S
+            and last_result.began_s - received_at_s >= LOST_S
             and self.pgconn.backend_pid not in last_result.at_work
         ):
             log.error("database_connection_lost")

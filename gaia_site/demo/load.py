@@ -27,10 +27,10 @@ TASK_SCRIPT = ROOT / "gaia_site" / "demo" / "run_task.py"
 LESSON_EVERY_S = 20.0
 """A lesson has at most 17 tasks, so this gives about 50 a minute."""
 METRICS_EVERY_S = 2.0
-METRICS_A_BATCH = 2_000
+METRICS_PER_BATCH = 2_000
 BATCHES_WAITING = 300
 """Batches buffered while the site is unavailable (ten minutes' worth); beyond that the oldest are dropped."""
-STRUGGLES_A_LESSON = 14
+STRUGGLES_PER_LESSON = 14
 ALREADY_AT_WORK_MS = 360_000
 """How far into its lesson the class starts, so that the first struggle is old enough to raise an alert."""
 REQUEST_TIMEOUT_S = 10.0
@@ -119,30 +119,30 @@ class SimulatedClass:
     def __init__(self, api: Api, student_ids: list[str], *, now_ms: int, ended_ms: int = 0) -> None:
         self._api, self._student_ids = api, student_ids
         self._played_ms = now_ms
-        self._simulator = self._begun(now_ms, ended_ms)
+        self._simulator = self._new_simulator(now_ms, ended_ms)
         self._waiting: deque[dict[str, Any]] = deque(maxlen=BATCHES_WAITING)
 
-    def _begun(self, now_ms: int, ended_ms: int) -> ClassSimulator:
+    def _new_simulator(self, now_ms: int, ended_ms: int) -> ClassSimulator:
         return ClassSimulator(
             self._student_ids,
             seed=now_ms // 1000,
             start_ms=min(now_ms, max(ended_ms, now_ms - ALREADY_AT_WORK_MS)),
             app_name=APP_NAME,
-            struggles=STRUGGLES_A_LESSON,
+            struggles=STRUGGLES_PER_LESSON,
         )
 
     def send(self) -> None:
         """Send the metrics generated since the last call. Raises Refused and urllib3's HTTPError."""
         now_ms = wall_clock_ms()
         if now_ms - self._played_ms > ALREADY_AT_WORK_MS:
-            self._simulator = self._begun(now_ms, self._played_ms)
+            self._simulator = self._new_simulator(now_ms, self._played_ms)
         self._played_ms = now_ms
         # Sort by student. In time order, the first batch of a backlog would make every student look idle
         # until the last batch arrived.
         metrics = sorted(self._simulator.until(now_ms), key=lambda metric: metric["student_id"])
-        for start in range(0, len(metrics), METRICS_A_BATCH):
-            some = metrics[start : start + METRICS_A_BATCH]
-            self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": some})
+        for start in range(0, len(metrics), METRICS_PER_BATCH):
+            chunk = metrics[start : start + METRICS_PER_BATCH]
+            self._waiting.append({"batch_id": str(uuid.uuid4()), "metrics": chunk})
         while self._waiting:
             batch = self._waiting[0] | {"sent_at": datetime.now(UTC).isoformat().replace("+00:00", "Z")}
             # `batch_id` makes a retry safe. With an Idempotency-Key it would be rejected, because `sent_at`

@@ -40,10 +40,10 @@ A student has one open episode per kind and app, so an old episode would end tod
 STRUGGLES = (18, 17, 15, 12, 9, 8, 7)
 """The number of struggles in each weekly lesson, oldest first."""
 LESSON = timedelta(seconds=LESSON_S)
-UNTIL_ALL_IS_OVER = timedelta(minutes=30)
+SETTLING_TIME = timedelta(minutes=30)
 HELPED_SHARE = 0.4
 RATING_SHARE = 0.5
-COMES_AFTER_S = (15, 180)
+ARRIVES_AFTER_S = (15, 180)
 HELP = ("explained", "hinted")
 
 Shown = dict[UUID, tuple[datetime, datetime]]
@@ -67,9 +67,11 @@ def fill_in(classroom_id: UUID, teacher: User, *, now: datetime) -> None:
         if classroom.snapshots.filter(app_name=APP_NAME, window_start=windows[-1]).exists():
             continue
         rng = random.Random(week)
-        for alert_id, comes, kind in visits(play(classroom_id, begin, seed=week, struggles=struggles), rng):
+        for alert_id, arrives_at, kind in visits(
+            play(classroom_id, begin, seed=week, struggles=struggles), rng
+        ):
             if not Intervention.objects.filter(alert=alert_id).exists():
-                services.record_intervention(alert_id, who=teacher, kind=kind, now=comes)
+                services.record_intervention(alert_id, who=teacher, kind=kind, now=arrives_at)
         _rate(classroom_id, begin + LESSON, rng)
         measure(begin)
         for start in windows:
@@ -91,7 +93,7 @@ def play(classroom_id: UUID, begin: datetime, *, seed: int, struggles: int) -> S
         from_metric(id=str(UUID(int=at_ms << 80 | place)), at_ms=at_ms, received_ms=at_ms, **one)
         for place, (at_ms, one) in enumerate(timed)
     ]
-    _, decided = detection.rebuild(str(classroom_id), observations, now_ms=to_ms(end + UNTIL_ALL_IS_OVER))
+    _, decided = detection.rebuild(str(classroom_id), observations, now_ms=to_ms(end + SETTLING_TIME))
     _write(classroom_id, decided, begin)
     shown: Shown = {}
     for one in decided:
@@ -108,14 +110,14 @@ def play(classroom_id: UUID, begin: datetime, *, seed: int, struggles: int) -> S
 def visits(shown: Shown, rng: random.Random) -> Iterator[tuple[UUID, datetime, str]]:
     """Yield the simulated teacher's interventions as (alert id, time, kind)."""
     for alert_id, (since, until) in shown.items():
-        comes = since + timedelta(seconds=rng.uniform(*COMES_AFTER_S))
-        if rng.random() < HELPED_SHARE and comes < until:
-            yield alert_id, comes, rng.choice(HELP)
+        arrives_at = since + timedelta(seconds=rng.uniform(*ARRIVES_AFTER_S))
+        if rng.random() < HELPED_SHARE and arrives_at < until:
+            yield alert_id, arrives_at, rng.choice(HELP)
 
 
 def measure(begin: datetime) -> None:
     """Measure the effects of the interventions in the lesson that started at `begin`."""
-    while effects.measure_due(now=begin + LESSON + UNTIL_ALL_IS_OVER):
+    while effects.measure_due(now=begin + LESSON + SETTLING_TIME):
         pass
 
 
@@ -128,7 +130,11 @@ def _write(classroom_id: UUID, decided: Sequence[detection.Decision], begin: dat
     with transaction.atomic():
         # Lock the classroom first: `decisions.write` would skip it if someone else held the lock.
         Classroom.objects.select_for_update(no_key=True).get(pk=classroom_id)
-        kept = [one for one in decided if not isinstance(one, detection.Recovered | detection.LeftOut)]
+        kept = [
+            decision
+            for decision in decided
+            if not isinstance(decision, detection.Recovered | detection.LeftOut)
+        ]
         decisions.write({classroom_id: kept}, now=end)
         ended = FrustrationEvent.objects.filter(pk=OuterRef("event")).values("ended_at")
         TeacherDashboardAlert.objects.filter(

@@ -79,10 +79,10 @@ def _possible_account(folder: Path, postgres_version: int) -> Account:
 
 
 def _as_plain_number(folder: Path, binaries: Binaries) -> Account | None:
-    if not (_is_free(SERVER_UID) and _can_become(SERVER_UID)):
+    if not (_is_unused_uid(SERVER_UID) and _can_switch_to(SERVER_UID)):
         return None
-    on_the_way = [folder, binaries.postgres / "postgres", binaries.redis]
-    if not all(map(_others_can_reach, on_the_way)):
+    needed_paths = [folder, binaries.postgres / "postgres", binaries.redis]
+    if not all(map(_others_can_reach, needed_paths)):
         return None
     return Account(Identity(uid=SERVER_UID), folder, binaries)
 
@@ -118,7 +118,7 @@ def named(identity: Identity) -> Identity:
     """
     if identity.uid is not None:
         return Identity(uid=_named_uid())
-    if identity.prefix or not _is_free(os.geteuid()):
+    if identity.prefix or not _is_unused_uid(os.geteuid()):
         return identity
     namespace = _namespace()
     if namespace is None:
@@ -132,25 +132,25 @@ def named(identity: Identity) -> Identity:
 
 def _elsewhere(folder: Path, binaries: Binaries) -> Account | None:
     """Return an account whose data and copied binaries (38 MB) are in a root-owned folder it can reach."""
-    if not (_is_free(SERVER_UID) and _can_become(SERVER_UID)):
+    if not (_is_unused_uid(SERVER_UID) and _can_switch_to(SERVER_UID)):
         return None
     name = f"gaia-{_digest(folder)}"
     for parent in (Path("/var/lib"), Path("/var/tmp")):  # noqa: S108 - checked to be ours below
-        there = parent / name
+        target = parent / name
         if not (parent.is_dir() and _others_can_reach(parent)):
             continue
-        there.mkdir(mode=0o711, exist_ok=True)
-        if any(_is_private_folder(there, owner=0, mode=mode) for mode in (0o700, 0o710)):
-            there.chmod(0o711)  # the umask narrowed it
-        if not _is_private_folder(there, owner=0, mode=0o711):
+        target.mkdir(mode=0o711, exist_ok=True)
+        if any(_is_private_folder(target, owner=0, mode=mode) for mode in (0o700, 0o710)):
+            target.chmod(0o711)  # the umask narrowed it
+        if not _is_private_folder(target, owner=0, mode=0o711):
             continue
-        return Account(Identity(uid=SERVER_UID), there, _copied(binaries, there))
+        return Account(Identity(uid=SERVER_UID), target, _copied(binaries, target))
     return None
 
 
-def _copied(binaries: Binaries, there: Path) -> Binaries:
-    """Copy the binaries into `there`, unless it already has a complete copy of this release."""
-    programs = there / "programs"
+def _copied(binaries: Binaries, target: Path) -> Binaries:
+    """Copy the binaries into `target`, unless it already has a complete copy of this release."""
+    programs = target / "programs"
     installed = binaries.postgres.parent
     # The libraries must stay at the relative path where the binaries look for them.
     copy = programs / installed.parent.name / installed.name
@@ -178,7 +178,7 @@ def _open_to_others(folder: Path) -> None:
             path.chmod(0o755 if path.stat().st_mode & stat.S_IXUSR else 0o644)
 
 
-def _is_free(uid: int) -> bool:
+def _is_unused_uid(uid: int) -> bool:
     try:
         pwd.getpwuid(uid)
     except KeyError:
@@ -186,7 +186,7 @@ def _is_free(uid: int) -> bool:
     return False
 
 
-def _can_become(uid: int) -> bool:
+def _can_switch_to(uid: int) -> bool:
     """Return whether we can switch to `uid`. A container may not map it, or may deny the capability."""
     try:
         probe = subprocess.run(
@@ -207,7 +207,7 @@ def _is_private_folder(path: Path, *, owner: int, mode: int) -> bool:
     return stat.S_ISDIR(found.st_mode) and found.st_uid == owner and stat.S_IMODE(found.st_mode) == mode
 
 
-def give(path: Path, owner: int) -> None:
+def chown_tree(path: Path, owner: int) -> None:
     """Change the owner of `path` and of everything in it."""
     for inner in [path, *path.rglob("*")]:
         os.chown(inner, owner, owner, follow_symlinks=False)
@@ -218,7 +218,7 @@ def owned_folder(path: Path, identity: Identity) -> Path:
     path.mkdir(mode=0o700, exist_ok=True)
     owner = os.geteuid() if identity.uid is None else identity.uid
     if path.lstat().st_uid != owner:
-        give(path, owner)
+        chown_tree(path, owner)
     path.chmod(0o700)
     return path
 
@@ -228,9 +228,11 @@ def socket_folder(account: Account) -> Path:
 
     A socket path must be short, and must not contain a comma, which libpq reads as a separator between hosts.
     """
-    beside = account.folder / "run"
-    if len(os.fsencode(str(beside) + _SOCKET_NAME)) <= _SOCKET_PATH_BYTES and "," not in str(beside):
-        return owned_folder(beside, account.identity)
+    next_to_data = account.folder / "run"
+    if len(os.fsencode(str(next_to_data) + _SOCKET_NAME)) <= _SOCKET_PATH_BYTES and "," not in str(
+        next_to_data
+    ):
+        return owned_folder(next_to_data, account.identity)
     owner = os.geteuid() if account.identity.uid is None else account.identity.uid
     short = Path(f"/tmp/gaia-{os.geteuid()}-{_digest(account.folder)}")  # noqa: S108 - checked to be ours
     if not short.exists():

@@ -223,10 +223,10 @@ class Postgres:
             with psycopg.connect(
                 host=str(self.sockets), user=USER, dbname="postgres", autocommit=True, connect_timeout=2
             ) as connection:
-                there = connection.execute(
+                exists = connection.execute(
                     "SELECT FROM pg_database WHERE datname = %s", [DATABASE]
                 ).fetchone()
-                if there is None:
+                if exists is None:
                     connection.execute(f'CREATE DATABASE "{DATABASE}"')
         except psycopg.OperationalError:
             return False

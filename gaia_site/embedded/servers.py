@@ -57,8 +57,8 @@ class Servers:
         deadline = time.monotonic() + START_TIMEOUT_S
         while not server.answers():
             if child.poll() is not None or time.monotonic() > deadline:
-                said = log.read_text(errors="replace")[-2000:]
-                message = f"{server.command[0]} did not come up: {said}"
+                log_tail = log.read_text(errors="replace")[-2000:]
+                message = f"{server.command[0]} did not come up: {log_tail}"
                 raise EmbeddedServerError(message)
             time.sleep(0.02)
 

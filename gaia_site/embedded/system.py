@@ -139,7 +139,7 @@ class System:
         if self._settings.demo is Demo.ON:
             demo = self._command("demo", "demo", self._child_environment("demo"), "demo")
             self._supervisor.start(replace(demo, patience_s=25.0))
-        self._greet(time.monotonic() - began)
+        self._print_banner(time.monotonic() - began)
 
     def _listen(self) -> socket.socket:
         """Open the site's listening socket. We hold it, so no connection is refused while web restarts."""
@@ -244,7 +244,7 @@ class System:
         return Part(name, role, command, environment, cwd=str(self._folder))
 
     def _node(self, node: NodeAddresses) -> Part:
-        of_this_node = {
+        node_environment = {
             "CLUSTER_ENABLED": "true" if len(self._nodes) > 1 else "false",
             "CLUSTER_NODE_ID": node.node_id,
             "CLUSTER_BIND_ADDR": node.raft,
@@ -255,15 +255,15 @@ class System:
             "CLUSTER_DISCOVERY_NODES": ",".join(f"{peer.node_id}={peer.raft}" for peer in self._nodes),
         }
         part = self._command(
-            node.node_id, "node", self._child_environment("node") | of_this_node, "raft_node"
+            node.node_id, "node", self._child_environment("node") | node_environment, "raft_node"
         )
         return replace(part, address=node.raft, metrics_url=f"{node.url}/metrics")
 
     def _web(self, number: int) -> Part:
         """Return a web process. All of them accept connections from the same socket."""
         assert self._listener is not None
-        listening_at = str(self._listener.fileno())
-        command = (sys.executable, str(self._folder / "manage.py"), "web", "--fd", listening_at)
+        descriptor = str(self._listener.fileno())
+        command = (sys.executable, str(self._folder / "manage.py"), "web", "--fd", descriptor)
         return Part(
             "web" if number == 1 else f"web{number}",
             "web",
@@ -283,23 +283,23 @@ class System:
             return False
         return bool(answer.status == 200)
 
-    def _greet(self, took_s: float) -> None:
+    def _print_banner(self, took_s: float) -> None:
         say = self._console.say
         say()
         say(f"  GAIA is ready after {took_s:.1f} s:  {self.url}")
         logins = self._data.read("demo.json").get("logins", {}) if self._settings.demo is not Demo.OFF else {}
-        for who, login in logins.items():
-            say(f"    {who + ':':<15} {login['username']} / {login['password']}")
+        for role, login in logins.items():
+            say(f"    {role + ':':<15} {login['username']} / {login['password']}")
         if logins:
             say(f"    keys and ids of the demonstration: {self._data.path / 'demo.json'}")
         else:
             say("    no demonstration: make a login with `.venv/bin/python manage.py createsuperuser`")
-        for line in self._about_nodes():
+        for line in self._membership_advice():
             say(f"    {line}")
         say("  Ctrl-C stops it.")
         say()
 
-    def _about_nodes(self) -> Iterator[str]:
+    def _membership_advice(self) -> Iterator[str]:
         """Yield instructions for the operator if the stored cluster's members do not match NODES."""
         command = ".venv/bin/python manage.py cluster"
         if len(self._nodes) > self._settings.nodes:
@@ -317,14 +317,14 @@ class System:
             return
         running = [
             {
-                "role": one.part.role,
-                "name": one.part.name,
-                "pid": one.pid,
-                "address": one.part.address,
-                "metrics_url": one.part.metrics_url,
-                "start_id": one.start_id,
+                "role": process.part.role,
+                "name": process.part.name,
+                "pid": process.pid,
+                "address": process.part.address,
+                "metrics_url": process.part.metrics_url,
+                "start_id": process.start_id,
             }
-            for one in self._supervisor.running()
+            for process in self._supervisor.running()
         ]
         ourselves = {
             "role": "up",
@@ -342,8 +342,8 @@ class System:
                 "database_url": self._addresses.database_url,
                 "redis_url": self._addresses.redis_url,
                 "node_urls": [node.url for node in self._nodes],
-                "processes": [*(one for one in running if one["role"] != "demo"), ourselves],
-                "others": [one for one in running if one["role"] == "demo"],
+                "processes": [*(process for process in running if process["role"] != "demo"), ourselves],
+                "others": [process for process in running if process["role"] == "demo"],
             },
         )
 

@@ -38,9 +38,9 @@ class Traced:
         if not span.is_recording():
             await self._application(scope, receive, send)
             return
-        of_request = OF_REQUEST.get()
-        of_request["trace_id"] = format_trace_id(span.get_span_context().trace_id)
-        span.set_attributes({"http.request.method": method, "gaia.request_id": of_request["request_id"]})
+        log_fields = OF_REQUEST.get()
+        log_fields["trace_id"] = format_trace_id(span.get_span_context().trace_id)
+        span.set_attributes({"http.request.method": method, "gaia.request_id": log_fields["request_id"]})
         if (route := _route_of(scope["path"])) is not None:
             span.update_name(f"{method} {route}")
             span.set_attribute("http.route", route)
@@ -81,8 +81,8 @@ def end(span: Span, failure: BaseException | None) -> None:
 
 def _parent(scope: Scope) -> Context:
     """Extract the parent from `traceparent` only. `tracestate` is free text, and would be exported."""
-    said = dict(scope["headers"]).get(b"traceparent", b"").decode("latin-1")
-    return TraceContextTextMapPropagator().extract({"traceparent": said})
+    traceparent = dict(scope["headers"]).get(b"traceparent", b"").decode("latin-1")
+    return TraceContextTextMapPropagator().extract({"traceparent": traceparent})
 
 
 def _route_of(path: str) -> str | None:

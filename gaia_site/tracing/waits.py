@@ -74,11 +74,11 @@ def _tables() -> frozenset[str]:
 def _batched(call: Callable[..., asyncio.Future[Any]]) -> Callable[..., asyncio.Future[Any]]:
     @functools.wraps(call)
     def traced(batcher: Batcher[Any, Any], item: Any) -> asyncio.Future[Any]:
-        promise = call(batcher, item)
+        future = call(batcher, item)
         if (span := begin_child(f"database {batcher.name}")) is not None:
             span.set_attribute("db.system.name", "postgresql")
-            promise.add_done_callback(lambda done: end(span, None if done.cancelled() else done.exception()))
-        return promise
+            future.add_done_callback(lambda done: end(span, None if done.cancelled() else done.exception()))
+        return future
 
     return traced
 
@@ -87,7 +87,7 @@ def _submit(submit: Callable[..., Outcomes]) -> Callable[..., Outcomes]:
     @functools.wraps(submit)
     def traced(client: NodeClient, commands: Sequence[Any], **options: Any) -> Outcomes:
         with _child(_name_of(commands)) as span:
-            return _noted(span, submit(client, commands, **options))
+            return _record_outcomes(span, submit(client, commands, **options))
 
     return traced
 
@@ -96,7 +96,7 @@ def _submit_async(submit: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(submit)
     async def traced(client: AsyncNodeClient, commands: Sequence[Any], **options: Any) -> Outcomes:
         with _child(_name_of(commands)) as span:
-            return _noted(span, await submit(client, commands, **options))
+            return _record_outcomes(span, await submit(client, commands, **options))
 
     return traced
 
@@ -105,7 +105,7 @@ def _name_of(commands: Sequence[Any]) -> str:
     return f"node {type(commands[0]).__name__}" if commands else "node"
 
 
-def _noted(span: Span, outcomes: Outcomes) -> Outcomes:
+def _record_outcomes(span: Span, outcomes: Outcomes) -> Outcomes:
     """Record the number of commands, and the revision that the client gets as X-Raft-Index."""
     newest = max((outcome.revision for outcome in outcomes), default=0)
     span.set_attributes({"gaia.commands": len(outcomes), "gaia.raft_index": newest})

@@ -75,7 +75,7 @@ def test_wrong_code_does_not_sign_in(phone, wrong):
 @pytest.mark.parametrize(("now_s", "step"), [(29, 1), (59, 1), (89, 1), (90, None)])
 def test_totp_code_is_valid_one_step_before_and_after_its_own(now_s, step):
     """The secret and code are the first test vector of RFC 6238."""
-    sealed = codes._seal().encrypt(b"12345678901234567890").decode()
+    sealed = codes._cipher().encrypt(b"12345678901234567890").decode()
 
     assert codes.step_of("287 082", sealed=sealed, now_s=now_s) == step
 

@@ -118,30 +118,30 @@ class Server:
         self._replies[verb] = [(200, {}, reply) if isinstance(reply, dict) else reply for reply in replies]
         return self
 
-    def works(self, *tasks: dict[str, Any]) -> Server:
+    def with_tasks(self, *tasks: dict[str, Any]) -> Server:
         """Script a successful registration and a queue that holds `tasks`."""
         self.on("POST sessions", (201, {}, GRANTED))
         self.on("POST sessions/ann/heartbeat", ALIVE)
-        claims: list[Any] = [{"tasks": [one]} for one in tasks]
-        self.on("POST tasks/claim", *claims, self.nothing)
-        for one in tasks:
-            self.on(f"POST tasks/{one['id']}/fail", {"status": "pending", "retry_count": 1})
+        claims: list[Any] = [{"tasks": [queued]} for queued in tasks]
+        self.on("POST tasks/claim", *claims, self.empty_claim)
+        for queued in tasks:
+            self.on(f"POST tasks/{queued['id']}/fail", {"status": "pending", "retry_count": 1})
         return self
 
     @staticmethod
-    def nothing(request: Request) -> Reply:
+    def empty_claim(request: Request) -> Reply:
         time.sleep(min(0.2, request.body["wait_s"]))
         return 200, {}, {"tasks": [], "reason": "nothing_pending"}
 
     def reply_to(self, request: Request) -> Reply:
         with self._lock:
             self.requests.append(request)
-            usual = ALIVE if request.verb.endswith("/heartbeat") else {"status": "completed"}
-            replies = self._replies.get(request.verb, [(200, {}, usual)])
+            default = ALIVE if request.verb.endswith("/heartbeat") else {"status": "completed"}
+            replies = self._replies.get(request.verb, [(200, {}, default)])
             reply = replies.pop(0) if len(replies) > 1 else replies[0]
         return reply(request) if callable(reply) else reply
 
-    def heard(self, verb: str) -> list[Request]:
+    def received(self, verb: str) -> list[Request]:
         """Return the requests received so far for `verb`, a "METHOD path" string."""
         with self._lock:
             return [request for request in self.requests if request.verb == verb]

@@ -67,9 +67,9 @@ def test_retry_honours_retry_after_and_reuses_the_idempotency_key(server, agent)
 
     assert done.returncode == 0, done.stderr
     assert time.monotonic() - begun >= 2.0
-    assert len({request.key for request in server.heard("POST sessions")}) == 1
-    assert server.heard("POST sessions")[0].key
-    assert server.heard("POST sessions")[0].headers["Authorization"] == "Bearer secret"
+    assert len({request.key for request in server.received("POST sessions")}) == 1
+    assert server.received("POST sessions")[0].key
+    assert server.received("POST sessions")[0].headers["Authorization"] == "Bearer secret"
 
 
 def test_separate_calls_use_different_idempotency_keys(server, agent):
@@ -78,7 +78,7 @@ def test_separate_calls_use_different_idempotency_keys(server, agent):
     agent("register")
     agent("register")
 
-    assert len({request.key for request in server.heard("POST sessions")}) == 2
+    assert len({request.key for request in server.received("POST sessions")}) == 2
 
 
 def test_client_retries_until_the_server_is_up(tmp_path):
@@ -107,7 +107,7 @@ def test_500_is_retried_three_times(server, agent):
     done = agent("register")
 
     assert done.returncode == gaia_agent.UNEXPECTED
-    assert len(server.heard("POST sessions")) == 4
+    assert len(server.received("POST sessions")) == 4
 
 
 def test_500_with_no_time_left_to_retry_counts_as_unreached(server, agent):
@@ -136,7 +136,7 @@ def test_4xx_is_not_retried_and_maps_to_its_exit_status(server, agent, status, s
     done = agent("register", "--json")
 
     assert done.returncode == code
-    assert len(server.heard("POST sessions")) == 1
+    assert len(server.received("POST sessions")) == 1
     assert json.loads(done.stdout)["error"]["type"] == slug
 
 
@@ -172,7 +172,7 @@ def test_redirect_or_captive_portal_counts_as_unreached(server, agent, answer, t
 
 @pytest.mark.parametrize("page", [b"404 page not found", {"message": "no Route matched with those values"}])
 def test_gateway_404_is_retried_and_keeps_the_saved_claim(server, agent, page):
-    server.works(task(1)).on("POST tasks/t1/complete", *[(404, {}, page)] * 2, {"status": "completed"})
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", *[(404, {}, page)] * 2, {"status": "completed"})
     agent.register()
     agent("claim")
 
@@ -199,7 +199,7 @@ def test_proxy_gets_its_credentials_but_not_the_key_of_an_https_site(server, age
 
     agent("status", "--retry-s", "0")
 
-    (heard,) = server.heard(verb)
+    (heard,) = server.received(verb)
     assert heard.headers["Proxy-Authorization"] == "Basic YW5uOnBAc3M="
     assert ("Authorization" in heard.headers) == (scheme == "http")
 
@@ -238,7 +238,7 @@ def test_calls_share_a_connection_until_the_server_ends_it_or_it_is_old(server, 
     client("GET", "a")
     server.hang_up()
     client("GET", "a")
-    monkeypatch.setattr(gaia_agent, "CONNECTION_KEPT_S", 0)
+    monkeypatch.setattr(gaia_agent, "CONNECTION_IDLE_MAX_S", 0)
     client("GET", "a")
 
     first, second, after_the_end, later = (request.connection for request in server.requests)
@@ -276,7 +276,7 @@ def test_lease_token_is_saved_privately_and_resumed_on_register(server, agent):
     agent.register()
     agent.register()
 
-    first, second = server.heard("POST sessions")
+    first, second = server.received("POST sessions")
     assert "lease_token" not in first.body
     assert second.body["lease_token"] == 7
     (kept,) = (agent.folder / "state").glob("*.json")
@@ -286,7 +286,7 @@ def test_lease_token_is_saved_privately_and_resumed_on_register(server, agent):
 
 @pytest.mark.parametrize("words", [["register"], ["run", "--", "true"]])
 def test_unwritable_state_dir_is_named_in_the_error(server, agent, words):
-    server.works()
+    server.with_tasks()
     agent.environment["GAIA_STATE_DIR"] = "/dev/null/state"
 
     done = agent(*words)
@@ -305,7 +305,7 @@ def test_corrupt_state_file_is_ignored(server, agent):
 
     agent.register()
 
-    assert "lease_token" not in server.heard("POST sessions")[1].body
+    assert "lease_token" not in server.received("POST sessions")[1].body
 
 
 def test_register_sends_all_session_options(server, agent):
@@ -316,7 +316,7 @@ def test_register_sends_all_session_options(server, agent):
         "--capability", "gpu", "--capability", "ssd", "--lesson", "L", "--metadata", '{"host": "a"}',
     )  # fmt: skip
 
-    (request,) = server.heard("POST sessions")
+    (request,) = server.received("POST sessions")
     assert request.body == {
         "session_name": "ann",
         "tier": "manager",
@@ -340,15 +340,18 @@ def test_complete_and_fail_use_the_saved_claim_tokens(server, agent):
 
     assert claimed.stdout.splitlines() == ['t1 work token=101 {"n": 1}', 't2 work token=102 {"n": 2}']
     assert (completed.returncode, failed.returncode) == (0, 0)
-    assert server.heard("POST tasks/claim")[0].body == {
+    assert server.received("POST tasks/claim")[0].body == {
         "session_name": "ann",
         "lease_token": 7,
         "max": 2,
         "wait_s": 0.0,
         "task_types": ["work"],
     }
-    assert server.heard("POST tasks/t1/complete")[0].body == {"claim_token": 101, "result": {"right": True}}
-    assert server.heard("POST tasks/t2/fail")[0].body == {
+    assert server.received("POST tasks/t1/complete")[0].body == {
+        "claim_token": 101,
+        "result": {"right": True},
+    }
+    assert server.received("POST tasks/t2/fail")[0].body == {
         "claim_token": 102,
         "error_message": "boom",
         "retryable": False,
@@ -358,7 +361,7 @@ def test_complete_and_fail_use_the_saved_claim_tokens(server, agent):
 
 
 def test_claim_prints_a_task_only_if_its_data_can_be_fetched(server, agent):
-    server.works(task(1, task_data=None), task(2, task_data=None))
+    server.with_tasks(task(1, task_data=None), task(2, task_data=None))
     server.on("GET tasks/t1", task(1)).on("GET tasks/t2", problem(404, "not-found"))
     agent.register()
 
@@ -369,7 +372,7 @@ def test_claim_prints_a_task_only_if_its_data_can_be_fetched(server, agent):
 
 @pytest.mark.parametrize(("encoding", "read"), [("utf-8", "Ü 你"), ("latin-1", r"\u00dc \u4f60")])
 def test_task_data_is_escaped_only_if_stdout_is_not_utf_8(server, agent, encoding, read):
-    server.works(*(task(number, task_data={"say": "Ü 你"}) for number in (1, 2)))
+    server.with_tasks(*(task(number, task_data={"say": "Ü 你"}) for number in (1, 2)))
     agent.environment["PYTHONIOENCODING"] = encoding
     agent.register()
 
@@ -377,11 +380,11 @@ def test_task_data_is_escaped_only_if_stdout_is_not_utf_8(server, agent, encodin
     agent("run", "--max-tasks", "1", "--", "sh", "-c", "echo read; cat")
 
     assert read in claimed.stdout
-    assert read in server.heard("POST tasks/t2/complete")[0].body["result"]["output"]
+    assert read in server.received("POST tasks/t2/complete")[0].body["result"]["output"]
 
 
 def test_empty_claim_has_its_own_exit_status(server, agent):
-    server.works()
+    server.with_tasks()
     agent.register()
 
     done = agent("claim", "--wait", "0.5")
@@ -391,7 +394,7 @@ def test_empty_claim_has_its_own_exit_status(server, agent):
 
 
 def test_stale_claim_token_is_forgotten(server, agent):
-    server.works(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
     agent.register()
     agent("claim")
 
@@ -401,7 +404,7 @@ def test_stale_claim_token_is_forgotten(server, agent):
 
 
 def test_rejected_explicit_token_does_not_discard_the_saved_one(server, agent):
-    server.works(task(1)).on("POST tasks/t1/fail", problem(412, "stale-token"))
+    server.with_tasks(task(1)).on("POST tasks/t1/fail", problem(412, "stale-token"))
     agent.register()
     agent("claim")
 
@@ -411,7 +414,7 @@ def test_rejected_explicit_token_does_not_discard_the_saved_one(server, agent):
 
 
 def test_heartbeat_sends_progress_and_prints_directives(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     server.on(
         "POST sessions/ann/heartbeat",
         {"status": "draining", "directives": [{"kind": "drain"}, {"kind": "cancel_task", "task_id": "t1"}]},
@@ -422,7 +425,7 @@ def test_heartbeat_sends_progress_and_prints_directives(server, agent):
     done = agent("heartbeat", "--progress", "t1:40:half of it")
 
     assert done.stdout.splitlines() == ["ann: draining", "drain", "cancel_task t1"]
-    (request,) = server.heard("POST sessions/ann/heartbeat")
+    (request,) = server.received("POST sessions/ann/heartbeat")
     assert request.body == {
         "lease_token": 7,
         "progress": [{"task_id": "t1", "claim_token": 101, "percent": 40, "note": "half of it"}],
@@ -432,7 +435,7 @@ def test_heartbeat_sends_progress_and_prints_directives(server, agent):
 
 
 def test_status_prints_the_session_and_goodbye_forgets_its_lease(server, agent):
-    server.works().on(
+    server.with_tasks().on(
         "GET sessions/ann",
         {"status": "idle"} | SEEN,
     )
@@ -442,7 +445,7 @@ def test_status_prints_the_session_and_goodbye_forgets_its_lease(server, agent):
 
     assert status.stdout == "ann: idle, healthy, 1 of 5 tasks\n"
     assert goodbye.returncode == 0
-    assert server.heard("DELETE sessions/ann")[0].body == {"lease_token": 7}
+    assert server.received("DELETE sessions/ann")[0].body == {"lease_token": 7}
     assert after.returncode == gaia_agent.USAGE
 
 
@@ -452,7 +455,7 @@ def test_status_prints_the_session_and_goodbye_forgets_its_lease(server, agent):
 def test_failed_goodbye_keeps_the_state_file_only_if_the_lease_may_be_valid(
     server, agent, status, slug, files
 ):
-    server.works().on("DELETE sessions/ann", problem(status, slug))
+    server.with_tasks().on("DELETE sessions/ann", problem(status, slug))
     agent.register()
 
     done = agent("goodbye", "--retry-s", "0")
@@ -506,7 +509,7 @@ def test_usage_error_exits_2_with_an_explanation(agent, words, told):
 
 
 def test_wait_and_retry_durations_accept_inf(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     agent.register()
 
     assert agent("claim", "--wait", "inf", "--retry-s", "inf").returncode == gaia_agent.DONE
@@ -534,7 +537,7 @@ def test_missing_url_or_key_error_names_the_variable(agent, variable, code):
 
 
 def test_expired_lease_error_advises_registering_again(server, agent):
-    server.works().on("POST tasks/claim", problem(409, "lease-expired"))
+    server.with_tasks().on("POST tasks/claim", problem(409, "lease-expired"))
     agent.register()
 
     assert "Its tasks return to the queue. Run `gaia-agent register`" in agent("claim").stderr
@@ -566,7 +569,7 @@ def test_a_tail_keeps_the_last_bytes():
 
 
 def test_backoff_doubles_honours_retry_after_and_has_a_deadline():
-    patience = gaia_agent.Patience(100.0)
+    patience = gaia_agent.Backoff(100.0)
 
     pauses = [patience.next_pause_s(0.0) for _ in range(12)]
 
@@ -577,7 +580,7 @@ def test_backoff_doubles_honours_retry_after_and_has_a_deadline():
 
 def test_backoff_shortens_pauses_to_fit_the_deadline():
     """Giving up at the first random pause that is too long would count a 60 s lock as lost with 25 s left."""
-    patience = gaia_agent.Patience(5.0)
+    patience = gaia_agent.Backoff(5.0)
 
     pauses = [patience.next_pause_s(0.0) for _ in range(100)]
 
@@ -586,7 +589,7 @@ def test_backoff_shortens_pauses_to_fit_the_deadline():
 
 
 def test_unlimited_backoff_does_not_overflow_after_many_retries():
-    patience = gaia_agent.Patience(float("inf"))
+    patience = gaia_agent.Backoff(float("inf"))
 
     assert max(patience.next_pause_s(0.0) for _ in range(6_000)) <= gaia_agent.BACKOFF_MAX_S
 
@@ -612,7 +615,7 @@ def test_codex_sandbox_without_network_fails_at_once_with_advice(monkeypatch):
 
 def test_claim_is_not_sent_if_the_state_dir_is_unwritable(server, agent):
     """This happens in Codex's sandbox, where the lease that a hook saved is read-only."""
-    server.works(task(1))
+    server.with_tasks(task(1))
     agent.register()
     changing = agent.folder / "state" / "changing"
     changing.unlink()
@@ -621,4 +624,4 @@ def test_claim_is_not_sent_if_the_state_dir_is_unwritable(server, agent):
     done = agent("claim")
 
     assert "cannot write in" in done.stderr
-    assert not server.heard("POST tasks/claim")
+    assert not server.received("POST tasks/claim")

@@ -350,7 +350,7 @@ def test_bridge_exits_at_once_when_its_assistant_is_killed(server, agent):
         try:
             bridge.stdin.write(b'{"jsonrpc": "2.0", "id": 1, "method": "tools/call"}\n')
             bridge.stdin.flush()
-            eventually(lambda: server.heard("POST /mcp"))
+            eventually(lambda: server.received("POST /mcp"))
 
             bridge.stdin.close()
             bridge.stdout.close()

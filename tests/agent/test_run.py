@@ -40,7 +40,7 @@ def slow(path, seconds=30):
     return [sys.executable, "-c", program, str(path)]
 
 
-def until_there_is(path):
+def waits_for_file(path):
     return ["sh", "-c", f"until [ -e {path} ]; do sleep 0.05; done"]
 
 
@@ -54,47 +54,47 @@ def running_pid(path):
 
 
 def test_run_completes_max_tasks_and_signs_off(server, agent):
-    server.works(task(1), task(2))
+    server.with_tasks(task(1), task(2))
 
     events = agent.begin("run", "--json", "--max-tasks", "2", "--", *ECHO).events()
 
     assert kinds(events) == ["registered", "claimed", "completed", "claimed", "completed", "goodbye"]
     for number in (1, 2):
         (start,), (complete,) = (
-            server.heard(f"POST tasks/t{number}/start"),
-            server.heard(f"POST tasks/t{number}/complete"),
+            server.received(f"POST tasks/t{number}/start"),
+            server.received(f"POST tasks/t{number}/complete"),
         )
         assert start.body == {"claim_token": 100 + number}
         assert complete.body == {"claim_token": 100 + number, "result": {"n": number}}
-    assert server.heard("DELETE sessions/ann")[0].body == {"lease_token": 7}
+    assert server.received("DELETE sessions/ann")[0].body == {"lease_token": 7}
 
 
 def test_command_gets_a_non_ascii_task_type_in_the_c_locale(server, agent):
-    server.works(task(1, task_type="обзор"))
+    server.with_tasks(task(1, task_type="обзор"))
     agent.environment |= {"LC_ALL": "C", "PYTHONUTF8": "0"}
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", "printenv", "GAIA_TASK_TYPE").events()
 
-    assert server.heard("POST tasks/t1/complete")[0].body["result"] == {"output": "обзор\n"}
+    assert server.received("POST tasks/t1/complete")[0].body["result"] == {"output": "обзор\n"}
 
 
 def test_run_fetches_missing_task_data_before_starting_the_command(server, agent):
-    server.works(task(1, task_data=None)).on("GET tasks/t1", problem(503, "overloaded"), task(1))
+    server.with_tasks(task(1, task_data=None)).on("GET tasks/t1", problem(503, "overloaded"), task(1))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
-    assert [request.body["result"] for request in server.heard("POST tasks/t1/complete")] == [{"n": 1}]
+    assert [request.body["result"] for request in server.received("POST tasks/t1/complete")] == [{"n": 1}]
 
 
 def test_command_gets_its_task_details_in_the_environment(server, agent):
-    server.works(task(1, lesson_id="L"))
+    server.with_tasks(task(1, lesson_id="L"))
     program = (
         "import json, os; print(json.dumps({k: v for k, v in os.environ.items() if k.startswith('GAIA_')}))"
     )
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()
 
-    told = server.heard("POST tasks/t1/complete")[0].body["result"]
+    told = server.received("POST tasks/t1/complete")[0].body["result"]
     assert told["GAIA_TASK_ID"] == "t1"
     assert told["GAIA_TASK_TYPE"] == "work"
     assert told["GAIA_TASK_ATTEMPT"] == "1"
@@ -105,7 +105,7 @@ def test_command_gets_its_task_details_in_the_environment(server, agent):
 
 
 def test_run_tolerates_extra_files_next_to_the_progress_file(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
 
     done = agent("run", "--max-tasks", "1", "--", "sh", "-c", 'mkdir "$GAIA_PROGRESS_FILE.parts"')
 
@@ -114,12 +114,12 @@ def test_run_tolerates_extra_files_next_to_the_progress_file(server, agent):
 
 @pytest.mark.parametrize(("status", "retryable"), [(3, True), (100, False)])
 def test_failing_command_fails_its_task_with_its_status_and_stderr(server, agent, status, retryable):
-    server.works(task(1))
+    server.with_tasks(task(1))
     program = f"import sys; print('what went wrong', file=sys.stderr); sys.exit({status})"
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()
 
-    (failed,) = server.heard("POST tasks/t1/fail")
+    (failed,) = server.received("POST tasks/t1/fail")
     assert failed.body == {
         "claim_token": 101,
         "error_message": f"exit status {status}: what went wrong",
@@ -132,55 +132,59 @@ NOT_NOW = ("sh", "-c", "echo 'rate limit' >&2; exit 75")
 
 
 def test_exit_75_reruns_the_command_under_the_same_claim(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     third_time = f"echo >> {tmp_path}/runs; [ $(wc -l < {tmp_path}/runs) = 3 ] && cat || exit 75"
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", third_time).events()
 
     assert kinds(events) == ["registered", "claimed", "waits", "waits", "completed", "goodbye"]
-    (complete,) = server.heard("POST tasks/t1/complete")
+    (complete,) = server.received("POST tasks/t1/complete")
     assert (complete.body["claim_token"], complete.body["result"]["id"]) == (101, "t1")
 
 
 def test_exit_75_past_the_outage_limit_fails_the_task_with_a_retry(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--outage-s", "0.5", "--", *NOT_NOW).events()
 
-    (failed,) = server.heard("POST tasks/t1/fail")
+    (failed,) = server.received("POST tasks/t1/fail")
     assert (failed.body["error_message"], failed.body["retryable"]) == ("exit status 75: rate limit", True)
 
 
 def test_waiting_task_reports_why_and_is_handed_back_on_shutdown(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     worker = agent.begin("run", "--json", "--drain-s", "600", "--", *NOT_NOW)
 
     def notes():
-        beats = server.heard("POST sessions/ann/heartbeat")
+        beats = server.received("POST sessions/ann/heartbeat")
         return [step.get("note") for beat in beats for step in beat.body["progress"]]
 
     eventually(lambda: "waits: rate limit" in notes(), "a heartbeat that says why")
     worker.process.send_signal(signal.SIGTERM)
 
     assert kinds(worker.events())[-2:] == ["handed_back", "goodbye"]
-    assert not server.heard("POST tasks/t1/fail")
+    assert not server.received("POST tasks/t1/fail")
 
 
 def test_waiting_task_keeps_its_claim_while_a_draining_worker_finishes_another(server, agent, tmp_path):
     """Only the goodbye hands it back. Until then, a claim that is not renewed would expire and count as a failure."""
-    server.works(task(1), task(2))
+    server.with_tasks(task(1), task(2))
     script = f"[ $GAIA_TASK_ID = t1 ] && exit 75; until [ -e {tmp_path}/go ]; do sleep 0.05; done"
     worker = agent.begin("run", "--json", "--parallel", "2", "--", "sh", "-c", script)
-    eventually(lambda: server.heard("POST tasks/t1/start") and server.heard("POST tasks/t2/start"), "both")
+    eventually(
+        lambda: server.received("POST tasks/t1/start") and server.received("POST tasks/t2/start"), "both"
+    )
     server.on("POST sessions/ann/heartbeat", ALIVE | {"status": "draining"})
-    before = len(server.heard("POST sessions/ann/heartbeat"))
+    before = len(server.received("POST sessions/ann/heartbeat"))
 
-    later = eventually(lambda: server.heard("POST sessions/ann/heartbeat")[before + 3 :], "more heartbeats")
+    later = eventually(
+        lambda: server.received("POST sessions/ann/heartbeat")[before + 3 :], "more heartbeats"
+    )
     (tmp_path / "go").touch()
 
     assert {step["task_id"] for step in later[0].body["progress"]} == {"t1", "t2"}
     assert kinds(worker.events())[-1] == "goodbye"
-    assert not server.heard("POST tasks/t1/fail")
+    assert not server.received("POST tasks/t1/fail")
 
 
 def test_cancelling_an_old_attempt_spares_the_new_attempt_at_the_same_task(server, agent, tmp_path):
@@ -193,10 +197,11 @@ def test_cancelling_an_old_attempt_spares_the_new_attempt_at_the_same_task(serve
 
     def renewed():
         return [
-            step["claim_token"] for step in server.heard("POST sessions/ann/heartbeat")[-1].body["progress"]
+            step["claim_token"]
+            for step in server.received("POST sessions/ann/heartbeat")[-1].body["progress"]
         ]
 
-    server.works(task(1), task(1, claim_token=150)).on("POST sessions/ann/heartbeat", beat)
+    server.with_tasks(task(1), task(1, claim_token=150)).on("POST sessions/ann/heartbeat", beat)
     script = f"echo $$ > {tmp_path}/$GAIA_CLAIM_TOKEN; exec sleep 30"
     worker = agent.begin("run", "--json", "--parallel", "2", "--drain-s", "0", "--", "sh", "-c", script)
     first, second = running_pid(tmp_path / "101"), running_pid(tmp_path / "150")
@@ -210,12 +215,12 @@ def test_cancelling_an_old_attempt_spares_the_new_attempt_at_the_same_task(serve
 
 
 def test_rerun_replaces_the_waiting_note_in_the_tasks_progress(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     script = f"cd {tmp_path}; mkdir ran 2>&- && echo 529 && exit 75; until [ -e go ]; do sleep 0.05; done"
     worker = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", script)
 
     def notes():
-        beats = server.heard("POST sessions/ann/heartbeat")
+        beats = server.received("POST sessions/ann/heartbeat")
         return [step.get("note") for beat in beats for step in beat.body["progress"]]
 
     try:
@@ -226,22 +231,22 @@ def test_rerun_replaces_the_waiting_note_in_the_tasks_progress(server, agent, tm
 
 
 def test_missing_command_stops_the_worker_without_failing_the_task(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
 
     status, _, err = agent.begin("run", "--", "/does/not/exist").end()
 
     assert status == gaia_agent.USAGE
     assert "cannot run /does/not/exist" in err
-    assert not server.heard("POST tasks/t1/fail")
-    assert server.heard("DELETE sessions/ann")
+    assert not server.received("POST tasks/t1/fail")
+    assert server.received("DELETE sessions/ann")
 
 
 def test_rejected_result_fails_the_task_without_a_retry(server, agent):
-    server.works(task(1)).on("POST tasks/t1/complete", problem(400, "validation-error"))
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", problem(400, "validation-error"))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
-    (failed,) = server.heard("POST tasks/t1/fail")
+    (failed,) = server.received("POST tasks/t1/fail")
     assert "the result was refused" in failed.body["error_message"]
     assert failed.body["retryable"] is False
 
@@ -257,35 +262,35 @@ def test_rejected_result_fails_the_task_without_a_retry(server, agent):
 )
 def test_oversized_json_output_fails_the_task_instead_of_becoming_text(server, agent, written, is_json):
     """The server rejects 2 MiB of JSON, so 5 MiB must not complete the task with a truncated fragment."""
-    server.works(task(1))
+    server.with_tasks(task(1))
     command = [sys.executable, "-c", f"import json; print({written})"]
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", *command).events()
 
     failures = [
-        (one.body["error_message"], one.body["retryable"]) for one in server.heard("POST tasks/t1/fail")
+        (one.body["error_message"], one.body["retryable"]) for one in server.received("POST tasks/t1/fail")
     ]
-    lengths = [len(one.body["result"]["output"]) for one in server.heard("POST tasks/t1/complete")]
+    lengths = [len(one.body["result"]["output"]) for one in server.received("POST tasks/t1/complete")]
     refused = ("the result was refused: the output is JSON of more than 4 MiB", False)
     assert (failures, lengths) == (([refused], []) if is_json else ([], [64_000]))
 
 
 def test_task_is_skipped_if_its_claim_is_stale_at_start(server, agent):
-    server.works(task(1)).on("POST tasks/t1/start", problem(412, "stale-token"))
+    server.with_tasks(task(1)).on("POST tasks/t1/start", problem(412, "stale-token"))
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
     assert "report_refused" in kinds(events)
-    assert not server.heard("POST tasks/t1/complete") + server.heard("POST tasks/t1/fail")
+    assert not server.received("POST tasks/t1/complete") + server.received("POST tasks/t1/fail")
 
 
 def test_claim_shorter_than_the_heartbeat_interval_is_renewed_in_time(server, agent, tmp_path):
-    server.works(task(1, claim_expires_in_s=0.5))
+    server.with_tasks(task(1, claim_expires_in_s=0.5))
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))
-    worker = agent.begin("run", "--json", "--max-tasks", "1", "--", *until_there_is(tmp_path / "go"))
+    worker = agent.begin("run", "--json", "--max-tasks", "1", "--", *waits_for_file(tmp_path / "go"))
 
     try:
-        (beat, *_) = eventually(lambda: server.heard("POST sessions/ann/heartbeat")[1:], "two heartbeats")
+        (beat, *_) = eventually(lambda: server.received("POST sessions/ann/heartbeat")[1:], "two heartbeats")
     finally:
         (tmp_path / "go").touch()
 
@@ -333,7 +338,7 @@ def until_a_note_is_sent(server, folder):
 
 
 def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     program = (
         "import os, time\n"
         "open(os.environ['GAIA_PROGRESS_FILE'], 'w').write('10 begun\\n40% nearly half\\n')\n"
@@ -342,7 +347,7 @@ def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent, tmp
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()
 
-    beats = [request.body["progress"] for request in server.heard("POST sessions/ann/heartbeat")]
+    beats = [request.body["progress"] for request in server.received("POST sessions/ann/heartbeat")]
     assert [{"task_id": "t1", "claim_token": 101, "percent": 40, "note": "nearly half"}] in beats
 
 
@@ -351,7 +356,7 @@ def test_heartbeats_report_the_last_line_of_the_progress_file(server, agent, tmp
 )
 def test_nul_bytes_in_output_and_progress_are_replaced(server, agent, tmp_path, status, verb, field):
     """`find -print0` writes NULs. The server rejects them, and a rejected heartbeat would stop the worker."""
-    server.works(task(1))
+    server.with_tasks(task(1))
     program = (
         "import os, sys, time\n"
         "open(os.environ['GAIA_PROGRESS_FILE'], 'w').write('40 a\\0b')\n"
@@ -361,10 +366,10 @@ def test_nul_bytes_in_output_and_progress_are_replaced(server, agent, tmp_path, 
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()
 
-    (report,) = server.heard(f"POST tasks/t1/{verb}")
+    (report,) = server.received(f"POST tasks/t1/{verb}")
     notes = [
         one.get("note")
-        for beat in server.heard("POST sessions/ann/heartbeat")
+        for beat in server.received("POST sessions/ann/heartbeat")
         for one in beat.body["progress"]
     ]
     assert "a\ufffdb" in str(report.body[field])
@@ -376,11 +381,11 @@ def test_nul_bytes_in_output_and_progress_are_replaced(server, agent, tmp_path, 
 )
 def test_failure_message_ends_with_the_commands_last_output(server, agent, script):
     """`claude -p` reports its error on standard output, and `codex exec` at the end of a long transcript."""
-    server.works(task(1))
+    server.with_tasks(task(1))
 
     agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", f"{script}; exit 1").events()
 
-    told = server.heard("POST tasks/t1/fail")[0].body["error_message"]
+    told = server.received("POST tasks/t1/fail")[0].body["error_message"]
     assert told.startswith("exit status 1: ")
     assert told.endswith("API Error: 400")
 
@@ -389,7 +394,7 @@ def test_cancel_also_stops_descendants_in_other_process_groups(server, agent, tm
     """Gemini CLI runs its shell commands in their own groups, and may leave them running after SIGTERM."""
     written = tmp_path / "pid"
     cancel = ALIVE | {"directives": [{"kind": "cancel_task", "task_id": "t1", "claim_token": 101}]}
-    server.works(task(1))
+    server.with_tasks(task(1))
     assistant = f"import subprocess; subprocess.run({slow(written)!r}, start_new_session=True)"
     running = agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", assistant)
     pid = running_pid(written)
@@ -474,7 +479,7 @@ def test_stop_signals_no_other_group_if_ps_does_not_list_the_command(tmp_path, m
 
 
 def test_run_completes_its_task_when_stderr_is_on_a_full_disk(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     program = "import sys; sys.stderr.write('x' * 300_000); print(1)"
     command = [sys.executable, str(CLIENT), "run", "--max-tasks", "1", "--", sys.executable, "-c", program]
 
@@ -485,12 +490,12 @@ def test_run_completes_its_task_when_stderr_is_on_a_full_disk(server, agent):
         check=False,
     )
 
-    assert server.heard("POST tasks/t1/complete")
-    assert server.heard("DELETE sessions/ann")
+    assert server.received("POST tasks/t1/complete")
+    assert server.received("DELETE sessions/ann")
 
 
 def test_run_exits_with_an_error_if_a_claim_cannot_be_saved(server, agent, tmp_path):
-    server.works(task(1), task(2))
+    server.with_tasks(task(1), task(2))
     state = tmp_path / "state"
     program = f"import pathlib, shutil; shutil.rmtree({str(state)!r}); pathlib.Path({str(state)!r}).touch()"
 
@@ -498,11 +503,11 @@ def test_run_exits_with_an_error_if_a_claim_cannot_be_saved(server, agent, tmp_p
 
     assert status == gaia_agent.UNEXPECTED
     assert f"cannot write in {state}" in err.splitlines()[-1]
-    assert not server.heard("POST tasks/t2/start")
+    assert not server.received("POST tasks/t2/start")
 
 
 def test_run_exits_after_the_idle_exit_time(server, agent):
-    server.works()
+    server.with_tasks()
 
     events = agent.begin("run", "--json", "--idle-exit", "0.5", "--", *ECHO).events()
 
@@ -516,13 +521,13 @@ def test_cancelled_task_is_stopped_and_not_reported(server, agent, tmp_path):
         cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101, "reason": "changed"}
         return 200, {}, ALIVE | {"directives": [cancel] if pid.exists() else []}
 
-    server.works(task(1)).on("POST sessions/ann/heartbeat", beat)
+    server.with_tasks(task(1)).on("POST sessions/ann/heartbeat", beat)
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *slow(pid)).events()
 
     assert [kind for kind in kinds(events) if kind in ("cancelled", "stopped")] == ["cancelled", "stopped"]
     assert not gaia_agent.is_running(int(pid.read_text()))
-    assert not server.heard("POST tasks/t1/complete") + server.heard("POST tasks/t1/fail")
+    assert not server.received("POST tasks/t1/complete") + server.received("POST tasks/t1/fail")
 
 
 @pytest.mark.parametrize(
@@ -534,11 +539,11 @@ def test_claim_ended_by_its_own_report_is_not_logged_as_cancelled(server, agent,
     def answered_after_a_heartbeat(request):
         over = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101, "reason": "this claim is over"}
         server.on(beat, ALIVE | {"directives": [over]})
-        before = len(server.heard(beat))
-        eventually(lambda: server.heard(beat)[before + 1 :], "a heartbeat after that answer")
+        before = len(server.received(beat))
+        eventually(lambda: server.received(beat)[before + 1 :], "a heartbeat after that answer")
         return 200, {}, {"status": told}
 
-    server.works(task(1)).on(f"POST tasks/t1/{verb}", answered_after_a_heartbeat)
+    server.with_tasks(task(1)).on(f"POST tasks/t1/{verb}", answered_after_a_heartbeat)
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", command).events()
 
@@ -554,7 +559,7 @@ def test_command_that_ignores_sigterm_is_killed_after_the_grace_period(server, a
         f"open({str(pid)!r}, 'w').write(f'{{os.getpid()}} {{child.pid}}')\n"
         "time.sleep(30)"
     )
-    server.works(task(1))
+    server.with_tasks(task(1))
     running = agent.begin("run", "--grace-s", "0.3", "--drain-s", "0", "--", sys.executable, "-c", program)
     eventually(lambda: pid.exists() and " " in pid.read_text(), "a command that runs")
 
@@ -567,7 +572,7 @@ def test_command_that_ignores_sigterm_is_killed_after_the_grace_period(server, a
     )
 
 
-def begin_slow_to_end(agent, folder, count):
+def start_slow_to_stop(agent, folder, count):
     """Start a worker with `count` commands, and send it SIGTERM.
 
     Each command appends a line to its own file for every SIGTERM, and exits only once the file `go` exists.
@@ -584,8 +589,8 @@ def begin_slow_to_end(agent, folder, count):
 
 
 def test_shutdown_sends_each_command_one_sigterm_in_parallel(server, agent, tmp_path):
-    server.works(*map(task, range(3)))
-    running = begin_slow_to_end(agent, tmp_path, 3)
+    server.with_tasks(*map(task, range(3)))
+    running = start_slow_to_stop(agent, tmp_path, 3)
     try:
         eventually(lambda: len(list(tmp_path.glob("asked-*"))) == 3, "all asked while none has ended")
     finally:
@@ -598,13 +603,15 @@ def test_shutdown_sends_each_command_one_sigterm_in_parallel(server, agent, tmp_
 
 @pytest.mark.parametrize(("interval_s", "claim_s"), [(0.2, 3600), (3600, 0.5)], ids=["lease", "claim"])
 def test_lease_and_claims_are_renewed_during_the_grace_period(server, agent, tmp_path, interval_s, claim_s):
-    server.works(task(0, claim_expires_in_s=claim_s))
+    server.with_tasks(task(0, claim_expires_in_s=claim_s))
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": interval_s}))
-    running = begin_slow_to_end(agent, tmp_path, 1)
+    running = start_slow_to_stop(agent, tmp_path, 1)
     try:
         eventually((tmp_path / "asked-t0").exists, "the request to end")
-        before = len(server.heard("POST sessions/ann/heartbeat"))
-        eventually(lambda: len(server.heard("POST sessions/ann/heartbeat")) > before + 1, "more heartbeats")
+        before = len(server.received("POST sessions/ann/heartbeat"))
+        eventually(
+            lambda: len(server.received("POST sessions/ann/heartbeat")) > before + 1, "more heartbeats"
+        )
     finally:
         (tmp_path / "go").touch()
         status = running.end()[0]
@@ -612,7 +619,7 @@ def test_lease_and_claims_are_renewed_during_the_grace_period(server, agent, tmp
     assert status == 0
 
 
-def ended_within(agent, place, *, held_most_s):
+def events_if_stopped_at(agent, place, *, held_most_s):
     """Return the events of a worker that gets SIGTERM while a thread is held up just before the method `place`.
 
     The delay imitates a busy machine.
@@ -644,18 +651,18 @@ sys.exit(main())
 
 
 def test_just_started_command_is_stopped_before_its_task_is_handed_back(server, agent):
-    server.works(task(0))
+    server.with_tasks(task(0))
 
-    events = ended_within(agent, "Watchdog.watch", held_most_s=1)
+    events = events_if_stopped_at(agent, "Watchdog.watch", held_most_s=1)
 
     assert events == ["registered", "claimed", "begun", "asked_to_end", "handed_back", "goodbye"]
 
 
 @pytest.mark.parametrize("place", ["Work.__init__", "Work.environment"])
 def test_no_command_starts_once_shutdown_has_begun(server, agent, place):
-    server.works(task(0))
+    server.with_tasks(task(0))
 
-    events = ended_within(agent, place, held_most_s=20)
+    events = events_if_stopped_at(agent, place, held_most_s=20)
 
     assert "begun" not in events
     assert events[-1] == "goodbye"
@@ -663,14 +670,14 @@ def test_no_command_starts_once_shutdown_has_begun(server, agent, place):
 
 def test_draining_worker_finishes_its_task_and_signs_off(server, agent, tmp_path):
     beat = "POST sessions/ann/heartbeat"
-    server.works(task(1), task(2))
-    worker = agent.begin("run", "--json", "--", *until_there_is(tmp_path / "go"))
+    server.with_tasks(task(1), task(2))
+    worker = agent.begin("run", "--json", "--", *waits_for_file(tmp_path / "go"))
 
     try:
-        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        eventually(lambda: server.received("POST tasks/t1/start"), "a task that runs")
         server.on(beat, ALIVE | {"status": "draining"})
-        before = len(server.heard(beat))
-        eventually(lambda: server.heard(beat)[before + 1 :], "a heartbeat after that answer")
+        before = len(server.received(beat))
+        eventually(lambda: server.received(beat)[before + 1 :], "a heartbeat after that answer")
     finally:
         (tmp_path / "go").touch()
 
@@ -679,14 +686,14 @@ def test_draining_worker_finishes_its_task_and_signs_off(server, agent, tmp_path
 
 def test_draining_worker_keeps_working_after_a_resume(server, agent, tmp_path):
     beat = "POST sessions/ann/heartbeat"
-    server.works(task(1), task(2))
-    worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *until_there_is(tmp_path / "go"))
+    server.with_tasks(task(1), task(2))
+    worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *waits_for_file(tmp_path / "go"))
 
     try:
-        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        eventually(lambda: server.received("POST tasks/t1/start"), "a task that runs")
         server.on(beat, ALIVE | {"status": "draining"}, ALIVE)
-        before = len(server.heard(beat))
-        eventually(lambda: server.heard(beat)[before + 2 :], "a heartbeat after both answers")
+        before = len(server.received(beat))
+        eventually(lambda: server.received(beat)[before + 2 :], "a heartbeat after both answers")
     finally:
         (tmp_path / "go").touch()
 
@@ -702,22 +709,23 @@ def test_draining_worker_keeps_working_after_a_resume(server, agent, tmp_path):
 
 def test_draining_worker_stays_if_resumed_and_paused_between_heartbeats(server, agent, tmp_path):
     beat = "POST sessions/ann/heartbeat"
-    server.works(task(1), task(2))
-    worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *until_there_is(tmp_path / "go"))
+    server.with_tasks(task(1), task(2))
+    worker = agent.begin("run", "--json", "--max-tasks", "2", "--", *waits_for_file(tmp_path / "go"))
 
     def after_heartbeats(count):
-        before = len(server.heard(beat))
+        before = len(server.received(beat))
         eventually(
-            lambda: server.heard(beat)[before + count :] or server.heard("DELETE sessions/ann"), "heartbeats"
+            lambda: server.received(beat)[before + count :] or server.received("DELETE sessions/ann"),
+            "heartbeats",
         )
 
     try:
-        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        eventually(lambda: server.received("POST tasks/t1/start"), "a task that runs")
         server.on(beat, ALIVE | {"status": "draining"}, ALIVE | {"status": "paused"})
         after_heartbeats(2)
     finally:
         (tmp_path / "go").touch()
-    eventually(lambda: server.heard("POST tasks/t1/complete"), "the end of the task")
+    eventually(lambda: server.received("POST tasks/t1/complete"), "the end of the task")
     after_heartbeats(3)
     server.on(beat, ALIVE)
 
@@ -725,20 +733,20 @@ def test_draining_worker_stays_if_resumed_and_paused_between_heartbeats(server, 
 
 
 def test_draining_worker_that_loses_its_lease_stops_its_task(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     worker = agent.begin("run", "--json", "--", *slow(tmp_path / "pid"))
     running_pid(tmp_path / "pid")
 
     server.on("POST sessions/ann/heartbeat", ALIVE | {"status": "draining"}, problem(409, "lease-expired"))
 
     assert kinds(worker.events())[:5] == ["registered", "claimed", "draining", "lease_lost", "stopped"]
-    assert len(server.heard("POST sessions")) == 1
+    assert len(server.received("POST sessions")) == 1
 
 
 def test_worker_with_a_revoked_key_stops_its_task(server, agent, tmp_path):
     """Its lease expires unnoticed, so the command would otherwise run alongside that of the task's next holder."""
     pid = tmp_path / "pid"
-    server.works(task(1))
+    server.with_tasks(task(1))
     revoked = problem(401, "not-authenticated")
     server.on("POST sessions/ann/heartbeat", lambda _: revoked if pid.exists() else (200, {}, ALIVE))
 
@@ -746,11 +754,11 @@ def test_worker_with_a_revoked_key_stops_its_task(server, agent, tmp_path):
 
     assert status == gaia_agent.DENIED
     assert "handed_back" in out
-    assert not server.heard("POST tasks/t1/complete")
+    assert not server.received("POST tasks/t1/complete")
 
 
 def test_claim_for_a_failed_session_explains_how_to_recover(server, agent):
-    server.works().on("POST tasks/claim", {"tasks": [], "reason": "failed"})
+    server.with_tasks().on("POST tasks/claim", {"tasks": [], "reason": "failed"})
     agent.register()
 
     done = agent("claim")
@@ -760,7 +768,7 @@ def test_claim_for_a_failed_session_explains_how_to_recover(server, agent):
 
 
 def test_paused_worker_claims_nothing_until_it_is_resumed(server, agent):
-    server.works(task(1)).on("POST sessions", (201, {}, GRANTED | {"status": "paused"}))
+    server.with_tasks(task(1)).on("POST sessions", (201, {}, GRANTED | {"status": "paused"}))
     server.on("POST sessions/ann/heartbeat", *[ALIVE | {"status": "paused"}] * 3, ALIVE | {"status": "idle"})
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
@@ -772,7 +780,7 @@ def test_paused_worker_claims_nothing_until_it_is_resumed(server, agent):
 @pytest.mark.parametrize(("status", "verb"), [("paused", "pause"), ("failed", "fail")])
 def test_paused_or_failed_worker_stays_so_under_a_new_lease(server, agent, status, verb):
     """A lease can expire while a laptop sleeps, and the cluster starts every new lease as idle."""
-    server.works(task(1))
+    server.with_tasks(task(1))
     server.on(
         "POST sessions", (201, {}, GRANTED | {"status": status}), (201, {}, GRANTED | {"lease_token": 50})
     )
@@ -780,12 +788,12 @@ def test_paused_or_failed_worker_stays_so_under_a_new_lease(server, agent, statu
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
-    assert [request.body["lease_token"] for request in server.heard(f"POST sessions/ann/{verb}")] == [50]
+    assert [request.body["lease_token"] for request in server.received(f"POST sessions/ann/{verb}")] == [50]
     assert kinds(events)[:6] == ["registered", "paused", "lease_lost", "registered", "resumed", "claimed"]
 
 
 def test_pause_is_restored_by_the_next_heartbeat_if_that_failed_at_registration(server, agent):
-    server.works()
+    server.with_tasks()
     server.on(
         "POST sessions", (201, {}, GRANTED | {"status": "paused"}), (201, {}, GRANTED | {"lease_token": 50})
     )
@@ -804,7 +812,7 @@ def test_pause_is_restored_by_the_next_heartbeat_if_that_failed_at_registration(
 
 def test_sigterm_lets_the_task_finish(server, agent, tmp_path):
     pid = tmp_path / "pid"
-    server.works(task(1), task(2))
+    server.with_tasks(task(1), task(2))
     running = agent.begin("run", "--json", "--", *slow(pid, 1))
     running_pid(pid)
 
@@ -817,41 +825,41 @@ def test_task_granted_to_an_open_long_poll_after_sigterm_is_run(server, agent, t
     """Left unworked, it would be blocked until the other task ends, and its claim could expire."""
 
     def grant_after_sigterm(_request):
-        eventually(lambda: server.heard("POST tasks/t1/start"), "a task that runs")
+        eventually(lambda: server.received("POST tasks/t1/start"), "a task that runs")
         worker.signal()
-        before = len(server.heard("POST sessions/ann/heartbeat"))
-        eventually(lambda: server.heard("POST sessions/ann/heartbeat")[before + 2 :], "later heartbeats")
+        before = len(server.received("POST sessions/ann/heartbeat"))
+        eventually(lambda: server.received("POST sessions/ann/heartbeat")[before + 2 :], "later heartbeats")
         return 200, {}, {"tasks": [task(2)]}
 
-    server.works().on("POST tasks/claim", {"tasks": [task(1)]}, grant_after_sigterm, server.nothing)
-    worker = agent.begin("run", "--json", "--parallel", "2", "--", *until_there_is(tmp_path / "go"))
+    server.with_tasks().on("POST tasks/claim", {"tasks": [task(1)]}, grant_after_sigterm, server.empty_claim)
+    worker = agent.begin("run", "--json", "--parallel", "2", "--", *waits_for_file(tmp_path / "go"))
 
     try:
-        eventually(lambda: server.heard("POST tasks/t2/start"), "the late task to start", 10)
+        eventually(lambda: server.received("POST tasks/t2/start"), "the late task to start", 10)
     finally:
         (tmp_path / "go").touch()
 
     assert kinds(worker.events()).count("completed") == 2
-    assert len(server.heard("POST tasks/claim")) == 2
+    assert len(server.received("POST tasks/claim")) == 2
 
 
 def test_task_that_outlasts_the_drain_time_is_handed_back(server, agent, tmp_path):
     pid = tmp_path / "pid"
-    server.works(task(1))
+    server.with_tasks(task(1))
     running = agent.begin("run", "--json", "--drain-s", "0.3", "--", *slow(pid))
     running_pid(pid)
 
     running.signal()
 
     assert kinds(running.events())[-2:] == ["handed_back", "goodbye"]
-    assert not server.heard("POST tasks/t1/complete") + server.heard("POST tasks/t1/fail")
+    assert not server.received("POST tasks/t1/complete") + server.received("POST tasks/t1/fail")
     assert not gaia_agent.is_running(int(pid.read_text()))
 
 
 @pytest.mark.parametrize("trap", ["-", "exit 143"], ids=["dies", "exits with 143"])
 def test_task_is_handed_back_if_worker_and_command_both_get_sigterm(server, agent, tmp_path, trap):
     """A command that handles SIGTERM, as the JVM does, conventionally exits with 128 + 15."""
-    server.works(task(1))
+    server.with_tasks(task(1))
     script = f"trap '{trap}' TERM; echo $$ > {tmp_path}/pid; sleep 30 & wait"
     running = agent.begin("run", "--", "sh", "-c", script)
     pid = running_pid(tmp_path / "pid")
@@ -861,13 +869,13 @@ def test_task_is_handed_back_if_worker_and_command_both_get_sigterm(server, agen
     _, _, err = running.end()
 
     assert "handed_back" in err
-    assert not server.heard("POST tasks/t1/fail")
-    assert server.heard("DELETE sessions/ann")
+    assert not server.received("POST tasks/t1/fail")
+    assert server.received("DELETE sessions/ann")
 
 
 @pytest.mark.usefixtures("hears_of_the_terminal")
 def test_sighup_stops_the_command_and_signs_off(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     running = agent.begin("run", "--drain-s", "0", "--", *slow(tmp_path / "pid"))
     pid = running_pid(tmp_path / "pid")
 
@@ -875,12 +883,12 @@ def test_sighup_stops_the_command_and_signs_off(server, agent, tmp_path):
     running.end()
 
     assert not gaia_agent.is_running(pid)
-    assert server.heard("DELETE sessions/ann")
+    assert server.received("DELETE sessions/ann")
 
 
 def test_repeated_signals_skip_the_drain_time_without_deadlock(server, agent, tmp_path):
     pid = tmp_path / "pid"
-    server.works(task(1))
+    server.with_tasks(task(1))
     running = agent.begin("run", "--json", "--drain-s", "60", "--", *slow(pid))
     running_pid(pid)
 
@@ -892,9 +900,9 @@ def test_repeated_signals_skip_the_drain_time_without_deadlock(server, agent, tm
 
 
 def test_idle_worker_exits_at_once_on_sigterm(server, agent):
-    server.works()
+    server.with_tasks()
     running = agent.begin("run", "--json", "--", *ECHO)
-    eventually(lambda: server.heard("POST tasks/claim"), "a claim")
+    eventually(lambda: server.received("POST tasks/claim"), "a claim")
 
     running.signal()
 
@@ -903,7 +911,7 @@ def test_idle_worker_exits_at_once_on_sigterm(server, agent):
 
 @pytest.mark.parametrize("call", ["POST sessions", "DELETE sessions/ann"])
 def test_worker_still_waiting_for_the_server_at_start_up_exits_on_the_first_sigterm(server, agent, call):
-    server.works()
+    server.with_tasks()
     agent.register()  # as if a killed worker had left its session behind
     server.on(call, problem(503, "no-leader"))
     running = agent.begin("run", "--retry-s", "inf", "--", *ECHO)
@@ -921,7 +929,7 @@ def test_heartbeat_response_slower_than_the_interval_is_still_received(server, a
         time.sleep(1.5 * GRANTED["heartbeat_interval_s"])
         return 200, {}, ALIVE | {"status": "draining"}
 
-    server.works().on("POST sessions/ann/heartbeat", from_afar)
+    server.with_tasks().on("POST sessions/ann/heartbeat", from_afar)
 
     assert "draining" in kinds(agent.begin("run", "--json", "--", *ECHO).events())
 
@@ -929,13 +937,15 @@ def test_heartbeat_response_slower_than_the_interval_is_still_received(server, a
 def test_new_lease_uses_its_own_heartbeat_interval(server, agent):
     """If the operator has shortened the timeouts, the old interval would lose the new lease as well."""
     # The lease expires at the second claim, so that the wait under the old interval has already begun.
-    server.works().on("POST tasks/claim", server.nothing, problem(409, "lease-expired"), server.nothing)
+    server.with_tasks().on(
+        "POST tasks/claim", server.empty_claim, problem(409, "lease-expired"), server.empty_claim
+    )
     slow, quick = GRANTED | {"heartbeat_interval_s": 3600}, GRANTED | {"lease_token": 50}
     server.on("POST sessions", (201, {}, slow), (201, {}, quick))
     worker = agent.begin("run", "--", "true")
 
     try:
-        (beat, *_) = eventually(lambda: server.heard("POST sessions/ann/heartbeat"), "a heartbeat")
+        (beat, *_) = eventually(lambda: server.received("POST sessions/ann/heartbeat"), "a heartbeat")
     finally:
         worker.signal()
         worker.end()
@@ -945,12 +955,12 @@ def test_new_lease_uses_its_own_heartbeat_interval(server, agent):
 
 def test_lost_lease_stops_the_command_and_registers_again(server, agent, tmp_path):
     pid = tmp_path / "pid"
-    server.works(task(1), task(2, task_data={"n": 2}))
+    server.with_tasks(task(1), task(2, task_data={"n": 2}))
     server.on("POST sessions", (201, {}, GRANTED), (201, {}, GRANTED | {"lease_token": 50}))
     lost = problem(409, "lease-expired")
     server.on(
         "POST sessions/ann/heartbeat",
-        lambda _: lost if pid.exists() and len(server.heard("POST sessions")) < 2 else (200, {}, ALIVE),
+        lambda _: lost if pid.exists() and len(server.received("POST sessions")) < 2 else (200, {}, ALIVE),
     )
     program = (
         "import json, os, sys, time\n"
@@ -963,13 +973,13 @@ def test_lost_lease_stops_the_command_and_registers_again(server, agent, tmp_pat
 
     assert [event["lease_token"] for event in events if event["event"] == "registered"] == [7, 50]
     assert "lease_lost" in kinds(events)
-    assert not server.heard("POST tasks/t1/complete")
-    assert server.heard("POST tasks/t2/complete")
-    assert server.heard("POST tasks/claim")[-1].body["lease_token"] == 50
+    assert not server.received("POST tasks/t1/complete")
+    assert server.received("POST tasks/t2/complete")
+    assert server.received("POST tasks/claim")[-1].body["lease_token"] == 50
 
 
 def test_second_worker_with_the_same_name_is_refused(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     first = agent.begin("run", "--drain-s", "0", "--", *slow(tmp_path / "pid"))
     running_pid(tmp_path / "pid")
 
@@ -977,13 +987,13 @@ def test_second_worker_with_the_same_name_is_refused(server, agent, tmp_path):
 
     assert second.returncode == gaia_agent.REFUSED
     assert "give each worker its own --name" in second.stderr
-    assert not server.heard("DELETE sessions/ann")
+    assert not server.received("DELETE sessions/ann")
     first.signal()
     first.end()
 
 
 def test_workers_leave_no_state_files_after_exiting(server, agent, tmp_path):
-    server.works()
+    server.with_tasks()
 
     for name in ("ann", "bob"):
         assert agent("run", "--name", name, "--idle-exit", "0", "--", *ECHO).returncode == 0
@@ -992,7 +1002,7 @@ def test_workers_leave_no_state_files_after_exiting(server, agent, tmp_path):
 
 
 def test_worker_first_ends_the_session_of_a_killed_predecessor(server, agent, tmp_path):
-    server.works(task(1))
+    server.with_tasks(task(1))
     killed = agent.begin("run", "--", *slow(tmp_path / "pid", seconds=3))
     running_pid(tmp_path / "pid")
     killed.signal(signal.SIGKILL)
@@ -1001,14 +1011,14 @@ def test_worker_first_ends_the_session_of_a_killed_predecessor(server, agent, tm
     agent("run", "--idle-exit", "0", "--", *ECHO)
 
     verbs = [request.verb for request in server.requests if request.verb.endswith(" sessions/ann")]
-    registrations = server.heard("POST sessions")
+    registrations = server.received("POST sessions")
     assert verbs == ["DELETE sessions/ann"] * 2  # the killed worker's session, then its own
     assert "lease_token" not in registrations[-1].body
 
 
 @pytest.mark.parametrize("words", [["run"], ["lock", "k", "--ttl", "6"]], ids=["run", "lock"])
 def test_command_dies_when_the_agent_is_killed(server, agent, tmp_path, words):
-    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    server.with_tasks(task(1)).on("POST locks/k/acquire", HELD)
     script = f"exec >&- 2>&-; sleep 30 & echo $! > {tmp_path}/pid; wait"
     killed = agent.begin(*words, "--", "sh", "-c", script)
     pid = running_pid(tmp_path / "pid")
@@ -1023,7 +1033,7 @@ def test_command_dies_when_the_agent_is_killed(server, agent, tmp_path, words):
 
 @pytest.mark.parametrize("words", [["run", "--max-tasks", "1"], ["lock", "k"]], ids=["run", "lock"])
 def test_run_and_lock_ignore_ctrl_z(server, agent, words):
-    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    server.with_tasks(task(1)).on("POST locks/k/acquire", HELD)
     command = [sys.executable, str(CLIENT), *words, "--", "sh", "-c", "kill -TSTP $PPID"]
 
     # Use a new process group, as a shell does for a job: the kernel discards SIGTSTP in an orphaned group.
@@ -1033,7 +1043,7 @@ def test_run_and_lock_ignore_ctrl_z(server, agent, words):
 
 
 def test_worker_exits_if_its_name_was_taken_after_a_lost_lease(server, agent):
-    server.works().on("POST sessions", (201, {}, GRANTED), problem(409, "conflict"))
+    server.with_tasks().on("POST sessions", (201, {}, GRANTED), problem(409, "conflict"))
     server.on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
 
     status, _, err = agent.begin("run", "--", *ECHO).end()
@@ -1044,16 +1054,16 @@ def test_worker_exits_if_its_name_was_taken_after_a_lost_lease(server, agent):
 
 def test_run_retries_claim_and_complete_through_an_outage(server, agent):
     later = problem(503, "no-leader", Retry_After="1")
-    server.works().on("POST tasks/claim", later, {"tasks": [task(1)]}).on(
+    server.with_tasks().on("POST tasks/claim", later, {"tasks": [task(1)]}).on(
         "POST tasks/t1/complete", later, {"status": "completed"}
     )
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
     assert kinds(events)[-2:] == ["completed", "goodbye"]
-    keys = {request.key for request in server.heard("POST tasks/t1/complete")}
+    keys = {request.key for request in server.received("POST tasks/t1/complete")}
     assert len(keys) == 1
-    assert [request.key for request in server.heard("POST tasks/t1/start")] == [""]
+    assert [request.key for request in server.received("POST tasks/t1/start")] == [""]
 
 
 @pytest.mark.parametrize(
@@ -1068,12 +1078,12 @@ def test_run_retries_claim_and_complete_through_an_outage(server, agent):
     ],
 )
 def test_run_keeps_working_while_a_gateway_returns_its_own_pages(server, agent, tmp_path, answer):
-    server.works(task(1)).on("POST sessions/ann/heartbeat", *[answer] * 6, ALIVE)
+    server.with_tasks(task(1)).on("POST sessions/ann/heartbeat", *[answer] * 6, ALIVE)
     until_back = f"until [ -e {tmp_path}/back ]; do sleep 0.05; done"
     running = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", until_back)
 
     try:
-        eventually(lambda: len(server.heard("POST sessions/ann/heartbeat")) > 6, "heartbeats that go on")
+        eventually(lambda: len(server.received("POST sessions/ann/heartbeat")) > 6, "heartbeats that go on")
     finally:
         (tmp_path / "back").touch()
         told = [kind for kind in kinds(running.events()) if kind != "unreached"]
@@ -1083,18 +1093,18 @@ def test_run_keeps_working_while_a_gateway_returns_its_own_pages(server, agent, 
 
 @pytest.mark.parametrize("verb", ["POST tasks/claim", "POST sessions/ann/heartbeat"])
 def test_exception_in_a_worker_thread_signs_off_and_exits_1(server, agent, verb):
-    server.works().on(verb, {"neither": "tasks nor a status"})
+    server.with_tasks().on(verb, {"neither": "tasks nor a status"})
 
     status, _, said = agent.begin("run", "--", "true").end()
 
     assert status == gaia_agent.UNEXPECTED
     assert "KeyError" in said
-    assert server.heard("DELETE sessions/ann")
+    assert server.received("DELETE sessions/ann")
 
 
 def test_result_is_retried_beyond_retry_s_while_the_claim_lasts(server, agent):
     away = problem(503, "no-leader", Retry_After="1")
-    server.works(task(1)).on("POST tasks/t1/complete", away, away, {"status": "completed"})
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", away, away, {"status": "completed"})
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--retry-s", "0.1", "--", *ECHO).events()
 
@@ -1103,7 +1113,7 @@ def test_result_is_retried_beyond_retry_s_while_the_claim_lasts(server, agent):
 
 @pytest.mark.parametrize("statuses", [(502, 502, 502, 500), (408,) * 4, (403,), (412,)], ids=str)
 def test_result_is_retried_through_gateway_error_pages(server, agent, statuses):
-    server.works(task(1)).on("POST tasks/t1/complete", *map(page, statuses), {"status": "completed"})
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", *map(page, statuses), {"status": "completed"})
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
@@ -1112,12 +1122,12 @@ def test_result_is_retried_through_gateway_error_pages(server, agent, statuses):
 
 @pytest.mark.parametrize("refusal", [page(403), page(412), page(413), problem(500, "internal-error")])
 def test_undeliverable_result_fails_the_task_with_a_retry(server, agent, refusal):
-    server.works(task(1)).on("POST tasks/t1/complete", refusal)
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", refusal)
 
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
     assert kinds(events)[2:] == ["report_refused", "failed", "goodbye"]
-    assert [request.body for request in server.heard("POST tasks/t1/fail")] == [
+    assert [request.body for request in server.received("POST tasks/t1/fail")] == [
         {
             "claim_token": 101,
             "error_message": f"the worker gave up after HTTP {refusal[0]}",
@@ -1127,7 +1137,9 @@ def test_undeliverable_result_fails_the_task_with_a_retry(server, agent, refusal
 
 
 def test_worker_continues_if_both_complete_and_fail_are_blocked(server, agent):
-    server.works(task(1), task(2)).on("POST tasks/t1/complete", page(403)).on("POST tasks/t1/fail", page(403))
+    server.with_tasks(task(1), task(2)).on("POST tasks/t1/complete", page(403)).on(
+        "POST tasks/t1/fail", page(403)
+    )
 
     events = agent.begin("run", "--json", "--max-tasks", "2", "--", *ECHO).events()
 
@@ -1136,16 +1148,16 @@ def test_worker_continues_if_both_complete_and_fail_are_blocked(server, agent):
 
 def test_outage_does_not_count_as_idle_and_retry_after_is_honoured(server, agent):
     away = problem(503, "no-leader", Retry_After="2")
-    server.works(task(1)).on("POST tasks/claim", away, {"tasks": [task(1)]}, server.nothing)
+    server.with_tasks(task(1)).on("POST tasks/claim", away, {"tasks": [task(1)]}, server.empty_claim)
 
     agent("run", "--idle-exit", "0.3", "--retry-s", "1", "--", *ECHO)
 
-    assert server.heard("POST tasks/t1/complete")
-    assert len(server.heard("POST tasks/claim")) <= 5
+    assert server.received("POST tasks/t1/complete")
+    assert len(server.received("POST tasks/claim")) <= 5
 
 
 def test_parallel_runs_several_tasks_at_once(server, agent, tmp_path):
-    server.works(task(1), task(2))
+    server.with_tasks(task(1), task(2))
     program = (
         "import json, os, sys, time\n"
         "mine = json.load(sys.stdin)['id']\n"
@@ -1161,8 +1173,8 @@ def test_parallel_runs_several_tasks_at_once(server, agent, tmp_path):
         "run", "--json", "--parallel", "2", "--max-tasks", "2", "--", sys.executable, "-c", program
     ).events()
 
-    assert server.heard("POST tasks/t1/complete")
-    assert server.heard("POST tasks/t2/complete")
+    assert server.received("POST tasks/t1/complete")
+    assert server.received("POST tasks/t2/complete")
 
 
 # Locks
@@ -1182,29 +1194,29 @@ def test_lock_acquire_renew_and_release_print_the_fencing_token(server, agent):
     ):
         assert agent("lock", *words).stdout == told
 
-    assert server.heard("POST locks/k/acquire")[0].body == {"owner_id": "ann", "ttl_s": 5.0, "wait_s": 0.0}
-    assert server.heard("POST locks/k/release")[0].body == {"owner_id": "ann", "fencing_token": 33}
+    assert server.received("POST locks/k/acquire")[0].body == {"owner_id": "ann", "ttl_s": 5.0, "wait_s": 0.0}
+    assert server.received("POST locks/k/release")[0].body == {"owner_id": "ann", "fencing_token": 33}
 
 
 @pytest.mark.parametrize(("parallel", "owners"), [("1", {"ann"}), ("2", {"ann/t1/1", "ann/t2/1"})])
 def test_parallel_commands_get_distinct_lock_owners(server, agent, parallel, owners):
-    server.works(task(1), task(2)).on("POST locks/k/acquire", HELD)
+    server.with_tasks(task(1), task(2)).on("POST locks/k/acquire", HELD)
     program = shlex.join([sys.executable, str(CLIENT)])
     script = f"{program} lock acquire k; {program} lock release k --token 33"
 
     agent("run", "--parallel", parallel, "--max-tasks", "2", "--", "sh", "-c", script)
 
     for verb in ("acquire", "release"):
-        assert {request.body["owner_id"] for request in server.heard(f"POST locks/k/{verb}")} == owners
+        assert {request.body["owner_id"] for request in server.received(f"POST locks/k/{verb}")} == owners
 
 
 def test_lock_with_another_session_name_uses_that_name_as_owner(server, agent):
-    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    server.with_tasks(task(1)).on("POST locks/k/acquire", HELD)
     command = [sys.executable, str(CLIENT), "lock", "acquire", "k", "--name", "ben"]
 
     agent("run", "--parallel", "2", "--max-tasks", "1", "--", *command)
 
-    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ben"
+    assert server.received("POST locks/k/acquire")[0].body["owner_id"] == "ben"
 
 
 @pytest.mark.parametrize(
@@ -1216,17 +1228,17 @@ def test_lock_owner_is_not_inherited_from_a_session_with_a_longer_name(server, a
 
     agent("lock", "acquire", "k", "--name", "ann")
 
-    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
+    assert server.received("POST locks/k/acquire")[0].body["owner_id"] == "ann"
 
 
 def test_lock_owner_is_not_inherited_if_the_command_changes_gaia_session(server, agent):
-    server.works(task(1)).on("POST locks/k/acquire", HELD)
+    server.with_tasks(task(1)).on("POST locks/k/acquire", HELD)
     server.on("DELETE sessions/ann/gpu/2", {})
     command = ["env", "GAIA_SESSION=ann", sys.executable, str(CLIENT), "lock", "acquire", "k"]
 
     agent("run", "--name", "ann/gpu/2", "--max-tasks", "1", "--", *command)
 
-    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann"
+    assert server.received("POST locks/k/acquire")[0].body["owner_id"] == "ann"
 
 
 def test_lock_owner_from_an_older_worker_version_is_honoured(server, agent):
@@ -1235,7 +1247,7 @@ def test_lock_owner_from_an_older_worker_version_is_honoured(server, agent):
 
     agent("lock", "acquire", "k")
 
-    assert server.heard("POST locks/k/acquire")[0].body["owner_id"] == "ann/t1/1"
+    assert server.received("POST locks/k/acquire")[0].body["owner_id"] == "ann/t1/1"
 
 
 def test_lock_passes_the_token_to_its_command_and_returns_its_exit_status(server, agent):
@@ -1245,7 +1257,10 @@ def test_lock_passes_the_token_to_its_command_and_returns_its_exit_status(server
     done = agent("lock", "k", "--", sys.executable, "-c", program)
 
     assert done.returncode == 33
-    (acquired,), (released,) = server.heard("POST locks/k/acquire"), server.heard("POST locks/k/release")
+    (acquired,), (released,) = (
+        server.received("POST locks/k/acquire"),
+        server.received("POST locks/k/release"),
+    )
     assert released.body == {"owner_id": acquired.body["owner_id"], "fencing_token": 33}
     assert acquired.body["owner_id"].startswith("ann/")
 
@@ -1265,7 +1280,7 @@ def test_lock_queues_again_until_its_wait_time_is_over(server, agent, words):
     server.on("POST locks/k/acquire", problem(409, "conflict"), HELD)
 
     assert agent("lock", *words).returncode == 0
-    assert server.heard("POST locks/k/acquire")[0].body["wait_s"] == pytest.approx(20.0)
+    assert server.received("POST locks/k/acquire")[0].body["wait_s"] == pytest.approx(20.0)
 
 
 def test_unexpected_error_while_acquiring_a_lock_is_raised_and_not_retried():
@@ -1282,7 +1297,7 @@ def test_lock_wait_requests_overlap_to_keep_the_place_in_the_queue(server, monke
 
     def wait_in_vain(request):
         time.sleep(request.body["wait_s"])
-        asked.append(len(server.heard("POST locks/k/acquire")))
+        asked.append(len(server.received("POST locks/k/acquire")))
         return problem(409, "conflict")
 
     server.on("POST locks/k/acquire", wait_in_vain, HELD)
@@ -1307,7 +1322,7 @@ def test_lock_that_expired_before_its_grant_arrived_is_acquired_again(server, ag
     done = agent("lock", "--ttl", "3", *words)
 
     assert (done.returncode, done.stdout.split()[-1]) == (0, "44")
-    assert len({request.key for request in server.heard("POST locks/k/acquire")}) == 2
+    assert len({request.key for request in server.received("POST locks/k/acquire")}) == 2
 
 
 def test_late_lock_grant_is_renewed_before_it_is_printed(server, agent):
@@ -1330,7 +1345,7 @@ def test_the_lock_is_renewed_while_the_command_runs(server, agent):
     server.on("POST locks/k/acquire", HELD)
 
     assert agent("lock", "k", "--ttl", "3", "--", "sleep", "3.5").returncode == 0
-    assert len(server.heard("POST locks/k/renew")) >= 2
+    assert len(server.received("POST locks/k/renew")) >= 2
 
 
 AWAY = problem(503, "no-leader")
@@ -1344,7 +1359,7 @@ def test_lock_survives_an_outage_for_most_of_its_ttl(server, agent, renewals, tt
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", *renewals)
 
     assert agent("lock", "k", "--ttl", ttl_s, "--", "sleep", work_s).returncode == 0
-    assert server.heard("POST locks/k/renew")
+    assert server.received("POST locks/k/renew")
 
 
 def test_command_keeps_its_lock_through_a_burst_of_500s_while_time_is_left(server, agent, tmp_path):
@@ -1355,19 +1370,22 @@ def test_command_keeps_its_lock_through_a_burst_of_500s_while_time_is_left(serve
     burst = [page(500)] * (gaia_agent.UNEXPECTED_REPEATS_MAX + 1)
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", *burst, renewed)
 
-    done = agent("lock", "k", "--ttl", "9", "--", *until_there_is(tmp_path / "renewed"))
+    done = agent("lock", "k", "--ttl", "9", "--", *waits_for_file(tmp_path / "renewed"))
 
     assert done.returncode == 0, done.stderr
 
 
 def test_heartbeats_and_lock_renewals_send_no_idempotency_key(server, agent):
-    server.works().on("POST locks/k/renew", HELD)
+    server.with_tasks().on("POST locks/k/renew", HELD)
     agent.register()
 
     agent("heartbeat")
     agent("lock", "renew", "k", "--token", "33")
 
-    (beat,), (renewal,) = server.heard("POST sessions/ann/heartbeat"), server.heard("POST locks/k/renew")
+    (beat,), (renewal,) = (
+        server.received("POST sessions/ann/heartbeat"),
+        server.received("POST locks/k/renew"),
+    )
     assert (beat.key, renewal.key) == ("", "")
 
 
@@ -1412,9 +1430,9 @@ def test_grace_period_after_a_signal_lasts_while_the_lock_is_renewed(server, age
     running = begin_stubborn_under_lock(agent, tmp_path)
     running.signal()
     eventually((tmp_path / "asked").exists, "the request to end")
-    before = len(server.heard("POST locks/k/renew"))
+    before = len(server.received("POST locks/k/renew"))
 
-    eventually(lambda: server.heard("POST locks/k/renew")[before + 3 :], "renewals for more than its time")
+    eventually(lambda: server.received("POST locks/k/renew")[before + 3 :], "renewals for more than its time")
     server.on("POST locks/k/renew", STALE)
 
     assert running.end()[0] == gaia_agent.STALE
@@ -1429,7 +1447,7 @@ def lock(server):
     return held
 
 
-def sleep_the_machine(monkeypatch, seconds):
+def simulate_suspend(monkeypatch, seconds):
     """Simulate a suspended machine: the wall clock advances, and the monotonic clock does not."""
     monkeypatch.setattr(time, "time", lambda now=time.time: now() + seconds)
 
@@ -1437,16 +1455,16 @@ def sleep_the_machine(monkeypatch, seconds):
 def test_a_lock_is_renewed_as_soon_as_the_machine_wakes(server, lock, monkeypatch):
     lock.keep()
 
-    sleep_the_machine(monkeypatch, 300)
+    simulate_suspend(monkeypatch, 300)
 
-    eventually(lambda: server.heard("POST locks/k/renew"), "a renewal")
+    eventually(lambda: server.received("POST locks/k/renew"), "a renewal")
     lock.release()
     assert not lock.is_lost.is_set()
 
 
 def test_lock_that_expired_during_suspend_counts_as_lost_without_the_server(server, lock, monkeypatch):
     server.on("POST locks/k/release", problem(503, "no-leader", Retry_After="60"))
-    sleep_the_machine(monkeypatch, 601)
+    simulate_suspend(monkeypatch, 601)
 
     lock.release()
 
@@ -1455,14 +1473,14 @@ def test_lock_that_expired_during_suspend_counts_as_lost_without_the_server(serv
 
 @pytest.mark.parametrize(("slept_s", "is_given_up"), [(490, False), (510, True)])
 def test_lock_is_given_up_in_the_last_sixth_of_its_ttl(lock, monkeypatch, slept_s, is_given_up):
-    sleep_the_machine(monkeypatch, slept_s)
+    simulate_suspend(monkeypatch, slept_s)
 
     assert lock.is_given_up() is is_given_up
 
 
 def test_nearly_expired_grant_is_acquired_again(server, lock, monkeypatch):
     def late(_request):
-        sleep_the_machine(monkeypatch, 510)
+        simulate_suspend(monkeypatch, 510)
         return 200, {}, HELD
 
     server.on("POST locks/k/acquire", late, HELD).on("POST locks/k/renew", late)
@@ -1474,7 +1492,7 @@ def test_nearly_expired_grant_is_acquired_again(server, lock, monkeypatch):
 
 def test_lock_that_expires_during_its_release_does_not_count_as_lost(server, lock, monkeypatch):
     def late(_request):
-        sleep_the_machine(monkeypatch, 601)
+        simulate_suspend(monkeypatch, 601)
         return STALE
 
     server.on("POST locks/k/release", late)
@@ -1493,14 +1511,14 @@ def test_sigterm_stops_the_command_and_releases_the_lock(server, agent, tmp_path
     running.signal()
 
     assert running.end()[0] == 128 + signal.SIGTERM
-    assert server.heard("POST locks/k/release")
+    assert server.received("POST locks/k/release")
 
 
 def test_lock_is_released_if_the_command_cannot_be_started(server, agent):
     server.on("POST locks/k/acquire", HELD)
 
     assert agent("lock", "k", "--", "/does/not/exist").returncode == gaia_agent.USAGE
-    assert server.heard("POST locks/k/release")
+    assert server.received("POST locks/k/release")
 
 
 # Hooks
@@ -1592,7 +1610,7 @@ def test_hook_settings_for_codex_have_its_events_provider_and_timeout(agent):
 )
 def test_commands_under_codex_use_the_session_of_its_hooks(server, agent, inherited):
     conversation = "01a2b0a4-3420-7cd1-b4d7-533da35f984e"
-    server.works(task(1))
+    server.with_tasks(task(1))
     agent.environment |= inherited
     agent("register", "--name", f"{gaia_agent.default_name()}/a35f984e")
 
@@ -1601,32 +1619,30 @@ def test_commands_under_codex_use_the_session_of_its_hooks(server, agent, inheri
     del agent.environment["CODEX_SESSION_ID"]
     agent("hook", "Stop", given=json.dumps({"session_id": conversation}))
 
-    assert server.heard("POST tasks/t1/complete")
+    assert server.received("POST tasks/t1/complete")
 
 
 IN_A_CODEX_BEGUN_BY_CLAUDE_CODE = {"GAIA_CONVERSATION": "00893aaf", "CODEX_SESSION_ID": "533da35f984e"}
 
 
 def test_worker_started_by_codex_passes_its_own_session_to_its_command(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     agent.environment |= IN_A_CODEX_BEGUN_BY_CLAUDE_CODE
-    program = (
-        f"import runpy, os; print(runpy.run_path({str(CLIENT)!r})['own_name'](os.environ['GAIA_SESSION']))"
-    )
+    program = f"import runpy, os; print(runpy.run_path({str(CLIENT)!r})['session_name_of'](os.environ['GAIA_SESSION']))"
 
     agent("run", "--name", "bob", "--max-tasks", "1", "--", sys.executable, "-c", program)
 
-    assert "bob" in json.dumps(server.heard("POST tasks/t1/complete")[0].body["result"])
+    assert "bob" in json.dumps(server.received("POST tasks/t1/complete")[0].body["result"])
 
 
 def test_conversation_started_by_codex_is_kept_alive_under_its_own_name(server, agent):
-    server.works()
+    server.with_tasks()
     agent.environment |= IN_A_CODEX_BEGUN_BY_CLAUDE_CODE
 
     converse(agent, "hook SessionStart", given='{"session_id": "2345-abcdef01"}')
 
     name = f"{gaia_agent.default_name()}/abcdef01"
-    eventually(lambda: server.heard(f"DELETE sessions/{name}"), "a goodbye of what the assistant left")
+    eventually(lambda: server.received(f"DELETE sessions/{name}"), "a goodbye of what the assistant left")
 
 
 def test_hooks_register_heartbeat_complete_and_sign_off_a_conversation(server, agent):
@@ -1645,11 +1661,11 @@ def test_hooks_register_heartbeat_complete_and_sign_off_a_conversation(server, a
     )
 
     assert [printed[0], *printed[2:]] == [""] * 4
-    assert server.heard("POST sessions")[0].body["session_name"] == name
-    beats = [request.body["progress"] for request in server.heard(f"POST sessions/{name}/heartbeat")]
+    assert server.received("POST sessions")[0].body["session_name"] == name
+    beats = [request.body["progress"] for request in server.received(f"POST sessions/{name}/heartbeat")]
     assert [{"task_id": "t1", "claim_token": 101}] in beats
-    assert server.heard("POST tasks/t1/complete")[0].body["claim_token"] == 101
-    assert server.heard(f"DELETE sessions/{name}")[0].body == {"lease_token": 7}
+    assert server.received("POST tasks/t1/complete")[0].body["claim_token"] == 101
+    assert server.received(f"DELETE sessions/{name}")[0].body == {"lease_token": 7}
 
 
 def test_session_start_hook_exports_the_session_name_to_commands(server, agent, tmp_path):
@@ -1666,13 +1682,13 @@ def test_session_start_hook_exports_the_session_name_to_commands(server, agent, 
 
 
 def test_nested_conversation_gets_its_own_session(server, agent):
-    server.works()
+    server.with_tasks()
     agent.environment["GAIA_CONVERSATION"] = "00893aaf"
 
     converse(agent, "hook SessionStart", given='{"session_id": "2345-abcdef01"}')
 
     name = f"{gaia_agent.default_name()}/abcdef01"
-    assert server.heard("POST sessions")[0].body["session_name"] == name
+    assert server.received("POST sessions")[0].body["session_name"] == name
 
 
 def test_lease_is_renewed_between_hooks_and_ends_with_the_assistant(server, agent, tmp_path):
@@ -1680,24 +1696,26 @@ def test_lease_is_renewed_between_hooks_and_ends_with_the_assistant(server, agen
         (tmp_path / "heard").touch()
         return 200, {}, ALIVE
 
-    server.works().on("POST sessions/ann/heartbeat", beat)
+    server.with_tasks().on("POST sessions/ann/heartbeat", beat)
 
-    converse(agent, f"hook SessionStart; {shlex.join(until_there_is(tmp_path / 'heard'))}")
+    converse(agent, f"hook SessionStart; {shlex.join(waits_for_file(tmp_path / 'heard'))}")
 
-    assert server.heard("POST sessions/ann/heartbeat")
-    eventually(lambda: server.heard("DELETE sessions/ann"), "a goodbye of what the assistant left")
+    assert server.received("POST sessions/ann/heartbeat")
+    eventually(lambda: server.received("DELETE sessions/ann"), "a goodbye of what the assistant left")
 
 
 def test_keep_alive_repeats_an_unanswered_heartbeat_long_before_the_usual_timeout(server, agent):
     """The usual timeout is as long as a default lease, so one dead connection would cost the lease."""
     is_over = threading.Event()
-    server.works().on("POST sessions/ann/heartbeat", lambda _: (200, {}, {"waited": is_over.wait()}), ALIVE)
+    server.with_tasks().on(
+        "POST sessions/ann/heartbeat", lambda _: (200, {}, {"waited": is_over.wait()}), ALIVE
+    )
     agent.register()
     keeper = agent.begin("heartbeat", "--while", str(os.getpid()))
 
     try:
         eventually(
-            lambda: server.heard("POST sessions/ann/heartbeat")[1:],
+            lambda: server.received("POST sessions/ann/heartbeat")[1:],
             "a second heartbeat",
             timeout_s=gaia_agent.CALL_TIMEOUT_S / 2,
         )
@@ -1708,24 +1726,24 @@ def test_keep_alive_repeats_an_unanswered_heartbeat_long_before_the_usual_timeou
 
 
 def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
-    server.works()
+    server.with_tasks()
 
     converse(agent, "register; sleep 0.1", "hook PostToolUse")
 
-    eventually(lambda: server.heard("DELETE sessions/ann"), "a goodbye of what the assistant left")
+    eventually(lambda: server.received("DELETE sessions/ann"), "a goodbye of what the assistant left")
 
 
 def test_tool_hook_sends_no_heartbeat_before_one_is_due(server, agent):
-    server.works(task(1)).on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 60}))
+    server.with_tasks(task(1)).on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 60}))
 
     converse(agent, "hook SessionStart", "claim", "hook PostToolUse")
 
-    assert all(request.body["progress"] == [] for request in server.heard("POST sessions/ann/heartbeat"))
+    assert all(request.body["progress"] == [] for request in server.received("POST sessions/ann/heartbeat"))
 
 
 def test_tool_hook_reports_an_ended_claim_only_once(server, agent):
     cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
-    server.works(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
+    server.with_tasks(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
     agent.register()
 
     _, first, second = converse(agent, "claim; sleep 0.1", "hook PostToolUse; sleep 0.1", "hook PostToolUse")
@@ -1740,13 +1758,13 @@ def test_tool_hook_reports_an_ended_claim_only_once(server, agent):
 def cancelled(server, agent):
     """A session with a claim on t1, whose next heartbeat will report that the claim has ended."""
     cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
-    server.works(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
+    server.with_tasks(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
     # A heartbeat is always due.
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))
     agent.register()
     agent("claim")
     # Hold the keep-alive lock, so that no hook starts a background heartbeat.
-    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
+    with gaia_agent.StateFile(agent.folder / "state", server.url, "ann").kept_alive():
         yield
 
 
@@ -1768,7 +1786,7 @@ def test_ended_claim_seen_by_a_subagent_is_also_reported_to_the_assistant(agent,
 
 def test_ended_claim_is_not_reported_if_the_task_was_claimed_again(server, agent, cancelled):
     converse(agent, "hook PostToolUse", given='{"agent_id": "a3bfcc2fc4b22036d"}')
-    server.works(task(1, claim_token=202)).on("POST sessions/ann/heartbeat", ALIVE)
+    server.with_tasks(task(1, claim_token=202)).on("POST sessions/ann/heartbeat", ALIVE)
     agent("claim")
 
     assert converse(agent, "hook PostToolUse", given="{}") == [""]
@@ -1782,19 +1800,19 @@ def test_directive_for_an_old_claim_does_not_end_a_new_claim_on_the_task(server,
     (told,) = converse(agent, step)
     agent("complete", "t1")
 
-    assert server.heard("POST sessions/ann/heartbeat")
+    assert server.received("POST sessions/ann/heartbeat")
     assert "t1" not in told
-    assert [request.body["claim_token"] for request in server.heard("POST tasks/t1/complete")] == [202]
+    assert [request.body["claim_token"] for request in server.received("POST tasks/t1/complete")] == [202]
 
 
 def test_tool_hook_registers_again_after_lease_expiry_and_reports_lost_claims(server, agent):
-    server.works(task(1)).on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
+    server.with_tasks(task(1)).on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
     agent.register()
 
     _, told = converse(agent, "claim; sleep 0.1", "hook PostToolUse")
 
     assert "claim on task t1 has ended" in told
-    assert len(server.heard("POST sessions")) == 2
+    assert len(server.received("POST sessions")) == 2
 
 
 @pytest.mark.parametrize(
@@ -1812,11 +1830,11 @@ def test_paused_conversation_stays_paused_under_a_new_lease(server, agent, steps
     server.on("POST sessions", (201, {}, granted), (201, {}, granted | {"lease_token": 50}))
     server.on("POST sessions/ann/heartbeat", ALIVE | {"status": "paused"}, problem(409, "lease-expired"))
 
-    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
+    with gaia_agent.StateFile(agent.folder / "state", server.url, "ann").kept_alive():
         converse(agent, "register", "heartbeat", *steps)
 
     assert [
-        request.body["lease_token"] for request in server.heard("POST sessions/ann/pause")
+        request.body["lease_token"] for request in server.received("POST sessions/ann/pause")
     ] == paused_leases
 
 
@@ -1847,17 +1865,17 @@ def test_session_start_hook_reports_the_claims_of_an_expired_lease(
 )
 def test_register_without_options_reuses_the_options_of_the_hooks(server, agent, steps, profile):
     """An assistant is advised to register after a lost lease, and after `goodbye` if its session has failed."""
-    server.works()
+    server.with_tasks()
 
-    with gaia_agent.Memory(agent.folder / "state", server.url, "ann").kept_alive():
+    with gaia_agent.StateFile(agent.folder / "state", server.url, "ann").kept_alive():
         converse(agent, "hook SessionStart --tier manager --capability gpu", *steps)
 
-    _, again = server.heard("POST sessions")
+    _, again = server.received("POST sessions")
     assert (again.body["tier"], again.body["capabilities"]) == profile
 
 
 def test_hooks_do_nothing_in_an_assistant_started_by_a_worker(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     program = shlex.join([sys.executable, str(CLIENT)])
     assistant = (
         "; ".join(f"{program} hook {event} < /dev/null" for event in gaia_agent.HOOK_EVENTS) + "; echo 1"
@@ -1866,44 +1884,44 @@ def test_hooks_do_nothing_in_an_assistant_started_by_a_worker(server, agent):
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", "sh", "-c", assistant).events()
 
     assert kinds(events) == ["registered", "claimed", "completed", "goodbye"]
-    assert [request.body["result"] for request in server.heard("POST tasks/t1/complete")] == [1]
-    assert len(server.heard("DELETE sessions/ann")) == 1
+    assert [request.body["result"] for request in server.received("POST tasks/t1/complete")] == [1]
+    assert len(server.received("DELETE sessions/ann")) == 1
 
 
 def test_stop_hook_forgets_a_stale_claim(server, agent):
-    server.works(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", problem(412, "stale-token"))
     agent.register()
     agent("claim")
 
     assert [agent("hook", "Stop").stdout for _ in range(2)] == ["", ""]
-    assert len(server.heard("POST tasks/t1/complete")) == 1
+    assert len(server.received("POST tasks/t1/complete")) == 1
 
 
 def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
-    server.works(task(1))
+    server.with_tasks(task(1))
     agent.register()
     agent("claim")
     build = {"id": "b1", "type": "shell", "status": "running", "description": "build", "command": "make"}
 
     agent("hook", "Stop", given=json.dumps({"background_tasks": [build]}))
-    waited = server.heard("POST tasks/t1/complete")
+    waited = server.received("POST tasks/t1/complete")
     agent("hook", "Stop", given='{"background_tasks": []}')
 
     assert waited == []
-    assert server.heard("POST tasks/t1/complete")
+    assert server.received("POST tasks/t1/complete")
 
 
 @pytest.mark.parametrize(("is_recurring", "completions"), [(False, 0), (True, 1)])
 def test_stop_hook_completes_nothing_before_a_one_off_wake_up(server, agent, is_recurring, completions):
     """A recurring wake-up is always listed, so it says nothing about this turn."""
-    server.works(task(1))
+    server.with_tasks(task(1))
     agent.register()
     agent("claim")
     wake_up = {"id": "d3b994ef", "schedule": "51 4 * * *", "recurring": is_recurring, "prompt": "look at CI"}
 
     agent("hook", "Stop", given=json.dumps({"background_tasks": [], "session_crons": [wake_up]}))
 
-    assert len(server.heard("POST tasks/t1/complete")) == completions
+    assert len(server.received("POST tasks/t1/complete")) == completions
 
 
 def test_failed_hook_exits_0_and_shows_the_user_a_message(server, agent):
@@ -1919,7 +1937,7 @@ def test_hung_server_delays_one_tool_hook_briefly_and_later_ones_not_at_all(serv
     def hangs(request):
         time.sleep(30)
 
-    server.works().on("POST sessions/ann/heartbeat", hangs)
+    server.with_tasks().on("POST sessions/ann/heartbeat", hangs)
     # A heartbeat is always due.
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 0.0}))
     agent.register()
@@ -1932,4 +1950,4 @@ def test_hung_server_delays_one_tool_hook_briefly_and_later_ones_not_at_all(serv
 
     assert sum(took_s) - 3 * min(took_s) < 9  # the fastest run measures the start-up time on this machine
     assert told == ["", "", ""]
-    assert len(server.heard("POST sessions/ann/heartbeat")) <= 2
+    assert len(server.received("POST sessions/ann/heartbeat")) <= 2

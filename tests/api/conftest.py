@@ -33,18 +33,18 @@ SCOPES = {
 
 
 @pytest.fixture(autouse=True)
-def _fresh_memory_of_keys():
+def _empty_key_cache():
     forget_keys()
     yield
     forget_keys()
 
 
 @pytest.fixture
-def one_window(monkeypatch):
+def frozen_rate_window(monkeypatch):
     """Freeze the rate limiter's clock so that no window ends during the test, and always count in Redis."""
     now_s = time.time()
     monkeypatch.setattr(throttling, "time", SimpleNamespace(time=lambda: now_s, monotonic=time.monotonic))
-    monkeypatch.setattr(throttling, "_redis_rests_until_s", 0.0)
+    monkeypatch.setattr(throttling, "_redis_paused_until_s", 0.0)
     # After a timeout this process would count from zero.
     monkeypatch.setattr(throttling, "REDIS_TIMEOUT_S", 10)
     with throttling._redis.__wrapped__() as patient:
@@ -150,7 +150,7 @@ class Site:
             Caller(web.url, secrets[name]) for name in SCOPES
         )
 
-    def passing_key(self, *scopes: str, **more: Any) -> tuple[ApiKey, str]:
+    def disposable_key(self, *scopes: str, **more: Any) -> tuple[ApiKey, str]:
         """Issue a key for one test to revoke. The site caches keys briefly, so tests must not share it."""
         owner = ApiKey.objects.select_related("owner").get(prefix=self.secrets["agent"].split("_")[1]).owner
         return issue_key(name="passing", owner=owner, scopes=scopes, **more)

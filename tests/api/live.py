@@ -23,7 +23,7 @@ from tests.log.net import free_ports
 from tests.polling import eventually
 
 START_S = 60.0
-OURS = ("manage.py", "web", "--host", "127.0.0.1", "--port", "{port}")
+MANAGE_WEB = ("manage.py", "web", "--host", "127.0.0.1", "--port", "{port}")
 DAPHNE = ("-m", "daphne", "-b", "127.0.0.1", "-p", "{port}", "gaia_site.asgi:application")
 
 
@@ -110,7 +110,7 @@ class Caller:
 class Web:
     """A web process, started by `manage.py web` or by another ASGI server given as `command`."""
 
-    def __init__(self, cluster: Cluster, *, command: tuple[str, ...] = OURS, **extra: str) -> None:
+    def __init__(self, cluster: Cluster, *, command: tuple[str, ...] = MANAGE_WEB, **extra: str) -> None:
         self.command = command
         self.folder = Path(tempfile.mkdtemp(prefix="gaia-web-"))
         (self.port,) = free_ports(1)

@@ -631,11 +631,11 @@ def test_audit_log_and_subject_pages_link_to_each_other(client, operator, histor
 
 
 def test_audit_log_hides_every_event_field_that_holds_logical_clock_time():
-    """A new `_ms` field must be listed here, as a duration or wall-clock time, or in `_OF_THE_LOGICAL_CLOCK`."""
+    """A new `_ms` field must be listed here, as a duration or wall-clock time, or in `_LOGICAL_CLOCK_FIELDS`."""
     fields = {name for kind in AnyEvent.__args__ if kind.audited for name in kind.__struct_fields__}
 
-    assert fields >= audit._OF_THE_LOGICAL_CLOCK
-    assert {name for name in fields - audit._OF_THE_LOGICAL_CLOCK if name.endswith("_ms")} == {
+    assert fields >= audit._LOGICAL_CLOCK_FIELDS
+    assert {name for name in fields - audit._LOGICAL_CLOCK_FIELDS if name.endswith("_ms")} == {
         *("ahead_ms", "duration_ms", "extended_ms", "lease_ms", "ttl_ms"),
         *("stamp_ms", "window_end_ms", "window_start_ms"),
     }

@@ -239,7 +239,7 @@ def test_response_has_rate_limit_headers(api):
     assert answer["RateLimit"].startswith('"default";r=')
 
 
-@pytest.mark.usefixtures("one_window")
+@pytest.mark.usefixtures("frozen_rate_window")
 def test_exceeding_the_rate_limit_is_429_with_retry_after(api, settings):
     settings.RATE_LIMITS = {"default": (2, 60)}
     call = api("agent")

@@ -85,13 +85,13 @@ def test_hanging_write_does_not_block_large_transactional_or_timed_out_writes(
             may_end.set()
         return [may_end.is_set()]
 
-    monkeypatch.setattr(group_commit, "PATIENCE_S", 60)
+    monkeypatch.setattr(group_commit, "PREVIOUS_GROUP_WAIT_S", 60)
     beside(write, "hanging", size_bytes=1)
     assert hangs.wait(20)
     waited = [write("long", size_bytes=SHORT_BYTES + 1)]
     with transaction.atomic():
         waited.append(write("in a transaction", size_bytes=1))
-    monkeypatch.setattr(group_commit, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(group_commit, "PREVIOUS_GROUP_WAIT_S", 0.01)
     waited.append(write("impatient", size_bytes=1))
     may_end.set()
 

@@ -31,7 +31,7 @@ from gaia_site import hot, throttling
 from gaia_site.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
 from gaia_site.problems import Problem
-from tests.api.live import OURS, Caller, Web, gauge, waiting
+from tests.api.live import MANAGE_WEB, Caller, Web, gauge, waiting
 from tests.ingest.senders import app_key
 from tests.polling import eventually
 from tests.running import status_of
@@ -180,7 +180,7 @@ def test_disconnected_lock_waiter_can_wait_again_with_the_same_idempotency_key(s
 
 def test_ending_an_earlier_lock_wait_keeps_the_owners_place_in_the_queue(site, name):
     """`gaia_agent.py lock --wait` relies on this: it sends each call before the previous one ends."""
-    path, (key, secret) = f"locks/{name('lock')}", site.passing_key("agent")
+    path, (key, secret) = f"locks/{name('lock')}", site.disposable_key("agent")
     held = site.agent("POST", f"{path}/acquire", {"owner_id": "first", "ttl_s": 60}).json()
     eventually(lambda: waiting(site, "locks") == 0, what="no other waits")
 
@@ -211,7 +211,7 @@ def test_ending_an_earlier_lock_wait_keeps_the_owners_place_in_the_queue(site, n
 
 
 def test_revoking_a_key_ends_its_long_polls_but_not_those_of_other_keys(site, name):
-    key, secret = site.passing_key("agent")
+    key, secret = site.disposable_key("agent")
     passing, session, kind = Caller(site.url, secret), site.session(name("s")), name("t")
     claim = {field: session[field] for field in ("session_name", "lease_token")}
     claim |= {"task_types": [kind], "wait_s": 30}
@@ -433,7 +433,7 @@ BOTH_FAMILIES = pytest.param(
 def test_failed_login_is_attributed_to_the_forwarded_address_only_via_a_trusted_proxy(
     site, name, host, trusted, address
 ):
-    web = Web(site.cluster, command=(*OURS, "--host", host), TRUSTED_PROXIES=trusted).start()
+    web = Web(site.cluster, command=(*MANAGE_WEB, "--host", host), TRUSTED_PROXIES=trusted).start()
     username, token = name("ada"), "t" * 32
     try:
         Caller(web.url)(
@@ -522,7 +522,7 @@ def test_getting_the_node_client_releases_the_database_connection():
 @pytest.fixture
 def page_key(site):
     """Provide a write key that is allowed for pages of https://app.example."""
-    key, secret = site.passing_key("metrics:write", allowed_origins=["https://app.example"])
+    key, secret = site.disposable_key("metrics:write", allowed_origins=["https://app.example"])
     eventually(
         lambda: preflight(site, "https://app.example").headers.get("Access-Control-Allow-Origin"),
         "origin",
@@ -634,7 +634,7 @@ async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1", **h
 
 
 @pytest.fixture
-def one_a_window(settings, monkeypatch, one_window):
+def one_a_window(settings, monkeypatch, frozen_rate_window):
     """Allow one request per window, counted locally, and accept any secret as the same key."""
     principal = app_key()
     monkeypatch.setattr(hot, "principal_of_async", AsyncMock(return_value=principal))

@@ -180,7 +180,7 @@ def test_metadata_oversized_only_as_stored_fails_only_its_own_session_in_a_batch
     [({}, 201), ({"ttl_s": 0}, 400), ({"colour": "red"}, 400), ({"app_name": "other"}, 403)],
 )
 def test_both_routes_issue_student_tokens_alike(site, name, more, status):
-    server = Caller(site.url, site.passing_key("metrics:write", app_name="maths")[1])
+    server = Caller(site.url, site.disposable_key("metrics:write", app_name="maths")[1])
     wish, told = json.dumps({"student_id": "ada", "app_name": "maths"} | more).encode(), []
     for size in (SHORT_BYTES, SHORT_BYTES + 1):
         key = name("key")

@@ -377,7 +377,7 @@ def test_stored_failure_replays_as_a_retryable_503_for_older_versions():
 
 @pytest.mark.django_db
 def test_key_of_a_dead_process_is_taken_over(silence):
-    leave_at_work(attempt())
+    leave_unanswered(attempt())
 
     assert isinstance(begin(attempt()), Started)
     assert IdempotencyRecord.objects.count() == 1
@@ -385,7 +385,7 @@ def test_key_of_a_dead_process_is_taken_over(silence):
 
 @pytest.mark.django_db
 def test_takeover_from_a_dead_process_requires_the_same_body(silence):
-    leave_at_work(attempt())
+    leave_unanswered(attempt())
 
     with pytest.raises(Problem) as caught:
         begin(attempt(body_digest=b"b" * 32))
@@ -400,7 +400,7 @@ def test_key_is_not_taken_over_while_its_pulse_continues(silence):
     ends_s = time.monotonic() + 3 * idempotency.SILENT_S
     while time.monotonic() < ends_s:
         idempotency._PULSE.run([started])
-        assert idempotency._look(attempt(), watching) is None
+        assert idempotency._poll(attempt(), watching) is None
 
 
 def test_stalled_waiter_restarts_its_silence_timer(monkeypatch):
@@ -421,14 +421,14 @@ def test_stalled_waiter_restarts_its_silence_timer(monkeypatch):
 def test_pulse_thread_survives_an_exception(monkeypatch):
     running, shown = idempotency._Running(), threading.Event()
 
-    def show(now_s):
+    def tick(now_s):
         if running.failed:
             shown.set()
         running.failed = True
         raise ValueError
 
     monkeypatch.setattr(idempotency, "PULSE_EVERY_S", 0.01)
-    running.failed, running.show = False, show
+    running.failed, running.tick = False, tick
     running.with_pulse(Started(1, timezone.now()))
 
     assert shown.wait(10)
@@ -441,7 +441,7 @@ def silence(monkeypatch):
     monkeypatch.setattr(idempotency, "SILENT_S", 0.1)
 
 
-def leave_at_work(attempt):
+def leave_unanswered(attempt):
     """Insert the attempt's record as a killed process would leave it: unanswered and without a pulse."""
     assert idempotency._start(attempt)
 
@@ -522,7 +522,7 @@ def test_response_is_stored_after_a_database_outage_ends(monkeypatch):
     finish(started, HttpResponse(b"done", status=201))
     monkeypatch.setattr(idempotency, "_write", write)
 
-    idempotency._running.show(time.monotonic())
+    idempotency._running.tick(time.monotonic())
 
     answer = begin(attempt())
 
@@ -540,7 +540,7 @@ def test_failure_during_a_database_outage_frees_the_key_afterwards(monkeypatch):
     monkeypatch.setattr(idempotency, "_write", away)
     finish(started, response(Problem("overloaded")))
     monkeypatch.setattr(idempotency, "_write", write)
-    idempotency._running.show(time.monotonic())
+    idempotency._running.tick(time.monotonic())
 
     assert isinstance(begin(attempt()), Started)
 
@@ -590,7 +590,7 @@ async def test_cancellation_while_inserting_the_record_frees_the_key(name):
     await asyncio.wait([beginning])
 
     assert beginning.cancelled()
-    assert isinstance(await idempotency._look_async(asked, idempotency._WaitState()), Started)
+    assert isinstance(await idempotency._poll_async(asked, idempotency._WaitState()), Started)
 
 
 @pytest.mark.django_db(transaction=True)

@@ -115,7 +115,7 @@ def test_key_watcher_reports_expired_keys_and_keys_of_inactive_owners(owner, dja
     left.is_active = False
     left.save()
 
-    assert keys._over_among({holding, expired, disabled}) == {expired, disabled}
+    assert keys._ended_among({holding, expired, disabled}) == {expired, disabled}
 
 
 def test_key_watcher_uses_the_same_sql_for_any_number_of_keys(owner):
@@ -123,8 +123,8 @@ def test_key_watcher_uses_the_same_sql_for_any_number_of_keys(owner):
     sent = Mock(side_effect=lambda execute, *statement: execute(*statement))
 
     with connection.execute_wrapper(sent):
-        keys._over_among({key_ids[0]})
-        keys._over_among(set(key_ids))
+        keys._ended_among({key_ids[0]})
+        keys._ended_among(set(key_ids))
 
     of_one, of_all = (call.args[1] for call in sent.call_args_list)
     assert of_all == of_one

@@ -26,7 +26,7 @@ from coordination.models import CoordinationEvent
 from gaia_site.background import in_database
 from gaia_site.keys import revoke_key
 from gaia_site.sockets import Socket
-from tests.api.live import DAPHNE, OURS, Web
+from tests.api.live import DAPHNE, MANAGE_WEB, Web
 from tests.cluster import clear
 from tests.ingest.senders import app_key
 from tests.relay import Relay
@@ -149,7 +149,7 @@ async def test_refused_socket_closes_with_a_code_for_the_reason(site, secret, qu
     assert caught.value.rcvd.code == code
 
 
-@pytest.mark.parametrize("command", [OURS, DAPHNE], ids=["web", "daphne"])
+@pytest.mark.parametrize("command", [MANAGE_WEB, DAPHNE], ids=["web", "daphne"])
 async def test_socket_closes_with_1013_when_the_database_is_down(site, command):
     headers = {"Authorization": f"Bearer {site.secrets['agent']}"}
     with (
@@ -181,7 +181,7 @@ async def test_unknown_socket_path_is_403_and_the_trailing_slash_is_optional(sit
 
 
 async def test_socket_closes_when_its_key_is_revoked(site):
-    key, secret = await in_database(site.passing_key, "agent")
+    key, secret = await in_database(site.disposable_key, "agent")
     async with connect(site, None, f"?key={secret}") as socket:
         await socket.recv()
         await in_database(revoke_key, key)
@@ -290,7 +290,7 @@ def test_event_stream_refuses_invalid_parameters_like_the_list_does(site, query)
 
 
 def test_event_stream_ends_when_its_key_is_revoked(site):
-    key, secret = site.passing_key("agent")
+    key, secret = site.disposable_key("agent")
     stream = opened_stream(site, Authorization=f"Bearer {secret}")
 
     revoke_key(key)

@@ -38,7 +38,7 @@ class Work:
         return {"claim_token": self.claim_token}
 
     @property
-    def wish(self) -> dict:
+    def registration(self) -> dict:
         return {"session_name": self.name, "tier": "worker", "provider": "claude"}
 
 
@@ -53,14 +53,14 @@ def caller(site, who: str, way: str):
     """Return a client for `who`. "hot" calls the web process, and "django" calls only the views, in this process."""
     secret = {
         "own key": lambda: site.secrets["agent"],
-        "other key of the owner": lambda: site.passing_key("agent")[1],
+        "other key of the owner": lambda: site.disposable_key("agent")[1],
         "admin": lambda: site.key_of_another("admin"),
         "stranger": lambda: site.key_of_another("agent"),
     }[who]()
     return Caller(site.url, secret) if way == "hot" else Api(secret)
 
 
-def told(answer) -> str:
+def outcome_of(answer) -> str:
     """Return `DONE`, or the problem's status and type. For a batch, describe its only item."""
     body = answer.json()
     if isinstance(body, list):
@@ -76,8 +76,8 @@ def calls(work: Work) -> dict[str, tuple[str, str, object, str]]:
     named, completion = {"session_name": work.name} | work.lease, {"id": work.task_id} | work.claim
     lease, claim, taken = "409 lease-expired", "412 stale-token", "409 conflict"
     return {
-        "register": ("POST", "sessions", work.wish | work.lease, taken),
-        "register many": ("POST", "sessions", [work.wish | work.lease], taken),
+        "register": ("POST", "sessions", work.registration | work.lease, taken),
+        "register many": ("POST", "sessions", [work.registration | work.lease], taken),
         "heartbeat": ("POST", f"{session}/heartbeat", work.lease, lease),
         "heartbeats": ("POST", "heartbeats", {"heartbeats": [named]}, "lease-expired"),
         "claim": ("POST", "tasks/claim", named | {"task_types": ["none"]}, lease),
@@ -108,7 +108,7 @@ def test_owner_and_admins_may_make_every_session_and_claim_call(site, name, who,
 
     for what in calls(work):
         work = work_of(site, name("own")) if what in NEED_NEW_WORK else work
-        answers[what] = told(call(*calls(work)[what][:3]))
+        answers[what] = outcome_of(call(*calls(work)[what][:3]))
 
     assert answers == dict.fromkeys(answers, DONE)
 
@@ -117,7 +117,7 @@ def test_owner_and_admins_may_make_every_session_and_claim_call(site, name, who,
 def test_every_call_by_a_stranger_is_refused_and_changes_nothing(site, name, way):
     call, work = caller(site, "stranger", way), work_of(site, name("own"))
 
-    answers = {what: told(call(*asked)) for what, (*asked, _) in calls(work).items()}
+    answers = {what: outcome_of(call(*asked)) for what, (*asked, _) in calls(work).items()}
 
     assert answers == {what: refusal for what, (*_, refusal) in calls(work).items()}
     assert site.agent("GET", f"tasks/{work.task_id}?consistency=linearizable").json()["status"] == "assigned"
@@ -127,7 +127,7 @@ def test_every_call_by_a_stranger_is_refused_and_changes_nothing(site, name, way
 @pytest.mark.parametrize("way", ["hot", "django"])
 def test_stranger_cannot_report_progress_through_their_own_session(site, name, way):
     call, work, own = caller(site, "stranger", way), work_of(site, name("own")), name("stranger")
-    lease_token = call("POST", "sessions", work.wish | {"session_name": own}).json()["lease_token"]
+    lease_token = call("POST", "sessions", work.registration | {"session_name": own}).json()["lease_token"]
     progress = [{"task_id": work.task_id, "percent": 50} | work.claim]
 
     answer = call("POST", f"sessions/{own}/heartbeat", {"lease_token": lease_token, "progress": progress})
@@ -148,19 +148,19 @@ def test_stale_token_error_for_a_stranger_quotes_the_token_as_sent(site, name):
 def test_session_resumed_by_an_admin_keeps_its_owner(site, name):
     work = work_of(site, name("own"))
 
-    caller(site, "admin", "hot")("POST", "sessions", work.wish | work.lease)
+    caller(site, "admin", "hot")("POST", "sessions", work.registration | work.lease)
 
-    assert told(site.agent("POST", f"sessions/{work.name}/heartbeat", work.lease)) == DONE
+    assert outcome_of(site.agent("POST", f"sessions/{work.name}/heartbeat", work.lease)) == DONE
 
 
 def test_name_of_an_ended_session_passes_to_whoever_registers_it_next(site, name):
     call, work = caller(site, "stranger", "hot"), work_of(site, name("own"))
     site.agent("DELETE", f"sessions/{work.name}")
 
-    lease = {"lease_token": call("POST", "sessions", work.wish).json()["lease_token"]}
+    lease = {"lease_token": call("POST", "sessions", work.registration).json()["lease_token"]}
 
-    assert told(call("POST", f"sessions/{work.name}/heartbeat", lease)) == DONE
-    assert told(site.agent("POST", f"sessions/{work.name}/heartbeat", lease)) == "409 lease-expired"
+    assert outcome_of(call("POST", f"sessions/{work.name}/heartbeat", lease)) == DONE
+    assert outcome_of(site.agent("POST", f"sessions/{work.name}/heartbeat", lease)) == "409 lease-expired"
 
 
 @pytest.mark.parametrize(("method", "step"), [("PATCH", ""), ("POST", "/fail"), ("DELETE", "")])
@@ -171,7 +171,7 @@ def test_stale_row_showing_a_previous_owner_grants_them_no_access(site, name, me
 
     answer = Api(earlier)(method, f"sessions/{work.name}{step}", {})
 
-    assert told(answer) == "409 lease-expired"
+    assert outcome_of(answer) == "409 lease-expired"
 
 
 @pytest.mark.parametrize("way", ["hot", "django"])
@@ -201,7 +201,7 @@ def test_superseded_lease_token_is_refused_while_the_projection_lags(site, name,
         site.session(old["session_name"])
         late = site.agent(method, address + step, stale)
 
-    assert told(late) == "409 lease-expired"
+    assert outcome_of(late) == "409 lease-expired"
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
 
@@ -229,4 +229,4 @@ def test_token_of_a_new_lease_is_accepted_while_the_projection_lags(site, name, 
         current = {"lease_token": site.session(session_name)["lease_token"]}
         answer = site.agent(method, address + step, current)
 
-    assert told(answer) == DONE
+    assert outcome_of(answer) == DONE

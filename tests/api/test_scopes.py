@@ -117,7 +117,7 @@ def test_agent_cannot_change_another_owners_session_even_with_its_token(
 
 
 def test_a_revoked_key_is_refused_by_the_running_site_within_a_second(site):
-    key, secret = site.passing_key("agent")
+    key, secret = site.disposable_key("agent")
     call = Caller(site.url, secret)
     assert call("GET", "tasks").status == 200
     ApiKey.objects.filter(pk=key.pk).update(revoked_at=key.created_at)

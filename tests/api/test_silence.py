@@ -63,7 +63,7 @@ def test_server_that_refuses_the_probes_connection_is_not_considered_down(relay)
 
 
 def test_server_that_delays_the_probe_like_a_full_pooler_is_not_considered_down(relay, monkeypatch):
-    monkeypatch.setattr(probe, "_AT_WORK", "SELECT pg_sleep(1.5)")
+    monkeypatch.setattr(probe, "_BUSY_BACKENDS", "SELECT pg_sleep(1.5)")
     monkeypatch.setattr(probe, "PROBE_TIMEOUT_S", 1)
     waiting = probe.Prober(conninfo_to_dict(relay.url))
 
@@ -116,7 +116,7 @@ def test_statement_survives_a_database_freeze_only_within_its_patience(relay, co
 def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(site, relay, name):
     session = site.session(name("s"))
     beat = f"sessions/{session['session_name']}/heartbeat", {"lease_token": session["lease_token"]}
-    _, of_app = site.passing_key("metrics:write", app_name="fractions")
+    _, of_app = site.disposable_key("metrics:write", app_name="fractions")
     with closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web, ThreadPoolExecutor(40) as pool:
         admin, writer = Caller(web.url, site.secrets["admin"]), Caller(web.url, of_app)
         calls = [

@@ -16,7 +16,7 @@ from gaia_site.throttling import Policy, allowance, take, take_async
 
 
 @pytest.fixture(autouse=True)
-def _window(settings, one_window):
+def _window(settings, frozen_rate_window):
     """Start without reserved blocks, in a window that does not end during the test."""
     throttling._blocks.clear()
     settings.RATE_LIMITS = {"default": (5, 3600), "hot": (3_000, 3600)}
@@ -87,7 +87,7 @@ def test_blocks_reserved_by_two_threads_at_once_are_both_used(name, monkeypatch)
 @pytest.mark.parametrize("rule", ["pupil", "hot"])
 def test_concurrent_threads_lose_no_counts(name, monkeypatch, rule):
     """The "pupil" policy counts in a block here, and "hot" in the process's local counters."""
-    monkeypatch.setattr(throttling, "_redis_rests_until_s", math.inf)
+    monkeypatch.setattr(throttling, "_redis_paused_until_s", math.inf)
     monkeypatch.setitem(throttling.DEFAULTS, "pupil", Policy("pupil", 3_000, 3600, unasked=3_000))
     subject, usual_s = name("key"), sys.getswitchinterval()
 
@@ -110,7 +110,7 @@ def test_allowance_reports_the_remaining_quota_and_time_to_reset(name):
 
 
 async def test_rate_limit_is_enforced_locally_without_redis(name, monkeypatch):
-    monkeypatch.setattr(throttling, "_redis_rests_until_s", time.monotonic() + 60)
+    monkeypatch.setattr(throttling, "_redis_paused_until_s", time.monotonic() + 60)
     subject = name("key")
 
     taken = [await take_async("default", subject) for _ in range(6)]
@@ -121,11 +121,11 @@ async def test_rate_limit_is_enforced_locally_without_redis(name, monkeypatch):
 def test_unreachable_redis_is_bypassed_for_a_while(name, monkeypatch):
     import redis
 
-    monkeypatch.setattr(throttling, "_redis_rests_until_s", 0.0)
+    monkeypatch.setattr(throttling, "_redis_paused_until_s", 0.0)
     monkeypatch.setattr(throttling, "_redis", lambda: redis.Redis(port=9, socket_connect_timeout=0.1))
 
     assert not take("default", name("key")).is_over
-    assert throttling._redis_rests_until_s > time.monotonic()
+    assert throttling._redis_paused_until_s > time.monotonic()
 
 
 def test_student_limit_skips_redis_at_normal_rates_and_stops_a_flood(name, other_process):

@@ -68,7 +68,7 @@ class History:
     def state(self):
         return self.machine.state
 
-    def wish(self, *commands: AnyCommand, elapsed_ms: int = 0) -> list[Accepted | Rejected]:
+    def submit(self, *commands: AnyCommand, elapsed_ms: int = 0) -> list[Accepted | Rejected]:
         """Apply `commands` as one log entry, with a wall-clock stamp that tracks the logical clock."""
         stamp_ms = BASE_MS + self.state.clock_ms + elapsed_ms
         applied = self.machine.apply(codec.encode_batch(Batch(stamp_ms=stamp_ms, commands=list(commands))))
@@ -76,7 +76,7 @@ class History:
         return applied.outcomes
 
     def tick(self, elapsed_ms: int, term: int = 1) -> None:
-        self.wish(Tick(elapsed_ms=elapsed_ms, term=term), elapsed_ms=elapsed_ms)
+        self.submit(Tick(elapsed_ms=elapsed_ms, term=term), elapsed_ms=elapsed_ms)
 
     def after(self, revision: int) -> list[Recorded]:
         """Return the events after `revision`."""
@@ -98,7 +98,7 @@ class History:
 
 def _register(history: History, a: int, b: int) -> None:
     windows = (TimeWindow(start_ms=BASE_MS, end_ms=BASE_MS + 10**9), TimeWindow(start_ms=1)) if b == 3 else ()
-    history.wish(
+    history.submit(
         SessionRegister(
             session_id=str(uuid.UUID(int=1 + a % 3)),
             session_name=NAMES[a % 3],
@@ -119,7 +119,7 @@ def _beat(history: History, a: int, b: int) -> None:
         TaskProgress(task_id=task_id, claim_token=history.token_of(task_id), percent=10 * b, note="on it")
         for task_id in TASKS[:b]
     )
-    history.wish(
+    history.submit(
         SessionHeartbeat(
             session_name=name, lease_token=history.lease_of(name), load_milli=100 * b, progress=progress
         )
@@ -127,18 +127,18 @@ def _beat(history: History, a: int, b: int) -> None:
 
 
 def _update(history: History, a: int, b: int) -> None:
-    history.wish(
+    history.submit(
         SessionUpdate(session_name=NAMES[a % 3], lesson_id=LESSONS[b % 3] if b else "", capabilities=("sql",))
     )
 
 
 def _transition(history: History, a: int, b: int) -> None:
     to = [SessionStatus.PAUSED, SessionStatus.DRAINING, SessionStatus.IDLE][b % 3]
-    history.wish(SessionTransition(session_name=NAMES[a % 3], to=to))
+    history.submit(SessionTransition(session_name=NAMES[a % 3], to=to))
 
 
 def _enqueue(history: History, a: int, b: int) -> None:
-    history.wish(
+    history.submit(
         TaskEnqueue(
             task_id=TASKS[a],
             spec=TaskSpec(task_type="t", priority=b, lesson_id=LESSONS[a % 3], max_retries=1 + b % 2),
@@ -151,56 +151,56 @@ def _enqueue(history: History, a: int, b: int) -> None:
 
 def _claim(history: History, a: int, b: int) -> None:
     name = NAMES[a % 3]
-    history.wish(TaskClaim(session_name=name, lease_token=history.lease_of(name), max_tasks=1 + b % 3))
+    history.submit(TaskClaim(session_name=name, lease_token=history.lease_of(name), max_tasks=1 + b % 3))
 
 
 def _finish(history: History, a: int, b: int) -> None:
     task_id, token = TASKS[a], history.token_of(TASKS[a])
     if b == 3:
         held = tuple(HeldTask(task_id=other, claim_token=history.token_of(other)) for other in TASKS[a:])
-        history.wish(TasksComplete(tasks=held))
+        history.submit(TasksComplete(tasks=held))
     elif b % 2:
-        history.wish(TaskComplete(task_id=task_id, claim_token=token))
+        history.submit(TaskComplete(task_id=task_id, claim_token=token))
     else:
-        history.wish(TaskFail(task_id=task_id, claim_token=token, error="no\0pe", retryable=b != 4))
+        history.submit(TaskFail(task_id=task_id, claim_token=token, error="no\0pe", retryable=b != 4))
 
 
 def _work(history: History, a: int, b: int) -> None:
     task_id, token = TASKS[a], history.token_of(TASKS[a])
     if b % 2:
-        history.wish(TaskStart(task_id=task_id, claim_token=token))
+        history.submit(TaskStart(task_id=task_id, claim_token=token))
     else:
-        history.wish(TaskRenew(task_id=task_id, claim_token=token, percent=b * 10, note="half"))
+        history.submit(TaskRenew(task_id=task_id, claim_token=token, percent=b * 10, note="half"))
 
 
 def _change(history: History, a: int, b: int) -> None:
     spec = TaskSpec(task_type="t", lesson_id=LESSONS[a % 3], max_retries=2)
-    wishes: list[AnyCommand] = [
+    choices: list[AnyCommand] = [
         TaskUpdate(task_id=TASKS[a], priority=b, delay_ms=1_000 * (b % 2)),
         TaskCancel(task_id=TASKS[a], reason="not needed"),
         TaskRetry(task_id=TASKS[a], spec=spec, row_status=TaskStatus.FAILED),
         TaskAssign(task_id=TASKS[a]),
         TaskDelete(task_id=TASKS[a]),
     ]
-    history.wish(wishes[b % 5])
+    history.submit(choices[b % 5])
 
 
 def _lock(history: History, a: int, b: int) -> None:
     key, owner = KEYS[a % 2], NAMES[b % 3]
     lock = history.state.locks.get(key)
     token = lock.fencing_token if lock else 0
-    wishes: list[AnyCommand] = [
-        LockAcquire(lock_key=key, owner_id=owner, ttl_ms=9_000, request_id=history_id(history)),
+    choices: list[AnyCommand] = [
+        LockAcquire(lock_key=key, owner_id=owner, ttl_ms=9_000, request_id=next_request_id(history)),
         LockAcquire(
-            lock_key=key, owner_id=owner, ttl_ms=9_000, wait_ms=20_000, request_id=history_id(history)
+            lock_key=key, owner_id=owner, ttl_ms=9_000, wait_ms=20_000, request_id=next_request_id(history)
         ),
         LockRenew(lock_key=key, owner_id=lock.owner_id if lock else owner, fencing_token=token),
         LockRelease(lock_key=key, owner_id=lock.owner_id if lock else owner, fencing_token=token),
     ]
-    history.wish(wishes[a % 4])
+    history.submit(choices[a % 4])
 
 
-def history_id(history: History) -> bytes:
+def next_request_id(history: History) -> bytes:
     """Return a new request id, unique within `history`."""
     history.requests += 1
     return history.requests.to_bytes(16, "big")
@@ -208,16 +208,16 @@ def history_id(history: History) -> bytes:
 
 def _end_session(history: History, a: int, b: int) -> None:
     name = NAMES[a % 3]
-    wish = SessionFailure(session_name=name, reason="x") if b % 2 else SessionDeregister(session_name=name)
-    history.wish(wish)
+    command = SessionFailure(session_name=name, reason="x") if b % 2 else SessionDeregister(session_name=name)
+    history.submit(command)
 
 
 def _affinity(history: History, a: int, b: int) -> None:
     name, lesson_id = NAMES[a % 3], [*LESSONS, ""][b % 4]
     if b == 4:
-        history.wish(AffinityDelete(session_name=name, lesson_id=[*LESSONS, ""][a % 4]))
+        history.submit(AffinityDelete(session_name=name, lesson_id=[*LESSONS, ""][a % 4]))
     else:
-        history.wish(
+        history.submit(
             AffinitySet(
                 affinity_id="",
                 session_name=name,
@@ -230,7 +230,7 @@ def _affinity(history: History, a: int, b: int) -> None:
 
 def _lesson(history: History, a: int, b: int) -> None:
     lesson_id = LESSONS[a % 3]
-    history.wish(
+    history.submit(
         LessonDelete(lesson_id=lesson_id)
         if b == 4
         else LessonArchive(lesson_id=lesson_id, archived=b % 2 == 1)

@@ -294,7 +294,7 @@ def test_revision_gap_raises_and_writes_nothing():
 def test_only_an_initial_revision_raise_may_skip_revisions():
     history = History()
     for revision in (10, 20):
-        history.wish(RevisionRaise(revision=revision), LockAcquire(lock_key="k", owner_id="o", ttl_ms=1))
+        history.submit(RevisionRaise(revision=revision), LockAcquire(lock_key="k", owner_id="o", ttl_ms=1))
     first, second, third, _ = history.events
 
     with pytest.raises(Gap):
@@ -370,7 +370,7 @@ def test_task_completed_and_deleted_during_a_gap_loses_its_row():
     history = busy_history()
     claimed_at = next(one.revision for one in history.events if one.event.kind == "task_claimed")
     project([one for one in history.events if one.revision <= claimed_at], US)
-    history.wish(TaskDelete(task_id=TASKS[0]))
+    history.submit(TaskDelete(task_id=TASKS[0]))
 
     reconcile(copy_of(history.state, history), US)
 
@@ -382,7 +382,7 @@ def test_reconciling_cancels_a_task_deleted_by_an_old_log_but_not_an_unqueued_on
     history = busy_history()
     project(history.events, US)
     DistributedTask.objects.update(created_at=datetime.fromtimestamp(BASE_MS / 1000, UTC))
-    history.wish(TaskDelete(task_id=TASKS[1]))
+    history.submit(TaskDelete(task_id=TASKS[1]))
     history.state.deleted.clear()  # older logs did not record deletions
 
     reconcile(history.state, US)
@@ -394,7 +394,7 @@ def test_reconciling_cancels_a_task_deleted_by_an_old_log_but_not_an_unqueued_on
 def test_reconciling_from_a_backup_does_not_cancel_a_completed_task():
     base_rows()
     history = busy_history()
-    history.wish(TaskCancel(task_id=TASKS[1]))
+    history.submit(TaskCancel(task_id=TASKS[1]))
     DistributedTask.objects.filter(pk=TASKS[1]).update(status="completed")
 
     reconcile(copy_of(history.state, history), US)
@@ -420,7 +420,7 @@ def test_task_lost_by_a_restore_with_the_same_cluster_id_is_requeued():
     base_rows()
     old, new = busy_history(), History()
     project(old.events, US)
-    new.wish(RevisionRaise(revision=old.state.revision + writer.REVISION_MARGIN))
+    new.submit(RevisionRaise(revision=old.state.revision + writer.REVISION_MARGIN))
 
     reconcile(copy_of(new.state, new), US)
 
@@ -432,7 +432,7 @@ def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
     """Tokens must never decrease, or an old holder could write again."""
     base_rows()
     old = busy_history()
-    old.wish(SessionRegister(session_id=str(uuid.uuid4()), session_name="cay"))
+    old.submit(SessionRegister(session_id=str(uuid.uuid4()), session_name="cay"))
     project(old.events, US)
     live = DistributedTask.objects.get(pk=TASKS[1])
     assert live.enqueued_revision is not None
@@ -443,9 +443,9 @@ def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
         project(new.events, OTHERS)
     with pytest.raises(Behind):
         reconcile(copy_of(new.state, new), OTHERS)
-    new.wish(RevisionRaise(revision=old.state.revision + 1000), LessonArchive(lesson_id=LESSONS[0]))
+    new.submit(RevisionRaise(revision=old.state.revision + 1000), LessonArchive(lesson_id=LESSONS[0]))
     reconcile(copy_of(new.state, new), OTHERS)
-    new.wish(SessionRegister(session_id=str(uuid.uuid4()), session_name="ann"))
+    new.submit(SessionRegister(session_id=str(uuid.uuid4()), session_name="ann"))
     project(new.events, OTHERS)
 
     assert set(ClaudeSession.objects.exclude(session_name="ann").values_list("status", flat=True)) == {
@@ -465,7 +465,7 @@ def test_new_term_extends_projected_leases_claims_and_locks():
     base_rows()
     history = History()
     history.play(BUSY[:5])
-    history.wish(*[LockAcquire(lock_key="k", owner_id="x", ttl_ms=60_000)] * 2)
+    history.submit(*[LockAcquire(lock_key="k", owner_id="x", ttl_ms=60_000)] * 2)
 
     def deadlines() -> list[datetime]:
         project(history.events, US)
@@ -485,11 +485,11 @@ def test_lesson_deleted_event_removes_a_row_that_the_service_left_behind():
     base_rows()
     DistributedTask.objects.update(lesson_id=LESSONS[0])
     history = busy_history()
-    history.wish(SessionUpdate(session_name="ann", lesson_id=LESSONS[0]))
+    history.submit(SessionUpdate(session_name="ann", lesson_id=LESSONS[0]))
     project(history.events, US)
     assert SessionAffinity.objects.filter(lesson_id=LESSONS[0]).exists()
 
-    history.wish(LessonDelete(lesson_id=LESSONS[0]))
+    history.submit(LessonDelete(lesson_id=LESSONS[0]))
     project(history.events, US)
 
     assert not Lesson.objects.filter(pk=LESSONS[0]).exists()
@@ -500,9 +500,9 @@ def test_lesson_deleted_event_removes_a_row_that_the_service_left_behind():
 @pytest.mark.parametrize("by_events", [True, False])
 def test_lock_acquired_under_a_fast_clock_is_renewable_after_the_correction(by_events):
     history = History()
-    history.wish(LockAcquire(lock_key="k", owner_id="o", ttl_ms=9_000), elapsed_ms=10**10)
+    history.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=9_000), elapsed_ms=10**10)
     project(history.events, US)
-    history.wish(StampCorrect(stamp_ms=BASE_MS), LockRenew(lock_key="k", owner_id="o", fencing_token=1))
+    history.submit(StampCorrect(stamp_ms=BASE_MS), LockRenew(lock_key="k", owner_id="o", fencing_token=1))
 
     if by_events:
         project(history.events, US)
@@ -534,15 +534,15 @@ def test_task_gets_its_owners_result_even_after_the_session_name_changes_owner(
     base_rows()
     alice, bob = (str(django_user_model.objects.create_user(name).pk) for name in ("alice", "bob"))
     history = History()
-    history.wish(SessionRegister(session_id="s", session_name="ann", user=alice))
-    history.wish(TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")))
-    history.wish(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
+    history.submit(SessionRegister(session_id="s", session_name="ann", user=alice))
+    history.submit(TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")))
+    history.submit(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
     project(history.events, US)
     token = history.token_of(TASKS[0])
     for owner, result in ((bob, "forged"), (alice, "right")):
         TaskResult.objects.create(task_id=TASKS[0], claim_token=token, owner=owner, result=result)
-    history.wish(TaskComplete(task_id=TASKS[0], claim_token=token), SessionDeregister(session_name="ann"))
-    history.wish(SessionRegister(session_id="s", session_name="ann", user=bob))
+    history.submit(TaskComplete(task_id=TASKS[0], claim_token=token), SessionDeregister(session_name="ann"))
+    history.submit(SessionRegister(session_id="s", session_name="ann", user=bob))
 
     if is_reconciled:
         reconcile(history.state, US)
@@ -556,7 +556,7 @@ def test_invalid_text_and_json_do_not_block_the_projection():
     """PostgreSQL rejects NUL, so one such error message would block the projection forever."""
     base_rows()
     history = History()
-    history.wish(
+    history.submit(
         SessionRegister(
             session_id="not a uuid", session_name="s", metadata='{"a": "\\u0000", "b": "\\ud800"}'
         ),
@@ -570,8 +570,8 @@ def test_invalid_text_and_json_do_not_block_the_projection():
         LockAcquire(lock_key="k\0", owner_id="o\0", ttl_ms=60_000, metadata='{"n": NaN}'),
     )
     lease = history.lease_of("s")
-    history.wish(TaskClaim(session_name="s", lease_token=lease, max_tasks=5))
-    history.wish(
+    history.submit(TaskClaim(session_name="s", lease_token=lease, max_tasks=5))
+    history.submit(
         TaskFail(task_id=TASKS[0], claim_token=history.token_of(TASKS[0]), error="a\0b", retryable=False),
         TaskComplete(task_id="not a uuid", claim_token=history.token_of("not a uuid")),
     )
@@ -594,7 +594,7 @@ def test_events_for_missing_task_rows_are_ignored():
 def test_projection_writes_a_batch_in_a_bounded_number_of_queries(django_assert_max_num_queries):
     base_rows()
     history = History()
-    history.wish(*(SessionRegister(session_id=str(uuid.uuid4()), session_name=f"s{n}") for n in range(200)))
+    history.submit(*(SessionRegister(session_id=str(uuid.uuid4()), session_name=f"s{n}") for n in range(200)))
 
     with django_assert_max_num_queries(8):
         project(history.events, US)
@@ -640,7 +640,7 @@ def test_hung_leader_loses_the_watermark_lock_after_a_timeout(monkeypatch):
     turn = transaction.atomic()
     with ThreadPoolExecutor(1) as hanging:
         with monkeypatch.context() as patch:
-            patch.setattr(writer, "HANGS_AFTER", "2s")
+            patch.setattr(writer, "IDLE_TRANSACTION_TIMEOUT", "2s")
             hanging.submit(turn.__enter__).result()
             hanging.submit(lambda: writer.lock_watermark(connection.cursor())).result()
         try:
@@ -671,15 +671,15 @@ def test_suiting_no_session_agrees_with_the_state_machine(offers, wishes):
     history.tick(0)
     for number, (name, (tier, has, fate)) in enumerate(zip(NAMES, offers, strict=True), 1):
         session_id = str(uuid.UUID(int=number))
-        history.wish(SessionRegister(session_id=session_id, session_name=name, tier=tier, capabilities=has))
+        history.submit(SessionRegister(session_id=session_id, session_name=name, tier=tier, capabilities=has))
         if fate == "gone":
-            history.wish(SessionDeregister(session_name=name))
+            history.submit(SessionDeregister(session_name=name))
         elif fate == "failed":
-            history.wish(SessionFailure(session_name=name, reason="x"))
+            history.submit(SessionFailure(session_name=name, reason="x"))
         elif fate == "changed":
-            history.wish(SessionUpdate(session_name=name, capabilities=("gpu",)))
+            history.submit(SessionUpdate(session_name=name, capabilities=("gpu",)))
         else:
-            history.wish(SessionTransition(session_name=name, to=SessionStatus(fate)))
+            history.submit(SessionTransition(session_name=name, to=SessionStatus(fate)))
     with transaction.atomic():
         ClaudeSession.objects.update(status="offline")  # sessions that a running node has projected
         project(history.events, US)
@@ -692,14 +692,14 @@ def test_suiting_no_session_agrees_with_the_state_machine(offers, wishes):
                 required_capabilities=list(needs),
             )
             spec = TaskSpec(task_type="t", target_session=target, tier=tier, required_capabilities=needs)
-            history.wish(TaskEnqueue(task_id=task_id, spec=spec))
+            history.submit(TaskEnqueue(task_id=task_id, spec=spec))
         unsuited = DistributedTask.objects.suiting_no_session(datetime.fromtimestamp(BASE_MS / 1000, UTC))
         found = {str(task.pk) for task in unsuited.filter(pk__in=TASKS)}
         transaction.set_rollback(True)
 
     for name, (_, _, fate) in zip(NAMES, offers, strict=True):
         if fate in ("paused", "draining"):
-            history.wish(SessionTransition(session_name=name, to=SessionStatus.IDLE))
-        history.wish(SessionUpdate(session_name=name, max_concurrent_tasks=len(TASKS)))
-        history.wish(TaskClaim(session_name=name, lease_token=history.lease_of(name), max_tasks=len(TASKS)))
+            history.submit(SessionTransition(session_name=name, to=SessionStatus.IDLE))
+        history.submit(SessionUpdate(session_name=name, max_concurrent_tasks=len(TASKS)))
+        history.submit(TaskClaim(session_name=name, lease_token=history.lease_of(name), max_tasks=len(TASKS)))
     assert found == {task_id for task_id in TASKS[: len(wishes)] if not history.token_of(task_id)}

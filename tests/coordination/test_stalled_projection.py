@@ -29,7 +29,7 @@ def history(monkeypatch) -> History:
     """A state machine behind the services. Its events are not projected, and it remembers no finished task."""
     ProjectionState.objects.all().delete()
     history = History(Policy(remembered_finals=0))
-    node = SimpleNamespace(submit=lambda commands, **_: history.wish(*commands))
+    node = SimpleNamespace(submit=lambda commands, **_: history.submit(*commands))
     monkeypatch.setattr(submitting, "node_client", lambda: node)
     monkeypatch.setattr(tasks, "applied_revision", lambda: history.state.revision)
     monkeypatch.setattr(
@@ -39,13 +39,13 @@ def history(monkeypatch) -> History:
 
 
 def feed(history: History) -> None:
-    FeedDuty(lambda: SoftState("n1", LEADER, 1, "c1"), lambda commands: history.wish(*commands)).step()
+    FeedDuty(lambda: SoftState("n1", LEADER, 1, "c1"), lambda commands: history.submit(*commands)).step()
 
 
 def test_repeated_enqueue_does_not_requeue_a_finished_and_forgotten_task(history):
     wish = NewTask("once", "review")
     task = services.enqueue(wish, by=CALLER).task
-    history.wish(TaskCancel(task_id=str(task.pk)))
+    history.submit(TaskCancel(task_id=str(task.pk)))
 
     again = services.enqueue(wish, by=CALLER)
 
@@ -56,7 +56,7 @@ def test_repeated_enqueue_does_not_requeue_a_finished_and_forgotten_task(history
 
 def test_feeder_does_not_requeue_a_finished_task_before_anything_is_projected(history):
     task = services.enqueue(NewTask("once", "review"), by=CALLER).task
-    history.wish(TaskCancel(task_id=str(task.pk)))
+    history.submit(TaskCancel(task_id=str(task.pk)))
 
     feed(history)
 
@@ -64,9 +64,9 @@ def test_feeder_does_not_requeue_a_finished_task_before_anything_is_projected(hi
 
 
 def test_feeder_does_not_queue_a_deleted_task_whose_row_remains(history):
-    history.wish(PolicySet(policy=Policy()))
+    history.submit(PolicySet(policy=Policy()))
     task = services.enqueue(NewTask("wrong", "review"), by=CALLER).task
-    history.wish(TaskDelete(task_id=str(task.pk)))
+    history.submit(TaskDelete(task_id=str(task.pk)))
 
     feed(history)
 
@@ -74,7 +74,7 @@ def test_feeder_does_not_queue_a_deleted_task_whose_row_remains(history):
 
 
 def test_key_of_a_deleted_task_is_reusable_while_the_projection_is_stalled(history):
-    history.wish(PolicySet(policy=Policy()))
+    history.submit(PolicySet(policy=Policy()))
     wish = NewTask("wrong", "review")
     services.delete_task(services.enqueue(wish, by=CALLER).task.pk, by=CALLER)
 
@@ -86,11 +86,11 @@ def test_key_of_a_deleted_task_is_reusable_while_the_projection_is_stalled(histo
 
 
 def deleted_with_its_row_left(history: History, status: str = "pending") -> uuid.UUID:
-    history.wish(PolicySet(policy=Policy()))
+    history.submit(PolicySet(policy=Policy()))
     task = services.enqueue(NewTask("deleted", "review"), by=CALLER).task
     project(history.events, US)
     DistributedTask.objects.filter(pk=task.pk).update(status=status)
-    history.wish(TaskDelete(task_id=str(task.pk)))
+    history.submit(TaskDelete(task_id=str(task.pk)))
     return task.pk
 
 
@@ -100,7 +100,7 @@ def test_task_is_cancelled_if_its_dependency_was_just_deleted(history, by_whom):
     late = services.enqueue(NewTask("late", "review", depends_on=(deleted,)), by=CALLER).task
 
     if by_whom == "service":
-        tasks._delete_in_turn(deleted)
+        tasks._delete_between_projection_steps(deleted)
     project(history.events, US)
     feed(history)
 
@@ -130,7 +130,7 @@ def test_task_stored_while_its_unqueued_dependency_is_deleted_is_cancelled(histo
         late.depends_on.add(deleted)
         return submitting.submit_one(*arguments)
 
-    history.wish(PolicySet(policy=Policy()))
+    history.submit(PolicySet(policy=Policy()))
     project(history.events, US)
     deleted, late = (DistributedTask.objects.create(idempotency_key=key, task_type="x") for key in "ab")
     monkeypatch.setattr(tasks, "submit_one", submit_after_a_dependant_was_stored)
@@ -155,7 +155,7 @@ def test_task_runs_if_its_deleted_dependency_completed_or_its_policy_is_release(
 
 
 def test_retry_does_not_undo_an_unprojected_update(history):
-    history.wish(PolicySet(policy=Policy()))
+    history.submit(PolicySet(policy=Policy()))
     task = services.enqueue(NewTask("changed", "review"), by=CALLER).task
     services.update_task(task.pk, priority=50, by=CALLER)
     services.cancel(task.pk, by=CALLER)
@@ -184,7 +184,7 @@ def cancel_among_many(task_id):
 )
 def test_changing_an_unqueued_task_is_a_conflict_instead_of_not_found(history, change):
     """The task is still going to run, and a caller who wants to prevent that must know."""
-    history.wish(PolicySet(policy=Policy(max_tasks=1)))
+    history.submit(PolicySet(policy=Policy(max_tasks=1)))
     _, waiting = (services.enqueue(NewTask(key, "review"), by=CALLER).task for key in "ab")
 
     with pytest.raises(RejectedError) as of_waiting:
