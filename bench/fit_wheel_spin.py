@@ -233,7 +233,7 @@ def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]], list
             leaning.append((tries, Sample(student, logit, is_spinning)))
         for tries, x, is_spinning, _, skill in own:
             if tries in LEARNED_AFTER:
-                left_over = weighing.left_over(x, is_spinning=is_spinning)
+                left_over = weighing.residual(x, is_spinning=is_spinning)
                 known[skill] = known.get(skill, NO_NORM).plus(left_over)
                 weighing = weighing.after(x, is_spinning=is_spinning)
     return learning, leaning

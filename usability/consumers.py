@@ -50,10 +50,10 @@ SUBPROTOCOL = "gaia.bearer"
 # The maximum age of the last access check when there is news to send, and when there is none.
 CHECK_EVERY_S = 1.0
 CHECK_QUIET_EVERY_S = 10.0
-HELD_LIMIT = 100
+BUFFER_LIMIT = 100
 # A page cannot see WebSocket pings, so it gets a heartbeat message with each poll, but no more often than
 # this.
-BEAT_EVERY_S = 2.0
+HEARTBEAT_EVERY_S = 2.0
 
 
 class ClassroomConsumer(Socket):
@@ -63,11 +63,11 @@ class ClassroomConsumer(Socket):
 
     async def connect(self) -> None:
         """Accept the socket, and only then close it if it is refused: a rejected handshake carries no close code."""
-        self._held: list[PollResult] | None = []
+        self._buffered: list[PollResult] | None = []
         self._send_lock = asyncio.Lock()
         # What each sent card looked like, for as long as its alert is unattended.
-        self._standing: dict[uuid.UUID, tuple[object, ...]] = {}
-        self._is_polling, self._beat_s = False, time.monotonic()
+        self._sent_cards: dict[uuid.UUID, tuple[object, ...]] = {}
+        self._is_polling, self._heartbeat_s = False, time.monotonic()
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
             self._principal = await self.who()
@@ -78,7 +78,7 @@ class ClassroomConsumer(Socket):
         self._classroom_id: uuid.UUID = self.scope["url_route"]["kwargs"]["classroom_id"]
         self._checked_s = time.monotonic()
         try:
-            await self._begin(after)
+            await self._send_initial_state(after)
         except NotFound:
             await self.close(NOT_ALLOWED)
         except (watching.TooManySockets, DatabaseError):
@@ -91,31 +91,31 @@ class ClassroomConsumer(Socket):
 
     # ------------------------------------------------------------ initial state
 
-    async def _begin(self, after: int | None) -> None:
+    async def _send_initial_state(self, after: int | None) -> None:
         """Subscribe first and read the state second, so that any change the read misses arrives as an update."""
-        await self._check()
+        await self._check_access()
         self._watch = await watching.subscribe(self._classroom_id, self)
         await self._watch.subscriber.wait_for_broker()
-        picture = await in_database(self._picture)
-        self._cursor = picture.cursor if after is None else min(after, picture.cursor)
-        is_known = self._cursor == after
-        await self.say({"type": "hello", "cursor": self._cursor, "state": state_json(picture)})
-        if is_known:
-            await self._catch_up(picture.cursor)
+        live = await in_database(self._read_state)
+        self._cursor = live.cursor if after is None else min(after, live.cursor)
+        is_resuming = self._cursor == after
+        await self.say({"type": "hello", "cursor": self._cursor, "state": state_json(live)})
+        if is_resuming:
+            await self._catch_up(live.cursor)
         async with self._send_lock:
-            held, self._held = self._held or [], None
-            for result in held:
-                await self._tell(result)
+            buffered, self._buffered = self._buffered or [], None
+            for result in buffered:
+                await self._send_update(result)
 
-    def _picture(self) -> LiveClass:
+    def _read_state(self) -> LiveClass:
         return selectors.live_class(self._classroom_id, who=self._principal)
 
     async def _catch_up(self, until: int) -> None:
         """Send the alerts that the client has missed, each once, however often it changed in the meantime."""
-        known = self._cursor
+        client_cursor = self._cursor
         while self._cursor < until:
             changes = await in_database(selectors.alerts_after, self._classroom_id, self._cursor)
-            await self._send_changes(changes, known)
+            await self._send_changes(changes, client_cursor)
             if len(changes) < CHANGES_LIMIT:
                 self._cursor = max(self._cursor, until)
                 return
@@ -126,12 +126,12 @@ class ClassroomConsumer(Socket):
     async def deliver(self, result: PollResult) -> None:
         """Send or buffer an update, in order. Close the socket if the caller has lost access."""
         async with self._send_lock:
-            if not await self._may_stay(CHECK_QUIET_EVERY_S if result.is_empty else CHECK_EVERY_S):
+            if not await self._still_has_access(CHECK_QUIET_EVERY_S if result.is_empty else CHECK_EVERY_S):
                 await self.close(NOT_ALLOWED)
-            elif self._held is None:
-                await self._tell(result)
-            elif len(self._held) < HELD_LIMIT:
-                self._held.append(result)
+            elif self._buffered is None:
+                await self._send_update(result)
+            elif len(self._buffered) < BUFFER_LIMIT:
+                self._buffered.append(result)
             else:
                 await self.close(TRY_AGAIN_LATER)
 
@@ -139,7 +139,7 @@ class ClassroomConsumer(Socket):
         """Close the socket because updates cannot be read or sent. The client polls instead, and reconnects."""
         await self.close(TRY_AGAIN_LATER)
 
-    async def _tell(self, result: PollResult) -> None:
+    async def _send_update(self, result: PollResult) -> None:
         await self._send_changes(result.changes, self._cursor)
         self._cursor = max(self._cursor, result.baseline.cursor)
         for seat in result.seats:
@@ -147,24 +147,26 @@ class ClassroomConsumer(Socket):
         for row in result.snapshots:
             await self.say({"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(row)})
         if self._is_page and self._watch is not None:
-            await self._beat(is_polling=self._watch.subscriber.is_deaf)
+            await self._send_heartbeat(is_polling=self._watch.subscriber.is_broker_down)
 
-    async def _beat(self, *, is_polling: bool) -> None:
-        if is_polling != self._is_polling or time.monotonic() - self._beat_s >= BEAT_EVERY_S:
-            self._is_polling, self._beat_s = is_polling, time.monotonic()
+    async def _send_heartbeat(self, *, is_polling: bool) -> None:
+        if is_polling != self._is_polling or time.monotonic() - self._heartbeat_s >= HEARTBEAT_EVERY_S:
+            self._is_polling, self._heartbeat_s = is_polling, time.monotonic()
             await self.say({"type": "delivery", "cursor": self._cursor, "polling": is_polling})
 
-    async def _send_changes(self, changes: Sequence[AlertChange], known: int) -> None:
+    async def _send_changes(self, changes: Sequence[AlertChange], client_cursor: int) -> None:
         """Send the changes after the socket's cursor.
 
-        `known` is the cursor up to which the client has everything.
+        `client_cursor` is the cursor up to which the client has everything.
         """
         new = [change for change in changes if change.cursor > self._cursor]
-        mine = [one for one in new if one.teacher_id is None or self._is_for_me(one.teacher_id)]
-        cards = await self._cards_of([one.signal for one in mine]) if self._is_page else {}
-        for change in mine:
+        visible = [
+            change for change in new if change.teacher_id is None or self._is_for_caller(change.teacher_id)
+        ]
+        cards = await self._card_fields([change.signal for change in visible]) if self._is_page else {}
+        for change in visible:
             message = {
-                "type": change.type_for(known),
+                "type": change.type_for(client_cursor),
                 "cursor": change.cursor,
                 "alert": alert_json(change.signal),
             }
@@ -172,29 +174,34 @@ class ClassroomConsumer(Socket):
         if new:
             self._cursor = new[-1].cursor
 
-    async def _cards_of(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
+    async def _card_fields(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
         """Return the extra message fields for a portal page, by alert id.
 
         A card is only rendered if it is new or its place in the list has changed. The page has no use for the
         others, and rendering them would delay help requests.
         """
-        stood = {one.alert_id: self._standing.pop(one.alert_id, None) for one in signals}
-        unattended = [one for one in signals if _is_unattended(one)]
-        self._standing |= {one.alert_id: (one.severity, one.interrupts, one.since) for one in unattended}
-        moved = [one for one in unattended if self._standing[one.alert_id] != stood[one.alert_id]]
-        drawn = await in_database(self._drawn, moved) if moved else {}
-        return {one.alert_id: {"reworded": True} for one in unattended} | drawn
+        previous = {signal.alert_id: self._sent_cards.pop(signal.alert_id, None) for signal in signals}
+        unattended = [signal for signal in signals if _is_unattended(signal)]
+        self._sent_cards |= {
+            signal.alert_id: (signal.severity, signal.interrupts, signal.since) for signal in unattended
+        }
+        moved = [
+            signal for signal in unattended if self._sent_cards[signal.alert_id] != previous[signal.alert_id]
+        ]
+        rendered = await in_database(self._render_cards, moved) if moved else {}
+        return {signal.alert_id: {"reworded": True} for signal in unattended} | rendered
 
-    def _drawn(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
+    def _render_cards(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
         return {
-            one.alert_id: {"html": card_html(self._classroom, one), **_chime_fields(one)} for one in signals
+            signal.alert_id: {"html": card_html(self._classroom, signal), **_chime_fields(signal)}
+            for signal in signals
         }
 
     @cached_property
     def _is_page(self) -> bool:
         return self.query("html") == "1"
 
-    def _is_for_me(self, teacher_id: int) -> bool:
+    def _is_for_caller(self, teacher_id: int) -> bool:
         return self._principal.is_admin or getattr(self._principal.user, "pk", None) == teacher_id
 
     # ------------------------------------------------------------ authentication
@@ -206,7 +213,7 @@ class ClassroomConsumer(Socket):
             return offered[1]
         return super().secret()
 
-    async def _may_stay(self, every_s: float) -> bool:
+    async def _still_has_access(self, every_s: float) -> bool:
         """Return whether the key or login is still valid and may still see the classroom.
 
         Rechecks every `every_s`.
@@ -216,12 +223,12 @@ class ClassroomConsumer(Socket):
         self._checked_s = time.monotonic()
         try:
             self._principal = await self.who()
-            await self._check()
+            await self._check_access()
         except Problem as problem:
             return problem.status == 503  # access cannot be checked now, so keep the socket
         return True
 
-    async def _check(self) -> None:
+    async def _check_access(self) -> None:
         """Load the classroom. Raises `NotFound` if the caller may not see it."""
         if not self._principal.has_any(Scope.TEACHER, Scope.ADMIN):
             raise NotFound
@@ -231,20 +238,20 @@ class ClassroomConsumer(Socket):
 # ---------------------------------------------------------------- messages
 
 
-def state_json(picture: LiveClass) -> dict[str, Any]:
+def state_json(live: LiveClass) -> dict[str, Any]:
     """Serialise the live state of a classroom, for the socket and the API."""
     return {
-        "classroom_id": str(picture.classroom_id),
-        "name": picture.name,
-        "at": picture.at,
-        "cursor": picture.cursor,
-        "alerts": [alert_json(signal) for signal in picture.signals],
-        "snoozed": [alert_json(signal) for signal in picture.snoozed],
-        "tally": picture.tally,
-        "seats": [seat_json(seat) for seat in picture.seats],
-        "working": picture.working,
-        "freshness": picture.freshness,
-        "pause": picture.pause,
+        "classroom_id": str(live.classroom_id),
+        "name": live.name,
+        "at": live.at,
+        "cursor": live.cursor,
+        "alerts": [alert_json(signal) for signal in live.signals],
+        "snoozed": [alert_json(signal) for signal in live.snoozed],
+        "tally": live.tally,
+        "seats": [seat_json(seat) for seat in live.seats],
+        "working": live.working,
+        "freshness": live.freshness,
+        "pause": live.pause,
     }
 
 

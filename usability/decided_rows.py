@@ -16,8 +16,8 @@ from usability.models import FrustrationEvent, TeacherDashboardAlert
 ROWS_A_STATEMENT = 500
 
 # The fields that detection may update in an existing row.
-_OF_EVENTS = ("severity", "details", "revision", "ended_at", "resolved_at", "updated_at")
-_OF_ALERTS = (
+_EVENT_FIELDS = ("severity", "details", "revision", "ended_at", "resolved_at", "updated_at")
+_ALERT_FIELDS = (
     *("severity", "details", "seq", "is_interrupting", "updated_at"),
     *("state", "closed_at", "closed_by", "helping_at", "helping_by"),
 )
@@ -26,7 +26,7 @@ UPDATE usability_helprequest r SET alert_id = n.alert FROM unnest(%s::uuid[], %s
 WHERE r.id = n.request AND r.alert_id IS NULL
 """
 # Relinks the requests that `services.hands` has moved here from another classroom.
-_LINK_BROUGHT = """
+_LINK_MOVED = """
 UPDATE usability_helprequest r SET alert_id = n.alert
 FROM unnest(%s::uuid[], %s::uuid[], %s::text[], %s::text[]) AS n(alert, room, student, app)
 WHERE r.student_id = n.student AND r.app_name = n.app AND r.classroom_id = n.room
@@ -48,18 +48,18 @@ class DecidedRows:
             row.pk: row
             for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
         }
-        self._stood = {key: _standing(row) for key, row in self.alerts.items()}
+        self._urgency_before = {key: _urgency_fields(row) for key, row in self.alerts.items()}
         # Lock in one ordered statement to avoid deadlocks: the worker of a student's other classroom may want
         # the same rows.
         locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
-        self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_named_or_replaced(episodes)])}
+        self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_event_ids_to_lock(episodes)])}
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
         # Pending links from help requests to alerts, by request id and by (classroom, student, app). The
         # first alert to claim a key wins.
-        self._own: dict[tuple[uuid.UUID], uuid.UUID] = {}
-        self._brought: dict[tuple[uuid.UUID, str, str], uuid.UUID] = {}
+        self._own_links: dict[tuple[uuid.UUID], uuid.UUID] = {}
+        self._moved_links: dict[tuple[uuid.UUID, str, str], uuid.UUID] = {}
 
     def displaced_by(self, event: FrustrationEvent) -> FrustrationEvent | None:
         """Return the open event, if any, with the same student, app and family as the new `event`."""
@@ -87,13 +87,17 @@ class DecidedRows:
     def put_requests(self, alert: TeacherDashboardAlert, requests: Iterable[str]) -> None:
         """Link `alert` to `requests`, and to its student's help requests moved from another classroom."""
         for request in requests:
-            self._own.setdefault((uuid.UUID(request),), alert.pk)
-        self._brought.setdefault((alert.classroom_id, alert.student_id, alert.app_name), alert.pk)
+            self._own_links.setdefault((uuid.UUID(request),), alert.pk)
+        self._moved_links.setdefault((alert.classroom_id, alert.student_id, alert.app_name), alert.pk)
 
-    def pressing(self) -> dict[uuid.UUID, int]:
+    def urgent_seqs(self) -> dict[uuid.UUID, int]:
         """Return each classroom's highest `seq` among alerts that are new or changed beyond their wording."""
         changed = sorted((self.alerts[key] for key in self._changed_alerts), key=attrgetter("seq"))
-        return {row.classroom_id: row.seq for row in changed if _standing(row) != self._stood.get(row.pk)}
+        return {
+            row.classroom_id: row.seq
+            for row in changed
+            if _urgency_fields(row) != self._urgency_before.get(row.pk)
+        }
 
     def store_requests(self) -> None:
         """Write the pending links of help requests.
@@ -101,7 +105,7 @@ class DecidedRows:
         Their alerts need not be stored yet: foreign keys are deferred.
         """
         with connection.cursor() as cursor:
-            for statement, alerts in ((_LINK_OWN, self._own), (_LINK_BROUGHT, self._brought)):
+            for statement, alerts in ((_LINK_OWN, self._own_links), (_LINK_MOVED, self._moved_links)):
                 if alerts:
                     cursor.execute(statement, [list(alerts.values()), *map(list, zip(*alerts, strict=True))])
                     alerts.clear()
@@ -118,24 +122,29 @@ class DecidedRows:
         )
         alerts = [self.alerts[key] for key in self._changed_alerts]
         for model, rows, fields in (
-            (FrustrationEvent, events, _OF_EVENTS),
-            (TeacherDashboardAlert, alerts, _OF_ALERTS),
+            (FrustrationEvent, events, _EVENT_FIELDS),
+            (TeacherDashboardAlert, alerts, _ALERT_FIELDS),
         ):
             model.objects.bulk_create(
                 rows, ROWS_A_STATEMENT, update_conflicts=True, unique_fields=["id"], update_fields=fields
             )
 
 
-def _named_or_replaced(episodes: Collection[Episode]) -> list[uuid.UUID]:
-    named = {uuid.UUID(one.id): (one.student_id, one.app_name, str(one.family)) for one in episodes}
-    of_pupils = FrustrationEvent.objects.open().filter(student_id__in={one.student_id for one in episodes})
-    rows = FrustrationEvent.objects.filter(pk__in=named) | of_pupils
-    there = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
-    new = {kind for key, kind in named.items() if key not in there}
-    return [*named, *(key for key, kind in there.items() if kind in new)]
+def _event_ids_to_lock(episodes: Collection[Episode]) -> list[uuid.UUID]:
+    named = {
+        uuid.UUID(episode.id): (episode.student_id, episode.app_name, str(episode.family))
+        for episode in episodes
+    }
+    open_events = FrustrationEvent.objects.open().filter(
+        student_id__in={episode.student_id for episode in episodes}
+    )
+    rows = FrustrationEvent.objects.filter(pk__in=named) | open_events
+    stored = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
+    new_kinds = {kind for key, kind in named.items() if key not in stored}
+    return [*named, *(key for key, kind in stored.items() if kind in new_kinds)]
 
 
-def _standing(alert: TeacherDashboardAlert) -> tuple[object, ...]:
+def _urgency_fields(alert: TeacherDashboardAlert) -> tuple[object, ...]:
     return (
         alert.state,
         alert.is_interrupting,

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("gaia.detection")
 
-TAKEN_BACK = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
+RETRACTED = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
 LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # The version of name-based UUIDs. Only alerts raised by detection have one. Those created by apps or people
@@ -112,7 +112,9 @@ def write(decided: Mapping[uuid.UUID, Sequence[WritableDecision]], *, now: dt.da
     row fails the commit instead.
     """
     assert connection.in_atomic_block, "decisions are written within the transaction that checks the owner"
-    first_seqs = take_seqs_of_free({classroom_id: len(some) for classroom_id, some in decided.items()})
+    first_seqs = take_seqs_of_free(
+        {classroom_id: len(decisions_of_class) for classroom_id, decisions_of_class in decided.items()}
+    )
     numbered = [
         (classroom_id, seq, decision)
         for classroom_id, first_seq in first_seqs.items()
@@ -132,37 +134,37 @@ def reconcile(states: Mapping[uuid.UUID, ClassroomState]) -> dict[uuid.UUID, lis
     alerts = TeacherDashboardAlert.objects.exclude(
         alert_type__in=(SignalFamily.HELP, "recovered")
     ).values_list("classroom_id", "pk", "event_id", "event__revision", "created_at")
-    going_on = FrustrationEvent.objects.open().filter(classroom__in=states)
-    rows = alerts.open().filter(classroom__in=states).union(alerts.filter(event__in=going_on))
-    held = {classroom_id: _held_by(state) for classroom_id, state in states.items()}
+    open_events = FrustrationEvent.objects.open().filter(classroom__in=states)
+    rows = alerts.open().filter(classroom__in=states).union(alerts.filter(event__in=open_events))
+    unstored = {classroom_id: _open_in_state(state) for classroom_id, state in states.items()}
     lost: dict[uuid.UUID, list[Lost]] = {classroom_id: [] for classroom_id in states}
     for classroom_id, alert_id, event_id, revision, created_at in rows:
-        own = held[classroom_id].pop(alert_id, None)
-        if isinstance(own, Held) and (revision or 0) > own.episode.revision:
+        decision = unstored[classroom_id].pop(alert_id, None)
+        if isinstance(decision, Held) and (revision or 0) > decision.episode.revision:
             # Otherwise its next revisions would be taken as already written.
-            held[classroom_id][alert_id] = own
-        is_passed = created_at <= from_ms(states[classroom_id].clock_ms)
-        if own is None and is_passed and alert_id.version == NAMED_VERSION:
+            unstored[classroom_id][alert_id] = decision
+        is_before_clock = created_at <= from_ms(states[classroom_id].clock_ms)
+        if decision is None and is_before_clock and alert_id.version == NAMED_VERSION:
             lost[classroom_id].append(Lost(alert_id, event_id))
     # Missing episodes go first, because a new event only inherits a dismissal from an event that is still
     # open.
-    return {classroom_id: [*held[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
+    return {classroom_id: [*unstored[classroom_id].values(), *lost[classroom_id]] for classroom_id in states}
 
 
-def _held_by(state: ClassroomState) -> dict[uuid.UUID, AlertDecision]:
+def _open_in_state(state: ClassroomState) -> dict[uuid.UUID, AlertDecision]:
     """Return the state's open episodes and class-wide cards by alert id, as decisions that do not interrupt.
 
     The time to interrupt the teacher about them has passed.
     """
-    held: list[AlertDecision] = [
+    decisions: list[AlertDecision] = [
         Held(
             episode, ALERT_SEVERITY[episode.severity], interrupts=False, held_back="", clock_ms=state.clock_ms
         )
         for episode in open_episodes(state)
         if episode.family not in (SignalFamily.HELP, SignalFamily.REFERENCE)
     ]
-    held += [ClassStuckOpened(card, interrupts=False, held_back="") for card in state.cards.values()]
-    return {_alert_id(one): one for one in held}
+    decisions += [ClassStuckOpened(card, interrupts=False, held_back="") for card in state.cards.values()]
+    return {_alert_id(decision): decision for decision in decisions}
 
 
 def _write_storable(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
@@ -174,34 +176,40 @@ def _write_storable(numbered: list[Numbered], now: dt.datetime) -> list[Numbered
     for _ in range(2 if len(numbered) == 1 else 1):
         try:
             with transaction.atomic():
-                return _write_together(numbered, now)
+                return _write_batch(numbered, now)
         except (IntegrityError, DataError) as error:
-            why = type(error.__cause__).__name__  # only the type, because the message quotes the row
+            error_type = type(error.__cause__).__name__  # only the type, because the message quotes the row
     if half := len(numbered) // 2:
         return _write_storable(numbered[:half], now) + _write_storable(numbered[half:], now)
     REFUSED.inc()
-    log.error("decision_refused", extra={"classroom": str(numbered[0][0]), "error": why})
+    log.error("decision_refused", extra={"classroom": str(numbered[0][0]), "error": error_type})
     return []
 
 
-def _write_together(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
+def _write_batch(numbered: list[Numbered], now: dt.datetime) -> list[Numbered]:
     decisions = [decision for *_, decision in numbered]
-    places = _places_of(decisions)
+    enrollments = _enrollments_of(decisions)
     rows = DecidedRows(
-        episodes=[one.episode for one in decisions if isinstance(one, EpisodeDecision | EpisodeClosed)],
-        events=[one.event_id for one in decisions if isinstance(one, Lost) and one.event_id],
-        alerts={_alert_id(one) for one in decisions if not isinstance(one, AppHealth)},
+        episodes=[
+            decision.episode
+            for decision in decisions
+            if isinstance(decision, EpisodeDecision | EpisodeClosed)
+        ],
+        events=[
+            decision.event_id for decision in decisions if isinstance(decision, Lost) and decision.event_id
+        ],
+        alerts={_alert_id(decision) for decision in decisions if not isinstance(decision, AppHealth)},
     )
     written = [
         (classroom_id, seq, decision)
         for classroom_id, seq, decision in numbered
-        if _is_of_class(decision, classroom_id, places)
-        and _write_one(rows, classroom_id, _naming_only(places, classroom_id, decision), seq, now)
+        if _may_be_written(decision, classroom_id, enrollments)
+        and _write_one(rows, classroom_id, _without_unenrolled(enrollments, classroom_id, decision), seq, now)
     ]
     rows.store()
     # A change of wording alone gets no hint and waits for the sockets' next poll. While a class is stuck,
     # every answer causes one.
-    for classroom_id, seq in rows.pressing().items():
+    for classroom_id, seq in rows.urgent_seqs().items():
         hint_after_commit(classroom_id, seq)
     return written
 
@@ -228,15 +236,15 @@ def _student_of(decision: WritableDecision) -> str | None:
     return decision.student_id if isinstance(decision, Recovered | AppHealth) else None
 
 
-def _places_of(decisions: Sequence[WritableDecision]) -> set[tuple[uuid.UUID, str]]:
+def _enrollments_of(decisions: Sequence[WritableDecision]) -> set[tuple[uuid.UUID, str]]:
     """Return the current (classroom, student) enrollments of the students that the decisions are about."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
-    wanted.update(*(one.card.students for one in decisions if isinstance(one, ClassDecision)))
+    wanted.update(*(decision.card.students for decision in decisions if isinstance(decision, ClassDecision)))
     return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
 
 
-def _is_of_class(
-    decision: WritableDecision, classroom_id: uuid.UUID, places: set[tuple[uuid.UUID, str]]
+def _may_be_written(
+    decision: WritableDecision, classroom_id: uuid.UUID, enrollments: set[tuple[uuid.UUID, str]]
 ) -> bool:
     """Return whether the decision may be written: its student, if any, is still enrolled, or it ends an episode.
 
@@ -244,16 +252,20 @@ def _is_of_class(
     idle.
     """
     student_id = _student_of(decision)
-    return student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in places
+    return (
+        student_id is None or isinstance(decision, EpisodeClosed) or (classroom_id, student_id) in enrollments
+    )
 
 
-def _naming_only(
-    places: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: WritableDecision
+def _without_unenrolled(
+    enrollments: set[tuple[uuid.UUID, str]], classroom_id: uuid.UUID, decision: WritableDecision
 ) -> WritableDecision:
     """Keep only enrolled students on a class-wide card, so that it cannot bring back one who was just erased."""
     if not isinstance(decision, ClassDecision):
         return decision
-    students = tuple(one for one in decision.card.students if (classroom_id, one) in places)
+    students = tuple(
+        student_id for student_id in decision.card.students if (classroom_id, student_id) in enrollments
+    )
     return replace(decision, card=replace(decision.card, students=students))
 
 
@@ -284,64 +296,66 @@ def _write_one(
 
 
 def _write_episode(
-    rows: DecidedRows, classroom_id: uuid.UUID, told: EpisodeDecision, seq: int, now: dt.datetime
+    rows: DecidedRows, classroom_id: uuid.UUID, decision: EpisodeDecision, seq: int, now: dt.datetime
 ) -> bool:
-    episode = told.episode
+    episode = decision.episode
     event = rows.events.get(uuid.UUID(episode.id))
     if event is not None and event.details.get("closed_by") == LOST:
         # The episode was not really lost: the new policy only held it back for longer. Its revisions count
         # from the start again.
         event.ended_at, event.revision = None, 0
-    closed = _resume_event(rows, event, told) if event is not None and isinstance(told, Held) else None
+    closed = (
+        _resume_event(rows, event, decision) if event is not None and isinstance(decision, Held) else None
+    )
     # An event in the student's other classroom may have ended this one. A repeated help request must get
     # through even so.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
     if is_over or (event is not None and event.revision >= episode.revision):
         return False
-    details = details_of(told)
+    details = details_of(decision)
     if event is None:
         event = _new_event(classroom_id, episode)
-        closed = _closed_before(event, rows.displaced_by(event), AlertState.DISMISSED)
+        closed = _closed_alert_of(event, rows.displaced_by(event), AlertState.DISMISSED)
         rows.open_event(event)
     else:
         event.severity, event.details, event.revision = str(episode.severity), details, episode.revision
         rows.put_event(event)
     if episode.family != SignalFamily.REFERENCE:
-        _write_alert(rows, classroom_id, event, told, dict(details), seq, now)
+        _write_alert(rows, classroom_id, event, decision, dict(details), seq, now)
     if closed is not None:
-        _close_like(rows.alerts[_alert_id(told)], closed)
+        _close_like(rows.alerts[_alert_id(decision)], closed)
     return True
 
 
-def _resume_event(rows: DecidedRows, event: FrustrationEvent, held: Held) -> TeacherDashboardAlert | None:
+def _resume_event(rows: DecidedRows, event: FrustrationEvent, decision: Held) -> TeacherDashboardAlert | None:
     """Resume an event that ended, or reached a higher revision, under a different policy.
 
     If this displaces a later event whose alert was dismissed or resolved, return that alert.
     """
-    if event.ended_at is None and event.revision > held.episode.revision:
+    if event.ended_at is None and event.revision > decision.episode.revision:
         event.revision = 0
-    alert = rows.alerts.get(_alert_id(held))
+    alert = rows.alerts.get(_alert_id(decision))
     if alert is None or alert.details.get("closed_by") not in ("evidence", LOST):
         return None
-    if alert.closed_at > from_ms(held.clock_ms) or _goes_on_elsewhere(event):
+    if alert.closed_at > from_ms(decision.clock_ms) or _is_open_in_other_class(event):
         return None
     if event.resolved_by_id is None:
         event.resolved_at = None
     event.ended_at, event.revision = None, 0
-    closed = _closed_before(event, rows.displaced_by(event), AlertState.DISMISSED, AlertState.RESOLVED)
+    closed = _closed_alert_of(event, rows.displaced_by(event), AlertState.DISMISSED, AlertState.RESOLVED)
     rows.open_event(event)
     return closed
 
 
-def _goes_on_elsewhere(event: FrustrationEvent) -> bool:
+def _is_open_in_other_class(event: FrustrationEvent) -> bool:
     """Return whether another of the student's classrooms has an open event of the same app and family."""
-    of_its_kind = FrustrationEvent.objects.open().filter(
+    same_kind = FrustrationEvent.objects.open().filter(
         student_id=event.student_id, app_name=event.app_name, event_type=event.event_type
     )
-    return of_its_kind.exclude(classroom=event.classroom_id).exists()
+    return same_kind.exclude(classroom=event.classroom_id).exists()
 
 
-def _closed_before(
+def _closed_alert_of(
     event: FrustrationEvent, displaced: FrustrationEvent | None, *states: AlertState
 ) -> TeacherDashboardAlert | None:
     """Return the alert of the `displaced` event, if it is about the same struggle and in one of `states`.
@@ -395,15 +409,15 @@ def _write_alert(
     rows: DecidedRows,
     classroom_id: uuid.UUID,
     event: FrustrationEvent,
-    told: EpisodeDecision,
+    decision: EpisodeDecision,
     details: dict[str, Any],
     seq: int,
     now: dt.datetime,
 ) -> None:
-    episode = told.episode
-    alert = rows.alerts.get(_alert_id(told))
+    episode = decision.episode
+    alert = rows.alerts.get(_alert_id(decision))
     if alert is None:
-        details["delay_s"] = _delay_s(told, now)
+        details["delay_s"] = _delay_s(decision, now)
         transaction.on_commit(partial(DELAY.observe, details["delay_s"]))
         alert = TeacherDashboardAlert(
             id=alert_id_of(episode.id),
@@ -412,32 +426,32 @@ def _write_alert(
             event=event,
             app_name=episode.app_name,
             alert_type=str(episode.family),
-            severity=str(told.alert),
+            severity=str(decision.alert),
             details=details,
             seq=seq,
             first_seq=seq,
-            is_interrupting=told.interrupts,
+            is_interrupting=decision.interrupts,
             detected_at=event.detected_at,
             created_at=now,
         )
     else:
-        has_ended_alone = alert.state == alert.how_it_ended and alert.closed_by_id is None
-        is_found = has_ended_alone and episode.family != SignalFamily.HELP
+        was_closed_by_detection = alert.state == alert.how_it_ended and alert.closed_by_id is None
+        is_resumed = was_closed_by_detection and episode.family != SignalFamily.HELP
         # Restore the alert's previous state, unless a teacher recorded help while it was closed. That teacher
         # is no longer on the way, so the alert reopens as new.
-        if is_found and not alert.interventions.filter(at__gte=alert.closed_at).exists():
+        if is_resumed and not alert.interventions.filter(at__gte=alert.closed_at).exists():
             alert.state, alert.closed_at = _state_while_open(alert), None
-        elif is_found or _should_reopen(alert, told, now):
+        elif is_resumed or _should_reopen(alert, decision, now):
             # The earlier requests have been answered. Only the new one is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
             _reopen(alert)
             if episode.family == SignalFamily.HELP:
                 # It waits again from now, behind students who have not had a turn.
-                alert.details["asked_again_at"] = _moment(episode.changed_ms)
+                alert.details["asked_again_at"] = _format_time(episode.changed_ms)
         details |= {key: alert.details[key] for key in _KEPT_DETAILS if key in alert.details}
-        alert.details, alert.severity, alert.seq = details, str(told.alert), seq
-        if told.interrupts:
+        alert.details, alert.severity, alert.seq = details, str(decision.alert), seq
+        if decision.interrupts:
             _interrupt(alert, now)
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
@@ -450,14 +464,14 @@ def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
     return AlertState.NEW if alert.acknowledged_at is None else AlertState.ACKNOWLEDGED
 
 
-def _should_reopen(alert: TeacherDashboardAlert, told: EpisodeDecision, now: dt.datetime) -> bool:
+def _should_reopen(alert: TeacherDashboardAlert, decision: EpisodeDecision, now: dt.datetime) -> bool:
     """Return whether a closed alert should reopen. This goes by event time, as the worker may be catching up."""
     if alert.is_open:
         return False
-    if told.episode.family == SignalFamily.HELP:
-        new = _requests(told.episode).difference(alert.details.get("observations", ()))
+    if decision.episode.family == SignalFamily.HELP:
+        new = _request_ids(decision.episode).difference(alert.details.get("observations", ()))
         return not all(_is_answered(request, alert, now) for request in new)
-    return _outlasts_help(alert, told.episode.changed_ms)
+    return _outlasts_help(alert, decision.episode.changed_ms)
 
 
 def _is_answered(request: str, alert: TeacherDashboardAlert, now: dt.datetime) -> bool:
@@ -484,31 +498,31 @@ def _interrupt(alert: TeacherDashboardAlert, now: dt.datetime) -> None:
     """
     if not alert.is_interrupting and alert.state != AlertState.DISMISSED:
         alert.is_interrupting = True
-        alert.details = alert.details | {"interrupted_at": _moment(to_ms(now))}
+        alert.details = alert.details | {"interrupted_at": _format_time(to_ms(now))}
 
 
 def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.datetime) -> bool:
     event = rows.events.get(uuid.UUID(episode.id))
     if event is None:
         return False
-    ending = _ending(episode)
+    ending = _closing_details(episode)
     # An event in the student's other classroom may already have ended this event. Its alert must still be
     # closed here.
-    is_new = event.ended_at is None
-    if is_new:
+    was_open = event.ended_at is None
+    if was_open:
         _end_event(event, episode, ending)
         rows.put_event(event)
-    return _close_alert(rows, alert_id_of(episode.id), seq, now, ending) or is_new
+    return _close_alert(rows, alert_id_of(episode.id), seq, now, ending) or was_open
 
 
-def _ending(episode: Episode) -> dict[str, Any]:
+def _closing_details(episode: Episode) -> dict[str, Any]:
     """Return the details to add when an episode ends.
 
     An absence that turns out to have ended before it was reported was only a network delay, and is retracted.
     """
-    is_over_before = (episode.closed_ms or episode.changed_ms) < episode.opened_ms
-    if episode.family in ABSENCE and episode.closed_by == "evidence" and is_over_before:
-        return {"closed_by": "late", **_words(TAKEN_BACK), "evidence": "", "severity": "low"}
+    ended_before_opening = (episode.closed_ms or episode.changed_ms) < episode.opened_ms
+    if episode.family in ABSENCE and episode.closed_by == "evidence" and ended_before_opening:
+        return {"closed_by": "late", **_reason_details(RETRACTED), "evidence": "", "severity": "low"}
     return {"closed_by": episode.closed_by}
 
 
@@ -553,30 +567,30 @@ def _close_alert(
 
 
 def _write_recovery(
-    rows: DecidedRows, classroom_id: uuid.UUID, good: Recovered, seq: int, now: dt.datetime
+    rows: DecidedRows, classroom_id: uuid.UUID, recovery: Recovered, seq: int, now: dt.datetime
 ) -> bool:
-    recovery_id = _alert_id(good)
+    recovery_id = _alert_id(recovery)
     if recovery_id in rows.alerts:
         return False
     alert = TeacherDashboardAlert(
         id=recovery_id,
         classroom_id=classroom_id,
-        student_id=good.student_id,
-        app_name=good.app_name,
+        student_id=recovery.student_id,
+        app_name=recovery.app_name,
         alert_type="recovered",
         severity=AlertSeverity.INFO,
         details={
             "family": str(SignalFamily.RECOVERY),
             "severity": "low",
-            **_words(good.reason),
-            "numbers": good.evidence.numbers,
-            "observations": list(good.evidence.observations),
+            **_reason_details(recovery.reason),
+            "numbers": recovery.evidence.numbers,
+            "observations": list(recovery.evidence.observations),
             "evidence": "",
         },
         seq=seq,
         first_seq=seq,
         is_interrupting=False,
-        detected_at=from_ms(good.at_ms),
+        detected_at=from_ms(recovery.at_ms),
         created_at=now,
     )
     rows.put_alert(alert)
@@ -606,8 +620,8 @@ def _open_card(
     return True
 
 
-def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int, now: dt.datetime) -> bool:
-    card = told.card
+def _update_card(rows: DecidedRows, decision: ClassStuckUpdated, seq: int, now: dt.datetime) -> bool:
+    card = decision.card
     alert = rows.alerts.get(uuid.UUID(card.id))
     if alert is None or alert.how_it_ended is not None:
         return False
@@ -616,8 +630,8 @@ def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int, now: dt.d
         _reopen(alert)
     if alert.is_open:
         former = {"former_students": _former_students(alert.details, card)}
-        alert.details = alert.details | _card_details(card, told.held_back) | former
-    if told.interrupts:
+        alert.details = alert.details | _card_details(card, decision.held_back) | former
+    if decision.interrupts:
         _interrupt(alert, now)
     if before == (alert.state, alert.is_interrupting, alert.details):
         return False
@@ -628,7 +642,9 @@ def _update_card(rows: DecidedRows, told: ClassStuckUpdated, seq: int, now: dt.d
 
 def _former_students(stored: Mapping[str, Any], card: Any) -> dict[str, str]:
     """Return who has left a class-wide card, and when. The effect of help is measured on those students too."""
-    left = stored.get("former_students", {}) | dict.fromkeys(stored["students"], _moment(card.changed_ms))
+    left = stored.get("former_students", {}) | dict.fromkeys(
+        stored["students"], _format_time(card.changed_ms)
+    )
     return {student_id: at for student_id, at in left.items() if student_id not in card.students}
 
 
@@ -636,7 +652,7 @@ def _card_details(card: Any, held_back: str) -> dict[str, Any]:
     return {
         "family": "class_stuck",
         "severity": "high",
-        **_words(card.reason),
+        **_reason_details(card.reason),
         "students": list(card.students),
         "active_pupils": card.active_pupils,
         card.topic.kind: card.topic.name,
@@ -647,9 +663,9 @@ def _card_details(card: Any, held_back: str) -> dict[str, Any]:
 # ---------------------------------------------------------------- details
 
 
-def details_of(told: EpisodeDecision) -> dict[str, Any]:
+def details_of(decision: EpisodeDecision) -> dict[str, Any]:
     """Return the details of an alert and its event: the reason, the evidence and the activity strip."""
-    return {**episode_details(told.episode), "held_back": told.held_back}
+    return {**episode_details(decision.episode), "held_back": decision.held_back}
 
 
 def episode_details(episode: Episode) -> dict[str, Any]:
@@ -659,7 +675,7 @@ def episode_details(episode: Episode) -> dict[str, Any]:
     return {
         "family": str(episode.family),
         "severity": str(episode.severity),
-        **_words(episode.reason),
+        **_reason_details(episode.reason),
         "evidence": "; ".join(
             finding.reason.text for finding in shown if finding.reason.text != episode.reason.text
         ),
@@ -669,7 +685,7 @@ def episode_details(episode: Episode) -> dict[str, Any]:
             {
                 "detector": finding.detector,
                 "version": finding.version,
-                "since": _moment(finding.since_ms),
+                "since": _format_time(finding.since_ms),
                 "reason": finding.reason.text,
                 "reason_key": finding.reason.key,
                 "numbers": finding.evidence.numbers,
@@ -678,37 +694,37 @@ def episode_details(episode: Episode) -> dict[str, Any]:
             }
             for finding in episode.findings
         ],
-        "observations": _observations(episode),
+        "observations": _observation_ids(episode),
         "strip": [msgspec.structs.asdict(point) for point in episode.strip],
-        "opened_at": _moment(episode.opened_ms),
+        "opened_at": _format_time(episode.opened_ms),
     }
 
 
-def _moment(unix_ms: int) -> str:
+def _format_time(unix_ms: int) -> str:
     """Format a time as the API does, because details are returned exactly as stored."""
     return from_ms(unix_ms).isoformat().replace("+00:00", "Z")
 
 
-def _observations(episode: Episode) -> list[str]:
+def _observation_ids(episode: Episode) -> list[str]:
     return sorted({key for finding in episode.findings for key in finding.evidence.observations})
 
 
-def _requests(episode: Episode) -> set[str]:
+def _request_ids(episode: Episode) -> set[str]:
     """Return the ids of the episode's help requests, excluding any low rating that belongs to the same episode."""
     asked = (finding for finding in episode.findings if finding.detector == AskedForHelp.name)
     return {key for finding in asked for key in finding.evidence.observations}
 
 
-def _words(reason: Reason) -> dict[str, Any]:
+def _reason_details(reason: Reason) -> dict[str, Any]:
     return {"reason": reason.text, "reason_key": reason.key, "reason_params": dict(reason.params)}
 
 
-def _delay_s(told: EpisodeDecision, now: dt.datetime) -> float:
+def _delay_s(decision: EpisodeDecision, now: dt.datetime) -> float:
     """Return the seconds from when the alert was due until it is written, at `now`.
 
     It is due once its newest evidence has been received and its hold time, if any, has passed.
     """
-    due_ms = max([told.episode.opened_ms, *map(_received_ms, _observations(told.episode))])
+    due_ms = max([decision.episode.opened_ms, *map(_received_ms, _observation_ids(decision.episode))])
     return max(0.0, round(now.timestamp() - due_ms / 1000, 3))
 
 

@@ -42,11 +42,11 @@ class Fenced(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """An owned partition, with its epoch and its watermark (`judged_until`) when the lease was taken or renewed."""
+    """An owned partition, with its epoch and its watermark when the lease was taken or renewed."""
 
     partition: int
     epoch: int
-    judged_until: dt.datetime | None
+    watermark: dt.datetime | None
 
 
 def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Lease]:
@@ -91,7 +91,7 @@ def fenced(name: str, leases: Collection[Lease]) -> Iterator[None]:
         yield
 
 
-def note_judged(until: Mapping[int, dt.datetime]) -> None:
+def advance_watermarks(until: Mapping[int, dt.datetime]) -> None:
     """Advance the watermarks of these partitions. Call this inside `fenced`.
 
     A watermark only moves back if it is in the future, which happens when the clock has been set back.
@@ -106,13 +106,13 @@ def note_judged(until: Mapping[int, dt.datetime]) -> None:
         )
 
 
-def is_tended(partition: int, *, judged_within: dt.timedelta) -> bool:
-    """Return whether a worker owns the partition, or its watermark is no older than `judged_within`."""
+def is_served(partition: int, *, max_lag: dt.timedelta) -> bool:
+    """Return whether a worker owns the partition, or its watermark is no older than `max_lag`."""
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT FROM usability_streampartition WHERE partition = %s AND ({_lease_is_valid_sql()}"
             " OR cursor_received_at BETWEEN clock_timestamp() - %s AND clock_timestamp() + %s)",
-            [partition, judged_within, CLOCK_AHEAD],
+            [partition, max_lag, CLOCK_AHEAD],
         )
         return cursor.rowcount > 0
 

@@ -18,7 +18,7 @@ from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
 from django.db.models import OuterRef, Q, Subquery
 
-from usability.detection.budget import Controls, Stretch, is_quiet
+from usability.detection.budget import Controls, Interval, is_quiet
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
 from usability.detection.student import NEVER
 from usability.kinds import AlertVerb, ProfileState
@@ -203,14 +203,14 @@ def _current_enrollments(classroom_ids: Collection[uuid.UUID]) -> QuerySet[Enrol
 
 def _lessons_elsewhere(
     rosters: Mapping[uuid.UUID, frozenset[str]], since: dt.datetime, now: dt.datetime
-) -> dict[uuid.UUID, dict[str, list[Stretch]]]:
+) -> dict[uuid.UUID, dict[str, list[Interval]]]:
     """Return, by classroom and student, the periods of the student's lessons in other classrooms."""
     if not rosters:
         return {}
-    lessons: dict[str, list[tuple[uuid.UUID, Stretch]]] = {}
+    lessons: dict[str, list[tuple[uuid.UUID, Interval]]] = {}
     of_pupils = Enrollment.objects.filter(student_id__in=_current_enrollments(rosters).values("student_id"))
     for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since, now):
-        lesson = classroom_id, Stretch(to_ms(begun_at), to_ms(ends_at))
+        lesson = classroom_id, Interval(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
             lessons.setdefault(student_id, []).append(lesson)
     return {
@@ -242,7 +242,7 @@ def _enrolled_and_snoozed(
 
 def _muted_periods(
     classroom_ids: Collection[uuid.UUID], since: dt.datetime, now: dt.datetime
-) -> dict[uuid.UUID, dict[str, Stretch]]:
+) -> dict[uuid.UUID, dict[str, Interval]]:
     """Return, by classroom, the period in which each episode or class-wide card must not interrupt the teacher.
 
     A dismissal lasts forever. A student's alert that a teacher has closed is muted until it may reopen
@@ -261,21 +261,21 @@ def _muted_periods(
     with connection.cursor() as cursor:
         cursor.execute(_MUTED_PERIODS, params)
         return {
-            classroom_id: {name: Stretch(*moments_ms) for name, moments_ms in cards.items()}
+            classroom_id: {name: Interval(*moments_ms) for name, moments_ms in cards.items()}
             for classroom_id, cards in cursor.fetchall()
         }
 
 
-def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Stretch]]) -> list[Stretch]:
+def _away_from(classroom_id: uuid.UUID, lessons: Iterable[tuple[uuid.UUID, Interval]]) -> list[Interval]:
     """Return the periods that a student spent in other classrooms' lessons. `lessons` is ordered by start.
 
     A lesson of `classroom_id` cuts short any other lesson that started before it.
     """
-    found: list[Stretch] = []
+    found: list[Interval] = []
     for lesson_classroom_id, lesson in lessons:
         if lesson_classroom_id == classroom_id:
             begun_ms = lesson.since_ms
-            found = [one if one.until_ms <= begun_ms else Stretch(one.since_ms, begun_ms) for one in found]
+            found = [one if one.until_ms <= begun_ms else Interval(one.since_ms, begun_ms) for one in found]
         else:
             found.append(lesson)
     return found

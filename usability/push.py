@@ -3,7 +3,7 @@
 This is the only usability module that uses the channel layer. A hint is delivered at most once. It only says
 where to look, and sockets also poll the database, so a lost hint loses no data. It is sent after the commit
 that wrote the rows, and a failure is counted but not retried. After a failure, no hints are sent for
-`REST_S`: a worker writes for many classrooms, and a hanging broker would delay it once for each.
+`BACKOFF_S`: a worker writes for many classrooms, and a hanging broker would delay it once for each.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ Hints are rare: changes to alerts and settings cause them, but metrics do not.
 """
 PROBE_EVERY_S = 2.0
 SEND_TIMEOUT_S = 1.0
-REST_S = 10.0
+BACKOFF_S = 10.0
 HINTS = Counter("gaia_usability_hints_total", "Hints sent to classroom sockets", ["outcome"])
 
-_rests_until_s = float("-inf")
+_backoff_until_s = float("-inf")
 
 
 def hint_after_commit(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -> None:
@@ -52,14 +52,14 @@ def send_hint(classroom_id: uuid.UUID | str, seq: int, *, kind: str = "alert") -
 
     Never raises, because sockets find the rows without it.
     """
-    global _rests_until_s  # noqa: PLW0603  the backoff is per process
-    if time.monotonic() < _rests_until_s:
+    global _backoff_until_s  # noqa: PLW0603  the backoff is per process
+    if time.monotonic() < _backoff_until_s:
         HINTS.labels("left_out").inc()
         return
     try:
         async_to_sync(_send)({"classroom": str(classroom_id), "seq": seq, "kind": kind})
     except (OSError, TimeoutError, RuntimeError, RedisError) as error:
-        _rests_until_s = time.monotonic() + REST_S
+        _backoff_until_s = time.monotonic() + BACKOFF_S
         HINTS.labels("failed").inc()
         log.warning("hint_not_sent", extra={"classroom": str(classroom_id), "error": type(error).__name__})
     else:
@@ -72,24 +72,26 @@ async def _send(hint: dict[str, object]) -> None:
 
 
 class HintSubscriber:
-    """A subscriber that calls `heard` with the classroom id of each hint, for as long as its event loop runs.
+    """A subscriber that calls `on_hint` with the classroom id of each hint, for as long as its event loop runs.
 
     If the broker is down, it waits for it. One instance serves the whole process. The channel layer runs one
     operation at a time, each taking several turns of the event loop, so with one subscriber per classroom a
     busy process would fall behind on subscribing alone.
     """
 
-    def __init__(self, heard: Callable[[uuid.UUID], None]) -> None:
-        self._heard = heard
+    def __init__(self, on_hint: Callable[[uuid.UUID], None]) -> None:
+        self._on_hint = on_hint
         self._channel = ""
         self._joined = asyncio.Event()
-        self._probes_unheard = 0
-        self._tasks = [asyncio.create_task(duty, name="hints") for duty in (self._listen(), self._probe())]
+        self._missed_probes = 0
+        self._tasks = [
+            asyncio.create_task(coroutine, name="hints") for coroutine in (self._listen(), self._probe())
+        ]
 
     @property
-    def is_deaf(self) -> bool:
+    def is_broker_down(self) -> bool:
         """Whether two probes have gone missing, not counting one that may still be in flight."""
-        return self._probes_unheard > 2
+        return self._missed_probes > 2
 
     async def wait_for_broker(self) -> None:
         """Wait until the subscription is in place, or time out soon if the broker has been down from the start."""
@@ -104,15 +106,15 @@ class HintSubscriber:
         while not _is_cancelled():
             with suppress(TypeError, ValueError):  # ignore foreign messages
                 hint = await layer.receive(self._channel)
-                self._probes_unheard = 0
+                self._missed_probes = 0
                 if "classroom" in hint:
-                    self._heard(uuid.UUID(str(hint["classroom"])))
+                    self._on_hint(uuid.UUID(str(hint["classroom"])))
 
     async def _probe(self) -> None:
         """Send empty hints to detect outages, since a subscriber is not told when the broker fails."""
         while not _is_cancelled():
             await asyncio.sleep(PROBE_EVERY_S)
-            self._probes_unheard += 1
+            self._missed_probes += 1
             if self._joined.is_set():
                 with suppress(OSError, RedisError):
                     # The in-memory layer expires group members after a day. With Redis, adding a member again

@@ -32,10 +32,10 @@ log = logging.getLogger("gaia.push")
 POLL_EVERY_S = 3.0
 # Classrooms poll in this many staggered groups. Polling together costs a fraction of polling one by one, and
 # a hint waits behind one group's query at most.
-SHIFTS = 3
+POLL_GROUPS = 3
 READ_TIMEOUT_S = 10.0
 # The pause after each poll. Hints that arrive during it are coalesced into one poll.
-REST_S = 0.1
+COALESCE_S = 0.1
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
 
@@ -73,7 +73,7 @@ class Watch:
         self._alerts = _Poll(_read_alerts, baseline, self.viewers, then=seats)
         self.subscriber = _subscriber_of(asyncio.get_running_loop())
         self._tasks = [
-            asyncio.create_task(poll.for_ever(), name=f"watch-{classroom_id}")
+            asyncio.create_task(poll.run_forever(), name=f"watch-{classroom_id}")
             for poll in (self._alerts, seats)
         ]
 
@@ -103,11 +103,11 @@ class _Poll:
     then: _Poll | None = None
     nudged: asyncio.Event = field(default_factory=asyncio.Event)
 
-    async def for_ever(self) -> None:
+    async def run_forever(self) -> None:
         failures = 0
         while True:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(self._until_shift_s()):
+                async with asyncio.timeout(self._until_next_poll_s()):
                     await self.nudged.wait()
             was_nudged = self.nudged.is_set()
             self.nudged.clear()
@@ -124,36 +124,36 @@ class _Poll:
                     exc_info=None if is_expected else error,
                 )
                 if failures >= self.failures_limit:
-                    await self._tell_all(lambda viewer: viewer.give_up())
+                    await self._broadcast(lambda viewer: viewer.give_up())
             if was_nudged and self.then is not None:
                 self.then.nudged.set()
-            await asyncio.sleep(REST_S)
+            await asyncio.sleep(COALESCE_S)
 
-    def _until_shift_s(self) -> float:
-        begins_s = self.baseline.classroom_id.int % SHIFTS * POLL_EVERY_S / SHIFTS
+    def _until_next_poll_s(self) -> float:
+        begins_s = self.baseline.classroom_id.int % POLL_GROUPS * POLL_EVERY_S / POLL_GROUPS
         return (begins_s - asyncio.get_running_loop().time()) % POLL_EVERY_S
 
     async def _poll(self) -> None:
         async with asyncio.timeout(READ_TIMEOUT_S):
             result = await self.read(self.baseline)
-        is_set_back = result.baseline.cursor < self.baseline.cursor
+        has_cursor_gone_back = result.baseline.cursor < self.baseline.cursor
         self.baseline = result.baseline
-        if is_set_back:
+        if has_cursor_gone_back:
             # The sequence has gone back, as after a database failover. The sockets' cursors would skip the
             # alerts that reuse those numbers.
-            await self._tell_all(lambda viewer: viewer.give_up())
+            await self._broadcast(lambda viewer: viewer.give_up())
         # Deliver even if nothing is new, because that is when each socket rechecks its access.
-        await self._tell_all(lambda viewer: _deliver(viewer, result))
+        await self._broadcast(lambda viewer: _deliver(viewer, result))
 
-    async def _tell_all(self, tell: Callable[[Viewer], Awaitable[None]]) -> None:
-        answers = await asyncio.gather(
-            *(tell(viewer) for viewer in list(self.viewers)), return_exceptions=True
+    async def _broadcast(self, send: Callable[[Viewer], Awaitable[None]]) -> None:
+        outcomes = await asyncio.gather(
+            *(send(viewer) for viewer in list(self.viewers)), return_exceptions=True
         )
-        for answer in answers:
-            if isinstance(answer, DatabaseError):
-                log.warning("socket_closed", extra={"reason": type(answer).__name__})
-            elif isinstance(answer, Exception):
-                log.error("socket_not_told", exc_info=answer)
+        for outcome in outcomes:
+            if isinstance(outcome, DatabaseError):
+                log.warning("socket_closed", extra={"reason": type(outcome).__name__})
+            elif isinstance(outcome, Exception):
+                log.error("socket_not_told", exc_info=outcome)
 
 
 async def _deliver(viewer: Viewer, result: PollResult) -> None:

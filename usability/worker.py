@@ -44,7 +44,7 @@ from prometheus_client import Counter, Gauge, Histogram
 
 from usability import decisions, ownership
 from usability.detection import classroom as room_fold
-from usability.ingest.rows import SETTLE, classrooms_heard, least_id, next_rows_of_class
+from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id, next_rows_of_class
 from usability.ingest.stream import KEEP_MS, StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
 from usability.ownership import CLOCK_AHEAD, Fenced, Lease
@@ -71,11 +71,11 @@ POLICIES_EVERY_S = 1.0
 # one into account LESSON_KNOWN_AFTER_MS after it starts.
 LESSONS_EVERY_S = 10.0
 # The policies of all rooms that had work within this time are read together.
-LATELY_S = 10.0
+RECENT_WORK_S = 10.0
 CHECKPOINT_EVERY_S = 20.0
 # The checkpoint interval of an idle room. It must stay well below REBUILD.
-QUIET_CHECKPOINT_EVERY_S = 600.0
-CURSOR_EVERY_S = 2.0
+IDLE_CHECKPOINT_EVERY_S = 600.0
+WATERMARK_EVERY_S = 2.0
 # How many rows of a room are read at once. A room with fewer than FEW_ROWS to catch up on reads them when it
 # is set up. Otherwise it reads pages of PAGE_ROWS, and then the most recent seconds in one larger page.
 FEW_ROWS = 2_500
@@ -100,10 +100,10 @@ FAR_BEHIND_ROWS = 5_000
 WAITING_MAX = 250_000
 # A worker that has not read for this long stops and starts afresh, like a successor. By then the stream has
 # dropped entries, and a sweep would fetch all of their rows at once.
-STOOD_STILL_S = KEEP_MS / 1000
+STALL_S = KEEP_MS / 1000
 # The minimum time between such restarts. If every read were that slow, the worker would do nothing but
 # restart.
-ANEW_EVERY_S = 300.0
+RESTART_EVERY_S = 300.0
 # The most time that one step spends loading rooms, and the most rooms it loads.
 SET_UP_S = 0.5
 SET_UP_ROOMS = 100
@@ -111,19 +111,19 @@ SET_UP_ROOMS = 100
 # takeover.
 IN_A_LESSON = dt.timedelta(seconds=15)
 # How long to wait before rebuilding a room whose fold raised an exception.
-BROKEN_FOR_S = 30.0
+BROKEN_BACKOFF_S = 30.0
 # A worker that cannot read the tables claims no partitions for this long. Each attempt takes rooms away from
 # the other workers, without a checkpoint.
-STAYS_AWAY_S = 30.0
+SCHEMA_BACKOFF_S = 30.0
 # The minimum time between resets of a room after a backward clock jump. While one web process's clock is
 # ahead of another's, the clock appears to jump back all the time.
-SET_BACK_EVERY_S = 600.0
+CLOCK_RESET_EVERY_S = 600.0
 # The cap on the backoff of a room whose classroom row is locked. The room waits as long as the lock has
 # lasted so far: a teacher's action holds it for a moment, and a roster import for a minute.
-LOCKED_REST_MAX_S = 1.0
+LOCK_BACKOFF_MAX_S = 1.0
 # Decisions made at least this long before the previous owner's watermark are assumed to be written already.
 # Later ones are written again and deduplicated by id and revision.
-REPEATED = dt.timedelta(seconds=60)
+REWRITE_WINDOW = dt.timedelta(seconds=60)
 BLOCK_MS = 100
 
 STEP_SECONDS = Histogram(
@@ -149,7 +149,7 @@ FENCED = Counter("gaia_detection_fenced_total", "Writes refused because the part
 class Room:
     """One classroom in memory: its last committed state, and the rows that have arrived since.
 
-    - `repeated_before`: the previous owner's watermark, until the room has caught up. Earlier rows are
+    - `previous_watermark`: the previous owner's watermark, until the room has caught up. Earlier rows are
       replays.
     - `has_caught_up`: the room has caught up once since it was set up, and its stored alerts were reconciled
       with its state.
@@ -171,18 +171,18 @@ class Room:
     checkpoint_due_s: float
     due_ms: float
     waiting: list[StreamRow] = field(default_factory=list)
-    repeated_before: dt.datetime | None = None
+    previous_watermark: dt.datetime | None = None
     has_caught_up: bool = False
     unread_after: uuid.UUID | None = None
     left_stream_at: dt.datetime | None = None
     paged_s: float = float("-inf")
     left_behind_s: float | None = None
     locked_since_s: float | None = None
-    rests_until_s: float = float("-inf")
-    set_back_s: float = float("-inf")
+    backoff_until_s: float = float("-inf")
+    clock_reset_s: float = float("-inf")
 
     @property
-    def had_since(self) -> dt.datetime | None:
+    def overlap_since(self) -> dt.datetime | None:
         """The receipt time from which the next page may repeat rows from the stream, or None if it cannot."""
         if self.unread_after is None or self.left_stream_at is None:
             return None
@@ -230,7 +230,7 @@ class Worker:
         clock: Callable[[], dt.datetime],
         monotonic_s: Callable[[], float] = time.monotonic,
         block_ms: int = BLOCK_MS,
-        stood_still_s: float = STOOD_STILL_S,
+        stall_s: float = STALL_S,
         sweeper: Executor | None = None,
     ) -> None:
         self.name = name
@@ -240,9 +240,11 @@ class Worker:
         self._clock = clock
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
-        self._stood_still_s = stood_still_s
+        self._stall_s = stall_s
         self._stream = StoredStream(redis_url, monotonic_s, sweeper)
-        self._renewed_s = self._anew_s = self._stepped_s = self._policies_s = self._cursor_s = float("-inf")
+        self._renewed_s = self._restarted_s = self._stepped_s = self._policies_s = self._watermark_s = float(
+            "-inf"
+        )
         self._read_s = monotonic_s()
 
     def step(self) -> bool:
@@ -261,7 +263,7 @@ class Worker:
             # The schema is of another version, as before `migrate`. Give up the partitions, or each retry
             # would renew the leases and the classrooms would appear to be served.
             self.forget()
-            self._renewed_s = self._monotonic_s() + STAYS_AWAY_S
+            self._renewed_s = self._monotonic_s() + SCHEMA_BACKOFF_S
             ownership.release(self.name)
             raise
         except DatabaseError:
@@ -287,10 +289,10 @@ class Worker:
         self.forget()
         self._stream.close()
 
-    def classrooms_at_work(self, within_s: float) -> list[uuid.UUID]:
+    def active_classrooms(self, within_s: float) -> list[uuid.UUID]:
         """Return the classrooms that had anything to fold in the last `within_s` seconds. Thread-safe."""
         since_s = self._monotonic_s() - within_s
-        return [one for one, room in self.rooms.copy().items() if room.worked_s >= since_s]
+        return [classroom_id for classroom_id, room in self.rooms.copy().items() if room.worked_s >= since_s]
 
     def _step(self) -> bool:
         now = self._clock()
@@ -298,14 +300,14 @@ class Worker:
             self._renew(now)
         self._set_up_next(now)
         self._catch_up(now)
-        if self._stop_if_stood_still():
+        if self._stop_if_stalled():
             return True
         self._read_s = self._monotonic_s()
         rows = self._read(self._clock())
-        if self._stop_if_stood_still():
+        if self._stop_if_stalled():
             # The stall may also have come just before the read, which cannot detect it.
             return True
-        is_behind = any(room.left_behind_s is not None for room in self._awake())
+        is_behind = any(room.left_behind_s is not None for room in self._runnable_rooms())
         if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
@@ -314,33 +316,37 @@ class Worker:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
         return bool(rows) or has_written or is_behind
 
-    def _stop_if_stood_still(self) -> bool:
+    def _stop_if_stalled(self) -> bool:
         """Stop if the worker has stalled, so that the next step starts afresh. Return whether it stopped."""
-        has_stood_still = self._monotonic_s() - self._read_s > self._stood_still_s
-        if not (has_stood_still and self._is_due("_anew_s", ANEW_EVERY_S)):
+        has_stalled = self._monotonic_s() - self._read_s > self._stall_s
+        if not (has_stalled and self._is_due("_restarted_s", RESTART_EVERY_S)):
             return False
         log.warning("worker_stood_still", extra={"worker": self.name})
         self.stop()
         return True
 
-    def _is_due(self, what: str, every_s: float) -> bool:
+    def _is_due(self, attribute: str, every_s: float) -> bool:
         at_s = self._monotonic_s()
-        if at_s - getattr(self, what) < every_s:
+        if at_s - getattr(self, attribute) < every_s:
             return False
-        setattr(self, what, at_s)
+        setattr(self, attribute, at_s)
         return True
 
     # ------------------------------------------------------------ partitions and room set-up
 
     def _renew(self, now: dt.datetime) -> None:
         held = ownership.renew(self.name, self.held.keys(), now=now)
-        gained = [one for number, one in held.items() if self._epoch(number) != one.epoch]
-        kept = {number: one for number, one in held.items() if self._epoch(number) == one.epoch}
-        there = dict(Classroom.objects.order_by().values_list("pk", "is_archived"))
-        wanted = {one for one, is_archived in there.items() if not is_archived and _partition(one) in held}
+        gained = [lease for number, lease in held.items() if self._epoch(number) != lease.epoch]
+        kept = {number: lease for number, lease in held.items() if self._epoch(number) == lease.epoch}
+        archived_by_id = dict(Classroom.objects.order_by().values_list("pk", "is_archived"))
+        wanted = {
+            classroom_id
+            for classroom_id, is_archived in archived_by_id.items()
+            if not is_archived and _partition(classroom_id) in held
+        }
         for room in list(self.rooms.values()):
-            is_over = room.classroom_id not in (there if room.state.desks else wanted)
-            if room.partition not in kept or is_over:
+            is_obsolete = room.classroom_id not in (archived_by_id if room.state.desks else wanted)
+            if room.partition not in kept or is_obsolete:
                 del self.rooms[room.classroom_id]
         self.held = held
         HELD.set(len(held))
@@ -349,11 +355,13 @@ class Worker:
             self._stream.sweep_from(now - SETTLE)
             log.info("partitions_taken", extra={"worker": self.name, "partitions": sorted(self.held)})
         missing = sorted(wanted - self.rooms.keys())
-        self._to_set_up = {one: self._to_set_up.get(one, float("-inf")) for one in missing}
+        self._to_set_up = {
+            classroom_id: self._to_set_up.get(classroom_id, float("-inf")) for classroom_id in missing
+        }
 
     def _epoch(self, number: int) -> int | None:
-        holding = self.held.get(number)
-        return holding.epoch if holding else None
+        lease = self.held.get(number)
+        return lease.epoch if lease else None
 
     def _set_up_next(self, now: dt.datetime) -> None:
         """Load rooms of the owned partitions into memory, within the step's limits on time and waiting rows.
@@ -361,26 +369,26 @@ class Worker:
         If there are too many for one step, classrooms that are in a lesson go first.
         """
         at_s = self._monotonic_s()
-        due = [one for one, after_s in self._to_set_up.items() if after_s <= at_s]
+        due = [classroom_id for classroom_id, after_s in self._to_set_up.items() if after_s <= at_s]
         if not due:
             return
         if len(due) > SET_UP_ROOMS:
-            heard = classrooms_heard(since=now - IN_A_LESSON)
-            due = sorted(due, key=lambda one: one not in heard)[:SET_UP_ROOMS]
+            in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
+            due = sorted(due, key=lambda classroom_id: classroom_id not in in_a_lesson)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
         for classroom_id in due:
-            if self._waiting() >= WAITING_MAX or self._monotonic_s() > ends_s:
+            if self._waiting_count() >= WAITING_MAX or self._monotonic_s() > ends_s:
                 return
             del self._to_set_up[classroom_id]
-            holding = self.held.get(_partition(classroom_id))
-            if holding is not None and classroom_id in policies:
-                self._set_up_room(classroom_id, holding, policies[classroom_id], now)
+            lease = self.held.get(_partition(classroom_id))
+            if lease is not None and classroom_id in policies:
+                self._set_up_room(classroom_id, lease, policies[classroom_id], now)
 
     def _set_up_room(
         self,
         classroom_id: uuid.UUID,
-        holding: Lease,
+        lease: Lease,
         policy: RoomPolicy,
         now: dt.datetime,
     ) -> None:
@@ -389,7 +397,7 @@ class Worker:
         A larger backlog is left for `_catch_up`. Reading its first page here would delay the rooms that are
         not set up yet.
         """
-        state = _decoded(RoomCheckpoint.objects.filter(classroom=classroom_id).first(), now)
+        state = _decode_checkpoint(RoomCheckpoint.objects.filter(classroom=classroom_id).first(), now)
         if state is None:
             REBUILDS.labels("rows").inc()
             state, since = room_fold.start(str(classroom_id)), now - REBUILD
@@ -397,44 +405,44 @@ class Worker:
             REBUILDS.labels("checkpoint").inc()
             since = from_ms(state.clock_ms) - SETTLE
         at_s = self._monotonic_s()
-        is_set_back = holding.judged_until is not None and holding.judged_until > now + CLOCK_AHEAD
+        is_watermark_ahead = lease.watermark is not None and lease.watermark > now + CLOCK_AHEAD
         room = self.rooms[classroom_id] = Room(
             classroom_id,
-            holding.partition,
+            lease.partition,
             state,
             policy,
             policy_read_s=at_s,
             lessons_read_s=at_s,
             worked_s=at_s if state.desks else float("-inf"),
-            checkpoint_due_s=at_s + QUIET_CHECKPOINT_EVERY_S,
+            checkpoint_due_s=at_s + IDLE_CHECKPOINT_EVERY_S,
             due_ms=room_fold.next_due_ms(state),
-            repeated_before=None if is_set_back else holding.judged_until,
+            previous_watermark=None if is_watermark_ahead else lease.watermark,
             unread_after=least_id(since),
         )
-        rows = _unread(room, now, FEW_ROWS, any_of_them=True)
+        rows = _unread_rows(room, now, FEW_ROWS, unordered=True)
         if len(rows) < FEW_ROWS:
             self._stream.mark_seen(rows, now)
             room.waiting, room.unread_after = rows, None
 
     # ------------------------------------------------------------ reading rows
 
-    def _waiting(self) -> int:
+    def _waiting_count(self) -> int:
         return sum(len(room.waiting) for room in self.rooms.values())
 
-    def _awake(self) -> list[Room]:
+    def _runnable_rooms(self) -> list[Room]:
         at_s = self._monotonic_s()
-        return [room for room in self.rooms.values() if room.rests_until_s <= at_s]
+        return [room for room in self.rooms.values() if room.backoff_until_s <= at_s]
 
     def _catch_up(self, now: dt.datetime) -> None:
         """Read the next page of rooms that are behind, in turn, until the step's time or row budget is used up."""
         behind = [room for room in self.rooms.values() if room.unread_after is not None]
         if sum(len(room.waiting) for room in behind) >= BUSY_ROWS:
             return
-        read, ends_s = 0, self._monotonic_s() + TURNS_S
+        rows_read, ends_s = 0, self._monotonic_s() + TURNS_S
         for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
             self._read_page(room, now)
-            read += len(room.waiting)
-            if read >= STEP_ROWS or self._monotonic_s() >= ends_s:
+            rows_read += len(room.waiting)
+            if rows_read >= STEP_ROWS or self._monotonic_s() >= ends_s:
                 return
 
     def _read_page(self, room: Room, now: dt.datetime) -> None:
@@ -443,11 +451,11 @@ class Worker:
         Rows of the last few seconds can commit out of id order. A page that reaches that period therefore
         continues to the end: the stream will find a row that commits late, but a later page would skip it.
         """
-        for most in (PAGE_ROWS, LAST_PAGE_ROWS):
-            rows = _unread(room, now, most)
+        for max_rows in (PAGE_ROWS, LAST_PAGE_ROWS):
+            rows = _unread_rows(room, now, max_rows)
             new = self._stream.mark_seen(rows, now)
             room.waiting += new if room.left_stream_at else rows
-            room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == most else None
+            room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == max_rows else None
             if room.unread_after is None or room.unread_after < least_id(now - SETTLE):
                 break
         room.paged_s = self._monotonic_s()
@@ -457,16 +465,18 @@ class Worker:
 
         The other rooms miss nothing, because every row is stored and they will read it in a page.
         """
-        following = {one: room for one, room in self.rooms.items() if room.unread_after is None}
-        has_work = any(room.waiting for room in self._awake())
-        keep_from = min(filter(None, (room.had_since for room in self.rooms.values())), default=None)
+        following = {
+            classroom_id: room for classroom_id, room in self.rooms.items() if room.unread_after is None
+        }
+        has_work = any(room.waiting for room in self._runnable_rooms())
+        keep_from = min(filter(None, (room.overlap_since for room in self.rooms.values())), default=None)
         rows = self._stream.read(
             following, now, block_ms=0 if has_work else self._block_ms, keep_from=keep_from
         )
         queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
         for row in rows:
             queues[row.classroom_id].append(row)
-        if (waiting := self._waiting()) >= BUSY_ROWS:
+        if (waiting := self._waiting_count()) >= BUSY_ROWS:
             too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_MIN + 1
             for room in following.values():
                 if len(room.waiting) >= too_many:
@@ -481,32 +491,32 @@ class Worker:
         for room in working:
             room.worked_s = at_s
             room.checkpoint_due_s = min(room.checkpoint_due_s, at_s + CHECKPOINT_EVERY_S)
-            if at_s - room.set_back_s >= SET_BACK_EVERY_S and _is_set_back(room, now):
+            if at_s - room.clock_reset_s >= CLOCK_RESET_EVERY_S and _has_clock_jumped_back(room, now):
                 log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
-                room.state, room.set_back_s = room_fold.start(str(room.classroom_id)), at_s
+                room.state, room.clock_reset_s = room_fold.start(str(room.classroom_id)), at_s
         stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
         if not stale:
             return
         # Refresh all recently active rooms together, but at most once per interval. In between, read only the
         # rooms that have just become active: when lessons start, every step has one.
         if self._is_due("_policies_s", POLICIES_EVERY_S):
-            stale = self.classrooms_at_work(LATELY_S)
-        self._read_policies({one: self.rooms[one] for one in stale}, now, at_s)
+            stale = self.active_classrooms(RECENT_WORK_S)
+        self._read_policies({classroom_id: self.rooms[classroom_id] for classroom_id in stale}, now, at_s)
 
     def _read_policies(self, rooms: Mapping[uuid.UUID, Room], now: dt.datetime, at_s: float) -> None:
         """Reload the policies of `rooms`, and drop any room whose classroom no longer exists."""
         recent = {
-            one: room.policy.controls
-            for one, room in rooms.items()
+            classroom_id: room.policy.controls
+            for classroom_id, room in rooms.items()
             if at_s - room.lessons_read_s < LESSONS_EVERY_S
         }
         policies = room_policies(list(rooms), now, recent=recent)
-        for one, room in rooms.items():
-            if one not in policies:
-                del self.rooms[one]
+        for classroom_id, room in rooms.items():
+            if classroom_id not in policies:
+                del self.rooms[classroom_id]
                 continue
-            room.policy, room.policy_read_s = policies[one], at_s
-            if one not in recent:
+            room.policy, room.policy_read_s = policies[classroom_id], at_s
+            if classroom_id not in recent:
                 room.lessons_read_s = at_s
 
     # ------------------------------------------------------------ folding and writing
@@ -517,33 +527,42 @@ class Worker:
         A room adopts its new state only after the commit. If its decisions could not be written, it folds the
         same slice again.
         """
-        awake = self._awake()
-        working = [room for room in awake if room.has_work(until_ms)]
+        runnable = self._runnable_rooms()
+        working = [room for room in runnable if room.has_work(until_ms)]
         self._prepare(working, now)
-        is_cursor_due = self._is_due("_cursor_s", CURSOR_EVERY_S)
-        rooms = [room for room in (awake if is_cursor_due else working) if room.classroom_id in self.rooms]
-        most = max(SLICE_MIN, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
-        in_a_turn = max(most, STEP_ROWS // TURNS_SHARING)
-        slices = ((room, most if room.left_behind_s is None else in_a_turn) for room in self._in_turn(rooms))
-        folded = [one for room, size in slices if (one := self._fold_room(room, until_ms, size))]
-        folded = _reconciled(folded)
-        judged = rooms if is_cursor_due else [one.room for one in folded if one.decisions]
-        if partitions := {room.partition for room in judged}:
+        is_watermark_due = self._is_due("_watermark_s", WATERMARK_EVERY_S)
+        rooms = [
+            room for room in (runnable if is_watermark_due else working) if room.classroom_id in self.rooms
+        ]
+        max_rows = max(SLICE_MIN, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
+        turn_size = max(max_rows, STEP_ROWS // TURNS_SHARING)
+        slices = (
+            (room, max_rows if room.left_behind_s is None else turn_size)
+            for room in self._in_fold_order(rooms)
+        )
+        folded = [result for room, size in slices if (result := self._fold_room(room, until_ms, size))]
+        folded = _with_reconciliation(folded)
+        advancing = rooms if is_watermark_due else [result.room for result in folded if result.decisions]
+        if partitions := {room.partition for room in advancing}:
             folded = self._write(folded, partitions, now)
-        for one in folded:
-            one.room.state, one.room.waiting, one.room.locked_since_s = one.state, one.waiting, None
-            one.room.due_ms = room_fold.next_due_ms(one.state)
-            one.room.left_behind_s = self._monotonic_s() if one.waiting else None
-            for left_out in one.left_out:
-                _report_left_out(one.room, left_out)
-            if one.is_up_to_date:
-                one.room.repeated_before, one.room.has_caught_up = None, True
-        if is_cursor_due:
+        for result in folded:
+            result.room.state, result.room.waiting, result.room.locked_since_s = (
+                result.state,
+                result.waiting,
+                None,
+            )
+            result.room.due_ms = room_fold.next_due_ms(result.state)
+            result.room.left_behind_s = self._monotonic_s() if result.waiting else None
+            for left_out in result.left_out:
+                _report_left_out(result.room, left_out)
+            if result.is_up_to_date:
+                result.room.previous_watermark, result.room.has_caught_up = None, True
+        if is_watermark_due:
             self._report_backlog(now)
-        self._checkpoint()
-        return any(one.decisions for one in folded)
+        self._checkpoint_overdue()
+        return any(result.decisions for result in folded)
 
-    def _in_turn(self, rooms: list[Room]) -> Iterator[Room]:
+    def _in_fold_order(self, rooms: list[Room]) -> Iterator[Room]:
         """Yield the rooms that keep up, then those that are behind, longest waiting first, while time remains.
 
         Of the lagging rooms whose classroom row was found locked, only one is tried. Its slice may be folded
@@ -553,7 +572,7 @@ class Worker:
         free = [room for room in behind if room.locked_since_s is None]
         locked = [room for room in behind if room.locked_since_s is not None]
         yield from (room for room in rooms if room.left_behind_s is None)
-        yield from sorted(locked, key=attrgetter("rests_until_s"))[:1]
+        yield from sorted(locked, key=attrgetter("backoff_until_s"))[:1]
         ends_s = self._monotonic_s() + TURNS_S
         for room in sorted(free, key=attrgetter("left_behind_s")):
             yield room
@@ -562,68 +581,72 @@ class Worker:
 
     def _write(self, folded: list[FoldResult], partitions: set[int], now: dt.datetime) -> list[FoldResult]:
         """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""
-        decided = {one.room.classroom_id: one.decisions for one in folded if one.decisions}
+        decided = {result.room.classroom_id: result.decisions for result in folded if result.decisions}
         # A class card's id comes from the room's clock, which a row that commits slowly finds further on than
         # it does in a replay. So the card is committed with a checkpoint, or a successor would raise it again.
-        checkpoints = [_checkpoint_of(one.state, now) for one in folded if one.opens_class_card]
+        checkpoints = [_checkpoint_of(result.state, now) for result in folded if result.opens_class_card]
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
             _store_checkpoints([row for row in checkpoints if row.classroom_id in written])
-            done = [one for one in folded if not one.decisions or one.room.classroom_id in written]
-            after = {one.room.classroom_id: one.state.clock_ms for one in done}
-            ownership.note_judged({number: self._judged_until(number, after) for number in partitions})
+            done = [
+                result for result in folded if not result.decisions or result.room.classroom_id in written
+            ]
+            new_clocks_ms = {result.room.classroom_id: result.state.clock_ms for result in done}
+            ownership.advance_watermarks(
+                {number: self._watermark_of(number, new_clocks_ms) for number in partitions}
+            )
         for classroom_id in decided.keys() - written:
-            self._rest(self.rooms[classroom_id])
+            self._back_off(self.rooms[classroom_id])
         return done
 
-    def _rest(self, locked: Room) -> None:
+    def _back_off(self, room: Room) -> None:
         at_s = self._monotonic_s()
-        if locked.locked_since_s is None:
-            locked.locked_since_s = at_s
-        locked.rests_until_s = at_s + min(at_s - locked.locked_since_s, LOCKED_REST_MAX_S)
+        if room.locked_since_s is None:
+            room.locked_since_s = at_s
+        room.backoff_until_s = at_s + min(at_s - room.locked_since_s, LOCK_BACKOFF_MAX_S)
 
-    def _judged_until(self, partition: int, after: Mapping[uuid.UUID, int]) -> dt.datetime:
+    def _watermark_of(self, partition: int, new_clocks_ms: Mapping[uuid.UUID, int]) -> dt.datetime:
         """Return a partition's watermark: the earliest clock of its rooms.
 
-        `after` has the clocks about to be written.
+        `new_clocks_ms` has the clocks about to be written.
 
         A successor assumes that older decisions are written, so a room that is not loaded yet holds the
         watermark back.
         """
-        if any(_partition(one) == partition for one in self._to_set_up):
-            return self.held[partition].judged_until or from_ms(0)
+        if any(_partition(classroom_id) == partition for classroom_id in self._to_set_up):
+            return self.held[partition].watermark or from_ms(0)
         return from_ms(
             min(
-                after.get(room.classroom_id, room.state.clock_ms)
+                new_clocks_ms.get(room.classroom_id, room.state.clock_ms)
                 for room in self.rooms.values()
                 if room.partition == partition
             )
         )
 
-    def _fold_room(self, room: Room, now_ms: int, most: int) -> FoldResult | None:
+    def _fold_room(self, room: Room, now_ms: int, max_rows: int) -> FoldResult | None:
         """Fold the room's next slice. If that raises, schedule the room to be rebuilt and return None."""
         try:
-            return _folded(room, now_ms, most)
+            return _fold_slice(room, now_ms, max_rows)
         except Exception:
             BROKEN.inc()
             log.exception("room_broken", extra={"classroom": str(room.classroom_id)})
             RoomCheckpoint.objects.filter(classroom=room.classroom_id).delete()
             del self.rooms[room.classroom_id]
-            self._to_set_up[room.classroom_id] = self._monotonic_s() + BROKEN_FOR_S
+            self._to_set_up[room.classroom_id] = self._monotonic_s() + BROKEN_BACKOFF_S
             return None
 
-    def _checkpoint(self) -> None:
+    def _checkpoint_overdue(self) -> None:
         """Checkpoint the most overdue room, if any. Saving one per step spreads the load."""
         at_s = self._monotonic_s()
         due = min(self.rooms.values(), key=attrgetter("checkpoint_due_s"), default=None)
         if due is not None and due.checkpoint_due_s <= at_s:
-            due.checkpoint_due_s = at_s + QUIET_CHECKPOINT_EVERY_S
+            due.checkpoint_due_s = at_s + IDLE_CHECKPOINT_EVERY_S
             self._save(due)
 
     def _save(self, room: Room) -> None:
         row = _checkpoint_of(room.state, self._clock())
         with ownership.fenced(self.name, [self.held[room.partition]]):
-            ownership.note_judged({room.partition: self._judged_until(room.partition, {})})
+            ownership.advance_watermarks({room.partition: self._watermark_of(room.partition, {})})
             _store_checkpoints([row])
 
     def _report_backlog(self, now: dt.datetime) -> None:
@@ -632,11 +655,11 @@ class Worker:
         backlog_s = min(max(0.0, now.timestamp() - oldest_ms / 1000), REBUILD.total_seconds())
         BACKLOG.set(backlog_s)
         ROOMS.set(len(self.rooms))
-        WAITING.set(self._waiting())
+        WAITING.set(self._waiting_count())
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
 
 
-def _unread(room: Room, now: dt.datetime, limit: int, *, any_of_them: bool = False) -> list[StreamRow]:
+def _unread_rows(room: Room, now: dt.datetime, limit: int, *, unordered: bool = False) -> list[StreamRow]:
     assert room.unread_after is not None
     return next_rows_of_class(
         room.classroom_id,
@@ -645,24 +668,24 @@ def _unread(room: Room, now: dt.datetime, limit: int, *, any_of_them: bool = Fal
         until=now + CLOCK_AHEAD,
         late=room.policy.late,
         limit=limit,
-        any_of_them=any_of_them,
+        unordered=unordered,
     )
 
 
-def _folded(room: Room, now_ms: int, most: int) -> FoldResult:
-    """Fold about `most` of the room's earliest waiting rows.
+def _fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
+    """Fold about `max_rows` of the room's earliest waiting rows.
 
     The clock advances to `now_ms` or, if more rows remain, only to the last receipt time in the slice. Rows
     received after `now_ms`, by a clock that runs ahead, do not hold it back. The result does not depend on
     how the rows are sliced, because the fold steps through every receipt time.
     """
     waiting = sorted(room.waiting, key=attrgetter("id"))  # an id starts with the receipt time
-    if len(waiting) > most:  # never split a millisecond: the fold orders the rows within it
-        most = bisect_right(waiting, waiting[most - 1].received_ms, key=attrgetter("received_ms"))
-    now_slice, later = waiting[:most], waiting[most:]
+    if len(waiting) > max_rows:  # never split a millisecond: the fold orders the rows within it
+        max_rows = bisect_right(waiting, waiting[max_rows - 1].received_ms, key=attrgetter("received_ms"))
+    current_slice, later = waiting[:max_rows], waiting[max_rows:]
     until_ms = now_ms
     if later or room.unread_after is not None:
-        until_ms = min(now_ms, now_slice[-1].received_ms if now_slice else room.state.clock_ms)
+        until_ms = min(now_ms, current_slice[-1].received_ms if current_slice else room.state.clock_ms)
     step = partial(
         room_fold.step,
         roster=room.policy.roster,
@@ -671,38 +694,43 @@ def _folded(room: Room, now_ms: int, most: int) -> FoldResult:
         controls=room.policy.controls,
     )
     state = room.state
-    if room.repeated_before is not None:
+    if room.previous_watermark is not None:
         # Replay the period that the previous owner has written, and discard its decisions. A rebuilt state
         # can differ from the original only at the start of the look-back, and this keeps such differences out
         # of the database. The cut is by the fold's clock, not by each decision's own time: a decision about a
         # late answer has an old time, but has not been written.
-        written_ms = min(until_ms, to_ms(room.repeated_before - REPEATED))
-        written = bisect_right(now_slice, written_ms, key=attrgetter("received_ms"))
-        state, _ = step(state, map(observation_of, now_slice[:written]), now_ms=written_ms)
-        now_slice = now_slice[written:]
-    state, found = step(state, map(observation_of, now_slice), now_ms=until_ms)
-    left_out = [one for one in found if isinstance(one, room_fold.LeftOut)]
-    decided: list[WritableDecision] = [one for one in found if not isinstance(one, room_fold.LeftOut)]
+        written_ms = min(until_ms, to_ms(room.previous_watermark - REWRITE_WINDOW))
+        written = bisect_right(current_slice, written_ms, key=attrgetter("received_ms"))
+        state, _ = step(state, map(observation_of, current_slice[:written]), now_ms=written_ms)
+        current_slice = current_slice[written:]
+    state, outputs = step(state, map(observation_of, current_slice), now_ms=until_ms)
+    left_out = [decision for decision in outputs if isinstance(decision, room_fold.LeftOut)]
+    decided: list[WritableDecision] = [
+        decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
+    ]
     return FoldResult(room, state, decided, left_out, later)
 
 
-def _reconciled(folded: list[FoldResult]) -> list[FoldResult]:
+def _with_reconciliation(folded: list[FoldResult]) -> list[FoldResult]:
     """Add reconciling decisions (`decisions.reconcile`) for the rooms that have just caught up for the first time.
 
     This also applies to a room loaded from a checkpoint, which may have been saved halfway through a rebuild.
     """
     states = {
-        one.room.classroom_id: one.state for one in folded if one.is_up_to_date and not one.room.has_caught_up
+        result.room.classroom_id: result.state
+        for result in folded
+        if result.is_up_to_date and not result.room.has_caught_up
     }
     if not states:
         return folded
     corrections = decisions.reconcile(states)
     return [
-        replace(one, decisions=one.decisions + corrections.get(one.room.classroom_id, [])) for one in folded
+        replace(result, decisions=result.decisions + corrections.get(result.room.classroom_id, []))
+        for result in folded
     ]
 
 
-def _is_set_back(room: Room, now: dt.datetime) -> bool:
+def _has_clock_jumped_back(room: Room, now: dt.datetime) -> bool:
     """Return whether the room's clock is so far ahead of real time that every new row would count as too late."""
     limit_ms = room.state.clock_ms - CLOCK_AHEAD // dt.timedelta(milliseconds=1)
     return (
@@ -737,7 +765,7 @@ def _store_checkpoints(rows: list[RoomCheckpoint]) -> None:
     )
 
 
-def _decoded(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:
+def _decode_checkpoint(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:
     """Return a checkpoint's state, or None if it is older than `REBUILD`, in the future or from other detectors."""
     if checkpoint is None or not to_ms(now - REBUILD) <= checkpoint.clock_ms <= to_ms(now + CLOCK_AHEAD):
         return None

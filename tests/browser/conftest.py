@@ -28,9 +28,9 @@ from tests.running import UNMEASURED, Up
 # others.
 CHROMIUMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 CHROMIUM = next((path for name in CHROMIUMS if (path := shutil.which(name))), None)
-PATIENCE_MS = 15_000
+TIMEOUT_MS = 15_000
 """The default timeout, generous because other tests share the machine. Tests of speed set their own."""
-QUIET = [
+CHROMIUM_FLAGS = [
     "--no-sandbox",
     "--disable-gpu",
     "--disable-background-networking",
@@ -163,9 +163,9 @@ def chromium() -> Iterator[Browser]:
     """
     if CHROMIUM is None:
         pytest.skip("no Chromium on this machine: apt-get install chromium")
-    expect.set_options(timeout=PATIENCE_MS)
+    expect.set_options(timeout=TIMEOUT_MS)
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=QUIET)
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=CHROMIUM_FLAGS)
         yield browser
         browser.close()
 
@@ -178,7 +178,7 @@ def tablet(chromium: Browser, demo: Demo) -> Iterator[BrowserContext]:
         viewport={"width": 1024, "height": 768},
         reduced_motion="reduce",  # a pulsing indicator would be redrawn 60 times a second
     )
-    context.set_default_timeout(PATIENCE_MS)
+    context.set_default_timeout(TIMEOUT_MS)
     yield context
     context.close()
 

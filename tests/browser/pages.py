@@ -65,7 +65,7 @@ if (options) {
 """
 
 
-class Pages(http.server.BaseHTTPRequestHandler):
+class AppHandler(http.server.BaseHTTPRequestHandler):
     """A handler that serves only the page and script above and the SDK sample from docs/."""
 
     gaia = ""
@@ -129,8 +129,8 @@ class AppSite:
         page = page or context.new_page()
         name = more.pop("document", "app.html")
         # The unique query string forces a full page load, which a new fragment alone would not.
-        told = urllib.parse.quote(json.dumps(self.options(student_id, **more)))
-        page.goto(f"{self.origin}/{name}?{uuid.uuid4().hex}#{told}")
+        fragment = urllib.parse.quote(json.dumps(self.options(student_id, **more)))
+        page.goto(f"{self.origin}/{name}?{uuid.uuid4().hex}#{fragment}")
         return page
 
     def query(self, sql: str, *values: Any) -> list[tuple[Any, ...]]:
@@ -183,7 +183,7 @@ def click_in_time(page: Page, x: float, y: float, *, times: int, apart_ms: int, 
 
 
 def serve(gaia: str) -> http.server.ThreadingHTTPServer:
-    handler = type("PagesOfOneSite", (Pages,), {"gaia": gaia})
+    handler = type("PagesOfOneSite", (AppHandler,), {"gaia": gaia})
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(handler))
     threading.Thread(target=server.serve_forever, daemon=True).start()
     return server

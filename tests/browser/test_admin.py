@@ -10,7 +10,7 @@ import pytest
 import urllib3
 from playwright.sync_api import Browser, Page, expect
 
-from tests.browser.conftest import PATIENCE_MS, Demo
+from tests.browser.conftest import TIMEOUT_MS, Demo
 from tests.browser.test_accessibility import broken_rules
 from tests.polling import eventually
 
@@ -81,7 +81,7 @@ def opened(
         viewport={"width": width, "height": height},
         reduced_motion="reduce",
     )
-    context.set_default_timeout(PATIENCE_MS)
+    context.set_default_timeout(TIMEOUT_MS)
     context.add_cookies(cookies)
     yield context.new_page()
     context.close()

@@ -58,9 +58,9 @@ def signals_of(
 ) -> list[Signal]:
     """Run one detector over a student's observations, firing its timers when due, and return its signals."""
     chosen = detector.Params(**params)
-    state, found, practice = detector.start(), [], NO_PRACTICE
+    state, emitted, practice = detector.start(), [], NO_PRACTICE
     for observation in pupil.observations:
-        state, found = _until(detector, state, found, observation.at_ms, chosen)
+        state, emitted = _run_timers(detector, state, emitted, observation.at_ms, chosen)
         if observation.metric_type not in detector.listens:
             continue
         if isinstance(detector, SkillDetector):
@@ -71,15 +71,15 @@ def signals_of(
             state, signals = detector.advance_practice(state, observation, chosen, standing)
         else:
             state, signals = detector.advance(state, observation, chosen)
-        found = [*found, *signals]
-        _must_come_back(state, detector.State)
+        emitted = [*emitted, *signals]
+        _assert_round_trips(state, detector.State)
     if until_s is not None:
-        state, found = _until(detector, state, found, START_MS + round(until_s * 1000), chosen)
-    _must_come_back((state, found), tuple[detector.State, list[Signal]])
-    return found
+        state, emitted = _run_timers(detector, state, emitted, START_MS + round(until_s * 1000), chosen)
+    _assert_round_trips((state, emitted), tuple[detector.State, list[Signal]])
+    return emitted
 
 
-def _must_come_back(value: object, kind: Any) -> None:
+def _assert_round_trips(value: object, kind: Any) -> None:
     """Assert that `value` survives encoding, as states and signals must between the steps of a class.
 
     The comparison uses `repr`, which distinguishes 3 from 3.0.
@@ -87,16 +87,16 @@ def _must_come_back(value: object, kind: Any) -> None:
     assert repr(msgspec.msgpack.decode(msgspec.msgpack.encode(value), type=kind)) == repr(value)
 
 
-def _until(
-    detector: Detector[Any, Any], state: Any, found: list[Signal], now_ms: int, params: Any
+def _run_timers(
+    detector: Detector[Any, Any], state: Any, emitted: list[Signal], now_ms: int, params: Any
 ) -> tuple[Any, list[Signal]]:
     while (due := detector.due_ms(state, params)) is not None and due <= now_ms:
         state, signals = detector.on_time(state, due, params)
-        found = [*found, *signals]
-    return state, found
+        emitted = [*emitted, *signals]
+    return state, emitted
 
 
-def told(signals: Iterable[Signal]) -> list[tuple[float, str]]:
+def timeline(signals: Iterable[Signal]) -> list[tuple[float, str]]:
     """Return each signal as (second, reason text). The text of a cleared signal is "cleared"."""
     return [
         ((signal.at_ms - START_MS) / 1000, signal.reason.text if signal.raised else "cleared")
@@ -121,7 +121,9 @@ def run(
     )
 
 
-def story(decisions: Iterable[Decision], family: SignalFamily | None = None) -> list[tuple[float, str, str]]:
+def episode_changes(
+    decisions: Iterable[Decision], family: SignalFamily | None = None
+) -> list[tuple[float, str, str]]:
     """Return the episode decisions as (event second, kind, severity), only those of `family` if given."""
     return [
         (

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.detection.lesson import START_MS, Pupil, run
-from usability.detection.budget import Controls, Stretch, decide, full, is_quiet
+from usability.detection.budget import Controls, Interval, decide, full, is_quiet
 from usability.detection.classroom import EpisodeEscalated, EpisodeOpened
 from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.detection.policy import BudgetPolicy, QuietHours, from_dict
@@ -229,7 +229,7 @@ def test_help_request_interrupts_on_receipt_despite_an_empty_budget():
 def test_teacher_response_holds_back_only_later_interruptions_of_the_episode(until_ms, why):
     pupil = Pupil().answers("-" * 40)
     _, undisturbed = run(pupil, until_s=400)
-    answered = Controls(answered={undisturbed[0].episode.id: Stretch(START_MS + 60_000, until_ms)})
+    answered = Controls(answered={undisturbed[0].episode.id: Interval(START_MS + 60_000, until_ms)})
 
     _, decisions = run(pupil, until_s=400, controls=answered)
 

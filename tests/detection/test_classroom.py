@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.detection.lesson import START_MS, Pupil, observed, run, story
+from tests.detection.lesson import START_MS, Pupil, episode_changes, observed, run
 from usability.detection import class_stuck, classroom, engine
 from usability.detection.answer_times import times_of
-from usability.detection.budget import Controls, Stretch
+from usability.detection.budget import Controls, Interval
 from usability.detection.classroom import (
     AppHealth,
     ClassStuckClosed,
@@ -63,7 +63,7 @@ def test_observation_up_to_a_second_late_is_folded_in_event_order():
     pupil = Pupil().does(10, "answer", 0).does(20, "answer", 0)
     pupil.does(29.5, "answer", 1, delay_s=0.7).does(30, "answer", 0)
 
-    assert story(run(pupil, until_s=100)[1], ACCURACY) == []
+    assert episode_changes(run(pupil, until_s=100)[1], ACCURACY) == []
 
 
 def test_slightly_late_right_answer_prevents_an_episode_that_would_open_at_once():
@@ -80,7 +80,10 @@ def test_observation_older_than_one_already_folded_is_skipped_as_late():
 
     state, decisions = classroom.rebuild("room-1", observations, now_ms=START_MS + 50_000)
 
-    assert [kind for _, kind, _ in story(decisions, ACCURACY)] == ["EpisodeOpened", "EpisodeUpdated"]
+    assert [kind for _, kind, _ in episode_changes(decisions, ACCURACY)] == [
+        "EpisodeOpened",
+        "EpisodeUpdated",
+    ]
     assert state.late == 1
 
 
@@ -91,8 +94,8 @@ def test_delayed_batch_is_evaluated_in_event_time():
 
     _, decisions = run(pupil, until_s=60.5)
 
-    assert story(decisions, ACCURACY)[0] == (35.0, "EpisodeOpened", "medium")
-    assert story(decisions, ACCURACY)[-1] == (50.0, "EpisodeEscalated", "high")
+    assert episode_changes(decisions, ACCURACY)[0] == (35.0, "EpisodeOpened", "medium")
+    assert episode_changes(decisions, ACCURACY)[-1] == (50.0, "EpisodeEscalated", "high")
 
 
 @pytest.mark.parametrize("delay_s", [601, 86_400])
@@ -160,7 +163,7 @@ def test_hint_of_level_zero_is_activity_like_any_other_hint():
         pupil = Pupil().does(10, "answer", 0).does(100, "hint", level)
         state, decisions = run(pupil, until_s=200)
         (desk,) = state.desks.values()
-        return story(decisions), desk.unpacked().student.last_activity_ms
+        return episode_changes(decisions), desk.unpacked().student.last_activity_ms
 
     assert lesson(0) == lesson(1)
 
@@ -172,7 +175,7 @@ def test_detector_error_on_a_help_request_skips_only_that_observation(monkeypatc
     _, (left_out, *others) = run(pupil, until_s=60)
 
     assert left_out == LeftOut("pupil-1", "maths", "help_request", "ZeroDivisionError")
-    assert story(others) == [(35.0, "EpisodeOpened", "medium")]
+    assert episode_changes(others) == [(35.0, "EpisodeOpened", "medium")]
 
 
 def test_reorder_buffer_overflow_is_folded_early(monkeypatch):
@@ -205,7 +208,7 @@ def test_error_streak_opens_updates_escalates_and_closes_one_episode():
 
     _, decisions = run(pupil, until_s=400)
 
-    assert story(decisions) == [
+    assert episode_changes(decisions) == [
         (65.0, "EpisodeOpened", "medium"),
         (70.0, "EpisodeUpdated", "medium"),
         (80.0, "EpisodeEscalated", "high"),
@@ -316,7 +319,7 @@ def test_re_enabled_detector_starts_from_a_fresh_state():
 
     _, decisions = folded_on(state, pupil, 600, DEFAULT)
 
-    assert story(decisions, SignalFamily.PAUSE) == []
+    assert episode_changes(decisions, SignalFamily.PAUSE) == []
 
 
 def test_silent_student_is_forgotten_after_two_hours():
@@ -337,14 +340,14 @@ def test_silent_student_is_forgotten_after_two_hours():
 def test_open_episode_closes_when_its_student_is_forgotten(metric_type, patient):
     state, decisions = run(Pupil().does(1, metric_type), until_s=7300, profile=from_dict(patient))
 
-    assert story(decisions)[-1][:2] == (7200.0, "EpisodeClosed")
+    assert episode_changes(decisions)[-1][:2] == (7200.0, "EpisodeClosed")
     assert (state.desks, state.told) == ({}, {})
 
 
 def test_forgotten_student_no_longer_counts_as_a_classmate():
     yesterday, today = Pupil("one").does(10, "blur"), Pupil("two").does(86_400, "blur")
 
-    assert story(run(yesterday, today, until_s=86_470)[1])[-1] == (86_460.0, "EpisodeOpened", "low")
+    assert episode_changes(run(yesterday, today, until_s=86_470)[1])[-1] == (86_460.0, "EpisodeOpened", "low")
 
 
 def test_student_returning_next_day_within_one_step_starts_with_fresh_practice():
@@ -363,7 +366,9 @@ def test_metrics_of_unknown_types_change_no_decision():
     for at_s in range(10, 90, 7):
         pupil.does(at_s + 0.5, "eye_gaze", 3)
 
-    assert story(run(pupil, until_s=100)[1]) == story(run(Pupil().answers("---"), until_s=100)[1])
+    assert episode_changes(run(pupil, until_s=100)[1]) == episode_changes(
+        run(Pupil().answers("---"), until_s=100)[1]
+    )
 
 
 @pytest.mark.parametrize("leaves", ["blur", "keypress"], ids=["app hidden", "app left open"])
@@ -393,7 +398,7 @@ def test_work_in_another_app_ends_idle_and_away_in_the_first(leaves):
 def test_only_newer_real_activity_in_another_app_ends_an_absence(there, closed_s):
     _, decisions = run(Pupil().does(20, "blur"), there, until_s=112)
 
-    assert story(decisions) == [
+    assert episode_changes(decisions) == [
         (80.0, "EpisodeOpened", "low"),
         *((at_s, "EpisodeClosed", "low") for at_s in closed_s),
     ]
@@ -513,12 +518,14 @@ def test_signal_older_than_five_minutes_does_not_count_for_a_card(earlier_s, car
 
 
 def test_only_struggle_families_count_for_a_card():
-    """This calls `counts` directly, because no detector of the other families names an item yet."""
+    """This calls `counts_for_card` directly, because no detector of the other families names an item yet."""
     (desk,) = run(*stuck(1), until_s=150)[0].desks.values()
     signal = engine.raised_signals(desk.unpacked().student)[0]
 
     left_out = {
-        one for one in SignalFamily if not class_stuck.counts(msgspec.structs.replace(signal, family=one))
+        one
+        for one in SignalFamily
+        if not class_stuck.counts_for_card(msgspec.structs.replace(signal, family=one))
     }
 
     assert left_out == {"away", "rating", "app_health", "recovery", "reference"}
@@ -598,7 +605,7 @@ def test_held_back_card_interrupts_once_later_unless_dismissed(is_dismissed, tim
     pupils = [pupil.answers("---", from_s=200, item="7") for pupil in stuck(4)]
     paused = Controls(paused_until_ms=START_MS + 150_000)
     (card,) = run(*pupils, until_s=300, controls=paused)[0].cards.values()
-    answered = {card.id: Stretch(START_MS + 140_000, NEVER)} if is_dismissed else {}
+    answered = {card.id: Interval(START_MS + 140_000, NEVER)} if is_dismissed else {}
 
     _, decisions = run(*pupils, until_s=300, controls=msgspec.structs.replace(paused, answered=answered))
 
@@ -641,19 +648,19 @@ def test_app_health_signal_is_passed_on_and_rating_only_joins_an_open_episode(mo
     pupil = Pupil().answers("---")
     state, _ = run(pupil, until_s=60)
     student = state.desks["pupil-1", "maths"].unpacked().student
-    ready = engine.plan(DEFAULT)
+    ready = engine.compile_plan(DEFAULT)
 
-    joined = engine._heard(student, [heard(SignalFamily.RATING, 60)], ready)
-    health = engine._heard(student, [heard(SignalFamily.APP_HEALTH, 60)], ready)
+    joined = engine._apply_signals(student, [heard(SignalFamily.RATING, 60)], ready)
+    health = engine._apply_signals(student, [heard(SignalFamily.APP_HEALTH, 60)], ready)
     nobody = StudentState("x", "y")
     engine.run_timers(nobody, 0, ready, lambda *_: "lesson")
-    alone = engine._heard(nobody, [heard(SignalFamily.RATING, 60)], ready)
+    alone = engine._apply_signals(nobody, [heard(SignalFamily.RATING, 60)], ready)
 
     assert [finding.detector for finding in joined[0].episode.findings] == ["error_streak", "extra"]
     assert health[0].family == SignalFamily.APP_HEALTH
     assert alone == []
     room = classroom._Room(state, frozenset(), DEFAULT, {}, classroom.Controls())
-    room._tell(state.desks["pupil-1", "maths"].unpacked(), health)
+    room._emit(state.desks["pupil-1", "maths"].unpacked(), health)
     assert [type(each) for each in room.decisions] == [AppHealth]
 
 
@@ -664,7 +671,7 @@ def kept(state):
     """Return the state without its timers, which are recomputed from the rest."""
     desks = {key: desk.unpacked() for key, desk in state.desks.items()}
     for desk in desks.values():
-        desk.student.take_out()
+        desk.student.decode_parts()
         desk.student.dues, desk.student.plan = {}, None
     return msgspec.structs.replace(state, desks=desks)
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.detection.lesson import START_MS, Pupil, signals_of, told
+from tests.detection.lesson import START_MS, Pupil, signals_of, timeline
 from usability.detection.registry import BY_NAME, DETECTORS
 from usability.detection.signals import Strength
 from usability.detection.words import on_item
@@ -29,7 +29,7 @@ WARN, STRONG = Strength.WARN, Strength.STRONG
 def test_error_streak_raises_at_three_wrong_answers_and_clears_on_a_right_one():
     pupil = Pupil().answers("---+", item="8")
 
-    assert told(signals_of(ERROR_STREAK, pupil)) == [
+    assert timeline(signals_of(ERROR_STREAK, pupil)) == [
         (30.0, "3 wrong answers in a row on item 8"),
         (40.0, "cleared"),
     ]
@@ -59,7 +59,7 @@ def test_error_streak_is_strong_from_five_and_counts_hints_since_it_began():
 
 
 def test_error_streak_takes_the_value_of_an_error_as_its_count():
-    assert told(signals_of(ERROR_STREAK, Pupil().does(10, "error", 4))) == [(10.0, "4 errors in a row")]
+    assert timeline(signals_of(ERROR_STREAK, Pupil().does(10, "error", 4))) == [(10.0, "4 errors in a row")]
 
 
 @pytest.mark.parametrize("value", [0, -3])
@@ -70,7 +70,7 @@ def test_error_streak_ignores_an_error_with_a_non_positive_value(value):
 def test_error_streak_across_several_items_names_no_item():
     pupil = Pupil().answers("--", item="7").answers("-", from_s=30, item="8")
 
-    assert told(signals_of(ERROR_STREAK, pupil)) == [(30.0, "3 wrong answers in a row")]
+    assert timeline(signals_of(ERROR_STREAK, pupil)) == [(30.0, "3 wrong answers in a row")]
 
 
 def test_error_streak_clears_on_a_completion():
@@ -89,7 +89,7 @@ def test_only_a_successful_completion_clears_a_struggle_signal(name, correct):
 
 
 def test_error_streak_clears_after_five_minutes_without_an_error():
-    assert told(signals_of(ERROR_STREAK, Pupil().answers("---"), until_s=1000))[-1] == (330.0, "cleared")
+    assert timeline(signals_of(ERROR_STREAK, Pupil().answers("---"), until_s=1000))[-1] == (330.0, "cleared")
 
 
 def test_error_streak_below_its_threshold_expires_silently():
@@ -122,7 +122,7 @@ def test_correction_burst_raises_after_two_bins_far_above_the_students_baseline(
 
     signals = signals_of(CORRECTION_BURST, pupil, until_s=310)
 
-    assert told(signals) == [(300.0, "50 % of key presses are corrections, usual 7–17 %")]
+    assert timeline(signals) == [(300.0, "50 % of key presses are corrections, usual 7–17 %")]
     assert signals[0].since_ms == START_MS + 240_000
     assert signals[0].evidence.numbers["corrections"] == 20
     assert signals[0].evidence.numbers["bins"] == 2
@@ -190,7 +190,7 @@ def test_correction_burst_is_strong_at_four_high_bins_and_clears_on_a_normal_one
 
     assert [signal.raised for signal in signals] == [True, True, True, False]
     assert [signal.strength for signal in signals[:3]] == [Strength.WARN, Strength.WARN, Strength.STRONG]
-    assert told(signals)[-1] == (750.0, "cleared")
+    assert timeline(signals)[-1] == (750.0, "cleared")
 
 
 def test_correction_burst_stays_raised_between_its_raise_and_clear_thresholds():
@@ -205,7 +205,7 @@ def test_correction_burst_clears_when_typing_stops():
     pupil = typing(Pupil(), bins=8, corrections=4)
     typing(pupil, bins=2, corrections=20, from_s=240)
 
-    assert told(signals_of(CORRECTION_BURST, pupil, until_s=1000))[-1] == (395.0, "cleared")
+    assert timeline(signals_of(CORRECTION_BURST, pupil, until_s=1000))[-1] == (395.0, "cleared")
 
 
 def test_correction_burst_forgets_a_single_high_bin_when_typing_stops():
@@ -221,7 +221,7 @@ def test_correction_burst_clears_when_typing_is_too_sparse_to_judge():
     typing(pupil, bins=2, corrections=20, from_s=240)
     typing(pupil, bins=20, corrections=0, from_s=300, strokes=3)
 
-    assert told(signals_of(CORRECTION_BURST, pupil, until_s=900))[-1] == (420.0, "cleared")
+    assert timeline(signals_of(CORRECTION_BURST, pupil, until_s=900))[-1] == (420.0, "cleared")
 
 
 def test_correction_burst_does_not_join_high_bins_across_minutes_of_sparse_typing():
@@ -257,7 +257,7 @@ def test_correction_burst_keeps_its_baseline_in_the_next_session():
 def test_hesitation_raises_on_a_reported_long_pause():
     signals = signals_of(HESITATION, Pupil().does(100, "hesitation", 45, item="3"))
 
-    assert told(signals) == [(100.0, "Paused for 45 s on item 3, then went on")]
+    assert timeline(signals) == [(100.0, "Paused for 45 s on item 3, then went on")]
     assert signals[0].since_ms == START_MS + 55_000
     assert signals[0].strength == Strength.WEAK
 
@@ -270,7 +270,7 @@ def test_hesitation_is_silent_on_a_short_pause(seconds):
 def test_hesitation_infers_pauses_if_the_app_reports_none():
     pupil = Pupil().does(10, "keypress", 5, item="3").does(50, "keypress", 2, item="3")
 
-    assert told(signals_of(HESITATION, pupil)) == [(50.0, "Paused for 40 s on item 3, then went on")]
+    assert timeline(signals_of(HESITATION, pupil)) == [(50.0, "Paused for 40 s on item 3, then went on")]
 
 
 def test_hesitation_infers_no_pauses_if_the_app_reports_them():
@@ -282,7 +282,7 @@ def test_hesitation_infers_no_pauses_if_the_app_reports_them():
 def test_hesitation_counts_a_pause_once_if_the_app_reports_it_after_the_key_that_ended_it():
     pupil = Pupil().does(10, "keypress").does(50, "keypress").does(50.2, "hesitation", 40)
 
-    assert told(signals_of(HESITATION, pupil))[-1] == (50.2, "Paused for 40 s, then went on")
+    assert timeline(signals_of(HESITATION, pupil))[-1] == (50.2, "Paused for 40 s, then went on")
 
 
 @pytest.mark.parametrize("ending", ["completion", "blur"])
@@ -386,7 +386,7 @@ def test_hesitation_raises_after_little_typing_or_once_the_text_is_answered():
 def test_hesitation_clears_once_a_long_text_is_being_written():
     pupil = Pupil().does(100, "hesitation", 45).does(110, "keypress", 60).does(120, "backspace", 40)
 
-    assert told(signals_of(HESITATION, pupil))[-1] == (120.0, "cleared")
+    assert timeline(signals_of(HESITATION, pupil))[-1] == (120.0, "cleared")
 
 
 def test_hesitation_forgets_old_pauses():
@@ -399,15 +399,15 @@ def test_hesitation_clears_on_a_right_answer_or_after_a_minute():
     by_answer = Pupil().does(100, "hesitation", 40).does(110, "answer", 1)
     by_time = Pupil().does(100, "hesitation", 40)
 
-    assert told(signals_of(HESITATION, by_answer))[-1] == (110.0, "cleared")
-    assert told(signals_of(HESITATION, by_time, until_s=400))[-1] == (160.0, "cleared")
+    assert timeline(signals_of(HESITATION, by_answer))[-1] == (110.0, "cleared")
+    assert timeline(signals_of(HESITATION, by_time, until_s=400))[-1] == (160.0, "cleared")
 
 
 # idle
 
 
 def test_idle_raises_after_two_minutes_on_an_open_item_and_updates_each_minute():
-    assert told(signals_of(IDLE, Pupil().does(10, "keypress"), until_s=200)) == [
+    assert timeline(signals_of(IDLE, Pupil().does(10, "keypress"), until_s=200)) == [
         (130.0, "Nothing typed or tapped for 2 min"),
         (190.0, "Nothing typed or tapped for 3 min"),
     ]
@@ -417,7 +417,7 @@ def test_idle_is_strong_at_once_after_a_wrong_answer_and_otherwise_after_five_mi
     wrong = signals_of(IDLE, Pupil().does(10, "answer", 0, item="7"), until_s=140)
     slow = signals_of(IDLE, Pupil().does(10, "keypress"), until_s=320)
 
-    assert told(wrong) == [(130.0, "Nothing typed or tapped for 2 min after a wrong answer")]
+    assert timeline(wrong) == [(130.0, "Nothing typed or tapped for 2 min after a wrong answer")]
     assert (wrong[0].strength, wrong[0].item) == (Strength.STRONG, "7")
     assert [signal.strength for signal in slow] == [Strength.WEAK] * 3 + [Strength.STRONG]
 
@@ -441,14 +441,14 @@ def test_idle_is_silent_while_a_student_scrolls():
 def test_idle_does_not_treat_a_zero_count_as_activity():
     pupil = Pupil().does(10, "keypress").does(60, "mouse_movement", 0)
 
-    assert told(signals_of(IDLE, pupil, until_s=131)) == [(130.0, "Nothing typed or tapped for 2 min")]
+    assert timeline(signals_of(IDLE, pupil, until_s=131)) == [(130.0, "Nothing typed or tapped for 2 min")]
 
 
 @pytest.mark.parametrize("metric_type", ["keypress", "blur", "hint", "completion"])
 def test_idle_clears_on_any_student_action(metric_type):
     pupil = Pupil().does(10, "keypress").does(150, metric_type)
 
-    assert told(signals_of(IDLE, pupil))[-1] == (150.0, "cleared")
+    assert timeline(signals_of(IDLE, pupil))[-1] == (150.0, "cleared")
 
 
 # away
@@ -457,7 +457,7 @@ def test_idle_clears_on_any_student_action(metric_type):
 def test_away_raises_when_the_app_has_been_hidden_for_a_minute():
     signals = signals_of(AWAY, Pupil().does(10, "blur"), until_s=320)
 
-    assert told(signals)[0] == (70.0, "The app has not been in front for 60 s")
+    assert timeline(signals)[0] == (70.0, "The app has not been in front for 60 s")
     assert [signal.strength for signal in signals] == [Strength.WARN] * 4 + [Strength.STRONG]
 
 
@@ -473,7 +473,7 @@ def test_away_is_silent_without_a_blur():
 def test_away_counts_from_the_first_blur_and_clears_on_return():
     pupil = Pupil().does(10, "blur").does(50, "blur").does(80, "focus")
 
-    assert told(signals_of(AWAY, pupil)) == [
+    assert timeline(signals_of(AWAY, pupil)) == [
         (70.0, "The app has not been in front for 60 s"),
         (80.0, "cleared"),
     ]
@@ -489,7 +489,7 @@ def test_away_does_not_treat_a_zero_count_as_a_return():
 def test_low_recent_success_raises_at_seven_wrong_of_ten():
     pupil = Pupil().answers("-+-+-+----", skill="fractions")
 
-    assert told(signals_of(LOW_RECENT_SUCCESS, pupil)) == [
+    assert timeline(signals_of(LOW_RECENT_SUCCESS, pupil)) == [
         (100.0, "3 of the last 10 answers right at fractions")
     ]
 
@@ -518,7 +518,7 @@ def test_low_recent_success_is_strong_when_nearly_all_answers_are_wrong():
 def test_wheel_spinning_raises_at_ten_attempts_without_three_right_in_a_row():
     pupil = Pupil().answers("++-++-++-+", skill="common-denominator")
 
-    assert told(signals_of(WHEEL_SPINNING, pupil)) == [
+    assert timeline(signals_of(WHEEL_SPINNING, pupil)) == [
         (100.0, "10 tries at common-denominator, never three right in a row")
     ]
 
@@ -562,7 +562,7 @@ def test_wheel_spinning_onset_and_evidence_come_from_the_current_skill():
 def test_wheel_spin_risk_raises_at_five_wrong_attempts_and_clears_at_the_tenth():
     signals = signals_of(WHEEL_SPIN_RISK, Pupil().answers("-" * 10, skill="fractions"))
 
-    assert told(signals)[0] == (50.0, "0 of 5 tries at fractions right so far, not three in a row")
+    assert timeline(signals)[0] == (50.0, "0 of 5 tries at fractions right so far, not three in a row")
     assert [signal.raised for signal in signals] == [True] * 5 + [False]
 
 
@@ -589,7 +589,7 @@ def test_rapid_guess_raises_at_three_fast_wrong_answers_of_five():
 
     signals = signals_of(RAPID_GUESS, pupil)
 
-    assert told(signals) == [(19.0, "3 of the last 4 answers wrong on item 4, each within 5 s")]
+    assert timeline(signals) == [(19.0, "3 of the last 4 answers wrong on item 4, each within 5 s")]
 
 
 @pytest.mark.parametrize(
@@ -632,7 +632,7 @@ def test_hint_rush_raises_at_three_hints_in_quick_succession():
 
     signals = signals_of(HINT_RUSH, pupil)
 
-    assert told(signals) == [(14.0, "3 hints opened on item 2, each within 3 s")]
+    assert timeline(signals) == [(14.0, "3 hints opened on item 2, each within 3 s")]
     assert signals[0].evidence.numbers == {"hints": 3, "last_hint_seen": 1}
 
 
@@ -654,8 +654,8 @@ def test_hint_rush_clears_on_an_answer_or_after_a_minute():
         by_time.does(at_s, "hint", level)
     by_answer.does(20, "answer", 0)
 
-    assert told(signals_of(HINT_RUSH, by_answer))[-1] == (20.0, "cleared")
-    assert told(signals_of(HINT_RUSH, by_time, until_s=100))[-1] == (72.0, "cleared")
+    assert timeline(signals_of(HINT_RUSH, by_answer))[-1] == (20.0, "cleared")
+    assert timeline(signals_of(HINT_RUSH, by_time, until_s=100))[-1] == (72.0, "cleared")
     assert signals_of(HINT_RUSH, without) == []
 
 
@@ -692,7 +692,7 @@ def test_answer_based_signal_clears_five_minutes_after_the_last_answer(detector,
 
     signals = signals_of(detector, pupil, until_s=3000)
 
-    assert told(signals)[-1] == (last_s + 300, "cleared")
+    assert timeline(signals)[-1] == (last_s + 300, "cleared")
     assert [signal.raised for signal in signals].count(False) == 1
 
 
@@ -730,7 +730,7 @@ def test_sliding_answer_window_sets_the_strength_but_keeps_the_onset(detector, p
 def test_asked_for_help_raises_at_once_and_counts_repeats():
     pupil = Pupil().does(10, "help_request", item="5").does(60, "help_request", item="5")
 
-    assert told(signals_of(ASKED_FOR_HELP, pupil)) == [
+    assert timeline(signals_of(ASKED_FOR_HELP, pupil)) == [
         (10.0, "Asked for help on item 5"),
         (60.0, "Asked for help 2 times on item 5"),
     ]
@@ -749,10 +749,10 @@ def test_asked_for_help_clears_on_withdrawal_completion_mastery_or_expiry():
     mastered = Pupil().does(10, "help_request").answers("+-+++", from_s=20)
     long_ago = Pupil().does(10, "help_request")
 
-    assert told(signals_of(ASKED_FOR_HELP, taken_back))[-1] == (20.0, "cleared")
-    assert told(signals_of(ASKED_FOR_HELP, completed))[-1] == (30.0, "cleared")
-    assert told(signals_of(ASKED_FOR_HELP, mastered))[-1] == (60.0, "cleared")
-    assert told(signals_of(ASKED_FOR_HELP, long_ago, until_s=2000))[-1] == (910.0, "cleared")
+    assert timeline(signals_of(ASKED_FOR_HELP, taken_back))[-1] == (20.0, "cleared")
+    assert timeline(signals_of(ASKED_FOR_HELP, completed))[-1] == (30.0, "cleared")
+    assert timeline(signals_of(ASKED_FOR_HELP, mastered))[-1] == (60.0, "cleared")
+    assert timeline(signals_of(ASKED_FOR_HELP, long_ago, until_s=2000))[-1] == (910.0, "cleared")
 
 
 def test_asked_for_help_spans_first_to_last_request_in_any_arrival_order():
@@ -782,7 +782,7 @@ def test_asked_for_help_is_not_cleared_by_an_earlier_completion():
 def test_recovered_raises_once_when_answers_go_well_again():
     pupil = Pupil().answers("-----" + "+" * 12)
 
-    assert told(signals_of(RECOVERED, pupil)) == [(130.0, "8 of the last 10 answers right again")]
+    assert timeline(signals_of(RECOVERED, pupil)) == [(130.0, "8 of the last 10 answers right again")]
 
 
 @pytest.mark.parametrize("marks", ["+" * 20, "-" * 20, "-+" * 10, "---+++++++"])
@@ -804,7 +804,7 @@ def test_reference_raises_at_the_old_thresholds_and_clears_after_its_minute():
     for at_s in (10, 20, 30):
         pupil.does(at_s, "error")
 
-    assert told(signals_of(REFERENCE, pupil, until_s=200)) == [
+    assert timeline(signals_of(REFERENCE, pupil, until_s=200)) == [
         (30.0, "3 errors within 60 s"),
         (70.0, "cleared"),
     ]
@@ -838,7 +838,7 @@ def test_reference_raises_a_separate_signal_for_each_condition():
 def test_reference_adds_up_counts_within_one_second():
     pupil = Pupil().does(10, "hesitation", 31).does(10.1, "error", 2).does(10.2, "error")
 
-    assert told(signals_of(REFERENCE, pupil))[-2:] == [
+    assert timeline(signals_of(REFERENCE, pupil))[-2:] == [
         (10.2, "3 errors within 60 s"),
         (10.2, "Paused for 31 s"),
     ]
@@ -847,7 +847,7 @@ def test_reference_adds_up_counts_within_one_second():
 def test_reference_clears_one_condition_while_another_holds():
     pupil = Pupil().does(10, "error", 3).does(50, "backspace", 10)
 
-    assert told(signals_of(REFERENCE, pupil, until_s=200))[-2:] == [(70.0, "cleared"), (110.0, "cleared")]
+    assert timeline(signals_of(REFERENCE, pupil, until_s=200))[-2:] == [(70.0, "cleared"), (110.0, "cleared")]
 
 
 # All detectors

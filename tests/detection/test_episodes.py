@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from tests.detection.lesson import START_MS, Pupil, run, story
+from tests.detection.lesson import START_MS, Pupil, episode_changes, run
 from usability.detection import episodes
 from usability.detection.classroom import EpisodeClosed, EpisodeOpened
 from usability.detection.episodes import FamilyState, Subject
@@ -41,7 +41,7 @@ def play(*signals: Signal, until_s: float, policy: EpisodePolicy = POLICY, subje
             state, changes = episodes.on_time(state, due, policy, subject)
             told += changes
         if each is not None:
-            state, changes = episodes.hear(state, [each], policy, subject)
+            state, changes = episodes.on_signals(state, [each], policy, subject)
             told += changes
     return [
         ((each.episode.changed_ms - START_MS) / 1000, each.change, each.episode.severity.value)
@@ -145,7 +145,7 @@ def test_short_mild_episode_does_not_hide_a_worse_one_after_it():
 def test_onset_is_never_earlier_than_the_close_of_the_previous_episode():
     state = FamilyState(closed_ms=START_MS + 60_000)
 
-    state, _ = episodes.hear(state, [signal(400, since_s=10)], POLICY, SUBJECT)
+    state, _ = episodes.on_signals(state, [signal(400, since_s=10)], POLICY, SUBJECT)
 
     assert state.episode.onset_ms == START_MS + 60_000
 
@@ -167,14 +167,14 @@ def test_two_signals_of_a_family_form_one_episode_with_both_findings():
         signal(0, name="error_streak", text="streak"),
         signal(10, name="low_recent_success", text="few right", strength=Strength.STRONG),
     ):
-        state, _ = episodes.hear(state, [each], POLICY, SUBJECT)
+        state, _ = episodes.on_signals(state, [each], POLICY, SUBJECT)
     state, changes = episodes.on_time(state, START_MS + 25_000, POLICY, SUBJECT)
 
     episode = changes[0].episode
     assert [finding.detector for finding in episode.findings] == ["error_streak", "low_recent_success"]
     assert episode.reason.text == "few right"
 
-    state, changes = episodes.hear(
+    state, changes = episodes.on_signals(
         state, [signal(30, raised=False, name="low_recent_success")], POLICY, SUBJECT
     )
 
@@ -185,16 +185,16 @@ def test_two_signals_of_a_family_form_one_episode_with_both_findings():
 
 
 def test_repeated_signal_does_not_change_the_episode():
-    state, _ = episodes.hear(FamilyState(), [signal(30, since_s=0)], POLICY, SUBJECT)
+    state, _ = episodes.on_signals(FamilyState(), [signal(30, since_s=0)], POLICY, SUBJECT)
 
-    assert episodes.hear(state, [signal(30, since_s=0)], POLICY, SUBJECT) == (state, ())
+    assert episodes.on_signals(state, [signal(30, since_s=0)], POLICY, SUBJECT) == (state, ())
 
 
 def test_same_finding_at_a_later_time_causes_no_update():
-    state, _ = episodes.hear(FamilyState(), [signal(30, since_s=0)], POLICY, SUBJECT)
+    state, _ = episodes.on_signals(FamilyState(), [signal(30, since_s=0)], POLICY, SUBJECT)
     later = msgspec.structs.replace(signal(30, since_s=0), at_ms=START_MS + 40_000)
 
-    assert episodes.hear(state, [later], POLICY, SUBJECT)[1] == ()
+    assert episodes.on_signals(state, [later], POLICY, SUBJECT)[1] == ()
 
 
 def test_help_request_opens_an_episode_at_once_even_in_the_cooldown():
@@ -215,7 +215,7 @@ def test_help_request_opens_an_episode_at_once_even_in_the_cooldown():
 
 
 def test_on_time_changes_nothing_before_a_timer_is_due():
-    state, _ = episodes.hear(FamilyState(), [signal(0)], POLICY, SUBJECT)
+    state, _ = episodes.on_signals(FamilyState(), [signal(0)], POLICY, SUBJECT)
 
     assert episodes.on_time(state, START_MS + 24_999, POLICY, SUBJECT) == (state, ())
     assert episodes.on_time(FamilyState(), START_MS, POLICY, SUBJECT) == (FamilyState(), ())
@@ -252,7 +252,7 @@ def test_five_wrong_answers_open_one_high_episode_and_right_ones_close_it():
 
     _, decisions = run(pupil, until_s=600)
 
-    assert story(decisions, ACCURACY) == [
+    assert episode_changes(decisions, ACCURACY) == [
         (35.0, "EpisodeOpened", "medium"),
         (40.0, "EpisodeUpdated", "medium"),
         (50.0, "EpisodeEscalated", "high"),
@@ -325,8 +325,8 @@ def test_student_who_left_is_not_reported_again_and_the_help_request_still_expir
 
     _, decisions = run(Pupil().does(5, "help_request").does(10, "blur"), until_s=3000, profile=soon)
 
-    assert story(decisions, SignalFamily.AWAY)[-1][:2] == (310.0, "EpisodeClosed")
-    assert story(decisions, SignalFamily.HELP)[-1][:2] == (905.0, "EpisodeClosed")
+    assert episode_changes(decisions, SignalFamily.AWAY)[-1][:2] == (310.0, "EpisodeClosed")
+    assert episode_changes(decisions, SignalFamily.HELP)[-1][:2] == (905.0, "EpisodeClosed")
 
 
 def test_student_who_returns_after_leaving_is_reported_and_can_leave_again():
@@ -345,7 +345,7 @@ def test_student_who_returns_after_leaving_is_reported_and_can_leave_again():
 def test_wrong_answers_from_before_a_student_left_no_longer_count(back_s, is_told):
     pupil = Pupil().answers("--+--+--").does(81, "completion").answers("-", from_s=back_s)
 
-    assert bool(story(run(pupil, until_s=back_s + 30)[1], ACCURACY)) is is_told
+    assert bool(episode_changes(run(pupil, until_s=back_s + 30)[1], ACCURACY)) is is_told
 
 
 def test_each_change_of_an_episode_increments_its_revision():
@@ -369,7 +369,7 @@ def test_accuracy_episode_stays_open_during_work_in_another_app():
 
     _, decisions = run(pupil, Pupil(app_name="reading").does(60, "click"), until_s=100)
 
-    assert story(decisions, ACCURACY)[-1][1] != "EpisodeClosed"
+    assert episode_changes(decisions, ACCURACY)[-1][1] != "EpisodeClosed"
 
 
 def test_wheel_spinning_joins_an_episode_that_closes_when_it_expires():
@@ -391,8 +391,8 @@ def test_profile_can_shorten_the_hold():
     _, decisions = run(pupil, until_s=60, profile=quick)
     _, usual = run(pupil, until_s=60, profile=DEFAULT)
 
-    assert story(decisions, ACCURACY) == [(45.0, "EpisodeOpened", "medium")]
-    assert story(usual, ACCURACY) == []
+    assert episode_changes(decisions, ACCURACY) == [(45.0, "EpisodeOpened", "medium")]
+    assert episode_changes(usual, ACCURACY) == []
 
 
 @pytest.mark.parametrize(("cooldown_s", "opened"), [(20, 2), (300, 1)])
@@ -401,7 +401,7 @@ def test_profile_can_shorten_the_cooldown(cooldown_s, opened):
 
     _, decisions = run(pupil, until_s=130, profile=from_dict({"episodes": {"cooldown_s": cooldown_s}}))
 
-    assert [kind for _, kind, _ in story(decisions, ACCURACY)].count("EpisodeOpened") == opened
+    assert [kind for _, kind, _ in episode_changes(decisions, ACCURACY)].count("EpisodeOpened") == opened
 
 
 def test_family_with_zero_weight_opens_only_low_episodes():
@@ -409,4 +409,4 @@ def test_family_with_zero_weight_opens_only_low_episodes():
 
     _, decisions = run(Pupil().answers("-" * 8), until_s=500, profile=mild)
 
-    assert {severity for _, _, severity in story(decisions, ACCURACY)} == {Severity.LOW.value}
+    assert {severity for _, _, severity in episode_changes(decisions, ACCURACY)} == {Severity.LOW.value}

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.detection.lesson import Pupil, signals_of, told
+from tests.detection.lesson import Pupil, signals_of, timeline
 from usability.detection.registry import BY_NAME
 
 ANSWERS = st.lists(
@@ -63,7 +63,7 @@ def test_guessing_across_items_names_their_skill_but_no_item():
 def test_pauses_on_several_items_name_no_item():
     pupil = Pupil().does(40, "pause", 35, item="1").does(90, "pause", 45, item="2")
 
-    assert told(signals_of(BY_NAME["hesitation"], pupil)) == [
+    assert timeline(signals_of(BY_NAME["hesitation"], pupil)) == [
         (40.0, "Paused for 35 s on item 1, then went on"),
         (90.0, "2 long pauses within 5 min, the longest 45 s"),
     ]

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.detection.lesson import START_MS, Pupil, run, story
+from tests.detection.lesson import START_MS, Pupil, episode_changes, run
 from usability.detection import engine
 from usability.detection.classroom import ClassStuckOpened, EpisodeClosed, EpisodeOpened
 from usability.detection.explain import explain
@@ -209,7 +209,7 @@ def test_away_outside_a_lesson_stays_at_low_severity(others, gravest):
 
     _, decisions = run(*pupils, until_s=STOP_S + 800, roster=roster)
 
-    assert story(decisions)[-1][2] == gravest
+    assert episode_changes(decisions)[-1][2] == gravest
 
 
 def test_idle_outside_a_lesson_is_still_a_warning():
@@ -235,9 +235,9 @@ def test_explanation_names_the_lull_and_omits_the_absence_detectors():
 
 def test_classmate_summary_is_recomputed_only_after_a_change(monkeypatch):
     """Otherwise the end of a lesson in a class of a thousand would block its worker for fifty seconds."""
-    as_classmate = Mock(wraps=engine.as_classmate)
-    monkeypatch.setattr(engine, "as_classmate", as_classmate)
+    to_classmate = Mock(wraps=engine.to_classmate)
+    monkeypatch.setattr(engine, "to_classmate", to_classmate)
 
     run(*looking_away(at_work(100, 30)), until_s=120)
 
-    assert 100 <= as_classmate.call_count < 400
+    assert 100 <= to_classmate.call_count < 400

@@ -5,7 +5,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.detection.lesson import START_MS, Pupil, run, story
+from tests.detection.lesson import START_MS, Pupil, episode_changes, run
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import MetricType, SignalFamily
@@ -90,7 +90,9 @@ def test_out_of_order_answer_neither_extends_nor_ends_a_silence():
     on_time = Pupil().does(10, "answer", 1).does(30, "navigation").does(55, "keypress")
     overtaken = Pupil().does(10, "answer", 1, delay_s=25).does(30, "navigation").does(55, "keypress")
 
-    assert story(run(overtaken, until_s=400)[1]) == story(run(on_time, until_s=400)[1]) != []
+    assert (
+        episode_changes(run(overtaken, until_s=400)[1]) == episode_changes(run(on_time, until_s=400)[1]) != []
+    )
 
 
 def test_answer_overtaken_by_the_next_navigation_has_no_duration():
@@ -195,7 +197,7 @@ def test_out_of_order_outcome_does_not_clear_a_struggle_that_began_after_it(
         pupil = Pupil().does(1, "hint").does(10, overtaken, delay_s=delay_s).does(25, "click")
         for number in range(6):
             pupil.does(41 + number * every_s, struggle, value)
-        return story(run(pupil, until_s=600)[1])
+        return episode_changes(run(pupil, until_s=600)[1])
 
     assert lesson(31 + 6 * every_s) == lesson(0) != []
 
@@ -221,7 +223,7 @@ def test_delayed_answer_from_before_an_app_switch_starts_no_idle_timer():
     here = typing(30).does(20, "answer", 0, delay_s=60)
     there = Pupil(app_name="reading").does(40, "keypress").does(50, "completion")
 
-    assert story(run(here, there, until_s=400)[1]) == []
+    assert episode_changes(run(here, there, until_s=400)[1]) == []
 
 
 def test_episode_times_stay_ordered_for_a_signal_that_expired_before_receipt():
@@ -229,7 +231,7 @@ def test_episode_times_stay_ordered_for_a_signal_that_expired_before_receipt():
     for at_s in (10, 11, 12):
         pupil.does(at_s, "hint", delay_s=100)
 
-    moments = [at_s for at_s, *_ in story(run(pupil, until_s=200)[1])]
+    moments = [at_s for at_s, *_ in episode_changes(run(pupil, until_s=200)[1])]
 
     assert moments == sorted(moments) != []
 
@@ -252,7 +254,7 @@ def test_count_just_after_a_submission_is_not_new_activity(outcome, value, count
         for at_s in counted_s:
             pupil.does(at_s, count)
         state, decisions = run(pupil, until_s=400)
-        return story(decisions), state.desks["pupil-1", "maths"].unpacked().student.has_own_reason
+        return episode_changes(decisions), state.desks["pupil-1", "maths"].unpacked().student.has_own_reason
 
     assert lesson(10.9) == lesson() != lesson(10.9, 11.9)
 
@@ -261,8 +263,8 @@ def test_count_just_after_a_submission_is_not_new_activity(outcome, value, count
 def test_count_just_after_a_right_answer_does_not_reopen_the_item(count):
     pupil = typing(10).does(10, "answer", 1).does(10.9, count)
 
-    assert story(run(pupil, until_s=400)[1]) == []
-    assert story(run(pupil.does(11.9, count), until_s=400)[1]) != []
+    assert episode_changes(run(pupil, until_s=400)[1]) == []
+    assert episode_changes(run(pupil.does(11.9, count), until_s=400)[1]) != []
 
 
 def test_activity_strip_is_ordered_by_event_time():

@@ -5,7 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from tests.detection.lesson import START_MS, Pupil, run, signals_of, story, told
+from tests.detection.lesson import START_MS, Pupil, episode_changes, run, signals_of, timeline
 from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT
 from usability.detection.classroom import AppHealth, EpisodeOpened, EpisodeUpdated
@@ -33,7 +33,7 @@ def with_hints() -> Pupil:
 def test_hint_avoid_raises_at_three_wrong_on_an_item_with_low_success_and_no_hint():
     pupil = with_hints().answers("--", item="7").answers("---", from_s=100, item="8")
 
-    assert told(signals_of(HINT_AVOID, pupil)) == [
+    assert timeline(signals_of(HINT_AVOID, pupil)) == [
         (120.0, "3 wrong answers on item 8 with no hint between them; 0 of the last 5 answers right")
     ]
 
@@ -49,13 +49,13 @@ def test_hint_avoid_is_silent_if_the_app_has_no_hints_on_success_or_early(marks)
 def test_hint_avoid_clears_on_a_hint_right_answer_or_completion(metric_type, value):
     pupil = with_hints().answers("-----", item="8").does(70, metric_type, value, item="8")
 
-    assert told(signals_of(HINT_AVOID, pupil))[-1] == (70.0, "cleared")
+    assert timeline(signals_of(HINT_AVOID, pupil))[-1] == (70.0, "cleared")
 
 
 def test_hint_avoid_does_not_deny_an_earlier_hint_on_the_same_item():
     pupil = Pupil().answers("--", item="8").does(30, "hint", item="8").answers("---", from_s=100, item="8")
 
-    assert told(signals_of(HINT_AVOID, pupil)) == [
+    assert timeline(signals_of(HINT_AVOID, pupil)) == [
         (120.0, "3 wrong answers on item 8 with no hint between them; 0 of the last 5 answers right")
     ]
 
@@ -64,8 +64,8 @@ def test_hint_avoid_clears_on_another_item_or_after_five_minutes():
     elsewhere = with_hints().answers("-----", item="8").does(70, "answer", 0, item="9")
     left = with_hints().answers("-----", item="8")
 
-    assert told(signals_of(HINT_AVOID, elsewhere))[-1] == (70.0, "cleared")
-    assert told(signals_of(HINT_AVOID, left, until_s=900))[-1] == (350.0, "cleared")
+    assert timeline(signals_of(HINT_AVOID, elsewhere))[-1] == (70.0, "cleared")
+    assert timeline(signals_of(HINT_AVOID, left, until_s=900))[-1] == (350.0, "cleared")
 
 
 def test_hint_avoid_onset_ignores_wrong_answers_from_before_a_break():
@@ -96,7 +96,7 @@ USUAL = [20, 24, 18, 22, 26, 19, 21, 23, 20, 25]
 def test_pace_drop_raises_at_two_very_slow_answers_in_a_row():
     signals = signals_of(PACE_DROP, paced([*USUAL, 90, 100]))
 
-    assert told(signals) == [
+    assert timeline(signals) == [
         (2300.0, "The last 2 answers took much longer than usual: 100 s on item 3, usual 21 s")
     ]
     assert signals[0].since_ms == START_MS + 2_100_000 - 90_000
@@ -134,7 +134,7 @@ def test_pace_drop_is_silent_if_the_item_is_as_slow_for_the_class(item, is_told)
 
     _, decisions = run(*others, pupil, until_s=2500)
 
-    assert bool(story(decisions, SignalFamily.PACE)) is is_told
+    assert bool(episode_changes(decisions, SignalFamily.PACE)) is is_told
 
 
 @pytest.mark.parametrize(
@@ -161,7 +161,7 @@ def test_one_student_cannot_skew_the_class_time_of_an_item(item, invented, is_to
 
     _, decisions = run(*others, joker, pupil, until_s=2500)
 
-    assert bool(story(decisions, SignalFamily.PACE)) is is_told
+    assert bool(episode_changes(decisions, SignalFamily.PACE)) is is_told
 
 
 @pytest.mark.parametrize(("value", "item"), [(0, "8"), (1, "")], ids=["wrong answers", "no item"])
@@ -211,7 +211,7 @@ def test_pace_drop_holds_between_its_thresholds_strengthens_and_clears():
         (True, Strength.WARN),
         (False, Strength.WARN),
     ]
-    assert told(left)[-1] == (2600.0, "cleared")
+    assert timeline(left)[-1] == (2600.0, "cleared")
 
 
 @pytest.mark.parametrize("every_s", [0, 0.02])
@@ -229,7 +229,7 @@ def test_pace_is_measured_from_navigation_if_the_app_sends_no_durations():
     pupil.does(1010, "navigation", item="3").does(1120, "answer", 1, item="3")
     pupil.does(1130, "navigation", item="3").does(1250, "answer", 1, item="3")
 
-    assert told(signals_of(PACE_DROP, pupil))[0][0] == 1250.0
+    assert timeline(signals_of(PACE_DROP, pupil))[0][0] == 1250.0
 
 
 @pytest.mark.parametrize("detector", [PACE_DROP, SHIFT], ids=lambda each: each.name)
@@ -284,7 +284,7 @@ def test_shift_clears_when_the_pace_recovers_or_work_ends():
     assert [each.raised for each in back].count(False) == 1
     assert not back[-1].raised
     assert not quick[-1].raised
-    assert told(left)[-1] == (5400.0, "cleared")
+    assert timeline(left)[-1] == (5400.0, "cleared")
 
 
 def test_shift_has_few_false_alarms_on_a_stationary_pace():
@@ -317,7 +317,7 @@ def test_repeated_ineffective_click_also_raises_an_accuracy_signal(detector):
 
     signals = [each for each in signals_of(detector, pupil, until_s=200) if each.family != "app_health"]
 
-    assert told(signals) == [
+    assert timeline(signals) == [
         (30.0, f"{detector.what} on item 4, 3 times within 120 s"),
         (90.0, "cleared"),
     ]
@@ -365,7 +365,7 @@ def test_completion_clears_the_repeated_click_signal():
         Pupil().does(5, "completion").does(10, "dead_click", 3).does(20, "completion").does(30, "completion")
     )
 
-    assert told(signals_of(dead, pupil))[-1] == (20.0, "cleared")
+    assert timeline(signals_of(dead, pupil))[-1] == (20.0, "cleared")
 
 
 def test_ineffective_clicks_open_an_episode_only_when_repeated():
@@ -397,7 +397,7 @@ def test_low_rating_joins_the_open_episode_and_does_not_keep_it_open():
     ]
     assert joined
     assert joined[0].reason.text.startswith("5 wrong answers")
-    assert story(decisions, SignalFamily.ACCURACY)[-1] == (105.0, "EpisodeClosed", "high")
+    assert episode_changes(decisions, SignalFamily.ACCURACY)[-1] == (105.0, "EpisodeClosed", "high")
 
 
 def test_low_rating_neither_extends_an_episode_nor_replaces_its_reason():
@@ -431,7 +431,7 @@ def test_low_rating_is_silent_on_other_ratings(value):
 def test_doing_well_raises_once_and_again_after_a_dip():
     pupil = Pupil().answers("+" * 12 + "-" * 6 + "+" * 12)
 
-    assert [at_s for at_s, _ in told(signals_of(DOING_WELL, pupil))] == [100.0, 260.0]
+    assert [at_s for at_s, _ in timeline(signals_of(DOING_WELL, pupil))] == [100.0, 260.0]
 
 
 @pytest.mark.parametrize("marks", ["+" * 9, "+-" * 10, "-" * 20, "+++++++---" * 3])

@@ -274,12 +274,12 @@ def test_one_example_moves_the_weights_by_a_newton_step():
     after = before.after(x, is_spinning=True)
 
     chance = 1 / (1 + exp(-sum(mean * value for mean, value in zip(before.means, x, strict=True))))
-    information = practice.EXAMPLE * chance * (1 - chance)
+    information = practice.EXAMPLE_WEIGHT * chance * (1 - chance)
     step = [new - old for new, old in zip(after.means, before.means, strict=True)]
     along = sum(each * value for each, value in zip(step, x, strict=True))
     for place, row in enumerate(before.spread):
         slope = sum(
-            each * value * (practice.EXAMPLE * (1 - chance) - information * along)
+            each * value * (practice.EXAMPLE_WEIGHT * (1 - chance) - information * along)
             for each, value in zip(row, x, strict=True)
         )
         assert step[place] == pytest.approx(slope)

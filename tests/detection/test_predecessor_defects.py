@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from tests.detection.lesson import START_MS, Pupil, observed, run, signals_of, story
+from tests.detection.lesson import START_MS, Pupil, episode_changes, observed, run, signals_of
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import SEVERITY_RANK, SignalFamily
@@ -58,7 +58,7 @@ def test_long_pause_clears_when_work_resumes():
 
     _, decisions = run(pupil, until_s=900)
 
-    assert story(decisions, SignalFamily.PAUSE) == [
+    assert episode_changes(decisions, SignalFamily.PAUSE) == [
         (60.0, "EpisodeOpened", "low"),
         (130.0, "EpisodeClosed", "low"),
     ]
@@ -193,5 +193,5 @@ def test_three_errors_give_the_same_severity_however_they_are_sent(way):
         pupil.does(10, "error", 3)
     interrupted = Pupil().answers("--+-", every_s=1)
 
-    assert story(run(pupil, until_s=60)[1], ACCURACY) == [(35.0, "EpisodeOpened", "medium")]
-    assert story(run(interrupted, until_s=60)[1], ACCURACY) == []
+    assert episode_changes(run(pupil, until_s=60)[1], ACCURACY) == [(35.0, "EpisodeOpened", "medium")]
+    assert episode_changes(run(interrupted, until_s=60)[1], ACCURACY) == []

@@ -115,7 +115,7 @@ def test_skill_detector_must_implement_found_and_near_practice():
     standing = Standing("s", NO_PRACTICE, NO_NORMS)
 
     with pytest.raises(NotImplementedError):
-        Silent().found(standing, SkillParams(), is_raised=False)
+        Silent().evaluate(standing, SkillParams(), is_raised=False)
     with pytest.raises(NotImplementedError):
         Silent().near_practice(standing, SkillParams())
 

@@ -13,7 +13,7 @@ from bench import detection as bench
 from tests.detection.lesson import START_MS, Pupil, run
 from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT, times_of, with_time
-from usability.detection.packing import has_references
+from usability.detection.packing import needs_dictionary
 from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT
 from usability.detection.student import Record
@@ -110,7 +110,7 @@ def test_desk_compressed_against_its_record_unpacks_unchanged(crowded, monkeypat
 
     (usual,) = run(Pupil().answers("-----").does(100, "keypress"), until_s=110)[0].desks.values()
 
-    assert has_references(large.payload)
+    assert needs_dictionary(large.payload)
     assert large.unpacked() == usual.unpacked()
 
 
@@ -119,7 +119,7 @@ def test_snapshot_can_be_decompressed_without_preset_dictionaries(crowded):
 
     ((_, payload, _, record, _),) = msgspec.msgpack.decode(classroom.encode(crowded))["desks"]
 
-    assert has_references(desk.record)
+    assert needs_dictionary(desk.record)
     assert (
         msgspec.msgpack.decode(zlib.decompress(payload), type=classroom.Desk).seen_ms
         == desk.unpacked().seen_ms

@@ -29,7 +29,7 @@ class Pages:
 
     def __init__(self, rf, threads):
         self._rf, self._threads = rf, threads
-        self._view = pacing.paced(self._draw)
+        self._view = pacing.one_at_a_time(self._draw)
         self._has_begun, self.may_end = Event(), Event()
 
     def _draw(self, request):
@@ -91,7 +91,7 @@ async def test_rendering_yields_to_a_busy_event_loop_for_a_bounded_time(rf, monk
             await asyncio.sleep(0)
 
     working = asyncio.create_task(work())
-    done_before = await sync_to_async(pacing.paced(lambda _: len(done)))(request)
+    done_before = await sync_to_async(pacing.one_at_a_time(lambda _: len(done)))(request)
     working.cancel()
 
     assert (done_before == backlog) is is_first

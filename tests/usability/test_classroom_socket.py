@@ -567,9 +567,9 @@ async def test_card_is_rendered_again_only_if_more_than_its_wording_changed(
 async def test_socket_opens_while_the_broker_is_down_and_gets_hints_once_it_is_back(
     room, raised, alices_key, settings, monkeypatch, tmp_path
 ):
-    monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
+    monkeypatch.setattr(push, "_backoff_until_s", float("-inf"))
     monkeypatch.setattr(broker, "JOIN_AGAIN_S", 0.05)
-    monkeypatch.setattr(watching._Poll, "_until_shift_s", lambda _: 3600.0)
+    monkeypatch.setattr(watching._Poll, "_until_next_poll_s", lambda _: 3600.0)
     away = tmp_path / "r"
     layer = settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": [f"unix://{away}"]}}
     settings.CHANNEL_LAYERS = {"default": layer}
@@ -586,7 +586,7 @@ async def test_socket_opens_while_the_broker_is_down_and_gets_hints_once_it_is_b
 
 async def test_html_socket_sends_heartbeats_while_idle(room, alices_key, monkeypatch):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
-    monkeypatch.setattr(consumers, "BEAT_EVERY_S", 0.2)
+    monkeypatch.setattr(consumers, "HEARTBEAT_EVERY_S", 0.2)
 
     async with Socket(room.pk, alices_key, "?html=1") as page:
         beats = [await page.next("delivery") for _ in range(2)]
@@ -599,7 +599,7 @@ async def test_html_socket_reports_broker_outage_and_recovery(
 ):
     monkeypatch.setattr(watching, "POLL_EVERY_S", 0.1)
     monkeypatch.setattr(push, "PROBE_EVERY_S", 0.2)
-    monkeypatch.setattr(consumers, "BEAT_EVERY_S", 600)
+    monkeypatch.setattr(consumers, "HEARTBEAT_EVERY_S", 600)
     way, redis = tmp_path / "r", urlsplit(settings.GAIA.redis_url).path
     way.symlink_to(redis)
     layer = settings.CHANNEL_LAYERS["default"] | {"CONFIG": {"hosts": [f"unix://{way}"]}}

@@ -234,7 +234,9 @@ def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover
     lesson.answers("p3", "--", every_s=10, item="8")
     clock, store = Clock(lesson.begin), arriving(lesson.rows)
     first = worker_at(clock, "first")
-    monkeypatch.setattr(first, "_checkpoint", lambda: None)  # as if it died right after writing the card
+    monkeypatch.setattr(
+        first, "_checkpoint_overdue", lambda: None
+    )  # as if it died right after writing the card
     run_until(first, clock, lesson.at(52), step_s=2, before_step=store)
     lesson.does(50, "p3", "answer", 0, item="8").save(force_insert=True)
     run_until(first, clock, lesson.at(58), step_s=2)
@@ -466,9 +468,9 @@ def test_cursor_slightly_ahead_of_the_database_clock_never_moves_back(room):
     clock = Clock(timezone.now())
     run_until(worker_at(clock), clock, clock.now + dt.timedelta(seconds=1))
     judged = timezone.now() + dt.timedelta(seconds=30)
-    ownership.note_judged({0: judged})
+    ownership.advance_watermarks({0: judged})
 
-    ownership.note_judged({0: judged - dt.timedelta(hours=2)})  # As when a room is rebuilt.
+    ownership.advance_watermarks({0: judged - dt.timedelta(hours=2)})  # As when a room is rebuilt.
 
     assert StreamPartition.objects.get(partition=0).cursor_received_at == judged
 

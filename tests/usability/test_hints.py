@@ -22,7 +22,7 @@ from usability.selectors.watch import Baseline
 def test_hanging_broker_delays_a_worker_once_not_for_each_hint(
     settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(push, "_rests_until_s", float("-inf"))
+    monkeypatch.setattr(push, "_backoff_until_s", float("-inf"))
     with socket.create_server(("127.0.0.1", 0)) as silent:  # It accepts connections but never answers.
         url = f"redis://127.0.0.1:{silent.getsockname()[1]}/0"
         layer = {"BACKEND": "channels_redis.pubsub.RedisPubSubChannelLayer", "CONFIG": {"hosts": [url]}}
@@ -97,11 +97,11 @@ async def test_subscriber_detects_that_it_can_publish_but_not_receive(
     monkeypatch.setattr(push, "PROBE_EVERY_S", 0.02)
     at_own_redis.client.execute_command("ACL SETUSER default -subscribe")
     subscriber = push.HintSubscriber(lambda _: None)
-    await until(lambda: subscriber.is_deaf)
+    await until(lambda: subscriber.is_broker_down)
 
     at_own_redis.client.execute_command("ACL SETUSER default +subscribe")
 
-    await until(lambda: not subscriber.is_deaf)
+    await until(lambda: not subscriber.is_broker_down)
 
 
 async def test_subscriber_rejoins_its_expired_group_on_the_in_memory_layer(

@@ -12,7 +12,7 @@ from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from usability import services
 from usability.detection import engine
-from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Stretch
+from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Interval
 from usability.detection.policy import DEFAULT, Profile
 from usability.models import DetectorProfile, Enrollment
 from usability.policies import CLASSES_KEPT, effective_profile, profile_of, room_policies, to_ms
@@ -80,9 +80,9 @@ def test_unusable_profile_falls_back_to_the_default_and_is_logged_once(room, cap
 
 
 def test_plan_cache_holds_a_plan_for_each_class_of_a_full_worker():
-    first, *_ = [engine.plan(Profile(name="own", version=n + 1)) for n in range(CLASSES_KEPT)]
+    first, *_ = [engine.compile_plan(Profile(name="own", version=n + 1)) for n in range(CLASSES_KEPT)]
 
-    assert engine.plan(Profile(name="own")) is first
+    assert engine.compile_plan(Profile(name="own")) is first
 
 
 def test_lessons_of_other_classes_are_polled_rarely_but_within_the_deadline(room, other_room, charlie):
@@ -111,5 +111,5 @@ def test_own_lesson_brings_students_back_at_once_despite_cached_lessons(room, ot
     services.begin_lesson(room.pk, who=alice, now=back_at)
 
     assert policy_of(room, recent=recent).controls.elsewhere == {
-        "p1": [Stretch(to_ms(left_at), to_ms(back_at))]
+        "p1": [Interval(to_ms(left_at), to_ms(back_at))]
     }

@@ -48,7 +48,7 @@ def test_class_that_becomes_active_uses_a_pause_set_while_it_was_idle(room, less
 
 
 def test_detector_timers_fire_without_new_metrics_or_a_cursor_advance(lesson, monkeypatch):
-    monkeypatch.setattr(workers, "CURSOR_EVERY_S", 3600.0)
+    monkeypatch.setattr(workers, "WATERMARK_EVERY_S", 3600.0)
     lesson.answers("p1", "++-----", every_s=2, item="8")
     clock = Clock(lesson.begin)
 
@@ -65,7 +65,7 @@ def test_only_recently_active_classes_are_due_for_snapshots(room, other_room, le
     run_until(worker, clock, lesson.at(60), before_step=arriving(lesson.rows))
 
     assert len(worker.rooms) == 2
-    assert worker.classrooms_at_work(SNAPSHOTS_FOR_S) == [room.pk]
+    assert worker.active_classrooms(SNAPSHOTS_FOR_S) == [room.pk]
 
 
 def test_worker_drops_a_class_that_is_deleted_after_its_lesson(room, lesson):

@@ -342,8 +342,8 @@ def test_flood_does_not_bury_a_help_request_that_overtook_an_earlier_withdrawal(
     assert told(student_id="p0", event_type="help")
 
 
-@pytest.mark.parametrize("any_of_them", [False, True])
-def test_backlog_query_avoids_a_scan_when_one_other_student_fills_the_table(room, other_room, any_of_them):
+@pytest.mark.parametrize("unordered", [False, True])
+def test_backlog_query_avoids_a_scan_when_one_other_student_fills_the_table(room, other_room, unordered):
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 5_000, begin_s=30)
     lesson.store()
@@ -357,7 +357,7 @@ def test_backlog_query_avoids_a_scan_when_one_other_student_fills_the_table(room
         until=lesson.at(60),
         late=dt.timedelta(minutes=1),
         limit=worker_module.FEW_ROWS,
-        any_of_them=any_of_them,
+        unordered=unordered,
     )
 
     assert rows == []

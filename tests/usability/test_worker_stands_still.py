@@ -16,7 +16,7 @@ from usability.models import FrustrationEvent
 from usability.policies import from_ms
 from usability.stored_stream import POLL_EVERY_S
 from usability.stream_partition import partition_of
-from usability.worker import CURSOR_EVERY_S, Worker
+from usability.worker import WATERMARK_EVERY_S, Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -118,9 +118,9 @@ def test_without_redis_the_class_clock_does_not_pass_an_unpolled_row(lesson):
     clock = Clock(lesson.begin)
     worker = worker_at(clock)
     worker.step()
-    clock.now = lesson.at(CURSOR_EVERY_S - 0.2)
+    clock.now = lesson.at(WATERMARK_EVERY_S - 0.2)
     worker.step()
-    unread = lesson.does(CURSOR_EVERY_S - 0.2, "p1", "keypress", delay_s=0.01)
+    unread = lesson.does(WATERMARK_EVERY_S - 0.2, "p1", "keypress", delay_s=0.01)
     lesson.store()
     clock.now += dt.timedelta(seconds=POLL_EVERY_S - 0.01)
 

@@ -116,7 +116,7 @@ def worker_at(clock: Clock, name: str = "w1", redis_url: str | None = None) -> W
         clock=clock,
         monotonic_s=clock.monotonic_s,
         block_ms=1,
-        stood_still_s=math.inf,
+        stall_s=math.inf,
     )
 
 

@@ -33,7 +33,7 @@ HeldBack = Literal[
 ]
 
 
-class Stretch(msgspec.Struct, frozen=True, gc=False):
+class Interval(msgspec.Struct, frozen=True, gc=False):
     """A time interval, such as a lesson during which a student's metrics go to another class."""
 
     since_ms: int
@@ -51,8 +51,8 @@ class Controls(msgspec.Struct, frozen=True, kw_only=True):
     paused_until_ms: int = 0
     snoozed_until_ms: dict[str, int] = {}  # by student id
     # By episode or class card id: the interval in which the teacher's response keeps it from interrupting.
-    answered: dict[str, Stretch] = {}
-    elsewhere: dict[str, list[Stretch]] = {}  # by student id: lessons in other classes
+    answered: dict[str, Interval] = {}
+    elsewhere: dict[str, list[Interval]] = {}  # by student id: lessons in other classes
     lesson_ends_ms: int = 0  # the end of this class's latest lesson
     utc_offset_minutes: int = 0  # the school's time zone, for quiet hours
 
@@ -120,17 +120,17 @@ def is_quiet(now_ms: int, quiet_hours: tuple[QuietHours, ...], utc_offset_minute
     """Return whether `now_ms` is in quiet hours. A period across midnight belongs to the day it starts on."""
     minutes = now_ms // MINUTE_MS + utc_offset_minutes
     minute, weekday = minutes % DAY_MINUTES, (minutes // DAY_MINUTES + EPOCH_WEEKDAY) % 7
-    return any(_holds(hours, minute, weekday) for hours in quiet_hours)
+    return any(_covers(hours, minute, weekday) for hours in quiet_hours)
 
 
-def _holds(hours: QuietHours, minute: int, weekday: int) -> bool:
-    start, end = _minute(hours.start), _minute(hours.end)
+def _covers(hours: QuietHours, minute: int, weekday: int) -> bool:
+    start, end = _minute_of_day(hours.start), _minute_of_day(hours.end)
     if start < end:
         return weekday in hours.days and start <= minute < end
     return (weekday in hours.days and minute >= start) or ((weekday - 1) % 7 in hours.days and minute < end)
 
 
-def _minute(clock: str) -> int:
+def _minute_of_day(clock: str) -> int:
     hour, minute = clock.split(":")
     return int(hour) * 60 + int(minute)
 

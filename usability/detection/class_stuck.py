@@ -49,12 +49,12 @@ class ClassCard(msgspec.Struct, frozen=True):
     changed_ms: int = 0  # time of the last update, or 0
 
 
-def needed(active_pupils: int, policy: ClassStuckPolicy) -> int:
+def students_needed(active_pupils: int, policy: ClassStuckPolicy) -> int:
     """Return how many stuck students it takes to open a card."""
     return max(policy.minimum, ceil(policy.share * active_pupils))
 
 
-def counts(signal: Signal) -> bool:
+def counts_for_card(signal: Signal) -> bool:
     """Return whether `signal` counts towards a class card.
 
     A single finished pause does not, because every student has one after the teacher has spoken.
@@ -67,7 +67,7 @@ def topics_seen(raised: Iterable[Signal]) -> dict[int, int]:
     """Return the time of a student's latest counting signal on each topic, keyed by digest of kind and name."""
     return {
         digest(kind, name): signal.at_ms
-        for signal in sorted(filter(counts, raised), key=attrgetter("at_ms"))
+        for signal in sorted(filter(counts_for_card, raised), key=attrgetter("at_ms"))
         for kind, name in (("item", signal.item), ("skill", signal.skill))
         if name
     }

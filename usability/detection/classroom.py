@@ -38,7 +38,7 @@ import msgspec
 
 from usability.detection import class_stuck, engine, lull
 from usability.detection.answer_times import ITEMS_A_PUPIL, ItemTimes, times_of, usual_ms, with_time
-from usability.detection.budget import Budget, Controls, HeldBack, Stretch, Verdict, decide, full
+from usability.detection.budget import Budget, Controls, HeldBack, Interval, Verdict, decide, full
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.detector import is_activity
 from usability.detection.engine import Output, Plan
@@ -53,7 +53,7 @@ from usability.detection.kinds import (
     SignalFamily,
 )
 from usability.detection.observations import Observation
-from usability.detection.packing import compressed, decompressed, encoded, has_references
+from usability.detection.packing import compressed, decompressed, encoded, needs_dictionary
 from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile
 from usability.detection.practice import NO_NORMS, Norms, learned
@@ -199,14 +199,16 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
     def packed(self, key: Key) -> "PackedDesk":
         """Return the form kept between steps. As a side effect, this desk's notes and record become encoded."""
         student = self.student
-        record, plan = student.put_away(), student.plan
+        record, plan = student.encode_parts(), student.plan
         # Keep these out of the payload: the record is already compressed, and the plan is shared between
         # classes.
         student.kept_record, student.plan = b"", None
         payload = encoded(self)
         student.kept_record, student.plan = record, plan
         is_large = len(payload) + len(record) + student.has_episode * EPISODES_BYTES > LARGE_BYTES
-        return PackedDesk(key, _shrunk(payload, record) if is_large else payload, is_large, record, plan)
+        return PackedDesk(
+            key, _compress_payload(payload, record) if is_large else payload, is_large, record, plan
+        )
 
 
 class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -221,38 +223,38 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def unpacked(self) -> Desk:
         """Return a new `Desk`, which the caller may modify."""
-        desk = _DESK.decode(self._whole_payload() if self.is_compressed else self.payload)
+        desk = _DESK.decode(self._decompressed_payload() if self.is_compressed else self.payload)
         desk.student.kept_record, desk.student.plan = self.record, self.plan
         return desk
 
-    def stored(self) -> "PackedDesk":
+    def for_snapshot(self) -> "PackedDesk":
         """Return the form for a snapshot, without preset dictionaries, so that `PHRASES` is free to change."""
         payload, record = self.payload, self.record
-        if self.is_compressed and has_references(payload):
-            payload = compressed(self._whole_payload())
-        if has_references(record):
-            record = compressed(decompressed(record, beside=PHRASES))
+        if self.is_compressed and needs_dictionary(payload):
+            payload = compressed(self._decompressed_payload())
+        if needs_dictionary(record):
+            record = compressed(decompressed(record, dictionary=PHRASES))
         return PackedDesk(self.key, payload, self.is_compressed, record)
 
-    def _whole_payload(self) -> bytes:
-        if has_references(self.payload):
-            return decompressed(self.payload, beside=_known_from(self.record))
+    def _decompressed_payload(self) -> bytes:
+        if needs_dictionary(self.payload):
+            return decompressed(self.payload, dictionary=_dictionary_from(self.record))
         return zlib.decompress(self.payload)
 
 
-def _shrunk(payload: bytes, record: bytes) -> bytes:
+def _compress_payload(payload: bytes, record: bytes) -> bytes:
     """Compress `payload`, using `record` as the dictionary if it is otherwise too large.
 
     Most of the payload's ids and names also occur in the record, but using it is several times slower.
     """
-    alone = compressed(payload)
-    if len(alone) + len(record) <= LARGE_BYTES:
-        return alone
-    return compressed(payload, beside=_known_from(record))
+    plain = compressed(payload)
+    if len(plain) + len(record) <= LARGE_BYTES:
+        return plain
+    return compressed(payload, dictionary=_dictionary_from(record))
 
 
-def _known_from(record: bytes) -> bytes:
-    return PHRASES + decompressed(record, beside=PHRASES)
+def _dictionary_from(record: bytes) -> bytes:
+    return PHRASES + decompressed(record, dictionary=PHRASES)
 
 
 _DESK = msgspec.msgpack.Decoder(Desk)
@@ -299,10 +301,10 @@ def step(
     """
     room = _Room(state, roster, profile, app_profiles or {}, controls or Controls())
     for observation in sorted(observations, key=_receipt_order):
-        room.pass_time(observation.received_ms)
+        room.advance_to(observation.received_ms)
         room.receive(observation)
-    room.pass_time(now_ms)
-    return room.finished(), room.decisions
+    room.advance_to(now_ms)
+    return room.finish(), room.decisions
 
 
 def rebuild(
@@ -338,14 +340,14 @@ def next_due_ms(state: ClassroomState) -> float:
 def open_episodes(state: ClassroomState) -> list[Episode]:
     """Return all open episodes, oldest first."""
     students = (desk.unpacked().student for desk in state.desks.values())
-    found = [
+    episodes = [
         family.episode
         for student in students
         if student.has_episode
         for family in student.record.families.values()
         if family.episode is not None
     ]
-    return sorted(found, key=lambda episode: (episode.onset_ms, episode.id))
+    return sorted(episodes, key=lambda episode: (episode.onset_ms, episode.id))
 
 
 def encode(state: ClassroomState) -> bytes:
@@ -357,7 +359,7 @@ def encode(state: ClassroomState) -> bytes:
             "room": msgspec.structs.replace(
                 state, desks={}, apps_of={}, agenda=[], cards={}, cards_closed_ms={}
             ),
-            "desks": [desk.stored() for desk in state.desks.values()],
+            "desks": [desk.for_snapshot() for desk in state.desks.values()],
             "cards": list(state.cards.values()),
             "cards_closed": list(state.cards_closed_ms.items()),
         }
@@ -376,9 +378,9 @@ def decode(payload: bytes) -> ClassroomState | None:
             return None
         state = stored.room
         for desk in stored.desks:
-            whole = desk.unpacked()
-            whole.student.take_out()  # decode everything now, so that bad data cannot break a later step
-            _add(state, whole.packed(desk.key) if whole.student.has_episode else desk)
+            unpacked = desk.unpacked()
+            unpacked.student.decode_parts()  # decode everything now, so that bad data cannot break a later step
+            _add_desk(state, unpacked.packed(desk.key) if unpacked.student.has_episode else desk)
     except (msgspec.DecodeError, zlib.error):
         return None
     state.cards = {card.topic: card for card in stored.cards}
@@ -386,22 +388,22 @@ def decode(payload: bytes) -> ClassroomState | None:
     return state
 
 
-def _add(state: ClassroomState, desk: PackedDesk) -> Key:
+def _add_desk(state: ClassroomState, desk: PackedDesk) -> Key:
     """Add `desk` to the desks, the agenda and `apps_of`, and return its key.
 
     `apps_of` is replaced rather than modified, because earlier states share it.
     """
-    student_id, app_name = key = desk.key[0], _shared(desk.key[1], (name for _, name in state.desks))
+    student_id, app_name = key = desk.key[0], _intern(desk.key[1], (name for _, name in state.desks))
     state.desks[key] = msgspec.structs.replace(desk, key=key)
     insort(state.agenda, (desk.unpacked().due_ms, key))
-    own = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
-    state.apps_of = state.apps_of | {student_id: _shared(own, state.apps_of.values())}
+    app_names = tuple(sorted((*state.apps_of.get(student_id, ()), app_name)))
+    state.apps_of = state.apps_of | {student_id: _intern(app_names, state.apps_of.values())}
     return key
 
 
-def _shared(value: T, known: Iterable[T]) -> T:
+def _intern(value: T, known: Iterable[T]) -> T:
     """Intern `value`: return an equal object from `known` if there is one. Classmates use the same apps."""
-    return next((one for one in known if one == value), value)
+    return next((candidate for candidate in known if candidate == value), value)
 
 
 class _Stored(msgspec.Struct):
@@ -415,12 +417,12 @@ class _Stored(msgspec.Struct):
 
 # The order in which `step` receives observations, and the order in which one student's are folded.
 _receipt_order = attrgetter("received_ms", "at_ms", "id")
-_turn = attrgetter("at_ms", "id")
+_fold_order = attrgetter("at_ms", "id")
 
 
-def _is_waiting(pending: list[Observation], turn: tuple[int, str]) -> bool:
-    place = bisect_left(pending, turn, key=_turn)
-    return place < len(pending) and _turn(pending[place]) == turn
+def _is_buffered(pending: list[Observation], order: tuple[int, str]) -> bool:
+    index = bisect_left(pending, order, key=_fold_order)
+    return index < len(pending) and _fold_order(pending[index]) == order
 
 
 def _was_folded_at_once(desk: Desk, observation: Observation) -> bool:
@@ -432,7 +434,9 @@ def _was_folded_at_once(desk: Desk, observation: Observation) -> bool:
     ids = desk.student.record.at_once_ids
     if len(ids) < AT_ONCE_IDS or observation.id >= min(ids):
         return observation.id in ids
-    return not engine.is_new(desk.student, observation) or _is_waiting(desk.pending, _turn(observation))
+    return not engine.is_new(desk.student, observation) or _is_buffered(
+        desk.pending, _fold_order(observation)
+    )
 
 
 class _Plans(dict[str, Plan]):
@@ -442,7 +446,7 @@ class _Plans(dict[str, Plan]):
         self._profile, self._app_profiles = profile, app_profiles
 
     def __missing__(self, app_name: str) -> Plan:
-        plan = self[app_name] = engine.plan(self._app_profiles.get(app_name, self._profile))
+        plan = self[app_name] = engine.compile_plan(self._app_profiles.get(app_name, self._profile))
         return plan
 
 
@@ -483,13 +487,13 @@ class _Room:
         self.classmates: dict[str, lull.Classmate] = {}
         self.touched: set[str] = set()
 
-    def finished(self) -> ClassroomState:
+    def finish(self) -> ClassroomState:
         for key, desk in self.changed.items():
             self.state.desks[key] = desk.packed(key)
         self.state.budget = self.budget
         return self.state
 
-    def pass_time(self, clock_ms: int) -> None:
+    def advance_to(self, clock_ms: int) -> None:
         """Run everything that is due up to `clock_ms`, in order."""
         agenda, state = self.state.agenda, self.state
         while agenda and agenda[0][0] <= clock_ms:
@@ -510,44 +514,44 @@ class _Room:
         key = (observation.student_id, observation.app_name)
         if known := self.state.desks.get(key):
             key = known.key
-        elif self._make_room(observation.student_id):
-            key = _add(self.state, Desk(StudentState(*key)).packed(key))
+        elif self._free_desk_slot(observation.student_id):
+            key = _add_desk(self.state, Desk(StudentState(*key)).packed(key))
         else:
             return
-        desk = self._desk(key)
+        desk = self._edit_desk(key)
         if observation.received_ms > desk.seen_ms:
             desk.seen_ms = observation.received_ms
         if observation.sdk:
             desk.is_page = True
         if observation.metric_type in plan.at_once:
             self._receive_at_once(desk, observation, plan)
-        if self._put(desk, observation) and len(desk.pending) > PENDING_LIMIT:
+        if self._buffer(desk, observation) and len(desk.pending) > PENDING_LIMIT:
             self._fold_next(desk, plan)
         self._schedule(key, desk)
 
-    def _make_room(self, student_id: str) -> bool:
+    def _free_desk_slot(self, student_id: str) -> bool:
         """Make room for another desk of this student, evicting the least recently used one if necessary.
 
         Desks with an open episode are never evicted. Return False if that leaves no room.
         """
-        own = [(student_id, app_name) for app_name in self.state.apps_of.get(student_id, ())]
-        if len(own) < APPS_A_PUPIL:
+        keys = [(student_id, app_name) for app_name in self.state.apps_of.get(student_id, ())]
+        if len(keys) < APPS_A_PUPIL:
             return True
-        for key in sorted(own, key=lambda key: self._read(key).seen_ms):
-            if not self._read(key).student.has_episode:
-                self._clear_away(key)
+        for key in sorted(keys, key=lambda key: self._read_desk(key).seen_ms):
+            if not self._read_desk(key).student.has_episode:
+                self._remove_desk(key)
                 return True
         return False
 
-    def _put(self, desk: Desk, observation: Observation) -> bool:
+    def _buffer(self, desk: Desk, observation: Observation) -> bool:
         """Insert `observation` into the reorder buffer. Return False if it is too late or a duplicate."""
-        turn, pending = (observation.at_ms, observation.id), desk.pending
+        order, pending = (observation.at_ms, observation.id), desk.pending
         if engine.is_new(desk.student, observation):
-            if not pending or _turn(pending[-1]) < turn:
+            if not pending or _fold_order(pending[-1]) < order:
                 pending.append(observation)
                 return True
-            if not _is_waiting(pending, turn):
-                insort(pending, observation, key=_turn)
+            if not _is_buffered(pending, order):
+                insort(pending, observation, key=_fold_order)
                 return True
         self.state.late += 1
         return False
@@ -562,7 +566,7 @@ class _Room:
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
             self._leave_out(observation, error)
         else:
-            self._tell(desk, outputs)
+            self._emit(desk, outputs)
 
     def _leave_out(self, observation: Observation, error: Exception) -> None:
         self.decisions.append(
@@ -573,7 +577,7 @@ class _Room:
 
     def _catch_up(self, key: Key, clock_ms: int) -> None:
         """Advance one desk to `clock_ms`: fold what is ready, run its timers, and drop it if it has expired."""
-        desk, plan = self._desk(key), self.plans[key[1]]
+        desk, plan = self._edit_desk(key), self.plans[key[1]]
         topics_before = desk.student.topics_seen_ms
         while desk.pending and _settles_at(desk) <= clock_ms:
             self._fold_next(desk, plan)
@@ -581,19 +585,19 @@ class _Room:
         if _timers_at(desk) <= clock_ms or student.plan is not plan:
             outputs = self._run_timers(student, horizon_ms, plan)
             if outputs:
-                self._tell(desk, outputs)
+                self._emit(desk, outputs)
         # A signal in its hold or cooldown also counts towards a card, but no episode change reports its end.
         if self.state.cards and not student.has_episode and topics_before.keys() - student.topics_seen_ms:
             self._review_cards()
         if desk.seen_ms + engine.FORGET_MS <= clock_ms:
-            self._tell(desk, engine.end_day(student, horizon_ms, plan))
-            self._forget(key, desk)
+            self._emit(desk, engine.end_day(student, horizon_ms, plan))
+            self._expire_desk(key, desk)
             return
         self._schedule(key, desk)
 
-    def _forget(self, key: Key, desk: Desk) -> None:
+    def _expire_desk(self, key: Key, desk: Desk) -> None:
         """Drop the desk at the end of a student's day, and add its practice to the class's anonymous norms."""
-        self._clear_away(key)
+        self._remove_desk(key)
         app_name = key[1]
         if desk.student.record.practice.skills:
             norms = self.state.norms
@@ -601,7 +605,7 @@ class _Room:
             while len(norms) > APPS_WITH_NORMS:
                 del norms[next(iter(norms))]
 
-    def _clear_away(self, key: Key) -> None:
+    def _remove_desk(self, key: Key) -> None:
         (student_id, app_name), state = key, self.state
         state.agenda.remove((self.unpacked.pop(key).due_ms, key))
         del state.desks[key]
@@ -624,7 +628,7 @@ class _Room:
         except Exception as error:  # noqa: BLE001  one bad row must not stop a class; the caller tells it
             self._leave_out(observation, error)
         if outputs:
-            self._tell(desk, outputs)
+            self._emit(desk, outputs)
         if len(self.state.apps_of[student.student_id]) > 1 and is_activity(observation):
             self._end_absence_elsewhere(observation)
 
@@ -637,29 +641,29 @@ class _Room:
         if took_ms is None or not observation.item:
             return observation
         times, app_name = self.state.item_times, observation.app_name
-        known = times_of(times, app_name, observation.item)
-        mark = crc_hqx(observation.item.encode(), 0)  # on a collision, the second item gets no sample
+        samples_ms = times_of(times, app_name, observation.item)
+        item_hash = crc_hqx(observation.item.encode(), 0)  # on a collision, the second item gets no sample
         record = desk.student.record
-        if observation.correct and mark not in record.timed and len(record.timed) < ITEMS_A_PUPIL:
-            record.timed += (mark,)
+        if observation.correct and item_hash not in record.timed and len(record.timed) < ITEMS_A_PUPIL:
+            record.timed += (item_hash,)
             self.state.item_times = with_time(times, app_name, observation.item, took_ms)
-        return msgspec.structs.replace(observation, item_usual_ms=usual_ms(known))
+        return msgspec.structs.replace(observation, item_usual_ms=usual_ms(samples_ms))
 
     def _end_absence_elsewhere(self, observation: Observation) -> None:
         """End the student's idle and away signals in other apps, since the student is active in this one."""
         for app_name in self.state.apps_of[observation.student_id]:
             key = (observation.student_id, app_name)
-            there = self._read(key)
+            other = self._read_desk(key)
             if (
                 app_name == observation.app_name
-                or there.student.watermark_ms > observation.at_ms
-                or not engine.is_waited_for(there.student)
+                or other.student.watermark_ms > observation.at_ms
+                or not engine.is_absence_tracked(other.student)
             ):
                 continue
             key = self.state.desks[key].key
-            there = self._desk(key)
-            self._tell(there, engine.end_absence(there.student, observation.at_ms, self.plans[app_name]))
-            self._schedule(key, there)
+            other = self._edit_desk(key)
+            self._emit(other, engine.end_absence(other.student, observation.at_ms, self.plans[app_name]))
+            self._schedule(key, other)
 
     def _run_timers(self, student: StudentState, until_ms: int, plan: Plan) -> list[Output]:
         """Run the student's timers up to `until_ms`.
@@ -667,30 +671,32 @@ class _Room:
         A student who has sent nothing since another class's lesson began, or since this class's lesson ended,
         is treated as having left when the next timer is due.
         """
-        setting_of = partial(self._setting_of, student.student_id)
+        classify_absence = partial(self._classify_absence, student.student_id)
         outputs: list[Output] = []
-        for out in self._ways_out(student.student_id):
-            if student.watermark_ms < out.known_ms <= until_ms and not student.has_left:
-                outputs += engine.run_timers(student, out.known_ms - 1, plan, setting_of)
-                if student.due_ms <= min(until_ms, out.until_ms):
+        for interval in self._departure_intervals(student.student_id):
+            if student.watermark_ms < interval.known_ms <= until_ms and not student.has_left:
+                outputs += engine.run_timers(student, interval.known_ms - 1, plan, classify_absence)
+                if student.due_ms <= min(until_ms, interval.until_ms):
                     outputs += engine.leave(student, student.due_ms, plan)
-        return outputs + engine.run_timers(student, until_ms, plan, setting_of)
+        return outputs + engine.run_timers(student, until_ms, plan, classify_absence)
 
-    def _ways_out(self, student_id: str) -> list[Stretch]:
+    def _departure_intervals(self, student_id: str) -> list[Interval]:
         ends_ms = self.controls.lesson_ends_ms
-        after_own = [Stretch(ends_ms, NEVER)] if ends_ms else []
-        return sorted((*self.controls.elsewhere.get(student_id, ()), *after_own), key=attrgetter("since_ms"))
+        after_lesson = [Interval(ends_ms, NEVER)] if ends_ms else []
+        return sorted(
+            (*self.controls.elsewhere.get(student_id, ()), *after_lesson), key=attrgetter("since_ms")
+        )
 
-    def _setting_of(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.Setting:
+    def _classify_absence(self, absent_id: str, signal: Signal, policy: EpisodePolicy) -> lull.AbsenceContext:
         for student_id in self.touched if self.classmates else self.state.apps_of:
             self._update_classmate(student_id)
         self.touched = {absent_id}  # this student's desk is still being changed
-        return lull.setting_of(signal, self.classmates.values(), len(self.roster), policy)
+        return lull.classify_absence(signal, self.classmates.values(), len(self.roster), policy)
 
     def _update_classmate(self, student_id: str) -> None:
         """Update the student's entry in `classmates`, using the app in which they were last active."""
         in_apps = [
-            engine.as_classmate(self._read((student_id, app_name)).student, self.plans[app_name])
+            engine.to_classmate(self._read_desk((student_id, app_name)).student, self.plans[app_name])
             for app_name in self.state.apps_of.get(student_id, ())
         ]
         if in_apps and self._is_in_class(student_id):
@@ -698,47 +704,47 @@ class _Room:
         else:
             self.classmates.pop(student_id, None)
 
-    def _read(self, key: Key) -> Desk:
+    def _read_desk(self, key: Key) -> Desk:
         """Return the current desk, for reading only."""
         desk = self.unpacked.get(key)
         if desk is None:
             desk = self.unpacked[key] = self.state.desks[key].unpacked()
         return desk
 
-    def _desk(self, key: Key) -> Desk:
+    def _edit_desk(self, key: Key) -> Desk:
         """Return the desk for modification, and mark it to be repacked."""
         self.touched.add(key[0])
         desk = self.changed.get(key)
         if desk is None:
-            desk = self.changed[key] = self._read(key)
+            desk = self.changed[key] = self._read_desk(key)
         return desk
 
     def _schedule(self, key: Key, desk: Desk) -> None:
-        due_ms, agenda = _due(desk), self.state.agenda
+        due_ms, agenda = _next_work_ms(desk), self.state.agenda
         if due_ms != desk.due_ms:
             del agenda[bisect_left(agenda, (desk.due_ms, key))]
             insort(agenda, (due_ms, key))
             desk.due_ms = due_ms
 
-    def _tell(self, desk: Desk, outputs: list[Output]) -> None:
+    def _emit(self, desk: Desk, outputs: list[Output]) -> None:
         for output in outputs:
             if isinstance(output, EpisodeChange):
-                self._tell_change(output)
+                self._emit_change(output)
             elif output.family == SignalFamily.RECOVERY:
-                self._tell_recovery(desk.student, output)
+                self._emit_recovery(desk.student, output)
             else:
                 self.decisions.append(AppHealth(desk.student.student_id, desk.student.app_name, output))
         if self.state.cards:
             self._review_cards()
 
-    def _tell_recovery(self, student: StudentState, signal: Signal) -> None:
+    def _emit_recovery(self, student: StudentState, signal: Signal) -> None:
         last_episode_ms = student.record.last_episode_ms
         if last_episode_ms and signal.at_ms - last_episode_ms <= RECOVERY_MS:
             self.decisions.append(
                 Recovered(student.student_id, student.app_name, signal.at_ms, signal.reason, signal.evidence)
             )
 
-    def _tell_change(self, change: EpisodeChange) -> None:
+    def _emit_change(self, change: EpisodeChange) -> None:
         episode = change.episode
         if change.change == "closed":
             self.state.told.pop(episode.id, None)
@@ -754,14 +760,14 @@ class _Room:
         self.decisions.append(kind(episode, alert, verdict.interrupts, verdict.held_back))
 
     def _verdict(self, episode: Episode, alert: AlertSeverity) -> Verdict:
-        told = self.state.told.get(episode.id)
-        if told is not None and ALERT_RANK[alert] <= ALERT_RANK[told]:
+        interrupted_with = self.state.told.get(episode.id)
+        if interrupted_with is not None and ALERT_RANK[alert] <= ALERT_RANK[interrupted_with]:
             return Verdict(False, "already_told")
         # Nobody sees these alerts, so they spend no budget. Help requests are exempt: they cost no budget,
         # and may come from a student who is not on the roster yet.
         if episode.family != SignalFamily.HELP:
-            if answer := self._answer_to(episode.id):
-                return Verdict(False, "dismissed" if answer.until_ms == NEVER else "already_told")
+            if response := self._response_to(episode.id):
+                return Verdict(False, "dismissed" if response.until_ms == NEVER else "already_told")
             if not self._is_in_class(episode.student_id):
                 return Verdict(False, "not_in_class")
         self.budget, verdict = decide(
@@ -777,10 +783,10 @@ class _Room:
         )
         return verdict
 
-    def _answer_to(self, name: str) -> Stretch | None:
+    def _response_to(self, alert_id: str) -> Interval | None:
         """Return the interval of the teacher's response to this episode or card, if one is in effect now."""
-        answer = self.controls.answered.get(name)
-        return answer if answer and answer.since_ms <= self.state.clock_ms < answer.until_ms else None
+        response = self.controls.answered.get(alert_id)
+        return response if response and response.since_ms <= self.state.clock_ms < response.until_ms else None
 
     def _is_in_class(self, student_id: str) -> bool:
         return not self.roster or student_id in self.roster
@@ -798,7 +804,10 @@ class _Room:
             is_cooling = (
                 closed_ms and self.state.clock_ms < closed_ms + self.profile.episodes.cooldown_s * 1000
             )
-            if len(students) < class_stuck.needed(len(active), self.profile.class_stuck) or is_cooling:
+            if (
+                len(students) < class_stuck.students_needed(len(active), self.profile.class_stuck)
+                or is_cooling
+            ):
                 continue
             card = class_stuck.card(
                 self.state.classroom_id,
@@ -818,7 +827,7 @@ class _Room:
         This is retried until it does, because the first students' own alerts have often used up the budget,
         and the card holds back the alerts of the others.
         """
-        if card.id in self.state.told or self._answer_to(card.id):
+        if card.id in self.state.told or self._response_to(card.id):
             return Verdict(False, "already_told")
         self.budget, verdict = decide(
             self.budget,
@@ -840,7 +849,7 @@ class _Room:
         active = self._active_pupils()
         for topic, card in list(self.state.cards.items()):
             students = self._stuck_on(topic)
-            if 2 * len(students) < class_stuck.needed(len(active), self.profile.class_stuck):
+            if 2 * len(students) < class_stuck.students_needed(len(active), self.profile.class_stuck):
                 del self.state.cards[topic]
                 self.state.told.pop(card.id, None)
                 self.state.cards_closed_ms[topic] = self.state.clock_ms
@@ -866,7 +875,7 @@ class _Room:
 
     def _stuck_on(self, topic: Topic) -> tuple[str, ...]:
         seen = {
-            key[0]: self._read(key).student.topics_seen_ms
+            key[0]: self._read_desk(key).student.topics_seen_ms
             for key in self.state.desks
             if key[1] == topic.app_name and self._is_in_class(key[0])
         }
@@ -874,7 +883,9 @@ class _Room:
 
     def _active_pupils(self) -> set[str]:
         from_ms = self.state.clock_ms - ACTIVE_MS
-        active = {key[0] for key in self.state.desks if self._read(key).student.last_activity_ms >= from_ms}
+        active = {
+            key[0] for key in self.state.desks if self._read_desk(key).student.last_activity_ms >= from_ms
+        }
         return active & self.roster if self.roster else active
 
 
@@ -885,7 +896,7 @@ _DECISIONS: dict[str, type[EpisodeOpened] | type[EpisodeUpdated] | type[EpisodeE
 }
 
 
-def _due(desk: Desk) -> int:
+def _next_work_ms(desk: Desk) -> int:
     """Return the clock time at which `desk` next has work to do."""
     timers_ms, forget_ms = _timers_at(desk), desk.seen_ms + engine.FORGET_MS
     due = timers_ms if timers_ms < forget_ms else forget_ms

@@ -11,7 +11,7 @@ import msgspec
 from usability.detection.detector import NO_EVIDENCE, NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import on_item, say
 
 COUNT_LIMIT = 100  # the most that one observation can add
@@ -62,7 +62,7 @@ class ClickDetector(Detector[ClickState, ClickParams]):
         at_ms = observation.at_ms
         from_ms = at_ms - params.window_s * 1000
         kept = max(KEPT, params.repeated)
-        counts = (*(each for each in state.counts if each[0] > from_ms), (at_ms, count))[-kept:]
+        counts = (*(report for report in state.counts if report[0] > from_ms), (at_ms, count))[-kept:]
         place = observation.element or observation.item
         signals: tuple[Signal, ...] = (
             NOTHING if place in state.elements else (self._health(observation, count),)
@@ -71,8 +71,8 @@ class ClickDetector(Detector[ClickState, ClickParams]):
         is_repeated = total >= params.repeated
         after = ClickState(
             counts=counts,
-            elements=(*(each for each in state.elements if each != place), place)[-ELEMENTS:],
-            ids=newest(state.ids, observation.id),
+            elements=(*(element for element in state.elements if element != place), place)[-ELEMENTS:],
+            ids=with_evidence_id(state.ids, observation.id),
             since_ms=(state.since_ms or counts[0][0]) if is_repeated else state.since_ms,
         )
         if is_repeated:

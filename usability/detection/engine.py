@@ -21,11 +21,11 @@ from usability.detection.registry import DETECTORS, AnyDetector
 from usability.detection.signals import Signal, Strength
 from usability.detection.skill_detector import AnySkillDetector, Standing
 from usability.detection.strip import StripPoint
-from usability.detection.student import FAMILIES, NEVER, OF_COUNTS, StudentState
+from usability.detection.student import COUNT_DETECTORS, FAMILIES, NEVER, StudentState
 
 FORGET_MS = 7_200_000  # a student's state is dropped after this long without metrics
 SESSIONS_KEPT = 3  # sessions can run concurrently: the page's, its server's, another tab's
-MARKS_NOTED = 8  # strip marks buffered in the notes before they are flushed to the record
+MARKS_BUFFERED = 8  # strip marks buffered in the notes before they are flushed to the record
 # A class with its own settings has one plan per app. If the cache were smaller than the number in use, every
 # step would rebuild its plans.
 PLANS_KEPT = 4096
@@ -38,10 +38,12 @@ SUBMISSIONS = frozenset({ANSWER, COMPLETION})
 WITHOUT_EPISODES = frozenset({SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING})
 # The families that report inactivity in an app. They end when the student is active in another app.
 ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
-ABSENCE_STARTS = {detector.name: detector.start() for detector in DETECTORS if detector.family in ABSENCE}
+ABSENCE_INITIAL_STATES = {
+    detector.name: detector.start() for detector in DETECTORS if detector.family in ABSENCE
+}
 
 Output = EpisodeChange | Signal
-SettingOf = Callable[[Signal, EpisodePolicy], lull.Setting]
+ClassifyAbsence = Callable[[Signal, EpisodePolicy], lull.AbsenceContext]
 """A callback that classifies a student's absence by what the rest of the class is doing."""
 
 
@@ -67,7 +69,7 @@ class Audience(msgspec.Struct, frozen=True):
     is_activity: bool = False
 
 
-NOBODY = Audience()
+NO_AUDIENCE = Audience()
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -83,11 +85,11 @@ class Plan(msgspec.Struct, frozen=True):
 
     def audience(self, metric_type: str) -> Audience:
         """Return the subscribers of `metric_type`, which are empty for an unknown type."""
-        return self.audiences.get(metric_type, NOBODY)
+        return self.audiences.get(metric_type, NO_AUDIENCE)
 
 
 @lru_cache(maxsize=PLANS_KEPT)
-def plan(profile: Profile) -> Plan:
+def compile_plan(profile: Profile) -> Plan:
     """Compile `profile` into a plan."""
     enabled = tuple(
         Listener(detector.name, detector, params, _has_timer(detector))
@@ -116,13 +118,15 @@ def _has_timer(detector: AnyDetector) -> bool:
 
 
 def _audience(name: str, enabled: tuple[Listener, ...]) -> Audience:
-    hears = [listener for listener in enabled if name in listener.detector.listens]
+    subscribers = [listener for listener in enabled if name in listener.detector.listens]
     return Audience(
         in_turn=tuple(
-            each for each in hears if name not in each.detector.at_once and not each.detector.follows_practice
+            listener
+            for listener in subscribers
+            if name not in listener.detector.at_once and not listener.detector.follows_practice
         ),
-        at_once=tuple(each for each in hears if name in each.detector.at_once),
-        of_practice=tuple(each for each in hears if each.detector.follows_practice),
+        at_once=tuple(listener for listener in subscribers if name in listener.detector.at_once),
+        of_practice=tuple(listener for listener in subscribers if listener.detector.follows_practice),
         is_activity=name in ACTIVITY,
     )
 
@@ -132,97 +136,99 @@ def is_new(student: StudentState, observation: Observation) -> bool:
 
     An outcome only has to be past the watermark of its own type.
     """
-    turn, kind = (observation.at_ms, observation.id), observation.metric_type
-    if turn > (student.watermark_ms, student.watermark_id):
+    order, kind = (observation.at_ms, observation.id), observation.metric_type
+    if order > (student.watermark_ms, student.watermark_id):
         return True
-    return kind in OUTCOMES and turn > student.notes.outcome_watermarks.get(kind, (0, ""))
+    return kind in OUTCOMES and order > student.notes.outcome_watermarks.get(kind, (0, ""))
 
 
-def fold(student: StudentState, observation: Observation, ready: Plan, norms: Norms) -> list[Output]:
+def fold(student: StudentState, observation: Observation, plan: Plan, norms: Norms) -> list[Output]:
     """Fold one observation into `student`.
 
     The observation must pass `is_new`, and the timers must have been run up to its time with the plan
-    `ready`.
+    `plan`.
     """
     at_ms, kind = observation.at_ms, observation.metric_type
-    audience = ready.audiences.get(kind, NOBODY)
+    audience = plan.audiences.get(kind, NO_AUDIENCE)
     outputs: list[Output] = []
     student.has_left = False
     if observation.session_id and observation.session_id not in student.session_ids:
-        outputs += _begin_session(student, observation, ready)
-    turn = at_ms, observation.id
-    if turn > (student.watermark_ms, student.watermark_id):
-        student.watermark_ms, student.watermark_id = turn
+        outputs += _begin_session(student, observation, plan)
+    order = at_ms, observation.id
+    if order > (student.watermark_ms, student.watermark_id):
+        student.watermark_ms, student.watermark_id = order
     if kind in OUTCOMES:
-        student.notes.outcome_watermarks[kind] = turn
+        student.notes.outcome_watermarks[kind] = order
     is_activity = audience.is_activity and (observation.value > 0 or kind in NOT_COUNTED)
     is_trailing = student.has_submitted and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
     if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
         student.last_activity_ms = at_ms
         student.has_submitted = kind in SUBMISSIONS
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
-    _mark(student, observation)
+    _add_to_strip(student, observation)
     listeners = audience.in_turn
     # A trailing count, or activity from before the student moved elsewhere, must not start an absence timer:
     # the silence after it is already explained.
     if is_trailing or at_ms < student.elsewhere_ms:
-        listeners = tuple(each for each in listeners if each.name not in ABSENCE_STARTS)
+        listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_INITIAL_STATES)
     signals = _run_detectors(student, listeners, observation)
     if kind == ANSWER and observation.skill:
         signals += _run_skill_detectors(student, audience.of_practice, observation, norms)
     if signals:
-        outputs += _heard(student, signals, ready)
-    student.due_ms = _next_due(student, ready)
+        outputs += _apply_signals(student, signals, plan)
+    student.due_ms = _next_due(student, plan)
     return outputs
 
 
-def fold_at_once(student: StudentState, observation: Observation, ready: Plan) -> list[Output]:
+def fold_at_once(student: StudentState, observation: Observation, plan: Plan) -> list[Output]:
     """Fold an observation into the detectors that handle its type on receipt, without reordering."""
-    outputs = [] if student.plan is ready else _take_plan(student, observation.at_ms, ready)
-    if signals := _run_detectors(student, ready.audience(observation.metric_type).at_once, observation):
-        outputs += _heard(student, signals, ready)
-    student.due_ms = _next_due(student, ready)
+    outputs = [] if student.plan is plan else _switch_plan(student, observation.at_ms, plan)
+    if signals := _run_detectors(student, plan.audience(observation.metric_type).at_once, observation):
+        outputs += _apply_signals(student, signals, plan)
+    student.due_ms = _next_due(student, plan)
     return outputs
 
 
-def is_waited_for(student: StudentState) -> bool:
+def is_absence_tracked(student: StudentState) -> bool:
     """Return whether any absence detector is tracking the student in this app."""
-    return any(student.state_of(name) != start for name, start in ABSENCE_STARTS.items())
+    return any(student.state_of(name) != start for name, start in ABSENCE_INITIAL_STATES.items())
 
 
-def as_classmate(student: StudentState, ready: Plan) -> lull.Classmate:
+def to_classmate(student: StudentState, plan: Plan) -> lull.Classmate:
     """Summarise the student for lull detection.
 
     Work counts as unfinished if an absence timer is running, or if the student has been marked as having
     left.
     """
     is_unfinished = student.has_left or any(
-        each.detector.due_ms(student.state_of(each.name), each.params) is not None
-        for each in ready.timers
-        if each.name in ABSENCE_STARTS
+        listener.detector.due_ms(student.state_of(listener.name), listener.params) is not None
+        for listener in plan.timers
+        if listener.name in ABSENCE_INITIAL_STATES
     )
     return lull.Classmate(student.last_activity_ms, is_unfinished, student.has_own_reason)
 
 
-def end_absence(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
+def end_absence(student: StudentState, at_ms: int, plan: Plan) -> list[Output]:
     """Reset the absence detectors and clear their signals, as the student is in another app or session.
 
     Silence in this app then means nothing until the student is active here again.
     """
-    outputs = [] if student.plan is ready else _take_plan(student, at_ms, ready)
+    outputs = [] if student.plan is plan else _switch_plan(student, at_ms, plan)
     student.elsewhere_ms = at_ms
-    for name, start in ABSENCE_STARTS.items():
+    for name, start in ABSENCE_INITIAL_STATES.items():
         student.set_state(name, start)
-    over = [signal for signal in raised_signals(student) if signal.family in ABSENCE]
-    return outputs + _take_back(student, over, at_ms, ready)
+    obsolete = [signal for signal in raised_signals(student) if signal.family in ABSENCE]
+    return outputs + _clear_signals(student, obsolete, at_ms, plan)
 
 
-def run_timers(student: StudentState, until_ms: int, ready: Plan, setting_of: SettingOf) -> list[Output]:
+def run_timers(
+    student: StudentState, until_ms: int, plan: Plan, classify_absence: ClassifyAbsence
+) -> list[Output]:
     """Advance `student` to `until_ms`, running each timer at the time it is due."""
-    outputs = [] if student.plan is ready else _take_plan(student, until_ms, ready)
+    outputs = [] if student.plan is plan else _switch_plan(student, until_ms, plan)
     while student.due_ms <= until_ms:
-        outputs += _run_due(student, student.due_ms, ready, setting_of)
-        student.due_ms = _next_due(student, ready)
+        outputs += _run_due(student, student.due_ms, plan, classify_absence)
+        student.due_ms = _next_due(student, plan)
     return outputs
 
 
@@ -231,63 +237,65 @@ def raised_signals(student: StudentState) -> list[Signal]:
     return [signal for family in student.record.families.values() for signal in family.active]
 
 
-def _mark(student: StudentState, observation: Observation) -> None:
+def _add_to_strip(student: StudentState, observation: Observation) -> None:
     """Add `observation` to the evidence strip. A typing bin collects keystrokes until the next mark."""
     before = student.typing
     if observation.metric_type in strip.STROKES:
         student.typing = strip.typed(before, observation)
         if before is not None and before.at_ms != student.typing.at_ms:
-            _note(student, observation, before)
+            _buffer_marks(student, observation, before)
     elif mark := strip.mark_of(observation):
         student.typing = None
-        _note(student, observation, before, mark)
+        _buffer_marks(student, observation, before, mark)
 
 
-def _note(student: StudentState, observation: Observation, *marks: StripPoint | None) -> None:
+def _buffer_marks(student: StudentState, observation: Observation, *marks: StripPoint | None) -> None:
     """Buffer `marks` in the notes, and flush them on an answer, which has to unpack the record anyway."""
     notes = student.notes
     notes.marks = strip.extended(notes.marks, *marks)
-    if observation.metric_type == ANSWER or len(notes.marks) >= MARKS_NOTED:
+    if observation.metric_type == ANSWER or len(notes.marks) >= MARKS_BUFFERED:
         student.record.strip, notes.marks = strip.extended(student.record.strip, *notes.marks), ()
 
 
-def _take_plan(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
+def _switch_plan(student: StudentState, at_ms: int, plan: Plan) -> list[Output]:
     """Switch the student to a new plan.
 
     Detectors that it disables are reset and their signals cleared, since nothing else would ever clear them.
     """
-    student.plan = ready
-    for name, start in ready.turned_off.items():
+    student.plan = plan
+    for name, start in plan.turned_off.items():
         student.set_state(name, start)
-    over = [
-        signal for signal in raised_signals(student) if signal.detector.partition(".")[0] in ready.turned_off
+    obsolete = [
+        signal for signal in raised_signals(student) if signal.detector.partition(".")[0] in plan.turned_off
     ]
-    return _take_back(student, over, at_ms, ready)
+    return _clear_signals(student, obsolete, at_ms, plan)
 
 
-def _take_back(student: StudentState, over: list[Signal], at_ms: int, ready: Plan) -> list[Output]:
-    """Clear the signals in `over`, whose detectors have been reset, and recompute the timers."""
-    cleared = [msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms) for signal in over]
-    outputs = _heard(student, cleared, ready) if cleared else []
-    _plan_timers(student, ready)
+def _clear_signals(student: StudentState, obsolete: list[Signal], at_ms: int, plan: Plan) -> list[Output]:
+    """Clear the signals in `obsolete`, whose detectors have been reset, and recompute the timers."""
+    cleared = [
+        msgspec.structs.replace(signal, raised=False, at_ms=at_ms, since_ms=at_ms) for signal in obsolete
+    ]
+    outputs = _apply_signals(student, cleared, plan) if cleared else []
+    _schedule_timers(student, plan)
     return outputs
 
 
-def _plan_timers(student: StudentState, ready: Plan) -> None:
+def _schedule_timers(student: StudentState, plan: Plan) -> None:
     """Recompute all of the student's timers."""
     student.dues = {}
-    for listener in ready.timers:
-        _plan_timer(student, listener)
-    _plan_families(student, ready)
-    student.due_ms = _next_due(student, ready)
+    for listener in plan.timers:
+        _schedule_timer(student, listener)
+    _schedule_families(student, plan)
+    student.due_ms = _next_due(student, plan)
 
 
-def _next_due(student: StudentState, ready: Plan) -> int:
-    due, left_ms = min(student.dues.values()), _left_at(student, ready)
+def _next_due(student: StudentState, plan: Plan) -> int:
+    due, left_ms = min(student.dues.values()), _left_at(student, plan)
     return due if due < left_ms else left_ms
 
 
-def _plan_timer(student: StudentState, listener: Listener) -> None:
+def _schedule_timer(student: StudentState, listener: Listener) -> None:
     due = listener.detector.due_ms(student.state_of(listener.name), listener.params)
     if due is None:
         student.dues.pop(listener.name, None)
@@ -295,41 +303,43 @@ def _plan_timer(student: StudentState, listener: Listener) -> None:
         student.dues[listener.name] = due
 
 
-def _plan_families(student: StudentState, ready: Plan) -> None:
-    policy = ready.profile.episodes
+def _schedule_families(student: StudentState, plan: Plan) -> None:
+    policy = plan.profile.episodes
     dues = [episodes.due_ms(state, policy, family) for family, state in student.record.families.items()]
     student.dues[FAMILIES] = min((due for due in dues if due is not None), default=NEVER)
 
 
-def _run_due(student: StudentState, now_ms: int, ready: Plan, setting_of: SettingOf) -> list[Output]:
+def _run_due(
+    student: StudentState, now_ms: int, plan: Plan, classify_absence: ClassifyAbsence
+) -> list[Output]:
     signals: list[Signal] = []
-    for listener in ready.timers:
+    for listener in plan.timers:
         name = listener.name
         if student.dues.get(name, NEVER) <= now_ms:
-            after, found = listener.detector.on_time(student.state_of(name), now_ms, listener.params)
+            after, emitted = listener.detector.on_time(student.state_of(name), now_ms, listener.params)
             student.set_state(name, after)
-            _plan_timer(student, listener)
-            signals += found
+            _schedule_timer(student, listener)
+            signals += emitted
     outputs: list[Output] = []
-    policy = ready.profile.episodes
-    for place, signal in enumerate(signals):
-        setting = setting_of(signal, policy) if _is_absence(signal) else "lesson"
-        if setting == "lull":
+    policy = plan.profile.episodes
+    for index, signal in enumerate(signals):
+        context = classify_absence(signal, policy) if _is_absence(signal) else "lesson"
+        if context == "lull":
             student.lull_ms = now_ms
-            outputs += _close(student, ABSENCE, now_ms, "lull", ready)
-        elif setting == "group" or (setting == "no_lesson" and signal.family == SignalFamily.AWAY):
-            signals[place] = msgspec.structs.replace(signal, strength=Strength.WEAK)
+            outputs += _close(student, ABSENCE, now_ms, "lull", plan)
+        elif context == "group" or (context == "no_lesson" and signal.family == SignalFamily.AWAY):
+            signals[index] = msgspec.structs.replace(signal, strength=Strength.WEAK)
     if signals:
-        outputs += _heard(student, signals, ready)
+        outputs += _apply_signals(student, signals, plan)
     if student.dues[FAMILIES] <= now_ms:
         for family, state in list(student.record.families.items()):
             due = episodes.due_ms(state, policy, family)
             if due is not None and due <= now_ms:
-                after, changes = episodes.on_time(state, now_ms, policy, _subject(student, family, ready))
-                outputs += _changed(student, family, after, changes)
-        _plan_families(student, ready)
-    if _left_at(student, ready) <= now_ms:
-        outputs += leave(student, now_ms, ready)
+                after, changes = episodes.on_time(state, now_ms, policy, _subject(student, family, plan))
+                outputs += _store_family(student, family, after, changes)
+        _schedule_families(student, plan)
+    if _left_at(student, plan) <= now_ms:
+        outputs += leave(student, now_ms, plan)
     return outputs
 
 
@@ -338,23 +348,23 @@ def _run_detectors(
 ) -> list[Signal]:
     """Pass an observation to `listeners` and return their signals.
 
-    This is the hottest loop of the fold, so it inlines `state_of`, `set_state` and `_plan_timer`.
+    This is the hottest loop of the fold, so it inlines `state_of`, `set_state` and `_schedule_timer`.
     """
     signals: list[Signal] = []
     dues = student.dues
     for listener in listeners:
         name, detector, params = listener.name, listener.detector, listener.params
-        states = student.states if name in OF_COUNTS else student.states_with(name)
+        states = student.states if name in COUNT_DETECTORS else student.states_holding(name)
         before = getattr(states, name)
-        after, found = detector.advance(before, observation, params)
+        after, emitted = detector.advance(before, observation, params)
         if after is not before:
             setattr(states, name, after)
             if listener.has_timer and (due := detector.due_ms(after, params)) is not None:
                 dues[name] = due
             elif name in dues:
                 del dues[name]
-        if found:
-            signals += found
+        if emitted:
+            signals += emitted
     return signals
 
 
@@ -369,14 +379,14 @@ def _run_skill_detectors(
     for listener in listeners:
         detector = cast("AnySkillDetector", listener.detector)
         before = student.state_of(listener.name)
-        after, found = detector.advance_practice(before, observation, listener.params, standing)
+        after, emitted = detector.advance_practice(before, observation, listener.params, standing)
         student.set_state(listener.name, after)
-        _plan_timer(student, listener)
-        signals += found
+        _schedule_timer(student, listener)
+        signals += emitted
     return signals
 
 
-def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Output]:
+def _apply_signals(student: StudentState, signals: list[Signal], plan: Plan) -> list[Output]:
     """Apply the signals of one moment to the episodes, one family at a time."""
     # Signals from a late outcome, or from its timers, must not move an episode's time back before the
     # watermark.
@@ -388,14 +398,14 @@ def _heard(student: StudentState, signals: list[Signal], ready: Plan) -> list[Ou
         for signal in signals
         if signal.family in WITHOUT_EPISODES - {SignalFamily.RATING} and signal.raised
     ]
-    policy = ready.profile.episodes
+    policy = plan.profile.episodes
     if student.lull_ms:
         signals = _since_lull(signals, student.lull_ms)
-    for family, heard in _by_family(student, signals).items():
+    for family, by_family in _by_family(student, signals).items():
         state = student.record.families.get(family, FamilyState())
-        after, changes = episodes.hear(state, heard, policy, _subject(student, family, ready))
-        outputs += _changed(student, family, after, changes)
-    _plan_families(student, ready)
+        after, changes = episodes.on_signals(state, by_family, policy, _subject(student, family, plan))
+        outputs += _store_family(student, family, after, changes)
+    _schedule_families(student, plan)
     return outputs
 
 
@@ -419,18 +429,18 @@ def _since_lull(signals: list[Signal], lull_ms: int) -> list[Signal]:
 
 def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamily, list[Signal]]:
     """Group `signals` by family. A rating goes to every family that has an open episode."""
-    heard: dict[SignalFamily, list[Signal]] = {}
+    by_family: dict[SignalFamily, list[Signal]] = {}
     for signal in signals:
         if signal.family == SignalFamily.RATING:
             for family, state in student.record.families.items():
                 if state.episode is not None:
-                    heard.setdefault(family, []).append(msgspec.structs.replace(signal, family=family))
+                    by_family.setdefault(family, []).append(msgspec.structs.replace(signal, family=family))
         elif signal.family not in WITHOUT_EPISODES:
-            heard.setdefault(signal.family, []).append(signal)
-    return heard
+            by_family.setdefault(signal.family, []).append(signal)
+    return by_family
 
 
-def _changed(
+def _store_family(
     student: StudentState, family: SignalFamily, after: FamilyState, changes: episodes.Changes
 ) -> list[Output]:
     record = student.record
@@ -443,18 +453,18 @@ def _changed(
     return list(changes)
 
 
-def _subject(student: StudentState, family: SignalFamily, ready: Plan) -> Subject:
+def _subject(student: StudentState, family: SignalFamily, plan: Plan) -> Subject:
     marks = strip.extended(student.record.strip, *student.notes.marks, student.typing)
-    return Subject(student.student_id, student.app_name, family, marks, ready.profile.version)
+    return Subject(student.student_id, student.app_name, family, marks, plan.profile.version)
 
 
-def _left_at(student: StudentState, ready: Plan) -> int:
+def _left_at(student: StudentState, plan: Plan) -> int:
     if student.has_left or not student.watermark_ms:
         return NEVER
-    return student.watermark_ms + ready.left_ms
+    return student.watermark_ms + plan.left_ms
 
 
-def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
+def leave(student: StudentState, at_ms: int, plan: Plan) -> list[Output]:
     """Mark the student as having left, after a long silence or at the end of a lesson.
 
     Open episodes close and the detectors start a new session. A help request stays open.
@@ -462,31 +472,31 @@ def leave(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
     for detector in DETECTORS:
         if not detector.at_once:
             student.set_state(detector.name, detector.new_session(student.state_of(detector.name)))
-    outputs = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", ready)
-    _plan_timers(student, ready)
+    outputs = _close(student, student.record.families.keys() - {SignalFamily.HELP}, at_ms, "left", plan)
+    _schedule_timers(student, plan)
     student.has_left = True
     return outputs
 
 
-def end_day(student: StudentState, at_ms: int, ready: Plan) -> list[Output]:
+def end_day(student: StudentState, at_ms: int, plan: Plan) -> list[Output]:
     """Close all episodes before the state is dropped. A profile's timeouts may be longer than `FORGET_MS`."""
-    return _close(student, student.record.families.keys(), at_ms, "left", ready)
+    return _close(student, student.record.families.keys(), at_ms, "left", plan)
 
 
-def _begin_session(student: StudentState, observation: Observation, ready: Plan) -> list[Output]:
+def _begin_session(student: StudentState, observation: Observation, plan: Plan) -> list[Output]:
     """Record a new session. The silence before it does not count as a pause, but other signals remain."""
     student.session_ids = (*student.session_ids, observation.session_id)[-SESSIONS_KEPT:]
     if observation.at_ms < student.watermark_ms:
         return []
-    return end_absence(student, observation.at_ms, ready)
+    return end_absence(student, observation.at_ms, plan)
 
 
 def _close(
-    student: StudentState, families: Container[SignalFamily], at_ms: int, closed_by: ClosedBy, ready: Plan
+    student: StudentState, families: Container[SignalFamily], at_ms: int, closed_by: ClosedBy, plan: Plan
 ) -> list[Output]:
     outputs: list[Output] = []
     for family, state in list(student.record.families.items()):
         if family in families:
-            after, changes = episodes.close(state, at_ms, closed_by, _subject(student, family, ready))
-            outputs += _changed(student, family, after, changes)
+            after, changes = episodes.close(state, at_ms, closed_by, _subject(student, family, plan))
+            outputs += _store_family(student, family, after, changes)
     return outputs

@@ -19,7 +19,7 @@ from usability.detection.detectors.low_rating import LowRating
 from usability.detection.kinds import SEVERITY_RANK, Severity, SignalFamily
 from usability.detection.policy import EpisodePolicy
 from usability.detection.signals import Evidence, Reason, Signal, Strength
-from usability.detection.strip import StripPoint, shown
+from usability.detection.strip import StripPoint, recent_marks
 
 # (duration in ms, factor that applies from then on). Lumilo's labels change at the same durations.
 PERSISTENCE: tuple[tuple[int, float], ...] = (
@@ -117,7 +117,7 @@ def severity_of(signals: tuple[Signal, ...], persisted_ms: int, weight: float) -
     return next((severity for least, severity in SEVERITY_FROM if score >= least), Severity.LOW)
 
 
-def hear(
+def on_signals(
     state: FamilyState, signals: Iterable[Signal], policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
     """Apply the signals of one moment to a family. Return its new state and at most one change."""
@@ -131,7 +131,7 @@ def hear(
     if active == before:
         return state, NO_CHANGES
     if active:
-        return _raised(state, active, at_ms, policy, subject)
+        return _on_raised(state, active, at_ms, policy, subject)
     if state.episode is None:
         return _without_signals(state), NO_CHANGES
     return msgspec.structs.replace(state, active=(), clear_ms=at_ms), NO_CHANGES
@@ -154,9 +154,9 @@ def on_time(
     if due is None or due > now_ms:
         return state, NO_CHANGES
     if state.episode is None:
-        return _opened(state, due, policy, subject)
+        return _open_episode(state, due, policy, subject)
     if state.active:
-        return _judged(state, due, policy, subject)
+        return _update_episode(state, due, policy, subject)
     return close(state, due, "evidence", subject)
 
 
@@ -176,7 +176,7 @@ def close(
         findings=tuple(
             msgspec.structs.replace(finding, is_raised=False) for finding in state.episode.findings
         ),
-        strip=shown(subject.strip, at_ms),
+        strip=recent_marks(subject.strip, at_ms),
     )
     # A late observation can close an episode before its onset. The next episode must still have a later
     # onset, because the id is derived from it.
@@ -184,18 +184,20 @@ def close(
     return after, (EpisodeChange("closed", closed),)
 
 
-def _raised(
+def _on_raised(
     state: FamilyState, active: tuple[Signal, ...], at_ms: int, policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
     if state.episode is not None:
-        return _judged(msgspec.structs.replace(state, active=active, clear_ms=0), at_ms, policy, subject)
+        return _update_episode(
+            msgspec.structs.replace(state, active=active, clear_ms=0), at_ms, policy, subject
+        )
     onset_ms = min(signal.since_ms for signal in active)
     if state.active:
         onset_ms = min(onset_ms, state.onset_ms)
     # The time before the last episode closed belongs to that episode.
     state = msgspec.structs.replace(state, active=active, onset_ms=max(onset_ms, state.closed_ms))
     if at_ms >= _open_at(state, policy, subject.family):
-        return _opened(state, at_ms, policy, subject)
+        return _open_episode(state, at_ms, policy, subject)
     return state, NO_CHANGES
 
 
@@ -203,11 +205,11 @@ def _without_signals(state: FamilyState) -> FamilyState:
     return FamilyState(closed_ms=state.closed_ms, closed_severity=state.closed_severity)
 
 
-def _opened(
+def _open_episode(
     state: FamilyState, at_ms: int, policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
     severity = severity_of(state.active, at_ms - state.onset_ms, policy.weights.of(subject.family))
-    told = headline(state.active)
+    lead = headline(state.active)
     episode = Episode(
         id=episode_id(subject.student_id, subject.app_name, subject.family, state.onset_ms),
         student_id=subject.student_id,
@@ -217,26 +219,26 @@ def _opened(
         opened_ms=at_ms,
         severity=severity,
         revision=1,
-        reason=told.reason,
+        reason=lead.reason,
         findings=_findings(state.active, ()),
-        item=told.item,
-        skill=told.skill,
-        strip=shown(subject.strip, at_ms),
+        item=lead.item,
+        skill=lead.skill,
+        strip=recent_marks(subject.strip, at_ms),
         profile_version=subject.profile_version,
         changed_ms=at_ms,
     )
     return msgspec.structs.replace(state, episode=episode), (EpisodeChange("opened", episode),)
 
 
-def _judged(
+def _update_episode(
     state: FamilyState, at_ms: int, policy: EpisodePolicy, subject: Subject
 ) -> tuple[FamilyState, Changes]:
     """Update the open episode from the signals that are raised now."""
     episode = state.episode
     assert episode is not None, "only an open episode is judged"
-    now = severity_of(state.active, at_ms - state.onset_ms, policy.weights.of(subject.family))
-    severity = max(episode.severity, now, key=SEVERITY_RANK.__getitem__)
-    told = headline(state.active)
+    current = severity_of(state.active, at_ms - state.onset_ms, policy.weights.of(subject.family))
+    severity = max(episode.severity, current, key=SEVERITY_RANK.__getitem__)
+    lead = headline(state.active)
     findings = _findings(state.active, episode.findings)
     if severity == episode.severity and findings == episode.findings:
         return state, NO_CHANGES
@@ -244,15 +246,15 @@ def _judged(
         episode,
         severity=severity,
         revision=episode.revision + 1,
-        reason=told.reason,
+        reason=lead.reason,
         findings=findings,
-        item=told.item,
-        skill=told.skill,
-        strip=shown(subject.strip, at_ms),
+        item=lead.item,
+        skill=lead.skill,
+        strip=recent_marks(subject.strip, at_ms),
         changed_ms=at_ms,
     )
     change: Change = "escalated" if severity != episode.severity else "updated"
-    has_moved = (told.item, told.skill) != (episode.item, episode.skill)
+    has_moved = (lead.item, lead.skill) != (episode.item, episode.skill)
     return msgspec.structs.replace(state, episode=changed), (EpisodeChange(change, changed, has_moved),)
 
 
@@ -263,12 +265,12 @@ def headline(active: tuple[Signal, ...]) -> Signal:
 
 def _findings(active: tuple[Signal, ...], before: tuple[Finding, ...]) -> tuple[Finding, ...]:
     """Return the findings of the raised signals and of those raised earlier, sorted by detector name."""
-    found = {known.detector: msgspec.structs.replace(known, is_raised=False) for known in before}
+    by_detector = {known.detector: msgspec.structs.replace(known, is_raised=False) for known in before}
     for signal in active:
-        found[signal.detector] = Finding(
+        by_detector[signal.detector] = Finding(
             signal.detector, signal.version, signal.since_ms, signal.reason, signal.evidence
         )
-    return tuple(found[name] for name in sorted(found))
+    return tuple(by_detector[name] for name in sorted(by_detector))
 
 
 def _open_at(state: FamilyState, policy: EpisodePolicy, family: SignalFamily) -> int:
@@ -286,11 +288,11 @@ def _clear_ms(policy: EpisodePolicy, family: SignalFamily) -> int:
     return 0 if family == SignalFamily.HELP else policy.clear_s * 1000
 
 
-def _exceeds_at(state: FamilyState, known: Severity, weight: float) -> int | None:
-    """Return when persistence makes the raised signals more severe than `known`, or None if it never does."""
+def _exceeds_at(state: FamilyState, severity_before: Severity, weight: float) -> int | None:
+    """Return when persistence takes the raised signals above `severity_before`, or None if it never does."""
     for step_ms, _ in PERSISTENCE:
         severity = severity_of(state.active, step_ms, weight)
-        if SEVERITY_RANK[severity] > SEVERITY_RANK[known]:
+        if SEVERITY_RANK[severity] > SEVERITY_RANK[severity_before]:
             return state.onset_ms + step_ms
     return None
 

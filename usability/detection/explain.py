@@ -57,44 +57,53 @@ def explain(
     controls: Controls | None = None,
 ) -> list[Explanation]:
     """Return at least one explanation for a student at `now_ms`, which must be the clock of `state`."""
-    found: list[Explanation] = []
+    explanations: list[Explanation] = []
     for (student, app_name), desk in sorted(state.desks.items()):
         if student == student_id:
-            own = (app_profiles or {}).get(app_name, profile)
-            found += _of_desk(state, desk.unpacked(), now_ms, profile, own, controls or Controls())
-    return found or [Explanation("unknown")]
+            app_profile = (app_profiles or {}).get(app_name, profile)
+            explanations += _explain_desk(
+                state, desk.unpacked(), now_ms, profile, app_profile, controls or Controls()
+            )
+    return explanations or [Explanation("unknown")]
 
 
-def _of_desk(
-    state: ClassroomState, desk: Desk, now_ms: int, room: Profile, own: Profile, controls: Controls
+def _explain_desk(
+    state: ClassroomState,
+    desk: Desk,
+    now_ms: int,
+    class_profile: Profile,
+    app_profile: Profile,
+    controls: Controls,
 ) -> list[Explanation]:
     student = desk.student
-    found = [
-        _of_family(state, desk, family, known, now_ms, room, own, controls)
-        for family, known in sorted(student.record.families.items())
-        if known.active or known.episode is not None
+    explanations = [
+        _explain_family(state, desk, family, family_state, now_ms, class_profile, app_profile, controls)
+        for family, family_state in sorted(student.record.families.items())
+        if family_state.active or family_state.episode is not None
     ]
     lessons = [
-        away.since_ms
-        for away in controls.elsewhere.get(student.student_id, ())
-        if away.since_ms <= now_ms < away.until_ms and student.watermark_ms < away.known_ms
+        lesson.since_ms
+        for lesson in controls.elsewhere.get(student.student_id, ())
+        if lesson.since_ms <= now_ms < lesson.until_ms and student.watermark_ms < lesson.known_ms
     ]
     if lessons:
-        found.append(Explanation("elsewhere", student.app_name, since_ms=min(lessons)))
+        explanations.append(Explanation("elsewhere", student.app_name, since_ms=min(lessons)))
     elif student.has_left:
-        found.append(Explanation("gone", student.app_name, since_ms=student.watermark_ms))
+        explanations.append(Explanation("gone", student.app_name, since_ms=student.watermark_ms))
     until_ms = student.lull_ms + lull.AFTER_MS
     is_lull = now_ms < until_ms and not student.has_left
     if is_lull:
-        found.append(Explanation("lull", student.app_name, since_ms=student.lull_ms, until_ms=until_ms))
+        explanations.append(
+            Explanation("lull", student.app_name, since_ms=student.lull_ms, until_ms=until_ms)
+        )
     raised = {signal.detector.partition(".")[0] for signal in engine.raised_signals(student)}
     norms = state.norms.get(student.app_name, NO_NORMS)
-    for listener in engine.plan(own).enabled:
+    for listener in engine.compile_plan(app_profile).enabled:
         if listener.detector.name in raised or (is_lull and listener.detector.family in engine.ABSENCE):
             continue
         evidence = _near(desk, listener, now_ms - REORDER_MS, norms)
         if evidence.numbers:
-            found.append(
+            explanations.append(
                 Explanation(
                     "below",
                     student.app_name,
@@ -103,51 +112,51 @@ def _of_desk(
                     evidence=evidence,
                 )
             )
-    return found
+    return explanations
 
 
-def _of_family(
+def _explain_family(
     state: ClassroomState,
     desk: Desk,
     family: SignalFamily,
-    known: FamilyState,
+    family_state: FamilyState,
     now_ms: int,
-    room: Profile,
-    own: Profile,
+    class_profile: Profile,
+    app_profile: Profile,
     controls: Controls,
 ) -> Explanation:
     app_name = desk.student.app_name
-    episode = known.episode
-    due_ms = episodes.due_ms(known, own.episodes, family) or 0
+    episode = family_state.episode
+    due_ms = episodes.due_ms(family_state, app_profile.episodes, family) or 0
     if episode is None:
-        signal = episodes.headline(known.active)
-        is_cooling = due_ms > known.onset_ms + own.episodes.hold_s * 1000
+        signal = episodes.headline(family_state.active)
+        is_cooling = due_ms > family_state.onset_ms + app_profile.episodes.hold_s * 1000
         return Explanation(
             "cooldown" if is_cooling else "held",
             app_name,
             family,
             signal.detector,
-            since_ms=known.onset_ms,
+            since_ms=family_state.onset_ms,
             until_ms=due_ms,
             reason=signal.reason,
             evidence=signal.evidence,
         )
-    told = episodes.Finding("", 0, 0, episode.reason, Evidence())
-    first = next((each for each in episode.findings if each.reason == episode.reason), told)
-    status: Status = "closing" if not known.active else "listed"
+    fallback = episodes.Finding("", 0, 0, episode.reason, Evidence())
+    lead = next((finding for finding in episode.findings if finding.reason == episode.reason), fallback)
+    status: Status = "closing" if not family_state.active else "listed"
     held_back: HeldBack = ""
-    if known.active and episode.id in state.told:
+    if family_state.active and episode.id in state.told:
         status = "interrupted"
-    elif known.active:
+    elif family_state.active:
         _, verdict = decide(
-            state.budget or full(room.budget),
+            state.budget or full(class_profile.budget),
             now_ms=now_ms,
             severity=ALERT_SEVERITY[episode.severity],
             family=family,
             student_id=desk.student.student_id,
             is_in_class_card=any(topic in state.cards for topic in topics_of(episode)),
-            policy=room.budget,
-            quiet_hours=room.quiet_hours,
+            policy=class_profile.budget,
+            quiet_hours=class_profile.quiet_hours,
             controls=controls,
         )
         held_back = verdict.held_back
@@ -155,12 +164,12 @@ def _of_family(
         status,
         app_name,
         family,
-        first.detector,
+        lead.detector,
         held_back,
         since_ms=episode.onset_ms,
         until_ms=due_ms if status == "closing" else 0,
         reason=episode.reason,
-        evidence=first.evidence,
+        evidence=lead.evidence,
     )
 
 

@@ -35,7 +35,7 @@ AFTER_MS = 120_000
 TOGETHER_MS = 60_000
 LESSON_SHARE = 0.25
 
-Setting = Literal["lesson", "lull", "group", "no_lesson"]
+AbsenceContext = Literal["lesson", "lull", "group", "no_lesson"]
 
 
 class Classmate(NamedTuple):
@@ -46,14 +46,16 @@ class Classmate(NamedTuple):
     has_own_reason: bool
 
 
-def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, policy: EpisodePolicy) -> Setting:
+def classify_absence(
+    signal: Signal, pupils: Iterable[Classmate], enrolled: int, policy: EpisodePolicy
+) -> AbsenceContext:
     """Classify the absence that `signal` reports.
 
     `pupils` has one entry per student, including the absent one. `enrolled` is 0 if there is no roster.
     """
     halfway_ms = (signal.since_ms + signal.at_ms) // 2
-    there = [pupil for pupil in pupils if pupil.last_activity_ms >= signal.since_ms - BEFORE_MS]
-    stopped = [pupil for pupil in there if pupil.last_activity_ms <= halfway_ms]
+    present = [pupil for pupil in pupils if pupil.last_activity_ms >= signal.since_ms - BEFORE_MS]
+    stopped = [pupil for pupil in present if pupil.last_activity_ms <= halfway_ms]
     if signal.family == SignalFamily.PAUSE:
         stopped = [
             pupil
@@ -63,13 +65,13 @@ def setting_of(signal: Signal, pupils: Iterable[Classmate], enrolled: int, polic
         ]
     else:
         stopped = [pupil for pupil in stopped if pupil.is_unfinished]
-    if len(stopped) >= max(policy.lull_minimum, policy.lull_share * len(there)):
+    if len(stopped) >= max(policy.lull_minimum, policy.lull_share * len(present)):
         return "lull"
     if signal.family == SignalFamily.PAUSE:
         together = sum(
             pupil.is_unfinished and abs(pupil.last_activity_ms - signal.since_ms) <= TOGETHER_MS
             for pupil in stopped
         )
-        if together >= max(policy.lull_minimum, policy.lull_share / 2 * len(there)):
+        if together >= max(policy.lull_minimum, policy.lull_share / 2 * len(present)):
             return "group"
-    return "no_lesson" if len(there) < LESSON_SHARE * enrolled else "lesson"
+    return "no_lesson" if len(present) < LESSON_SHARE * enrolled else "lesson"

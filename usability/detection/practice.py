@@ -39,7 +39,7 @@ KEPT_NORMS = 512  # skills kept per class and app
 # After these tries the features are saved, to be learned from once the outcome is known.
 LEARNED_AFTER = (4, 5, 6)
 # The weight of each such example, since one pair yields up to three that are strongly correlated.
-EXAMPLE = 0.5
+EXAMPLE_WEIGHT = 0.5
 
 # The latent term's grid is POINTS (standard normal, -2 … 2) times GRID_SD logits.
 GRID_SD = 0.9
@@ -53,7 +53,7 @@ SKILL_PUPILS = 8.0
 PUPIL_INFORMATION = 4.0
 SKILL_INFORMATION = 24.0  # prior strength of a skill's intercept, as a sum of p x (1 - p)
 LEANING_MAX = 2.0  # cap on that intercept: it is a linear approximation and would overshoot
-LATELY = 0.15  # weight of the newest answer in `lately`
+LATELY_WEIGHT = 0.15  # weight of the newest answer in `lately`
 
 
 class SkillNorm(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -108,27 +108,31 @@ class Weighing(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def logit(self, x: tuple[float, ...]) -> float:
         """Return the logit for the centred features `x`, using the fixed intercept."""
-        return weights.WEIGHTS[0] + _product(self.means[1:], x[1:])
+        return weights.WEIGHTS[0] + _dot(self.means[1:], x[1:])
 
-    def left_over(self, x: tuple[float, ...], *, is_spinning: bool) -> SkillNorm:
+    def residual(self, x: tuple[float, ...], *, is_spinning: bool) -> SkillNorm:
         """Return an example's residual, as a norm with only `surprise` and `information` set."""
-        chance = _logistic(_product(self.means, x))
+        chance = _logistic(_dot(self.means, x))
         return SkillNorm(
-            surprise=EXAMPLE * (is_spinning - chance), information=EXAMPLE * chance * (1.0 - chance)
+            surprise=EXAMPLE_WEIGHT * (is_spinning - chance),
+            information=EXAMPLE_WEIGHT * chance * (1.0 - chance),
         )
 
     def after(self, x: tuple[float, ...], *, is_spinning: bool) -> "Weighing":
         """Return the posterior after one example with the centred features `x` and a known outcome."""
-        along = tuple(_product(row, x) for row in self.spread)
-        chance = _logistic(_product(self.means, x))
-        information = EXAMPLE * chance * (1.0 - chance)
-        doubt = 1.0 + information * _product(along, x)
-        step, shrinkage = EXAMPLE * (is_spinning - chance) / doubt, information / doubt
+        gains = tuple(_dot(row, x) for row in self.spread)
+        chance = _logistic(_dot(self.means, x))
+        information = EXAMPLE_WEIGHT * chance * (1.0 - chance)
+        denominator = 1.0 + information * _dot(gains, x)
+        step, shrinkage = EXAMPLE_WEIGHT * (is_spinning - chance) / denominator, information / denominator
         return Weighing(
-            tuple(mean + step * each for mean, each in zip(self.means, along, strict=True)),
+            tuple(mean + step * gain for mean, gain in zip(self.means, gains, strict=True)),
             tuple(
-                tuple(each - shrinkage * (here * there) for each, there in zip(row, along, strict=True))
-                for row, here in zip(self.spread, along, strict=True)
+                tuple(
+                    covariance - shrinkage * (row_gain * column_gain)
+                    for covariance, column_gain in zip(row, gains, strict=True)
+                )
+                for row, row_gain in zip(self.spread, gains, strict=True)
             ),
         )
 
@@ -153,14 +157,14 @@ class Norms(msgspec.Struct, frozen=True, array_like=True):
             total.spinning / total.open,
         )
         return Expected(
-            right=_within((known.right + SKILL_ANSWERS * right) / (known.answers + SKILL_ANSWERS)),
-            first=_within((known.firsts_right + SKILL_ANSWERS * first) / (known.firsts + SKILL_ANSWERS)),
-            spinning=_within(
+            right=_clamp((known.right + SKILL_ANSWERS * right) / (known.answers + SKILL_ANSWERS)),
+            first=_clamp((known.firsts_right + SKILL_ANSWERS * first) / (known.firsts + SKILL_ANSWERS)),
+            spinning=_clamp(
                 (known.spinning + SKILL_PUPILS * spinning) / (known.decided + SKILL_PUPILS), 0.01
             ),
-            spinning_usual=_within(spinning, 0.01),
-            stuck=_within((known.spinning + SKILL_PUPILS * stuck) / (known.open + SKILL_PUPILS), 0.01),
-            stuck_usual=_within(stuck, 0.01),
+            spinning_usual=_clamp(spinning, 0.01),
+            stuck=_clamp((known.spinning + SKILL_PUPILS * stuck) / (known.open + SKILL_PUPILS), 0.01),
+            stuck_usual=_clamp(stuck, 0.01),
         )
 
 
@@ -253,7 +257,7 @@ class Practice(msgspec.Struct, frozen=True, array_like=True):
             self.information + expected.right * (1.0 - expected.right),
             self.first_surprise + (correct - expected.first if is_first else 0.0),
             self.first_information + (expected.first * (1.0 - expected.first) if is_first else 0.0),
-            self.lately + LATELY * (surprise - self.lately),
+            self.lately + LATELY_WEIGHT * (surprise - self.lately),
         )
         done = skills[skill]
         if done.opportunities in LEARNED_AFTER and not done.is_mastered:
@@ -272,7 +276,7 @@ def learned(norms: Norms, practice: Practice) -> Norms:
         added = _norm_of(done)
         if added.decided:
             for x in done.seen:
-                added = added.plus(weighing.left_over(x, is_spinning=bool(added.spinning)))
+                added = added.plus(weighing.residual(x, is_spinning=bool(added.spinning)))
                 weighing = weighing.after(x, is_spinning=bool(added.spinning))
         total = total.plus(added)
         known = skills.pop(skill, NO_NORM)
@@ -308,7 +312,7 @@ def features(practice: Practice, skill: str, norms: Norms) -> tuple[float, ...]:
     chance = no_mastery(done.marks, round(BASE_STEPS * (_logit(expected.right) + ability)))
     return (
         1.0,
-        _logit(_within(chance, 0.001)),
+        _logit(_clamp(chance, 0.001)),
         tries - 5.0,
         _logit(expected.spinning) - _logit(expected.spinning_usual),
         float(done.run),
@@ -318,9 +322,9 @@ def features(practice: Practice, skill: str, norms: Norms) -> tuple[float, ...]:
     )
 
 
-def centred(found: tuple[float, ...]) -> tuple[float, ...]:
+def centred(values: tuple[float, ...]) -> tuple[float, ...]:
     """Subtract each feature's usual value, so that a change of a weight leaves the usual score unchanged."""
-    return tuple(x - centre for x, centre in zip(found, weights.CENTRES, strict=True))
+    return tuple(x - centre for x, centre in zip(values, weights.CENTRES, strict=True))
 
 
 @lru_cache(maxsize=1 << 16)
@@ -335,7 +339,7 @@ def no_mastery(marks: int, base: int) -> float:
     for place in reversed(range(tries)):
         is_right = marks >> place & 1
         run = run + 1 if is_right else 0
-        belief = _moved([w * (p if is_right else 1.0 - p) for w, p in zip(belief, chances, strict=True)])
+        belief = _drift([w * (p if is_right else 1.0 - p) for w, p in zip(belief, chances, strict=True)])
     return sum(
         w * _without_run(p, min(run, 2), SPINNING_AFTER - tries) for w, p in zip(belief, chances, strict=True)
     )
@@ -362,7 +366,7 @@ def _norm_of(done: SkillPractice) -> SkillNorm:
     )
 
 
-def _moved(belief: list[float]) -> list[float]:
+def _drift(belief: list[float]) -> list[float]:
     """Normalise `belief` and apply one drift step, in which the latent term may move one point up or down."""
     total = sum(belief)
     last = len(belief) - 1
@@ -383,12 +387,12 @@ def _without_run(chance: float, run: int, tries: int) -> float:
     return zero + one + two
 
 
-def _product(left: Iterable[float], right: Iterable[float]) -> float:
+def _dot(left: Iterable[float], right: Iterable[float]) -> float:
     total: float = sum(map(mul, left, right))
     return total
 
 
-def _within(share: float, margin: float = 0.02) -> float:
+def _clamp(share: float, margin: float = 0.02) -> float:
     return min(1.0 - margin, max(margin, share))
 
 

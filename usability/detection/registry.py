@@ -10,10 +10,10 @@ from usability.detection.detector import Detector
 AnyDetector = Detector[Any, Any]
 
 
-def _found() -> tuple[AnyDetector, ...]:
+def _discover() -> tuple[AnyDetector, ...]:
     names = sorted(module.name for module in iter_modules(detectors.__path__))
     return tuple(import_module(f"{detectors.__name__}.{name}").DETECTOR for name in names)
 
 
-DETECTORS: tuple[AnyDetector, ...] = _found()
+DETECTORS: tuple[AnyDetector, ...] = _discover()
 BY_NAME: dict[str, AnyDetector] = {detector.name: detector for detector in DETECTORS}

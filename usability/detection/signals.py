@@ -53,6 +53,6 @@ class Signal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     skill: str = ""
 
 
-def newest(ids: Iterable[str], added: str) -> tuple[str, ...]:
+def with_evidence_id(ids: Iterable[str], added: str) -> tuple[str, ...]:
     """Append `added` to the evidence ids, keeping only the newest."""
     return (*ids, added)[-EVIDENCE_OBSERVATIONS:]

@@ -1,7 +1,7 @@
 """The shared logic of the detectors that judge a student's practice of a skill.
 
 The engine updates the practice once (`practice.py`) and passes it to each of them with the answer. A signal
-is about one skill at a time. It stays raised while `found` returns a finding, and ends with an answer at
+is about one skill at a time. It stays raised while `evaluate` returns a finding, and ends with an answer at
 another skill or after `forget_s` without an answer.
 """
 
@@ -13,7 +13,7 @@ from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.practice import Norms, Practice, SkillPractice, score
-from usability.detection.signals import Evidence, Reason, Signal, Strength, newest
+from usability.detection.signals import Evidence, Reason, Signal, Strength, with_evidence_id
 
 
 class Standing(NamedTuple):
@@ -54,14 +54,14 @@ P = TypeVar("P", bound=SkillParams)
 
 
 class SkillDetector(Detector[SkillState, P], Generic[P]):
-    """A rule over a student's practice of one skill. Subclasses implement `found` and `near_practice`."""
+    """A rule over a student's practice of one skill. Subclasses implement `evaluate` and `near_practice`."""
 
     family = SignalFamily.PROGRESS
     listens = frozenset({MetricType.ANSWER})
     follows_practice = True
     State = SkillState
 
-    def found(self, standing: Standing, params: P, *, is_raised: bool) -> "Finding | None":
+    def evaluate(self, standing: Standing, params: P, *, is_raised: bool) -> "Finding | None":
         """Return a finding if the rule holds. `is_raised` says whether it already held for this skill."""
         raise NotImplementedError
 
@@ -70,16 +70,16 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
     ) -> tuple[SkillState, tuple[Signal, ...]]:
         """Fold one answer at a skill; `standing` includes it."""
         is_raised = state.skill == standing.skill
-        found = self.found(standing, params, is_raised=is_raised)
-        if found is None:
+        finding = self.evaluate(standing, params, is_raised=is_raised)
+        if finding is None:
             return NOT_RAISED, (self.cleared(observation.at_ms),) if state.skill else NOTHING
         after = SkillState(
             skill=standing.skill,
             since_ms=state.since_ms if is_raised else observation.at_ms,
             last_ms=observation.at_ms,
-            ids=newest(state.ids if is_raised else (), observation.id),
+            ids=with_evidence_id(state.ids if is_raised else (), observation.id),
         )
-        return after, (self._signal(after, observation, found),)
+        return after, (self._signal(after, observation, finding),)
 
     def near_practice(self, standing: Standing, params: P) -> Evidence:
         """Return how close the rule is to firing for the skill of the latest answer."""
@@ -94,13 +94,13 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
         due = self.due_ms(state, params)
         return (NOT_RAISED, (self.cleared(due),)) if due is not None and due <= now_ms else (state, NOTHING)
 
-    def _signal(self, state: SkillState, observation: Observation, found: "Finding") -> Signal:
+    def _signal(self, state: SkillState, observation: Observation, finding: "Finding") -> Signal:
         return self.raised(
             at_ms=observation.at_ms,
             since_ms=state.since_ms,
-            strength=found.strength,
-            reason=found.reason,
-            evidence=Evidence(found.numbers, found.thresholds, state.ids),
+            strength=finding.strength,
+            reason=finding.reason,
+            evidence=Evidence(finding.numbers, finding.thresholds, state.ids),
             item=observation.item,
             skill=state.skill,
         )

@@ -40,12 +40,14 @@ _KINDS: dict[str, StripKind] = {
 STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 
 
-def typed(typing: StripPoint | None, strokes: Observation) -> StripPoint:
-    """Add `strokes` to the 30 s bin `typing`, or start a new bin if that one is over or None."""
-    corrections = strokes.value if strokes.metric_type == BACKSPACE else 0
-    if typing is None or strokes.at_ms >= typing.at_ms + TYPING_BIN_MS:
-        return StripPoint(strokes.at_ms, "typing", strokes.value, corrections)
-    return StripPoint(typing.at_ms, "typing", typing.value + strokes.value, typing.corrections + corrections)
+def typed(typing: StripPoint | None, observation: Observation) -> StripPoint:
+    """Add `observation` to the 30 s bin `typing`, or start a new bin if that one is over or None."""
+    corrections = observation.value if observation.metric_type == BACKSPACE else 0
+    if typing is None or observation.at_ms >= typing.at_ms + TYPING_BIN_MS:
+        return StripPoint(observation.at_ms, "typing", observation.value, corrections)
+    return StripPoint(
+        typing.at_ms, "typing", typing.value + observation.value, typing.corrections + corrections
+    )
 
 
 def mark_of(observation: Observation) -> StripPoint | None:
@@ -61,7 +63,7 @@ def extended(strip: tuple[StripPoint, ...], *marks: StripPoint | None) -> tuple[
     return (*strip, *filter(None, marks))[-STRIP_POINTS:]
 
 
-def shown(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
+def recent_marks(strip: tuple[StripPoint, ...], now_ms: int) -> tuple[StripPoint, ...]:
     """Return the marks of the last ten minutes, in time order."""
     recent = (point for point in strip if point.at_ms > now_ms - STRIP_MS)
     return tuple(sorted(recent, key=attrgetter("at_ms")))

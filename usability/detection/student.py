@@ -24,9 +24,9 @@ from usability.detection.strip import StripPoint
 NEVER = 1 << 62
 FAMILIES = ""  # The key in `dues`, next to the detector names, for the earliest timer of any family.
 # Detector names, grouped by the part that holds their state: StudentState, Record and Notes.
-OF_COUNTS = frozenset(detector.name for detector in DETECTORS if detector.listens & COUNTS)
-OF_ANSWERS = frozenset(detector.name for detector in DETECTORS if detector.listens == {ANSWER})
-OF_THE_REST = frozenset(detector.name for detector in DETECTORS) - OF_COUNTS - OF_ANSWERS
+COUNT_DETECTORS = frozenset(detector.name for detector in DETECTORS if detector.listens & COUNTS)
+ANSWER_DETECTORS = frozenset(detector.name for detector in DETECTORS if detector.listens == {ANSWER})
+OTHER_DETECTORS = frozenset(detector.name for detector in DETECTORS) - COUNT_DETECTORS - ANSWER_DETECTORS
 
 
 def _states_type(names: frozenset[str]) -> type[msgspec.Struct]:
@@ -40,17 +40,19 @@ def _states_type(names: frozenset[str]) -> type[msgspec.Struct]:
 
 
 if TYPE_CHECKING:
-    StatesOfCounts = Any
-    StatesOfAnswers = Any
-    StatesOfTheRest = Any
+    CountStates = Any
+    AnswerStates = Any
+    OtherStates = Any
 else:
-    StatesOfCounts, StatesOfAnswers, StatesOfTheRest = map(_states_type, (OF_COUNTS, OF_ANSWERS, OF_THE_REST))
+    CountStates, AnswerStates, OtherStates = map(
+        _states_type, (COUNT_DETECTORS, ANSWER_DETECTORS, OTHER_DETECTORS)
+    )
 
 
 class Record(msgspec.Struct, array_like=True, gc=False):
     """The state that answers and signals change. It is kept compressed, since ids, names and evidence repeat."""
 
-    states: StatesOfAnswers = msgspec.field(default_factory=StatesOfAnswers)
+    states: AnswerStates = msgspec.field(default_factory=AnswerStates)
     families: dict[SignalFamily, FamilyState] = {}
     strip: tuple[StripPoint, ...] = ()  # continued in `Notes.marks`
     practice: Practice = NO_PRACTICE
@@ -62,7 +64,7 @@ class Record(msgspec.Struct, array_like=True, gc=False):
 class Notes(msgspec.Struct, array_like=True, gc=False):
     """The state that changes between answers, such as on a hint, a completion or a page turn."""
 
-    states: StatesOfTheRest = msgspec.field(default_factory=StatesOfTheRest)
+    states: OtherStates = msgspec.field(default_factory=OtherStates)
     marks: tuple[StripPoint, ...] = ()  # the newest strip marks, followed only by `StudentState.typing`
     outcome_watermarks: dict[str, tuple[int, str]] = {}  # by metric type
 
@@ -72,7 +74,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
 
     student_id: str
     app_name: str
-    states: StatesOfCounts = msgspec.field(default_factory=StatesOfCounts)
+    states: CountStates = msgspec.field(default_factory=CountStates)
     kept_notes: Notes | bytes = msgspec.field(default_factory=Notes)  # access through `notes`
     kept_record: Record | bytes = msgspec.field(default_factory=Record)  # access through `record`
     session_ids: tuple[str, ...] = ()  # the most recently started sessions
@@ -108,35 +110,35 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
         Unpacking and repacking it takes as long as folding four observations.
         """
         if isinstance(self.kept_record, bytes):
-            self.kept_record = _RECORD.decode(decompressed(self.kept_record, beside=PHRASES))
+            self.kept_record = _RECORD.decode(decompressed(self.kept_record, dictionary=PHRASES))
         return self.kept_record
 
-    def take_out(self) -> None:
+    def decode_parts(self) -> None:
         """Decode the notes and record now. Raises `msgspec.DecodeError` or `zlib.error` if they are invalid."""
         self.kept_notes, self.kept_record = self.notes, self.record
 
-    def put_away(self) -> bytes:
+    def encode_parts(self) -> bytes:
         """Encode the notes and record if they are decoded, and return the compressed record."""
         if type(self.kept_notes) is Notes:
             self.kept_notes = encoded(self.kept_notes)
         if not isinstance(self.kept_record, bytes):
             phrases = PHRASES if self.has_episode else b""
-            self.kept_record = compressed(encoded(self.kept_record), beside=phrases)
+            self.kept_record = compressed(encoded(self.kept_record), dictionary=phrases)
         return self.kept_record
 
-    def states_with(self, name: str) -> msgspec.Struct:
+    def states_holding(self, name: str) -> msgspec.Struct:
         """Return the struct that holds the state of detector `name`, in the field of that name."""
-        part = self if name in OF_COUNTS else self.record if name in OF_ANSWERS else self.notes
+        part = self if name in COUNT_DETECTORS else self.record if name in ANSWER_DETECTORS else self.notes
         states: msgspec.Struct = part.states
         return states
 
     def state_of(self, name: str) -> Any:
         """Return the state of detector `name`."""
-        return getattr(self.states_with(name), name)
+        return getattr(self.states_holding(name), name)
 
     def set_state(self, name: str, state: object) -> None:
         """Replace the state of detector `name`."""
-        setattr(self.states_with(name), name, state)
+        setattr(self.states_holding(name), name, state)
 
 
 _NOTES = msgspec.msgpack.Decoder(Notes)

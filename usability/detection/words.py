@@ -4,7 +4,7 @@ import re
 
 from usability.detection.signals import Reason
 
-ADDRESS_SHOWN = 32
+PATH_CHARS_MAX = 32
 _DIGEST = re.compile(r"[0-9a-f-]{24,}([0-9a-f]{8})", re.IGNORECASE)
 
 
@@ -28,9 +28,9 @@ def shortened(name: str) -> str:
     """Shorten a UUID or a long path to its end, where one app's ids differ. Path segments are never split."""
     name = _DIGEST.sub(r"…\1", name)
     parts = name.rstrip("/").split("/")
-    if len(name) <= ADDRESS_SHOWN or len(parts) == 1:
+    if len(name) <= PATH_CHARS_MAX or len(parts) == 1:
         return name
-    while len(parts) > 1 and len("/".join(parts)) >= ADDRESS_SHOWN:
+    while len(parts) > 1 and len("/".join(parts)) >= PATH_CHARS_MAX:
         del parts[0]
     return "…/" + "/".join(parts)
 
@@ -60,5 +60,5 @@ def percent(share: float) -> int:
 
 def say(key: str, template: str, **params: str | float) -> Reason:
     """Build a `Reason` from an English template. A `skill` is shortened in the text but not in `params`."""
-    said = params | {"skill": named_skill(str(params["skill"]))} if "skill" in params else params
-    return Reason(key=key, text=template.format(**said), params=params)
+    shown_params = params | {"skill": named_skill(str(params["skill"]))} if "skill" in params else params
+    return Reason(key=key, text=template.format(**shown_params), params=params)

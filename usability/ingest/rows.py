@@ -104,11 +104,11 @@ def next_rows_of_class(
     until: dt.datetime,
     late: dt.timedelta,
     limit: int,
-    any_of_them: bool = False,
+    unordered: bool = False,
 ) -> list[StreamRow]:
     """Like `rows_of_class`, but return the first `limit` rows with an id above `after`.
 
-    With `any_of_them`, return any `limit` such rows, which avoids reading them all. Only each student's
+    With `unordered`, return any `limit` such rows, which avoids reading them all. Only each student's
     latest `PUPIL_ROWS_MAX` rows and latest help request are considered.
     """
     params = {
@@ -122,7 +122,7 @@ def next_rows_of_class(
         "limit": limit,
     }
     with prefer_index_scans(), connection.cursor() as cursor:
-        cursor.execute(_NEXT_ROWS.format(order="" if any_of_them else "ORDER BY id"), params)
+        cursor.execute(_NEXT_ROWS.format(order="" if unordered else "ORDER BY id"), params)
         return [_stream_row(row) for row in cursor.fetchall()]
 
 
@@ -131,7 +131,7 @@ def least_id(moment: dt.datetime) -> uuid.UUID:
     return uuid.UUID(int=max(0, int(moment.timestamp() * 1000)) << 80)
 
 
-def classrooms_heard(*, since: dt.datetime) -> set[uuid.UUID]:
+def classrooms_with_metrics(*, since: dt.datetime) -> set[uuid.UUID]:
     """Return the classrooms with a metric received since `since`, ignoring metrics too old for detection."""
     with connection.cursor() as cursor:
         cursor.execute(

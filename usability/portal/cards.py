@@ -31,18 +31,18 @@ class Card:
 
         A whole-class signal gets a card of its own, and so does a finished visit.
         """
-        whose = self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
-        return f"{whose} visit" if self.signal.closed_at else whose
+        owner = self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
+        return f"{owner} visit" if self.signal.closed_at else owner
 
     @property
     def version(self) -> str:
         """A value that the page compares to find out whether the card it shows is out of date."""
-        return ".".join(str(one.seq) for one in (self.signal, *self.also))
+        return ".".join(str(signal.seq) for signal in (self.signal, *self.also))
 
     @property
-    def set_out(self) -> list[datetime]:
+    def helping_times(self) -> list[datetime]:
         """The times of the *On my way* taps, which identify the steps that *Not now* undoes."""
-        return [one.helping_since for one in (self.signal, *self.also) if one.helping_since]
+        return [signal.helping_since for signal in (self.signal, *self.also) if signal.helping_since]
 
     @property
     def rank(self) -> int:
@@ -53,9 +53,12 @@ class Card:
 def cards_of(signals: Iterable[Signal]) -> list[Card]:
     """Group signals into cards, keeping their order. A recovery is shown only if the student has no other signal."""
     cards: dict[str, list[Signal]] = {}
-    for one in signals:
-        cards.setdefault(Card(one).key, []).append(one)
-    return [_card([one for one in found if one.family != "recovery"] or found) for found in cards.values()]
+    for signal in signals:
+        cards.setdefault(Card(signal).key, []).append(signal)
+    return [
+        _build_card([signal for signal in grouped if signal.family != "recovery"] or grouped)
+        for grouped in cards.values()
+    ]
 
 
 def call_of(signal: Signal) -> dict[str, object]:
@@ -64,11 +67,11 @@ def call_of(signal: Signal) -> dict[str, object]:
         "id": str(signal.alert_id),
         "card": Card(signal).key,
         "isHelp": signal.kind == "help",
-        "words": _spoken(signal),
+        "words": _spoken_text(signal),
     }
 
 
-def _spoken(signal: Signal) -> str:
+def _spoken_text(signal: Signal) -> str:
     if signal.pupil is None:
         return f"{signal.reason}."
     who = signal.pupil.short_name
@@ -77,13 +80,13 @@ def _spoken(signal: Signal) -> str:
     return f"{who}: {signal.reason}."
 
 
-def _card(signals: list[Signal]) -> Card:
+def _build_card(signals: list[Signal]) -> Card:
     """Build a card, choosing its headline as the seat map does.
 
     An unanswered help request comes first, then a signal for which a teacher is on the way.
     """
-    first = min(signals, key=lambda one: (not _is_unanswered(one), one.state != AlertState.HELPING))
-    return Card(first, tuple(one for one in signals if one is not first))
+    first = min(signals, key=lambda signal: (not _is_unanswered(signal), signal.state != AlertState.HELPING))
+    return Card(first, tuple(signal for signal in signals if signal is not first))
 
 
 def _is_unanswered(signal: Signal) -> bool:

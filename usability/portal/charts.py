@@ -15,7 +15,7 @@ from usability.selectors.shapes import Mark, Strip
 
 STRIP_LEFT, STRIP_RIGHT = 4.0, 268.0
 STRIP_FLOOR, STRIP_BAR = 31.0, 60.0
-STRIP_APART = 4.0  # minimum gap between answers (10 wide): a quiz may submit twenty at once
+STRIP_GAP = 4.0  # minimum gap between answers (10 wide): a quiz may submit twenty at once
 TIMELINE_LEFT, TIMELINE_RIGHT, TIMELINE_WIDTH = 112.0, 790.0, 800.0
 HALF_A_LABEL = 18.0  # half the width of a tick's label, which is centred on the tick
 
@@ -62,7 +62,7 @@ def _spread(marks: tuple[Mark, ...], scale: float) -> list[float]:
         (n for n, mark in enumerate(marks) if mark.kind in {"right", "wrong"}), key=xs.__getitem__
     )
     for later, earlier in pairwise(reversed(answers)):
-        xs[earlier] = min(xs[earlier], round(xs[later] - STRIP_APART, 1))
+        xs[earlier] = min(xs[earlier], round(xs[later] - STRIP_GAP, 1))
     return xs
 
 
@@ -104,7 +104,11 @@ def axis(start: datetime, end: datetime) -> Axis:
     clocks = (midnight + n * step for n in range((end - start + timedelta(hours=26)) // step + 1))
     stamps = {clock.replace(fold=fold).timestamp() for clock in clocks for fold in (0, 1)}
     shown = (datetime.fromtimestamp(stamp, midnight.tzinfo) for stamp in sorted(stamps))
-    moments = [one for one in shown if start <= one.astimezone(UTC) <= end and not (one - midnight) % step]
+    moments = [
+        moment
+        for moment in shown
+        if start <= moment.astimezone(UTC) <= end and not (moment - midnight) % step
+    ]
     plain = Axis(start, end, ())
     ticks = tuple((plain.x(moment), moment) for moment in moments)
     return Axis(start, end, tuple(tick for tick in ticks if tick[0] >= TIMELINE_LEFT + HALF_A_LABEL))

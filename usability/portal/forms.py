@@ -19,7 +19,11 @@ from usability.services import SubmittedSettings
 # signal about a struggling student.
 NOT_OFFERED = {SignalFamily.HELP, SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING}
 # The page can only turn detectors off. A detector that is disabled by default is for an admin to enable.
-OFFERED = tuple(one.name for one in DETECTORS if one.family not in NOT_OFFERED and one.Params().enabled)
+OFFERED = tuple(
+    detector.name
+    for detector in DETECTORS
+    if detector.family not in NOT_OFFERED and detector.Params().enabled
+)
 DAYS = (
     (1, gettext_lazy("Monday")),
     (2, gettext_lazy("Tuesday")),
@@ -75,39 +79,39 @@ class RulesForm(BudgetForm):
 
     def clean(self) -> dict[str, Any]:
         """Check that quiet hours have both times and a day, and that the budget is at most one alert per 30 s."""
-        found = super().clean() or self.cleaned_data
-        if found.get("alerts", 0) * SHORTEST_INTERVAL_S > found.get("per_minutes", 10) * 60:
+        data = super().clean() or self.cleaned_data
+        if data.get("alerts", 0) * SHORTEST_INTERVAL_S > data.get("per_minutes", 10) * 60:
             self.add_error("alerts", _("The limit is 20 alerts in 10 min."))
-        if found.get("quiet"):
+        if data.get("quiet"):
             for name in ("quiet_from", "quiet_until"):
-                if name not in self.errors and not found.get(name):
+                if name not in self.errors and not data.get(name):
                     self.add_error(name, _("Enter a time such as 15:30."))
-            if not found.get("days"):
+            if not data.get("days"):
                 self.add_error("days", _("Choose at least one day."))
-        return found
+        return data
 
-    def wanted(self) -> SubmittedSettings:
+    def to_settings(self) -> SubmittedSettings:
         """Return the settings that a valid form asks for."""
-        found = self.cleaned_data
-        quiet = {"days": found["days"], "from": found["quiet_from"], "until": found["quiet_until"]}
+        data = self.cleaned_data
+        quiet = {"days": data["days"], "from": data["quiet_from"], "until": data["quiet_until"]}
         # The page edits only the first period of quiet hours, so keep any others that an admin has added. A
         # period stored without days applies on every day.
         others = tuple(
-            {**one, "days": one.get("days") or range(1, 8)} for one in self.settings.quiet_hours[1:]
+            {**period, "days": period.get("days") or range(1, 8)} for period in self.settings.quiet_hours[1:]
         )
         # The form shows the budget rounded, so keep the exact value unless the teacher has edited it.
-        is_as_shown = found["alerts"] == float(initial_of(self.settings)["alerts"])
+        is_as_shown = data["alerts"] == float(initial_data(self.settings)["alerts"])
         return SubmittedSettings(
-            alerts=self.settings.alerts_per_10_min if is_as_shown else found["alerts"],
-            per_minutes=found["per_minutes"],
-            burst=found["burst"],
-            preset=None if found["preset"] == CUSTOM else found["preset"],
-            off=frozenset(OFFERED) - set(found["detectors"]),
-            quiet_hours=((quiet, *others) if found["quiet"] else others),
+            alerts=self.settings.alerts_per_10_min if is_as_shown else data["alerts"],
+            per_minutes=data["per_minutes"],
+            burst=data["burst"],
+            preset=None if data["preset"] == CUSTOM else data["preset"],
+            off=frozenset(OFFERED) - set(data["detectors"]),
+            quiet_hours=((quiet, *others) if data["quiet"] else others),
         )
 
 
-def initial_of(settings: ClassSettings) -> dict[str, Any]:
+def initial_data(settings: ClassSettings) -> dict[str, Any]:
     """Return the initial data of a `RulesForm`."""
     first = settings.quiet_hours[0] if settings.quiet_hours else None
     return {

@@ -21,7 +21,7 @@ from django.http import HttpRequest, HttpResponse
 from prometheus_client import Counter
 
 from gaia_site.background import release_connection
-from usability.portal.doors import View
+from usability.portal.decorators import View
 
 # After this long the next rendering starts anyway, so that one slow class does not hold up the others.
 TURN_S = 0.3
@@ -32,7 +32,9 @@ WAIT_S = 6.0
 IDLE_TURN_S = 0.0005
 GIVE_WAY_S = 0.05
 
-PICTURES = Counter("gaia_portal_pictures_total", "Pictures of a class that open pages asked for", ["outcome"])
+FRAGMENTS = Counter(
+    "gaia_portal_pictures_total", "Pictures of a class that open pages asked for", ["outcome"]
+)
 
 
 async def _until_loop_is_idle() -> None:
@@ -43,7 +45,7 @@ async def _until_loop_is_idle() -> None:
             return
 
 
-class _Line:
+class _TurnQueue:
     """A queue of threads that take turns. A turn lasts until its holder is done, or for `TURN_S` at most."""
 
     def __init__(self) -> None:
@@ -55,7 +57,7 @@ class _Line:
     def is_busy(self) -> bool:
         return self._next.locked() or (not self._done.is_set() and time.monotonic() < self._ends_s)
 
-    def turn(self) -> threading.Event | None:
+    def acquire_turn(self) -> threading.Event | None:
         """Wait for a turn. Return the event to set when done, or None after `WAIT_S` without a turn."""
         if not self._next.acquire(timeout=WAIT_S):
             return None
@@ -68,7 +70,7 @@ class _Line:
             self._next.release()
 
 
-def paced(view: View) -> View:
+def one_at_a_time(view: View) -> View:
     """Make the view's requests take turns, and respond with 503 if a turn does not come in time.
 
     Apply this outside `teacher_page`. Anonymous requests skip the queue, and are rejected there.
@@ -76,21 +78,21 @@ def paced(view: View) -> View:
     A page that is polling routinely, not because of an alert, sends `Prefer: wait=0` (RFC 7240). It gets 204
     if it would have to queue.
     """
-    line = _Line()
+    queue = _TurnQueue()
 
     @wraps(view)
     def in_turn(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
-        if request.headers.get("Prefer") == "wait=0" and line.is_busy:
-            PICTURES.labels("put_off").inc()
+        if request.headers.get("Prefer") == "wait=0" and queue.is_busy:
+            FRAGMENTS.labels("put_off").inc()
             return HttpResponse(status=204, headers={"Cache-Control": "no-store"})
         if not request.user.is_authenticated:
             return view(request, *args, **kwargs)
         release_connection()
-        done = line.turn()
+        done = queue.acquire_turn()
         if done is None:
-            PICTURES.labels("refused").inc()
+            FRAGMENTS.labels("refused").inc()
             return HttpResponse(status=503, headers={"Retry-After": "5"})
-        PICTURES.labels("drawn").inc()
+        FRAGMENTS.labels("drawn").inc()
         try:
             return view(request, *args, **kwargs)
         finally:

@@ -74,33 +74,33 @@ def chart_of(page: StudentPage) -> Chart:
     """Lay out the page's data on a chart of 800 by 306 units."""
     axis = charts.axis(page.since, page.until)
     step = timedelta(seconds=page.bucket_s)
-    most = max((max(bucket.right, _wrong(bucket)) for bucket in page.buckets), default=0)
+    max_count = max((max(bucket.right, _wrong_count(bucket)) for bucket in page.buckets), default=0)
     return Chart(
         title=page.pupil.name,
         axis=axis,
         episodes=tuple(
-            _episode(axis, episode, page.until) for episode in page.episodes if _touches(page, episode)
+            _episode_bar(axis, episode, page.until) for episode in page.episodes if _overlaps(page, episode)
         ),
         right=tuple(
-            _answers(axis, bucket, step, bucket.right, most, up=True)
+            _answer_bar(axis, bucket, step, bucket.right, max_count, up=True)
             for bucket in page.buckets
             if bucket.right
         ),
         wrong=tuple(
-            _answers(axis, bucket, step, _wrong(bucket), most, up=False)
+            _answer_bar(axis, bucket, step, _wrong_count(bucket), max_count, up=False)
             for bucket in page.buckets
-            if _wrong(bucket)
+            if _wrong_count(bucket)
         ),
         hints=tuple(axis.x(bucket.at + step / 2) for bucket in page.buckets if bucket.hints),
-        pauses=tuple(_pause(axis, bucket, step) for bucket in page.buckets if bucket.hesitation_s > 0),
-        corrections=_corrections(axis, page.buckets, step),
+        pauses=tuple(_pause_bar(axis, bucket, step) for bucket in page.buckets if bucket.hesitation_s > 0),
+        corrections=_corrections_path(axis, page.buckets, step),
         helps=tuple(
-            Bar(axis.x(help_given.at), 0.0, words=help_given.kind)
-            for help_given in page.interventions
-            if page.since <= help_given.at <= page.until
+            Bar(axis.x(intervention.at), 0.0, words=intervention.kind)
+            for intervention in page.interventions
+            if page.since <= intervention.at <= page.until
         ),
         ratings=tuple(
-            Bar(_within(axis.x(rating.at)), 0.0, words=_("%(n)d of 5") % {"n": rating.rating})
+            Bar(_clamp_rating_x(axis.x(rating.at)), 0.0, words=_("%(n)d of 5") % {"n": rating.rating})
             for rating in page.ratings
             if page.since <= rating.at <= page.until
         ),
@@ -108,43 +108,45 @@ def chart_of(page: StudentPage) -> Chart:
     )
 
 
-def _within(x: float) -> float:
+def _clamp_rating_x(x: float) -> float:
     """Clamp a rating's x so that its label is not cut off at the edge."""
     return min(max(x, charts.TIMELINE_LEFT + HALF_A_RATING), charts.TIMELINE_WIDTH - HALF_A_RATING)
 
 
-def _wrong(bucket: Bucket) -> int:
+def _wrong_count(bucket: Bucket) -> int:
     """Count wrong answers plus errors, as the activity strip does: some apps report only errors."""
     return bucket.attempts - bucket.right + round(bucket.errors)
 
 
-def _touches(page: StudentPage, episode: Episode) -> bool:
+def _overlaps(page: StudentPage, episode: Episode) -> bool:
     return episode.started_at <= page.until and (episode.ended_at or page.until) >= page.since
 
 
-def _episode(axis: charts.Axis, episode: Episode, now: datetime) -> Bar:
+def _episode_bar(axis: charts.Axis, episode: Episode, now: datetime) -> Bar:
     left, right = axis.x(episode.started_at), axis.x(episode.ended_at or now)
     kind = "c-ep" if episode.severity in {"high", "critical"} else "c-ep-med"
     return Bar(left, max(3.0, round(right - left, 1)), kind=kind, words=episode.severity)
 
 
-def _answers(axis: charts.Axis, bucket: Bucket, step: timedelta, count: int, most: int, *, up: bool) -> Bar:
+def _answer_bar(
+    axis: charts.Axis, bucket: Bucket, step: timedelta, count: int, max_count: int, *, up: bool
+) -> Bar:
     left, right = axis.x(bucket.at), axis.x(bucket.at + step)
-    height = round(ANSWERS_HALF * count / most, 1)
+    height = round(ANSWERS_HALF * count / max_count, 1)
     width = max(2.0, round(right - left - 1, 1))
     return Bar(left, width, y=ANSWERS_MIDDLE - height if up else ANSWERS_MIDDLE, height=height)
 
 
-def _pause(axis: charts.Axis, bucket: Bucket, step: timedelta) -> Bar:
+def _pause_bar(axis: charts.Axis, bucket: Bucket, step: timedelta) -> Bar:
     end = axis.x(bucket.at + step)
     shown_s = min(bucket.hesitation_s, (axis.end - axis.start).total_seconds())  # unbounded input
     start = axis.x(bucket.at + step - timedelta(seconds=shown_s))
     return Bar(start, max(2.0, round(end - start, 1)))
 
 
-def _corrections(axis: charts.Axis, buckets: tuple[Bucket, ...], step: timedelta) -> str:
+def _corrections_path(axis: charts.Axis, buckets: tuple[Bucket, ...], step: timedelta) -> str:
     """Return an SVG path for the share of corrections, with gaps where nothing was typed."""
-    shares = {one.at: one.correction_share for one in buckets if one.correction_share is not None}
+    shares = {bucket.at: bucket.correction_share for bucket in buckets if bucket.correction_share is not None}
     path: list[str] = []
     for at, share in shares.items():
         y = round(CORRECTIONS_FLOOR - CORRECTIONS_HEIGHT * min(1.0, share), 1)
@@ -173,20 +175,23 @@ def rows_of(page: StudentPage) -> tuple[Row, ...]:
             episode.started_at, episode.ended_at or page.until, _("Episode"), episode.reason, episode.severity
         )
         for episode in page.episodes
-        if _touches(page, episode)
+        if _overlaps(page, episode)
     ]
     rows += [
-        Row(bucket.at, bucket.at + step, _("Work"), _work(bucket)) for bucket in page.buckets if _work(bucket)
+        Row(bucket.at, bucket.at + step, _("Work"), _describe_work(bucket))
+        for bucket in page.buckets
+        if _describe_work(bucket)
     ]
     rows += [
         Row(
-            given.at,
+            intervention.at,
             None,
             _("Help given"),
-            f"{words.help_kind(given.kind)}, {given.by}" + (f": {given.note}" if given.note else ""),
+            f"{words.help_kind(intervention.kind)}, {intervention.by}"
+            + (f": {intervention.note}" if intervention.note else ""),
         )
-        for given in page.interventions
-        if page.since <= given.at <= page.until
+        for intervention in page.interventions
+        if page.since <= intervention.at <= page.until
     ]
     rows += [
         Row(rating.at, None, _("Rating"), _("%(n)d of 5") % {"n": rating.rating})
@@ -196,24 +201,24 @@ def rows_of(page: StudentPage) -> tuple[Row, ...]:
     return tuple(sorted(rows, key=lambda row: row.at, reverse=True))
 
 
-def _work(bucket: Bucket) -> str:
+def _describe_work(bucket: Bucket) -> str:
     """Describe a bucket in words. Return "" if there is nothing to say."""
-    said = []
+    parts = []
     if bucket.attempts:
-        said.append(
+        parts.append(
             _("%(right)d right, %(wrong)d wrong")
             % {"right": bucket.right, "wrong": bucket.attempts - bucket.right}
         )
     if errors := round(bucket.errors):
-        said.append(ngettext("%(n)d error", "%(n)d errors", errors) % {"n": errors})
+        parts.append(ngettext("%(n)d error", "%(n)d errors", errors) % {"n": errors})
     if bucket.hints:
-        said.append(ngettext("%(n)d hint", "%(n)d hints", bucket.hints) % {"n": bucket.hints})
+        parts.append(ngettext("%(n)d hint", "%(n)d hints", bucket.hints) % {"n": bucket.hints})
     if bucket.hesitation_s:
-        said.append(_("paused %(n)d s") % {"n": round(bucket.hesitation_s)})
+        parts.append(_("paused %(n)d s") % {"n": round(bucket.hesitation_s)})
     if bucket.correction_share is not None and bucket.keypresses + bucket.backspaces >= 10:
-        said.append(_("%(n)d %% corrections") % {"n": round(100 * bucket.correction_share)})
+        parts.append(_("%(n)d %% corrections") % {"n": round(100 * bucket.correction_share)})
     elif not bucket.keypresses and (deleted := round(bucket.backspaces)):
-        said.append(ngettext("%(n)d correction", "%(n)d corrections", deleted) % {"n": deleted})
+        parts.append(ngettext("%(n)d correction", "%(n)d corrections", deleted) % {"n": deleted})
     if bucket.late:
-        said.append(_("%(n)d arrived late") % {"n": bucket.late})
-    return ", ".join(said)
+        parts.append(_("%(n)d arrived late") % {"n": bucket.late})
+    return ", ".join(parts)

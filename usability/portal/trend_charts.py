@@ -48,7 +48,7 @@ PERIODS = (
 
 def period_of(key: str) -> Period:
     """Return the period with that key, or eight weeks if the key is unknown."""
-    return next((one for one in PERIODS if one.key == key), PERIODS[1])
+    return next((period for period in PERIODS if period.key == key), PERIODS[1])
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,13 +85,13 @@ class ShareChart:
     columns: tuple[Tick, ...]
 
 
-def share_chart(found: Trends) -> ShareChart:
+def share_chart(trends: Trends) -> ShareChart:
     """Lay out the chart of `found.spans`."""
-    top_share = max((one.high or 0.0 for one in found.spans), default=0.0)
+    top_share = max((span.high or 0.0 for span in trends.spans), default=0.0)
     # Choose a maximum for the y axis whose quarters are round numbers.
     top = next(step for step in (0.2, 0.4, 0.6, 0.8, 1.0) if step >= min(1.0, top_share) - 1e-9)
-    count = max(1, len(found.spans) - 1)
-    places = [round(LEFT + 26 + (RIGHT - LEFT - 52) * index / count, 1) for index in range(len(found.spans))]
+    count = max(1, len(trends.spans) - 1)
+    places = [round(LEFT + 26 + (RIGHT - LEFT - 52) * index / count, 1) for index in range(len(trends.spans))]
 
     def y(value: float) -> float:
         return round(FLOOR - (FLOOR - TOP) * min(1.0, value / top), 1)
@@ -99,18 +99,18 @@ def share_chart(found: Trends) -> ShareChart:
     dots = []
     lines: list[str] = []
     line: list[tuple[float, float]] = []
-    running, over = (None, found.spans) if found.is_archived else (found.spans[-1], found.spans[:-1])
-    for x, span in zip(places, found.spans, strict=True):
+    running, finished = (None, trends.spans) if trends.is_archived else (trends.spans[-1], trends.spans[:-1])
+    for x, span in zip(places, trends.spans, strict=True):
         if span.share is None or span.low is None or span.high is None:
             lines, line = ([*lines, _path(line)] if len(line) > 1 else lines), []
             continue
-        said = _("%(n)d %% so far") if span is running else _("%(n)d %%")
-        dots.append(Dot(x, y(span.share), y(span.low), y(span.high), said % {"n": round(100 * span.share)}))
+        label = _("%(n)d %% so far") if span is running else _("%(n)d %%")
+        dots.append(Dot(x, y(span.share), y(span.low), y(span.high), label % {"n": round(100 * span.share)}))
         if span is not running:
             line.append((x, y(span.share)))
     lines = [*lines, _path(line)] if len(line) > 1 else lines
-    finding, caution = _share_finding([one for one in over if one.share is not None], found.step)
-    every = max(1, -(-len(found.spans) // 9))
+    finding, caution = _share_finding([span for span in finished if span.share is not None], trends.step)
+    every = max(1, -(-len(trends.spans) // 9))
     return ShareChart(
         finding=finding,
         caution=caution,
@@ -118,9 +118,9 @@ def share_chart(found: Trends) -> ShareChart:
         lines=tuple(lines),
         rows=tuple(Tick(y(top * part / 4), f"{round(100 * top * part / 4)} %") for part in range(5)),
         columns=tuple(
-            Tick(x, _span_words(span.starts_on))
-            for index, (x, span) in enumerate(zip(places, found.spans, strict=True))
-            if (len(found.spans) - 1 - index) % every == 0
+            Tick(x, _day_label(span.starts_on))
+            for index, (x, span) in enumerate(zip(places, trends.spans, strict=True))
+            if (len(trends.spans) - 1 - index) % every == 0
         ),
     )
 
@@ -129,7 +129,7 @@ def _path(points: list[tuple[float, float]]) -> str:
     return "M" + "L".join(f"{x} {y}" for x, y in points)
 
 
-def _span_words(day: dt.date) -> str:
+def _day_label(day: dt.date) -> str:
     return date_format(day, "j M")
 
 
@@ -144,13 +144,13 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
     # Compare the two halves, not the first span with the last. Lessons vary, and it takes several to estimate
     # by how much.
     halves = spans[: len(spans) // 2], spans[-(len(spans) // 2) :]
-    first, last = (pooled([Share(one.with_signal, one.pupils) for one in half]) for half in halves)
+    first, last = (pooled([Share(span.with_signal, span.pupils) for span in half]) for half in halves)
     change = gap(first, last)
     facts = {
         "first": round(100 * (first.value or 0)),
         "last": round(100 * (last.value or 0)),
-        "when": _half_words(halves[0], step),
-        "then": _half_words(halves[1], step),
+        "when": _range_label(halves[0], step),
+        "then": _range_label(halves[1], step),
     }
     if change is None or change.low <= 0 <= change.high:
         return (
@@ -167,9 +167,9 @@ def _share_finding(spans: list[Week], step: str) -> tuple[str, str]:
     )
 
 
-def _half_words(spans: list[Week], step: str) -> str:
+def _range_label(spans: list[Week], step: str) -> str:
     last_day = spans[-1].starts_on + dt.timedelta(days=6 if step == WEEK else 0)
-    return f"{_span_words(spans[0].starts_on)} – {_span_words(last_day)}"
+    return f"{_day_label(spans[0].starts_on)} – {_day_label(last_day)}"
 
 
 # ---------------------------------------------------------------- before and after help
@@ -229,21 +229,25 @@ FINDINGS = {
 }
 
 
-def help_charts(found: Trends) -> tuple[HelpChart, ...]:
+def help_charts(trends: Trends) -> tuple[HelpChart, ...]:
     """Return a chart for each measure that has enough interventions to show."""
     charts = []
     for measure, title in MEASURE_TITLES.items():
-        kinds = [one for one in found.help_kinds if one.effect.measure == measure and _is_whole(one.effect)]
+        kinds = [
+            kind
+            for kind in trends.help_kinds
+            if kind.effect.measure == measure and _has_both_sides(kind.effect)
+        ]
         if not kinds:
             continue
         pairs = tuple(
             Pair(
-                words.help_kind(one.kind),
-                _("%(n)d times") % {"n": one.times},
-                _points(one.effect.before, one.effect.before_low, one.effect.before_high),
-                _points(one.effect.after, one.effect.after_low, one.effect.after_high),
+                words.help_kind(kind.kind),
+                _("%(n)d times") % {"n": kind.times},
+                _points(kind.effect.before, kind.effect.before_low, kind.effect.before_high),
+                _points(kind.effect.after, kind.effect.after_low, kind.effect.after_high),
             )
-            for one in kinds
+            for kind in kinds
         )
         unhelped = (
             Pair(
@@ -252,15 +256,15 @@ def help_charts(found: Trends) -> tuple[HelpChart, ...]:
                 _points_of(other.before),
                 _points_of(other.after),
             )
-            for other in found.unhelped
+            for other in trends.unhelped
             if other.measure == measure
         )
-        finding = _help_finding(measure, [(words.help_kind(one.kind), one.effect) for one in kinds])
+        finding = _help_finding(measure, [(words.help_kind(kind.kind), kind.effect) for kind in kinds])
         charts.append(HelpChart(finding, str(title), pairs, next(unhelped, None)))
     return tuple(charts)
 
 
-def _is_whole(effect: Effect) -> bool:
+def _has_both_sides(effect: Effect) -> bool:
     return effect.before is not None and effect.after is not None
 
 
@@ -304,16 +308,18 @@ class Bar:
 
 
 def _bars(rows: list[tuple[str, float, str]]) -> tuple[Bar, ...]:
-    most = max((value for _label, value, _said in rows), default=0.0)
-    return tuple(Bar(label, said, _percent(value / most) if most else 0.0) for label, value, said in rows)
+    longest = max((value for _label, value, _text in rows), default=0.0)
+    return tuple(
+        Bar(label, text, _percent(value / longest) if longest else 0.0) for label, value, text in rows
+    )
 
 
 def family_bars(families: tuple[SignalFamily, ...]) -> tuple[Bar, ...]:
     """Return a bar per signal family, showing the minutes spent with such a signal."""
     return _bars(
         [
-            (words.family(one.family), one.minutes, _("%(n)d min") % {"n": round(one.minutes)})
-            for one in families
+            (words.family(family.family), family.minutes, _("%(n)d min") % {"n": round(family.minutes)})
+            for family in families
         ]
     )
 
@@ -328,11 +334,11 @@ def rating_bars(ratings: Ratings) -> tuple[Bar, ...]:
     )
 
 
-def charts_of(found: Trends) -> dict[str, object]:
+def charts_of(trends: Trends) -> dict[str, object]:
     """Return all charts of the page as template context."""
     return {
-        "shares": share_chart(found),
-        "help_charts": help_charts(found),
-        "families": family_bars(found.families),
-        "ratings": [(one, rating_bars(one)) for one in found.ratings],
+        "shares": share_chart(trends),
+        "help_charts": help_charts(trends),
+        "families": family_bars(trends.families),
+        "ratings": [(ratings, rating_bars(ratings)) for ratings in trends.ratings],
     }

@@ -38,10 +38,10 @@ from usability.models import AlertStep, InterventionKind
 from usability.portal import timeline, why
 from usability.portal.cards import Card, call_of, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES
-from usability.portal.doors import teacher_page
-from usability.portal.pacing import paced
+from usability.portal.decorators import teacher_page
+from usability.portal.pacing import one_at_a_time
 from usability.portal.words import HELP_KINDS
-from usability.selectors.live import is_detection_halted, room_of
+from usability.selectors.live import is_detection_halted, map_size_of
 from usability.selectors.shapes import LiveClass, Signal, StudentNow
 from usability.selectors.signals import name_of, roster_of
 from usability.selectors.visits import visits_to_note
@@ -51,7 +51,7 @@ CLASSES_A_PAGE = 60
 # The most further alerts that one action may name, far more than a card ever shows. A thousand would hold a
 # database connection and the lock on the class's row for half a minute.
 ALSO_MAX = 50
-PAGES_ARE_OF = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
+PAGE_FILE_PATTERNS = ("templates/portal/*.html", "static/portal/*.js", "static/look/*.css")
 
 
 class TeacherSignInForm(SignInForm):
@@ -88,10 +88,10 @@ class SignOut(LogoutView):
 def theme(request: HttpRequest) -> HttpResponse:
     """Store the chosen theme (light, dark or auto) in a cookie."""
     chosen = request.POST.get("theme", "auto")
-    back = request.POST.get("next", "/")
-    safe = url_has_allowed_host_and_scheme(back, {request.get_host()}, require_https=request.is_secure())
-    answer = HttpResponseRedirect(back if safe else "/")
-    answer.set_cookie(
+    next_url = request.POST.get("next", "/")
+    safe = url_has_allowed_host_and_scheme(next_url, {request.get_host()}, require_https=request.is_secure())
+    response = HttpResponseRedirect(next_url if safe else "/")
+    response.set_cookie(
         THEME_COOKIE,
         chosen if chosen in THEMES else "auto",
         max_age=THEME_AGE,
@@ -99,7 +99,7 @@ def theme(request: HttpRequest) -> HttpResponse:
         secure=request.is_secure(),
         httponly=True,
     )
-    return answer
+    return response
 
 
 @require_GET
@@ -110,30 +110,30 @@ def classes(request: HttpRequest) -> HttpResponse:
     The list is paginated, because an operator may see the classes of a whole city.
     """
     now = timezone.now()
-    mine = access.visible_classrooms(request.user).filter(is_archived=False)
-    shown = Paginator(mine, CLASSES_A_PAGE).get_page(request.GET.get("page"))
+    visible = access.visible_classrooms(request.user).filter(is_archived=False)
+    shown = Paginator(visible, CLASSES_A_PAGE).get_page(request.GET.get("page"))
     cards = sorted(
         selectors.classrooms_of(request.user, among=shown, now=now),
         key=lambda card: (-card.needs_now - card.asked_for_help, not card.active, card.name),
     )
     past = selectors.past_classrooms_of(request.user)
     context = {"cards": cards, "shown": shown, "past": past, "now": now, "section": "classes"}
-    return render(request, "portal/classes.html", context | {"login": _login_mark(request)})
+    return render(request, "portal/classes.html", context | {"login": _login_fingerprint(request)})
 
 
-def _login_mark(request: HttpRequest) -> str:
+def _login_fingerprint(request: HttpRequest) -> str:
     """Return a fingerprint of the login and the portal's files. A self-refreshing page reloads when it changes.
 
     Under another login, the page's forms would be rejected and the name in its header might be wrong. After
     an upgrade, its scripts and styles would not match the new fragments.
     """
-    said = f"{request.session.session_key} {_digest_of_pages(settings.BASE_DIR)}"
-    return salted_hmac("login mark", said, algorithm="sha256").hexdigest()[:16]
+    material = f"{request.session.session_key} {_digest_of_pages(settings.BASE_DIR)}"
+    return salted_hmac("login mark", material, algorithm="sha256").hexdigest()[:16]
 
 
 @cache
 def _digest_of_pages(project: Path) -> str:
-    files = sorted(file for pattern in PAGES_ARE_OF for file in project.glob(pattern))
+    files = sorted(file for pattern in PAGE_FILE_PATTERNS for file in project.glob(pattern))
     return hashlib.sha256(b"".join(map(Path.read_bytes, files))).hexdigest()
 
 
@@ -145,7 +145,7 @@ def live(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 
 
 @require_GET
-@paced
+@one_at_a_time
 @teacher_page
 def live_fragment(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """Render the changing part of the live page, which live.js fetches after a socket message or to poll."""
@@ -154,40 +154,40 @@ def live_fragment(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 
 def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
     now = timezone.now()
-    picture = selectors.live_class(classroom_id, who=request.user, now=now)
+    live_class = selectors.live_class(classroom_id, who=request.user, now=now)
     return {
         "classroom": request.classroom,
-        "live": picture,
-        "cards": cards_of([*picture.signals, *visits_to_note(classroom_id, who=request.user, now=now)]),
-        "snoozed": cards_of(picture.snoozed),
+        "live": live_class,
+        "cards": cards_of([*live_class.signals, *visits_to_note(classroom_id, who=request.user, now=now)]),
+        "snoozed": cards_of(live_class.snoozed),
         "now": now,
-        "seat_columns": room_of(seat.place for seat in picture.seats)[0],
+        "seat_columns": map_size_of(seat.place for seat in live_class.seats)[0],
         # The only seat in the tab order. The arrow keys reach the others.
-        "first_taken": next((seat.place for seat in picture.seats if seat.pupil), ""),
-        "pupil_count": sum(astuple(picture.tally)),
+        "first_taken": next((seat.place for seat in live_class.seats if seat.pupil), ""),
+        "pupil_count": sum(astuple(live_class.tally)),
         "is_halted": not settings.GAIA.frustration_detection_enabled or is_detection_halted(classroom_id),
-        "calls": _calls(picture),
-        "login": _login_mark(request),
+        "calls": _calls(live_class),
+        "login": _login_fingerprint(request),
         "intervention_kinds": HELP_KINDS.items(),
         "section": "live",
     }
 
 
-def _calls(picture: LiveClass) -> str:
+def _calls(live_class: LiveClass) -> str:
     """Return the unanswered interrupting signals as JSON. The page announces each of them once.
 
     Pauses and quiet hours are applied again here, because a signal that interrupted earlier may come back
     during one, after a snooze or after help.
     """
-    rest = picture.pause.why if picture.pause else ""
+    pause_reason = live_class.pause.why if live_class.pause else ""
     calls = [
-        call_of(one)
-        for card in cards_of(picture.signals)
-        for one in (card.signal, *card.also)
-        if one.interrupts and one.state == AlertState.NEW
-        if not rest or (rest == "paused" and one.kind == "help")
+        call_of(signal)
+        for card in cards_of(live_class.signals)
+        for signal in (card.signal, *card.also)
+        if signal.interrupts and signal.state == AlertState.NEW
+        if not pause_reason or (pause_reason == "paused" and signal.kind == "help")
     ]
-    if picture.elsewhere:  # otherwise the lack of signals would look as if all were well
+    if live_class.elsewhere:  # otherwise the lack of signals would look as if all were well
         words = _("Some pupils’ signals are going to another class.")
         calls.append({"id": "elsewhere", "isHelp": False, "words": words})
     return json.dumps(calls)
@@ -199,14 +199,14 @@ VERBS = {
     "dismiss": AlertVerb.DISMISS,
     "snooze": AlertVerb.SNOOZE,
 }
-SENTENCES = {
+TOASTS = {
     "on-my-way": gettext_lazy("You are on your way to %(name)s"),
     "helped": gettext_lazy("Noted: you helped %(name)s"),
     "dismiss": gettext_lazy("Noted as not a problem: %(name)s"),
     "snooze": gettext_lazy("%(name)s is snoozed for 10 min"),
     "undo": gettext_lazy("Undone: %(name)s"),
 }
-SECOND = gettext_lazy("%(helper)s is already on the way to %(name)s")
+ALREADY_ON_THE_WAY = gettext_lazy("%(helper)s is already on the way to %(name)s")
 
 
 @require_POST
@@ -221,36 +221,36 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     `seen` is the version of the card that the teacher saw. An undo identifies its steps by their times, in
     `of`.
     """
-    if verb not in SENTENCES:
+    if verb not in TOASTS:
         raise Http404(verb)
-    who, given = request.user, request.POST
-    alerts = [access.get_alert(who, one) for one in (alert_id, *given.getlist("also")[:ALSO_MAX])]
-    if any(one.student_id != alerts[0].student_id for one in alerts):
+    who, posted = request.user, request.POST
+    alerts = [access.get_alert(who, raw_id) for raw_id in (alert_id, *posted.getlist("also")[:ALSO_MAX])]
+    if any(alert.student_id != alerts[0].student_id for alert in alerts):
         raise Http404(str(alert_id))
     signal = selectors.live_signal(alert_id, who=who)
     steps: list[AlertStep] = []
     if verb == "undo":
         # An invalid time is replaced by now, which matches no step.
-        of = [_moment(one) or timezone.now() for one in given.getlist("of")]
+        of = [_parse_moment(text) or timezone.now() for text in posted.getlist("of")]
         services.step_with_each(alerts, partial(services.undo, who=who, of=of))
     else:
-        shown = (int(one[0]) for one in re.finditer(r"[0-9]{1,18}", given.get("seen", "")))
-        seen = {one: next(shown, one.seq) for one in alerts}
-        kind = given.get("kind", InterventionKind.OTHER)
+        shown = (int(match[0]) for match in re.finditer(r"[0-9]{1,18}", posted.get("seen", "")))
+        seen = {alert: next(shown, alert.seq) for alert in alerts}
+        kind = posted.get("kind", InterventionKind.OTHER)
         steps = services.take_tap(seen, VERBS[verb], who=who, category=kind)
     if not request.htmx:
         return redirect("portal:live", classroom_id)
     helper = None
     if verb == "on-my-way" and not steps:
-        helpers = (access.get_alert(who, one.pk).helping_by for one in alerts)
-        helper = next((one for one in helpers if one not in (None, who)), None)
-    sentence = SECOND if helper else SENTENCES[verb]
+        helpers = (access.get_alert(who, alert.pk).helping_by for alert in alerts)
+        helper = next((user for user in helpers if user not in (None, who)), None)
+    sentence = ALREADY_ON_THE_WAY if helper else TOASTS[verb]
     context = {
         "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(helper)},
         "about": Card(signal).key,
         "undo": steps and reverse("portal:act", args=[classroom_id, steps[0].alert_id, "undo"]),
-        "of": [one.at for one in steps],
-        "also": [one.alert_id for one in steps[1:]],
+        "of": [step.at for step in steps],
+        "also": [step.alert_id for step in steps[1:]],
     }
     return render(request, "portal/_toast.html", context)
 
@@ -264,17 +264,17 @@ def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRes
     time in `back_to`.
     """
     now, back_to = timezone.now(), request.GET.get("back_to")
-    at = now if back_to is None else _moment(back_to)
-    of = _moment(request.GET.get("of", ""))
+    at = now if back_to is None else _parse_moment(back_to)
+    of = _parse_moment(request.GET.get("of", ""))
     before = services.note_help(
         classroom_id, student_id, who=request.user, at=at and min(at, now), instead_of=of
     )
     if not request.htmx:
         return redirect("portal:live", classroom_id)
     name = roster_of(classroom_id)[student_id].short_name
-    context = {"about": student_id, "sentence": SENTENCES["undo"] % {"name": name}}
+    context = {"about": student_id, "sentence": TOASTS["undo"] % {"name": name}}
     if back_to is None:
-        context["sentence"] = SENTENCES["helped"] % {"name": name}
+        context["sentence"] = TOASTS["helped"] % {"name": name}
         context["undo"] = f"{request.path}?{urlencode({'back_to': before or '', 'of': now})}"
     return render(request, "portal/_toast.html", context)
 
@@ -283,14 +283,14 @@ def _name_on_toast(signal: Signal) -> str:
     return signal.pupil.short_name if signal.pupil else _("the class")
 
 
-def _moment(text: str) -> datetime | None:
+def _parse_moment(text: str) -> datetime | None:
     """Parse an aware datetime from 1970 on, so that subtracting from it cannot overflow. Otherwise return None."""
     try:
-        found = parse_datetime(text)
+        parsed = parse_datetime(text)
     except ValueError:
         return None
-    is_moment = found is not None and found.tzinfo is not None and found.year >= 1970
-    return found if is_moment else None
+    is_moment = parsed is not None and parsed.tzinfo is not None and parsed.year >= 1970
+    return parsed if is_moment else None
 
 
 @require_GET
@@ -324,12 +324,12 @@ def student_fragment(request: HttpRequest, classroom_id: UUID, student_id: str) 
 
 
 def _student_context(
-    request: HttpRequest, classroom_id: UUID, student_id: str, ask: Callable[..., StudentNow]
+    request: HttpRequest, classroom_id: UUID, student_id: str, selector: Callable[..., StudentNow]
 ) -> dict[str, Any]:
     now = timezone.now()
-    until = min(now, _moment(request.GET.get("until", "")) or now)
+    until = min(now, _parse_moment(request.GET.get("until", "")) or now)
     span = timeline.span_of(request.GET.get("span", ""))
-    page = ask(
+    page = selector(
         student_id,
         who=request.user,
         since=until - span.length,
@@ -355,20 +355,20 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     An explanation gets its own entry in the access log.
     """
     asked = request.GET.get("why")
-    at = why.minute_of(asked or "")
-    found = {
+    at = why.parse_minute(asked or "")
+    context = {
         "at": at,
-        "value": why.field_of(at or now),
-        "latest": why.field_of(now),
+        "value": why.field_value(at or now),
+        "latest": why.field_value(now),
         "error": "",
         "answers": None,
     }
     if asked is None:
-        return found
+        return context
     if at is None:
-        return {**found, "error": _("Enter a date and time, such as 24 Nov 2026 10:42.")}
+        return {**context, "error": _("Enter a date and time, such as 24 Nov 2026 10:42.")}
     if at.replace(second=0, microsecond=0) > now:
-        return {**found, "error": _("That time is in the future.")}
+        return {**context, "error": _("That time is in the future.")}
     try:
         answer = selectors.student_why(
             student_id, who=request.user, at=min(at, now), classroom_id=classroom_id, now=now
@@ -376,8 +376,8 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     except UsabilityError as refusal:
         if refusal.slug != "overloaded":
             raise
-        return {**found, "error": _("GAIA is busy right now. Try again in a minute.")}
+        return {**context, "error": _("GAIA is busy right now. Try again in a minute.")}
     services.log_access(request.user, student_id=student_id, action="view_explanation")
     if not answer.classes:
-        return {**found, "error": _("The pupil had left this class by then.")}
-    return {**found, "answers": why.answers_of(answer.classes[0])}
+        return {**context, "error": _("The pupil had left this class by then.")}
+    return {**context, "answers": why.answers_of(answer.classes[0])}

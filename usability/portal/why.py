@@ -139,49 +139,49 @@ class Answers:
     not_known: tuple[str, ...]
 
 
-def minute_of(text: str) -> datetime | None:
+def parse_minute(text: str) -> datetime | None:
     """Parse a datetime and return the end of its minute, or None if `text` is invalid.
 
     A value without an offset is in the current time zone. Using the end of the minute includes whatever began
     within it.
     """
     try:
-        found = parse_datetime(text)
+        parsed = parse_datetime(text)
     except ValueError:
         return None
-    if found is None or not 1970 <= found.year <= 2999:
+    if parsed is None or not 1970 <= parsed.year <= 2999:
         return None
-    aware = timezone.make_aware(found) if timezone.is_naive(found) else found
+    aware = timezone.make_aware(parsed) if timezone.is_naive(parsed) else parsed
     return aware.replace(second=59, microsecond=999_000)
 
 
-def field_of(moment: datetime) -> str:
+def field_value(moment: datetime) -> str:
     """Format `moment` as the value of the form's `datetime-local` field."""
     return f"{timezone.localtime(moment):%Y-%m-%dT%H:%M}"
 
 
-def answers_of(found: ClassWhy) -> Answers:
+def answers_of(class_why: ClassWhy) -> Answers:
     """Put the explanation for one class into words."""
     # "No data" says something about the student only if the metrics have not been deleted.
-    left_out = {"unknown"} if "deleted_rows" in found.not_known else set()
+    left_out = {"unknown"} if "deleted_rows" in class_why.not_known else set()
     shown = [
-        one for one in found.explanations if one.family != _FOR_COMPARISON and one.status not in left_out
+        why for why in class_why.explanations if why.family != _FOR_COMPARISON and why.status not in left_out
     ]
-    ordered = sorted(shown, key=lambda one: _ORDER.index(one.status))
+    ordered = sorted(shown, key=lambda why: _ORDER.index(why.status))
     return Answers(
-        answers=tuple(_answer(one) for one in ordered if one.status != "below"),
+        answers=tuple(_answer(why) for why in ordered if why.status != "below"),
         below=tuple(
-            Below(words.detector(one.detector), _found(one), one.app_name)
-            for one in ordered
-            if one.status == "below"
+            Below(words.detector(why.detector), _describe_numbers(why), why.app_name)
+            for why in ordered
+            if why.status == "below"
         ),
-        resting=tuple(str(RESTING[one]) for one in found.resting),
-        not_known=tuple(str(NOT_KNOWN[one]) for one in found.not_known),
+        resting=tuple(str(RESTING[reason]) for reason in class_why.resting),
+        not_known=tuple(str(NOT_KNOWN[reason]) for reason in class_why.not_known),
     )
 
 
-def _answer(one: Why) -> Answer:
-    if one.status == "unknown":
+def _answer(why: Why) -> Answer:
+    if why.status == "unknown":
         return Answer(
             _("No data"),
             (
@@ -190,45 +190,50 @@ def _answer(one: Why) -> Answer:
                 ),
             ),
         )
-    if one.status == "gone":
-        last = {"since": _clock(one.since)}
+    if why.status == "gone":
+        last = {"since": _format_time(why.since)}
         return Answer(
             _("Not working"),
             (_("No activity after %(since)s, so GAIA assumed the pupil had left.") % last,),
         )
-    if one.status == "elsewhere":
+    if why.status == "elsewhere":
         return Answer(
             _("In another lesson"),
-            (_("From %(since)s this pupil’s signals went to another class.") % {"since": _clock(one.since)},),
+            (
+                _("From %(since)s this pupil’s signals went to another class.")
+                % {"since": _format_time(why.since)},
+            ),
         )
-    if one.status == "lull":
+    if why.status == "lull":
         return Answer(
             _("Most of the class had stopped"),
             (_("So being idle, or having the app out of sight, did not count as a signal."),),
         )
-    title = words.family(one.family)
-    seen = (one.reason,) if one.reason else ()
-    said = tuple(sentence for sentence in (*seen, *_status(one), *_recorded(one)) if sentence)
-    return Answer(f"{title} ({one.app_name})", said, _tone(one))
+    title = words.family(why.family)
+    seen = (why.reason,) if why.reason else ()
+    sentences = tuple(
+        sentence for sentence in (*seen, *_status_sentences(why), *_recorded_sentences(why)) if sentence
+    )
+    return Answer(f"{title} ({why.app_name})", sentences, _tone(why))
 
 
-def _tone(one: Why) -> str:
-    if one.status == "interrupted":
+def _tone(why: Why) -> str:
+    if why.status == "interrupted":
         return "bad"
-    return "warn" if one.status == "listed" else "calm"
+    return "warn" if why.status == "listed" else "calm"
 
 
-def _status(one: Why) -> tuple[str, ...]:
-    times = {"since": _clock(one.since), "until": _clock(one.until)}
-    match one.status:
-        case "interrupted" if one.recorded is None:
+def _status_sentences(why: Why) -> tuple[str, ...]:
+    times = {"since": _format_time(why.since), "until": _format_time(why.until)}
+    match why.status:
+        case "interrupted" if why.recorded is None:
             return (_("Under the rules, it would have interrupted you. It began at %(since)s.") % times,)
         case "interrupted":
             return (_("It interrupted you. It began at %(since)s.") % times,)
         case "listed":
             return (
                 _("It began at %(since)s and was in the list, but did not interrupt you.") % times,
-                str(HELD_BACK.get(one.held_back, "")),
+                str(HELD_BACK.get(why.held_back, "")),
             )
         case "closing":
             return (_("It was about to end, at %(until)s: the pupil had got going again.") % times,)
@@ -241,36 +246,36 @@ def _status(one: Why) -> tuple[str, ...]:
             return (_("It had not lasted long enough yet. It would have appeared at %(until)s.") % times,)
 
 
-def _recorded(one: Why) -> tuple[str, ...]:
-    if one.status not in ("interrupted", "listed", "closing"):
+def _recorded_sentences(why: Why) -> tuple[str, ...]:
+    if why.status not in ("interrupted", "listed", "closing"):
         return ()
-    if one.recorded is None:
+    if why.recorded is None:
         return (_("No alert was stored: this answer comes from applying the rules to the app’s data."),)
-    closed = CLOSED_AS.get(one.recorded.closed_as)
+    closed = CLOSED_AS.get(why.recorded.closed_as)
     return (
-        _("Stored as an alert at %(at)s.") % {"at": _clock(one.recorded.raised_at)},
+        _("Stored as an alert at %(at)s.") % {"at": _format_time(why.recorded.raised_at)},
         str(closed) if closed else "",
     )
 
 
-def _clock(moment: datetime | None) -> str:
+def _format_time(moment: datetime | None) -> str:
     return f"{timezone.localtime(moment):%H:%M:%S}" if moment else "–"
 
 
-def _found(one: Why) -> str:
-    sentence = _out_of_play(one) or BELOW.get(one.detector)
-    values: dict[str, Any] = {f"n_{name}": _number(value) for name, value in one.numbers.items()}
-    values |= {f"t_{name}": _number(value) for name, value in one.thresholds.items()}
+def _describe_numbers(why: Why) -> str:
+    sentence = _why_inapplicable(why) or BELOW.get(why.detector)
+    values: dict[str, Any] = {f"n_{name}": _number(value) for name, value in why.numbers.items()}
+    values |= {f"t_{name}": _number(value) for name, value in why.thresholds.items()}
     try:
-        return str(sentence) % values if sentence else _plain(one)
+        return str(sentence) % values if sentence else _list_numbers(why)
     except KeyError:
-        return _plain(one)
+        return _list_numbers(why)
 
 
-def _out_of_play(one: Why) -> str:
+def _why_inapplicable(why: Why) -> str:
     """Return why the detector could not have fired whatever its numbers were, or "" if it could."""
-    warm_up = one.thresholds.get("warm_up", 0)
-    match one.numbers:
+    warm_up = why.thresholds.get("warm_up", 0)
+    match why.numbers:
         case {"is_mastered": 1}:
             return _("already three right in a row on this skill")
         case {"item_open": 0}:
@@ -287,10 +292,10 @@ def _out_of_play(one: Why) -> str:
             return ""
 
 
-def _plain(one: Why) -> str:
+def _list_numbers(why: Why) -> str:
     """List the numbers and thresholds by name, for a detector that has no phrase in `BELOW`."""
-    numbers = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in one.numbers.items())
-    limits = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in one.thresholds.items())
+    numbers = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in why.numbers.items())
+    limits = ", ".join(f"{name.replace('_', ' ')} {_number(value)}" for name, value in why.thresholds.items())
     return _("%(numbers)s; thresholds: %(limits)s") % {"numbers": numbers, "limits": limits}
 
 

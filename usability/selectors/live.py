@@ -41,10 +41,10 @@ AWAY_AFTER = dt.timedelta(seconds=30)
 LATE_AFTER = dt.timedelta(seconds=60)
 HALTED_AFTER = dt.timedelta(seconds=20)
 LOOK_BACK = dt.timedelta(minutes=60)
-GRAVE = ("high", "critical")
+SEVERE = ("high", "critical")
 # The size of the largest seat map.
-ROOM_COLUMNS = "ABCDEFGHIJKL"
-ROOM_ROWS = 12
+MAP_COLUMNS = "ABCDEFGHIJKL"
+MAP_ROWS = 12
 
 
 def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -> LiveClass:
@@ -60,7 +60,7 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         classroom = access.get_classroom(who, classroom_id)
         pupils = roster_of(classroom.pk)
-        alerts = [alert for alert in _open_alerts(classroom, who) if _is_here(alert, pupils)]
+        alerts = [alert for alert in _open_alerts(classroom, who) if _is_about_roster(alert, pupils)]
         presence = presence_of(pupils, since=now - LOOK_BACK, until=now)
         present = present_in(classroom.pk, pupils, presence)
         strips = strips_of(
@@ -73,10 +73,10 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             name=classroom.name,
             at=now,
             cursor=classroom.alert_seq,
-            signals=tuple(one for one in signals if not _is_snoozed(one, now)),
-            snoozed=tuple(one for one in signals if _is_snoozed(one, now)),
+            signals=tuple(signal for signal in signals if not _is_snoozed(signal, now)),
+            snoozed=tuple(signal for signal in signals if _is_snoozed(signal, now)),
             tally=_tally(pupils, signals, present, now),
-            present=sum(condition_of((), one, now)[0] == "working" for one in present.values()),
+            present=sum(condition_of((), seen, now)[0] == "working" for seen in present.values()),
             seats=_seats(pupils, signals, present, now),
             working=_working(pupils, signals, present, helped_at, now),
             elsewhere=tuple(
@@ -94,7 +94,7 @@ def is_detection_halted(classroom_id: uuid.UUID) -> bool:
     That means that no worker is running, or that PostgreSQL is not accepting writes.
     """
     partition = partition_of(classroom_id=str(classroom_id), student_id="")
-    return not ownership.is_tended(partition, judged_within=HALTED_AFTER)
+    return not ownership.is_served(partition, max_lag=HALTED_AFTER)
 
 
 def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
@@ -106,7 +106,7 @@ def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
     return list(with_people(access.visible_alerts(who).filter(classroom=classroom).open()))
 
 
-def _is_here(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
+def _is_about_roster(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
     """Return whether the alert is about the whole class or one of `pupils`, not a student who has left."""
     return alert.student_id is None or alert.student_id in pupils
 
@@ -132,12 +132,16 @@ def condition_of(
 
     The state is any state of a `Seat` except "empty". A snoozed signal counts only if no other signal does.
     """
-    waking = [one for one in signals if not _is_snoozed(one, now)]
-    for state, holds in _CONDITIONS if waking else ():
-        found = in_order(one for one in waking if holds(one))
-        if found:
-            return state, min(one.since for one in found), _STATE_WORDS.get(state, found[0].reason)
-    if any(_is_snoozed(one, now) and one.family != "recovery" for one in signals):
+    unsnoozed = [signal for signal in signals if not _is_snoozed(signal, now)]
+    for state, matches in _CONDITIONS if unsnoozed else ():
+        matching = in_order(signal for signal in unsnoozed if matches(signal))
+        if matching:
+            return (
+                state,
+                min(signal.since for signal in matching),
+                _STATE_WORDS.get(state, matching[0].reason),
+            )
+    if any(_is_snoozed(signal, now) and signal.family != "recovery" for signal in signals):
         return "snoozed", None, _STATE_WORDS["snoozed"]
     if presence is None or now - presence.last_seen > SILENT_AFTER:
         # The time last seen is deliberately not part of the condition, which would otherwise keep changing.
@@ -148,11 +152,11 @@ def condition_of(
 
 
 def _by_pupil(signals: Iterable[Signal]) -> dict[str, list[Signal]]:
-    found: dict[str, list[Signal]] = {}
-    for one in signals:
-        if one.pupil is not None:
-            found.setdefault(one.pupil.student_id, []).append(one)
-    return found
+    signals_of: dict[str, list[Signal]] = {}
+    for signal in signals:
+        if signal.pupil is not None:
+            signals_of.setdefault(signal.pupil.student_id, []).append(signal)
+    return signals_of
 
 
 def _tally(
@@ -174,10 +178,10 @@ def _tally(
 
 # The seat states that signals can cause, each with its predicate. The first match wins.
 _CONDITIONS = (
-    ("help", lambda one: one.kind == "help" and one.state != AlertState.HELPING),
-    ("helping", lambda one: one.state == AlertState.HELPING),
-    ("needs", lambda one: one.severity in GRAVE),
-    ("warn", lambda one: one.family != "recovery"),
+    ("help", lambda signal: signal.kind == "help" and signal.state != AlertState.HELPING),
+    ("helping", lambda signal: signal.state == AlertState.HELPING),
+    ("needs", lambda signal: signal.severity in SEVERE),
+    ("warn", lambda signal: signal.family != "recovery"),
 )
 _STATE_WORDS = {
     "help": "asked for help",
@@ -205,25 +209,25 @@ def _seats(
 ) -> tuple[Seat, ...]:
     """Return the seat map row by row from the front, with empty seats included to keep the grid's shape."""
     taken = {seat.place: seat for seat in seats_of(pupils, signals, presence, now).values() if seat.place}
-    return tuple(taken.get(place) or Seat(place, None, "empty") for place in places_of(*room_of(taken)))
+    return tuple(taken.get(place) or Seat(place, None, "empty") for place in seat_names(*map_size_of(taken)))
 
 
-def room_of(taken: Iterable[str]) -> tuple[int, int]:
+def map_size_of(taken: Iterable[str]) -> tuple[int, int]:
     """Return the columns and rows of the smallest seat map that holds the `taken` seats.
 
     Seats outside the largest map are ignored. Otherwise a typo such as ZZ99 would make the map huge.
     """
     inside = [
-        (ROOM_COLUMNS.index(place[0]) + 1, int(place[1:]))
+        (MAP_COLUMNS.index(place[0]) + 1, int(place[1:]))
         for place in taken
-        if place[:1] in ROOM_COLUMNS and place[1:].isdigit() and int(place[1:]) <= ROOM_ROWS
+        if place[:1] in MAP_COLUMNS and place[1:].isdigit() and int(place[1:]) <= MAP_ROWS
     ]
     return max((column for column, _ in inside), default=0), max((row for _, row in inside), default=0)
 
 
-def places_of(columns: int, rows: int) -> list[str]:
+def seat_names(columns: int, rows: int) -> list[str]:
     """Return the names of all seats, row by row from the front: A1 B1 C1, A2 B2 C2."""
-    return [f"{column}{row}" for row in range(1, rows + 1) for column in ROOM_COLUMNS[:columns]]
+    return [f"{column}{row}" for row in range(1, rows + 1) for column in MAP_COLUMNS[:columns]]
 
 
 def _working(
@@ -238,14 +242,14 @@ def _working(
     Ties keep the order of `pupils`.
     """
     of_pupil = _by_pupil(signals)
-    found = []
+    students = []
     for key, pupil in pupils.items():
         state, *_ = condition_of(of_pupil.get(key, ()), presence.get(key), now)
         if state in ("working", "away", "silent"):
             seen = presence.get(key)
-            found.append(Working(pupil, state, seen.last_seen if seen else None, helped_at.get(key)))
+            students.append(Working(pupil, state, seen.last_seen if seen else None, helped_at.get(key)))
     long_ago = dt.datetime.min.replace(tzinfo=dt.UTC)
-    return tuple(sorted(found, key=lambda one: one.last_helped or long_ago))
+    return tuple(sorted(students, key=lambda student: student.last_helped or long_ago))
 
 
 def _last_helped(classroom_id: uuid.UUID) -> dict[str, dt.datetime]:
@@ -259,7 +263,7 @@ def _last_helped(classroom_id: uuid.UUID) -> dict[str, dt.datetime]:
 
 
 def _freshness(classroom: Classroom, presence: Iterable[Presence], now: dt.datetime) -> Freshness:
-    newest = max((one.last_seen for one in presence), default=None)
+    newest = max((seen.last_seen for seen in presence), default=None)
     state = "none" if newest is None else "late" if now - newest > LATE_AFTER else "live"
     return Freshness(state, newest, _delay_s(classroom, now))
 
@@ -301,10 +305,10 @@ def classrooms_of(
     `among` restricts the result to the given classrooms.
     """
     now = now or timezone.now()
-    mine = access.visible_classrooms(who).filter(is_archived=False)
+    visible = access.visible_classrooms(who).filter(is_archived=False)
     if among is not None:
-        mine = mine.filter(pk__in=[classroom.pk for classroom in among])
-    classrooms = list(mine.select_related("school").order_by("name", "id"))
+        visible = visible.filter(pk__in=[classroom.pk for classroom in among])
+    classrooms = list(visible.select_related("school").order_by("name", "id"))
     keys = [classroom.pk for classroom in classrooms]
     enrolled: dict[uuid.UUID, list[str]] = {}
     for classroom_id, student_id in (
@@ -315,18 +319,18 @@ def classrooms_of(
     presence = presence_of(everyone, since=now - LOOK_BACK, until=now)
     waiting: dict[uuid.UUID, list[TeacherDashboardAlert]] = {}
     for alert in access.visible_alerts(who).filter(classroom__in=keys).open():
-        if _is_here(alert, enrolled.get(alert.classroom_id, ())):
+        if _is_about_roster(alert, enrolled.get(alert.classroom_id, ())):
             waiting.setdefault(alert.classroom_id, []).append(alert)
     profiles = active_profiles(classrooms)
     return [
-        _card(
-            one,
-            profiles.get(one.pk),
-            waiting.get(one.pk, []),
-            [presence.get(key) for key in enrolled.get(one.pk, [])],
+        _class_card(
+            classroom,
+            profiles.get(classroom.pk),
+            waiting.get(classroom.pk, []),
+            [presence.get(key) for key in enrolled.get(classroom.pk, [])],
             now,
         )
-        for one in classrooms
+        for classroom in classrooms
     ]
 
 
@@ -335,21 +339,21 @@ def past_classrooms_of(teacher: Any) -> QuerySet[Classroom]:
 
     Each is annotated with `ended_on`, the day its last student left.
     """
-    mine = access.visible_classrooms(teacher).for_teacher(teacher).filter(is_archived=True)
-    return mine.annotate(ended_on=Max("enrollments__ended_on")).order_by(
+    visible = access.visible_classrooms(teacher).for_teacher(teacher).filter(is_archived=True)
+    return visible.annotate(ended_on=Max("enrollments__ended_on")).order_by(
         F("ended_on").desc(nulls_last=True), "name", "id"
     )
 
 
-def _card(
+def _class_card(
     classroom: Classroom,
     profile: DetectorProfile | None,
     alerts: Sequence[TeacherDashboardAlert],
     presence: Sequence[Presence | None],
     now: dt.datetime,
 ) -> ClassCard:
-    seen = [one for one in presence if one is not None]
-    here = [one for one in seen if one.classroom_id in (None, classroom.pk)]
+    seen = [entry for entry in presence if entry is not None]
+    here = [entry for entry in seen if entry.classroom_id in (None, classroom.pk)]
     of_pupils = [alert for alert in alerts if alert.student_id]
     helped = {alert.student_id for alert in of_pupils if alert.state == AlertState.HELPING}
     asked = {
@@ -357,20 +361,20 @@ def _card(
         for alert in of_pupils
         if alert.alert_type in HELP_TYPES and alert.state != AlertState.HELPING
     }
-    grave = {
+    severe = {
         alert.student_id
         for alert in of_pupils
-        if severity_of(alert) in GRAVE and not (alert.snoozed_until and alert.snoozed_until > now)
+        if severity_of(alert) in SEVERE and not (alert.snoozed_until and alert.snoozed_until > now)
     }
     return ClassCard(
         id=classroom.pk,
         name=classroom.name,
         subject=classroom.subject,
         pupils=len(presence),
-        needs_now=len(grave - asked - helped),
+        needs_now=len(severe - asked - helped),
         asked_for_help=len(asked),
-        active=sum(1 for one in here if now - one.last_seen <= SILENT_AFTER),
+        active=sum(1 for entry in here if now - entry.last_seen <= SILENT_AFTER),
         has_data=bool(seen),
-        last_metric_at=max((one.last_seen for one in seen), default=None),
+        last_metric_at=max((entry.last_seen for entry in seen), default=None),
         pause=_pause(classroom, profile, now),
     )

@@ -68,12 +68,17 @@ def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
         raise NotFound
     # If a class is listed twice, read from its lower cursor.
     by_cursor = sorted(classes, key=attrgetter("cursor"), reverse=True)
-    behind = {one.classroom_id: one.cursor for one in by_cursor if one.cursor < newest[one.classroom_id]}
+    behind = {
+        baseline.classroom_id: baseline.cursor
+        for baseline in by_cursor
+        if baseline.cursor < newest[baseline.classroom_id]
+    }
     # Do not paginate. If a page ended between an alert's first sequence number and its last, the alert would
     # never be reported as new.
     changes = alerts_after_each(behind)
     return [
-        _changed_alerts(one, newest[one.classroom_id], changes.get(one.classroom_id, ())) for one in classes
+        _changed_alerts(baseline, newest[baseline.classroom_id], changes.get(baseline.classroom_id, ()))
+        for baseline in classes
     ]
 
 
@@ -94,15 +99,18 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
     newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
     for row in newest_first.distinct("classroom_id", "app_name"):
         snapshots[row.classroom_id].append(row)
-    return [_changed_seats(one, seats[one.classroom_id], snapshots[one.classroom_id]) for one in classes]
+    return [
+        _changed_seats(baseline, seats[baseline.classroom_id], snapshots[baseline.classroom_id])
+        for baseline in classes
+    ]
 
 
-def _changed_alerts(baseline: Baseline, newest: int, found: Sequence[AlertChange]) -> PollResult:
+def _changed_alerts(baseline: Baseline, newest: int, all_changes: Sequence[AlertChange]) -> PollResult:
     if newest <= baseline.cursor:
         return PollResult(replace(baseline, cursor=newest))  # moves back if a failover lost the last changes
-    changes = tuple(one for one in found if one.cursor > baseline.cursor)
-    told = changes[-1].cursor if changes else baseline.cursor
-    return PollResult(replace(baseline, cursor=max(newest, told)), changes)
+    changes = tuple(change for change in all_changes if change.cursor > baseline.cursor)
+    last_cursor = changes[-1].cursor if changes else baseline.cursor
+    return PollResult(replace(baseline, cursor=max(newest, last_cursor)), changes)
 
 
 def _changed_seats(

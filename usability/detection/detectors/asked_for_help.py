@@ -14,7 +14,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params, is_failed_completion
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import on_item, say
 
 
@@ -87,7 +87,7 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
             since_ms=min(state.since_ms or observation.at_ms, observation.at_ms),
             last_ms=max(state.last_ms, observation.at_ms),
             requests=state.requests + 1,
-            ids=newest(state.ids, observation.id),
+            ids=with_evidence_id(state.ids, observation.id),
             item=observation.item,
         )
         template = (

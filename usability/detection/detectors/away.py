@@ -16,7 +16,7 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
 
-SAY_AGAIN_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
+REPEAT_EVERY_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
 
 
 class AwayParams(Params, frozen=True, kw_only=True):
@@ -58,7 +58,7 @@ class Away(Detector[AwayState, AwayParams]):
     def due_ms(self, state: AwayState, params: AwayParams) -> int | None:
         if not state.since_ms:
             return None
-        return state.said_ms + SAY_AGAIN_MS if state.said_ms else state.since_ms + params.away_s * 1000
+        return state.said_ms + REPEAT_EVERY_MS if state.said_ms else state.since_ms + params.away_s * 1000
 
     def on_time(
         self, state: AwayState, now_ms: int, params: AwayParams

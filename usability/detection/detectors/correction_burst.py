@@ -19,7 +19,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import BACKSPACE, MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import percent, say
 
 WINSOR_SD = 3.0
@@ -84,7 +84,7 @@ class CorrectionBurst(Detector[CorrectionBurstState, CorrectionBurstParams]):
                 bin_ms=state.bin_ms or observation.at_ms,
                 strokes=strokes,
                 corrections=state.corrections + (observation.value if is_correction else 0.0),
-                ids=newest(state.ids, observation.id) if is_correction else state.ids,
+                ids=with_evidence_id(state.ids, observation.id) if is_correction else state.ids,
                 last_ms=observation.at_ms if strokes >= params.bin_strokes else state.last_ms,
                 item=observation.item or state.item,
                 skill=observation.skill or state.skill,

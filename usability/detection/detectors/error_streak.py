@@ -14,7 +14,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params, is_failed_completion
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import hints_opened, on_item, say
 
 COUNT_LIMIT = 1000  # the most that one observation can add
@@ -67,7 +67,7 @@ class ErrorStreak(Detector[ErrorStreakState, ErrorStreakParams]):
             return msgspec.structs.replace(state, hints=hints, hints_ms=hints_ms), NOTHING
         if at_ms < state.succeeded_ms:
             return state, NOTHING
-        hints_ms = state.hints_ms and tuple(each for each in state.hints_ms if each > at_ms)
+        hints_ms = state.hints_ms and tuple(hint_ms for hint_ms in state.hints_ms if hint_ms > at_ms)
         if kind == MetricType.COMPLETION or (kind == MetricType.ANSWER and observation.correct):
             state = msgspec.structs.replace(state, succeeded_ms=at_ms, hints_ms=hints_ms)
             return (state, NOTHING) if at_ms < state.since_ms else self._ended(state, at_ms)
@@ -135,7 +135,7 @@ def _grown(
         # A streak that spans several items is attributed to none of them.
         item=observation.item if is_first or state.item == observation.item else "",
         skill=observation.skill if is_first or state.skill == observation.skill else "",
-        ids=newest(state.ids, observation.id),
+        ids=with_evidence_id(state.ids, observation.id),
         is_raised=state.is_raised,
         succeeded_ms=state.succeeded_ms,
         hints_ms=later_hints_ms,

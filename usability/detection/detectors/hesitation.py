@@ -38,7 +38,7 @@ from usability.detection.words import duration, on_item, say
 
 KEPT_PAUSES = 8
 STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
-HANDED_IN = frozenset({MetricType.ANSWER, MetricType.COMPLETION})
+SUBMISSIONS = frozenset({MetricType.ANSWER, MetricType.COMPLETION})
 LEAVING = frozenset({MetricType.BLUR, MetricType.NAVIGATION})
 REPORTED = frozenset({MetricType.HESITATION, MetricType.PAUSE})
 LONGEST_PAUSE_S = 3600.0  # anything longer means that the student left
@@ -96,24 +96,24 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             )
             if observation.value > LONGEST_PAUSE_S:
                 return state, NOTHING
-            return self._paused(state, observation, int(observation.value * 1000), params)
+            return self._add_pause(state, observation, int(observation.value * 1000), params)
         if kind != BLUR and not is_activity(observation):
             return state, NOTHING
         is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
         has_succeeded = is_done and not is_failed_completion(observation)
         if observation.at_ms < state.last_ms:  # it arrived out of order, so it ends no gap
-            state = msgspec.structs.replace(state, typed=0 if kind in HANDED_IN else state.typed)
+            state = msgspec.structs.replace(state, typed=0 if kind in SUBMISSIONS else state.typed)
             # A success also clears later pauses: if answers arrive this late, the ones that would clear those
             # pauses are still in transit.
-            return self._calm(state, observation.at_ms) if has_succeeded else (state, NOTHING)
+            return self._reset(state, observation.at_ms) if has_succeeded else (state, NOTHING)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING
         if params.pause_s * 1000 <= gap_ms <= LONGEST_PAUSE_S * 1000 and kind not in LEAVING and not is_done:
-            state, signals = self._paused(state, observation, gap_ms, params)
+            state, signals = self._add_pause(state, observation, gap_ms, params)
         typed = state.typed
         if kind in STROKES:
             typed = min(params.text_strokes, typed + int(observation.value))
-        elif kind in HANDED_IN:
+        elif kind in SUBMISSIONS:
             typed = 0
         state = HesitationState(
             pauses=state.pauses,
@@ -126,7 +126,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             typed=typed,
         )
         if has_succeeded or (state.pauses and typed >= params.text_strokes):
-            return self._calm(state, observation.at_ms)
+            return self._reset(state, observation.at_ms)
         return state, signals
 
     def near(self, state: HesitationState, now_ms: int, params: HesitationParams) -> Evidence:
@@ -148,11 +148,11 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             return state, NOTHING
         return msgspec.structs.replace(state, since_ms=0), (self.cleared(due),)
 
-    def _calm(self, state: HesitationState, at_ms: int) -> tuple[HesitationState, tuple[Signal, ...]]:
+    def _reset(self, state: HesitationState, at_ms: int) -> tuple[HesitationState, tuple[Signal, ...]]:
         calm = msgspec.structs.replace(state, pauses=(), since_ms=0)
         return calm, (self.cleared(at_ms),) if state.since_ms else NOTHING
 
-    def _paused(
+    def _add_pause(
         self, state: HesitationState, observation: Observation, paused_ms: int, params: HesitationParams
     ) -> tuple[HesitationState, tuple[Signal, ...]]:
         if paused_ms < params.pause_s * 1000 or state.typed >= params.text_strokes:

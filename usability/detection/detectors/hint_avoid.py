@@ -15,7 +15,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params, is_failed_completion
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import on_item, say
 
 
@@ -83,7 +83,7 @@ class HintAvoid(Detector[HintAvoidState, HintAvoidParams]):
             wrong=state.wrong + 1,
             since_ms=state.since_ms if goes_on else at_ms,
             last_ms=at_ms,
-            ids=newest(state.ids, observation.id),
+            ids=with_evidence_id(state.ids, observation.id),
             is_raised=is_raised,
         )
         return after, (*signals, self._signal(after, observation, params)) if is_raised else signals

@@ -14,7 +14,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import on_item, say
 
 
@@ -59,7 +59,7 @@ class HintRush(Detector[HintRushState, HintRushParams]):
             count=state.count + 1 if is_next else 1,
             since_ms=state.since_ms if is_next else observation.at_ms,
             last_ms=observation.at_ms,
-            ids=newest(state.ids if is_next else (), observation.id),
+            ids=with_evidence_id(state.ids if is_next else (), observation.id),
             is_bottom=observation.is_bottom is True,
             is_raised=state.is_raised,
         )

@@ -21,7 +21,7 @@ from usability.detection.observations import Observation
 from usability.detection.signals import Evidence, Signal, Strength
 from usability.detection.words import duration, say
 
-SAY_AGAIN_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
+REPEAT_EVERY_MS = 60_000  # the signal is repeated each minute, because its text states whole minutes
 
 
 class IdleParams(Params, frozen=True, kw_only=True):
@@ -75,7 +75,7 @@ class Idle(Detector[IdleState, IdleParams]):
     def due_ms(self, state: IdleState, params: IdleParams) -> int | None:
         if not state.is_open:
             return None
-        return state.said_ms + SAY_AGAIN_MS if state.said_ms else state.last_ms + params.warn_s * 1000
+        return state.said_ms + REPEAT_EVERY_MS if state.said_ms else state.last_ms + params.warn_s * 1000
 
     def on_time(
         self, state: IdleState, now_ms: int, params: IdleParams

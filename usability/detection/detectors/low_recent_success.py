@@ -116,7 +116,11 @@ class LowRecentSuccess(Detector[LowRecentSuccessState, LowRecentSuccessParams]):
 
 
 def _onset(state: LowRecentSuccessState, wrong: list[Answer], from_ms: int) -> int:
-    return state.since_ms if state.is_raised else next(each.at_ms for each in wrong if each.at_ms > from_ms)
+    return (
+        state.since_ms
+        if state.is_raised
+        else next(answer.at_ms for answer in wrong if answer.at_ms > from_ms)
+    )
 
 
 DETECTOR = LowRecentSuccess()

@@ -24,7 +24,7 @@ from usability.detection.answer_times import LISTENS, AnswerClock
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import duration, on_item, say
 
 MAD_TO_SD = 1.4826
@@ -83,7 +83,7 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
         if len(state.logs) < params.warm_up:
             return after, NOTHING
         usual = median(state.logs)
-        spread = max(params.floor, MAD_TO_SD * median(abs(each - usual) for each in state.logs))
+        spread = max(params.floor, MAD_TO_SD * median(abs(log_s - usual) for log_s in state.logs))
         if observation.item_usual_ms:
             usual = max(usual, log(observation.item_usual_ms / 1000))
         z = (x - usual) / spread
@@ -94,7 +94,7 @@ class PaceDrop(Detector[PaceDropState, PaceDropParams]):
                 after,
                 slow=state.slow + 1,
                 since_ms=state.since_ms if goes_on else began_ms,
-                ids=newest(state.ids if state.slow else (), observation.id),
+                ids=with_evidence_id(state.ids if state.slow else (), observation.id),
             )
             if not state.is_raised and after.slow < params.times:
                 return after, NOTHING

@@ -135,7 +135,9 @@ class RapidGuess(Detector[RapidGuessState, RapidGuessParams]):
 def _onset(state: RapidGuessState, fast_wrong: tuple[Guess, ...], from_ms: int) -> int:
     """Return the signal's onset, ignoring guesses older than `forget_s`."""
     return (
-        state.since_ms if state.is_raised else next(each.at_ms for each in fast_wrong if each.at_ms > from_ms)
+        state.since_ms
+        if state.is_raised
+        else next(guess.at_ms for guess in fast_wrong if guess.at_ms > from_ms)
     )
 
 

@@ -14,7 +14,7 @@ import msgspec
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import duration, say
 
 COUNT_LIMIT = 1000.0
@@ -66,10 +66,10 @@ class Reference(Detector[ReferenceState, ReferenceParams]):
         state = msgspec.structs.replace(
             state,
             first_ms=first_ms,
-            seconds=_with(state.seconds, second, params.window_s),
-            ids=newest(state.ids, observation.id),
+            seconds=_add_second(state.seconds, second, params.window_s),
+            ids=with_evidence_id(state.ids, observation.id),
         )
-        return self._judged(state, observation.at_ms, params)
+        return self._evaluate(state, observation.at_ms, params)
 
     def due_ms(self, state: ReferenceState, params: ReferenceParams) -> int | None:
         if not state.since_ms:
@@ -82,11 +82,11 @@ class Reference(Detector[ReferenceState, ReferenceParams]):
         signals: tuple[Signal, ...] = NOTHING
         while (due := self.due_ms(state, params)) is not None and due <= now_ms:
             state = msgspec.structs.replace(state, seconds=state.seconds[1:])
-            state, more = self._judged(state, due, params)
+            state, more = self._evaluate(state, due, params)
             signals += tuple(signal for signal in more if not signal.raised)
         return state, signals
 
-    def _judged(
+    def _evaluate(
         self, state: ReferenceState, at_ms: int, params: ReferenceParams
     ) -> tuple[ReferenceState, tuple[Signal, ...]]:
         found = {
@@ -146,7 +146,7 @@ def _second(at_s: int, observation: Observation) -> Second:
     return Second(at_s, hesitation_s=value)
 
 
-def _with(seconds: tuple[Second, ...], new: Second, window_s: int) -> tuple[Second, ...]:
+def _add_second(seconds: tuple[Second, ...], new: Second, window_s: int) -> tuple[Second, ...]:
     kept = tuple(second for second in seconds if second.at_s > new.at_s - window_s)
     if not kept or kept[-1].at_s != new.at_s:
         return (*kept, new)

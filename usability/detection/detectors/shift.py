@@ -23,7 +23,7 @@ from usability.detection.answer_times import LISTENS, AnswerClock
 from usability.detection.detector import NOTHING, Detector, Params
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.observations import Observation
-from usability.detection.signals import Evidence, Signal, Strength, newest
+from usability.detection.signals import Evidence, Signal, Strength, with_evidence_id
 from usability.detection.words import duration, say
 
 WINSOR_SD = 2.0  # cap on the z of one answer
@@ -88,7 +88,7 @@ class Shift(Detector[ShiftState, ShiftParams]):
             total=total,
             answers=state.answers + 1,
             since_ms=state.since_ms or observation.at_ms - took_ms,
-            ids=newest(state.ids, observation.id),
+            ids=with_evidence_id(state.ids, observation.id),
             is_raised=total >= params.h / 2
             if state.is_raised
             else _is_shift(total, state.answers + 1, params),

@@ -34,7 +34,7 @@ class WheelSpinRisk(SkillDetector[WheelSpinRiskParams]):
     version = 2
     Params = WheelSpinRiskParams
 
-    def found(self, standing: Standing, params: WheelSpinRiskParams, *, is_raised: bool) -> Finding | None:
+    def evaluate(self, standing: Standing, params: WheelSpinRiskParams, *, is_raised: bool) -> Finding | None:
         done = standing.done
         if done.is_mastered or not params.from_try <= done.opportunities < SPINNING_AFTER:
             return None

@@ -25,7 +25,7 @@ class WheelSpinning(SkillDetector[WheelSpinningParams]):
     version = 2
     Params = WheelSpinningParams
 
-    def found(self, standing: Standing, params: WheelSpinningParams, *, is_raised: bool) -> Finding | None:
+    def evaluate(self, standing: Standing, params: WheelSpinningParams, *, is_raised: bool) -> Finding | None:
         done = standing.done
         if done.is_mastered or done.opportunities < params.opportunities:
             return None

@@ -132,7 +132,7 @@ def _run_duties(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.
     def step() -> bool:
         held = worker.held.copy()  # an atomic copy, because the detection thread keeps changing it
         return duties.step(
-            held=held, classroom_ids=worker.classrooms_at_work(SNAPSHOTS_FOR_S), now=timezone.now()
+            held=held, classroom_ids=worker.active_classrooms(SNAPSHOTS_FOR_S), now=timezone.now()
         )
 
     try:

@@ -47,9 +47,9 @@ def teacher_page(view: View) -> View:
                 return HttpResponse(status=404, headers=LOAD_ANEW)
             raise Http404(refusal.detail) from refusal
         except UsabilityError as refusal:
-            answer = render(request, "portal/refused.html", {"refusal": refusal}, status=refusal.status)
-            answer["X-Toast"] = refusal.detail.encode("ascii", "replace").decode()
-            return answer
+            response = render(request, "portal/refused.html", {"refusal": refusal}, status=refusal.status)
+            response["X-Toast"] = refusal.detail.encode("ascii", "replace").decode()
+            return response
 
     @wraps(view)
     def signed_in(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
