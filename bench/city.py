@@ -67,7 +67,7 @@ GATHER_S = 0.02
 HINT_S = 1.0
 POLL_S = 5.0
 QUIET_S = 15.0
-PATIENT_S = 30.0
+DEFER_MAX_S = 30.0
 CURSOR = re.compile(r'data-cursor="(\d+)"')
 
 Metric = dict[str, Any]
@@ -120,7 +120,7 @@ class Page:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_alert.wait(), 1.0)
         await asyncio.sleep(max(GATHER_S, self._asked_s + HINT_S - time.monotonic()))
-        is_routine = not self._has_alert.is_set() and time.monotonic() - self.drawn_s < PATIENT_S
+        is_routine = not self._has_alert.is_set() and time.monotonic() - self.drawn_s < DEFER_MAX_S
         self._has_alert.clear()
         self._asked_s = time.monotonic()
         self._due_s = self._asked_s + QUIET_S

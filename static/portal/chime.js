@@ -11,43 +11,43 @@ let audio = null;
 let screenLock = null; // a promise of the screen wake lock
 
 // Browsers mute a new page until the user interacts with it, so the switch shows the actual state, not the preference.
-const sounds = () => soundWanted.isOn && audio?.state === "running";
+const isAudible = () => soundWanted.isOn && audio?.state === "running";
 
 // Update the switch, and keep the screen awake while sound is on, because a sleeping tablet cannot chime. The browser
 // releases the wake lock when the page is hidden, and may refuse it.
-function showSound() {
-  soundSwitch.setAttribute("aria-checked", String(sounds()));
+function showSoundState() {
+  soundSwitch.setAttribute("aria-checked", String(isAudible()));
   screenLock?.then((lock) => lock?.release());
-  screenLock = sounds() ? navigator.wakeLock?.request("screen").catch(() => null) : null;
+  screenLock = isAudible() ? navigator.wakeLock?.request("screen").catch(() => null) : null;
 }
 
-async function wakeSound() {
+async function resumeAudio() {
   if (soundWanted.isOn) {
-    audio ??= Object.assign(new AudioContext(), { onstatechange: showSound });
+    audio ??= Object.assign(new AudioContext(), { onstatechange: showSoundState });
     await audio.resume();
   }
-  showSound();
+  showSoundState();
 }
 
 function chime(kind) {
-  if (!sounds()) return;
-  TONES_HZ[kind].forEach((frequency, place) => {
-    const at = audio.currentTime + place * TONE_S;
+  if (!isAudible()) return;
+  TONES_HZ[kind].forEach((frequency, index) => {
+    const at = audio.currentTime + index * TONE_S;
     const tone = new OscillatorNode(audio, { frequency });
-    const fading = new GainNode(audio);
-    fading.gain.setValueAtTime(LOUDNESS, at).exponentialRampToValueAtTime(0.001, at + 3 * TONE_S);
-    tone.connect(fading).connect(audio.destination);
+    const envelope = new GainNode(audio);
+    envelope.gain.setValueAtTime(LOUDNESS, at).exponentialRampToValueAtTime(0.001, at + 3 * TONE_S);
+    tone.connect(envelope).connect(audio.destination);
     tone.start(at);
     tone.stop(at + 3 * TONE_S);
   });
 }
 
 soundSwitch.addEventListener("click", async () => {
-  soundWanted.isOn = !sounds();
-  await wakeSound();
+  soundWanted.isOn = !isAudible();
+  await resumeAudio();
   chime("signal"); // a sample, for adjusting the volume
 });
-document.addEventListener("click", wakeSound);
-document.addEventListener("visibilitychange", showSound);
-addEventListener("storage", showSound);
-wakeSound();
+document.addEventListener("click", resumeAudio);
+document.addEventListener("visibilitychange", showSoundState);
+addEventListener("storage", showSoundState);
+resumeAudio();

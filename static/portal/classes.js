@@ -7,10 +7,10 @@ const POLL_MS = 10000;
 async function refresh() {
   if (document.hidden) return;
   try {
-    const answer = await fetch(location.href, { signal: AbortSignal.timeout(8000), redirect: "manual" });
-    if (answer.type === "opaqueredirect") { location.reload(); return; } // signed out
-    if (!answer.ok) throw new Error(String(answer.status));
-    apply(new DOMParser().parseFromString(await answer.text(), "text/html"));
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(8000), redirect: "manual" });
+    if (response.type === "opaqueredirect") { location.reload(); return; } // signed out
+    if (!response.ok) throw new Error(String(response.status));
+    apply(new DOMParser().parseFromString(await response.text(), "text/html"));
   } catch {
     for (const badge of document.querySelectorAll(".fresh-live")) badge.remove(); // stale data must not be labelled live
   }
@@ -19,16 +19,16 @@ async function refresh() {
 const parts = (page) => new Map([...page.querySelectorAll("#read-at, #classes > li")].map((part) => [part.id, part]));
 const loginOf = (page) => page.getElementById("main").dataset.login;
 // Duplicated from live.js, because a shared file could be the one that fails to load during an upgrade.
-const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
+const mayReload = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
 
 function apply(fresh) {
   // The login or the version has changed.
-  if (loginOf(fresh) !== loginOf(document) && mayLoadAnew()) { location.reload(); return; }
-  const mine = parts(document);
-  const theirs = parts(fresh);
-  if (mine.size !== theirs.size || [...theirs.keys()].some((id) => !mine.has(id))) { location.reload(); return; }
-  for (const [id, part] of theirs) {
-    const old = mine.get(id);
+  if (loginOf(fresh) !== loginOf(document) && mayReload()) { location.reload(); return; }
+  const current = parts(document);
+  const incoming = parts(fresh);
+  if (current.size !== incoming.size || [...incoming.keys()].some((id) => !current.has(id))) { location.reload(); return; }
+  for (const [id, part] of incoming) {
+    const old = current.get(id);
     if (old.outerHTML === part.outerHTML) continue;
     const focused = old.contains(document.activeElement);
     old.replaceWith(part);

@@ -12,15 +12,15 @@ function kept(storage, name) {
       }
     },
     set isOn(on) {
-      const ofTab = new URLSearchParams(window.name);
+      const fallback = new URLSearchParams(window.name);
       try {
         window[storage].setItem(name, String(on));
-        if (!ofTab.has(name)) return;
-        ofTab.delete(name); // storage was full, and has room again
+        if (!fallback.has(name)) return;
+        fallback.delete(name); // storage was full, and has room again
       } catch {
-        ofTab.set(name, String(on));
+        fallback.set(name, String(on));
       }
-      window.name = String(ofTab);
+      window.name = String(fallback);
     },
   };
 }

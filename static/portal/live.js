@@ -14,21 +14,21 @@ const HINT_MS = 1000; // the shortest interval between fetches caused by alerts
 const GATHER_MS = 20; // alerts that arrive together share one fetch
 const POLL_MS = 5000;
 const QUIET_MS = 15000; // the polling interval while the socket is healthy and nothing has changed
-const PATIENT_MS = 30000; // how long a busy server may put off a routine fetch
-const OLD_MS = 45000; // more than PATIENT_MS plus the fetch timeout: a picture this old means the device has slept
+const DEFER_MAX_MS = 30000; // how long a busy server may put off a routine fetch
+const STALE_MS = 45000; // more than DEFER_MAX_MS plus the fetch timeout: a picture this old means the device has slept
 // A socket that is still behind the picture's cursor after this long is dead. This must exceed the server's three-second
 // poll, for which reworded alerts wait, and be less than POLL_MS, because each picture restarts the count.
-const MUTE_MS = 4000;
+const LAGGING_MS = 4000;
 const SILENT_MS = 7000; // the server sends a message at least every five seconds; after this long, poll instead
 const DEAD_MS = 60000; // only after this long is a silent socket replaced, which costs a busy server more than a poll
 const LIVE_AGE_S = 5;
-const ASIDE_MS = 15000; // after this long without input the tablet has been put down, and the list unfreezes
+const INACTIVE_MS = 15000; // after this long without input the tablet has been put down, and the list unfreezes
 const TAPPED_MS = 2000; // the list stays frozen this long after a touch, since another may follow
-const DOUBLE_MS = 500; // two taps this close together count as one
-const SAID_MS = 10000; // the shortest interval between announcements, except for help requests
-const RUNG_MS = 60000; // the shortest interval between chimes for one student's help requests
+const DOUBLE_TAP_MS = 500; // two taps this close together count as one
+const ANNOUNCE_EVERY_MS = 10000; // the shortest interval between announcements, except for help requests
+const CHIME_EVERY_MS = 60000; // the shortest interval between chimes for one student's help requests
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
-const LIT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
+const HIGHLIGHT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
 const TITLE = document.title;
 const TOKEN = "[name=csrfmiddlewaretoken]";
 
@@ -41,31 +41,32 @@ const main = document.getElementById("main");
 let cursor = root.dataset.cursor;
 let socket = null;
 let socketCursor = 0; // the cursor of the socket's last message
-let heardAt = 0; // when the socket was created or last received a message
+let lastMessageAt = 0; // when the socket was created or last received a message
 let attempts = 0;
 let nextAttempt = null;
 let isSocketLate = false; // the server itself learns of alerts only by polling
 let pictureAt = Date.now();
-let ahead = aheadOf(root); // how far the device's clock is ahead of the server's, which the page's times come from
+// How far the device's clock is ahead of the server's, which the page's times come from.
+let clockOffset = clockOffsetOf(root);
 let isOffline = false;
-let asked = 0;
+let requestedAt = 0;
 let timer = null;
 let loading = false;
-let again = false;
+let isRefreshQueued = false;
 let isBehind = false; // seats or wording have changed, or the server has put off a fetch
 let drawnAt = Date.now();
 let drawnWhen = root.dataset.when; // as text in the school's time zone, like all times on the page
-let held = null; // the picture that is waiting for the list to unfreeze
+let heldPicture = null; // the picture that is waiting for the list to unfreeze
 let calls = JSON.parse(root.dataset.calls); // the unanswered alerts that interrupt, according to the picture
 let announced = new Set(calls.map((call) => call.id));
 let lastAnnounced = 0;
-const rungAt = new Map(); // by card: when its request for help last chimed
-const unlit = new Set(); // announced cards that cannot be highlighted until the list unfreezes
-let touching = null; // the type of the pointer that is over the list, or that touched it last
+const chimedAt = new Map(); // by card: when its request for help last chimed
+const pendingHighlights = new Set(); // announced cards that cannot be highlighted until the list unfreezes
+let listPointerType = null; // the type of the pointer that is over the list, or that touched it last
 let movedAt = 0; // when a finger, the mouse or a key was last used
 let tapped = null; // the card whose button was pressed last: the only one that updates while the list is frozen
 let helpedAt = -Infinity; // the event timeStamp of the last *I helped* tap under "Without a signal"
-const early = new Map(); // by alert id: its latest socket message, until a picture includes that change
+const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
 // ---- freshness: the age keeps counting up, so that a stalled page is noticed
 
@@ -74,10 +75,10 @@ const since = (moment) => Math.abs(Date.now() - moment);
 const seemsLive = () => !isOffline && socket?.readyState === WebSocket.OPEN && !isSocketLate;
 
 function showFreshness() {
-  const isOld = since(drawnAt) > OLD_MS;
-  const age = Math.round(since(isBehind || isOld ? drawnAt : pictureAt) / 1000);
+  const isStale = since(drawnAt) > STALE_MS;
+  const age = Math.round(since(isBehind || isStale ? drawnAt : pictureAt) / 1000);
   // A socket can look open for minutes after it has died, so also go by its last message and by failed fetches.
-  const state = isOffline ? "offline" : seemsLive() && !isOld && since(heardAt) < SILENT_MS ? "live" : "polling";
+  const state = isOffline ? "offline" : seemsLive() && !isStale && since(lastMessageAt) < SILENT_MS ? "live" : "polling";
   if (badge.dataset.state !== state) {
     badge.dataset.state = state;
     badge.className = `fresh fresh-${state}`;
@@ -88,22 +89,23 @@ function showFreshness() {
     words.textContent = `${badge.dataset.wordOffline} ${drawnWhen}`;
   } else {
     const word = state === "live" ? badge.dataset.wordLive : badge.dataset.wordPolling;
-    words.textContent = state === "live" && age <= LIVE_AGE_S ? word : `${word} · ${spanOf(age)}`;
+    words.textContent = state === "live" && age <= LIVE_AGE_S ? word : `${word} · ${formatDuration(age)}`;
   }
   document.getElementById("note-polling").hidden = state !== "polling" || (attempts < 2 && !isSocketLate);
   document.getElementById("note-offline").hidden = state !== "offline";
 }
 
-function aheadOf(picture) {
+function clockOffsetOf(picture) {
   return Date.now() - Date.parse(picture.dataset.at);
 }
 
-const spanOf = (seconds) => seconds < 60 ? `${seconds} s` : seconds < 3600 ? `${Math.floor(seconds / 60)} min`
+const formatDuration = (seconds) => seconds < 60 ? `${seconds} s` : seconds < 3600 ? `${Math.floor(seconds / 60)} min`
   : `${Math.floor(seconds / 3600)} h ${Math.floor((seconds % 3600) / 60)} min`;
 
 function showMinutes() {
   for (const element of root.querySelectorAll("[data-since]")) {
-    const text = spanOf(Math.max(0, Math.floor((Date.now() - ahead - Date.parse(element.dataset.since)) / 1000)));
+    const ageMs = Date.now() - clockOffset - Date.parse(element.dataset.since);
+    const text = formatDuration(Math.max(0, Math.floor(ageMs / 1000)));
     if (element.textContent !== text) element.textContent = text;
   }
 }
@@ -112,27 +114,30 @@ function showMinutes() {
 
 function refreshSoon() {
   if (timer !== null) return;
-  timer = setTimeout(refresh, Math.max(GATHER_MS, HINT_MS - since(asked)));
+  timer = setTimeout(refresh, Math.max(GATHER_MS, HINT_MS - since(requestedAt)));
 }
 
 async function refresh(isRoutine = false) {
   timer = null;
-  if (loading) { again = true; return; }
+  if (loading) { isRefreshQueued = true; return; }
   loading = true;
-  asked = Date.now();
+  requestedAt = Date.now();
   isBehind = false;
   const card = tapped; // only a picture requested after the tap reflects it
   tapped = null;
   try {
-    const answer = await fetch(root.dataset.fragment, {
+    const response = await fetch(root.dataset.fragment, {
       headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
       signal: AbortSignal.timeout(8000), redirect: "manual",
     });
     // The user is signed out or no longer teaches this class. Reloading shows which.
-    if (answer.type === "opaqueredirect" || answer.status === 403 || answer.status === 404) { location.reload(); return; }
-    if (!answer.ok) throw new Error(String(answer.status));
-    if (answer.status === 204) { isBehind = true; tapped ??= card; return; }
-    apply(await answer.text(), card);
+    if (response.type === "opaqueredirect" || response.status === 403 || response.status === 404) {
+      location.reload();
+      return;
+    }
+    if (!response.ok) throw new Error(String(response.status));
+    if (response.status === 204) { isBehind = true; tapped ??= card; return; }
+    apply(await response.text(), card);
     pictureAt = drawnAt = Date.now();
     if (isOffline) connect();
     isOffline = false;
@@ -142,17 +147,17 @@ async function refresh(isRoutine = false) {
   } finally {
     loading = false;
     showFreshness();
-    if (again) {
-      again = false;
+    if (isRefreshQueued) {
+      isRefreshQueued = false;
       if (tapped === null) refreshSoon(); else refresh();
     }
   }
 }
 
 // A mouse fires an event when it leaves the list. A finger does not, so a touch expires instead.
-const isTouched = () => touching === "mouse" || (touching !== null && since(movedAt) < TAPPED_MS);
+const isTouched = () => listPointerType === "mouse" || (listPointerType !== null && since(movedAt) < TAPPED_MS);
 // Only keyboard focus freezes the list, because a clicked button keeps the focus after the pointer has left.
-const frozen = () => since(movedAt) < ASIDE_MS && (isTouched() || document.activeElement === pill
+const frozen = () => since(movedAt) < INACTIVE_MS && (isTouched() || document.activeElement === pill
   || document.querySelector("#signals :focus-visible, #signals details[open]") !== null);
 const topOf = (id) => document.getElementById(id).getBoundingClientRect().top;
 
@@ -160,27 +165,29 @@ const parsed = (html) => new DOMParser().parseFromString(html, "text/html").body
 
 // During a rolling upgrade, pictures alternate between two versions. To avoid a reload loop, a page that has just been
 // reloaded tolerates the mismatch for a minute.
-const mayLoadAnew = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
+const mayReload = () => performance.getEntriesByType("navigation")[0]?.type !== "reload" || performance.now() > 60000;
 
 const isDrawn = (message) => message.cursor <= Number(cursor);
 
 function apply(html, card) {
   const fresh = parsed(html);
   // The login or the version has changed.
-  if (fresh.dataset.login !== root.dataset.login && mayLoadAnew()) { location.reload(); return; }
+  if (fresh.dataset.login !== root.dataset.login && mayReload()) { location.reload(); return; }
   cursor = fresh.dataset.cursor;
-  ahead = aheadOf(fresh);
+  clockOffset = clockOffsetOf(fresh);
   drawnWhen = fresh.dataset.when;
-  for (const [alert, message] of early) if (isDrawn(message)) early.delete(alert); else addCard(message, fresh);
+  for (const [alert, message] of pushedAlerts) {
+    if (isDrawn(message)) pushedAlerts.delete(alert); else addCard(message, fresh);
+  }
   show(fresh, ["halted", "archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
   calls = JSON.parse(fresh.dataset.calls);
   announce();
 }
 
-function showEarly(message) {
+function showPushed(message) {
   if (isDrawn(message)) return;
-  early.set(message.alert.id, message);
-  const fresh = (held ?? root).cloneNode(true);
+  pushedAlerts.set(message.alert.id, message);
+  const fresh = (heldPicture ?? root).cloneNode(true);
   if (addCard(message, fresh)) show(fresh, [], null);
   if (message.call) setTimeout(announce, GATHER_MS);
 }
@@ -190,15 +197,15 @@ function addCard(message, fresh) {
   if (!message.html) return false;
   const card = parsed(message.html);
   const cards = [...fresh.querySelectorAll("#signals [data-card]")];
-  const lesser = cards.filter((one) => Number(one.dataset.rank) > Number(card.dataset.rank));
-  const theirs = cards.find((one) => one.dataset.card === card.dataset.card);
-  if (theirs && !lesser.includes(theirs)) return false;
-  if (theirs?.matches(".signal-helping") && message.alert.kind !== "help") return false; // as in cards.py
+  const lowerRanked = cards.filter((other) => Number(other.dataset.rank) > Number(card.dataset.rank));
+  const existing = cards.find((other) => other.dataset.card === card.dataset.card);
+  if (existing && !lowerRanked.includes(existing)) return false;
+  if (existing?.matches(".signal-helping") && message.alert.kind !== "help") return false; // as in cards.py
   for (const field of card.querySelectorAll(TOKEN)) field.value = document.querySelector(TOKEN).value;
   const place = document.createElement("li");
   place.append(card);
-  fresh.querySelector("#signals").insertBefore(place, lesser[0]?.closest("li") ?? null);
-  (theirs ?? fresh.querySelector("#signals .empty"))?.closest("li").remove();
+  fresh.querySelector("#signals").insertBefore(place, lowerRanked[0]?.closest("li") ?? null);
+  (existing ?? fresh.querySelector("#signals .empty"))?.closest("li").remove();
   return true;
 }
 
@@ -210,39 +217,39 @@ function show(fresh, parts, card) {
   if (frozen()) hold(fresh); else release(fresh);
   if (card !== null && document.activeElement === toasts) cardIn(root, card)?.focus({ preventScroll: true });
   showMinutes();
-  stopAtSeat();
+  moveSeatTabStop();
   // If the teacher has scrolled past the list, keep their position when its height changes.
   if (isPast) scrollBy({ top: topOf("rest") - before, behavior: "instant" });
 }
 
 function hold(fresh) {
-  const count = changed(fresh);
-  held = count > 0 ? fresh : null;
+  const count = countChanges(fresh);
+  heldPicture = count > 0 ? fresh : null;
   pill.querySelector("[data-words]").textContent = `${count} ${count === 1 ? pill.dataset.one : pill.dataset.many}`;
   pill.hidden = count === 0;
 }
 
-function keys(element) {
+function cardVersions(element) {
   return new Map([...element.querySelectorAll("#signals [data-card]")].map((card) => [card.dataset.card, card.dataset.version]));
 }
 
-function changed(fresh) {
-  const mine = keys(root);
-  const theirs = keys(fresh);
+function countChanges(fresh) {
+  const current = cardVersions(root);
+  const incoming = cardVersions(fresh);
   let count = 0;
-  for (const [card, version] of theirs) if (mine.get(card) !== version) count += 1;
-  for (const card of mine.keys()) if (!theirs.has(card)) count += 1;
+  for (const [card, version] of incoming) if (current.get(card) !== version) count += 1;
+  for (const card of current.keys()) if (!incoming.has(card)) count += 1;
   return count;
 }
 
 const cardIn = (picture, key) => picture.querySelector(`#signals [data-card="${CSS.escape(key)}"]`);
 
 function replaceCard(key, fresh) {
-  const mine = cardIn(root, key);
-  const theirs = cardIn(fresh, key);
-  if (!mine) return;
-  if (theirs) { redraw(mine, theirs); return; }
-  const place = mine.closest("li");
+  const current = cardIn(root, key);
+  const incoming = cardIn(fresh, key);
+  if (!current) return;
+  if (incoming) { redraw(current, incoming); return; }
+  const place = current.closest("li");
   const next = place.nextElementSibling ?? place.previousElementSibling;
   const focused = place.contains(document.activeElement);
   place.remove();
@@ -250,37 +257,38 @@ function replaceCard(key, fresh) {
 }
 
 function release(fresh) {
-  held = null;
+  heldPicture = null;
   pill.hidden = true;
   // These notes also wait for the list to unfreeze, because they shift it when they appear or disappear.
   for (const id of ["elsewhere", "lesson", "signals"]) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
-  light();
+  highlightCards();
 }
 
 // Patch an element. If that removes the focused element, move the focus to its card, else to the same student's "Did
 // you help?" card, else to the first card or link.
-function redraw(mine, theirs) {
+function redraw(current, incoming) {
   const focused = document.activeElement;
   const card = focused?.closest("[data-card]");
-  patch(mine, theirs);
-  window.htmx?.process(mine);
+  patch(current, incoming);
+  window.htmx?.process(current);
   if (!focused || focused.isConnected) return;
   const own = card?.isConnected ? card : card && cardIn(root, `${card.dataset.card} visit`); // as in cards.py
-  (own ?? mine.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
+  (own ?? current.querySelector("[data-card], a") ?? main).focus({ preventScroll: true });
 }
 
-// Update `mine` in place to match `theirs`. A screen reader would lose its place in a replaced node and read it again.
-function patch(mine, theirs) {
-  if (mine.isEqualNode(theirs)) return;
-  if (!(mine instanceof Element)) { mine.nodeValue = theirs.nodeValue; return; }
-  for (const name of new Set([...mine.getAttributeNames(), ...theirs.getAttributeNames()])) {
-    const value = theirs.getAttribute(name);
-    if (name === "open" || value === mine.getAttribute(name)) continue; // only the teacher closes a menu
-    if (value === null) mine.removeAttribute(name); else mine.setAttribute(name, value);
+// Update `current` in place to match `incoming`. A screen reader would lose its place in a replaced node and read it
+// again.
+function patch(current, incoming) {
+  if (current.isEqualNode(incoming)) return;
+  if (!(current instanceof Element)) { current.nodeValue = incoming.nodeValue; return; }
+  for (const name of new Set([...current.getAttributeNames(), ...incoming.getAttributeNames()])) {
+    const value = incoming.getAttribute(name);
+    if (name === "open" || value === current.getAttribute(name)) continue; // only the teacher closes a menu
+    if (value === null) current.removeAttribute(name); else current.setAttribute(name, value);
   }
-  const left = [...mine.childNodes];
+  const left = [...current.childNodes];
   const identities = left.map(identity);
-  const wanted = [...theirs.childNodes].map((node) => {
+  const wanted = [...incoming.childNodes].map((node) => {
     const at = identities.indexOf(identity(node));
     if (at < 0) return node.cloneNode(true);
     identities.splice(at, 1);
@@ -290,8 +298,8 @@ function patch(mine, theirs) {
   for (const node of left) node.remove();
   wanted.forEach((node, at) => {
     // Moving a node takes its focus away. So remove the nodes before it instead; they are reinserted after it.
-    if (node.contains(document.activeElement)) while (mine.childNodes[at] !== node) mine.childNodes[at].remove();
-    else if (mine.childNodes[at] !== node) mine.insertBefore(node, mine.childNodes[at] ?? null);
+    if (node.contains(document.activeElement)) while (current.childNodes[at] !== node) current.childNodes[at].remove();
+    else if (current.childNodes[at] !== node) current.insertBefore(node, current.childNodes[at] ?? null);
   });
 }
 
@@ -308,50 +316,50 @@ function identity(node) {
 // seconds after the previous announcement.
 function announce() {
   // The socket may be ahead of the picture.
-  const stillWaits = (call) => (early.get(call.id)?.alert.state ?? "new") === "new";
-  const all = [...calls.filter(stillWaits), ...earlyCalls()];
+  const stillWaits = (call) => (pushedAlerts.get(call.id)?.alert.state ?? "new") === "new";
+  const all = [...calls.filter(stillWaits), ...pushedCalls()];
   const waiting = cardsOf(all).size;
   const title = waiting > 0 && !announcer.hidden ? `(${waiting}) ${TITLE}` : TITLE;
   if (document.title !== title) document.title = title;
   if (announcer.hidden) return; // projector mode: calls that still wait are announced when it ends
   const news = all.filter((call) => !announced.has(call.id));
-  if (news.length > 0 && !news.some((call) => call.isHelp) && since(lastAnnounced) < SAID_MS) return;
+  if (news.length > 0 && !news.some((call) => call.isHelp) && since(lastAnnounced) < ANNOUNCE_EVERY_MS) return;
   announced = new Set(all.map((call) => call.id));
   if (news.length === 0) return;
   lastAnnounced = Date.now();
   // Use a new element, so that the live region changes even if the text is the same.
   announcer.replaceChildren(Object.assign(document.createElement("span"), { textContent: news.map((call) => call.words).join(" ") }));
-  ring(news.filter((call) => call.card));
-  for (const card of cardsOf(news)) unlit.add(card);
-  light();
+  chimeFor(news.filter((call) => call.card));
+  for (const card of cardsOf(news)) pendingHighlights.add(card);
+  highlightCards();
 }
 
 // The calls of pushed help requests that the picture does not include yet. Like the picture, it has none in quiet
 // hours.
-function earlyCalls() {
+function pushedCalls() {
   if (document.getElementById("pause").dataset.why === "quiet_hours") return [];
-  const isNew = (call) => calls.every((one) => one.id !== call.id);
-  return [...early.values()].flatMap((message) => message.call ?? []).filter(isNew);
+  const isNew = (call) => calls.every((other) => other.id !== call.id);
+  return [...pushedAlerts.values()].flatMap((message) => message.call ?? []).filter(isNew);
 }
 
 // Chime at most once a minute per student, so that repeatedly asking and withdrawing cannot be used as a toy.
-function ring(news) {
-  const hands = news.filter((call) => call.isHelp && since(rungAt.get(call.card) ?? 0) >= RUNG_MS);
-  for (const hand of hands) rungAt.set(hand.card, Date.now());
-  if (hands.length > 0) chime("help");
+function chimeFor(news) {
+  const requests = news.filter((call) => call.isHelp && since(chimedAt.get(call.card) ?? 0) >= CHIME_EVERY_MS);
+  for (const request of requests) chimedAt.set(request.card, Date.now());
+  if (requests.length > 0) chime("help");
   else if (news.some((call) => !call.isHelp)) chime("signal");
 }
 
-function light() {
-  for (const key of unlit) {
+function highlightCards() {
+  for (const key of pendingHighlights) {
     const card = cardIn(root, key);
-    card?.animate(LIT, { duration: 1200, iterations: 3 });
-    if (card || held === null) unlit.delete(key);
+    card?.animate(HIGHLIGHT, { duration: 1200, iterations: 3 });
+    if (card || heldPicture === null) pendingHighlights.delete(key);
   }
 }
 
 // The call for a note has no card. Sighted users see the note, so that call is only for screen readers.
-const cardsOf = (some) => new Set(some.flatMap((call) => call.card ?? []));
+const cardsOf = (cardCalls) => new Set(cardCalls.flatMap((call) => call.card ?? []));
 
 // ---- the socket
 
@@ -359,22 +367,22 @@ const cardsOf = (some) => new Set(some.flatMap((call) => call.card ?? []));
 function connect() {
   clearTimeout(nextAttempt);
   socket?.close();
-  early.clear(); // the new socket replays these, except for any that a failover has lost
+  pushedAlerts.clear(); // the new socket replays these, except for any that a failover has lost
   socketCursor = Number(cursor);
-  heardAt = Date.now();
+  lastMessageAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";
   socket = new WebSocket(`${scheme}://${location.host}${root.dataset.socket}?html=1&after=${encodeURIComponent(cursor)}`);
   socket.addEventListener("open", () => { isSocketLate = false; refreshSoon(); showFreshness(); });
   socket.addEventListener("message", (event) => {
     const message = JSON.parse(event.data);
     attempts = 0; // not on open: a server without its database accepts the socket and closes it at once
-    pictureAt = heardAt = Date.now();
+    pictureAt = lastMessageAt = Date.now();
     socketCursor = message.cursor;
     // These changes wait for the next poll, so that alerts do not queue behind their fetches. They come in floods: all
     // seats of a school change when a lesson begins, and a stuck class's cards are reworded with every answer.
     if (message.type === "student" || message.reworded) isBehind = true;
     else if (message.type === "delivery") { isSocketLate = message.polling; showFreshness(); }
-    else if (message.type.startsWith("alert")) { showEarly(message); refreshSoon(); }
+    else if (message.type.startsWith("alert")) { showPushed(message); refreshSoon(); }
   });
   socket.addEventListener("close", (event) => {
     if (event.target !== socket) return;
@@ -392,29 +400,29 @@ document.addEventListener("visibilitychange", () => { if (!document.hidden) conn
 // ---- nothing moves under a finger
 
 document.addEventListener("pointerover", (event) => {
-  touching = event.target.closest?.("#signals") ? event.pointerType : null;
+  listPointerType = event.target.closest?.("#signals") ? event.pointerType : null;
   // This fires before `pointerdown`, and the list must already be frozen.
   if (event.pointerType === "touch") movedAt = Date.now();
-  letGo();
+  releaseIfUnfrozen();
 });
-document.addEventListener("focusout", () => setTimeout(letGo, 0));
+document.addEventListener("focusout", () => setTimeout(releaseIfUnfrozen, 0));
 for (const kind of ["pointermove", "pointerdown", "keydown", "focusin"]) {
   document.addEventListener(kind, () => { movedAt = Date.now(); }, { capture: true, passive: true });
 }
 pill.addEventListener("click", (event) => {
-  if (held) release(held);
+  if (heldPicture) release(heldPicture);
   // Pressed by keyboard, and the pill that had the focus is now hidden.
   if (event.detail === 0) document.querySelector("#signals [data-card]")?.focus();
 });
 
-function letGo() {
-  if (held && !frozen()) release(held);
+function releaseIfUnfrozen() {
+  if (heldPicture && !frozen()) release(heldPicture);
 }
 
 // Ignore the second tap of a double tap. The helped student moves to the end of the list, so it would hit the next one.
 document.getElementById("rest").addEventListener("click", (event) => {
   if (!event.target.closest("button")) return;
-  if (event.timeStamp - helpedAt < DOUBLE_MS) { event.preventDefault(); event.stopPropagation(); }
+  if (event.timeStamp - helpedAt < DOUBLE_TAP_MS) { event.preventDefault(); event.stopPropagation(); }
   else helpedAt = event.timeStamp;
 }, { capture: true });
 
@@ -443,11 +451,11 @@ document.addEventListener("keydown", (event) => {
   if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
   if (key === "u") { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
   const card = event.target.closest("[data-card]");
-  if (card) onCard(card, key, event);
-  else if (event.target.closest("#map .seats")) onSeat(event);
+  if (card) onCardKey(card, key, event);
+  else if (event.target.closest("#map .seats")) onSeatKey(event);
 });
 
-function onCard(card, key, event) {
+function onCardKey(card, key, event) {
   if (key === "j" || key === "k") {
     const cards = [...document.querySelectorAll("#signals [data-card]")];
     cards[cards.indexOf(card) + (key === "j" ? 1 : -1)]?.focus();
@@ -460,7 +468,7 @@ function onCard(card, key, event) {
   }
 }
 
-function onSeat(event) {
+function onSeatKey(event) {
   const all = [...document.querySelectorAll("#map .seats > li")];
   const width = Number(document.querySelector("#map .seats").dataset.columns);
   const at = all.indexOf(event.target.closest("li"));
@@ -474,11 +482,11 @@ function onSeat(event) {
   if (next === null || next === undefined) return;
   event.preventDefault();
   all[next].querySelector("a").focus();
-  stopAtSeat();
+  moveSeatTabStop();
 }
 
 // Roving tabindex: the seat map is a single tab stop, at the seat that has the focus.
-function stopAtSeat() {
+function moveSeatTabStop() {
   if (!document.activeElement?.matches("#map .seats a")) return;
   for (const seat of document.querySelectorAll("#map .seats a")) seat.tabIndex = seat === document.activeElement ? 0 : -1;
 }
@@ -501,13 +509,13 @@ function project(on) {
   announce();
 }
 
-setInterval(() => { showMinutes(); showFreshness(); letGo(); announce(); }, 1000);
+setInterval(() => { showMinutes(); showFreshness(); releaseIfUnfrozen(); announce(); }, 1000);
 setInterval(() => {
-  const isMute = seemsLive() && socketCursor < Number(cursor) && since(pictureAt) > MUTE_MS;
-  if (isMute || (socket !== null && since(heardAt) > DEAD_MS)) connect();
-  const isDue = since(asked) >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
+  const isLagging = seemsLive() && socketCursor < Number(cursor) && since(pictureAt) > LAGGING_MS;
+  if (isLagging || (socket !== null && since(lastMessageAt) > DEAD_MS)) connect();
+  const isDue = since(requestedAt) >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
   // A socket may be silent because the server is busy, and more fetches would make that worse. So let it put them off.
-  if (isDue && !loading) refresh(seemsLive() && since(drawnAt) < PATIENT_MS);
+  if (isDue && !loading) refresh(seemsLive() && since(drawnAt) < DEFER_MAX_MS);
 }, 1000);
 showMinutes();
 showFreshness();

@@ -8,12 +8,12 @@ function shut(menu) {
   if (focused) menu.querySelector("summary").focus();
 }
 
-function shutBeside(target) {
+function shutOthers(target) {
   for (const menu of document.querySelectorAll(".menu[open]")) if (!menu.contains(target)) menu.open = false;
 }
 
 // Not `click`, which iPads fire only on interactive elements. Scrolling with a finger fires no `pointerup`.
-document.addEventListener("pointerup", ({ target }) => shutBeside(target));
+document.addEventListener("pointerup", ({ target }) => shutOthers(target));
 
 document.addEventListener("keydown", ({ key }) => {
   if (key === "Escape") document.querySelectorAll(".menu[open]").forEach(shut);
@@ -23,7 +23,7 @@ document.addEventListener("keydown", ({ key }) => {
 // The class is set on the root element, since a refresh resets a card's classes and only one menu is open at a time.
 document.addEventListener("toggle", ({ target: menu }) => {
   if (!menu.matches(".menu[open]")) return;
-  shutBeside(menu);
+  shutOthers(menu);
   const { top, bottom } = menu.querySelector("summary").getBoundingClientRect();
   const height = menu.querySelector(".menu__list").offsetHeight;
   document.documentElement.classList.toggle("menu-upwards", bottom + height > innerHeight && top > height);

@@ -10,7 +10,7 @@ addEventListener("pageshow", (event) => {
 
 // A polyfill for Safari 15, the last version that older iPads get.
 AbortSignal.timeout ??= (ms) => {
-  const patience = new AbortController();
-  setTimeout(() => patience.abort(), ms);
-  return patience.signal;
+  const controller = new AbortController();
+  setTimeout(() => controller.abort(), ms);
+  return controller.signal;
 };

@@ -9,16 +9,16 @@ const places = [...editor.querySelectorAll("[data-place]")];
 const unseated = document.getElementById("unseated");
 const status = document.getElementById("seat-status");
 const columns = Number(editor.querySelector("[data-columns]").dataset.columns);
-const first = new Map(inputs.map((input) => [input, input.value]));
+const initialSeats = new Map(inputs.map((input) => [input, input.value]));
 let picked = null;
 
-const at = (place) => inputs.find((input) => input.value.trim().toUpperCase() === place);
+const inputAt = (place) => inputs.find((input) => input.value.trim().toUpperCase() === place);
 
-function say(words, values = {}) {
+function setStatus(words, values = {}) {
   status.textContent = words.replace(/\{(\w+)\}/g, (_, name) => values[name] ?? "");
 }
 
-function dress(button, input, place) {
+function renderSeat(button, input, place) {
   button.textContent = "";
   const label = document.createElement("span");
   label.textContent = input ? input.dataset.short : place;
@@ -29,7 +29,7 @@ function dress(button, input, place) {
 }
 
 function show() {
-  for (const button of places) dress(button, at(button.dataset.place), button.dataset.place);
+  for (const button of places) renderSeat(button, inputAt(button.dataset.place), button.dataset.place);
   const known = new Set(places.map((button) => button.dataset.place));
   unseated.replaceChildren(...inputs.filter((input) => !known.has(input.value.trim().toUpperCase())).map((input) => {
     const item = document.createElement("li");
@@ -44,58 +44,58 @@ function show() {
     return item;
   }));
   document.getElementById("off-map").hidden = unseated.children.length === 0;
-  const changed = inputs.filter((input) => input.value !== first.get(input)).length;
-  const told = document.getElementById("seat-changes");
-  told.textContent = changed ? `${changed} ${told.dataset.words}` : "";
+  const changed = inputs.filter((input) => input.value !== initialSeats.get(input)).length;
+  const counter = document.getElementById("seat-changes");
+  counter.textContent = changed ? `${changed} ${counter.dataset.words}` : "";
 }
 
 function pick(input) {
   picked = input;
-  say(form.dataset.picked, { name: input.dataset.name });
+  setStatus(form.dataset.picked, { name: input.dataset.name });
   show();
 }
 
-function put(place) {
-  const other = at(place);
+function moveTo(place) {
+  const other = inputAt(place);
   const from = picked.value;
   if (other && other !== picked) other.value = from;
   picked.value = place;
   const values = { name: picked.dataset.name, place, other: other?.dataset.name, other_place: from };
-  say(other && other !== picked && from ? form.dataset.swapped : form.dataset.moved, values);
+  setStatus(other && other !== picked && from ? form.dataset.swapped : form.dataset.moved, values);
   picked = null;
   show();
 }
 
 function press(button) {
   const place = button.dataset.place;
-  const here = place ? at(place) : inputs.find((input) => input.name === button.dataset.pupil);
+  const occupant = place ? inputAt(place) : inputs.find((input) => input.name === button.dataset.pupil);
   if (picked === null) {
-    if (here) pick(here);
-  } else if (picked === here) {
-    drop();
+    if (occupant) pick(occupant);
+  } else if (picked === occupant) {
+    cancelPick();
   } else if (place) {
-    put(place);
+    moveTo(place);
   } else {
-    pick(here);
+    pick(occupant);
   }
 }
 
-function drop() {
+function cancelPick() {
   picked = null;
-  say(form.dataset.dropped);
+  setStatus(form.dataset.dropped);
   show();
 }
 
-function roam(event) {
+function onKeyDown(event) {
   const steps = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -columns, ArrowDown: columns };
   const index = places.indexOf(event.target);
   if (event.key === "Escape" && picked) {
-    drop();
-  } else if ((event.key === "Delete" || event.key === "Backspace") && index >= 0 && at(places[index].dataset.place)) {
-    const input = at(places[index].dataset.place);
+    cancelPick();
+  } else if ((event.key === "Delete" || event.key === "Backspace") && index >= 0 && inputAt(places[index].dataset.place)) {
+    const input = inputAt(places[index].dataset.place);
     input.value = "";
     picked = null;
-    say(form.dataset.off, { name: input.dataset.name });
+    setStatus(form.dataset.off, { name: input.dataset.name });
     show();
   } else if (event.key in steps && index >= 0) {
     const next = places[index + steps[event.key]];
@@ -114,13 +114,13 @@ editor.addEventListener("click", (event) => {
   if (!button) return;
   const key = button.dataset.place ?? button.dataset.pupil;
   press(button);
-  const again = [...editor.querySelectorAll("button")].find((one) => (one.dataset.place ?? one.dataset.pupil) === key);
-  (again ?? places.find((one) => one.tabIndex === 0)).focus();
+  const sameButton = [...editor.querySelectorAll("button")].find((one) => (one.dataset.place ?? one.dataset.pupil) === key);
+  (sameButton ?? places.find((one) => one.tabIndex === 0)).focus();
 });
-editor.addEventListener("keydown", roam);
+editor.addEventListener("keydown", onKeyDown);
 editor.addEventListener("dragstart", (event) => {
   const button = event.target.closest("button");
-  const input = button?.dataset.place ? at(button.dataset.place) : inputs.find((one) => one.name === button?.dataset.pupil);
+  const input = button?.dataset.place ? inputAt(button.dataset.place) : inputs.find((one) => one.name === button?.dataset.pupil);
   if (!input) {
     event.preventDefault();
     return;
@@ -135,11 +135,11 @@ editor.addEventListener("drop", (event) => {
   const button = event.target.closest("[data-place]");
   if (!button || !picked) return;
   event.preventDefault();
-  put(button.dataset.place);
+  moveTo(button.dataset.place);
 });
 // Cancel a drag that ended outside the seats. Otherwise the next tap on a seat would move this student there.
 editor.addEventListener("dragend", () => {
-  if (picked) drop();
+  if (picked) cancelPick();
 });
 for (const input of inputs) input.addEventListener("input", show);
 

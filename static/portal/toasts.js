@@ -5,7 +5,7 @@
 const TOAST_MS = 10000;
 const STEP_MS = 250;
 // On a touch screen an element stays hovered until the next tap, so hovering does not count there.
-const HELD = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":focus-within";
+const PAUSED_SELECTOR = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":focus-within";
 
 const toasts = document.getElementById("toasts");
 
@@ -17,11 +17,11 @@ document.body.addEventListener("htmx:beforeSend", ({ detail: { xhr, requestConfi
     if (xhr.status === 200 || xhr.getResponseHeader("HX-Refresh")) return;
     // Without a message from the server the outcome is unknown: the action may have succeeded and its response been
     // lost.
-    say(xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered).dataset.failed = path;
+    showToast(xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered).dataset.failed = path;
   });
 });
 
-function say(text) {
+function showToast(text) {
   const toast = document.createElement("div");
   toast.className = "toast";
   toast.append(Object.assign(document.createElement("span"), { textContent: text }));
@@ -47,7 +47,7 @@ function replaceOlder({ dataset: { about } }) {
 function expire(toast) {
   let left = TOAST_MS;
   const clock = setInterval(() => {
-    if (toast.matches(HELD) || toast.querySelector(".htmx-request")) return;
+    if (toast.matches(PAUSED_SELECTOR) || toast.querySelector(".htmx-request")) return;
     left -= STEP_MS;
     if (left > 0) return;
     clearInterval(clock);

@@ -4,19 +4,19 @@
 "use strict";
 
 const OUR_FILES = new URL("..", document.currentScript.src).href;
-const AGAIN_MS = 5000;
+const RETRY_EVERY_MS = 5000;
 
 addEventListener("error", ({ target }) => {
   const address = target.matches?.("script, link[rel=stylesheet]") ? target.src ?? target.href : "";
   if (!address.startsWith(OUR_FILES)) return;
   // Reload only once a server responds. Otherwise the browser's or a proxy's error page would replace this one for
   // good.
-  setInterval(() => fetch(address).then(({ status }) => { if (status < 500) location.reload(); }, () => {}), AGAIN_MS);
+  setInterval(() => fetch(address).then(({ status }) => { if (status < 500) location.reload(); }, () => {}), RETRY_EVERY_MS);
 }, { capture: true });
 
 // Apply projector mode before the first paint. Otherwise the class could read the names while live.js is loading.
 try {
   // As stored by kept.js.
-  const asKept = new URLSearchParams(window.name).get("projected") ?? sessionStorage.getItem("projected");
-  document.documentElement.classList.toggle("projected", asKept === "true");
+  const stored = new URLSearchParams(window.name).get("projected") ?? sessionStorage.getItem("projected");
+  document.documentElement.classList.toggle("projected", stored === "true");
 } catch { /* storage is unavailable, and the mode was never switched on */ }

@@ -148,7 +148,7 @@ def told(page: Page, card: Locator, *, cursor: int, rank: int) -> None:
           const card = parsed(html);
           Object.assign(card.dataset, { rank, version: cursor });
           card.className = "signal";
-          showEarly({ cursor, alert: { id: "new", kind: "student" }, html: card.outerHTML });
+          showPushed({ cursor, alert: { id: "new", kind: "student" }, html: card.outerHTML });
         }""",
         [card.evaluate("(one) => one.outerHTML"), cursor, rank],
     )
@@ -547,7 +547,7 @@ def test_list_unfreezes_after_inactivity_or_when_the_pointer_leaves(teacher: Pag
     demo.asks_for_help(newcomer)
     expect(page.locator("#updates")).to_be_visible()
 
-    page.evaluate("movedAt -= ASIDE_MS")  # Simulate a tablet that has been put down.
+    page.evaluate("movedAt -= INACTIVE_MS")  # Simulate a tablet that has been put down.
 
     expect(page.locator("#signals")).to_contain_text(name)
     card_of(page, name).get_by_role("button", name="On my way").click()
@@ -592,7 +592,7 @@ def test_updates_button_is_keyboard_reachable_and_returns_focus_to_the_cards(
 
 def drawn_anew_after_a_while(page: Page, demo: Demo) -> None:
     """Refresh the page while the user presses no key. `readOut` counts focus changes, which a screen reader speaks."""
-    page.evaluate("movedAt -= ASIDE_MS; window.readOut = 0; addEventListener('focusin', () => readOut++)")
+    page.evaluate("movedAt -= INACTIVE_MS; window.readOut = 0; addEventListener('focusin', () => readOut++)")
     asking(page, demo, demo.student_ids[20])
     expect(page.locator("#map .seat-help")).to_have_count(2)
 
@@ -976,7 +976,7 @@ def test_repeated_help_requests_flash_each_time_but_chime_once_a_minute(teacher:
 
     assert tones_and_lights_after_a_hand() == [5, 1]
     assert tones_and_lights_after_a_hand() == [5, 2]
-    page.evaluate("for (const [card, at] of rungAt) rungAt.set(card, at - RUNG_MS)")
+    page.evaluate("for (const [card, at] of chimedAt) chimedAt.set(card, at - CHIME_EVERY_MS)")
     assert tones_and_lights_after_a_hand() == [8, 3]
 
 

@@ -98,7 +98,7 @@ def test_dead_socket_is_replaced_even_while_polling_every_five_seconds(live: Pag
     until(live, "!loading && timer === null")
 
     with live.expect_request("**/fragment/"):  # Pretend that the last fetch took half a second.
-        live.evaluate("isBehind = true, pictureAt = asked + 500, stands = asked + POLL_MS")
+        live.evaluate("isBehind = true, pictureAt = requestedAt + 500, stands = requestedAt + POLL_MS")
 
     assert live.evaluate("sockets.length") == 2
 
@@ -133,7 +133,7 @@ def test_stale_page_is_not_shown_as_live_even_with_a_live_socket(live: Page) -> 
     until(live, "void refresh(), window.isAsking")
 
     badge = live.evaluate(
-        "window.passed = 15.5 * 3600000, heardAt = Date.now(), showFreshness(), badge.innerText"
+        "window.passed = 15.5 * 3600000, lastMessageAt = Date.now(), showFreshness(), badge.innerText"
     )
 
     assert badge.startswith("polling · 15 h 3")
@@ -297,7 +297,7 @@ def test_toast_expires_even_after_being_touched(chromium: Browser, demo: Demo) -
     with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
         page = opened(signed_in(context, demo, "teacher"), demo)
         page.clock.install()
-        page.evaluate("say('Noted')")
+        page.evaluate("showToast('Noted')")
         page.locator(".toast").tap()
         expect(page.locator(".toast:hover")).to_be_visible()
 
