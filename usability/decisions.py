@@ -52,6 +52,7 @@ from usability.services.numbering import take_seqs_of_free
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
 
+    from usability.detection.class_stuck import ClassCard
     from usability.detection.episodes import Episode
     from usability.detection.signals import Reason
 
@@ -598,7 +599,7 @@ def _write_recovery(
 
 
 def _open_card(
-    rows: DecidedRows, card: Any, seq: int, now: dt.datetime, *, interrupts: bool, held_back: str
+    rows: DecidedRows, card: ClassCard, seq: int, now: dt.datetime, *, interrupts: bool, held_back: str
 ) -> bool:
     if uuid.UUID(card.id) in rows.alerts:
         return False
@@ -640,7 +641,7 @@ def _update_card(rows: DecidedRows, decision: ClassStuckUpdated, seq: int, now: 
     return True
 
 
-def _former_students(stored: Mapping[str, Any], card: Any) -> dict[str, str]:
+def _former_students(stored: Mapping[str, Any], card: ClassCard) -> dict[str, str]:
     """Return who has left a class-wide card, and when. The effect of help is measured on those students too."""
     left = stored.get("former_students", {}) | dict.fromkeys(
         stored["students"], _format_time(card.changed_ms)
@@ -648,7 +649,7 @@ def _former_students(stored: Mapping[str, Any], card: Any) -> dict[str, str]:
     return {student_id: at for student_id, at in left.items() if student_id not in card.students}
 
 
-def _card_details(card: Any, held_back: str) -> dict[str, Any]:
+def _card_details(card: ClassCard, held_back: str) -> dict[str, Any]:
     return {
         "family": "class_stuck",
         "severity": "high",

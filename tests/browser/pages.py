@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import functools
 import http.server
 import json
 import subprocess
@@ -184,7 +183,7 @@ def click_in_time(page: Page, x: float, y: float, *, times: int, apart_ms: int, 
 
 def serve(gaia: str) -> http.server.ThreadingHTTPServer:
     handler = type("PagesOfOneSite", (AppHandler,), {"gaia": gaia})
-    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), functools.partial(handler))
+    server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     return server
 
