@@ -24,7 +24,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _Record = TypeVar("_Record")
 
 
-def array_head(length: int) -> bytes:
+def array_header(length: int) -> bytes:
     """Return the header of a msgpack array (https://github.com/msgpack/msgpack/blob/master/spec.md)."""
     if length < 1 << 4:
         return bytes([0x90 | length])
@@ -42,7 +42,7 @@ class Capture:
 
     def __init__(self, state: State) -> None:
         self._state = state
-        self._changing: dict[str, dict[str, Any]] = {
+        self._mutable: dict[str, dict[str, Any]] = {
             "sessions": dict(state.sessions),
             "tasks": dict(state.tasks),
             "locks": dict(state.locks),
@@ -54,7 +54,7 @@ class Capture:
             "affinities": [row for rows in state.affinities.values() for row in rows.values()],
             "ring": state.ring.copy(),
         }
-        self._memories = {
+        self._outcomes = {
             "remembered": list(state.remembered.items()),
             "remembered_idle": list(state.remembered_idle.items()),
         }
@@ -91,20 +91,20 @@ class Capture:
 
     def keep_session(self, session: Session) -> None:
         """Copy a session that is about to change."""
-        sessions = self._changing["sessions"]
+        sessions = self._mutable["sessions"]
         if sessions.get(session.session_id) is session:
             sessions[session.session_id] = msgspec.structs.replace(session)
 
     def keep_task(self, task: Task) -> None:
         """Copy a task, with its claim, that is about to change."""
-        tasks = self._changing["tasks"]
+        tasks = self._mutable["tasks"]
         if tasks.get(task.task_id) is task:
             claim = None if task.claim is None else msgspec.structs.replace(task.claim)
             tasks[task.task_id] = msgspec.structs.replace(task, claim=claim)
 
     def keep_lock(self, lock: Lock) -> None:
         """Copy a lock that is about to change."""
-        locks = self._changing["locks"]
+        locks = self._mutable["locks"]
         if locks.get(lock.lock_key) is lock:
             locks[lock.lock_key] = msgspec.structs.replace(lock)
 
@@ -112,27 +112,27 @@ class Capture:
 
     def _encoded(self) -> Generator[bytes, None, None]:
         """Yield the snapshot field by field, releasing each field's records once they are encoded."""
-        yield array_head(len(Snapshot.__struct_fields__))
+        yield array_header(len(Snapshot.__struct_fields__))
         for name in Snapshot.__struct_fields__:
-            if name in self._changing:
-                yield from _array(self._changing[name], self._changing[name].values())
-                self._changing[name] = {}
+            if name in self._mutable:
+                yield from _array(self._mutable[name], self._mutable[name].values())
+                self._mutable[name] = {}
             elif name in self._lists:
                 records = self._lists.pop(name)
                 yield from _array(records, records)
-            elif name in self._memories:
-                memories = self._memories.pop(name)
-                yield from _array(memories, (_remembered(memory) for memory in memories))
+            elif name in self._outcomes:
+                outcomes = self._outcomes.pop(name)
+                yield from _array(outcomes, (_remembered(entry) for entry in outcomes))
             else:
                 yield _encode(self._values[name])
 
 
-def _remembered(memory: tuple[bytes, Any]) -> Remembered:
-    return Remembered(request_id=memory[0], outcome=memory[1])
+def _remembered(entry: tuple[bytes, Any]) -> Remembered:
+    return Remembered(request_id=entry[0], outcome=entry[1])
 
 
 def _array(sized: Sized, records: Iterable[_Record]) -> Iterator[bytes]:
-    yield array_head(len(sized))
-    left = iter(records)
-    while taken := list(islice(left, PIECE_RECORDS)):
-        yield _encode(taken)[len(array_head(len(taken))) :]
+    yield array_header(len(sized))
+    remaining = iter(records)
+    while piece := list(islice(remaining, PIECE_RECORDS)):
+        yield _encode(piece)[len(array_header(len(piece))) :]

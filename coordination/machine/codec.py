@@ -40,7 +40,7 @@ def encode_batch(batch: Batch) -> bytes:
 
 def decode_batch(payload: bytes) -> Batch:
     """Decode a whole batch. Every command in it must be known to this version."""
-    return _strict(_batch_decoder, payload, newest=BATCH_VERSION)
+    return _decode_versioned(_batch_decoder, payload, newest=BATCH_VERSION)
 
 
 def decode_commands(payload: bytes) -> tuple[int, int, list[AnyCommand | Undecodable]]:
@@ -53,7 +53,7 @@ def decode_commands(payload: bytes) -> tuple[int, int, list[AnyCommand | Undecod
 
 
 def _decode_one_by_one(payload: bytes) -> tuple[int, int, list[AnyCommand | Undecodable]]:
-    raw = _strict(_raw_batch_decoder, payload, newest=BATCH_VERSION)
+    raw = _decode_versioned(_raw_batch_decoder, payload, newest=BATCH_VERSION)
     return raw.version, raw.stamp_ms, [_command_or_reason(command) for command in raw.commands]
 
 
@@ -64,17 +64,17 @@ def encode_snapshot(snapshot: Snapshot) -> bytes:
 
 def decode_snapshot(payload: bytes) -> Snapshot:
     """Decode a snapshot written by `encode_snapshot`."""
-    return _strict(_snapshot_decoder, payload, newest=SNAPSHOT_VERSION)
+    return _decode_versioned(_snapshot_decoder, payload, newest=SNAPSHOT_VERSION)
 
 
 def _command_or_reason(raw: msgspec.Raw) -> AnyCommand | Undecodable:
     try:
-        return _plain(_command_decoder, raw)
+        return _decode(_command_decoder, raw)
     except Undecodable as reason:
         return reason
 
 
-def _plain(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes | msgspec.Raw) -> _Decoded:
+def _decode(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes | msgspec.Raw) -> _Decoded:
     # RecursionError: deeply nested arrays; UnicodeDecodeError (a ValueError): text that is not UTF-8.
     try:
         return decoder.decode(payload)
@@ -82,9 +82,11 @@ def _plain(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes | msgspe
         raise Undecodable(f"{type(error).__name__}: {error}") from error
 
 
-def _strict(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes, *, newest: int) -> _Decoded:
-    decoded = _plain(decoder, payload)
-    found = getattr(decoded, "version", None)
-    if found not in range(1, newest + 1):
-        raise Undecodable(f"version 1 to {newest} expected, {found} found")
+def _decode_versioned(
+    decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes, *, newest: int
+) -> _Decoded:
+    decoded = _decode(decoder, payload)
+    version = getattr(decoded, "version", None)
+    if version not in range(1, newest + 1):
+        raise Undecodable(f"version 1 to {newest} expected, {version} found")
     return decoded

@@ -14,10 +14,10 @@ from enum import IntEnum
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import NamedTuple
 
-from .kinds import quick
+from .kinds import fast_lookup
 
 
-@quick
+@fast_lookup
 class DueKind(IntEnum):
     """The kind of a due record. At equal deadlines, sessions come first, then tasks, then locks."""
 
@@ -55,8 +55,8 @@ class Schedule:
             self.scheduled.pop(key, None)
             return
         due_ms -= self.postponed_ms
-        known = self.scheduled.get(key)
-        if known is None or due_ms < known:
+        scheduled_ms = self.scheduled.get(key)
+        if scheduled_ms is None or due_ms < scheduled_ms:
             self.scheduled[key] = due_ms
             heappush(self.heap, (due_ms, key))
             if len(self.heap) > 2 * len(self.scheduled) + 64:
@@ -76,36 +76,36 @@ class Schedule:
 class Deadlines:
     """One timer heap per kind of record."""
 
-    __slots__ = ("_kinds", "locks", "sessions", "tasks")
+    __slots__ = ("_schedules", "locks", "sessions", "tasks")
 
     def __init__(self) -> None:
         self.sessions = Schedule(DueKind.SESSION)
         self.tasks = Schedule(DueKind.TASK)
         self.locks = Schedule(DueKind.LOCK)
-        self._kinds = self.sessions, self.tasks, self.locks
+        self._schedules = self.sessions, self.tasks, self.locks
 
     def __len__(self) -> int:
-        return sum(len(of.scheduled) for of in self._kinds)
+        return sum(len(schedule.scheduled) for schedule in self._schedules)
 
     def head(self, actual_ms: Callable[[DueKind, str], int | None], by_ms: int) -> Due | None:
         """Return the first record that is really due by `by_ms`, fixing outdated entries on the way."""
-        while (of := self._first(by_ms)) is not None:
-            noted_ms, key = of.heap[0]
-            actual = actual_ms(of.kind, key) if of.scheduled.get(key) == noted_ms else None
+        while (schedule := self._first(by_ms)) is not None:
+            entry_ms, key = schedule.heap[0]
+            actual = actual_ms(schedule.kind, key) if schedule.scheduled.get(key) == entry_ms else None
             if actual is None:
-                heappop(of.heap)
+                heappop(schedule.heap)
                 continue
-            actual -= of.postponed_ms
-            if actual <= noted_ms:
-                return Due(noted_ms + of.postponed_ms, of.kind, key)
-            of.scheduled[key] = actual
-            heapreplace(of.heap, (actual, key))
+            actual -= schedule.postponed_ms
+            if actual <= entry_ms:
+                return Due(entry_ms + schedule.postponed_ms, schedule.kind, key)
+            schedule.scheduled[key] = actual
+            heapreplace(schedule.heap, (actual, key))
         return None
 
     def _first(self, by_ms: int) -> Schedule | None:
         """Return the schedule with the earliest entry at or before `by_ms`; the first kind wins a tie."""
-        first, least_ms = None, by_ms + 1
-        for of in self._kinds:
-            if of.heap and (bound_ms := of.heap[0][0] + of.postponed_ms) < least_ms:
-                first, least_ms = of, bound_ms
+        first, earliest_ms = None, by_ms + 1
+        for schedule in self._schedules:
+            if schedule.heap and (bound_ms := schedule.heap[0][0] + schedule.postponed_ms) < earliest_ms:
+                first, earliest_ms = schedule, bound_ms
         return first

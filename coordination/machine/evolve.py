@@ -122,7 +122,7 @@ def _session_ended(state: State, event: e.SessionExpired | e.SessionDeregistered
     session.health = Health.UNHEALTHY
     session.lease_token = 0
     session.directives = ()
-    session.offline_since = state.at
+    session.offline_since = state.next_revision
     state.index_session(session)
 
 
@@ -257,7 +257,7 @@ def _task_ended(state: State, event: e.TaskCompleted | e.TaskFailed | e.TaskCanc
         attempt=event.attempt,
         retry_count=event.retry_count,
         lesson_id=event.lesson_id,
-        revision=state.at,
+        revision=state.next_revision,
     )
     if len(state.finals) > state.policy.remembered_finals:
         forgotten = forget_oldest(state.finals, state.policy.remembered_finals)
@@ -301,7 +301,7 @@ def _task_deleted(state: State, event: e.TaskDeleted) -> None:
         state.unindex_task(task)
     state.finals.pop(event.task_id, None)
     if event.is_remembered:
-        state.deleted[event.task_id] = state.at
+        state.deleted[event.task_id] = state.next_revision
     if len(state.deleted) > state.policy.remembered_finals:
         revisions = forget_oldest(state.deleted, state.policy.remembered_finals)
         state.forgotten_revision = max(state.forgotten_revision, revisions[-1])
@@ -372,7 +372,7 @@ def _lock_acquired(state: State, event: e.LockAcquired) -> None:
 
 def _answer_waiter(state: State, request_id: bytes, answer: LockAnswer) -> None:
     """Replace a queued request's remembered outcome, so that a retry learns how the wait ended."""
-    state.remembered[request_id] = Accepted(revision=state.at, value=answer)
+    state.remembered[request_id] = Accepted(revision=state.next_revision, value=answer)
 
 
 def _lock_queued(state: State, event: e.LockQueued) -> None:
@@ -384,9 +384,9 @@ def _lock_queued(state: State, event: e.LockQueued) -> None:
         ttl_ms=event.ttl_ms,
         metadata=event.metadata,
     )
-    known = [place for place, other in enumerate(lock.waiters) if other.owner_id == event.owner_id]
-    if known:
-        lock.waiters = (*lock.waiters[: known[0]], waiter, *lock.waiters[known[0] + 1 :])
+    positions = [position for position, other in enumerate(lock.waiters) if other.owner_id == event.owner_id]
+    if positions:
+        lock.waiters = (*lock.waiters[: positions[0]], waiter, *lock.waiters[positions[0] + 1 :])
     else:
         lock.waiters = (*lock.waiters, waiter)
     state.index_waiter(lock.lock_key, waiter)
@@ -406,13 +406,13 @@ def _lock_freed(state: State, event: e.LockReleased | e.LockExpired) -> None:
     lock = state.changing_lock(event.lock_key)
     drop(state.owned_locks_index, lock.owner_id, lock.lock_key)
     lock.owner_id = ""
-    _keep_if_wanted(state, lock)
+    _delete_if_unused(state, lock)
 
 
 def _lock_wait_expired(state: State, event: e.LockWaitExpired) -> None:
     lock = state.changing_lock(event.lock_key)
     lock.waiters = _leave_queue(state, lock, event.owner_id)
-    _keep_if_wanted(state, lock)
+    _delete_if_unused(state, lock)
     if event.request_id in state.remembered:
         answer = LockAnswer(state="expired", lock_key=event.lock_key, owner_id=event.owner_id)
         _answer_waiter(state, event.request_id, answer)
@@ -425,13 +425,13 @@ def _leave_queue(state: State, lock: Lock, owner_id: str) -> tuple[Waiter, ...]:
     tick.
     """
     drop(state.waited_locks_index, owner_id, lock.lock_key)
-    for place, waiter in enumerate(lock.waiters):
+    for position, waiter in enumerate(lock.waiters):
         if waiter.owner_id == owner_id:
-            return lock.waiters[:place] + lock.waiters[place + 1 :]
+            return lock.waiters[:position] + lock.waiters[position + 1 :]
     return lock.waiters
 
 
-def _keep_if_wanted(state: State, lock: Lock) -> None:
+def _delete_if_unused(state: State, lock: Lock) -> None:
     if not lock.owner_id and not lock.waiters:
         del state.locks[lock.lock_key]
         state.deadlines.locks.touch(lock.lock_key, None)

@@ -46,7 +46,7 @@ def fingerprint_of(moment_ms: int, pieces: Iterable[bytes]) -> Fingerprint:
     return Fingerprint(LAYOUT, moment_ms, int.from_bytes(digest.digest()[:VALUE_BYTES], "big"))
 
 
-def parted(fingerprints: Mapping[str, Fingerprint]) -> list[list[str]]:
+def diverged_groups(fingerprints: Mapping[str, Fingerprint]) -> list[list[str]]:
     """Group the nodes by state, largest group first, if comparable fingerprints differ; else return []."""
     moments: dict[tuple[str, int], dict[int, list[str]]] = {}
     for node_id, (layout, moment_ms, value) in sorted(fingerprints.items()):

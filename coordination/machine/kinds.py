@@ -6,7 +6,7 @@ from typing import TypeVar
 _Kind = TypeVar("_Kind", bound=type[Enum])
 
 
-def quick(kind: _Kind) -> _Kind:
+def fast_lookup(kind: _Kind) -> _Kind:
     """Speed up an enum's member lookups by storing the members in the class dict.
 
     Python 3.11 looks up each member through a descriptor written in Python, which costs more than most of
@@ -17,7 +17,7 @@ def quick(kind: _Kind) -> _Kind:
     return kind
 
 
-@quick
+@fast_lookup
 class Tier(StrEnum):
     """What kind of work a session is for."""
 
@@ -26,7 +26,7 @@ class Tier(StrEnum):
     WORKER = "worker"
 
 
-@quick
+@fast_lookup
 class Provider(StrEnum):
     """The provider of the model that a session runs."""
 
@@ -37,7 +37,7 @@ class Provider(StrEnum):
     GEMINI = "gemini"
 
 
-@quick
+@fast_lookup
 class SessionStatus(StrEnum):
     """A session's status. Idle and busy follow from its claims; the others from commands or a lost lease."""
 
@@ -52,7 +52,7 @@ class SessionStatus(StrEnum):
 WORKING = frozenset({SessionStatus.IDLE, SessionStatus.BUSY})
 
 
-@quick
+@fast_lookup
 class Health(StrEnum):
     """How regularly a session's heartbeats arrive."""
 
@@ -61,7 +61,7 @@ class Health(StrEnum):
     UNHEALTHY = "unhealthy"
 
 
-@quick
+@fast_lookup
 class TaskStatus(StrEnum):
     """Pending, claimed (assigned, in_progress), or final."""
 
@@ -87,7 +87,7 @@ FINAL = frozenset({TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.CANCELLED
 CLAIMED = frozenset({TaskStatus.ASSIGNED, TaskStatus.IN_PROGRESS})
 
 
-@quick
+@fast_lookup
 class LessonStatus(StrEnum):
     """A lesson's status. Archived is set by a command; the others follow from the lesson's tasks."""
 
@@ -97,7 +97,7 @@ class LessonStatus(StrEnum):
     ARCHIVED = "archived"
 
 
-@quick
+@fast_lookup
 class DependencyPolicy(StrEnum):
     """What a failed or cancelled dependency does to a task that waits for it."""
 
@@ -105,7 +105,7 @@ class DependencyPolicy(StrEnum):
     RELEASE = "release"
 
 
-@quick
+@fast_lookup
 class AttemptOutcome(StrEnum):
     """How one claim of a task ended."""
 
@@ -118,7 +118,7 @@ class AttemptOutcome(StrEnum):
     NONE = ""  # no attempt was running
 
 
-@quick
+@fast_lookup
 class DirectiveKind(StrEnum):
     """What a heartbeat's answer can tell a session to do."""
 
@@ -129,7 +129,7 @@ class DirectiveKind(StrEnum):
     ASSIGNED = "assigned"
 
 
-@quick
+@fast_lookup
 class RejectionCode(StrEnum):
     """Why a rule rejected a command. The first seven are also problem types of the HTTP API."""
 

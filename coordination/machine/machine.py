@@ -24,7 +24,7 @@ from .kinds import RejectionCode
 from .outcomes import Accepted, Outcome, Rejected
 from .policy import Policy
 from .rules import lessons, locks, sessions, tasks, time
-from .rules.decision import MAX_UNIX_MS, Decision, Refusal, StepEnds
+from .rules.decision import MAX_UNIX_MS, Decision, EndRevision, Refusal
 from .state import State, forget_oldest, snapshot_of, state_of
 
 _RULES: dict[type, Callable[[State, Any], Decision]] = {
@@ -88,13 +88,13 @@ class Machine:
     def apply(self, payload: bytes) -> Applied:
         """Decide and apply every command of a payload, in order."""
         state = self._state
-        first_revision = state.at
+        first_revision = state.next_revision
         try:
             state.rules_version, stamp_ms, commands = codec.decode_commands(payload)
         except codec.Undecodable as error:
             stamp_ms, commands = state.stamp_ms, [error]
         state.stamp_ms = max(state.stamp_ms, min(stamp_ms, MAX_UNIX_MS))
-        outcomes = _Deciding(state).run(commands)
+        outcomes = _BatchRunner(state).run(commands)
         return Applied(
             first_revision=first_revision,
             last_revision=state.revision,
@@ -122,15 +122,15 @@ class Machine:
         return [] if revision >= self._state.revision else self._state.ring.after(revision)
 
 
-class _Deciding:
+class _BatchRunner:
     """Runs the commands of one payload through their rules."""
 
-    __slots__ = ("_actor", "_made", "_outcomes", "_state")
+    __slots__ = ("_actor", "_outcomes", "_pending", "_state")
 
     def __init__(self, state: State) -> None:
         self._state = state
         self._outcomes: list[Outcome] = []
-        self._made: list[AnyEvent] = []  # applied to the state, but not yet given a revision
+        self._pending: list[AnyEvent] = []  # applied to the state, but not yet given a revision
         self._actor = ""  # who sent the command that produced them
 
     def run(self, commands: list[AnyCommand | codec.Undecodable]) -> list[Outcome]:
@@ -139,19 +139,19 @@ class _Deciding:
         The step classes are final and compared with `is`, because `isinstance` is five times slower on
         msgspec's classes.
         """
-        state, made = self._state, self._made
+        state, pending = self._state, self._pending
         for step in self._steps(commands):
-            if type(step) is StepEnds:
+            if type(step) is EndRevision:
                 self._record()
                 continue
             EVOLVE[type(step)](state, step)
             if type(step) is not ClockMoved:
-                made.append(step)
+                pending.append(step)
         return self._outcomes
 
     def _steps(
         self, commands: list[AnyCommand | codec.Undecodable]
-    ) -> Iterator[AnyEvent | ClockMoved | StepEnds]:
+    ) -> Iterator[AnyEvent | ClockMoved | EndRevision]:
         """Yield the steps of each command's rule in turn. A repeated request only gets its remembered outcome."""
         state = self._state
         for command in commands:
@@ -160,7 +160,7 @@ class _Deciding:
                 outcome = Rejected(
                     revision=state.revision, code=RejectionCode.UNDECODABLE, detail=str(command)
                 )
-            elif (outcome := state.remembers(command.request_id)) is None:
+            elif (outcome := state.remembered_outcome(command.request_id)) is None:
                 before, self._actor = state.revision, command.actor
                 result = yield from _RULES[type(command)](state, command)
                 self._record()
@@ -201,12 +201,12 @@ class _Deciding:
 
     def _record(self) -> None:
         """Record the pending events, if there are any, under the next revision."""
-        if not self._made:
+        if not self._pending:
             return
         state, actor = self._state, self._actor
         revision = state.revision = state.revision + 1
         stamp_ms, clock_ms, fresh = state.stamp_ms, state.clock_ms, state.ring.fresh
-        for sequence, event in enumerate(self._made):
+        for sequence, event in enumerate(self._pending):
             fresh.append(
                 Recorded(
                     revision=revision,
@@ -217,4 +217,4 @@ class _Deciding:
                     actor=actor,
                 )
             )
-        self._made.clear()
+        self._pending.clear()

@@ -10,11 +10,11 @@ from collections.abc import Hashable
 
 import msgspec
 
-from .rules.counters import FIRST_SCORE
-from .scoring import Rank, affinity_for, push_sessions, rank, tasks_for, weighed, why_not
+from .rules.counters import INITIAL_AFFINITY
+from .scoring import Rank, affinity_for, push_sessions, rank, tasks_for, weighted_score, why_ineligible
 from .state import Session, State, Task
 
-MAX_JUDGED = 10_000
+MAX_SCORES = 10_000
 """The most scores computed for one plan. They take about 20 ms, during which the leader applies nothing."""
 
 
@@ -26,25 +26,25 @@ def plan_assignments(state: State, limit: int, planned_before: int = 0) -> dict[
     """
     planned: dict[str, str] = {}
     sessions = push_sessions(state) if state.queue else []
-    trial = _Trial(state, sessions)
+    draft = _DraftPlan(state, sessions)
     first = planned_before % max(1, len(sessions))
-    with state.queue.on_trial() as take:
+    with state.queue.dry_run() as take:
         for session in sessions[first:] + sessions[:first]:
             if choice := next(tasks_for(state, session), None):
                 task_id, _ = choice
                 take(task_id)
-                if name := trial.assign(state.tasks[task_id]):
+                if name := draft.assign(state.tasks[task_id]):
                     planned[task_id] = name
-            if not state.queue or len(planned) >= limit or trial.judged >= MAX_JUDGED:
+            if not state.queue or len(planned) >= limit or draft.scores_computed >= MAX_SCORES:
                 break
     return planned
 
 
-class _Trial:
+class _DraftPlan:
     """The sessions as the plan so far would leave them. Tasks with equal requirements share their scores."""
 
     def __init__(self, state: State, sessions: list[Session]) -> None:
-        self.judged = 0
+        self.scores_computed = 0
         self._state = state
         self._sessions = {session.session_name: session for session in sessions}
         # The affinities that the plan would create, as (session name, lesson id).
@@ -76,12 +76,12 @@ class _Trial:
         ranks, changed = self._kinds[kind]
         for name in changed:
             session = self._sessions[name]
-            if why_not(session, task, state.stamp_ms):
+            if why_ineligible(session, task, state.stamp_ms):
                 ranks.pop(name, None)
                 continue
             is_first = (name, spec.lesson_id) in self._first_affinities
-            affinity = FIRST_SCORE if is_first else affinity_for(state, session, spec.lesson_id)
-            ranks[name] = rank(session, weighed(session, spec.lesson_id, affinity))
-        self.judged += len(changed) + len(ranks) // 20  # a comparison costs a twentieth of a score
+            affinity = INITIAL_AFFINITY if is_first else affinity_for(state, session, spec.lesson_id)
+            ranks[name] = rank(session, weighted_score(session, spec.lesson_id, affinity))
+        self.scores_computed += len(changed) + len(ranks) // 20  # a comparison costs a twentieth of a score
         changed.clear()
         return ranks

@@ -37,14 +37,14 @@ class Lane:
     """A priority queue of places, with an extra heap per lesson.
 
     Most new places sort after all others, so they are appended to `run`, a sorted deque. Only the rest go
-    into the heap `sorted_in`. `first` is the smallest current place in either.
+    into the heap `out_of_order`. `first` is the smallest current place in either.
     """
 
-    __slots__ = ("first", "lessons", "run", "size", "sorted_in")
+    __slots__ = ("first", "lessons", "out_of_order", "run", "size")
 
     def __init__(self) -> None:
         self.run: deque[_Place] = deque()
-        self.sorted_in: list[_Place] = []
+        self.out_of_order: list[_Place] = []
         self.lessons: dict[str, list[_Place]] = {}
         self.size = 0
         self.first: _Place | None = None
@@ -52,7 +52,7 @@ class Lane:
     def copy(self) -> "Lane":
         """Return a lane with the same places."""
         other = Lane()
-        other.run, other.sorted_in = self.run.copy(), self.sorted_in.copy()
+        other.run, other.out_of_order = self.run.copy(), self.out_of_order.copy()
         other.lessons = {lesson_id: heap.copy() for lesson_id, heap in self.lessons.items()}
         other.size, other.first = self.size, self.first
         return other
@@ -64,7 +64,7 @@ class Lane:
         if not run or place > run[-1]:
             run.append(place)
         else:
-            heappush(self.sorted_in, place)
+            heappush(self.out_of_order, place)
         if self.first is None or place < self.first:
             self.first = place
         if lesson_id in self.lessons:
@@ -75,17 +75,17 @@ class Lane:
     def leave(self, place: _Place, lesson_id: str, lesson_size: int) -> None:
         """Account for a place that is no longer current. `lesson_size` is its lesson's count across all lanes."""
         size = self.size = self.size - 1
-        run, sorted_in = self.run, self.sorted_in
-        if len(run) + len(sorted_in) > 2 * size + 64:
+        run, out_of_order = self.run, self.out_of_order
+        if len(run) + len(out_of_order) > 2 * size + 64:
             run = self.run = deque(filter(_is_current, run))
-            _compact(sorted_in)
+            _compact(out_of_order)
         if place is self.first:
             while run and not run[0].is_current:
                 run.popleft()
-            while sorted_in and not sorted_in[0].is_current:
-                heappop(sorted_in)
-            if sorted_in and (not run or sorted_in[0] < run[0]):
-                self.first = sorted_in[0]
+            while out_of_order and not out_of_order[0].is_current:
+                heappop(out_of_order)
+            if out_of_order and (not run or out_of_order[0] < run[0]):
+                self.first = out_of_order[0]
             else:
                 self.first = run[0] if run else None
         if not lesson_id:
@@ -136,10 +136,10 @@ class Queue:
         lanes = demands.setdefault((spec.tier, spec.required_capabilities), {})
         if spec.task_type not in lanes:
             _open_lane(lanes, spec.task_type)
-        of_all, of_type = lanes[None], lanes[spec.task_type]
-        of_all.enter(place, lesson_id)
-        if of_type is not of_all:
-            of_type.enter(place, lesson_id)
+        shared_lane, type_lane = lanes[None], lanes[spec.task_type]
+        shared_lane.enter(place, lesson_id)
+        if type_lane is not shared_lane:
+            type_lane.enter(place, lesson_id)
 
     def discard(self, task_id: str) -> None:
         """Remove a task if it is in the queue."""
@@ -156,19 +156,19 @@ class Queue:
                 del self.lessons[lesson_id]
         demands, demand = self._lanes[spec.target_session], (spec.tier, spec.required_capabilities)
         lanes = demands[demand]
-        of_all, of_type = lanes[None], lanes[spec.task_type]
-        of_all.leave(place, lesson_id, lesson_size)
-        if of_type is not of_all:
-            of_type.leave(place, lesson_id, lesson_size)
-        if not of_type.size:
+        shared_lane, type_lane = lanes[None], lanes[spec.task_type]
+        shared_lane.leave(place, lesson_id, lesson_size)
+        if type_lane is not shared_lane:
+            type_lane.leave(place, lesson_id, lesson_size)
+        if not type_lane.size:
             del lanes[spec.task_type]
-        if not of_all.size:
+        if not shared_lane.size:
             del demands[demand]
             if not demands:
                 del self._lanes[spec.target_session]
 
     @contextmanager
-    def on_trial(self) -> Iterator[Callable[[str], None]]:
+    def dry_run(self) -> Iterator[Callable[[str], None]]:
         """Yield a `discard` for dry runs: the tasks it removes are put back when the block ends."""
         taken: list[tuple[_Place, TaskSpec]] = []
 
@@ -189,13 +189,13 @@ class Queue:
 
         The result is valid until the next task is added.
         """
-        has = frozenset(capabilities)
+        offered = frozenset(capabilities)
         return [
             lanes[task_type]
             for target_session in ("", session_name)
             if target_session in self._lanes
             for (asked_tier, needed), lanes in self._lanes[target_session].items()
-            if (not asked_tier or asked_tier == tier) and has.issuperset(needed)
+            if (not asked_tier or asked_tier == tier) and offered.issuperset(needed)
             for task_type in task_types or (None,)
             if task_type in lanes
         ]
@@ -206,9 +206,9 @@ def _open_lane(lanes: dict[str | None, Lane], task_type: str) -> None:
     if not lanes:
         lanes[None] = lanes[task_type] = Lane()
         return
-    of_all, of_first = islice(lanes.values(), 2)
-    if of_first is of_all:
-        lanes[None] = of_all.copy()
+    shared_lane, first_type_lane = islice(lanes.values(), 2)
+    if first_type_lane is shared_lane:
+        lanes[None] = shared_lane.copy()
     lanes[task_type] = Lane()
 
 

@@ -31,20 +31,20 @@ class _Chunk(msgspec.Struct, frozen=True, gc=False):
 class Ring:
     """The last `size` events, oldest first. Append to `fresh`; readers see new events after `pack`."""
 
-    __slots__ = ("_chunks", "_gone", "_packed", "_size", "fresh")
+    __slots__ = ("_chunks", "_evicted", "_packed", "_size", "fresh")
 
     def __init__(self, size: int) -> None:
         self.fresh: list[Recorded] = []
         self._size = size
         self._chunks: deque[_Chunk] = deque()
         self._packed = 0  # events in the chunks
-        self._gone = 0  # evicted events whose chunk is still partly in use
+        self._evicted = 0  # evicted events whose chunk is still partly in use
 
     def __len__(self) -> int:
-        return self._packed - self._gone
+        return self._packed - self._evicted
 
     def __iter__(self) -> Iterator[Recorded]:
-        return islice(_events_of(iter(self._chunks)), self._gone, None)
+        return islice(_events_of(iter(self._chunks)), self._evicted, None)
 
     def after(self, revision: int) -> Iterator[Recorded] | None:
         """Return the events after `revision`, or None if the first of them may have been evicted.
@@ -66,25 +66,25 @@ class Ring:
 
     def resize(self, size: int) -> None:
         """Change the capacity. Events beyond the old capacity stay evicted, even if they are not packed yet."""
-        self._make_room()
+        self._evict_overflow()
         self._size = size
 
     def pack(self) -> list[Recorded]:
         """Encode the fresh events into the ring, and return them."""
-        self._make_room()
+        self._evict_overflow()
         events, self.fresh = self.fresh, []
-        for at in range(0, len(events), CHUNK_EVENTS):
-            some = events[at : at + CHUNK_EVENTS]
-            self._chunks.append(_Chunk(len(some), some[-1].revision, _encode(some)))
+        for start in range(0, len(events), CHUNK_EVENTS):
+            chunk_events = events[start : start + CHUNK_EVENTS]
+            self._chunks.append(_Chunk(len(chunk_events), chunk_events[-1].revision, _encode(chunk_events)))
         self._packed += len(events)
-        while self._chunks and self._chunks[0].count <= self._gone:
+        while self._chunks and self._chunks[0].count <= self._evicted:
             count = self._chunks.popleft().count
             self._packed -= count
-            self._gone -= count
+            self._evicted -= count
         return events
 
-    def _make_room(self) -> None:
-        self._gone = max(self._gone, self._packed + len(self.fresh) - self._size)
+    def _evict_overflow(self) -> None:
+        self._evicted = max(self._evicted, self._packed + len(self.fresh) - self._size)
 
 
 def _events_of(chunks: Iterator[_Chunk]) -> Iterator[Recorded]:

@@ -92,7 +92,7 @@ def why_unavailable(session: Session, stamp_ms: int) -> str:
     return ""
 
 
-def why_not(session: Session, task: Task, stamp_ms: int) -> tuple[str, ...]:
+def why_ineligible(session: Session, task: Task, stamp_ms: int) -> tuple[str, ...]:
     """Return every reason that rules out giving this task to this session."""
     spec = task.spec
     reasons = [why_unavailable(session, stamp_ms)]
@@ -124,15 +124,15 @@ def obstacles(task: Task) -> tuple[str, ...]:
 def affinity_now(affinity: Affinity, clock_ms: int, policy: Policy) -> int:
     """Return the decayed score in thousandths: halved per half-life since its last use, linear in between."""
     score, half_life_ms = affinity.score_milli, policy.affinity_half_life_ms
-    rest_ms = clock_ms - affinity.last_used_ms
-    if rest_ms <= 0:
+    unused_ms = clock_ms - affinity.last_used_ms
+    if unused_ms <= 0:
         return score
-    if rest_ms >= half_life_ms:
-        halvings, rest_ms = divmod(rest_ms, half_life_ms)
+    if unused_ms >= half_life_ms:
+        halvings, unused_ms = divmod(unused_ms, half_life_ms)
         if halvings > 10:  # below a thousandth
             return 0
         score >>= halvings
-    return score - score * rest_ms // (2 * half_life_ms)
+    return score - score * unused_ms // (2 * half_life_ms)
 
 
 def affinity_for(state: State, session: Session, lesson_id: str) -> int:
@@ -161,23 +161,27 @@ def reliability(session: Session) -> int:
 def score(state: State, session: Session, task: Task) -> Score:
     """Return how well a session that passed the filters suits a task."""
     lesson_id = task.spec.lesson_id
-    return weighed(session, lesson_id, affinity_for(state, session, lesson_id))
+    return weighted_score(session, lesson_id, affinity_for(state, session, lesson_id))
 
 
-def weighed(session: Session, lesson_id: str, affinity: int) -> Score:
+def weighted_score(session: Session, lesson_id: str, affinity: int) -> Score:
     """Return the score of a session whose affinity for the task's lesson is `affinity` thousandths."""
     same_lesson = 1000 if lesson_id and session.lesson_id == lesson_id else 0
     free = session.max_concurrent_tasks - session.current_task_count
     capacity = 1000 * free // session.max_concurrent_tasks
-    record = reliability(session)
+    reliability_score = reliability(session)
     total = (
         AFFINITY_SHARE * affinity
         + SAME_LESSON_SHARE * same_lesson
         + CAPACITY_SHARE * capacity
-        + RELIABILITY_SHARE * record
+        + RELIABILITY_SHARE * reliability_score
     )
     return Score(
-        total=total // 1000, affinity=affinity, same_lesson=same_lesson, capacity=capacity, reliability=record
+        total=total // 1000,
+        affinity=affinity,
+        same_lesson=same_lesson,
+        capacity=capacity,
+        reliability=reliability_score,
     )
 
 
@@ -192,16 +196,16 @@ def bonuses(state: State, session: Session) -> Bonuses | None:
     queued = state.queue.lessons
     if not queued:
         return None
-    policy, own = state.policy, session.lesson_id
+    policy, current_lesson = state.policy, session.lesson_id
     rows = state.affinities.get(session.session_id, {})
     lesson_ids, max_ms = list(filter(queued.__contains__, rows)), policy.affinity_bonus_ms
-    if own in queued:
+    if current_lesson in queued:
         max_ms += policy.lesson_bonus_ms
-        if own not in rows:
-            lesson_ids.append(own)
+        if current_lesson not in rows:
+            lesson_ids.append(current_lesson)
 
     def bonus_ms(lesson_id: str) -> int:
-        found = policy.lesson_bonus_ms if lesson_id == own else 0
+        found = policy.lesson_bonus_ms if lesson_id == current_lesson else 0
         row = rows.get(lesson_id)
         if row is not None and _is_in_window(row, state.stamp_ms):
             found += affinity_now(row, state.clock_ms, policy) * policy.affinity_bonus_ms // 1000
@@ -219,28 +223,28 @@ def tasks_for(state: State, session: Session, task_types: tuple[str, ...] = ()) 
     return in_order(lanes, bonuses(state, session))
 
 
-def rank(session: Session, judged: Score) -> Rank:
+def rank(session: Session, session_score: Score) -> Rank:
     """Return a sort key with the best session first: highest score, then fewest tasks, then name."""
-    return -judged.total, session.current_task_count, session.session_name
+    return -session_score.total, session.current_task_count, session.session_name
 
 
 def best_session(state: State, task: Task, sessions: Iterable[Session]) -> tuple[Session, Score] | None:
     """Return the best eligible session for a task with its score, or None."""
-    able = [session for session in sessions if not why_not(session, task, state.stamp_ms)]
-    if not able:
+    eligible = [session for session in sessions if not why_ineligible(session, task, state.stamp_ms)]
+    if not eligible:
         return None
-    scored = [(session, score(state, session, task)) for session in able]
+    scored = [(session, score(state, session, task)) for session in eligible]
     return min(scored, key=lambda pair: rank(*pair))
 
 
 def push_sessions(state: State) -> list[Session]:
     """Return the sessions that can be pushed a task now, sorted by name."""
-    able = [
+    eligible = [
         session
         for session in state.sessions.values()
         if session.accepts_push and not why_unavailable(session, state.stamp_ms)
     ]
-    return sorted(able, key=lambda session: session.session_name)
+    return sorted(eligible, key=lambda session: session.session_name)
 
 
 def explain(state: State, task_id: str) -> Explanation | None:
@@ -248,7 +252,9 @@ def explain(state: State, task_id: str) -> Explanation | None:
     task = state.tasks.get(task_id)
     if task is None:
         return None
-    candidates = [_judge(state, session, task) for session in state.sessions.values() if session.is_online]
+    candidates = [
+        _candidate_of(state, session, task) for session in state.sessions.values() if session.is_online
+    ]
     candidates.sort(key=lambda c: (c.score is None, -(c.score.total if c.score else 0), c.session_name))
     # For a targeted task, only the target session's reasons matter, so it must survive the cut below.
     candidates.sort(key=lambda c: c.session_name != task.spec.target_session)
@@ -262,12 +268,12 @@ def explain(state: State, task_id: str) -> Explanation | None:
     )
 
 
-def _judge(state: State, session: Session, task: Task) -> Candidate:
+def _candidate_of(state: State, session: Session, task: Task) -> Candidate:
     # `why_unavailable` says "unhealthy" for degraded sessions too. That word is part of replicated claim
     # outcomes and cannot change, so the exact health is filled in here.
     reasons = tuple(
         session.health.value if reason == "unhealthy" else reason
-        for reason in why_not(session, task, state.stamp_ms)
+        for reason in why_ineligible(session, task, state.stamp_ms)
     )
     return Candidate(
         session_name=session.session_name,

@@ -304,7 +304,7 @@ class State:
     # Queries
 
     @property
-    def at(self) -> int:
+    def next_revision(self) -> int:
         """The revision that the current command gets if it changes anything; also the token of its grants."""
         return self.revision + 1
 
@@ -344,7 +344,7 @@ class State:
         """Return the deadline of a grant made now for `ttl_ms` (see `Policy.tick_slack_ms`)."""
         return self.clock_ms + ttl_ms + self.policy.tick_slack_ms
 
-    def remembers(self, request_id: bytes) -> Outcome | None:
+    def remembered_outcome(self, request_id: bytes) -> Outcome | None:
         """Return the outcome of an earlier request with this id, if it is still remembered."""
         return self.remembered.get(request_id) or self.remembered_idle.get(request_id)
 
@@ -522,15 +522,15 @@ def snapshot_of(state: State) -> Snapshot:
         lessons=list(state.lessons.values()),
         locks=list(state.locks.values()),
         affinities=[row for rows in state.affinities.values() for row in rows.values()],
-        remembered=_memories(state.remembered),
+        remembered=_remembered_records(state.remembered),
         ring=list(state.ring),
-        remembered_idle=_memories(state.remembered_idle),
+        remembered_idle=_remembered_records(state.remembered_idle),
         extended_until_ms=state.extended_until_ms,
         deleted=list(state.deleted.items()),
     )
 
 
-def _memories(remembered: dict[bytes, Outcome]) -> list[Remembered]:
+def _remembered_records(remembered: dict[bytes, Outcome]) -> list[Remembered]:
     return [Remembered(request_id=key, outcome=value) for key, value in remembered.items()]
 
 

@@ -27,7 +27,7 @@ from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
 from coordination.machine.events import Recorded
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, ClaimAnswer, LockAnswer, Rejected
-from coordination.machine.rules.locks import CANCELLED, held
+from coordination.machine.rules.locks import CANCELLED, held_answer
 from coordination.machine.rules.tasks import finds_nothing
 from coordination.machine.state import State
 from coordination.node import meters
@@ -81,7 +81,7 @@ class _WaitingClaim:
 
     def remembered_outcome(self, state: State) -> Accepted | Rejected | None:
         """Return the remembered outcome of this claim from before a retry, if any, skipping the empty attempts."""
-        while (known := state.remembers(self.next_id)) is not None and _is_worth_waiting(known):
+        while (known := state.remembered_outcome(self.next_id)) is not None and _is_worth_waiting(known):
             self._advance()
         return known
 
@@ -324,7 +324,7 @@ class _WaitingLock:
         """Return whether the request was applied and is no longer in the lock's queue."""
         request_id, lock = self.command.request_id, state.locks.get(self.command.lock_key)
         is_queued = lock is not None and any(waiter.request_id == request_id for waiter in lock.waiters)
-        return not is_queued and (self.was_queued or state.remembers(request_id) is not None)
+        return not is_queued and (self.was_queued or state.remembered_outcome(request_id) is not None)
 
 
 class WaitingLocks:
@@ -457,7 +457,7 @@ def _held_by(state: State, command: LockAcquire) -> Accepted | None:
     lock = state.locks.get(command.lock_key)
     if lock is None or lock.owner_id != command.owner_id:
         return None
-    return Accepted(revision=state.revision, value=held(state, lock))
+    return Accepted(revision=state.revision, value=held_answer(state, lock))
 
 
 def _holder(state: State, lock_key: str) -> dict[str, str | int]:

@@ -19,7 +19,7 @@ from coordination.errors import (
     after_a_change,
 )
 from coordination.log.client import node_client
-from coordination.machine.fingerprint import Fingerprint, parted
+from coordination.machine.fingerprint import Fingerprint, diverged_groups
 from coordination.projection import read_watermark
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
@@ -104,7 +104,7 @@ def cluster_status() -> ClusterStatus:
     except (DatabaseError, ImproperlyConfigured):  # membership changes must work without PostgreSQL
         projected, is_read_only, is_other_database = best["projected_revision"], False, False
     stuck_s = best.get("stuck_s", 0.0)  # nodes of an older version do not report this
-    states = parted(
+    states = diverged_groups(
         {
             report["node_id"]: Fingerprint(*report["fingerprint"])
             for report in statuses

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from coordination import services
 from coordination.machine import codec
 from coordination.machine.commands import Batch, LockAcquire, SessionRegister, Tick
-from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, parted
+from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, diverged_groups
 from coordination.machine.policy import Policy
 from coordination.node.replica import Replica
 from tests.cluster import Cluster
@@ -58,7 +58,7 @@ def test_diverged_state_is_detected_in_the_next_fingerprint_period():
         for replica in nodes.values():
             replica.apply(payload)
             replica.take_fingerprint()
-        return parted({node_id: replica.fingerprint for node_id, replica in nodes.items()})
+        return diverged_groups({node_id: replica.fingerprint for node_id, replica in nodes.items()})
 
     assert after(entry(0, PERIOD_MS)) == []
     with nodes["n1"].reading() as state:
@@ -83,8 +83,8 @@ def test_divergence_is_detected_while_stamps_are_frozen_after_a_clock_was_ahead(
             replica.apply(tick)
         replica.take_fingerprint()
 
-    assert parted({"n1": ahead.fingerprint, "n2": other.fingerprint}) == [["n1"], ["n2"]]
-    assert parted({"n1": ahead.fingerprint, "late": before}) == []
+    assert diverged_groups({"n1": ahead.fingerprint, "n2": other.fingerprint}) == [["n1"], ["n2"]]
+    assert diverged_groups({"n1": ahead.fingerprint, "late": before}) == []
 
 
 @pytest.mark.parametrize(
@@ -126,4 +126,4 @@ def test_nodes_with_different_settings_reach_the_same_state(unlike):
         is_whole = len(seen) == 3 and all(seen) and len({stamp_ms for _, stamp_ms, _ in seen}) == 1
         return {f"n{number}": Fingerprint(*one) for number, one in enumerate(seen)} if is_whole else None
 
-    assert parted(eventually(comparable, what="a fingerprint of each")) == []
+    assert diverged_groups(eventually(comparable, what="a fingerprint of each")) == []

@@ -367,13 +367,13 @@ def remove_oneself(patch: pytest.MonkeyPatch) -> None:
 
 def accept_stale_token(patch: pytest.MonkeyPatch) -> None:
     """Accept any claim token for a claimed task, including a stale one."""
-    held = tasks._held
+    held = tasks._claimed_task
 
     def held_with_any_token(state: State, task_id: str, claim_token: int) -> object:
         task = state.tasks.get(task_id)
         return task if task is not None and task.claim is not None else held(state, task_id, claim_token)
 
-    patch.setattr(tasks, "_held", held_with_any_token)
+    patch.setattr(tasks, "_claimed_task", held_with_any_token)
 
 
 def grant_held_lock(patch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from coordination.machine import codec, commands
-from coordination.machine.capture import array_head
+from coordination.machine.capture import array_header
 from coordination.machine.commands import (
     COMPLETIONS_MAX,
     Batch,
@@ -445,7 +445,7 @@ def test_closing_an_unfinished_snapshot_capture_releases_it():
 
 @pytest.mark.parametrize("length", [0, 1, 15, 16, 65_535, 65_536, 100_000])
 def test_array_head_matches_msgpack(length):
-    head = array_head(length)
+    head = array_header(length)
 
     assert msgspec.msgpack.encode([None] * length) == head + b"\xc0" * length
 

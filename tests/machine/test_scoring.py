@@ -332,7 +332,7 @@ def test_queue_frees_the_memory_of_discarded_tasks(step):
 
     (lane,) = queue.lanes_for("ann", "", (), ())
     assert len(queue) == 1
-    assert len(lane.run) + len(lane.sorted_in) < 100
+    assert len(lane.run) + len(lane.out_of_order) < 100
     assert len(lane.lessons["L"]) < 100
     queue.discard("t0")
     assert not queue._lanes

@@ -14,13 +14,13 @@ def stale_token() -> None:
     """Accept stale fencing tokens for locks and tasks."""
     from coordination.machine.rules import locks, tasks
 
-    held = tasks._held
+    held = tasks._claimed_task
 
     def held_with_any_token(state, task_id, claim_token):
         task = state.tasks.get(task_id)
         return task if task is not None and task.claim is not None else held(state, task_id, claim_token)
 
-    tasks._held = held_with_any_token
+    tasks._claimed_task = held_with_any_token
     locks._is_holder = lambda lock, owner_id, fencing_token: True
 
 
@@ -59,8 +59,8 @@ def hasty_retry() -> None:
     from coordination.machine.commands import TaskRetry
     from coordination.machine.rules import tasks
 
-    sort = tasks._sort_dependencies
-    tasks._sort_dependencies = lambda state, command: (
+    sort = tasks._classify_dependencies
+    tasks._classify_dependencies = lambda state, command: (
         ((), []) if isinstance(command, TaskRetry) else sort(state, command)
     )
 

@@ -8,10 +8,10 @@ from coordination.machine.kinds import WORKING, SessionStatus, TaskStatus
 from coordination.machine.scoring import affinity_now
 from coordination.machine.state import Lesson, Session, State, lesson_status
 
-from .decision import Consequences
+from .decision import Effects
 
-LEARNING = 8  # a result moves the affinity an eighth of the way to 1000 or to 0
-FIRST_SCORE = 500
+LEARNING_DIVISOR = 8  # a result moves the affinity an eighth of the way to 1000 or to 0
+INITIAL_AFFINITY = 500
 
 
 def count_session(
@@ -64,7 +64,7 @@ def count_lesson(
     return (lesson_progressed(before, total, completed, failed, started=started),)
 
 
-def uncount_final(state: State, lesson_id: str, status: TaskStatus) -> Consequences:
+def uncount_final(state: State, lesson_id: str, status: TaskStatus) -> Effects:
     """Remove a finished task from its lesson's counters. Cancelled tasks are not counted to begin with."""
     lesson = state.lessons.get(lesson_id)
     if lesson is None:
@@ -105,24 +105,24 @@ def use_affinity(
     if not lesson_id:
         return ()
     rows = state.affinities.get(session.session_id, {})
-    known = rows.get(lesson_id)
-    score = FIRST_SCORE if known is None else affinity_now(known, state.clock_ms, state.policy)
+    existing = rows.get(lesson_id)
+    score = INITIAL_AFFINITY if existing is None else affinity_now(existing, state.clock_ms, state.policy)
     used = AffinityUsed(
-        affinity_id="" if known is None else known.affinity_id,
+        affinity_id="" if existing is None else existing.affinity_id,
         session_id=session.session_id,
         session_name=session.session_name,
         lesson_id=lesson_id,
-        score_milli=learned(score, completed=completed, failed=failed),
-        window_start_ms=0 if known is None else known.window_start_ms,
-        window_end_ms=0 if known is None else known.window_end_ms,
-        last_used_ms=state.clock_ms if known is None else max(state.clock_ms, known.last_used_ms),
+        score_milli=adjusted_score(score, completed=completed, failed=failed),
+        window_start_ms=0 if existing is None else existing.window_start_ms,
+        window_end_ms=0 if existing is None else existing.window_end_ms,
+        last_used_ms=state.clock_ms if existing is None else max(state.clock_ms, existing.last_used_ms),
     )
-    if known is not None or len(rows) < state.policy.max_affinities:
+    if existing is not None or len(rows) < state.policy.max_affinities:
         return (used,)
-    learned_rows = [(row.last_used_ms, row.lesson_id) for row in rows.values() if row.lesson_id]
-    if not learned_rows:
+    evictable = [(row.last_used_ms, row.lesson_id) for row in rows.values() if row.lesson_id]
+    if not evictable:
         return ()
-    oldest = rows[min(learned_rows)[1]]
+    oldest = rows[min(evictable)[1]]
     deleted = AffinityDeleted(
         affinity_id=oldest.affinity_id,
         session_id=session.session_id,
@@ -132,10 +132,10 @@ def use_affinity(
     return deleted, used
 
 
-def learned(score_milli: int, *, completed: int, failed: int) -> int:
+def adjusted_score(score_milli: int, *, completed: int, failed: int) -> int:
     """Return the score moved towards 1000 for each completion, then towards 0 for each failure."""
     for _ in range(completed):
-        score_milli += (1000 - score_milli) // LEARNING
+        score_milli += (1000 - score_milli) // LEARNING_DIVISOR
     for _ in range(failed):
-        score_milli -= score_milli // LEARNING
+        score_milli -= score_milli // LEARNING_DIVISOR
     return score_milli

@@ -31,7 +31,7 @@ class Refusal:
 
 
 @final
-class StepEnds:
+class EndRevision:
     """Yielded by a rule to close the current revision, so that further events get the next one.
 
     One tick can expire many things. If they shared a revision, a lock passed from one expired session to
@@ -39,8 +39,8 @@ class StepEnds:
     """
 
 
-Decision = Generator[AnyEvent | ClockMoved | StepEnds, None, Value | Refusal]
-Consequences = Generator[AnyEvent, None, None]
+Decision = Generator[AnyEvent | ClockMoved | EndRevision, None, Value | Refusal]
+Effects = Generator[AnyEvent, None, None]
 
 NAME = re.compile(r"[A-Za-z0-9._:/-]{1,255}")
 MAX_ID = 255

@@ -23,7 +23,7 @@ from coordination.machine.policy import Policy
 from coordination.machine.state import Claim, Session, State, Task
 
 from .counters import count_lesson, count_session, use_affinity
-from .decision import Consequences
+from .decision import Effects
 from .lock_passing import free_lock
 
 
@@ -44,7 +44,7 @@ def claim_of(task: Task) -> Claim:
     return task.claim
 
 
-def completion(state: State, task: Task) -> TaskCompleted:
+def completion_event(state: State, task: Task) -> TaskCompleted:
     """Return the event for a task completed by its holder."""
     claim = claim_of(task)
     return TaskCompleted(
@@ -59,21 +59,21 @@ def completion(state: State, task: Task) -> TaskCompleted:
     )
 
 
-def credit(state: State, done: Sequence[Task]) -> Consequences:
+def settle_completions(state: State, done: Sequence[Task]) -> Effects:
     """Update the counters and affinities for tasks that were just completed, and release their dependents.
 
     Each session, lesson and affinity gets one event, however many of the tasks concern it.
     """
-    worked: dict[tuple[str, str], list[int]] = {}  # (session id, lesson id) → each task's duration
+    durations_ms: dict[tuple[str, str], list[int]] = {}  # (session id, lesson id) → each task's duration
     for task in done:
         claim = claim_of(task)
         pair = claim.session_id, task.spec.lesson_id
-        if pair not in worked:
-            worked[pair] = []
-        worked[pair].append(state.clock_ms - claim.claimed_ms)
+        if pair not in durations_ms:
+            durations_ms[pair] = []
+        durations_ms[pair].append(state.clock_ms - claim.claimed_ms)
     sessions: dict[str, list[int]] = {}
     lessons: dict[str, int] = {}
-    for (session_id, lesson_id), times_ms in worked.items():
+    for (session_id, lesson_id), times_ms in durations_ms.items():
         sessions.setdefault(session_id, []).extend(times_ms)
         lessons[lesson_id] = lessons.get(lesson_id, 0) + len(times_ms)
     for session_id, times_ms in sessions.items():
@@ -81,16 +81,16 @@ def credit(state: State, done: Sequence[Task]) -> Consequences:
         yield count_session(state, session, completed=len(times_ms), busy_ms=sum(times_ms), streak=0)
     for lesson_id, completed in lessons.items():
         yield from count_lesson(state, lesson_id, completed=completed)
-    for (session_id, lesson_id), times_ms in worked.items():
+    for (session_id, lesson_id), times_ms in durations_ms.items():
         yield from use_affinity(state, state.sessions[session_id], lesson_id, completed=len(times_ms))
     for task in done:
         if task.task_id in state.dependents_index:
             yield from settle_dependents(state, task.task_id, succeeded=True)
 
 
-def give_back(
+def requeue_or_fail(
     state: State, task: Task, outcome: AttemptOutcome, error: str, *, backoff_seed: bytes | None = None
-) -> Consequences:
+) -> Effects:
     """End a claim without completion: requeue the task and count a retry, or fail it if none is left.
 
     With `backoff_seed` the retry is delayed by a backoff; without it the task is claimable at once.
@@ -116,7 +116,7 @@ def give_back(
     )
 
 
-def fail_task(state: State, task: Task, outcome: AttemptOutcome, error: str) -> Consequences:
+def fail_task(state: State, task: Task, outcome: AttemptOutcome, error: str) -> Effects:
     """Fail a task for good (dead letter), update its lesson, and settle its dependents."""
     yield _failed(task, outcome, error)
     yield from count_lesson(state, task.spec.lesson_id, failed=1)
@@ -138,7 +138,7 @@ def _failed(task: Task, outcome: AttemptOutcome, error: str) -> TaskFailed:
     )
 
 
-def cancel_task(state: State, task: Task, reason: str) -> Consequences:
+def cancel_task(state: State, task: Task, reason: str) -> Effects:
     """Cancel a live task: void its claim, notify its session, and settle its dependents."""
     claim = task.claim
     yield TaskCancelled(
@@ -154,7 +154,7 @@ def cancel_task(state: State, task: Task, reason: str) -> Consequences:
     yield from count_lesson(state, task.spec.lesson_id, total=-1)
     if claim is not None:
         session = state.sessions[claim.session_id]
-        yield from direct(state, session, _cancellation(task.task_id, claim, reason))
+        yield from queue_directive(state, session, _cancellation(task.task_id, claim, reason))
         yield count_session(state, session)
     yield from settle_dependents(state, task.task_id, succeeded=False)
 
@@ -163,7 +163,7 @@ def _cancellation(task_id: str, claim: Claim, reason: str) -> Directive:
     return Directive(kind=DirectiveKind.CANCEL_TASK, task_id=task_id, claim_token=claim.token, reason=reason)
 
 
-def direct(state: State, session: Session, directive: Directive) -> Consequences:
+def queue_directive(state: State, session: Session, directive: Directive) -> Effects:
     """Queue a directive for the session's next heartbeat, or drop it if the queue is full.
 
     Dropping is safe: a session that reports progress on a void claim is told to cancel the task anyway.
@@ -174,17 +174,17 @@ def direct(state: State, session: Session, directive: Directive) -> Consequences
         )
 
 
-def settle_dependents(state: State, task_id: str, *, succeeded: bool) -> Consequences:
+def settle_dependents(state: State, task_id: str, *, succeeded: bool) -> Effects:
     """Release or fail the tasks that wait for this one, according to their policy. Failures cascade.
 
     This is iterative because a dependency chain can be as long as the queue.
     """
     settled = deque([(task_id, succeeded)])
     while settled:
-        dependency, is_good = settled.popleft()
+        dependency, has_succeeded = settled.popleft()
         for dependent_id in state.dependents_of(dependency):
             dependent = state.tasks[dependent_id]
-            if is_good or dependent.spec.on_dependency_failure is DependencyPolicy.RELEASE:
+            if has_succeeded or dependent.spec.on_dependency_failure is DependencyPolicy.RELEASE:
                 yield DependencyMet(
                     task_id=dependent_id, depends_on=dependency, waiting=len(dependent.waiting_on) - 1
                 )
@@ -194,7 +194,7 @@ def settle_dependents(state: State, task_id: str, *, succeeded: bool) -> Consequ
             settled.append((dependent_id, False))
 
 
-def note_failure(state: State, session: Session, lesson_id: str) -> Consequences:
+def note_failure(state: State, session: Session, lesson_id: str) -> Effects:
     """Count a task failure against a session, and fail the session after too many in a row."""
     streak = session.consecutive_failures + 1
     yield from use_affinity(state, session, lesson_id, failed=1)
@@ -204,7 +204,7 @@ def note_failure(state: State, session: Session, lesson_id: str) -> Consequences
         yield from fail_session(state, session, f"{streak} task failures in a row")
 
 
-def fail_session(state: State, session: Session, reason: str) -> Consequences:
+def fail_session(state: State, session: Session, reason: str) -> Effects:
     """Fail a session: requeue its claims, pass on its locks, and tell it to cancel its tasks."""
     voided = [(task.task_id, claim_of(task)) for task in state.claimed_tasks(session.session_id)]
     yield SessionFailed(
@@ -215,11 +215,11 @@ def fail_session(state: State, session: Session, reason: str) -> Consequences:
     )
     yield from _release_everything(state, session, AttemptOutcome.SESSION_LOST, f"session failed: {reason}")
     for task_id, claim in voided:
-        yield from direct(state, session, _cancellation(task_id, claim, "session failed"))
+        yield from queue_directive(state, session, _cancellation(task_id, claim, "session failed"))
     yield count_session(state, session)
 
 
-def expire_session(state: State, session: Session) -> Consequences:
+def expire_session(state: State, session: Session) -> Effects:
     """End a session whose lease has expired."""
     ended = SessionExpired(
         session_id=session.session_id, session_name=session.session_name, lease_token=session.lease_token
@@ -227,7 +227,7 @@ def expire_session(state: State, session: Session) -> Consequences:
     yield from _end_session(state, session, ended, AttemptOutcome.SESSION_LOST, "session lease expired")
 
 
-def dismiss_session(state: State, session: Session, reason: str) -> Consequences:
+def deregister_session(state: State, session: Session, reason: str) -> Effects:
     """End a session that has deregistered."""
     ended = SessionDeregistered(
         session_id=session.session_id,
@@ -240,16 +240,16 @@ def dismiss_session(state: State, session: Session, reason: str) -> Consequences
 
 def _end_session(
     state: State, session: Session, ended: AnyEvent, outcome: AttemptOutcome, error: str
-) -> Consequences:
+) -> Effects:
     yield ended
     yield from _release_everything(state, session, outcome, error)
     yield count_session(state, session)
 
 
-def _release_everything(state: State, session: Session, outcome: AttemptOutcome, error: str) -> Consequences:
+def _release_everything(state: State, session: Session, outcome: AttemptOutcome, error: str) -> Effects:
     """Requeue the session's claims, remove it from lock queues, and then pass on its locks."""
     for task in state.claimed_tasks(session.session_id):
-        yield from give_back(state, task, outcome, error)
+        yield from requeue_or_fail(state, task, outcome, error)
     name = session.session_name
     for lock_key in sorted(state.waited_locks_index.get(name, ())):
         waiter = next(waiter for waiter in state.locks[lock_key].waiters if waiter.owner_id == name)

@@ -12,7 +12,7 @@ def ttl_ms(state: State, task: Task) -> int:
     return task.spec.claim_ttl_ms or state.policy.claim_ttl_ms
 
 
-def claimed(state: State, session: Session, task: Task, *, pushed: bool, score: int) -> TaskClaimed:
+def claim_event(state: State, session: Session, task: Task, *, pushed: bool, score: int) -> TaskClaimed:
     """Return the event for a new claim. Its token is the revision of the command that grants it."""
     spec = task.spec
     deadline_ms = state.deadline_ms(spec.timeout_ms) if spec.timeout_ms else 0
@@ -21,7 +21,7 @@ def claimed(state: State, session: Session, task: Task, *, pushed: bool, score: 
         task_id=task.task_id,
         session_id=session.session_id,
         session_name=session.session_name,
-        claim_token=state.at,
+        claim_token=state.next_revision,
         attempt=task.attempt + 1,
         expires_ms=min(expires_ms, deadline_ms) if deadline_ms else expires_ms,
         deadline_ms=deadline_ms,
@@ -47,7 +47,7 @@ def grant_of(state: State, task: Task) -> Grant:
     )
 
 
-def renewal(state: State, task: Task, *, percent: int, note: str) -> TaskRenewed:
+def renewal_event(state: State, task: Task, *, percent: int, note: str) -> TaskRenewed:
     """Return the event that extends a claim by its full TTL, but not beyond the attempt's deadline.
 
     A negative `percent` leaves the progress unchanged, and the note too unless a new one is given.

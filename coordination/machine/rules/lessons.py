@@ -57,8 +57,8 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
     if not is_span(start_ms, end_ms):
         return invalid("the time window must start before it ends")
     rows = state.affinities.get(session.session_id, {})
-    known = rows.get(command.lesson_id)
-    if known is None and len(rows) >= state.policy.max_affinities:
+    existing = rows.get(command.lesson_id)
+    if existing is None and len(rows) >= state.policy.max_affinities:
         return Refusal(RejectionCode.OVERLOADED, f"{len(rows)} affinities are all a session can have")
     ahead_ms = max(0, start_ms - state.stamp_ms) if command.waits_for_window else 0
     yield AffinityChanged(
@@ -80,30 +80,30 @@ def update_affinity(state: State, command: AffinityUpdate) -> Decision:
     The merge happens here and not in the caller, because task results and other callers change the affinity
     too.
     """
-    known = _affinity(state, command.session_name, command.lesson_id)
-    if isinstance(known, Refusal):
-        return known
+    existing = _affinity(state, command.session_name, command.lesson_id)
+    if isinstance(existing, Refusal):
+        return existing
     start_ms, end_ms = command.window_start_ms, command.window_end_ms
-    whole = AffinitySet(
-        affinity_id=known.affinity_id,
+    merged = AffinitySet(
+        affinity_id=existing.affinity_id,
         session_name=command.session_name,
         lesson_id=command.lesson_id,
-        score_milli=known.score_milli if command.score_milli is None else command.score_milli,
-        window_start_ms=known.window_start_ms if start_ms is None else start_ms,
-        window_end_ms=known.window_end_ms if end_ms is None else end_ms,
+        score_milli=existing.score_milli if command.score_milli is None else command.score_milli,
+        window_start_ms=existing.window_start_ms if start_ms is None else start_ms,
+        window_end_ms=existing.window_end_ms if end_ms is None else end_ms,
         waits_for_window=True,
     )
-    return (yield from set_affinity(state, whole))
+    return (yield from set_affinity(state, merged))
 
 
 def delete_affinity(state: State, command: AffinityDelete) -> Decision:
     """Delete an affinity."""
-    known = _affinity(state, command.session_name, command.lesson_id)
-    if isinstance(known, Refusal):
-        return known
+    existing = _affinity(state, command.session_name, command.lesson_id)
+    if isinstance(existing, Refusal):
+        return existing
     yield AffinityDeleted(
-        affinity_id=known.affinity_id,
-        session_id=known.session_id,
+        affinity_id=existing.affinity_id,
+        session_id=existing.session_id,
         session_name=command.session_name,
         lesson_id=command.lesson_id,
     )

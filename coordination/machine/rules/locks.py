@@ -26,10 +26,10 @@ def acquire(state: State, command: LockAcquire) -> Decision:
         lock = None
     if lock is None:
         yield _acquired(state, command)
-        return held(state, state.locks[command.lock_key])
+        return held_answer(state, state.locks[command.lock_key])
     if lock.owner_id == command.owner_id:
         yield _renewed(state, lock, command.ttl_ms, command.metadata or lock.metadata)
-        return held(state, lock)
+        return held_answer(state, lock)
     if not command.wait_ms:
         return _held_by_another(state, lock)
     return (yield from _wait(state, command, lock))
@@ -42,8 +42,8 @@ def _is_left_over(state: State, lock: Lock) -> bool:
 
 def _wait(state: State, command: LockAcquire, lock: Lock) -> Decision:
     """Join the wait queue. An owner that is already waiting keeps its place, now under this request's id."""
-    waits = any(waiter.owner_id == command.owner_id for waiter in lock.waiters)
-    if not waits and len(lock.waiters) >= state.policy.max_waiters_per_lock:
+    is_waiting = any(waiter.owner_id == command.owner_id for waiter in lock.waiters)
+    if not is_waiting and len(lock.waiters) >= state.policy.max_waiters_per_lock:
         return Refusal(RejectionCode.OVERLOADED, f"{len(lock.waiters)} wait for {lock.lock_key} already")
     yield LockQueued(
         lock_key=lock.lock_key,
@@ -72,7 +72,7 @@ def renew(state: State, command: LockRenew) -> Decision:
     if not 1 <= ttl_ms <= state.policy.max_lock_ttl_ms:
         return invalid(f"ttl_ms must be 1 to {state.policy.max_lock_ttl_ms}")
     yield _renewed(state, lock, ttl_ms, lock.metadata)
-    return held(state, lock)
+    return held_answer(state, lock)
 
 
 def release(state: State, command: LockRelease) -> Decision:
@@ -92,13 +92,13 @@ def cancel_wait(state: State, command: LockWaitCancel) -> Decision:
     """Remove an owner from a lock's wait queue."""
     lock = state.locks.get(command.lock_key)
     waiters = lock.waiters if lock is not None else ()
-    mine = [waiter for waiter in waiters if waiter.owner_id == command.owner_id]
-    if not mine:
+    own_waiters = [waiter for waiter in waiters if waiter.owner_id == command.owner_id]
+    if not own_waiters:
         return Refusal(RejectionCode.NOT_FOUND, f"{command.owner_id} does not wait for {command.lock_key}")
     yield LockWaitExpired(
         lock_key=command.lock_key,
         owner_id=command.owner_id,
-        request_id=mine[0].request_id,
+        request_id=own_waiters[0].request_id,
         reason=CANCELLED,
     )
     return Done()
@@ -112,7 +112,7 @@ def _acquired(state: State, command: LockAcquire) -> LockAcquired:
     return LockAcquired(
         lock_key=command.lock_key,
         owner_id=command.owner_id,
-        fencing_token=state.at,
+        fencing_token=state.next_revision,
         expires_ms=state.deadline_ms(command.ttl_ms),
         ttl_ms=command.ttl_ms,
         metadata=command.metadata or "{}",
@@ -133,7 +133,7 @@ def _renewed(state: State, lock: Lock, ttl_ms: int, metadata: str) -> LockRenewe
     )
 
 
-def held(state: State, lock: Lock) -> LockAnswer:
+def held_answer(state: State, lock: Lock) -> LockAnswer:
     """Return the lock as reported to its holder."""
     return LockAnswer(
         state="held",

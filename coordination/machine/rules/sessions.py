@@ -28,16 +28,16 @@ from .decision import (
     MAX_LEASE_MS,
     MAX_METADATA,
     NAME,
-    Consequences,
     Decision,
+    Effects,
     Refusal,
     are_ids,
     invalid,
     is_id,
     is_span,
 )
-from .endings import direct, dismiss_session, expire_session, fail_session
-from .grants import grant_of, renewal
+from .endings import deregister_session, expire_session, fail_session, queue_directive
+from .grants import grant_of, renewal_event
 
 # Requested status → the statuses it can be reached from. Requesting IDLE means "resume".
 _TRANSITIONS = {
@@ -57,17 +57,17 @@ def register(state: State, command: SessionRegister) -> Decision:
     problem = _why_invalid(state, command)
     if problem:
         return invalid(problem)
-    known = state.session_named(command.session_name)
-    if known is None:
+    existing = state.session_named(command.session_name)
+    if existing is None:
         return (yield from _register_new(state, command))
-    if known.is_online and known.lease_expires_ms > state.clock_ms:
-        if command.lease_token != known.lease_token:
-            return _name_taken(state, known)
-        return (yield from _resume(state, command, known))
-    if known.is_online:
-        yield from expire_session(state, known)
-    yield _registered(state, command, known.session_id, "takeover")
-    return _answer(state, known, "takeover")
+    if existing.is_online and existing.lease_expires_ms > state.clock_ms:
+        if command.lease_token != existing.lease_token:
+            return _name_taken(state, existing)
+        return (yield from _resume(state, command, existing))
+    if existing.is_online:
+        yield from expire_session(state, existing)
+    yield _registered(state, command, existing.session_id, "takeover")
+    return _answer(state, existing, "takeover")
 
 
 def _register_new(state: State, command: SessionRegister) -> Decision:
@@ -87,7 +87,7 @@ def _register_new(state: State, command: SessionRegister) -> Decision:
 
 def _resume(state: State, command: SessionRegister, session: Session) -> Decision:
     if command.max_concurrent_tasks < session.current_task_count:
-        return _below_claims(session)
+        return _limit_below_claims(session)
     yield _registered(state, command, session.session_id, "resumed")
     return _answer(state, session, "resumed")
 
@@ -110,7 +110,7 @@ def _registered(state: State, command: SessionRegister, session_id: str, how: st
         status=resumed.status if resumed else SessionStatus.IDLE,
         health=Health.HEALTHY,
         consecutive_failures=resumed.consecutive_failures if resumed else 0,
-        lease_token=resumed.lease_token if resumed else state.at,
+        lease_token=resumed.lease_token if resumed else state.next_revision,
         lease_expires_ms=state.deadline_ms(command.lease_ms or state.policy.lease_ms),
         lease_ms=command.lease_ms,
     )
@@ -121,13 +121,13 @@ def heartbeat(state: State, command: SessionHeartbeat) -> Decision:
 
     A heartbeat changes the status only if the session asks to be paused or drained.
     """
-    session = leased(state, command.session_name, command.lease_token)
+    session = leased_session(state, command.session_name, command.lease_token)
     if isinstance(session, Refusal):
         return session
     if len(command.progress) > state.policy.max_concurrent_tasks:
         return invalid("progress of more tasks than a session can have")
     lease_ms = session.lease_ms or state.policy.lease_ms
-    one_off = session.directives
+    queued = session.directives
     if session.health is not Health.HEALTHY:
         yield _health_changed(session, Health.HEALTHY, session.consecutive_failures)
     yield SessionRenewed(
@@ -136,7 +136,7 @@ def heartbeat(state: State, command: SessionHeartbeat) -> Decision:
         lease_expires_ms=state.deadline_ms(lease_ms),
         health=Health.HEALTHY,
         load_milli=command.load_milli,
-        delivered=len(one_off),
+        delivered=len(queued),
     )
     wanted = command.status
     if wanted in (SessionStatus.PAUSED, SessionStatus.DRAINING) and session.status in _TRANSITIONS[wanted]:
@@ -145,20 +145,20 @@ def heartbeat(state: State, command: SessionHeartbeat) -> Decision:
     for progress in command.progress:
         task = state.tasks.get(progress.task_id)
         if task is None or task.claim is None or task.claim.token != progress.claim_token:
-            stale.append(_cancel(progress))
+            stale.append(_cancel_directive(progress))
         else:
-            yield renewal(state, task, percent=min(100, progress.percent), note=progress.note[:MAX_ID])
+            yield renewal_event(state, task, percent=min(100, progress.percent), note=progress.note[:MAX_ID])
     return HeartbeatAnswer(
         session_id=session.session_id,
         status=session.status,
         lease_ms=lease_ms,
         lease_expires_ms=session.lease_expires_ms,
-        directives=_directives(state, session, one_off, stale),
+        directives=_directives(state, session, queued, stale),
     )
 
 
 def _directives(
-    state: State, session: Session, one_off: tuple[Directive, ...], stale: list[Directive]
+    state: State, session: Session, queued: tuple[Directive, ...], stale: list[Directive]
 ) -> tuple[Directive, ...]:
     """Return the directives for a heartbeat's response.
 
@@ -167,29 +167,29 @@ def _directives(
     last of several is sent. An assignment is repeated until the session acknowledges it.
     """
     is_undelivered = session.session_id in state.undelivered_index
-    if not (one_off or stale or is_undelivered or session.status in _STANDING_ORDERS):
+    if not (queued or stale or is_undelivered or session.status in _STANDING_ORDERS):
         return ()  # the usual case
     found = []
     if session.status in _STANDING_ORDERS:
         reason = "failed" if session.status is SessionStatus.FAILED else ""
         found.append(Directive(kind=_STANDING_ORDERS[session.status], reason=reason))
     else:
-        found.extend([order for order in one_off if order.kind is DirectiveKind.RESUME][-1:])
-    found.extend(order for order in one_off if order.kind is not DirectiveKind.RESUME)
-    cancelled = {(directive.task_id, directive.claim_token) for directive in one_off}
+        found.extend([order for order in queued if order.kind is DirectiveKind.RESUME][-1:])
+    found.extend(order for order in queued if order.kind is not DirectiveKind.RESUME)
+    cancelled = {(directive.task_id, directive.claim_token) for directive in queued}
     found.extend(order for order in stale if (order.task_id, order.claim_token) not in cancelled)
-    found.extend(_assigned(state, task) for task in state.undelivered_tasks(session.session_id))
+    found.extend(_assigned_directive(state, task) for task in state.undelivered_tasks(session.session_id))
     return tuple(found)
 
 
-def _assigned(state: State, task: Task) -> Directive:
+def _assigned_directive(state: State, task: Task) -> Directive:
     grant = grant_of(state, task)
     return Directive(
         kind=DirectiveKind.ASSIGNED, task_id=grant.task_id, claim_token=grant.claim_token, grant=grant
     )
 
 
-def _cancel(progress: TaskProgress) -> Directive:
+def _cancel_directive(progress: TaskProgress) -> Directive:
     return Directive(
         kind=DirectiveKind.CANCEL_TASK,
         task_id=progress.task_id,
@@ -200,15 +200,15 @@ def _cancel(progress: TaskProgress) -> Directive:
 
 def update(state: State, command: SessionUpdate) -> Decision:
     """Change the fields that the command sets."""
-    session = _addressed(state, command)
+    session = _addressed_session(state, command)
     if isinstance(session, Refusal):
         return session
     problem = _why_invalid(state, command)
     if problem:
         return invalid(problem)
-    most = command.max_concurrent_tasks
-    if most is not None and most < session.current_task_count:
-        return _below_claims(session)
+    max_tasks = command.max_concurrent_tasks
+    if max_tasks is not None and max_tasks < session.current_task_count:
+        return _limit_below_claims(session)
     if command.health is not None and not session.is_online:
         return _offline(session)
     updated = _updated(session, command)
@@ -240,7 +240,7 @@ def _updated(session: Session, command: SessionUpdate) -> SessionUpdated:
 
 def transition(state: State, command: SessionTransition) -> Decision:
     """Pause, drain or resume a session. Requesting its current status changes nothing."""
-    session = _addressed(state, command)
+    session = _addressed_session(state, command)
     if isinstance(session, Refusal):
         return session
     sources = _TRANSITIONS.get(command.to)
@@ -259,20 +259,22 @@ def transition(state: State, command: SessionTransition) -> Decision:
     is_resumed = command.to is SessionStatus.IDLE
     yield _status_changed(session, target, command.reason, streak=0 if is_resumed else None)
     if is_resumed:
-        yield from direct(state, session, Directive(kind=DirectiveKind.RESUME, reason=command.reason))
+        yield from queue_directive(
+            state, session, Directive(kind=DirectiveKind.RESUME, reason=command.reason)
+        )
     return _answer(state, session, "updated")
 
 
 def fail(state: State, command: SessionFailure) -> Decision:
     """Fail a session: requeue its claims and pass its locks to their waiters."""
-    session = _addressed(state, command)
+    session = _addressed_session(state, command)
     if isinstance(session, Refusal):
         return session
     if not session.is_online:
         return _offline(session)
     if session.status is SessionStatus.FAILED:
         return ReleaseAnswer(session_id=session.session_id)
-    return (yield from _released(state, session, fail_session(state, session, command.reason)))
+    return (yield from _release_claims(state, session, fail_session(state, session, command.reason)))
 
 
 def deregister(state: State, command: SessionDeregister) -> Decision:
@@ -283,19 +285,19 @@ def deregister(state: State, command: SessionDeregister) -> Decision:
     if not session.is_online:
         return ReleaseAnswer(session_id=session.session_id)
     if command.lease_token and command.lease_token != session.lease_token:
-        return _foreign_lease(session)
-    return (yield from _released(state, session, dismiss_session(state, session, command.reason)))
+        return _invalid_lease(session)
+    return (yield from _release_claims(state, session, deregister_session(state, session, command.reason)))
 
 
-def _released(state: State, session: Session, consequences: Consequences) -> Decision:
-    """Run the consequences that release a session's claims, and count the requeued and failed tasks."""
+def _release_claims(state: State, session: Session, effects: Effects) -> Decision:
+    """Yield the effects that release a session's claims, and count the requeued and failed tasks."""
     held = [task.task_id for task in state.claimed_tasks(session.session_id)]
-    yield from consequences
+    yield from effects
     requeued = sum(1 for task_id in held if task_id in state.tasks)
     return ReleaseAnswer(session_id=session.session_id, requeued=requeued, failed=len(held) - requeued)
 
 
-def _addressed(
+def _addressed_session(
     state: State, command: SessionUpdate | SessionTransition | SessionFailure
 ) -> Session | Refusal:
     """Return the named session, or a rejection if the command carries a token that is not its current one."""
@@ -303,19 +305,19 @@ def _addressed(
     if session is None:
         return no_session(command.session_name)
     if command.lease_token and command.lease_token != session.lease_token:
-        return _foreign_lease(session)
+        return _invalid_lease(session)
     return session
 
 
-def leased(state: State, session_name: str, lease_token: int) -> Session | Refusal:
+def leased_session(state: State, session_name: str, lease_token: int) -> Session | Refusal:
     """Return the session if `lease_token` is its live lease, else a rejection."""
     session = state.session_named(session_name)
     if session is None:
         return no_session(session_name)
     if session.lease_token != lease_token or not session.is_online:
-        return _foreign_lease(session)
+        return _invalid_lease(session)
     if session.lease_expires_ms <= state.clock_ms:
-        return _foreign_lease(session)
+        return _invalid_lease(session)
     return session
 
 
@@ -324,7 +326,7 @@ def no_session(session_name: str) -> Refusal:
     return Refusal(RejectionCode.NOT_FOUND, f"there is no session {session_name}")
 
 
-def _foreign_lease(session: Session) -> Refusal:
+def _invalid_lease(session: Session) -> Refusal:
     return Refusal(
         RejectionCode.LEASE_EXPIRED,
         f"the lease of session {session.session_name} is over, or held with another token",
@@ -338,7 +340,7 @@ def _offline(session: Session) -> Refusal:
     )
 
 
-def _below_claims(session: Session) -> Refusal:
+def _limit_below_claims(session: Session) -> Refusal:
     return Refusal(
         RejectionCode.CONFLICT,
         f"session {session.session_name} has {session.current_task_count} tasks, more than that",
@@ -410,8 +412,8 @@ def _why_invalid(state: State, command: SessionRegister | SessionUpdate) -> str:
             return f"session_id must be 1 to {MAX_ID} characters"
         if not 0 <= command.lease_ms <= MAX_LEASE_MS:
             return f"lease_ms must be 1 to {MAX_LEASE_MS}, or 0 for the policy's"
-    most = command.max_concurrent_tasks
-    if most is not None and not 1 <= most <= state.policy.max_concurrent_tasks:
+    max_tasks = command.max_concurrent_tasks
+    if max_tasks is not None and not 1 <= max_tasks <= state.policy.max_concurrent_tasks:
         return f"max_concurrent_tasks must be 1 to {state.policy.max_concurrent_tasks}"
     if command.capabilities is not None and not are_ids(command.capabilities):
         return f"capabilities must be at most 100, each 1 to {MAX_ID} characters"
@@ -420,12 +422,12 @@ def _why_invalid(state: State, command: SessionRegister | SessionUpdate) -> str:
     if command.lesson_id is not None and len(command.lesson_id) > MAX_ID:
         return f"lesson_id must be at most {MAX_ID} characters"
     windows = command.time_windows or ()
-    if len(windows) > 100 or not all(_is_possible(window) for window in windows):
+    if len(windows) > 100 or not all(_is_valid_window(window) for window in windows):
         return "time_windows must be at most 100, each with its start before its end"
     return ""
 
 
-def _is_possible(window: TimeWindow) -> bool:
+def _is_valid_window(window: TimeWindow) -> bool:
     """Return whether the window's bounds, days and minutes are valid."""
     return (
         is_span(window.start_ms, window.end_ms)

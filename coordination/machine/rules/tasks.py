@@ -33,7 +33,7 @@ from coordination.machine.scoring import (
     obstacles,
     push_sessions,
     tasks_for,
-    why_not,
+    why_ineligible,
 )
 from coordination.machine.scoring import why_unavailable as why_session_unavailable
 from coordination.machine.state import Final, Session, State, Task
@@ -45,8 +45,8 @@ from .decision import (
     MAX_PRIORITY,
     MAX_RETRIES,
     MAX_TEXT,
-    Consequences,
     Decision,
+    Effects,
     Refusal,
     are_ids,
     invalid,
@@ -56,15 +56,15 @@ from .decision import (
 from .endings import (
     cancel_task,
     claim_of,
-    completion,
-    credit,
+    completion_event,
     fail_task,
-    give_back,
     note_failure,
+    requeue_or_fail,
+    settle_completions,
     settle_dependents,
 )
-from .grants import claimed, grant_of, renewal
-from .sessions import leased, no_session
+from .grants import claim_event, grant_of, renewal_event
+from .sessions import leased_session, no_session
 
 QUEUE_IS_FULL = "live tasks are all there can be"
 """The end of the message for a full queue. Callers match on it, since too many dependents is `overloaded` too."""
@@ -82,14 +82,14 @@ def enqueue(state: State, command: TaskEnqueue) -> Decision:
     refusal = _why_not_enqueue(state, command)
     if refusal is not None:
         return refusal
-    waiting_on, failed = _sort_dependencies(state, command) if command.depends_on else ((), ())
+    waiting_on, failed = _classify_dependencies(state, command) if command.depends_on else ((), ())
     yield TaskEnqueued(
         task_id=task_id,
         spec=spec,
         waiting_on=waiting_on,
         run_after_ms=state.clock_ms + command.delay_ms if command.delay_ms else 0,
         order_ms=order_ms(state, spec.priority, state.clock_ms),
-        order_seq=state.at,
+        order_seq=state.next_revision,
     )
     yield from count_lesson(state, spec.lesson_id, total=1)
     if failed and spec.on_dependency_failure is DependencyPolicy.FAIL:
@@ -117,7 +117,7 @@ def _why_not_enqueue(state: State, command: TaskEnqueue) -> Refusal | None:
     if command.task_id in state.deleted:
         return Refusal(RejectionCode.CONFLICT, f"task {command.task_id} was deleted")
     if _is_forgotten(state, command.seen_revision):
-        return _read_again(state, command.task_id)
+        return _stale_row(state, command.task_id)
     if len(state.tasks) >= state.policy.max_tasks:
         return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} {QUEUE_IS_FULL}")
     return _why_not_depend(state, command)
@@ -127,12 +127,12 @@ def _why_not_depend(state: State, command: TaskEnqueue | TaskRetry) -> Refusal |
     """Check that all dependencies are known. This rules out cycles: their first task names an unknown one."""
     if not command.depends_on:
         return None
-    told = {*command.done_depends, *command.failed_depends}
+    reported = {*command.done_depends, *command.failed_depends}
     for dependency in command.depends_on:
         if dependency in state.tasks:
             if len(state.dependents_index.get(dependency, ())) >= state.policy.max_dependents:
                 return Refusal(RejectionCode.OVERLOADED, f"too many tasks depend on {dependency}")
-        elif dependency not in state.finals and dependency not in told:
+        elif dependency not in state.finals and dependency not in reported:
             return Refusal(
                 RejectionCode.UNKNOWN_DEPENDENCY,
                 f"task {command.task_id} depends on {dependency}, which is not known here",
@@ -141,7 +141,9 @@ def _why_not_depend(state: State, command: TaskEnqueue | TaskRetry) -> Refusal |
     return None
 
 
-def _sort_dependencies(state: State, command: TaskEnqueue | TaskRetry) -> tuple[tuple[str, ...], list[str]]:
+def _classify_dependencies(
+    state: State, command: TaskEnqueue | TaskRetry
+) -> tuple[tuple[str, ...], list[str]]:
     """Return the dependencies still to wait for, and those that failed or were cancelled.
 
     The machine's record overrides the database row, which may be older. The exception is a row that says
@@ -168,7 +170,7 @@ def _is_forgotten(state: State, seen_revision: int) -> bool:
     return 0 < seen_revision < state.forgotten_revision
 
 
-def _read_again(state: State, task_id: str) -> Refusal:
+def _stale_row(state: State, task_id: str) -> Refusal:
     return Refusal(
         RejectionCode.CONFLICT,
         f"the row of task {task_id} was read before revision {state.forgotten_revision}; read it again",
@@ -180,7 +182,7 @@ def update(state: State, command: TaskUpdate) -> Decision:
     """Change a pending task."""
     task = state.tasks.get(command.task_id)
     if task is None:
-        return _gone(state, command.task_id)
+        return _not_live(state, command.task_id)
     if task.status is not TaskStatus.PENDING:
         return _not_pending(task)
     spec = msgspec.structs.replace(
@@ -220,7 +222,7 @@ def retry(state: State, command: TaskRetry) -> Decision:
     if command.task_id in state.tasks:
         return _not_final(state.tasks[command.task_id])
     if command.task_id in state.deleted:
-        return _gone(state, command.task_id)
+        return _not_live(state, command.task_id)
     if status not in (TaskStatus.FAILED, TaskStatus.CANCELLED):
         return Refusal(
             RejectionCode.CONFLICT, f"task {command.task_id} is {status}", {"status": status.value}
@@ -228,7 +230,7 @@ def retry(state: State, command: TaskRetry) -> Decision:
     refusal = _why_not_retry(state, command)
     if refusal is not None:
         return refusal
-    waiting_on, failed = _sort_dependencies(state, command)
+    waiting_on, failed = _classify_dependencies(state, command)
     if failed and command.spec.on_dependency_failure is DependencyPolicy.FAIL:
         return Refusal(
             RejectionCode.CONFLICT,
@@ -241,7 +243,7 @@ def retry(state: State, command: TaskRetry) -> Decision:
         was=status,
         attempt=max(final.attempt if final else 0, command.attempts),
         order_ms=order_ms(state, command.spec.priority, state.clock_ms),
-        order_seq=state.at,
+        order_seq=state.next_revision,
         waiting_on=waiting_on,
         reason=command.reason[:MAX_TEXT],
     )
@@ -259,7 +261,7 @@ def _why_not_retry(state: State, command: TaskRetry) -> Refusal | None:
     if not are_ids(command.depends_on, state.policy.max_dependencies):
         return invalid(f"depends_on must be at most {state.policy.max_dependencies} ids")
     if command.task_id not in state.finals and _is_forgotten(state, command.seen_revision):
-        return _read_again(state, command.task_id)
+        return _stale_row(state, command.task_id)
     if len(state.tasks) >= state.policy.max_tasks:
         return Refusal(RejectionCode.OVERLOADED, f"{len(state.tasks)} {QUEUE_IS_FULL}")
     return _why_not_depend(state, command)
@@ -270,7 +272,7 @@ def _why_not_retry(state: State, command: TaskRetry) -> Refusal | None:
 
 def claim(state: State, command: TaskClaim) -> Decision:
     """Deliver the session's undelivered assignments, then claim the best tasks that fit it."""
-    session = leased(state, command.session_name, command.lease_token)
+    session = leased_session(state, command.session_name, command.lease_token)
     if isinstance(session, Refusal):
         return session
     if not 1 <= command.max_tasks <= state.policy.max_grants:
@@ -298,7 +300,7 @@ def claim(state: State, command: TaskClaim) -> Decision:
 
 def finds_nothing(state: State, command: TaskClaim) -> bool:
     """Return whether a valid `claim` would be accepted but grant nothing. This changes no state."""
-    session = leased(state, command.session_name, command.lease_token)
+    session = leased_session(state, command.session_name, command.lease_token)
     if isinstance(session, Refusal) or session.session_id in state.undelivered_index:
         return False
     if not state.queue or why_session_unavailable(session, state.stamp_ms):
@@ -306,13 +308,13 @@ def finds_nothing(state: State, command: TaskClaim) -> bool:
     return next(tasks_for(state, session, command.task_types), None) is None
 
 
-def _pull(state: State, session: Session, command: TaskClaim, grants: list[Grant]) -> Consequences:
+def _pull(state: State, session: Session, command: TaskClaim, grants: list[Grant]) -> Effects:
     """Claim tasks until the request is satisfied, the session is full, or nothing else fits."""
     room = session.max_concurrent_tasks - session.current_task_count
     lessons: dict[str, None] = {}
     for task_id, bonus_ms in tasks_for(state, session, command.task_types):
         task = state.tasks[task_id]
-        yield claimed(state, session, task, pushed=False, score=bonus_ms)
+        yield claim_event(state, session, task, pushed=False, score=bonus_ms)
         lesson_id = task.spec.lesson_id
         if lesson_id not in lessons:
             lessons[lesson_id] = None
@@ -331,7 +333,7 @@ def assign(state: State, command: TaskAssign) -> Decision:
     """Push a task to a session. Checking and claiming in one command keeps two planners from overfilling it."""
     task = state.tasks.get(command.task_id)
     if task is None:
-        return _gone(state, command.task_id)
+        return _not_live(state, command.task_id)
     if not task.is_claimable:
         return Refusal(
             RejectionCode.CONFLICT,
@@ -342,7 +344,7 @@ def assign(state: State, command: TaskAssign) -> Decision:
         session = state.session_named(command.session_name)
         if session is None:
             return no_session(command.session_name)
-        reasons = why_not(session, task, state.stamp_ms)
+        reasons = why_ineligible(session, task, state.stamp_ms)
         if reasons or not session.accepts_push:
             why = ", ".join(reasons) or "takes no pushed tasks"
             return Refusal(RejectionCode.CONFLICT, f"session {session.session_name}: {why}")
@@ -352,8 +354,8 @@ def assign(state: State, command: TaskAssign) -> Decision:
     choice = best_session(state, task, sessions)
     if choice is None:
         return Refusal(RejectionCode.CONFLICT, f"no session can be given task {task.task_id} now")
-    session, judged = choice
-    yield claimed(state, session, task, pushed=True, score=judged.total)
+    session, score = choice
+    yield claim_event(state, session, task, pushed=True, score=score.total)
     yield from count_lesson(state, task.spec.lesson_id, started=True)
     yield from use_affinity(state, session, task.spec.lesson_id)
     yield count_session(state, session)
@@ -365,7 +367,7 @@ def assign(state: State, command: TaskAssign) -> Decision:
 
 def start(state: State, command: TaskStart) -> Decision:
     """Mark a claimed task as in progress. Repeating this changes nothing."""
-    task = _held(state, command.task_id, command.claim_token)
+    task = _claimed_task(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
     if task.status is TaskStatus.IN_PROGRESS:
@@ -382,24 +384,24 @@ def start(state: State, command: TaskStart) -> Decision:
 
 def renew(state: State, command: TaskRenew) -> Decision:
     """Extend a claim and record its progress."""
-    task = _held(state, command.task_id, command.claim_token)
+    task = _claimed_task(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
     if not -1 <= command.percent <= 100:
         return invalid("percent must be 0 to 100")
     if len(command.note) > MAX_ID:
         return invalid(f"note must be at most {MAX_ID} characters")
-    yield renewal(state, task, percent=command.percent, note=command.note)
+    yield renewal_event(state, task, percent=command.percent, note=command.note)
     return _answer(state, task)
 
 
 def complete(state: State, command: TaskComplete) -> Decision:
     """Complete a task. Repeating this with the same token succeeds again and changes nothing."""
-    task = _held(state, command.task_id, command.claim_token)
+    task = _claimed_task(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         final = _completed_before(state, command.task_id, command.claim_token)
         return task if final is None else _final_answer(final)
-    done = completion(state, task)
+    done = completion_event(state, task)
     yield done
     session = state.sessions[done.session_id]
     yield count_session(state, session, completed=1, busy_ms=done.duration_ms, streak=0)
@@ -423,7 +425,7 @@ def complete_many(state: State, command: TasksComplete) -> Decision:
     refused: list[RefusedTask] = []
     retry_counts: list[int] = []
     for place, held in enumerate(command.tasks):
-        task = _held(state, held.task_id, held.claim_token)
+        task = _claimed_task(state, held.task_id, held.claim_token)
         if isinstance(task, Refusal):
             final = _completed_before(state, held.task_id, held.claim_token)
             if final is not None:
@@ -432,10 +434,10 @@ def complete_many(state: State, command: TasksComplete) -> Decision:
             refused.append(RefusedTask(place=place, code=task.code, detail=task.detail, data=task.data))
             retry_counts.append(0)
             continue
-        yield completion(state, task)
+        yield completion_event(state, task)
         done.append(task)
         retry_counts.append(task.retry_count)
-    yield from credit(state, done)
+    yield from settle_completions(state, done)
     return CompletedAnswer(retry_counts=tuple(retry_counts), refused=tuple(refused))
 
 
@@ -449,14 +451,14 @@ def _completed_before(state: State, task_id: str, claim_token: int) -> Final | N
 
 def fail(state: State, command: TaskFail) -> Decision:
     """Record a failed attempt: retry after a backoff, or fail the task for good."""
-    task = _held(state, command.task_id, command.claim_token)
+    task = _claimed_task(state, command.task_id, command.claim_token)
     if isinstance(task, Refusal):
         return task
     error = command.error[:MAX_TEXT]
     session = state.sessions[claim_of(task).session_id]
     if command.retryable:
         seed = command.request_id or f"{task.task_id}:{command.claim_token}".encode()
-        yield from give_back(state, task, AttemptOutcome.FAILED, error, backoff_seed=seed)
+        yield from requeue_or_fail(state, task, AttemptOutcome.FAILED, error, backoff_seed=seed)
     else:
         yield from fail_task(state, task, AttemptOutcome.FAILED, error)
     yield from note_failure(state, session, task.spec.lesson_id)
@@ -481,7 +483,7 @@ def cancel(state: State, command: TaskCancel) -> Decision:
         final = state.finals.get(command.task_id)
         if final is not None and final.status is TaskStatus.CANCELLED:
             return _final_answer(final)
-        return _gone(state, command.task_id)
+        return _not_live(state, command.task_id)
     yield from cancel_task(state, task, command.reason[:MAX_TEXT])
     return TaskAnswer(task_id=task.task_id, status=TaskStatus.CANCELLED, retry_count=task.retry_count)
 
@@ -503,7 +505,7 @@ def delete(state: State, command: TaskDelete) -> Decision:
     ):
         status, lesson_id = command.row_status, command.lesson_id
     else:
-        return _gone(state, command.task_id)
+        return _not_live(state, command.task_id)
     yield TaskDeleted(
         task_id=command.task_id, was=status, lesson_id=lesson_id, is_remembered=state.rules_version >= 2
     )
@@ -518,7 +520,7 @@ def delete(state: State, command: TaskDelete) -> Decision:
 # Results and rejections
 
 
-def _held(state: State, task_id: str, claim_token: int) -> Task | Refusal:
+def _claimed_task(state: State, task_id: str, claim_token: int) -> Task | Refusal:
     """Return the task if `claim_token` is its live claim, else a rejection."""
     task = state.tasks.get(task_id)
     if task is not None and task.claim is not None and task.claim.token == claim_token:
@@ -533,7 +535,7 @@ def _held(state: State, task_id: str, claim_token: int) -> Task | Refusal:
     )
 
 
-def _gone(state: State, task_id: str) -> Refusal:
+def _not_live(state: State, task_id: str) -> Refusal:
     final = state.finals.get(task_id)
     if final is None:
         return Refusal(RejectionCode.NOT_FOUND, f"there is no live task {task_id}")

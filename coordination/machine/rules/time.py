@@ -15,8 +15,8 @@ from coordination.machine.kinds import AttemptOutcome, DirectiveKind, Health, Re
 from coordination.machine.outcomes import Directive, Done, TickAnswer
 from coordination.machine.state import State, has_outstanding
 
-from .decision import Consequences, Decision, Refusal, StepEnds, invalid
-from .endings import direct, expire_session, give_back, note_failure
+from .decision import Decision, Effects, EndRevision, Refusal, invalid
+from .endings import expire_session, note_failure, queue_directive, requeue_or_fail
 from .lock_passing import expire_lock, expire_waiters
 
 MAX_REVISION = 2**62  # the encoding's integers end at 2^63
@@ -39,7 +39,7 @@ def tick(state: State, command: Tick) -> Decision:
         return Refusal(RejectionCode.CONFLICT, f"a tick of term {command.term}; the term is {state.term}")
     if command.term > state.term:
         yield _term_started(state, command.term)
-        yield StepEnds()
+        yield EndRevision()
     elapsed_ms = min(command.elapsed_ms, state.policy.max_elapsed_ms)
     if elapsed_ms:
         yield ClockMoved(clock_ms=state.clock_ms + elapsed_ms)
@@ -47,8 +47,8 @@ def tick(state: State, command: Tick) -> Decision:
     while (due := state.next_due(state.clock_ms)) is not None:
         if expired == state.policy.max_expiries_per_tick:
             return TickAnswer(clock_ms=state.clock_ms, expired=expired, more=True)
-        yield from _END[due.kind](state, due.key)
-        yield StepEnds()
+        yield from _ON_DUE[due.kind](state, due.key)
+        yield EndRevision()
         expired += 1
         assert state.next_due(state.clock_ms) != due, f"{due} is due again after it was dealt with"
     return TickAnswer(clock_ms=state.clock_ms, expired=expired)
@@ -69,7 +69,7 @@ def _term_started(state: State, term: int) -> TermStarted:
     return TermStarted(term=term, extended_ms=extended_ms, until_ms=state.clock_ms + unused_ms + extended_ms)
 
 
-def _end_session_time(state: State, session_id: str) -> Consequences:
+def _on_session_due(state: State, session_id: str) -> Effects:
     """Expire a session's lease, or lower its health for a missed heartbeat."""
     session = state.sessions[session_id]
     if session.lease_expires_ms <= state.clock_ms:
@@ -84,7 +84,7 @@ def _end_session_time(state: State, session_id: str) -> Consequences:
     )
 
 
-def _end_task_time(state: State, task_id: str) -> Consequences:
+def _on_task_due(state: State, task_id: str) -> Effects:
     """End a task's delay, or expire its claim: requeue it, notify the session and count a failure."""
     task = state.tasks[task_id]
     claim = task.claim
@@ -92,8 +92,8 @@ def _end_task_time(state: State, task_id: str) -> Consequences:
         yield TaskReady(task_id=task_id)
         return
     session = state.sessions[claim.session_id]
-    yield from give_back(state, task, AttemptOutcome.EXPIRED, "claim expired")
-    yield from direct(
+    yield from requeue_or_fail(state, task, AttemptOutcome.EXPIRED, "claim expired")
+    yield from queue_directive(
         state,
         session,
         Directive(
@@ -103,7 +103,7 @@ def _end_task_time(state: State, task_id: str) -> Consequences:
     yield from note_failure(state, session, task.spec.lesson_id)
 
 
-def _end_lock_time(state: State, lock_key: str) -> Consequences:
+def _on_lock_due(state: State, lock_key: str) -> Effects:
     lock = state.locks[lock_key]
     if lock.expires_ms <= state.clock_ms:
         yield from expire_lock(state, lock)
@@ -129,7 +129,7 @@ def raise_revision(state: State, command: RevisionRaise) -> Decision:
     """Skip revisions, so that tokens grow across a cluster that lost its data."""
     if command.revision > MAX_REVISION:
         return invalid(f"a revision must be at most {MAX_REVISION}")
-    if command.revision > state.at:
+    if command.revision > state.next_revision:
         yield RevisionRaised(revision=command.revision)
     return Done()
 
@@ -143,8 +143,8 @@ def correct_stamp(state: State, command: StampCorrect) -> Decision:
     return Done()
 
 
-_END = {
-    DueKind.SESSION: _end_session_time,
-    DueKind.TASK: _end_task_time,
-    DueKind.LOCK: _end_lock_time,
+_ON_DUE = {
+    DueKind.SESSION: _on_session_due,
+    DueKind.TASK: _on_task_due,
+    DueKind.LOCK: _on_lock_due,
 }
