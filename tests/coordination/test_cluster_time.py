@@ -15,7 +15,7 @@ from coordination.machine import codec, commands
 from coordination.machine.commands import Tick
 from coordination.machine.outcomes import Accepted
 from tests.cluster import Cluster
-from tests.machine.wishes import STAMP_MS, Wishes
+from tests.machine.driver import STAMP_MS, MachineDriver
 from tests.polling import eventually
 
 HOUR_MS = 3_600_000
@@ -135,19 +135,19 @@ def test_session_without_heartbeats_expires(cluster):
 
 def test_wall_clock_jumps_of_hours_change_no_deadline():
     """Stamps are only for display. The state machine's clock advances by ticks alone."""
-    wishes = Wishes(max_elapsed_ms=60_000)
-    wishes.ask(Tick(elapsed_ms=0, term=1))
-    token = wishes.register("ann")
-    wishes.ask(commands.LockAcquire(lock_key="k", owner_id="me", ttl_ms=25_000))
-    before = wishes.machine.state.clock_ms
+    driver = MachineDriver(max_elapsed_ms=60_000)
+    driver.submit(Tick(elapsed_ms=0, term=1))
+    token = driver.register("ann")
+    driver.submit(commands.LockAcquire(lock_key="k", owner_id="me", ttl_ms=25_000))
+    before = driver.machine.state.clock_ms
     for jump_ms in (5 * HOUR_MS, -9 * HOUR_MS, 100 * HOUR_MS):
-        wishes.stamp_ms = STAMP_MS + jump_ms
-        wishes.ask(Tick(elapsed_ms=1_000, term=1))
+        driver.stamp_ms = STAMP_MS + jump_ms
+        driver.submit(Tick(elapsed_ms=1_000, term=1))
 
-    state = wishes.machine.state
+    state = driver.machine.state
     assert state.clock_ms == before + 3_000
     assert str(state.sessions["id-ann"].status) == "idle"
     assert state.sessions["id-ann"].lease_token == token
     assert "k" in state.locks
-    wishes.ask(Tick(elapsed_ms=23_000, term=1))
-    assert "k" not in wishes.machine.state.locks
+    driver.submit(Tick(elapsed_ms=23_000, term=1))
+    assert "k" not in driver.machine.state.locks

@@ -7,16 +7,16 @@ from coordination.machine import codec
 from coordination.machine.kinds import SessionStatus
 from coordination.machine.state import Session, State, snapshot_of, state_of
 
-EVER_MS = 2**63
+FOREVER_MS = 2**63
 
 
 def check_invariants(state: State) -> None:
     """Raise AssertionError naming every invariant that `state` violates. This is O(n) in the state's size."""
-    broken = broken_rules(state)
-    assert not broken, "; ".join(broken)
+    violated = violated_invariants(state)
+    assert not violated, "; ".join(violated)
 
 
-def broken_rules(state: State) -> list[str]:
+def violated_invariants(state: State) -> list[str]:
     """Return a description of every invariant that `state` violates."""
     return [
         *_sessions(state),
@@ -140,7 +140,7 @@ def _bounds(state: State) -> Iterator[str]:
 
 def _indices(state: State) -> Iterator[str]:
     """Check that the indices equal those that restoring a snapshot would build."""
-    fresh = state_of(codec.decode_snapshot(codec.encode_snapshot(snapshot_of(state))))
+    restored = state_of(codec.decode_snapshot(codec.encode_snapshot(snapshot_of(state))))
     for name in (
         "names_index",
         "offline_index",
@@ -150,18 +150,18 @@ def _indices(state: State) -> Iterator[str]:
         "owned_locks_index",
         "waited_locks_index",
     ):
-        if getattr(state, name) != getattr(fresh, name):
-            yield f"{name} is {getattr(state, name)} and should be {getattr(fresh, name)}"
-    if _id(state.longest_offline()) != _id(fresh.longest_offline()):
-        yield f"{_id(state.longest_offline())} is longest offline, not {_id(fresh.longest_offline())}"
+        if getattr(state, name) != getattr(restored, name):
+            yield f"{name} is {getattr(state, name)} and should be {getattr(restored, name)}"
+    if _id(state.longest_offline()) != _id(restored.longest_offline()):
+        yield f"{_id(state.longest_offline())} is longest offline, not {_id(restored.longest_offline())}"
     claimable = {task.task_id for task in state.tasks.values() if task.is_claimable}
     queued = {task_id for task_id in state.tasks if task_id in state.queue}
     if claimable != queued or len(state.queue) != len(queued):
         yield f"the queue holds {queued} of {len(state.queue)} and should hold {claimable}"
-    if len(state.deadlines) != len(fresh.deadlines):
-        yield f"{len(state.deadlines)} deadlines are kept for {len(fresh.deadlines)} records that have one"
-    if state.next_due(EVER_MS) != fresh.next_due(EVER_MS):
-        yield f"{state.next_due(EVER_MS)} is due next and should be {fresh.next_due(EVER_MS)}"
+    if len(state.deadlines) != len(restored.deadlines):
+        yield f"{len(state.deadlines)} deadlines are kept for {len(restored.deadlines)} records that have one"
+    if state.next_due(FOREVER_MS) != restored.next_due(FOREVER_MS):
+        yield f"{state.next_due(FOREVER_MS)} is due next and should be {restored.next_due(FOREVER_MS)}"
 
 
 def _id(session: Session | None) -> str:

@@ -12,7 +12,7 @@ from coordination.machine import codec, commands, events
 from coordination.machine.commands import AnyCommand, Batch, TaskSpec, Tick
 from coordination.machine.machine import Machine
 from coordination.machine.policy import Policy
-from tests.machine.wishes import STAMP_MS
+from tests.machine.driver import STAMP_MS
 
 FOLDER = Path(__file__).parent
 

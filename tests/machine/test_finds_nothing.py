@@ -8,7 +8,7 @@ from coordination.machine import codec
 from coordination.machine.commands import Batch, TaskClaim
 from coordination.machine.outcomes import Accepted
 from coordination.machine.rules.tasks import finds_nothing
-from tests.machine.story import Story
+from tests.machine.scenario_runner import ScenarioRunner
 
 
 @pytest.mark.parametrize(
@@ -28,16 +28,16 @@ from tests.machine.story import Story
 def test_finds_nothing_predicts_whether_a_claim_comes_back_empty(
     lines: list[str], *, is_nothing: bool
 ) -> None:
-    story = Story()
-    story.tell("register ann max=1 accepts_push=true")
-    token = story.machine.state.sessions["id-ann"].lease_token
+    runner = ScenarioRunner()
+    runner.run_line("register ann max=1 accepts_push=true")
+    token = runner.machine.state.sessions["id-ann"].lease_token
     for line in lines:
-        story.tell(line)
+        runner.run_line(line)
     claim = TaskClaim(session_name="ann", lease_token=token, task_types=("work",))
 
-    foretold = finds_nothing(story.machine.state, claim)
+    predicted = finds_nothing(runner.machine.state, claim)
 
-    (outcome,) = story.machine.apply(
-        codec.encode_batch(Batch(stamp_ms=story.stamp_ms, commands=[claim]))
+    (outcome,) = runner.machine.apply(
+        codec.encode_batch(Batch(stamp_ms=runner.stamp_ms, commands=[claim]))
     ).outcomes
-    assert foretold == (isinstance(outcome, Accepted) and not outcome.value.grants) == is_nothing
+    assert predicted == (isinstance(outcome, Accepted) and not outcome.value.grants) == is_nothing

@@ -37,9 +37,9 @@ from coordination.machine.policy import Policy
 from coordination.machine.rules.decision import MAX_RETRIES
 from coordination.machine.rules.endings import backoff_ms
 from coordination.machine.state import has_outstanding, wall_ms
-from tests.machine.invariants import broken_rules, check_invariants
+from tests.machine.driver import STAMP_MS, MachineDriver
+from tests.machine.invariants import check_invariants, violated_invariants
 from tests.machine.test_long_histories import Histories, _step
-from tests.machine.wishes import STAMP_MS, Wishes
 
 # Any input is handled
 
@@ -101,16 +101,16 @@ def any_commands(draw):
 
 @settings(max_examples=30)
 @given(st.lists(any_commands(), max_size=20))
-def test_commands_with_extreme_values_keep_the_invariants(wishes):
+def test_commands_with_extreme_values_keep_the_invariants(generated):
     machine = Machine()
-    for wish in wishes:
-        machine.apply(codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[wish])))
+    for command in generated:
+        machine.apply(codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[command])))
     snapshot = machine.snapshot()
 
     machine.restore(snapshot)
 
     assert machine.snapshot() == snapshot
-    broken = [rule for rule in broken_rules(machine.state) if "exceed their bound" not in rule]
+    broken = [rule for rule in violated_invariants(machine.state) if "exceed their bound" not in rule]
     assert not broken  # a new policy may set a bound below the current size
 
 
@@ -163,22 +163,22 @@ def test_replaying_a_log_gives_the_same_bytes():
 def test_results_derived_from_sets_have_a_deterministic_order():
     """Each process hashes strings differently, and so iterates over a set in a different order."""
     names = [f"n{number:02}" for number in range(12)]
-    wishes = Wishes()
-    token = wishes.register("ann", accepts_push=True, max_concurrent_tasks=len(names))
-    wishes.enqueue("first", required_capabilities=tuple(names))
+    driver = MachineDriver()
+    token = driver.register("ann", accepts_push=True, max_concurrent_tasks=len(names))
+    driver.enqueue("first", required_capabilities=tuple(names))
     for name in names:
-        wishes.enqueue(name)
-        wishes.ask(commands.TaskAssign(task_id=name))
-        wishes.enqueue(f"after-{name}", depends_on=("first",))
-        wishes.ask(LockAcquire(lock_key=f"own-{name}", owner_id="ann", ttl_ms=1_000))
-        wishes.ask(LockAcquire(lock_key=f"wanted-{name}", owner_id="ben", ttl_ms=1_000))
-        wishes.ask(LockAcquire(lock_key=f"wanted-{name}", owner_id="ann", ttl_ms=1_000, wait_ms=1_000))
+        driver.enqueue(name)
+        driver.submit(commands.TaskAssign(task_id=name))
+        driver.enqueue(f"after-{name}", depends_on=("first",))
+        driver.submit(LockAcquire(lock_key=f"own-{name}", owner_id="ann", ttl_ms=1_000))
+        driver.submit(LockAcquire(lock_key=f"wanted-{name}", owner_id="ben", ttl_ms=1_000))
+        driver.submit(LockAcquire(lock_key=f"wanted-{name}", owner_id="ann", ttl_ms=1_000, wait_ms=1_000))
     beat = SessionHeartbeat(session_name="ann", lease_token=token)
 
-    assert [directive.task_id for directive in wishes.ask(beat).value.directives] == names
-    refused = wishes.ask(commands.TaskAssign(task_id="first", session_name="ann"))
+    assert [directive.task_id for directive in driver.submit(beat).value.directives] == names
+    refused = driver.submit(commands.TaskAssign(task_id="first", session_name="ann"))
     assert refused.detail.endswith(", ".join(names))
-    applied = wishes.apply(
+    applied = driver.apply(
         commands.TaskCancel(task_id="first"), commands.SessionDeregister(session_name="ann")
     )
     assert [one.event.subject for one in applied.events if one.event.subject[-3:] in names] == [
@@ -187,86 +187,86 @@ def test_results_derived_from_sets_have_a_deterministic_order():
 
 
 def test_damaged_snapshot_is_refused_and_leaves_the_state_unchanged():
-    wishes = Wishes()
-    wishes.register("ann")
-    before = wishes.machine.snapshot()
+    driver = MachineDriver()
+    driver.register("ann")
+    before = driver.machine.snapshot()
 
     for damaged in (b"", before[:-1], b"\x91\x07"):
         with pytest.raises(codec.Undecodable):
-            wishes.machine.restore(damaged)
+            driver.machine.restore(damaged)
 
-    assert wishes.machine.snapshot() == before
+    assert driver.machine.snapshot() == before
 
 
 def test_wall_clock_stamp_never_runs_backwards():
-    wishes = Wishes()
-    wishes.apply()
-    wishes.stamp_ms -= 5_000
+    driver = MachineDriver()
+    driver.apply()
+    driver.stamp_ms -= 5_000
 
-    wishes.register("ann")
+    driver.register("ann")
 
-    assert wishes.machine.state.stamp_ms == STAMP_MS
-    assert wall_ms(wishes.machine.state, 1_000) == STAMP_MS + 1_000
+    assert driver.machine.state.stamp_ms == STAMP_MS
+    assert wall_ms(driver.machine.state, 1_000) == STAMP_MS + 1_000
 
 
 def test_correcting_a_future_stamp_reopens_session_time_windows():
-    wishes = Wishes()
-    token = wishes.register("ann", time_windows=(commands.TimeWindow(end_ms=STAMP_MS + 60_000),))
-    wishes.enqueue("t")
+    driver = MachineDriver()
+    token = driver.register("ann", time_windows=(commands.TimeWindow(end_ms=STAMP_MS + 60_000),))
+    driver.enqueue("t")
     claim = commands.TaskClaim(session_name="ann", lease_token=token)
-    wishes.stamp_ms = 2 * STAMP_MS
-    wishes.apply()
-    wishes.stamp_ms = STAMP_MS
-    assert wishes.ask(claim).value.reason == "outside_window"
+    driver.stamp_ms = 2 * STAMP_MS
+    driver.apply()
+    driver.stamp_ms = STAMP_MS
+    assert driver.submit(claim).value.reason == "outside_window"
 
-    (corrected,) = wishes.apply(commands.StampCorrect(stamp_ms=STAMP_MS)).events
+    (corrected,) = driver.apply(commands.StampCorrect(stamp_ms=STAMP_MS)).events
 
     assert (corrected.stamp_ms, corrected.event.ahead_ms) == (STAMP_MS, STAMP_MS)
-    assert wishes.ask(claim).value.grants
+    assert driver.submit(claim).value.grants
 
 
 @pytest.mark.parametrize(("version", "kept_s"), [(1, 2 * 3_600), (2, 120)])
 def test_hour_of_elections_extends_a_dead_owners_lock_by_at_most_four_leases(version, kept_s):
     """In batches of version 1, every election added one lease."""
-    wishes = Wishes(max_elapsed_ms=10_000)
-    wishes.version = version
-    wishes.ask(LockAcquire(lock_key="k", owner_id="dead", ttl_ms=5_000))
+    driver = MachineDriver(max_elapsed_ms=10_000)
+    driver.version = version
+    driver.submit(LockAcquire(lock_key="k", owner_id="dead", ttl_ms=5_000))
     for term in range(1, 361):
-        wishes.ask(Tick(elapsed_ms=10_000, term=term))
-        wishes.machine.restore(wishes.machine.snapshot())
+        driver.submit(Tick(elapsed_ms=10_000, term=term))
+        driver.machine.restore(driver.machine.snapshot())
 
-    state = wishes.machine.state
+    state = driver.machine.state
     assert kept_s - 10 <= (state.locks["k"].expires_ms - state.clock_ms) / 1000 <= kept_s + 10
 
 
 def test_new_term_extends_by_a_full_lease_again_after_a_stable_period():
-    wishes = Wishes(max_elapsed_ms=30_000)
-    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
-    storm = wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 7)))
-    wishes.ask(Tick(elapsed_ms=30_000, term=6))
+    driver = MachineDriver(max_elapsed_ms=30_000)
+    driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
+    storm = driver.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 7)))
+    driver.submit(Tick(elapsed_ms=30_000, term=6))
 
-    later = wishes.apply(Tick(elapsed_ms=0, term=7))
+    later = driver.apply(Tick(elapsed_ms=0, term=7))
 
     assert [one.event.extended_ms // 1000 for one in storm.events + later.events] == [30] * 4 + [0, 0, 30]
 
 
 def test_terms_without_any_deadline_do_not_use_up_the_extension_budget():
-    wishes = Wishes()
-    wishes.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 9)))
-    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
+    driver = MachineDriver()
+    driver.apply(*(Tick(elapsed_ms=0, term=term) for term in range(1, 9)))
+    driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=5_000))
 
-    (started,) = wishes.apply(Tick(elapsed_ms=0, term=9)).events
+    (started,) = driver.apply(Tick(elapsed_ms=0, term=9)).events
 
     assert started.event.extended_ms == 30_000
 
 
 def test_stale_row_cannot_enqueue_retry_or_delete_a_deleted_task():
-    wishes = Wishes()
-    wishes.enqueue("t")
-    wishes.apply(commands.TaskCancel(task_id="t"), commands.TaskDelete(task_id="t"))
-    wishes.machine.restore(wishes.machine.snapshot())
+    driver = MachineDriver()
+    driver.enqueue("t")
+    driver.apply(commands.TaskCancel(task_id="t"), commands.TaskDelete(task_id="t"))
+    driver.machine.restore(driver.machine.snapshot())
 
-    applied = wishes.apply(
+    applied = driver.apply(
         TaskEnqueue(task_id="t", spec=TaskSpec(task_type="work"), seen_revision=1),
         commands.TaskRetry(task_id="t", spec=TaskSpec(task_type="work")),
         commands.TaskDelete(task_id="t", row_status="failed"),
@@ -276,24 +276,24 @@ def test_stale_row_cannot_enqueue_retry_or_delete_a_deleted_task():
 
 
 def test_enqueue_from_a_row_older_than_a_forgotten_deletion_is_rejected():
-    wishes = Wishes(remembered_finals=1)
+    driver = MachineDriver(remembered_finals=1)
     for task_id in ("t", "u"):
-        wishes.enqueue(task_id)
-        wishes.ask(commands.TaskDelete(task_id=task_id))
+        driver.enqueue(task_id)
+        driver.submit(commands.TaskDelete(task_id=task_id))
 
-    outcome = wishes.ask(TaskEnqueue(task_id="t", spec=TaskSpec(task_type="work"), seen_revision=1))
+    outcome = driver.submit(TaskEnqueue(task_id="t", spec=TaskSpec(task_type="work"), seen_revision=1))
 
     assert "read it again" in outcome.detail
 
 
 @pytest.mark.parametrize(("version", "status"), [(1, "failed"), (2, "pending")])
 def test_dependency_completed_in_its_row_overrides_cancelled_in_a_backup(version, status):
-    wishes = Wishes()
-    wishes.version = version
-    wishes.enqueue("a")
-    wishes.ask(commands.TaskCancel(task_id="a"))
+    driver = MachineDriver()
+    driver.version = version
+    driver.enqueue("a")
+    driver.submit(commands.TaskCancel(task_id="a"))
 
-    outcome = wishes.ask(
+    outcome = driver.submit(
         TaskEnqueue(task_id="b", spec=TaskSpec(task_type="work"), depends_on=("a",), done_depends=("a",))
     )
 
@@ -302,35 +302,35 @@ def test_dependency_completed_in_its_row_overrides_cancelled_in_a_backup(version
 
 @pytest.mark.parametrize(("version", "outcome"), [(1, Accepted), (2, Rejected)])
 def test_retry_is_rejected_for_a_task_whose_row_is_completed(version, outcome):
-    wishes = Wishes()
-    wishes.version = version
-    wishes.enqueue("a")
-    wishes.ask(commands.TaskCancel(task_id="a"))
+    driver = MachineDriver()
+    driver.version = version
+    driver.enqueue("a")
+    driver.submit(commands.TaskCancel(task_id="a"))
 
     retry = commands.TaskRetry(task_id="a", spec=TaskSpec(task_type="work"), row_status="completed")
 
-    assert isinstance(wishes.ask(retry), outcome)
+    assert isinstance(driver.submit(retry), outcome)
 
 
 @pytest.mark.parametrize(("version", "second"), [(1, Rejected), (2, Accepted)])
 def test_overloaded_request_can_be_retried_with_the_same_id(version, second):
-    wishes = Wishes(max_locks=1)
-    wishes.version = version
-    wishes.ask(LockAcquire(lock_key="other", owner_id="o", ttl_ms=1_000))
-    wish = LockAcquire(request_id=b"r" * 16, lock_key="k", owner_id="me", ttl_ms=1_000)
-    assert wishes.ask(wish).code is RejectionCode.OVERLOADED
+    driver = MachineDriver(max_locks=1)
+    driver.version = version
+    driver.submit(LockAcquire(lock_key="other", owner_id="o", ttl_ms=1_000))
+    command = LockAcquire(request_id=b"r" * 16, lock_key="k", owner_id="me", ttl_ms=1_000)
+    assert driver.submit(command).code is RejectionCode.OVERLOADED
 
-    wishes.wait(2_000)
+    driver.wait(2_000)
 
-    assert isinstance(wishes.ask(wish), second)
+    assert isinstance(driver.submit(command), second)
 
 
 @pytest.mark.parametrize("stamp_ms", [0, STAMP_MS, STAMP_MS + 1])
 def test_stamp_correction_to_zero_or_to_no_earlier_time_is_ignored(stamp_ms):
-    wishes = Wishes()
+    driver = MachineDriver()
 
-    assert wishes.apply(commands.StampCorrect(stamp_ms=stamp_ms)).events == []
-    assert wishes.machine.state.stamp_ms == STAMP_MS
+    assert driver.apply(commands.StampCorrect(stamp_ms=stamp_ms)).events == []
+    assert driver.machine.state.stamp_ms == STAMP_MS
 
 
 def test_backoff_doubles_up_to_its_ceiling_with_deterministic_jitter():
@@ -348,25 +348,25 @@ def test_backoff_doubles_up_to_its_ceiling_with_deterministic_jitter():
 
 
 def test_repeated_request_returns_the_first_result_and_is_applied_once():
-    wishes = Wishes()
-    wishes.enqueue("t")
-    token = wishes.register("ann")
+    driver = MachineDriver()
+    driver.enqueue("t")
+    token = driver.register("ann")
     claim = TaskClaim(request_id=b"c" * 16, session_name="ann", lease_token=token)
 
-    first, second = wishes.apply(claim, claim).outcomes
-    revision = wishes.machine.state.revision
-    third = wishes.ask(claim)
+    first, second = driver.apply(claim, claim).outcomes
+    revision = driver.machine.state.revision
+    third = driver.submit(claim)
 
     assert first == second == third
     assert len(first.value.grants) == 1
-    assert wishes.machine.state.revision == revision
+    assert driver.machine.state.revision == revision
 
 
 def test_request_deduplication_survives_a_snapshot_restore():
-    wishes, other = Wishes(), Machine()
+    driver, other = MachineDriver(), Machine()
     register = SessionRegister(request_id=b"r" * 16, session_id="i", session_name="ann")
-    first = wishes.ask(register)
-    other.restore(wishes.machine.snapshot())
+    first = driver.submit(register)
+    other.restore(driver.machine.snapshot())
 
     again = other.apply(codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=[register])))
 
@@ -375,71 +375,71 @@ def test_request_deduplication_survives_a_snapshot_restore():
 
 
 def test_oldest_remembered_outcomes_are_evicted_first():
-    wishes = Wishes(remembered_outcomes=2)
+    driver = MachineDriver(remembered_outcomes=2)
     keys = [bytes([number]) * 16 for number in range(1, 4)]
     for key in keys:
-        wishes.ask(LockAcquire(request_id=key, lock_key=key.hex(), owner_id="o", ttl_ms=1_000))
+        driver.submit(LockAcquire(request_id=key, lock_key=key.hex(), owner_id="o", ttl_ms=1_000))
 
-    assert list(wishes.machine.state.remembered) == keys[1:]
+    assert list(driver.machine.state.remembered) == keys[1:]
 
 
 def test_empty_claims_are_remembered_separately_and_evict_no_grant():
-    wishes = Wishes(remembered_outcomes=2, remembered_idle=3)
-    token = wishes.register("ann")
-    wishes.enqueue("t1")
+    driver = MachineDriver(remembered_outcomes=2, remembered_idle=3)
+    token = driver.register("ann")
+    driver.enqueue("t1")
     claims = [
         TaskClaim(request_id=bytes([n] * 16), session_name="ann", lease_token=token) for n in range(1, 8)
     ]
-    granted = wishes.ask(claims[0])
+    granted = driver.submit(claims[0])
 
-    empty = [wishes.ask(claim) for claim in claims[1:]]
-    wishes.enqueue("t2")
+    empty = [driver.submit(claim) for claim in claims[1:]]
+    driver.enqueue("t2")
 
-    assert wishes.ask(claims[0]) == granted
-    assert wishes.ask(claims[-1]) == empty[-1], "it acts no more although there is a task by now"
-    assert len(wishes.machine.state.remembered_idle) == 3
+    assert driver.submit(claims[0]) == granted
+    assert driver.submit(claims[-1]) == empty[-1], "it acts no more although there is a task by now"
+    assert len(driver.machine.state.remembered_idle) == 3
 
 
 def test_incremental_snapshot_is_unaffected_by_concurrent_commands():
-    wishes = Wishes()
-    token = wishes.register("ann", max_concurrent_tasks=1_000)
+    driver = MachineDriver()
+    token = driver.register("ann", max_concurrent_tasks=1_000)
     for number in range(600):
-        wishes.enqueue(f"t{number}")
-    whole = wishes.machine.snapshot()
-    capture = wishes.machine.capture()
+        driver.enqueue(f"t{number}")
+    whole = driver.machine.snapshot()
+    capture = driver.machine.capture()
 
     pieces = []
     for piece in capture:
         pieces.append(piece)
-        wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=100))
+        driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=100))
 
     assert len(pieces) > 10
     assert b"".join(pieces) == whole
-    assert wishes.machine.snapshot() != whole
-    assert not wishes.machine.state.captures
+    assert driver.machine.snapshot() != whole
+    assert not driver.machine.state.captures
 
 
 def test_lock_changed_during_a_snapshot_is_captured_as_it_was():
-    wishes = Wishes()
-    wishes.ask(LockAcquire(lock_key="k", owner_id="me", ttl_ms=1_000))
-    whole = wishes.machine.snapshot()
-    capture = wishes.machine.capture()
+    driver = MachineDriver()
+    driver.submit(LockAcquire(lock_key="k", owner_id="me", ttl_ms=1_000))
+    whole = driver.machine.snapshot()
+    capture = driver.machine.capture()
 
-    wishes.ask(LockAcquire(lock_key="k", owner_id="me", ttl_ms=9_000))
+    driver.submit(LockAcquire(lock_key="k", owner_id="me", ttl_ms=9_000))
 
     assert b"".join(capture) == whole
-    assert wishes.machine.snapshot() != whole
+    assert driver.machine.snapshot() != whole
 
 
 def test_closing_an_unfinished_snapshot_capture_releases_it():
-    wishes = Wishes()
-    capture = wishes.machine.capture()
+    driver = MachineDriver()
+    capture = driver.machine.capture()
     next(capture)
 
     capture.close()
     capture.close()
 
-    assert not wishes.machine.state.captures
+    assert not driver.machine.state.captures
     assert list(capture) == []
 
 
@@ -451,47 +451,47 @@ def test_array_head_matches_msgpack(length):
 
 
 def test_command_without_a_request_id_is_not_remembered():
-    wishes = Wishes()
-    token = wishes.register("ann")
+    driver = MachineDriver()
+    token = driver.register("ann")
 
-    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token))
+    driver.submit(SessionHeartbeat(session_name="ann", lease_token=token))
     for owner_id in ("holds", "waits in vain"):
-        wishes.ask(LockAcquire(lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=1))
-    wishes.wait(1)
+        driver.submit(LockAcquire(lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=1))
+    driver.wait(1)
 
-    assert not wishes.machine.state.remembered
+    assert not driver.machine.state.remembered
 
 
 # Revisions and events
 
 
 def test_only_state_changes_advance_the_revision():
-    wishes = Wishes()
-    token = wishes.register("ann")
+    driver = MachineDriver()
+    token = driver.register("ann")
     refused = LockRelease(lock_key="k", owner_id="o", fencing_token=1)
     empty = TaskClaim(session_name="ann", lease_token=token)
 
-    applied = wishes.apply(refused, empty, LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000))
+    applied = driver.apply(refused, empty, LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000))
 
     assert (applied.first_revision, applied.last_revision) == (2, 2)
     assert [outcome.revision for outcome in applied.outcomes] == [1, 1, 2]
 
 
 def test_idle_tick_advances_the_clock_but_not_the_revision():
-    wishes = Wishes()
-    wishes.ask(Tick(elapsed_ms=0, term=1))
+    driver = MachineDriver()
+    driver.submit(Tick(elapsed_ms=0, term=1))
 
-    applied = wishes.apply(Tick(elapsed_ms=250, term=1))
+    applied = driver.apply(Tick(elapsed_ms=250, term=1))
 
     assert applied.last_revision < applied.first_revision
     assert applied.events == []
-    assert wishes.machine.state.clock_ms == 250
+    assert driver.machine.state.clock_ms == 250
 
 
 def test_events_after_returns_later_events_or_none_once_evicted():
-    wishes = Wishes(event_ring=3)
+    driver = MachineDriver(event_ring=3)
     for number in range(6):
-        wishes.ask(
+        driver.submit(
             LockAcquire(
                 lock_key=f"k{number}",
                 owner_id="o",
@@ -499,35 +499,35 @@ def test_events_after_returns_later_events_or_none_once_evicted():
             )
         )
 
-    assert [one.revision for one in wishes.machine.events_after(4)] == [5, 6]
-    assert [one.revision for one in wishes.machine.events_after(3)] == [4, 5, 6]
-    assert wishes.machine.events_after(6) == []
-    assert wishes.machine.events_after(2) is None
+    assert [one.revision for one in driver.machine.events_after(4)] == [5, 6]
+    assert [one.revision for one in driver.machine.events_after(3)] == [4, 5, 6]
+    assert driver.machine.events_after(6) == []
+    assert driver.machine.events_after(2) is None
 
 
 def test_events_after_result_is_unaffected_by_later_commands():
-    wishes = Wishes(event_ring=2)
-    wishes.enqueue("first")
+    driver = MachineDriver(event_ring=2)
+    driver.enqueue("first")
 
-    asked = wishes.machine.events_after(0)
+    asked = driver.machine.events_after(0)
     for task_id in "abc":
-        wishes.enqueue(task_id)
+        driver.enqueue(task_id)
 
     assert [one.event.task_id for one in asked] == ["first"]
 
 
 def test_events_after_returns_none_for_a_partly_evicted_revision():
-    wishes = Wishes(event_ring=2)
-    token = wishes.register("ann")
-    wishes.enqueue("t", lesson_id="L")
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token))  # a claim emits more than two events
+    driver = MachineDriver(event_ring=2)
+    token = driver.register("ann")
+    driver.enqueue("t", lesson_id="L")
+    driver.submit(TaskClaim(session_name="ann", lease_token=token))  # a claim emits more than two events
 
-    assert wishes.machine.events_after(2) is None
+    assert driver.machine.events_after(2) is None
 
 
 def test_events_carry_their_kind_subject_and_actor():
-    wishes = Wishes()
-    applied = wishes.apply(
+    driver = MachineDriver()
+    applied = driver.apply(
         SessionRegister(session_id="i", session_name="ann", actor="user:1"), Tick(elapsed_ms=0, term=3)
     )
 
@@ -538,12 +538,12 @@ def test_events_carry_their_kind_subject_and_actor():
         "user:1",
     )
     assert (term.event.kind, term.event.subject) == ("term_started", "cluster")
-    assert wishes.machine.state.term == 3
+    assert driver.machine.state.term == 3
 
 
 def test_outcomes_and_events_survive_encode_and_decode():
-    wishes = Wishes()
-    applied = wishes.apply(
+    driver = MachineDriver()
+    applied = driver.apply(
         SessionRegister(session_id="i", session_name="ann"),
         LockRelease(lock_key="k", owner_id="o", fencing_token=1),
         LockAcquire(lock_key="k", owner_id="o", ttl_ms=1),
@@ -558,68 +558,68 @@ def test_outcomes_and_events_survive_encode_and_decode():
 
 
 def test_ticks_are_needed_only_while_a_deadline_is_outstanding():
-    wishes = Wishes()
-    wishes.enqueue("t")
-    assert not has_outstanding(wishes.machine.state)
+    driver = MachineDriver()
+    driver.enqueue("t")
+    assert not has_outstanding(driver.machine.state)
 
-    wishes.register("ann")
+    driver.register("ann")
 
-    assert has_outstanding(wishes.machine.state)
-    wishes.wait(31_000)
-    assert not has_outstanding(wishes.machine.state)
+    assert has_outstanding(driver.machine.state)
+    driver.wait(31_000)
+    assert not has_outstanding(driver.machine.state)
 
 
 def test_released_lock_leaves_no_outstanding_deadline():
-    wishes = Wishes()
-    token = wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=2_000)).value.fencing_token
-    wishes.ask(LockRelease(lock_key="k", owner_id="o", fencing_token=token))
+    driver = MachineDriver()
+    token = driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=2_000)).value.fencing_token
+    driver.submit(LockRelease(lock_key="k", owner_id="o", fencing_token=token))
 
-    assert not has_outstanding(wishes.machine.state)
+    assert not has_outstanding(driver.machine.state)
 
 
 def test_overdue_lease_counts_as_expired_before_a_tick_processes_it():
-    wishes = Wishes(max_expiries_per_tick=1, max_elapsed_ms=60_000)
-    ann, ben = wishes.register("ann"), wishes.register("ben")
-    wishes.enqueue("t")
-    wishes.ask(TaskClaim(session_name="ben", lease_token=ben))
-    wishes.ask(LockAcquire(lock_key="k", owner_id="ben", ttl_ms=20_000))
-    wishes.ask(Tick(elapsed_ms=60_000, term=0))
-    assert wishes.machine.state.sessions["id-ben"].is_online
+    driver = MachineDriver(max_expiries_per_tick=1, max_elapsed_ms=60_000)
+    ann, ben = driver.register("ann"), driver.register("ben")
+    driver.enqueue("t")
+    driver.submit(TaskClaim(session_name="ben", lease_token=ben))
+    driver.submit(LockAcquire(lock_key="k", owner_id="ben", ttl_ms=20_000))
+    driver.submit(Tick(elapsed_ms=60_000, term=0))
+    assert driver.machine.state.sessions["id-ben"].is_online
 
-    refused = wishes.ask(SessionHeartbeat(session_name="ben", lease_token=ben))
-    taken = wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=1_000))
-    again = wishes.register("ben", lease_token=ben)
+    refused = driver.submit(SessionHeartbeat(session_name="ben", lease_token=ben))
+    taken = driver.submit(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=1_000))
+    again = driver.register("ben", lease_token=ben)
 
     assert refused.code is RejectionCode.LEASE_EXPIRED
     assert taken.value.state == "held"
     assert again > ben > ann
-    assert wishes.machine.state.tasks["t"].retry_count == 1
-    check_invariants(wishes.machine.state)
+    assert driver.machine.state.tasks["t"].retry_count == 1
+    check_invariants(driver.machine.state)
 
 
 def test_overdue_claim_can_be_completed_before_a_tick_expires_it():
     """The token stays current until the task is claimed again, so the work is not lost."""
-    wishes = Wishes(max_expiries_per_tick=1, max_elapsed_ms=60_000, lease_ms=600_000)
-    token = wishes.register("ann")
-    wishes.enqueue("t", claim_ttl_ms=1_000)
-    claimed = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
-    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=500))
-    wishes.ask(Tick(elapsed_ms=60_000, term=0))
+    driver = MachineDriver(max_expiries_per_tick=1, max_elapsed_ms=60_000, lease_ms=600_000)
+    token = driver.register("ann")
+    driver.enqueue("t", claim_ttl_ms=1_000)
+    claimed = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+    driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=500))
+    driver.submit(Tick(elapsed_ms=60_000, term=0))
 
-    completed = wishes.ask(TaskComplete(task_id="t", claim_token=claimed.claim_token))
+    completed = driver.submit(TaskComplete(task_id="t", claim_token=claimed.claim_token))
 
     assert completed.value.status is TaskStatus.COMPLETED
 
 
 def test_lock_granted_twice_in_one_tick_gets_increasing_fencing_tokens():
-    wishes = Wishes(max_elapsed_ms=60_000)
-    wishes.register("ann")
-    wishes.register("ben")
-    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=600_000))
+    driver = MachineDriver(max_elapsed_ms=60_000)
+    driver.register("ann")
+    driver.register("ben")
+    driver.submit(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=600_000))
     for waiter in ("ben", "cay"):
-        wishes.ask(LockAcquire(lock_key="k", owner_id=waiter, ttl_ms=600_000, wait_ms=600_000))
+        driver.submit(LockAcquire(lock_key="k", owner_id=waiter, ttl_ms=600_000, wait_ms=600_000))
 
-    applied = wishes.apply(Tick(elapsed_ms=40_000, term=0))
+    applied = driver.apply(Tick(elapsed_ms=40_000, term=0))
 
     granted = [one.event for one in applied.events if one.event.kind == "lock_acquired"]
     assert [event.owner_id for event in granted] == ["ben", "cay"]
@@ -630,17 +630,17 @@ def test_lock_granted_twice_in_one_tick_gets_increasing_fencing_tokens():
 
 
 def test_failure_cascades_down_a_long_dependency_chain_without_recursion():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("t0", max_retries=0)
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("t0", max_retries=0)
     for number in range(1, 3_000):
-        wishes.enqueue(f"t{number}", depends_on=(f"t{number - 1}",))
-    claimed = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+        driver.enqueue(f"t{number}", depends_on=(f"t{number - 1}",))
+    claimed = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
 
-    wishes.ask(TaskFail(task_id="t0", claim_token=claimed.claim_token))
+    driver.submit(TaskFail(task_id="t0", claim_token=claimed.claim_token))
 
-    assert not wishes.machine.state.tasks
-    assert wishes.machine.state.finals["t2999"].status is TaskStatus.FAILED
+    assert not driver.machine.state.tasks
+    assert driver.machine.state.finals["t2999"].status is TaskStatus.FAILED
 
 
 def test_failing_a_task_with_more_dependants_than_remembered_finals_succeeds():
@@ -648,105 +648,105 @@ def test_failing_a_task_with_more_dependants_than_remembered_finals_succeeds():
 
     Looking it up there would crash every member on each replay.
     """
-    wishes = Wishes(remembered_finals=10)
-    token = wishes.register("ann")
-    wishes.enqueue("first", max_retries=0)
+    driver = MachineDriver(remembered_finals=10)
+    token = driver.register("ann")
+    driver.enqueue("first", max_retries=0)
     for number in range(20):
-        wishes.enqueue(f"t{number}", depends_on=("first",))
-    claimed = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+        driver.enqueue(f"t{number}", depends_on=("first",))
+    claimed = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
 
-    answer = wishes.ask(TaskFail(task_id="first", claim_token=claimed.claim_token)).value
+    answer = driver.submit(TaskFail(task_id="first", claim_token=claimed.claim_token)).value
 
     assert (answer.status, answer.claim_token) == (TaskStatus.FAILED, claimed.claim_token)
 
 
 def test_expired_lock_changes_hands_even_after_max_locks_was_lowered():
-    wishes = Wishes(max_locks=3)
+    driver = MachineDriver(max_locks=3)
     for key in ("a", "b", "c"):
-        wishes.ask(LockAcquire(lock_key=key, owner_id="ann", ttl_ms=1))
-    wishes.ask(commands.PolicySet(policy=Policy(max_locks=1, max_expiries_per_tick=1)))
-    wishes.ask(Tick(elapsed_ms=2_000, term=0))
+        driver.submit(LockAcquire(lock_key=key, owner_id="ann", ttl_ms=1))
+    driver.submit(commands.PolicySet(policy=Policy(max_locks=1, max_expiries_per_tick=1)))
+    driver.submit(Tick(elapsed_ms=2_000, term=0))
 
-    assert wishes.ask(LockAcquire(lock_key="c", owner_id="ben", ttl_ms=1)).value.owner_id == "ben"
-    assert wishes.ask(LockAcquire(lock_key="d", owner_id="ben", ttl_ms=1)).code is RejectionCode.OVERLOADED
+    assert driver.submit(LockAcquire(lock_key="c", owner_id="ben", ttl_ms=1)).value.owner_id == "ben"
+    assert driver.submit(LockAcquire(lock_key="d", owner_id="ben", ttl_ms=1)).code is RejectionCode.OVERLOADED
 
 
 def test_enqueue_beyond_max_tasks_or_max_dependents_is_overloaded():
-    wishes = Wishes(max_tasks=2, max_dependents=1)
-    wishes.enqueue("a")
-    wishes.enqueue("b", depends_on=("a",))
+    driver = MachineDriver(max_tasks=2, max_dependents=1)
+    driver.enqueue("a")
+    driver.enqueue("b", depends_on=("a",))
 
-    assert wishes.enqueue("c").code is RejectionCode.OVERLOADED
-    wishes.machine.state.policy = msgspec.structs.replace(wishes.machine.state.policy, max_tasks=9)
-    assert wishes.enqueue("c", depends_on=("a",)).code is RejectionCode.OVERLOADED
+    assert driver.enqueue("c").code is RejectionCode.OVERLOADED
+    driver.machine.state.policy = msgspec.structs.replace(driver.machine.state.policy, max_tasks=9)
+    assert driver.enqueue("c", depends_on=("a",)).code is RejectionCode.OVERLOADED
 
 
 def test_retry_beyond_max_tasks_is_overloaded():
-    wishes = Wishes(max_tasks=1)
-    wishes.enqueue("a")
+    driver = MachineDriver(max_tasks=1)
+    driver.enqueue("a")
 
-    refused = wishes.ask(commands.TaskRetry(task_id="old", spec=TaskSpec(task_type="work")))
+    refused = driver.submit(commands.TaskRetry(task_id="old", spec=TaskSpec(task_type="work")))
 
     assert refused.code is RejectionCode.OVERLOADED
 
 
 def test_session_keeps_its_oldest_directives_when_over_the_limit():
-    wishes = Wishes(max_directives=2)
-    token = wishes.register("ann", max_concurrent_tasks=5)
+    driver = MachineDriver(max_directives=2)
+    token = driver.register("ann", max_concurrent_tasks=5)
     for number in range(4):
-        wishes.enqueue(f"t{number}")
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=4))
+        driver.enqueue(f"t{number}")
+    driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=4))
     for number in range(4):
-        wishes.ask(commands.TaskCancel(task_id=f"t{number}"))
+        driver.submit(commands.TaskCancel(task_id=f"t{number}"))
 
-    directives = wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token)).value.directives
+    directives = driver.submit(SessionHeartbeat(session_name="ann", lease_token=token)).value.directives
 
     assert [directive.task_id for directive in directives] == ["t0", "t1"]
 
 
 def test_progress_on_a_cancelled_claim_yields_one_cancel_directive_per_heartbeat():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("t")
-    grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
-    wishes.ask(commands.TaskCancel(task_id="t"))
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("t")
+    grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+    driver.submit(commands.TaskCancel(task_id="t"))
     progress = (commands.TaskProgress(task_id="t", claim_token=grant.claim_token, percent=400),)
     beat = SessionHeartbeat(session_name="ann", lease_token=token, progress=progress)
 
-    first, second = wishes.apply(beat, beat).outcomes
+    first, second = driver.apply(beat, beat).outcomes
 
     assert [d.kind for d in first.value.directives] == ["cancel_task"]
     assert [d.kind for d in second.value.directives] == ["cancel_task"]
 
 
 def test_heartbeat_progress_renews_the_claim():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("t", claim_ttl_ms=20_000)
-    grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("t", claim_ttl_ms=20_000)
+    grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
     progress = (commands.TaskProgress(task_id="t", claim_token=grant.claim_token, percent=30, note="half"),)
 
     for _ in range(5):
-        wishes.wait(10_000)
-        wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
+        driver.wait(10_000)
+        driver.submit(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
 
-    task = wishes.machine.state.tasks["t"]
+    task = driver.machine.state.tasks["t"]
     assert (task.claim.token, task.claim.percent, task.claim.note) == (grant.claim_token, 30, "half")
     silent = (commands.TaskProgress(task_id="t", claim_token=grant.claim_token, percent=-1),)
-    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, progress=silent))
-    task = wishes.machine.state.tasks["t"]
+    driver.submit(SessionHeartbeat(session_name="ann", lease_token=token, progress=silent))
+    task = driver.machine.state.tasks["t"]
     assert (task.claim.percent, task.claim.note) == (30, "half")
 
 
 def test_heartbeat_with_more_progress_entries_than_the_task_limit_is_rejected():
-    wishes = Wishes(max_concurrent_tasks=1)
-    token = wishes.register("ann", max_concurrent_tasks=1)
+    driver = MachineDriver(max_concurrent_tasks=1)
+    token = driver.register("ann", max_concurrent_tasks=1)
     progress = (
         commands.TaskProgress(task_id="a", claim_token=1),
         commands.TaskProgress(task_id="b", claim_token=1),
     )
 
-    refused = wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
+    refused = driver.submit(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
 
     assert refused.code is RejectionCode.VALIDATION
 
@@ -774,21 +774,21 @@ def test_policy_problems_names_out_of_range_values():
     ],
 )
 def test_invalid_task_spec_is_rejected(spec):
-    assert Wishes().enqueue("t", **spec).code is RejectionCode.VALIDATION
+    assert MachineDriver().enqueue("t", **spec).code is RejectionCode.VALIDATION
 
 
 def test_values_exactly_at_their_limits_are_accepted():
-    wishes, longest, metadata = Wishes(), "x" * 255, "x" * 16_384
-    policy = wishes.machine.state.policy
+    driver, longest, metadata = MachineDriver(), "x" * 255, "x" * 16_384
+    policy = driver.machine.state.policy
     both = {"lesson_id": longest}
-    token = wishes.register(
+    token = driver.register(
         "ann", lease_ms=3_600_000, metadata=metadata, time_windows=(commands.TimeWindow(),) * 100, **both
     )
-    wishes.enqueue(longest, priority=-1_000, max_retries=MAX_RETRIES, **both)
-    grant = claim(wishes)
+    driver.enqueue(longest, priority=-1_000, max_retries=MAX_RETRIES, **both)
+    grant = claim(driver)
     progress = (commands.TaskProgress(task_id=longest, claim_token=grant.claim_token),) * 1_000
 
-    outcomes = wishes.apply(
+    outcomes = driver.apply(
         TaskEnqueue(
             task_id="t",
             spec=TaskSpec(task_type=longest, target_session=longest, required_capabilities=(longest,) * 100),
@@ -805,10 +805,10 @@ def test_values_exactly_at_their_limits_are_accepted():
 
 
 def test_enqueue_and_retry_reject_invalid_ids_delays_and_dependencies():
-    wishes = Wishes()
+    driver = MachineDriver()
     spec = TaskSpec(task_type="work")
 
-    for wish in (
+    for command in (
         TaskEnqueue(task_id="", spec=spec),
         TaskEnqueue(task_id="t", spec=spec, delay_ms=-1),
         TaskEnqueue(task_id="t", spec=spec, depends_on=("",)),
@@ -816,7 +816,7 @@ def test_enqueue_and_retry_reject_invalid_ids_delays_and_dependencies():
         commands.TaskRetry(task_id="", spec=spec),
         commands.TaskRetry(task_id="t", spec=spec, depends_on=("",)),
     ):
-        assert wishes.ask(wish).code is RejectionCode.VALIDATION
+        assert driver.submit(command).code is RejectionCode.VALIDATION
 
 
 @pytest.mark.parametrize(
@@ -834,28 +834,28 @@ def test_enqueue_and_retry_reject_invalid_ids_delays_and_dependencies():
     ],
 )
 def test_invalid_session_registration_is_rejected(fields):
-    wish = SessionRegister(session_id="i", session_name="ann", **fields)
+    command = SessionRegister(session_id="i", session_name="ann", **fields)
 
-    assert Wishes().ask(wish).code is RejectionCode.VALIDATION
+    assert MachineDriver().submit(command).code is RejectionCode.VALIDATION
 
 
 @pytest.mark.parametrize(
     "fields", [{"lock_key": ""}, {"metadata": "x" * 16_385}, {"wait_ms": 600_001}, {"owner_id": ""}]
 )
 def test_invalid_lock_request_is_rejected(fields):
-    wish = LockAcquire(**({"lock_key": "k", "owner_id": "o", "ttl_ms": 1} | fields))
+    command = LockAcquire(**({"lock_key": "k", "owner_id": "o", "ttl_ms": 1} | fields))
 
-    assert Wishes().ask(wish).code is RejectionCode.VALIDATION
+    assert MachineDriver().submit(command).code is RejectionCode.VALIDATION
 
 
 def test_claim_renew_lesson_and_other_commands_reject_invalid_values():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    held = wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000)).value.fencing_token
-    wishes.enqueue("t", max_retries=3)
-    grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+    driver = MachineDriver()
+    token = driver.register("ann")
+    held = driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000)).value.fencing_token
+    driver.enqueue("t", max_retries=3)
+    grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
 
-    for wish in (
+    for command in (
         TaskClaim(session_name="ann", lease_token=token, task_types=("",)),
         commands.TaskRenew(task_id="t", claim_token=grant.claim_token, note="x" * 256),
         commands.TasksComplete(tasks=()),
@@ -866,28 +866,28 @@ def test_claim_renew_lesson_and_other_commands_reject_invalid_values():
         commands.AffinitySet(affinity_id="", session_name="ann", lesson_id="L" * 1_000),
         commands.RevisionRaise(revision=2**63),
     ):
-        assert wishes.ask(wish).code is RejectionCode.VALIDATION, wish
+        assert driver.submit(command).code is RejectionCode.VALIDATION, command
 
 
 def test_max_retries_cannot_be_lowered_below_the_retries_used():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("t")
-    grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
-    wishes.ask(TaskFail(task_id="t", claim_token=grant.claim_token))
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("t")
+    grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+    driver.submit(TaskFail(task_id="t", claim_token=grant.claim_token))
 
-    assert wishes.ask(commands.TaskUpdate(task_id="t", max_retries=0)).code is RejectionCode.VALIDATION
+    assert driver.submit(commands.TaskUpdate(task_id="t", max_retries=0)).code is RejectionCode.VALIDATION
 
 
 def test_reregistered_session_starts_idle_healthy_and_without_failures():
-    wishes = Wishes()
-    wishes.register("ann")
-    wishes.ask(commands.SessionFailure(session_name="ann", reason="test"))
-    wishes.ask(commands.SessionDeregister(session_name="ann"))
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.submit(commands.SessionFailure(session_name="ann", reason="test"))
+    driver.submit(commands.SessionDeregister(session_name="ann"))
 
-    wishes.register("ann")
+    driver.register("ann")
 
-    session = wishes.machine.state.sessions["id-ann"]
+    session = driver.machine.state.sessions["id-ann"]
     assert (session.status, session.health, session.consecutive_failures) == (
         SessionStatus.IDLE,
         Health.HEALTHY,
@@ -896,12 +896,12 @@ def test_reregistered_session_starts_idle_healthy_and_without_failures():
 
 
 def test_invariant_checker_names_each_violation():
-    wishes = Wishes()
-    token = wishes.register("ann", max_concurrent_tasks=1)
-    wishes.enqueue("t", lesson_id="L")
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token))
-    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000))
-    state = wishes.machine.state
+    driver = MachineDriver()
+    token = driver.register("ann", max_concurrent_tasks=1)
+    driver.enqueue("t", lesson_id="L")
+    driver.submit(TaskClaim(session_name="ann", lease_token=token))
+    driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000))
+    state = driver.machine.state
     session, task, lock = state.sessions["id-ann"], state.tasks["t"], state.locks["k"]
     check_invariants(state)
 
@@ -918,7 +918,7 @@ def test_invariant_checker_names_each_violation():
     state.lessons["L"].tasks_failed = -1
     state.claims_index.clear()
 
-    found = " ".join(broken_rules(state))
+    found = " ".join(violated_invariants(state))
     for words in (
         "counts 2 tasks",
         "more than its 1",
@@ -940,13 +940,13 @@ def test_invariant_checker_names_each_violation():
 
 
 def test_invariant_checker_detects_dead_holders_duplicate_owners_and_bounds():
-    wishes = Wishes()
-    token = wishes.register("ann", max_concurrent_tasks=2)
-    wishes.enqueue("t", lesson_id="L")
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token))
-    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000))
-    wishes.ask(LockAcquire(lock_key="k", owner_id="p", ttl_ms=1_000, wait_ms=1_000))
-    state = wishes.machine.state
+    driver = MachineDriver()
+    token = driver.register("ann", max_concurrent_tasks=2)
+    driver.enqueue("t", lesson_id="L")
+    driver.submit(TaskClaim(session_name="ann", lease_token=token))
+    driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000))
+    driver.submit(LockAcquire(lock_key="k", owner_id="p", ttl_ms=1_000, wait_ms=1_000))
+    state = driver.machine.state
     session = state.sessions["id-ann"]
     session.status = SessionStatus.OFFLINE
     session.directives = (msgspec.msgpack.decode(b"\x91\xabcancel_task", type=type_of_directive()),)
@@ -955,7 +955,7 @@ def test_invariant_checker_detects_dead_holders_duplicate_owners_and_bounds():
     state.policy = msgspec.structs.replace(state.policy, max_locks=0)
     state.queue.add("ghost", TaskSpec(task_type="work"), 0, 0)
 
-    found = " ".join(broken_rules(state))
+    found = " ".join(violated_invariants(state))
 
     for words in (
         "with lease token",
@@ -970,18 +970,18 @@ def test_invariant_checker_detects_dead_holders_duplicate_owners_and_bounds():
 
 
 def test_invariant_checker_detects_status_mismatches_and_stale_deadlines():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("t")
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token))
-    wishes.enqueue("u")
-    state = wishes.machine.state
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("t")
+    driver.submit(TaskClaim(session_name="ann", lease_token=token))
+    driver.enqueue("u")
+    state = driver.machine.state
     state.tasks["u"].status = TaskStatus.ASSIGNED
     state.sessions["id-ann"].current_task_count = 0
     state.finals["t"] = msgspec.convert(["t", "failed", 0, 0, 0, "", 1], type=type_of_final())
     state.sessions["id-ann"].lease_expires_ms = 5
 
-    found = " ".join(broken_rules(state))
+    found = " ".join(violated_invariants(state))
 
     for words in ("busy without a task", "both live and final", "assigned with claim None", "is due next"):
         assert words in found
@@ -1000,92 +1000,92 @@ def type_of_final():
 
 
 def test_departure_list_is_bounded_and_the_longest_offline_session_is_evicted():
-    wishes = Wishes(max_sessions=2)
-    wishes.register("ben")
-    wishes.ask(commands.SessionDeregister(session_name="ben"))
+    driver = MachineDriver(max_sessions=2)
+    driver.register("ben")
+    driver.submit(commands.SessionDeregister(session_name="ben"))
     for _ in range(200):
-        wishes.register("ann")
-        wishes.ask(commands.SessionDeregister(session_name="ann"))
+        driver.register("ann")
+        driver.submit(commands.SessionDeregister(session_name="ann"))
 
-    assert len(wishes.machine.state.departures) < 100
-    wishes.register("cay")
-    assert [session.session_name for session in wishes.machine.state.sessions.values()] == ["ann", "cay"]
+    assert len(driver.machine.state.departures) < 100
+    driver.register("cay")
+    assert [session.session_name for session in driver.machine.state.sessions.values()] == ["ann", "cay"]
 
 
 def test_failover_leaves_healthy_sessions_healthy():
-    wishes = Wishes(max_elapsed_ms=60_000)
-    wishes.register("ann")
-    wishes.ask(Tick(elapsed_ms=14_000, term=0))
+    driver = MachineDriver(max_elapsed_ms=60_000)
+    driver.register("ann")
+    driver.submit(Tick(elapsed_ms=14_000, term=0))
 
-    wishes.ask(Tick(elapsed_ms=20_000, term=1))
+    driver.submit(Tick(elapsed_ms=20_000, term=1))
 
-    assert wishes.machine.state.sessions["id-ann"].health is Health.HEALTHY
+    assert driver.machine.state.sessions["id-ann"].health is Health.HEALTHY
 
 
 def test_custom_lease_sets_expiry_heartbeat_interval_and_health_thresholds():
-    wishes = Wishes(tick_slack_ms=0)
-    wish = SessionRegister(session_id="id-ann", session_name="ann", lease_ms=300_000)
-    granted = wishes.ask(wish).value
-    session = wishes.machine.state.sessions["id-ann"]
+    driver = MachineDriver(tick_slack_ms=0)
+    command = SessionRegister(session_id="id-ann", session_name="ann", lease_ms=300_000)
+    granted = driver.submit(command).value
+    session = driver.machine.state.sessions["id-ann"]
     assert (granted.lease_ms, granted.heartbeat_interval_ms) == (300_000, 100_000)
 
     seen = []
     for wait_ms in (149_000, 1_000, 99_000, 1_000):
-        wishes.wait(wait_ms)
+        driver.wait(wait_ms)
         seen.append(session.health)
     assert seen == [Health.HEALTHY, Health.DEGRADED, Health.DEGRADED, Health.UNHEALTHY]
 
-    beat = wishes.ask(SessionHeartbeat(session_name="ann", lease_token=granted.lease_token)).value
+    beat = driver.submit(SessionHeartbeat(session_name="ann", lease_token=granted.lease_token)).value
     assert (beat.lease_ms, session.health) == (300_000, Health.HEALTHY)
-    wishes.wait(299_000)
+    driver.wait(299_000)
     assert session.is_online
-    wishes.wait(1_000)
+    driver.wait(1_000)
     assert not session.is_online
 
 
 def test_one_millisecond_lease_expires_after_the_tick_slack():
-    wishes = Wishes(tick_slack_ms=250)
-    wishes.register("ann", lease_ms=1)
+    driver = MachineDriver(tick_slack_ms=250)
+    driver.register("ann", lease_ms=1)
 
-    wishes.wait(250)
-    assert wishes.machine.state.sessions["id-ann"].is_online
+    driver.wait(250)
+    assert driver.machine.state.sessions["id-ann"].is_online
 
-    wishes.wait(1)
-    assert not wishes.machine.state.sessions["id-ann"].is_online
+    driver.wait(1)
+    assert not driver.machine.state.sessions["id-ann"].is_online
 
 
 def test_resumed_session_does_not_inherit_its_custom_lease():
-    wishes = Wishes(tick_slack_ms=0)
-    token = wishes.register("ann", lease_ms=300_000)
+    driver = MachineDriver(tick_slack_ms=0)
+    token = driver.register("ann", lease_ms=300_000)
 
-    resumed = wishes.ask(SessionRegister(session_id="id-ann", session_name="ann", lease_token=token)).value
+    resumed = driver.submit(SessionRegister(session_id="id-ann", session_name="ann", lease_token=token)).value
 
     assert (resumed.how, resumed.lease_ms, resumed.heartbeat_interval_ms) == ("resumed", 30_000, 10_000)
-    wishes.wait(30_000)
-    assert not wishes.machine.state.sessions["id-ann"].is_online
+    driver.wait(30_000)
+    assert not driver.machine.state.sessions["id-ann"].is_online
 
 
 def test_new_term_extends_custom_and_default_leases_equally():
-    wishes = Wishes(tick_slack_ms=0)
-    wishes.register("ann", lease_ms=300_000)
-    wishes.register("ben")
+    driver = MachineDriver(tick_slack_ms=0)
+    driver.register("ann", lease_ms=300_000)
+    driver.register("ben")
 
-    wishes.ask(Tick(elapsed_ms=0, term=1))
+    driver.submit(Tick(elapsed_ms=0, term=1))
 
-    leases = [session.lease_expires_ms for session in wishes.machine.state.sessions.values()]
+    leases = [session.lease_expires_ms for session in driver.machine.state.sessions.values()]
     assert leases == [300_000 + 30_000, 30_000 + 30_000]
 
 
 def test_only_consecutive_task_failures_fail_a_session():
-    wishes = Wishes()
-    token = wishes.register("ann")
+    driver = MachineDriver()
+    token = driver.register("ann")
     for number, kind in enumerate([TaskFail, TaskFail, TaskComplete, TaskFail, TaskFail, TaskFail]):
-        assert wishes.machine.state.sessions["id-ann"].status is SessionStatus.IDLE
-        wishes.enqueue(f"t{number}", max_retries=0)
-        grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
-        wishes.ask(kind(task_id=grant.task_id, claim_token=grant.claim_token))
+        assert driver.machine.state.sessions["id-ann"].status is SessionStatus.IDLE
+        driver.enqueue(f"t{number}", max_retries=0)
+        grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+        driver.submit(kind(task_id=grant.task_id, claim_token=grant.claim_token))
 
-    assert wishes.machine.state.sessions["id-ann"].status is SessionStatus.FAILED
+    assert driver.machine.state.sessions["id-ann"].status is SessionStatus.FAILED
 
 
 def test_deadline_moved_by_one_millisecond_is_not_due_early():
@@ -1126,161 +1126,167 @@ def test_tick_inspects_no_deadline_that_is_not_yet_due():
 
 
 def test_finished_work_leaks_no_memory_and_a_held_lock_still_expires_on_time():
-    wishes = Wishes(remembered_finals=10, event_ring=10, max_sessions=10)
-    wishes.ask(LockAcquire(lock_key="held", owner_id="o", ttl_ms=5_000))
-    wishes.enqueue("never claimed", priority=1_000)
-    wishes.enqueue("nor this", priority=-1_000)
+    driver = MachineDriver(remembered_finals=10, event_ring=10, max_sessions=10)
+    driver.submit(LockAcquire(lock_key="held", owner_id="o", ttl_ms=5_000))
+    driver.enqueue("never claimed", priority=1_000)
+    driver.enqueue("nor this", priority=-1_000)
 
     def size_after(numbers):
         for name in map(str, numbers):
-            lease = wishes.register(name)
-            wishes.enqueue(name, task_type=name)
-            wish = TaskClaim(session_name=name, lease_token=lease, task_types=(name,))
-            (grant,) = wishes.ask(wish).value.grants
-            wishes.ask(LockAcquire(lock_key=name, owner_id=name, ttl_ms=3_600_000))
-            wishes.ask(TaskComplete(task_id=name, claim_token=grant.claim_token))
-            wishes.ask(commands.SessionDeregister(session_name=name, lease_token=lease))
-        return len(pickle.dumps(wishes.machine.state))
+            lease = driver.register(name)
+            driver.enqueue(name, task_type=name)
+            command = TaskClaim(session_name=name, lease_token=lease, task_types=(name,))
+            (grant,) = driver.submit(command).value.grants
+            driver.submit(LockAcquire(lock_key=name, owner_id=name, ttl_ms=3_600_000))
+            driver.submit(TaskComplete(task_id=name, claim_token=grant.claim_token))
+            driver.submit(commands.SessionDeregister(session_name=name, lease_token=lease))
+        return len(pickle.dumps(driver.machine.state))
 
     early, late = size_after(range(100)), size_after(range(100, 1_000))
 
     assert late < 2 * early
-    wishes.wait(5_000)
-    assert list(wishes.machine.state.locks) == ["held"]
-    wishes.wait(1_000)
-    assert not wishes.machine.state.locks
+    driver.wait(5_000)
+    assert list(driver.machine.state.locks) == ["held"]
+    driver.wait(1_000)
+    assert not driver.machine.state.locks
 
 
 # Interactions between the rules for claims, sessions and locks
 
 
-def claim(wishes, name="ann"):
-    token = wishes.machine.state.session_named(name).lease_token
-    return wishes.ask(TaskClaim(session_name=name, lease_token=token)).value.grants[0]
+def claim(driver, name="ann"):
+    token = driver.machine.state.session_named(name).lease_token
+    return driver.submit(TaskClaim(session_name=name, lease_token=token)).value.grants[0]
 
 
-def queued(wishes, owner_id, wait_ms):
+def queue_for_lock(driver, owner_id, wait_ms):
     """Wait for lock k as `owner_id`, and return the result. Calling it again shows how the wait ended."""
     request_id = owner_id.encode().ljust(16)
-    wish = LockAcquire(request_id=request_id, lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=wait_ms)
-    return wishes.ask(wish).value
+    command = LockAcquire(
+        request_id=request_id, lock_key="k", owner_id=owner_id, ttl_ms=9_000, wait_ms=wait_ms
+    )
+    return driver.submit(command).value
 
 
 def test_progress_with_a_stale_token_does_not_renew_a_later_claim():
-    wishes = Wishes()
-    token, _ = wishes.register("ann"), wishes.register("ben")
-    wishes.enqueue("t", claim_ttl_ms=1_000)
-    progress = (commands.TaskProgress(task_id="t", claim_token=claim(wishes).claim_token, percent=50),)
-    wishes.wait(2_000)
-    granted = claim(wishes, "ben")
-    wishes.wait(500)
+    driver = MachineDriver()
+    token, _ = driver.register("ann"), driver.register("ben")
+    driver.enqueue("t", claim_ttl_ms=1_000)
+    progress = (commands.TaskProgress(task_id="t", claim_token=claim(driver).claim_token, percent=50),)
+    driver.wait(2_000)
+    granted = claim(driver, "ben")
+    driver.wait(500)
 
-    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
+    driver.submit(SessionHeartbeat(session_name="ann", lease_token=token, progress=progress))
 
-    assert wishes.machine.state.tasks["t"].claim.expires_ms == granted.expires_ms
+    assert driver.machine.state.tasks["t"].claim.expires_ms == granted.expires_ms
 
 
 @pytest.mark.parametrize(("ttl_ms", "timeout_ms"), [(5_000, 60_000), (60_000, 5_000)])
 def test_claim_ttl_is_the_shorter_of_claim_ttl_and_attempt_timeout(ttl_ms, timeout_ms):
-    wishes = Wishes()
-    wishes.register("ann")
-    wishes.enqueue("t", claim_ttl_ms=ttl_ms, timeout_ms=timeout_ms)
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.enqueue("t", claim_ttl_ms=ttl_ms, timeout_ms=timeout_ms)
 
-    granted = claim(wishes)
-    renewed = wishes.ask(commands.TaskRenew(task_id="t", claim_token=granted.claim_token)).value
+    granted = claim(driver)
+    renewed = driver.submit(commands.TaskRenew(task_id="t", claim_token=granted.claim_token)).value
 
     assert granted.ttl_ms == renewed.ttl_ms == 5_000
 
 
 def busy_cluster():
-    wishes = Wishes()
-    wishes.register("ann")
-    wishes.enqueue("t", lesson_id="L")
-    claim(wishes)
-    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=60_000))
-    queued(wishes, "ben", 1_000)
-    return wishes
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.enqueue("t", lesson_id="L")
+    claim(driver)
+    driver.submit(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=60_000))
+    queue_for_lock(driver, "ben", 1_000)
+    return driver
 
 
 def test_new_term_extends_lock_waits_and_claims_and_renewal_keeps_the_extension():
-    wishes = busy_cluster()
+    driver = busy_cluster()
 
-    wishes.ask(Tick(elapsed_ms=2_000, term=1))
+    driver.submit(Tick(elapsed_ms=2_000, term=1))
 
-    check_invariants(wishes.machine.state)
-    assert queued(wishes, "ben", 1_000).state == "queued"
-    token = wishes.machine.state.tasks["t"].claim.token
-    assert wishes.ask(commands.TaskRenew(task_id="t", claim_token=token)).value.ttl_ms == 628_000
+    check_invariants(driver.machine.state)
+    assert queue_for_lock(driver, "ben", 1_000).state == "queued"
+    token = driver.machine.state.tasks["t"].claim.token
+    assert driver.submit(commands.TaskRenew(task_id="t", claim_token=token)).value.ttl_ms == 628_000
 
 
-@pytest.mark.parametrize("wish", [Tick(elapsed_ms=0, term=1), commands.LessonDelete(lesson_id="L")])
-def test_bulk_change_does_not_leak_into_a_snapshot_begun_before_it(wish):
-    wishes = busy_cluster()
-    whole, capture = wishes.machine.snapshot(), wishes.machine.capture()
+@pytest.mark.parametrize("command", [Tick(elapsed_ms=0, term=1), commands.LessonDelete(lesson_id="L")])
+def test_bulk_change_does_not_leak_into_a_snapshot_begun_before_it(command):
+    driver = busy_cluster()
+    whole, capture = driver.machine.snapshot(), driver.machine.capture()
 
-    wishes.ask(wish)
+    driver.submit(command)
 
-    assert b"".join(capture) == whole != wishes.machine.snapshot()
+    assert b"".join(capture) == whole != driver.machine.snapshot()
 
 
 @pytest.mark.parametrize(
-    "wish",
+    "command",
     [
         commands.PolicySet(policy=Policy(heartbeat_interval_ms=1_000)),
         LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000),
         commands.SessionUpdate(session_name="ben", health=Health.HEALTHY),
     ],
 )
-def test_shortened_deadline_is_indexed_as_on_a_restored_member(wish):
-    wishes = Wishes()
-    wishes.register("ben")
-    wishes.ask(commands.SessionUpdate(session_name="ben", health=Health.UNHEALTHY))
-    wishes.machine.restore(wishes.machine.snapshot())
-    wishes.wait(1_000)
-    wishes.register("ann")
-    wishes.ask(LockAcquire(lock_key="k", owner_id="o", ttl_ms=60_000))
+def test_shortened_deadline_is_indexed_as_on_a_restored_member(command):
+    driver = MachineDriver()
+    driver.register("ben")
+    driver.submit(commands.SessionUpdate(session_name="ben", health=Health.UNHEALTHY))
+    driver.machine.restore(driver.machine.snapshot())
+    driver.wait(1_000)
+    driver.register("ann")
+    driver.submit(LockAcquire(lock_key="k", owner_id="o", ttl_ms=60_000))
 
-    wishes.ask(wish)
+    driver.submit(command)
 
-    check_invariants(wishes.machine.state)
+    check_invariants(driver.machine.state)
 
 
 def test_overdue_lock_goes_to_the_first_live_waiter_before_a_tick_expires_it():
-    wishes = Wishes(max_expiries_per_tick=1)
-    wishes.ask(LockAcquire(lock_key="before", owner_id="o", ttl_ms=1))
-    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=500))
-    queued(wishes, "ben", 1_000)
-    queued(wishes, "cay", 60_000)
-    wishes.ask(Tick(elapsed_ms=2_000, term=0))
+    driver = MachineDriver(max_expiries_per_tick=1)
+    driver.submit(LockAcquire(lock_key="before", owner_id="o", ttl_ms=1))
+    driver.submit(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=500))
+    queue_for_lock(driver, "ben", 1_000)
+    queue_for_lock(driver, "cay", 60_000)
+    driver.submit(Tick(elapsed_ms=2_000, term=0))
 
-    assert queued(wishes, "dan", 60_000).state == "queued"
-    wishes.ask(Tick(elapsed_ms=0, term=0))
+    assert queue_for_lock(driver, "dan", 60_000).state == "queued"
+    driver.submit(Tick(elapsed_ms=0, term=0))
 
-    assert [queued(wishes, name, 1).state for name in ("ben", "cay", "dan")] == ["expired", "held", "queued"]
+    assert [queue_for_lock(driver, name, 1).state for name in ("ben", "cay", "dan")] == [
+        "expired",
+        "held",
+        "queued",
+    ]
 
 
 def test_deregistering_ends_only_that_sessions_lock_wait():
-    wishes = busy_cluster()
-    wishes.register("cay")
-    queued(wishes, "cay", 1_000)
+    driver = busy_cluster()
+    driver.register("cay")
+    queue_for_lock(driver, "cay", 1_000)
 
-    wishes.ask(commands.SessionDeregister(session_name="cay"))
+    driver.submit(commands.SessionDeregister(session_name="cay"))
 
-    assert [queued(wishes, name, 1).state for name in ("ben", "cay")] == ["queued", "expired"]
+    assert [queue_for_lock(driver, name, 1).state for name in ("ben", "cay")] == ["queued", "expired"]
 
 
 def test_failed_session_recovers_only_by_explicit_transition_to_idle():
-    wishes = Wishes(failure_threshold=1)
-    token = wishes.register("ann")
-    wishes.enqueue("t")
-    wishes.ask(TaskFail(task_id="t", claim_token=claim(wishes).claim_token))
-    session = wishes.machine.state.sessions["id-ann"]
+    driver = MachineDriver(failure_threshold=1)
+    token = driver.register("ann")
+    driver.enqueue("t")
+    driver.submit(TaskFail(task_id="t", claim_token=claim(driver).claim_token))
+    session = driver.machine.state.sessions["id-ann"]
 
-    wishes.register("ann", lease_token=token)
-    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token, status=SessionStatus.PAUSED))
+    driver.register("ann", lease_token=token)
+    driver.submit(SessionHeartbeat(session_name="ann", lease_token=token, status=SessionStatus.PAUSED))
     assert (session.status, session.consecutive_failures) == (SessionStatus.FAILED, 1)
 
-    wishes.ask(commands.SessionTransition(session_name="ann", to=SessionStatus.IDLE))
+    driver.submit(commands.SessionTransition(session_name="ann", to=SessionStatus.IDLE))
     assert (session.status, session.consecutive_failures) == (SessionStatus.IDLE, 0)
 
 
@@ -1293,40 +1299,40 @@ def test_failed_session_recovers_only_by_explicit_transition_to_idle():
     ],
 )
 def test_session_command_with_a_superseded_lease_token_is_rejected(kind, fields):
-    wishes = Wishes()
-    superseded = wishes.register("ann")
-    wishes.ask(commands.SessionDeregister(session_name="ann"))
-    current = wishes.register("ann")
+    driver = MachineDriver()
+    superseded = driver.register("ann")
+    driver.submit(commands.SessionDeregister(session_name="ann"))
+    current = driver.register("ann")
 
-    refused = wishes.ask(kind(session_name="ann", lease_token=superseded, **fields))
-    accepted = wishes.ask(kind(session_name="ann", lease_token=current, **fields))
+    refused = driver.submit(kind(session_name="ann", lease_token=superseded, **fields))
+    accepted = driver.submit(kind(session_name="ann", lease_token=current, **fields))
 
     assert refused.code is RejectionCode.LEASE_EXPIRED
     assert (refused.revision, accepted.revision) == (current, current + 1)
 
 
 def test_session_takes_the_attributes_of_its_latest_registration_and_update():
-    wishes = Wishes()
-    wishes.register("ann", user="first")
-    wishes.ask(commands.SessionDeregister(session_name="ann"))
+    driver = MachineDriver()
+    driver.register("ann", user="first")
+    driver.submit(commands.SessionDeregister(session_name="ann"))
 
-    wishes.register("ann", user="second", tier="manager")
-    wishes.ask(commands.SessionUpdate(session_name="ann", capabilities=("gpu",), accepts_push=True))
+    driver.register("ann", user="second", tier="manager")
+    driver.submit(commands.SessionUpdate(session_name="ann", capabilities=("gpu",), accepts_push=True))
 
-    ann = wishes.machine.state.sessions["id-ann"]
+    ann = driver.machine.state.sessions["id-ann"]
     assert (ann.user, ann.tier, ann.capabilities, ann.accepts_push) == ("second", "manager", ("gpu",), True)
 
 
 def test_deleting_a_lesson_or_task_leaves_other_lessons_intact():
-    wishes = Wishes()
-    wishes.register("ann", lesson_id="M")
+    driver = MachineDriver()
+    driver.register("ann", lesson_id="M")
     for task_id in ("L1", "M1", "M2", "M3"):
-        wishes.enqueue(task_id, lesson_id=task_id[0])
-        wishes.ask(TaskComplete(task_id=task_id, claim_token=claim(wishes).claim_token))
-    wishes.enqueue("M4", lesson_id="M")
-    state = wishes.machine.state
+        driver.enqueue(task_id, lesson_id=task_id[0])
+        driver.submit(TaskComplete(task_id=task_id, claim_token=claim(driver).claim_token))
+    driver.enqueue("M4", lesson_id="M")
+    state = driver.machine.state
 
-    wishes.apply(commands.LessonDelete(lesson_id="L"), *[commands.TaskDelete(task_id="M1")] * 2)
+    driver.apply(commands.LessonDelete(lesson_id="L"), *[commands.TaskDelete(task_id="M1")] * 2)
 
     assert [final.lesson_id for final in state.finals.values()] == ["", "M", "M"]
     assert (state.lessons["M"].tasks_total, state.lessons["M"].tasks_completed) == (3, 2)
@@ -1335,117 +1341,117 @@ def test_deleting_a_lesson_or_task_leaves_other_lessons_intact():
 
 
 def test_pushed_tasks_count_towards_a_claims_max_tasks():
-    wishes = Wishes()
-    token = wishes.register("ann", accepts_push=True)
-    wishes.enqueue("pushed")
-    wishes.ask(commands.TaskAssign(task_id="pushed"))
-    wishes.enqueue("queued")
+    driver = MachineDriver()
+    token = driver.register("ann", accepts_push=True)
+    driver.enqueue("pushed")
+    driver.submit(commands.TaskAssign(task_id="pushed"))
+    driver.enqueue("queued")
 
-    answer = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=1)).value
+    answer = driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=1)).value
 
     assert [grant.task_id for grant in answer.grants] == ["pushed"]
 
 
 def test_dependency_events_carry_the_number_of_remaining_dependencies():
     """A node wakes the waiting claims when that number reaches zero."""
-    wishes = Wishes()
-    wishes.register("ann")
-    wishes.enqueue("a")
-    wishes.enqueue("b")
-    wishes.enqueue("both", depends_on=("a", "b"))
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.enqueue("a")
+    driver.enqueue("b")
+    driver.enqueue("both", depends_on=("a", "b"))
 
     waiting = []
-    for grant in (claim(wishes), claim(wishes)):
-        applied = wishes.apply(TaskComplete(task_id=grant.task_id, claim_token=grant.claim_token))
+    for grant in (claim(driver), claim(driver)):
+        applied = driver.apply(TaskComplete(task_id=grant.task_id, claim_token=grant.claim_token))
         waiting += [one.event.waiting for one in applied.events if one.event.subject == "both"]
 
     assert waiting == [1, 0]
 
 
 def test_busy_time_counts_from_the_claim_for_single_and_batch_completion():
-    wishes = Wishes()
-    wishes.register("ann")
-    wishes.enqueue("a")
-    wishes.enqueue("b")
-    wishes.wait(5_000)
-    a, b = claim(wishes), claim(wishes)
-    wishes.wait(2_000)
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.enqueue("a")
+    driver.enqueue("b")
+    driver.wait(5_000)
+    a, b = claim(driver), claim(driver)
+    driver.wait(2_000)
 
-    wishes.ask(TaskComplete(task_id="a", claim_token=a.claim_token))
-    wishes.wait(1_000)
-    wishes.ask(commands.TasksComplete(tasks=(HeldTask(task_id="b", claim_token=b.claim_token),)))
+    driver.submit(TaskComplete(task_id="a", claim_token=a.claim_token))
+    driver.wait(1_000)
+    driver.submit(commands.TasksComplete(tasks=(HeldTask(task_id="b", claim_token=b.claim_token),)))
 
-    assert wishes.machine.state.sessions["id-ann"].busy_ms == 2_000 + 3_000
+    assert driver.machine.state.sessions["id-ann"].busy_ms == 2_000 + 3_000
 
 
 def test_name_and_lock_conflicts_report_the_remaining_time():
-    wishes = Wishes(tick_slack_ms=0)
-    wishes.register("ann", lease_ms=9_000)
-    wishes.ask(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=7_000))
-    wishes.wait(2_000)
+    driver = MachineDriver(tick_slack_ms=0)
+    driver.register("ann", lease_ms=9_000)
+    driver.submit(LockAcquire(lock_key="k", owner_id="ann", ttl_ms=7_000))
+    driver.wait(2_000)
 
-    name = wishes.ask(SessionRegister(session_id="other", session_name="ann"))
-    lock = wishes.ask(LockAcquire(lock_key="k", owner_id="ben", ttl_ms=1))
+    name = driver.submit(SessionRegister(session_id="other", session_name="ann"))
+    lock = driver.submit(LockAcquire(lock_key="k", owner_id="ben", ttl_ms=1))
 
     assert (name.data["lease_expires_in_ms"], lock.data["expires_in_ms"]) == (7_000, 5_000)
 
 
 def test_lock_keeps_the_metadata_last_given_by_its_holder():
-    wishes = Wishes(max_waiters_per_lock=1)
+    driver = MachineDriver(max_waiters_per_lock=1)
 
     def after(owner_id, metadata):
-        wish = LockAcquire(lock_key="k", owner_id=owner_id, ttl_ms=1_000, wait_ms=1_000, metadata=metadata)
-        assert isinstance(wishes.ask(wish), Accepted)
-        return wishes.machine.state.locks["k"].metadata
+        command = LockAcquire(lock_key="k", owner_id=owner_id, ttl_ms=1_000, wait_ms=1_000, metadata=metadata)
+        assert isinstance(driver.submit(command), Accepted)
+        return driver.machine.state.locks["k"].metadata
 
     assert [after("ann", metadata) for metadata in ("[1]", "", "[2]")] == ["[1]", "[1]", "[2]"]
     assert [after("ben", metadata) for metadata in ("[3]", "[4]")] == ["[2]", "[2]"]
-    wishes.ask(LockRelease(lock_key="k", owner_id="", fencing_token=0, force=True, reason="test"))
-    assert wishes.machine.state.locks["k"].metadata == "[4]"
+    driver.submit(LockRelease(lock_key="k", owner_id="", fencing_token=0, force=True, reason="test"))
+    assert driver.machine.state.locks["k"].metadata == "[4]"
 
 
 def test_consecutive_failures_are_reset_only_by_setting_health_to_healthy():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("t")
-    wishes.ask(TaskFail(task_id="t", claim_token=claim(wishes).claim_token))
-    session = wishes.machine.state.sessions["id-ann"]
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("t")
+    driver.submit(TaskFail(task_id="t", claim_token=claim(driver).claim_token))
+    session = driver.machine.state.sessions["id-ann"]
 
-    wishes.ask(commands.SessionUpdate(session_name="ann", health=Health.DEGRADED))
-    wishes.ask(SessionHeartbeat(session_name="ann", lease_token=token))
-    wishes.ask(commands.SessionTransition(session_name="ann", to=SessionStatus.PAUSED))
-    wishes.ask(commands.SessionUpdate(session_name="ann", health=Health.UNHEALTHY))
+    driver.submit(commands.SessionUpdate(session_name="ann", health=Health.DEGRADED))
+    driver.submit(SessionHeartbeat(session_name="ann", lease_token=token))
+    driver.submit(commands.SessionTransition(session_name="ann", to=SessionStatus.PAUSED))
+    driver.submit(commands.SessionUpdate(session_name="ann", health=Health.UNHEALTHY))
     assert session.consecutive_failures == 1
 
-    wishes.ask(commands.SessionUpdate(session_name="ann", health=Health.HEALTHY))
+    driver.submit(commands.SessionUpdate(session_name="ann", health=Health.HEALTHY))
     assert session.consecutive_failures == 0
 
 
 @pytest.mark.parametrize(
-    "wish", [commands.TaskDelete, partial(commands.TaskRetry, spec=TaskSpec(task_type="work"))]
+    "command_for", [commands.TaskDelete, partial(commands.TaskRetry, spec=TaskSpec(task_type="work"))]
 )
-def test_delete_and_retry_adjust_the_counters_of_the_lesson_in_the_machine(wish):
+def test_delete_and_retry_adjust_the_counters_of_the_lesson_in_the_machine(command_for):
     """The task's row may be out of date and name another lesson."""
-    wishes = Wishes()
-    wishes.register("ann")
+    driver = MachineDriver()
+    driver.register("ann")
     for task_id in ("failed", "other"):
-        wishes.enqueue(task_id, lesson_id="L")
-        wishes.ask(TaskFail(task_id=task_id, claim_token=claim(wishes).claim_token, retryable=False))
-    wishes.enqueue("cancelled", lesson_id="L")
-    wishes.ask(commands.TaskCancel(task_id="cancelled"))
+        driver.enqueue(task_id, lesson_id="L")
+        driver.submit(TaskFail(task_id=task_id, claim_token=claim(driver).claim_token, retryable=False))
+    driver.enqueue("cancelled", lesson_id="L")
+    driver.submit(commands.TaskCancel(task_id="cancelled"))
 
-    wishes.apply(wish(task_id="failed"), wish(task_id="cancelled"))
+    driver.apply(command_for(task_id="failed"), command_for(task_id="cancelled"))
 
-    lesson = wishes.machine.state.lessons["L"]
+    lesson = driver.machine.state.lessons["L"]
     assert (lesson.tasks_total, lesson.tasks_failed) == (1, 1)
 
 
 def test_deleting_a_lesson_without_tasks_clears_it_from_sessions_and_affinities():
-    wishes = Wishes()
-    wishes.register("ann", lesson_id="L")
-    wishes.ask(commands.AffinitySet(affinity_id="a", session_name="ann", lesson_id="M"))
+    driver = MachineDriver()
+    driver.register("ann", lesson_id="L")
+    driver.submit(commands.AffinitySet(affinity_id="a", session_name="ann", lesson_id="M"))
 
-    wishes.apply(commands.LessonDelete(lesson_id="L"), commands.LessonDelete(lesson_id="M"))
+    driver.apply(commands.LessonDelete(lesson_id="L"), commands.LessonDelete(lesson_id="M"))
 
-    state = wishes.machine.state
+    state = driver.machine.state
     assert (state.sessions["id-ann"].lesson_id, state.affinities) == ("", {})

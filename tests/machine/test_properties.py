@@ -53,7 +53,7 @@ class Histories(RuleBasedStateMachine):
         self.tokens: dict[tuple[str, str], list[int]] = {}  # all tokens granted, per session, task and lock
         self.completed: set[str] = set()
         self.renewed: dict[str, int] = {}
-        self.asked: list[tuple[AnyCommand, Outcome]] = []
+        self.submitted: list[tuple[AnyCommand, Outcome]] = []
         self.captured: list[tuple[Capture, list[bytes], bytes]] = []
         for name in ("ann", "ben"):
             self.register(name, 2, "L1", pushes=name == "ben", ago=0, lease_ms=0)
@@ -61,16 +61,16 @@ class Histories(RuleBasedStateMachine):
             after = ["t0"] if number == 3 else []
             self.enqueue(f"t{number}", 0, "L1", after, 2, 0, DependencyPolicy.FAIL, "", 0)
 
-    def wish(self, command: AnyCommand) -> Outcome:
+    def submit(self, command: AnyCommand) -> Outcome:
         payload = codec.encode_batch(Batch(stamp_ms=1_700_000_000_000 + self.requests, commands=[command]))
         before = self.machine.state.revision
         applied = self.machine.apply(payload)
         assert self.replica.apply(payload) == applied, "every member answers the same"
-        self._follow(before, applied)
-        self.asked.append((command, applied.outcomes[0]))
+        self._check_and_project(before, applied)
+        self.submitted.append((command, applied.outcomes[0]))
         return applied.outcomes[0]
 
-    def _follow(self, before: int, applied: Applied) -> None:
+    def _check_and_project(self, before: int, applied: Applied) -> None:
         assert applied.first_revision == before + 1
         revisions = [(one.revision, one.sequence) for one in applied.events]
         assert all(later == (r, s + 1) or later == (r + 1, 0) for (r, s), later in pairwise(revisions))
@@ -92,18 +92,20 @@ class Histories(RuleBasedStateMachine):
     def _note_token(self, event: events.AnyEvent) -> None:
         match event:
             case events.SessionRegistered():
-                self._grow(("session", event.session_name), event.lease_token, resumed=event.how == "resumed")
+                self._check_token_grows(
+                    ("session", event.session_name), event.lease_token, resumed=event.how == "resumed"
+                )
             case events.TaskClaimed():
                 assert event.task_id not in self.completed, "a completed task never runs again"
-                self._grow(("task", event.task_id), event.claim_token)
+                self._check_token_grows(("task", event.task_id), event.claim_token)
             case events.LockAcquired():
-                self._grow(("lock", event.lock_key), event.fencing_token)
+                self._check_token_grows(("lock", event.lock_key), event.fencing_token)
             case events.TaskCompleted():
                 self.completed.add(event.task_id)
             case events.TaskDeleted():
                 self.completed.discard(event.task_id)
 
-    def _grow(self, key: tuple[str, str], token: int, *, resumed: bool = False) -> None:
+    def _check_token_grows(self, key: tuple[str, str], token: int, *, resumed: bool = False) -> None:
         granted = self.tokens.setdefault(key, [])
         if resumed:
             assert token == granted[-1]
@@ -140,7 +142,7 @@ class Histories(RuleBasedStateMachine):
         lock = self.machine.state.locks.get(key)
         return owner if ago or lock is None else lock.owner_id
 
-    def request(self) -> bytes:
+    def new_request_id(self) -> bytes:
         self.requests += 1
         return hashlib.blake2b(str(self.requests).encode(), digest_size=16).digest()
 
@@ -155,9 +157,9 @@ class Histories(RuleBasedStateMachine):
         lease_ms=st.sampled_from([0, 0, 1, 9_000, 90_000]),
     )
     def register(self, name, most, lesson, pushes, ago, lease_ms):
-        self.wish(
+        self.submit(
             commands.SessionRegister(
-                request_id=self.request(),
+                request_id=self.new_request_id(),
                 session_id=f"id-{name}",
                 session_name=name,
                 max_concurrent_tasks=most,
@@ -182,7 +184,7 @@ class Histories(RuleBasedStateMachine):
         lease = self.token("session", name, ago)
         before = self.machine.state.session_named(name)
         status_before = before.status if before else None
-        outcome = self.wish(
+        outcome = self.submit(
             commands.SessionHeartbeat(session_name=name, lease_token=lease, progress=progress, status=status)
         )
         if isinstance(outcome, Accepted) and status not in (SessionStatus.PAUSED, SessionStatus.DRAINING):
@@ -195,23 +197,25 @@ class Histories(RuleBasedStateMachine):
         health=st.none() | st.sampled_from(Health),
     )
     def update_session(self, name, most, lesson, health):
-        self.wish(
+        self.submit(
             commands.SessionUpdate(
                 session_name=name, max_concurrent_tasks=most, lesson_id=lesson, health=health
             )
         )
 
     @rule(name=names, to=st.sampled_from([SessionStatus.PAUSED, SessionStatus.DRAINING, SessionStatus.IDLE]))
-    def ask(self, name, to):
-        self.wish(commands.SessionTransition(session_name=name, to=to))
+    def transition(self, name, to):
+        self.submit(commands.SessionTransition(session_name=name, to=to))
 
     @rule(name=names)
     def fail_session(self, name):
-        self.wish(commands.SessionFailure(session_name=name, reason="test"))
+        self.submit(commands.SessionFailure(session_name=name, reason="test"))
 
     @rule(name=names, ago=past)
-    def goodbye(self, name, ago):
-        self.wish(commands.SessionDeregister(session_name=name, lease_token=self.token("session", name, ago)))
+    def deregister(self, name, ago):
+        self.submit(
+            commands.SessionDeregister(session_name=name, lease_token=self.token("session", name, ago))
+        )
 
     # Tasks
 
@@ -236,9 +240,9 @@ class Histories(RuleBasedStateMachine):
             timeout_ms=timeout_ms,
             on_dependency_failure=policy,
         )
-        self.wish(
+        self.submit(
             commands.TaskEnqueue(
-                request_id=self.request(),
+                request_id=self.new_request_id(),
                 task_id=task_id,
                 spec=spec,
                 depends_on=tuple(after),
@@ -248,9 +252,9 @@ class Histories(RuleBasedStateMachine):
 
     @rule(name=names, ago=past, most=st.integers(1, 4))
     def claim(self, name, ago, most):
-        outcome = self.wish(
+        outcome = self.submit(
             commands.TaskClaim(
-                request_id=self.request(),
+                request_id=self.new_request_id(),
                 session_name=name,
                 lease_token=self.token("session", name, ago),
                 max_tasks=most,
@@ -260,14 +264,14 @@ class Histories(RuleBasedStateMachine):
             assert isinstance(outcome, Rejected), "a stale lease token claims nothing"
 
     @rule()
-    def everybody_lives_and_works(self):
+    def heartbeat_and_claim_with_all(self):
         for session in list(self.machine.state.sessions.values()):
             self.heartbeat(session.session_name, 0, [], None)
             self.claim(session.session_name, 0, 1)
 
     @rule(task_id=task_ids, name=st.just("") | names)
     def assign(self, task_id, name):
-        self.wish(commands.TaskAssign(task_id=task_id, session_name=name))
+        self.submit(commands.TaskAssign(task_id=task_id, session_name=name))
 
     @rule(pick=picks, ago=past)
     def start(self, pick, ago):
@@ -287,7 +291,7 @@ class Histories(RuleBasedStateMachine):
         task_id = self.granted_task(pick)
         token = self.token("task", task_id, ago)
         self._with_token(
-            commands.TaskComplete(request_id=self.request(), task_id=task_id, claim_token=token), ago
+            commands.TaskComplete(request_id=self.new_request_id(), task_id=task_id, claim_token=token), ago
         )
 
     @rule(held=st.lists(st.tuples(picks, past), min_size=1, max_size=5))
@@ -301,9 +305,9 @@ class Histories(RuleBasedStateMachine):
         singles = [commands.TaskComplete(task_id=task_id, claim_token=token) for task_id, token in tasks]
         expected = alone.apply(codec.encode_batch(Batch(stamp_ms=stamp_ms, commands=singles))).outcomes
 
-        answer = self.wish(
+        answer = self.submit(
             commands.TasksComplete(
-                request_id=self.request(),
+                request_id=self.new_request_id(),
                 tasks=tuple(HeldTask(task_id=task_id, claim_token=token) for task_id, token in tasks),
             )
         ).value
@@ -323,60 +327,64 @@ class Histories(RuleBasedStateMachine):
         token = self.token("task", task_id, ago)
         self._with_token(
             commands.TaskFail(
-                request_id=self.request(), task_id=task_id, claim_token=token, error="no", retryable=retryable
+                request_id=self.new_request_id(),
+                task_id=task_id,
+                claim_token=token,
+                error="no",
+                retryable=retryable,
             ),
             ago,
         )
 
     def _with_token(self, command: AnyCommand, ago: int) -> None:
         before = self.machine.state.revision
-        outcome = self.wish(command)
+        outcome = self.submit(command)
         if ago:
             assert isinstance(outcome, Rejected)
             assert self.machine.state.revision == before, "a stale token changes nothing"
 
     @rule(task_id=task_ids)
     def cancel(self, task_id):
-        self.wish(commands.TaskCancel(task_id=task_id, reason="test"))
+        self.submit(commands.TaskCancel(task_id=task_id, reason="test"))
 
     @rule(task_id=task_ids, lesson=lessons, after=st.lists(task_ids, max_size=2, unique=True))
     def retry(self, task_id, lesson, after):
         if task_id not in self.machine.state.finals:
             return
         spec = TaskSpec(task_type="work", lesson_id=self.machine.state.finals[task_id].lesson_id)
-        self.wish(commands.TaskRetry(task_id=task_id, spec=spec, depends_on=tuple(after)))
+        self.submit(commands.TaskRetry(task_id=task_id, spec=spec, depends_on=tuple(after)))
 
     @rule(task_id=task_ids, priority=st.integers(-2, 2), delay_ms=st.sampled_from([None, 0, 3_000]))
     def update_task(self, task_id, priority, delay_ms):
-        self.wish(commands.TaskUpdate(task_id=task_id, priority=priority, delay_ms=delay_ms))
+        self.submit(commands.TaskUpdate(task_id=task_id, priority=priority, delay_ms=delay_ms))
 
     @rule(task_id=task_ids)
     def delete(self, task_id):
-        self.wish(commands.TaskDelete(task_id=task_id))
+        self.submit(commands.TaskDelete(task_id=task_id))
 
     # Lessons, affinities, locks
 
     @rule(lesson=lessons, archived=st.booleans())
     def archive(self, lesson, archived):
-        self.wish(commands.LessonArchive(lesson_id=lesson, archived=archived))
+        self.submit(commands.LessonArchive(lesson_id=lesson, archived=archived))
 
     @rule(lesson=st.sampled_from(["L3"]))
     def delete_lesson(self, lesson):
-        self.wish(commands.LessonDelete(lesson_id=lesson))
+        self.submit(commands.LessonDelete(lesson_id=lesson))
 
     @rule(name=names, lesson=lessons | st.just(""), score=st.integers(-1, 1001))
     def set_affinity(self, name, lesson, score):
-        self.wish(
+        self.submit(
             commands.AffinitySet(affinity_id="", session_name=name, lesson_id=lesson, score_milli=score)
         )
 
     @rule(name=names, lesson=lessons | st.just(""), score=st.none() | st.integers(-1, 1001))
     def update_affinity(self, name, lesson, score):
-        self.wish(commands.AffinityUpdate(session_name=name, lesson_id=lesson, score_milli=score))
+        self.submit(commands.AffinityUpdate(session_name=name, lesson_id=lesson, score_milli=score))
 
     @rule(name=names, lesson=lessons | st.just(""))
     def delete_affinity(self, name, lesson):
-        self.wish(commands.AffinityDelete(session_name=name, lesson_id=lesson))
+        self.submit(commands.AffinityDelete(session_name=name, lesson_id=lesson))
 
     @rule(
         key=lock_keys,
@@ -385,16 +393,16 @@ class Histories(RuleBasedStateMachine):
         wait_ms=st.sampled_from([0, 4_000, 60_000]),
     )
     def acquire(self, key, owner, ttl_ms, wait_ms):
-        self.wish(
+        self.submit(
             commands.LockAcquire(
-                request_id=self.request(), lock_key=key, owner_id=owner, ttl_ms=ttl_ms, wait_ms=wait_ms
+                request_id=self.new_request_id(), lock_key=key, owner_id=owner, ttl_ms=ttl_ms, wait_ms=wait_ms
             )
         )
 
     @rule(key=lock_keys, ago=past, owner=names)
     def renew_lock(self, key, ago, owner):
         owner = self.owner_of(key, owner, ago)
-        self.wish(
+        self.submit(
             commands.LockRenew(lock_key=key, owner_id=owner, fencing_token=self.token("lock", key, ago))
         )
 
@@ -402,7 +410,7 @@ class Histories(RuleBasedStateMachine):
     def release(self, key, ago, owner, force):
         token = self.token("lock", key, ago)
         owner = self.owner_of(key, owner, ago)
-        self.wish(
+        self.submit(
             commands.LockRelease(
                 lock_key=key, owner_id=owner, fencing_token=token, force=force, reason="test"
             )
@@ -410,7 +418,7 @@ class Histories(RuleBasedStateMachine):
 
     @rule(key=lock_keys, owner=names)
     def stop_waiting(self, key, owner):
-        self.wish(commands.LockWaitCancel(lock_key=key, owner_id=owner))
+        self.submit(commands.LockWaitCancel(lock_key=key, owner_id=owner))
 
     # Time, repetition, replacement
 
@@ -420,7 +428,7 @@ class Histories(RuleBasedStateMachine):
     )
     def tick(self, elapsed_ms, new_term):
         self.term += new_term
-        outcome = self.wish(commands.Tick(elapsed_ms=elapsed_ms, term=self.term))
+        outcome = self.submit(commands.Tick(elapsed_ms=elapsed_ms, term=self.term))
         clock_ms = self.machine.state.clock_ms
         if not outcome.value.more:
             online = [session for session in self.machine.state.sessions.values() if session.is_online]
@@ -434,14 +442,14 @@ class Histories(RuleBasedStateMachine):
     @rule(back=st.integers(1, 10))
     def repeat(self, back):
         """A repeated request must return its first result and never be applied twice."""
-        if back > len(self.asked):
+        if back > len(self.submitted):
             return
-        command, first = self.asked[-back]
+        command, first = self.submitted[-back]
         if not command.request_id or getattr(first, "code", None) is RejectionCode.OVERLOADED:
             return
         before = self.machine.snapshot()
-        outcome = self.wish(command)
-        self.asked.pop()
+        outcome = self.submit(command)
+        self.submitted.pop()
         if isinstance(first, Accepted) and getattr(first.value, "state", "") == "queued":
             assert outcome.value.state in ("queued", "held", "expired")
         else:

@@ -15,7 +15,7 @@ from coordination.machine.planning import plan_assignments
 from coordination.machine.policy import Policy
 from coordination.machine.queue import Bonuses, Queue, in_order
 from coordination.machine.state import Affinity
-from tests.machine.wishes import STAMP_MS, Wishes
+from tests.machine.driver import STAMP_MS, MachineDriver
 
 TUESDAY = 1 << 1
 NOON = 12 * 60
@@ -43,14 +43,14 @@ def test_time_window_includes_its_start_and_excludes_its_end(window, is_open):
 
 
 def test_session_claims_tasks_only_while_one_of_its_time_windows_is_open():
-    wishes = Wishes()
+    driver = MachineDriver()
     shut = TimeWindow(days=127 - TUESDAY)
-    token = wishes.register("ann", time_windows=(shut,))
-    wishes.enqueue("t")
+    token = driver.register("ann", time_windows=(shut,))
+    driver.enqueue("t")
 
-    outside = wishes.ask(TaskClaim(session_name="ann", lease_token=token))
-    wishes.ask(commands.SessionUpdate(session_name="ann", time_windows=(shut, TimeWindow(days=TUESDAY))))
-    inside = wishes.ask(TaskClaim(session_name="ann", lease_token=token))
+    outside = driver.submit(TaskClaim(session_name="ann", lease_token=token))
+    driver.submit(commands.SessionUpdate(session_name="ann", time_windows=(shut, TimeWindow(days=TUESDAY))))
+    inside = driver.submit(TaskClaim(session_name="ann", lease_token=token))
 
     assert (outside.value.reason, len(outside.value.grants)) == ("outside_window", 0)
     assert len(inside.value.grants) == 1
@@ -74,79 +74,79 @@ def test_affinity_halves_with_each_half_life():
 
 
 def test_affinity_counts_only_while_its_window_is_open():
-    wishes = Wishes()
-    wishes.register("ann")
-    session = wishes.machine.state.sessions["id-ann"]
-    wishes.ask(
+    driver = MachineDriver()
+    driver.register("ann")
+    session = driver.machine.state.sessions["id-ann"]
+    driver.submit(
         AffinitySet(affinity_id="a", session_name="ann", lesson_id="L", window_end_ms=STAMP_MS + 1_000)
     )
 
-    now = scoring.affinity_for(wishes.machine.state, session, "L")
-    wishes.stamp_ms += 1_000
-    wishes.apply()
+    now = scoring.affinity_for(driver.machine.state, session, "L")
+    driver.stamp_ms += 1_000
+    driver.apply()
 
-    assert (now, scoring.affinity_for(wishes.machine.state, session, "L")) == (1_000, 0)
+    assert (now, scoring.affinity_for(driver.machine.state, session, "L")) == (1_000, 0)
 
 
 @pytest.mark.parametrize(("of_today", "counts"), [({"waits_for_window": True}, [1_000, 500]), ({}, [31, 15])])
 def test_affinity_decays_from_when_its_window_opens_except_in_earlier_logs(of_today, counts):
-    wishes = Wishes(affinity_half_life_ms=1_000)
-    token = wishes.register("ann")
-    state = wishes.machine.state
-    wishes.ask(
+    driver = MachineDriver(affinity_half_life_ms=1_000)
+    token = driver.register("ann")
+    state = driver.machine.state
+    driver.submit(
         AffinitySet(
             affinity_id="a", session_name="ann", lesson_id="L", window_start_ms=STAMP_MS + 5_000, **of_today
         )
     )
-    wishes.enqueue("early", lesson_id="L")
-    assert wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants
+    driver.enqueue("early", lesson_id="L")
+    assert driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants
 
     found = []
     for passed_ms in (5_000, 1_000):
-        wishes.stamp_ms += passed_ms
-        wishes.wait(passed_ms)
+        driver.stamp_ms += passed_ms
+        driver.wait(passed_ms)
         found.append(scoring.affinity_for(state, state.sessions["id-ann"], "L"))
 
     assert found == counts
 
 
 def test_general_affinity_applies_when_there_is_none_for_the_lesson():
-    wishes = Wishes()
-    wishes.register("ann")
-    session = wishes.machine.state.sessions["id-ann"]
-    wishes.ask(AffinitySet(affinity_id="a", session_name="ann", lesson_id="", score_milli=600))
-    wishes.ask(AffinitySet(affinity_id="b", session_name="ann", lesson_id="L", score_milli=100))
+    driver = MachineDriver()
+    driver.register("ann")
+    session = driver.machine.state.sessions["id-ann"]
+    driver.submit(AffinitySet(affinity_id="a", session_name="ann", lesson_id="", score_milli=600))
+    driver.submit(AffinitySet(affinity_id="b", session_name="ann", lesson_id="L", score_milli=100))
 
-    counts = [scoring.affinity_for(wishes.machine.state, session, lesson) for lesson in ("L", "M", "")]
+    counts = [scoring.affinity_for(driver.machine.state, session, lesson) for lesson in ("L", "M", "")]
 
     assert counts == [100, 600, 600]
 
 
 def test_general_affinity_attracts_tasks_and_is_not_evicted_by_learning():
-    wishes = Wishes(max_affinities=1)
+    driver = MachineDriver(max_affinities=1)
     for name in ("ann", "ben"):
-        wishes.register(name, accepts_push=True, max_concurrent_tasks=4)
-    wishes.ask(AffinitySet(affinity_id="a", session_name="ben", lesson_id=""))
+        driver.register(name, accepts_push=True, max_concurrent_tasks=4)
+    driver.submit(AffinitySet(affinity_id="a", session_name="ben", lesson_id=""))
     for number, lesson in enumerate(["", "L"]):
-        wishes.enqueue(f"t{number}", lesson_id=lesson)
-        wishes.ask(TaskAssign(task_id=f"t{number}"))
+        driver.enqueue(f"t{number}", lesson_id=lesson)
+        driver.submit(TaskAssign(task_id=f"t{number}"))
 
-    assert [wishes.machine.state.tasks[f"t{number}"].claim.session_name for number in (0, 1)] == [
+    assert [driver.machine.state.tasks[f"t{number}"].claim.session_name for number in (0, 1)] == [
         "ben",
         "ben",
     ]
-    assert list(wishes.machine.state.affinities["id-ben"]) == [""]
+    assert list(driver.machine.state.affinities["id-ben"]) == [""]
 
 
 def test_claim_prefers_a_lesson_with_affinity_among_equally_old_tasks():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.ask(AffinitySet(affinity_id="a", session_name="ann", lesson_id="known"))
-    wishes.enqueue("t1", lesson_id="other")
-    wishes.enqueue("t2", lesson_id="known")
-    wishes.enqueue("t3", priority=9)
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.submit(AffinitySet(affinity_id="a", session_name="ann", lesson_id="known"))
+    driver.enqueue("t1", lesson_id="other")
+    driver.enqueue("t2", lesson_id="known")
+    driver.enqueue("t3", priority=9)
 
-    grants = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=3)).value.grants
+    grants = driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=3)).value.grants
 
     assert [grant.task_id for grant in grants] == ["t3", "t2", "t1"]
 
@@ -162,160 +162,160 @@ def test_claim_prefers_a_lesson_with_affinity_among_equally_old_tasks():
     ],
 )
 def test_claim_prefers_the_sessions_lesson_or_an_affinity_with_an_open_window(own_lesson, window, taken):
-    wishes = Wishes()
-    token = wishes.register("ann", lesson_id=own_lesson)
-    wishes.ask(AffinitySet(affinity_id="a", session_name="ann", lesson_id="L", **window))
-    wishes.enqueue("older")
-    wishes.enqueue("of the lesson", lesson_id="L")
+    driver = MachineDriver()
+    token = driver.register("ann", lesson_id=own_lesson)
+    driver.submit(AffinitySet(affinity_id="a", session_name="ann", lesson_id="L", **window))
+    driver.enqueue("older")
+    driver.enqueue("of the lesson", lesson_id="L")
 
-    (grant,) = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants
+    (grant,) = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants
 
     assert grant.task_id == taken
 
 
 def test_using_an_affinity_keeps_its_id_and_window_and_evicts_no_other():
-    wishes = Wishes(max_affinities=2)
-    token = wishes.register("ann")
+    driver = MachineDriver(max_affinities=2)
+    token = driver.register("ann")
     window = {"window_start_ms": STAMP_MS - 1, "window_end_ms": STAMP_MS + 1}
     for lesson_id in "LM":
-        wishes.ask(AffinitySet(affinity_id=lesson_id, session_name="ann", lesson_id=lesson_id, **window))
-    wishes.enqueue("t", lesson_id="M")
-    wishes.wait(1_000)
+        driver.submit(AffinitySet(affinity_id=lesson_id, session_name="ann", lesson_id=lesson_id, **window))
+    driver.enqueue("t", lesson_id="M")
+    driver.wait(1_000)
 
-    wishes.ask(TaskClaim(session_name="ann", lease_token=token))
+    driver.submit(TaskClaim(session_name="ann", lease_token=token))
 
     assert [
         (one.affinity_id, one.window_start_ms, one.window_end_ms, one.last_used_ms)
-        for one in wishes.machine.state.affinities["id-ann"].values()
+        for one in driver.machine.state.affinities["id-ann"].values()
     ] == [("L", *window.values(), 0), ("M", *window.values(), 1_000)]
 
 
 def test_affinity_score_rises_on_completion_and_falls_on_failure():
-    wishes = Wishes()
-    token = wishes.register("ann")
+    driver = MachineDriver()
+    token = driver.register("ann")
     scores = []
     for number, kind in enumerate(["complete", "complete", "fail"]):
-        wishes.enqueue(f"t{number}", lesson_id="L", max_retries=0)
-        grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+        driver.enqueue(f"t{number}", lesson_id="L", max_retries=0)
+        grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
         done = commands.TaskComplete if kind == "complete" else commands.TaskFail
-        wishes.ask(done(task_id=grant.task_id, claim_token=grant.claim_token))
-        scores.append(wishes.machine.state.affinities["id-ann"]["L"].score_milli)
+        driver.submit(done(task_id=grant.task_id, claim_token=grant.claim_token))
+        scores.append(driver.machine.state.affinities["id-ann"]["L"].score_milli)
 
     assert scores == [562, 616, 539]
 
 
 def test_assignment_prefers_affinity_then_free_capacity_then_name():
-    wishes = Wishes()
+    driver = MachineDriver()
     for name in ("cay", "ben", "ann"):
-        wishes.register(name, accepts_push=True, max_concurrent_tasks=4)
-    wishes.ask(AffinitySet(affinity_id="a", session_name="cay", lesson_id="L"))
+        driver.register(name, accepts_push=True, max_concurrent_tasks=4)
+    driver.submit(AffinitySet(affinity_id="a", session_name="cay", lesson_id="L"))
     for number, lesson in enumerate(["L", "", "", ""]):
-        wishes.enqueue(f"t{number}", lesson_id=lesson)
-        wishes.ask(TaskAssign(task_id=f"t{number}"))
+        driver.enqueue(f"t{number}", lesson_id=lesson)
+        driver.submit(TaskAssign(task_id=f"t{number}"))
 
-    holders = [wishes.machine.state.tasks[f"t{number}"].claim.session_name for number in range(4)]
+    holders = [driver.machine.state.tasks[f"t{number}"].claim.session_name for number in range(4)]
 
     assert holders == ["cay", "ann", "ben", "ann"]
 
 
 def test_reliability_falls_with_failures():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    session = wishes.machine.state.sessions["id-ann"]
+    driver = MachineDriver()
+    token = driver.register("ann")
+    session = driver.machine.state.sessions["id-ann"]
     seen = [scoring.reliability(session)]
     for number in range(2):
-        wishes.enqueue(f"t{number}", max_retries=0)
-        grant = wishes.ask(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
-        wishes.ask(commands.TaskFail(task_id=grant.task_id, claim_token=grant.claim_token))
+        driver.enqueue(f"t{number}", max_retries=0)
+        grant = driver.submit(TaskClaim(session_name="ann", lease_token=token)).value.grants[0]
+        driver.submit(commands.TaskFail(task_id=grant.task_id, claim_token=grant.claim_token))
         seen.append(scoring.reliability(session))
 
     assert seen == [1_000, 333, 111]
 
 
 def test_plan_assigns_each_push_session_the_task_it_would_claim_next():
-    wishes = Wishes()
-    wishes.register("puller")
-    wishes.register("ann", accepts_push=True, capabilities=("gpu",))
-    wishes.register("ben", accepts_push=True)
-    wishes.register("cay", accepts_push=True)
-    wishes.enqueue("plain")
-    wishes.enqueue("chip", required_capabilities=("gpu",), priority=5)
-    wishes.ask(SessionTransition(session_name="cay", to=SessionStatus.PAUSED))
+    driver = MachineDriver()
+    driver.register("puller")
+    driver.register("ann", accepts_push=True, capabilities=("gpu",))
+    driver.register("ben", accepts_push=True)
+    driver.register("cay", accepts_push=True)
+    driver.enqueue("plain")
+    driver.enqueue("chip", required_capabilities=("gpu",), priority=5)
+    driver.submit(SessionTransition(session_name="cay", to=SessionStatus.PAUSED))
 
-    assert plan_assignments(wishes.machine.state, 10) == {"chip": "ann", "plain": "ben"}
-    assert plan_assignments(wishes.machine.state, 1) == {"chip": "ann"}
+    assert plan_assignments(driver.machine.state, 10) == {"chip": "ann", "plain": "ben"}
+    assert plan_assignments(driver.machine.state, 1) == {"chip": "ann"}
 
 
 def test_plan_gives_identical_sessions_one_task_each_and_leaves_the_queue_intact():
-    wishes = Wishes()
+    driver = MachineDriver()
     for name in ("ann", "ben", "cay"):
-        wishes.register(name, accepts_push=True)
-    token = wishes.register("puller")
+        driver.register(name, accepts_push=True)
+    token = driver.register("puller")
     for number in range(5):
-        wishes.enqueue(f"t{number}", priority=number % 2, lesson_id="L")
+        driver.enqueue(f"t{number}", priority=number % 2, lesson_id="L")
 
-    planned = plan_assignments(wishes.machine.state, 10)
-    grants = wishes.ask(TaskClaim(session_name="puller", lease_token=token, max_tasks=5)).value.grants
+    planned = plan_assignments(driver.machine.state, 10)
+    grants = driver.submit(TaskClaim(session_name="puller", lease_token=token, max_tasks=5)).value.grants
 
     assert list(planned) == ["t1", "t3", "t0"]
     assert [grant.task_id for grant in grants] == [*planned, "t2", "t4"]
 
 
 def test_plan_is_empty_without_tasks():
-    wishes = Wishes()
-    wishes.register("ann", accepts_push=True)
+    driver = MachineDriver()
+    driver.register("ann", accepts_push=True)
 
-    assert plan_assignments(wishes.machine.state, 10) == {}
+    assert plan_assignments(driver.machine.state, 10) == {}
 
 
 def test_assigning_to_an_ineligible_session_lists_the_reasons():
-    wishes = Wishes()
-    wishes.register("ann", accepts_push=True)
-    wishes.enqueue("t", required_capabilities=("gpu",), tier="manager", target_session="ben")
+    driver = MachineDriver()
+    driver.register("ann", accepts_push=True)
+    driver.enqueue("t", required_capabilities=("gpu",), tier="manager", target_session="ben")
 
-    refused = wishes.ask(TaskAssign(task_id="t", session_name="ann"))
+    refused = driver.submit(TaskAssign(task_id="t", session_name="ann"))
 
     assert refused.code is RejectionCode.CONFLICT
     assert refused.detail == "session ann: task is for session ben, task asks for tier manager, lacks gpu"
 
 
 def test_explain_reports_a_degraded_session_as_degraded():
-    wishes = Wishes()
-    wishes.register("ann")
-    wishes.enqueue("t")
-    wishes.wait(16_000)
+    driver = MachineDriver()
+    driver.register("ann")
+    driver.enqueue("t")
+    driver.wait(16_000)
 
-    (ann,) = scoring.explain(wishes.machine.state, "t").candidates
+    (ann,) = scoring.explain(driver.machine.state, "t").candidates
 
     assert ann.reasons == ("degraded",)
 
 
 def test_explain_lists_the_target_session_despite_the_candidate_limit():
-    wishes = Wishes()
+    driver = MachineDriver()
     for name in [*(f"ann-{number}" for number in range(scoring.MAX_CANDIDATES)), "zoe"]:
-        wishes.register(name)
-    wishes.ask(SessionTransition(session_name="zoe", to=SessionStatus.PAUSED))
-    wishes.enqueue("t", target_session="zoe")
+        driver.register(name)
+    driver.submit(SessionTransition(session_name="zoe", to=SessionStatus.PAUSED))
+    driver.enqueue("t", target_session="zoe")
 
-    first = scoring.explain(wishes.machine.state, "t").candidates[0]
+    first = scoring.explain(driver.machine.state, "t").candidates[0]
 
     assert (first.session_name, first.reasons) == ("zoe", ("paused",))
 
 
 def test_explain_gives_reasons_and_score_components_per_candidate():
-    wishes = Wishes()
-    wishes.register("ann", lesson_id="L")
-    wishes.register("ben")
-    wishes.ask(SessionTransition(session_name="ben", to=SessionStatus.PAUSED))
-    wishes.enqueue("t", lesson_id="L")
+    driver = MachineDriver()
+    driver.register("ann", lesson_id="L")
+    driver.register("ben")
+    driver.submit(SessionTransition(session_name="ben", to=SessionStatus.PAUSED))
+    driver.enqueue("t", lesson_id="L")
 
-    explained = scoring.explain(wishes.machine.state, "t")
+    explained = scoring.explain(driver.machine.state, "t")
 
     best, other = explained.candidates
     assert (best.session_name, best.reasons, best.score.total) == ("ann", (), 600)
     assert (best.score.same_lesson, best.score.capacity, best.score.reliability) == (1_000, 1_000, 1_000)
     assert (other.session_name, other.reasons, other.score) == ("ben", ("paused",), None)
-    assert scoring.explain(wishes.machine.state, "gone") is None
+    assert scoring.explain(driver.machine.state, "gone") is None
 
 
 @pytest.mark.parametrize("step", [1, -1])  # each task sorts after, or before, the previous one
@@ -354,42 +354,44 @@ def test_lesson_index_frees_discarded_tasks_behind_an_unclaimed_one():
 
 
 def test_task_of_a_deleted_lesson_loses_its_lesson_preference():
-    wishes = Wishes()
-    token = wishes.register("ann", lesson_id="L")
-    wishes.enqueue("first", lesson_id="M")
-    wishes.enqueue("moved", lesson_id="L")
-    wishes.enqueue("stays", lesson_id="M")
-    wishes.ask(commands.LessonDelete(lesson_id="L"))
-    wishes.ask(commands.SessionUpdate(session_name="ann", lesson_id="L"))
-    wishes.enqueue("new", lesson_id="L", priority=-1)
+    driver = MachineDriver()
+    token = driver.register("ann", lesson_id="L")
+    driver.enqueue("first", lesson_id="M")
+    driver.enqueue("moved", lesson_id="L")
+    driver.enqueue("stays", lesson_id="M")
+    driver.submit(commands.LessonDelete(lesson_id="L"))
+    driver.submit(commands.SessionUpdate(session_name="ann", lesson_id="L"))
+    driver.enqueue("new", lesson_id="L", priority=-1)
 
-    grants = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=4)).value.grants
+    grants = driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=4)).value.grants
 
     assert [grant.task_id for grant in grants] == ["first", "moved", "stays", "new"]
 
 
 def test_batch_claim_grants_the_last_task_of_each_type_only_once():
-    wishes = Wishes()
-    token = wishes.register("ann", lesson_id="L")
-    wishes.enqueue("t1", task_type="read", lesson_id="L")
-    wishes.enqueue("t2", task_type="write", lesson_id="L")
+    driver = MachineDriver()
+    token = driver.register("ann", lesson_id="L")
+    driver.enqueue("t1", task_type="read", lesson_id="L")
+    driver.enqueue("t2", task_type="write", lesson_id="L")
 
-    grants = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=3)).value.grants
+    grants = driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=3)).value.grants
 
     assert [grant.task_id for grant in grants] == ["t1", "t2"]
 
 
 def test_claim_honours_updated_target_and_priority():
-    wishes = Wishes()
-    token = wishes.register("ann")
-    wishes.enqueue("hers but beyond her", target_session="ann", required_capabilities=("gpu",))
-    wishes.enqueue("of another type", task_type="read")
+    driver = MachineDriver()
+    token = driver.register("ann")
+    driver.enqueue("hers but beyond her", target_session="ann", required_capabilities=("gpu",))
+    driver.enqueue("of another type", task_type="read")
     for task_id in ("given away", "old", "urgent"):
-        wishes.enqueue(task_id)
-    wishes.ask(commands.TaskUpdate(task_id="given away", target_session="ben"))
-    wishes.ask(commands.TaskUpdate(task_id="urgent", priority=1))
+        driver.enqueue(task_id)
+    driver.submit(commands.TaskUpdate(task_id="given away", target_session="ben"))
+    driver.submit(commands.TaskUpdate(task_id="urgent", priority=1))
 
-    answer = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=5, task_types=("work",)))
+    answer = driver.submit(
+        TaskClaim(session_name="ann", lease_token=token, max_tasks=5, task_types=("work",))
+    )
 
     assert [grant.task_id for grant in answer.value.grants] == ["urgent", "old"]
 
@@ -433,27 +435,27 @@ def test_claim_scans_one_lane_even_if_every_task_has_its_own_type(task_types):
 
 @pytest.mark.parametrize(("sessions", "lessons", "planned"), [(50, 50, 50), (1_000, 1, 50), (1_000, 50, 10)])
 def test_plan_gets_shorter_when_it_needs_many_scores(sessions, lessons, planned):
-    wishes = Wishes()
+    driver = MachineDriver()
     for number in range(sessions):
-        wishes.register(f"s{number}", accepts_push=True)
+        driver.register(f"s{number}", accepts_push=True)
     for number in range(50):
-        wishes.enqueue(f"t{number}", lesson_id=f"L{number % lessons}")
+        driver.enqueue(f"t{number}", lesson_id=f"L{number % lessons}")
 
-    assert len(plan_assignments(wishes.machine.state, 100)) == planned
+    assert len(plan_assignments(driver.machine.state, 100)) == planned
 
 
 @given(st.randoms(use_true_random=True))
 def test_plan_matches_assigning_the_tasks_one_by_one(chance):
-    wishes, names, lessons, needs = Wishes(), "abcdefgh", ["", "K", "L", "M"], [(), ("gpu",)]
+    driver, names, lessons, needs = MachineDriver(), "abcdefgh", ["", "K", "L", "M"], [(), ("gpu",)]
     for name in names:
-        wishes.register(
+        driver.register(
             name,
             accepts_push=chance.random() < 0.9,
             max_concurrent_tasks=chance.randint(1, 6),
             capabilities=chance.choice(needs),
             lesson_id=chance.choice(lessons[:2]),
         )
-        wishes.ask(
+        driver.submit(
             AffinitySet(
                 affinity_id=name,
                 session_name=name,
@@ -463,51 +465,53 @@ def test_plan_matches_assigning_the_tasks_one_by_one(chance):
         )
     for number in range(30):
         target = chance.choice(names) if chance.random() < 0.2 else ""
-        wishes.enqueue(
+        driver.enqueue(
             f"t{number}",
             lesson_id=chance.choice(lessons),
             required_capabilities=chance.choice(needs),
             target_session=target,
         )
-    state = wishes.machine.state
+    state = driver.machine.state
 
     while plan := plan_assignments(state, 100):
         for task_id, name in plan.items():
-            wishes.ask(TaskAssign(task_id=task_id))
+            driver.submit(TaskAssign(task_id=task_id))
             assert state.tasks[task_id].claim.session_name == name
 
-    assert all(wishes.ask(TaskAssign(task_id=one)).code is RejectionCode.CONFLICT for one in state.tasks)
+    assert all(driver.submit(TaskAssign(task_id=one)).code is RejectionCode.CONFLICT for one in state.tasks)
 
 
 def test_short_plans_rotate_through_all_sessions():
-    wishes = Wishes()
+    driver = MachineDriver()
     for name in "abc":
-        wishes.register(name, accepts_push=True)
-        wishes.enqueue(name, target_session=name)
+        driver.register(name, accepts_push=True)
+        driver.enqueue(name, target_session=name)
 
-    assert [plan_assignments(wishes.machine.state, 1, before) for before in range(4)] == [
+    assert [plan_assignments(driver.machine.state, 1, before) for before in range(4)] == [
         {name: name} for name in "abca"
     ]
-    assert list(plan_assignments(wishes.machine.state, 3, 2)) == list("cab")
+    assert list(plan_assignments(driver.machine.state, 3, 2)) == list("cab")
 
 
 @given(st.randoms(use_true_random=True))
 def test_skipping_bonuses_that_cannot_win_does_not_change_the_claim_order(chance):
-    wishes, lessons = Wishes(), ["", *"KLMNOP"]
+    driver, lessons = MachineDriver(), ["", *"KLMNOP"]
     own = chance.choice(lessons)
-    token = wishes.register("ann", lesson_id=own, max_concurrent_tasks=40)
+    token = driver.register("ann", lesson_id=own, max_concurrent_tasks=40)
     scores = {lesson: chance.choice([0, 499, 500, 1000]) for lesson in chance.sample(lessons[1:], 4)}
     for lesson, score in scores.items():
-        wishes.ask(AffinitySet(affinity_id=lesson, session_name="ann", lesson_id=lesson, score_milli=score))
-    policy, expected = wishes.machine.state.policy, {}
+        driver.submit(
+            AffinitySet(affinity_id=lesson, session_name="ann", lesson_id=lesson, score_milli=score)
+        )
+    policy, expected = driver.machine.state.policy, {}
     for number in range(40):
         lesson, priority = chance.choice(lessons), chance.randrange(6)
-        wishes.enqueue(f"t{number}", lesson_id=lesson, priority=priority)
+        driver.enqueue(f"t{number}", lesson_id=lesson, priority=priority)
         bonus_ms = scores.get(lesson, 0) * policy.affinity_bonus_ms // 1000
         if lesson and lesson == own:
             bonus_ms += policy.lesson_bonus_ms
         expected[f"t{number}"] = (-priority * policy.priority_step_ms - bonus_ms, -priority, number)
 
-    grants = wishes.ask(TaskClaim(session_name="ann", lease_token=token, max_tasks=40)).value.grants
+    grants = driver.submit(TaskClaim(session_name="ann", lease_token=token, max_tasks=40)).value.grants
 
     assert [grant.task_id for grant in grants] == sorted(expected, key=expected.get)

@@ -54,7 +54,7 @@ VERBS: dict[str, tuple[type, tuple[str, ...]]] = {
     "tick": (commands.Tick, ("elapsed_ms",)),
     "raise-revision": (commands.RevisionRaise, ("revision",)),
 }
-LISTS = {
+LIST_FIELDS = {
     "capabilities",
     "required_capabilities",
     "depends_on",
@@ -62,11 +62,23 @@ LISTS = {
     "failed_depends",
     "task_types",
 }
-SHORT = {"max": "max_concurrent_tasks", "after": "depends_on", "token": "claim_token", "id": "request_id"}
-QUIET = {"session_id", "session_name", "heartbeat_interval_ms", "lease_expires_ms", "expires_ms", "known"}
+FIELD_ALIASES = {
+    "max": "max_concurrent_tasks",
+    "after": "depends_on",
+    "token": "claim_token",
+    "id": "request_id",
+}
+HIDDEN_FIELDS = {
+    "session_id",
+    "session_name",
+    "heartbeat_interval_ms",
+    "lease_expires_ms",
+    "expires_ms",
+    "known",
+}
 
 
-class Story:
+class ScenarioRunner:
     """A state machine driven by lines of text."""
 
     def __init__(self) -> None:
@@ -74,7 +86,7 @@ class Story:
         self.term = 0
         self.stamp_ms = 1_700_000_000_000  # Tuesday 2023-11-14 22:13:20 UTC
 
-    def tell(self, line: str) -> list[str]:
+    def run_line(self, line: str) -> list[str]:
         verb, *words = line.split()
         if verb == "show":
             return self._show(*words)
@@ -91,16 +103,18 @@ class Story:
 
     def _wait(self, milliseconds: int) -> list[str]:
         """Advance the clock in ticks of 250 ms, and return only the event lines."""
-        told: list[str] = []
+        output: list[str] = []
         for elapsed in [250] * (milliseconds // 250) + [milliseconds % 250]:
-            told += self._apply(commands.Tick(elapsed_ms=elapsed, term=self.term or 1))[1:]
-        return told
+            output += self._apply(commands.Tick(elapsed_ms=elapsed, term=self.term or 1))[1:]
+        return output
 
     def _command(self, verb: str, words: list[str]) -> Any:
-        kind, bare = VERBS[verb]
-        fields: dict[str, Any] = dict(zip(bare, [word for word in words if "=" not in word], strict=False))
+        kind, positional = VERBS[verb]
+        fields: dict[str, Any] = dict(
+            zip(positional, [word for word in words if "=" not in word], strict=False)
+        )
         fields |= dict(word.split("=", 1) for word in words if "=" in word)
-        fields = {self._name(name, kind): value for name, value in fields.items()}
+        fields = {self._field_name(name, kind): value for name, value in fields.items()}
         if "request_id" in fields:
             fields["request_id"] = fields["request_id"].encode().ljust(16, b".")
         session = self.machine.state.session_named(fields.get("session_name", ""))
@@ -112,7 +126,7 @@ class Story:
         if "claim_token" in kind.__struct_fields__ and task is not None and task.claim is not None:
             fields.setdefault("claim_token", task.claim.token)
         if kind is commands.TasksComplete:
-            fields["tasks"] = tuple(self._held(word) for word in fields["tasks"].split(","))
+            fields["tasks"] = tuple(self._held_task(word) for word in fields["tasks"].split(","))
         if kind is commands.AffinitySet:
             fields.setdefault("affinity_id", "aff")
         if kind is commands.Tick:
@@ -120,33 +134,33 @@ class Story:
             self.term = max(self.term, int(fields["term"]))
         if kind in (commands.TaskEnqueue, commands.TaskRetry):
             spec = {name: fields.pop(name) for name in list(fields) if name in TaskSpec.__struct_fields__}
-            fields["spec"] = _built(TaskSpec, {"task_type": "work"} | spec)
-        return _built(kind, fields)
+            fields["spec"] = _build(TaskSpec, {"task_type": "work"} | spec)
+        return _build(kind, fields)
 
-    def _held(self, word: str) -> commands.HeldTask:
+    def _held_task(self, word: str) -> commands.HeldTask:
         """Parse `task:token`, or `task` alone for its current claim token."""
         task_id, _, token = word.partition(":")
         task = self.machine.state.tasks.get(task_id)
         current = task.claim.token if task is not None and task.claim is not None else 0
         return commands.HeldTask(task_id=task_id, claim_token=int(token or current))
 
-    def _name(self, name: str, kind: type) -> str:
+    def _field_name(self, name: str, kind: type) -> str:
         if name == "max" and kind is commands.TaskClaim:
             return "max_tasks"
         if name == "token" and "fencing_token" in kind.__struct_fields__:  # type: ignore[attr-defined]
             return "fencing_token"
         if name == "token" and "lease_token" in kind.__struct_fields__:  # type: ignore[attr-defined]
             return "lease_token"
-        return SHORT.get(name, name)
+        return FIELD_ALIASES.get(name, name)
 
     def _apply(self, command: Any) -> list[str]:
         payload = codec.encode_batch(Batch(stamp_ms=self.stamp_ms, commands=[command]))
         applied = self.machine.apply(payload)
-        told = [_outcome(outcome) for outcome in applied.outcomes]
-        return told + [
-            f"  {one.revision} {one.event.kind} {one.event.subject}{_detail(one.event)}"
-            for one in applied.events
-            if one.event.audited
+        output = [_format_outcome(outcome) for outcome in applied.outcomes]
+        return output + [
+            f"  {item.revision} {item.event.kind} {item.event.subject}{_format_event_detail(item.event)}"
+            for item in applied.events
+            if item.event.audited
         ]
 
     def _show(self, what: str, key: str) -> list[str]:
@@ -178,50 +192,50 @@ class Story:
         explanation = scoring.explain(state, key)
         if explanation is None:
             return [f"{key}: {state.finals[key].status if key in state.finals else 'unknown'}"]
-        told = [f"{key}: {explanation.status} {', '.join(explanation.obstacles)}".rstrip()]
+        output = [f"{key}: {explanation.status} {', '.join(explanation.obstacles)}".rstrip()]
         for candidate in explanation.candidates:
             score = candidate.score
             why = ", ".join(candidate.reasons) if score is None else f"score={score.total}"
-            told.append(f"  {candidate.session_name}: {why}")
-        return told
+            output.append(f"  {candidate.session_name}: {why}")
+        return output
 
 
-def _built(kind: type, fields: dict[str, Any]) -> Any:
+def _build(kind: type, fields: dict[str, Any]) -> Any:
     """Build a `kind`, converting each string in `fields` to its field's type."""
     types = get_type_hints(kind)
-    return kind(**{name: _value(name, types[name], value) for name, value in fields.items()})
+    return kind(**{name: _convert(name, types[name], value) for name, value in fields.items()})
 
 
-def _value(name: str, wanted: Any, value: Any) -> Any:
+def _convert(name: str, field_type: Any, value: Any) -> Any:
     if not isinstance(value, str):
         return value
-    return msgspec.convert(value.split(",") if name in LISTS else value, wanted, strict=False)
+    return msgspec.convert(value.split(",") if name in LIST_FIELDS else value, field_type, strict=False)
 
 
-def _outcome(outcome: Outcome) -> str:
+def _format_outcome(outcome: Outcome) -> str:
     if not isinstance(outcome, Accepted):
         return f"{outcome.code}: {outcome.detail}"
-    return " ".join(["ok", *_fields(outcome.value)])
+    return " ".join(["ok", *_format_fields(outcome.value)])
 
 
-def _fields(value: Any) -> list[str]:
-    told = []
+def _format_fields(value: Any) -> list[str]:
+    output = []
     for name in value.__struct_fields__:
         field = getattr(value, name)
         if name == "grants":
-            told += [
+            output += [
                 f"[{grant.task_id} token={grant.claim_token} attempt={grant.attempt}]" for grant in field
             ]
         elif name == "refused":
-            told += [f"[{one.place} {one.code}: {one.detail}]" for one in field]
+            output += [f"[{item.place} {item.code}: {item.detail}]" for item in field]
         elif name == "directives":
-            told += [f"<{' '.join(filter(None, (d.kind, d.task_id, d.reason)))}>" for d in field]
-        elif field and name not in QUIET:
-            told.append(f"{name}={field}")
-    return told
+            output += [f"<{' '.join(filter(None, (d.kind, d.task_id, d.reason)))}>" for d in field]
+        elif field and name not in HIDDEN_FIELDS:
+            output.append(f"{name}={field}")
+    return output
 
 
-def _detail(event: Any) -> str:
+def _format_event_detail(event: Any) -> str:
     names = (
         "session_name",
         "owner_id",
@@ -233,17 +247,17 @@ def _detail(event: Any) -> str:
         "status",
         "how",
     )
-    told = [
+    output = [
         f"{name}={getattr(event, name)}"
         for name in names
         if name != event.subject_field and getattr(event, name, None)
     ]
-    return " " + " ".join(told) if told else ""
+    return " " + " ".join(output) if output else ""
 
 
 def run(path: Path) -> None:
     """Run a scenario file and compare the output with the expected one, or rewrite the file."""
-    story = Story()
+    runner = ScenarioRunner()
     written: list[str] = []
     blocks = path.read_text().split("\n\n")
     for block in blocks:
@@ -251,14 +265,14 @@ def run(path: Path) -> None:
         if "----" not in lines:
             written.append("\n".join(lines))
             continue
-        wishes = lines[: lines.index("----")]
-        told = [told for wish in wishes if not wish.startswith("#") for told in story.tell(wish)]
-        written.append("\n".join([*wishes, "----", *told]))
-        check_invariants(story.machine.state)
-        snapshot = story.machine.snapshot()
-        story.machine.restore(snapshot)
-        assert story.machine.snapshot() == snapshot, "restoring a snapshot is the identity"
-    happened = "\n\n".join(written) + "\n"
+        inputs = lines[: lines.index("----")]
+        output = [text for line in inputs if not line.startswith("#") for text in runner.run_line(line)]
+        written.append("\n".join([*inputs, "----", *output]))
+        check_invariants(runner.machine.state)
+        snapshot = runner.machine.snapshot()
+        runner.machine.restore(snapshot)
+        assert runner.machine.snapshot() == snapshot, "restoring a snapshot is the identity"
+    actual = "\n\n".join(written) + "\n"
     if os.environ.get("REWRITE"):
-        path.write_text(happened)
-    assert happened == path.read_text(), f"{path.name} tells another story; REWRITE=1 shows what happened"
+        path.write_text(actual)
+    assert actual == path.read_text(), f"{path.name} has other output than expected; REWRITE=1 writes it"
