@@ -32,11 +32,11 @@ from coordination.machine.deadlines import Deadlines, DueKind
 from coordination.machine.events import Recorded
 from coordination.machine.kinds import Health, RejectionCode, SessionStatus, TaskStatus
 from coordination.machine.machine import Machine
-from coordination.machine.outcomes import Accepted, Outcome, Rejected
+from coordination.machine.outcomes import Accepted, Directive, Outcome, Rejected
 from coordination.machine.policy import Policy
 from coordination.machine.rules.decision import MAX_RETRIES
 from coordination.machine.rules.endings import backoff_ms
-from coordination.machine.state import has_outstanding, wall_ms
+from coordination.machine.state import Final, has_outstanding, wall_ms
 from tests.machine.driver import STAMP_MS, MachineDriver
 from tests.machine.invariants import check_invariants, violated_invariants
 from tests.machine.test_long_histories import Histories, _step
@@ -949,7 +949,7 @@ def test_invariant_checker_detects_dead_holders_duplicate_owners_and_bounds():
     state = driver.machine.state
     session = state.sessions["id-ann"]
     session.status = SessionStatus.OFFLINE
-    session.directives = (msgspec.msgpack.decode(b"\x91\xabcancel_task", type=type_of_directive()),)
+    session.directives = (msgspec.msgpack.decode(b"\x91\xabcancel_task", type=Directive),)
     state.locks["k"].owner_id = "p"
     state.lessons.clear()
     state.policy = msgspec.structs.replace(state.policy, max_locks=0)
@@ -978,25 +978,13 @@ def test_invariant_checker_detects_status_mismatches_and_stale_deadlines():
     state = driver.machine.state
     state.tasks["u"].status = TaskStatus.ASSIGNED
     state.sessions["id-ann"].current_task_count = 0
-    state.finals["t"] = msgspec.convert(["t", "failed", 0, 0, 0, "", 1], type=type_of_final())
+    state.finals["t"] = msgspec.convert(["t", "failed", 0, 0, 0, "", 1], type=Final)
     state.sessions["id-ann"].lease_expires_ms = 5
 
     found = " ".join(violated_invariants(state))
 
     for words in ("busy without a task", "both live and final", "assigned with claim None", "is due next"):
         assert words in found
-
-
-def type_of_directive():
-    from coordination.machine.outcomes import Directive
-
-    return Directive
-
-
-def type_of_final():
-    from coordination.machine.state import Final
-
-    return Final
 
 
 def test_departure_list_is_bounded_and_the_longest_offline_session_is_evicted():
