@@ -23,7 +23,7 @@ DOCUMENTS = (
 )
 
 
-def answer(sql, *parameters):
+def query_value(sql, *parameters):
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters or None)
         return cursor.fetchone()[0]
@@ -31,24 +31,24 @@ def answer(sql, *parameters):
 
 @given(st.datetimes(timezones=st.just(dt.UTC)))
 def test_timestamp_round_trips_unchanged_and_in_utc(moment):
-    found = answer("SELECT %s", moment)
+    found = query_value("SELECT %s", moment)
 
     assert (found, found.tzinfo) == (moment, dt.UTC)
-    assert answer("SELECT %s", [moment]) == [moment]
+    assert query_value("SELECT %s", [moment]) == [moment]
 
 
 @pytest.mark.parametrize("text", ["infinity", "10000-01-01", "0044-03-15 BC"])
 def test_timestamp_outside_pythons_range_raises_data_error(text):
     with pytest.raises(DataError):
-        answer("SELECT %s::timestamptz", text)
+        query_value("SELECT %s::timestamptz", text)
 
 
 @given(st.lists(DOCUMENTS, max_size=4))
 def test_jsonb_array_is_the_same_bound_as_a_parameter_or_inlined_in_sql(documents):
     sql, array = "SELECT to_jsonb(%s::jsonb[])", [None, *map(Jsonb, documents)]
 
-    assert json.loads(answer(sql, array)) == [None, *documents]
-    assert json.loads(answer(connection.ops.compose_sql(sql, [array]))) == [None, *documents]
+    assert json.loads(query_value(sql, array)) == [None, *documents]
+    assert json.loads(query_value(connection.ops.compose_sql(sql, [array]))) == [None, *documents]
 
 
 def test_django_cursors_use_the_fast_adapters():

@@ -22,7 +22,7 @@ from gaia_site.problems import Problem
 
 
 class Site:
-    """Admission control in front of stub views that finish only when the test calls `end`."""
+    """Admission control in front of stub views that finish only when the test calls `finish_views`."""
 
     def __init__(self):
         self.begun, self.calls, self.may_end = [], [], asyncio.Semaphore(0)
@@ -40,7 +40,7 @@ class Site:
             await send({"type": "http.response.start"})
         await self.may_end.acquire()
 
-    async def ask(self, callers, path="/api/v1/tasks", method="POST", key="", shows=None, **body):
+    async def send_requests(self, callers, path="/api/v1/tasks", method="POST", key="", shows=None, **body):
         """Send one request for each item of `callers`, and return the receive queue of the last request."""
         for caller in callers:
             messages = asyncio.Queue()
@@ -49,10 +49,10 @@ class Site:
             headers += [(name.encode(), value.encode()) for name, value in (shows or {}).items()]
             scope = {"path": path, "method": method, "headers": headers, "client": (caller, 1)}
             self.calls.append(asyncio.create_task(self._admission(scope, messages.get, asyncio.Queue().put)))
-        await self.end(0)
+        await self.finish_views(0)
         return messages
 
-    async def end(self, views):
+    async def finish_views(self, views):
         for _ in range(views):
             self.may_end.release()
         for _ in range(200):  # more event loop iterations than the resulting work needs
@@ -70,25 +70,25 @@ async def site(monkeypatch):
 
 
 async def test_flooding_caller_gets_three_seats_and_does_not_block_others(site):
-    await site.ask("a" * 500 + "b")
-    await site.ask("a", method="GET")
+    await site.send_requests("a" * 500 + "b")
+    await site.send_requests("a", method="GET")
 
     assert "".join(site.begun) == "aaaba"
 
 
 async def test_callers_take_turns_and_the_portal_has_its_own_queue(site):
-    await site.ask("a" * 100 + "b" * 100 + "c")
-    await site.ask("t", "/classes/")
+    await site.send_requests("a" * 100 + "b" * 100 + "c")
+    await site.send_requests("t", "/classes/")
     assert "".join(site.begun) == "aaabbbt"
 
-    await site.end(3)
+    await site.finish_views(3)
 
     assert "c" in site.begun
 
 
 @pytest.mark.parametrize(("path", "begun"), [("/api/waits", 32), ("/api/streams", 50)])
 async def test_long_poll_or_stream_gives_up_its_seat(site, path, begun):
-    await site.ask("a" * 50, path)
+    await site.send_requests("a" * 50, path)
 
     assert len(site.begun) == begun
 
@@ -96,31 +96,31 @@ async def test_long_poll_or_stream_gives_up_its_seat(site, path, begun):
 async def test_slow_request_gives_up_its_seat(site, monkeypatch):
     monkeypatch.setattr(admission, "SEATED_MAX_S", 0)
 
-    await site.ask("a" * 10)
+    await site.send_requests("a" * 10)
 
     assert len(site.begun) == 10
 
 
 async def test_sign_in_burst_does_not_block_dashboards_at_the_same_address(site):
-    await site.ask("a" * 100, reverse("portal:sign-in"))
+    await site.send_requests("a" * 100, reverse("portal:sign-in"))
     signing_in = len(site.begun)
 
-    await site.ask("a", "/classes/")
+    await site.send_requests("a", "/classes/")
 
     assert len(site.begun) == signing_in + 1
 
 
 async def test_request_holds_no_seat_while_its_body_is_still_arriving(site):
-    await site.ask("abcdefgh", more_body=True)
-    await site.ask("a")
+    await site.send_requests("abcdefgh", more_body=True)
+    await site.send_requests("a")
 
     assert site.begun == ["a"]
 
 
 async def test_queued_request_is_dropped_when_its_client_disconnects(site):
-    (await site.ask("aaaa")).put_nowait({"type": "http.disconnect"})
+    (await site.send_requests("aaaa")).put_nowait({"type": "http.disconnect"})
 
-    await site.end(3)
+    await site.finish_views(3)
 
     assert len(site.begun) == 3
     assert all(call.done() for call in site.calls)
@@ -135,7 +135,7 @@ async def test_queue_is_bounded_in_wait_time_request_count_and_bytes(
     monkeypatch.setattr(admission, "WAIT_MAX_S", wait_s)
     monkeypatch.setattr(admission, "REFUSED_AFTER_S", 0)
 
-    await site.ask("a" * requests, body=bytes(size_bytes))
+    await site.send_requests("a" * requests, body=bytes(size_bytes))
 
     (refusal,) = [call.exception() for call in site.calls if call.done()]
     assert isinstance(refusal, Problem)
@@ -149,7 +149,7 @@ async def test_full_queue_delays_the_rejection_and_frees_the_body_at_once(site):
     body = Body(1_000 * admission.PLACE_BYTES)
     kept = weakref.ref(body)
 
-    await site.ask("a", body=body)
+    await site.send_requests("a", body=body)
     del body
 
     assert not site.calls[0].done()
@@ -157,10 +157,10 @@ async def test_full_queue_delays_the_rejection_and_frees_the_body_at_once(site):
 
 
 async def test_delayed_rejection_ends_as_soon_as_the_client_disconnects(site):
-    messages = await site.ask("a", body=bytes(1_000 * admission.PLACE_BYTES))
+    messages = await site.send_requests("a", body=bytes(1_000 * admission.PLACE_BYTES))
 
     messages.put_nowait({"type": "http.disconnect"})
-    await site.end(0)
+    await site.finish_views(0)
 
     assert isinstance(site.calls[0].exception(), Problem)
 
@@ -182,18 +182,18 @@ def known_key(admin_user):
 
 async def test_flood_of_made_up_keys_does_not_block_a_known_good_key(site, known_key):
     for number in range(40):
-        await site.ask("abc", key=f"{known_key}{number}", body=bytes(100 * admission.PLACE_BYTES))
+        await site.send_requests("abc", key=f"{known_key}{number}", body=bytes(100 * admission.PLACE_BYTES))
     flood = len(site.begun)
 
-    await site.ask("a", key=known_key)
+    await site.send_requests("a", key=known_key)
 
     assert len(site.begun) == flood + 1
 
 
 async def test_good_api_key_gets_no_priority_on_the_sign_in_page(site, known_key):
-    await site.ask("ab" * 3, reverse("portal:sign-in"))
+    await site.send_requests("ab" * 3, reverse("portal:sign-in"))
 
-    await site.ask("c", reverse("portal:sign-in"), key=known_key)
+    await site.send_requests("c", reverse("portal:sign-in"), key=known_key)
 
     assert "c" not in site.begun
 
@@ -228,9 +228,9 @@ def credentials(admin_user, admin_client, settings):
 
 async def test_only_valid_credentials_bypass_a_full_anonymous_queue(site, credentials):
     for path in ("/xapi/statements", "/classes/", reverse("portal:sign-in")):
-        await site.ask("ab" * 3, path)
+        await site.send_requests("ab" * 3, path)
         for kind, shows in credentials.items():
-            await site.ask([f"{kind} at {path}"], path, shows=shows)
+            await site.send_requests([f"{kind} at {path}"], path, shows=shows)
 
     assert [caller for caller in site.begun if caller not in "ab"] == [
         *(f"{kind} at /xapi/statements" for kind in ("basic", "token", "cmi5", "login")),
@@ -239,9 +239,9 @@ async def test_only_valid_credentials_bypass_a_full_anonymous_queue(site, creden
 
 
 async def test_student_tokens_do_not_block_api_keys(site, credentials):
-    await site.ask("ab" * 3, "/xapi/statements", shows=credentials["token"])
+    await site.send_requests("ab" * 3, "/xapi/statements", shows=credentials["token"])
 
-    await site.ask("c", "/xapi/statements", shows=credentials["basic"])
+    await site.send_requests("c", "/xapi/statements", shows=credentials["basic"])
 
     assert "c" in site.begun
 

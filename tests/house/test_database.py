@@ -30,7 +30,7 @@ def servers() -> Iterator[Servers]:
 
 
 @pytest.fixture
-def own(servers: Servers, django_db_blocker: Any) -> Iterator[Any]:
+def pooled_connection(servers: Servers, django_db_blocker: Any) -> Iterator[Any]:
     """A pooled Django connection to `servers`, which waits at most 1 s for a connection from the pool."""
     database: dict[str, Any] = _database(servers.postgres.url)
     database["OPTIONS"]["pool"] = database["OPTIONS"]["pool"] | {"timeout": 1}
@@ -40,7 +40,7 @@ def own(servers: Servers, django_db_blocker: Any) -> Iterator[Any]:
         connection.close_pool()
 
 
-def answers(connection: Any) -> bool:
+def is_reachable(connection: Any) -> bool:
     try:
         with connection.cursor() as cursor:
             cursor.execute("SELECT 1")
@@ -51,17 +51,21 @@ def answers(connection: Any) -> bool:
     return True
 
 
-def test_pool_reconnects_promptly_after_a_long_postgresql_outage(servers: Servers, own: Any) -> None:
-    assert answers(own)
+def test_pool_reconnects_promptly_after_a_long_postgresql_outage(
+    servers: Servers, pooled_connection: Any
+) -> None:
+    assert is_reachable(pooled_connection)
     servers.stop()
     # The pool's own back-off doubles: after an attempt at about 15 s, the next would come at about 31 s.
     outage_ends_s = time.monotonic() + 20
-    eventually(lambda: answers(own) or time.monotonic() >= outage_ends_s, "the outage to end", 40)
-    assert not answers(own)
+    eventually(
+        lambda: is_reachable(pooled_connection) or time.monotonic() >= outage_ends_s, "the outage to end", 40
+    )
+    assert not is_reachable(pooled_connection)
 
     servers.start()
     back_s = time.monotonic()
-    eventually(lambda: answers(own), "PostgreSQL to be used again", 40)
+    eventually(lambda: is_reachable(pooled_connection), "PostgreSQL to be used again", 40)
 
     assert time.monotonic() - back_s < 8
 

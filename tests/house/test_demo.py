@@ -31,75 +31,75 @@ URL = "http://127.0.0.1:8000"
 
 
 @pytest.fixture
-def made(db: None) -> dict[str, Any]:
+def demo_info(db: None) -> dict[str, Any]:
     """The content of demo.json after setting up the demo in an empty database."""
     return setting.prepare({}, url=URL)
 
 
-def test_demo_json_has_the_expected_fields(made: dict[str, Any]) -> None:
-    assert set(made) == {"url", "logins", "keys", "classroom_id", "student_ids"}
-    assert set(made["logins"]) == {"admin", "teacher", "other_teacher"}
-    assert all(set(login) == {"username", "password"} for login in made["logins"].values())
-    assert set(made["keys"]) == {"agent", "metrics", "admin", "teacher"}
-    assert len(made["student_ids"]) == 28
+def test_demo_json_has_the_expected_fields(demo_info: dict[str, Any]) -> None:
+    assert set(demo_info) == {"url", "logins", "keys", "classroom_id", "student_ids"}
+    assert set(demo_info["logins"]) == {"admin", "teacher", "other_teacher"}
+    assert all(set(login) == {"username", "password"} for login in demo_info["logins"].values())
+    assert set(demo_info["keys"]) == {"agent", "metrics", "admin", "teacher"}
+    assert len(demo_info["student_ids"]) == 28
 
 
-def test_demo_logins_work_and_only_admin_is_staff(made: dict[str, Any]) -> None:
+def test_demo_logins_work_and_only_admin_is_staff(demo_info: dict[str, Any]) -> None:
     users = {user.username: user for user in User.objects.all()}
 
     assert all(
-        users[login["username"]].check_password(login["password"]) for login in made["logins"].values()
+        users[login["username"]].check_password(login["password"]) for login in demo_info["logins"].values()
     )
     assert {name for name, user in users.items() if user.is_staff} == {"admin"}
 
 
-def test_demo_keys_have_the_scopes_their_names_imply(made: dict[str, Any]) -> None:
-    scopes = {name: principal_of(secret).scopes for name, secret in made["keys"].items()}
+def test_demo_keys_have_the_scopes_their_names_imply(demo_info: dict[str, Any]) -> None:
+    scopes = {name: principal_of(secret).scopes for name, secret in demo_info["keys"].items()}
 
     assert scopes["agent"] == {"agent"}
     assert scopes["metrics"] == {"metrics:write", "metrics:read"}
     assert "admin" in scopes["admin"]
     assert scopes["teacher"] == {"teacher"}
-    assert principal_of(made["keys"]["teacher"]).user.get_username() == "teacher"
+    assert principal_of(demo_info["keys"]["teacher"]).user.get_username() == "teacher"
 
 
-def test_each_demo_teacher_has_a_separate_class(made: dict[str, Any]) -> None:
+def test_each_demo_teacher_has_a_separate_class(demo_info: dict[str, Any]) -> None:
     taught = {
         name: set(Classroom.objects.filter(teachers__user__username=name).values_list("id", flat=True))
         for name in ("teacher", "other_teacher")
     }
-    pupils = Enrollment.objects.filter(classroom_id=made["classroom_id"])
+    pupils = Enrollment.objects.filter(classroom_id=demo_info["classroom_id"])
 
-    assert {str(one) for one in taught["teacher"]} == {made["classroom_id"]}
+    assert {str(one) for one in taught["teacher"]} == {demo_info["classroom_id"]}
     assert taught["teacher"].isdisjoint(taught["other_teacher"])
-    assert set(pupils.values_list("student_id", flat=True)) == set(made["student_ids"])
-    assert "simulated" in Classroom.objects.get(pk=made["classroom_id"]).name
+    assert set(pupils.values_list("student_id", flat=True)) == set(demo_info["student_ids"])
+    assert "simulated" in Classroom.objects.get(pk=demo_info["classroom_id"]).name
 
 
-def test_demo_setup_is_idempotent(made: dict[str, Any]) -> None:
+def test_demo_setup_is_idempotent(demo_info: dict[str, Any]) -> None:
     counts = [model.objects.count() for model in (User, ApiKey, Classroom, Student, Enrollment)]
 
-    again = setting.prepare(made, url=URL)
+    again = setting.prepare(demo_info, url=URL)
 
-    assert again == made
+    assert again == demo_info
     assert [model.objects.count() for model in (User, ApiKey, Classroom, Student, Enrollment)] == counts
 
 
-def test_demo_setup_tolerates_a_second_class_with_the_same_name(made: dict[str, Any]) -> None:
-    first = Classroom.objects.get(pk=made["classroom_id"])
+def test_demo_setup_tolerates_a_second_class_with_the_same_name(demo_info: dict[str, Any]) -> None:
+    first = Classroom.objects.get(pk=demo_info["classroom_id"])
     Classroom.objects.create(school=first.school, name=first.name)
 
-    assert setting.prepare(made, url=URL) == made
+    assert setting.prepare(demo_info, url=URL) == demo_info
 
 
-def test_demo_setup_replaces_its_keys_if_demo_json_was_lost(made: dict[str, Any]) -> None:
+def test_demo_setup_replaces_its_keys_if_demo_json_was_lost(demo_info: dict[str, Any]) -> None:
     again = setting.prepare({}, url=URL)
 
-    assert again["student_ids"] == made["student_ids"]
+    assert again["student_ids"] == demo_info["student_ids"]
     assert ApiKey.objects.filter(revoked_at=None).count() == len(setting.KEYS)
     assert principal_of(again["keys"]["agent"]).scopes == {"agent"}
     with pytest.raises(Problem):
-        principal_of(made["keys"]["agent"])
+        principal_of(demo_info["keys"]["agent"])
 
 
 @pytest.mark.django_db
@@ -115,9 +115,9 @@ def test_demo_setup_refuses_to_take_over_an_existing_user() -> None:
     assert not own.is_active
 
 
-def test_demo_env_can_be_sourced_by_a_shell(made: dict[str, Any], tmp_path: Path) -> None:
+def test_demo_env_can_be_sourced_by_a_shell(demo_info: dict[str, Any], tmp_path: Path) -> None:
     file = tmp_path / "demo.env"
-    file.write_text(setting.as_shell_variables(made))
+    file.write_text(setting.as_shell_variables(demo_info))
 
     script = (
         f'. {shlex.quote(str(file))}; echo "$GAIA_URL $GAIA_AGENT_KEY $GAIA_METRICS_KEY $GAIA_STUDENT_ID"'
@@ -126,7 +126,12 @@ def test_demo_env_can_be_sourced_by_a_shell(made: dict[str, Any], tmp_path: Path
         ["/bin/sh", "-c", script], capture_output=True, text=True, check=True, timeout=10
     ).stdout
 
-    assert said.split() == [URL, made["keys"]["agent"], made["keys"]["metrics"], made["student_ids"][0]]
+    assert said.split() == [
+        URL,
+        demo_info["keys"]["agent"],
+        demo_info["keys"]["metrics"],
+        demo_info["student_ids"][0],
+    ]
 
 
 @pytest.mark.django_db
@@ -243,7 +248,7 @@ def test_demo_agents_claim_exactly_the_demo_task_types() -> None:
     assert {kind for flag, kind in itertools.pairwise(command) if flag == "--task-type"} == given
 
 
-class Answers:
+class StubApi:
     """A stub API client that records what is posted. While `refusing` is set, requests time out."""
 
     def __init__(self) -> None:
@@ -263,7 +268,7 @@ class Answers:
 
 
 def test_simulated_class_sends_its_metrics_after_an_outage() -> None:
-    answers = Answers()
+    answers = StubApi()
     lesson = load.SimulatedClass(answers, ["demo-01", "demo-02"], now_ms=load.wall_clock_ms())
 
     answers.refusing = True
@@ -278,7 +283,7 @@ def test_simulated_class_sends_its_metrics_after_an_outage() -> None:
 
 
 def test_simulated_backlog_is_sent_student_by_student_to_avoid_false_pauses() -> None:
-    answers = Answers()
+    answers = StubApi()
     pupils = [f"demo-{number:02}" for number in range(28)]
 
     load.SimulatedClass(answers, pupils, now_ms=load.wall_clock_ms()).send()
@@ -289,7 +294,7 @@ def test_simulated_backlog_is_sent_student_by_student_to_avoid_false_pauses() ->
 
 
 def test_simulated_class_resumes_where_its_last_run_ended() -> None:
-    answers, now_ms = Answers(), load.wall_clock_ms()
+    answers, now_ms = StubApi(), load.wall_clock_ms()
     pupils = [f"demo-{number:02}" for number in range(28)]
 
     load.SimulatedClass(answers, pupils, now_ms=now_ms, ended_ms=now_ms - 60_000).send()
@@ -299,7 +304,7 @@ def test_simulated_class_resumes_where_its_last_run_ended() -> None:
 
 
 def test_simulated_class_skips_the_hours_that_the_machine_slept() -> None:
-    answers, now_ms = Answers(), load.wall_clock_ms()
+    answers, now_ms = StubApi(), load.wall_clock_ms()
 
     load.SimulatedClass(answers, ["demo-01", "demo-02"], now_ms=now_ms - 3 * 3_600_000).send()
 
@@ -308,7 +313,7 @@ def test_simulated_class_skips_the_hours_that_the_machine_slept() -> None:
 
 
 def test_producer_enqueues_a_lessons_tasks_before_its_survey() -> None:
-    answers = Answers()
+    answers = StubApi()
 
     load.TaskProducer(answers).enqueue_lesson()
 

@@ -24,7 +24,7 @@ from usability.stream_partition import PARTITIONS
 DEPLOY = ROOT / "deploy"
 DECLARED = {variable.name for variable in env.variables()}
 SECRETS = {"SECRET_KEY": "s" * 32, "CLUSTER_SECRET": "c" * 32}
-COUNTING = (
+METRIC_MODULES = (
     *("coordination.node.meters", "gaia_site.monitor", "usability.worker", "usability.watching"),
     *("usability.duties", "usability.ingest.buffer", "usability.portal.pacing"),
 )
@@ -38,23 +38,23 @@ class Process:
     environment: dict[str, str]
 
 
-def pairs(words: list[str]) -> dict[str, str]:
+def parse_assignments(words: list[str]) -> dict[str, str]:
     return dict(word.split("=", 1) for word in words if re.match(r"[A-Z_]+=", word))
 
 
-def of_the_image() -> dict[str, str]:
+def image_environment() -> dict[str, str]:
     (line,) = re.findall(r"^ENV (.*)", (DEPLOY / "Dockerfile").read_text().replace("\\\n", ""), re.MULTILINE)
-    return pairs(line.split())
+    return parse_assignments(line.split())
 
 
-def of_compose() -> list[Process]:
+def compose_processes() -> list[Process]:
     given = SECRETS | {"POSTGRES_PASSWORD": "p", "SITE": "gaia.example"}
     text = re.sub(r"\$\{(\w+):\?\}", lambda found: given[found[1]], (DEPLOY / "compose.yaml").read_text())
     services = [one for one in yaml.safe_load(text)["services"].values() if one["image"] == "gaia"]
-    return [Process(one["command"], of_the_image() | one["environment"]) for one in services]
+    return [Process(one["command"], image_environment() | one["environment"]) for one in services]
 
 
-def of_kubernetes() -> list[Process]:
+def kubernetes_processes() -> list[Process]:
     items = yaml.safe_load((DEPLOY / "kubernetes" / "gaia.yaml").read_text())["items"]
     items.append(yaml.safe_load((DEPLOY / "kubernetes" / "migrate.yaml").read_text()))
     (config,) = [one["data"] for one in items if one["kind"] == "ConfigMap"]
@@ -62,7 +62,7 @@ def of_kubernetes() -> list[Process]:
     for item in (one for one in items if "template" in one.get("spec", {})):
         (container,) = item["spec"]["template"]["spec"]["containers"]
         for number in range(item["spec"].get("replicas", 1)):
-            environment = of_the_image() | config | SECRETS | {"DATABASE_URL": "postgresql://db/gaia"}
+            environment = image_environment() | config | SECRETS | {"DATABASE_URL": "postgresql://db/gaia"}
             for one in container.get("env", ()):
                 # Without a literal value, the variable is the pod's name.
                 value = one.get("value", f"{item['metadata']['name']}-{number}")
@@ -73,25 +73,25 @@ def of_kubernetes() -> list[Process]:
     return found
 
 
-def of_systemd() -> list[Process]:
+def systemd_processes() -> list[Process]:
     """Return the processes on the first of the three machines."""
     given = dotenv_values(DEPLOY / "systemd" / "gaia.env.example") | SECRETS
     found = []
     for unit in (DEPLOY / "systemd").glob("*.service"):
         text = Template(unit.read_text().replace("%i", "1")).substitute(given, MAINPID=1)
-        own = pairs(" ".join(re.findall(r"^Environment=(.*)", text, re.MULTILINE)).split())
+        own = parse_assignments(" ".join(re.findall(r"^Environment=(.*)", text, re.MULTILINE)).split())
         for command in re.findall(r"^ExecStart(?:Pre)?=(.*)", text, re.MULTILINE):
             before, _, arguments = command.partition(" manage.py ")
-            found.append(Process(arguments.split(), own | given | pairs(before.split())))
+            found.append(Process(arguments.split(), own | given | parse_assignments(before.split())))
     return found
 
 
-@pytest.fixture(params=[of_compose, of_kubernetes, of_systemd])
+@pytest.fixture(params=[compose_processes, kubernetes_processes, systemd_processes])
 def processes(request: pytest.FixtureRequest) -> list[Process]:
     return request.param()
 
 
-def loaded(process: Process, folder: Path) -> env.Environment:
+def load_settings(process: Process, folder: Path) -> env.Environment:
     with pytest.MonkeyPatch.context() as patch:
         for name in DECLARED:
             patch.setenv(name, process.environment.get(name, ""))
@@ -109,14 +109,16 @@ def test_deployment_sets_only_declared_variables_with_valid_values(
 ) -> None:
     for process in processes:
         assert process.environment.keys() - DECLARED <= {"PYTHONUNBUFFERED"}
-        settings = loaded(process, tmp_path)
+        settings = load_settings(process, tmp_path)
         settings.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
         if process.arguments[0] in {"web", "usability_worker"}:
             settings.require("METRICS_ADDR")
 
 
 def test_deployment_requires_a_second_factor_for_staff(processes: list[Process], tmp_path: Path) -> None:
-    assert all(loaded(one, tmp_path).staff_second_factor for one in processes if one.arguments[0] == "web")
+    assert all(
+        load_settings(one, tmp_path).staff_second_factor for one in processes if one.arguments[0] == "web"
+    )
 
 
 def test_https_only_restricts_the_session_cookie_to_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -133,8 +135,10 @@ def test_https_only_restricts_the_session_cookie_to_its_host(monkeypatch: pytest
 def test_each_node_is_one_of_three_founders_and_is_listed_in_node_urls(
     processes: list[Process], tmp_path: Path
 ) -> None:
-    (web, *_) = [loaded(one, tmp_path) for one in processes if one.arguments[0] == "web"]
-    nodes = [settings_of(loaded(one, tmp_path)) for one in processes if one.arguments[0] == "raft_node"]
+    (web, *_) = [load_settings(one, tmp_path) for one in processes if one.arguments[0] == "web"]
+    nodes = [
+        settings_of(load_settings(one, tmp_path)) for one in processes if one.arguments[0] == "raft_node"
+    ]
 
     assert len({node.member.node_id for node in nodes}) == len(nodes)
     for node in nodes:
@@ -167,7 +171,7 @@ def test_every_monitoring_query_selects_a_scraped_job() -> None:
 
 def test_monitoring_queries_use_only_labels_that_their_metrics_have() -> None:
     """That each process exports these metrics is checked on a running system, in test_up.py."""
-    for module in COUNTING:
+    for module in METRIC_MODULES:
         importlib.import_module(module)
 
     def labels_of(name: str) -> set[str]:

@@ -37,8 +37,8 @@ class Reader:
 
     def paste(self, block: str) -> subprocess.CompletedProcess[str]:
         """Run the block as written, except that `.gaia/` is replaced with the test's data folder."""
-        told = block.replace(" .gaia/", f" {self.data}/")
-        script = f"set -eu\ntest -f '{self.data}/demo.env' && . '{self.data}/demo.env'\n{told}"
+        commands = block.replace(" .gaia/", f" {self.data}/")
+        script = f"set -eu\ntest -f '{self.data}/demo.env' && . '{self.data}/demo.env'\n{commands}"
         environment = inherited()
         environment |= {"GAIA_DATA_DIR": str(self.data), "HOME": str(self.home)}
         command = ["sh", "-c", script]

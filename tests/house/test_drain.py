@@ -49,7 +49,7 @@ APPLICATION = """
     application = Drain(slow, ending)
     application.end_on_signals()
 """
-OURS = """
+OUR_SERVER = """
     import socket
     import sys
     import uvloop
@@ -71,7 +71,7 @@ def web(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[tuple[subpro
     A request for `/held` creates a file named `held`, and is answered once that file is deleted.
     """
     (tmp_path / "slow_site.py").write_text(textwrap.dedent(APPLICATION))
-    (tmp_path / "ours.py").write_text(textwrap.dedent(OURS))
+    (tmp_path / "ours.py").write_text(textwrap.dedent(OUR_SERVER))
     command = {
         "our server": ["ours.py"],
         "daphne alone": ["-m", "daphne", "-v", "0", "slow_site:application"],

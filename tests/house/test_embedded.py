@@ -27,7 +27,7 @@ from tests.polling import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
 SMALL = {"shared_buffers": "16MB"}
-is_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root has to become somebody else")
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root has to become somebody else")
 
 
 @pytest.fixture
@@ -40,7 +40,7 @@ def folder() -> Iterator[Path]:
 
 
 @pytest.fixture
-def started(folder: Path) -> Iterator[Callable[[], Servers]]:
+def start_servers(folder: Path) -> Iterator[Callable[[], Servers]]:
     """A function that starts servers in `folder`. They are stopped after the test."""
     running: list[Servers] = []
 
@@ -55,14 +55,14 @@ def started(folder: Path) -> Iterator[Callable[[], Servers]]:
         servers.stop()
 
 
-def remember(servers: Servers, word: str) -> None:
+def store_word(servers: Servers, word: str) -> None:
     with psycopg.connect(servers.postgres.url, autocommit=True) as connection:
         connection.execute("CREATE TABLE IF NOT EXISTS words (word text)")
         connection.execute("INSERT INTO words VALUES (%s)", [word])
     redis_client.from_url(servers.redis.url).rpush("words", word)
 
 
-def remembered(servers: Servers) -> tuple[list[str], list[str]]:
+def stored_words(servers: Servers) -> tuple[list[str], list[str]]:
     with psycopg.connect(servers.postgres.url) as connection:
         rows = [row[0] for row in connection.execute("SELECT word FROM words").fetchall()]
     words = redis_client.from_url(servers.redis.url).lrange("words", 0, -1)
@@ -70,34 +70,36 @@ def remembered(servers: Servers) -> tuple[list[str], list[str]]:
 
 
 def test_servers_keep_data_in_a_folder_with_spaces_and_quotes(
-    started: Callable[[], Servers],
+    start_servers: Callable[[], Servers],
 ) -> None:
-    first = started()
-    remember(first, "Ä")
+    first = start_servers()
+    store_word(first, "Ä")
     first.stop()
 
-    second = started()
+    second = start_servers()
 
-    assert remembered(second) == (["Ä"], ["Ä"])
+    assert stored_words(second) == (["Ä"], ["Ä"])
 
 
 def test_redis_recovers_from_an_aof_with_a_zero_filled_tail(
-    started: Callable[[], Servers],
+    start_servers: Callable[[], Servers],
 ) -> None:
-    first = started()
-    remember(first, "before")
+    first = start_servers()
+    store_word(first, "before")
     first.stop()
     written = max(first.redis.data.rglob("*.aof"), key=lambda path: path.stat().st_size)
     with written.open("ab") as file:
         file.write(b"*3\r\n$5\r\nRPU" + bytes(200_000))
 
-    second = started()
+    second = start_servers()
 
-    assert remembered(second) == (["before"], ["before"])
+    assert stored_words(second) == (["before"], ["before"])
 
 
-def test_servers_run_with_durable_settings_and_postgres_without_tcp(started: Callable[[], Servers]) -> None:
-    servers = started()
+def test_servers_run_with_durable_settings_and_postgres_without_tcp(
+    start_servers: Callable[[], Servers],
+) -> None:
+    servers = start_servers()
 
     with psycopg.connect(servers.postgres.url) as connection:
         found = [
@@ -117,13 +119,13 @@ def test_servers_run_with_durable_settings_and_postgres_without_tcp(started: Cal
     assert broker.config_get("maxmemory-policy")["maxmemory-policy"] == "noeviction"
 
 
-def test_socket_folder_is_private_to_the_servers_account(started: Callable[[], Servers]) -> None:
-    found = started().postgres.sockets.stat()
+def test_socket_folder_is_private_to_the_servers_account(start_servers: Callable[[], Servers]) -> None:
+    found = start_servers().postgres.sockets.stat()
 
     assert oct(found.st_mode & 0o777) == "0o700"
 
 
-def start_elsewhere(folder: Path) -> subprocess.Popen[str]:
+def start_in_subprocess(folder: Path) -> subprocess.Popen[str]:
     """Start the servers from another process, which prints their pids on its first line and then waits."""
     program = """
         import sys, time
@@ -143,37 +145,37 @@ def start_elsewhere(folder: Path) -> subprocess.Popen[str]:
 
 
 def test_servers_exit_with_their_killed_parent_and_keep_their_data(
-    folder: Path, started: Callable[[], Servers]
+    folder: Path, start_servers: Callable[[], Servers]
 ) -> None:
-    with start_elsewhere(folder) as parent:
+    with start_in_subprocess(folder) as parent:
         assert parent.stdout is not None
         pids = [int(word) for word in parent.stdout.readline().split()]
-        remember(servers_in(folder), "before")
+        store_word(servers_in(folder), "before")
         parent.kill()
     eventually(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
 
-    assert remembered(started()) == (["before"], ["before"])
+    assert stored_words(start_servers()) == (["before"], ["before"])
 
 
-def test_data_survives_kill_9_of_both_servers(folder: Path, started: Callable[[], Servers]) -> None:
-    with start_elsewhere(folder) as parent:
+def test_data_survives_kill_9_of_both_servers(folder: Path, start_servers: Callable[[], Servers]) -> None:
+    with start_in_subprocess(folder) as parent:
         assert parent.stdout is not None
         pids = [int(word) for word in parent.stdout.readline().split()]
-        remember(servers_in(folder), "before")
+        store_word(servers_in(folder), "before")
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
         parent.kill()
     eventually(lambda: not any(map(processes.is_alive, pids)), "the servers to end", 20)
     servers_in(folder).postgres.end_orphan()
 
-    assert remembered(started()) == (["before"], ["before"])
+    assert stored_words(start_servers()) == (["before"], ["before"])
 
 
 def test_orphaned_servers_are_stopped_before_a_new_start(
-    folder: Path, started: Callable[[], Servers]
+    folder: Path, start_servers: Callable[[], Servers]
 ) -> None:
-    left_behind = started()
-    remember(left_behind, "before")
+    left_behind = start_servers()
+    store_word(left_behind, "before")
     pids = left_behind.pids
     again = servers_in(folder)
 
@@ -181,13 +183,13 @@ def test_orphaned_servers_are_stopped_before_a_new_start(
 
     assert ended == set(pids)
     left_behind.stop()
-    assert remembered(started()) == (["before"], ["before"])
+    assert stored_words(start_servers()) == (["before"], ["before"])
 
 
 def test_orphaned_servers_are_stopped_even_if_the_clock_was_set_since_their_start(
-    folder: Path, started: Callable[[], Servers]
+    folder: Path, start_servers: Callable[[], Servers]
 ) -> None:
-    left_behind = started()
+    left_behind = start_servers()
     an_hour_ago = int(time.time()) - 3600
     lock_file = left_behind.postgres.data / "postmaster.pid"
     lines = lock_file.read_text().splitlines()
@@ -201,9 +203,9 @@ def test_orphaned_servers_are_stopped_even_if_the_clock_was_set_since_their_star
 
 @pytest.mark.parametrize("content", ["", "not a number\n", "{stranger}\n{data}\n1\n5432\n\n\n\nready\n"])
 def test_stale_pid_file_does_not_block_a_start(
-    folder: Path, started: Callable[[], Servers], content: str
+    folder: Path, start_servers: Callable[[], Servers], content: str
 ) -> None:
-    started().stop()
+    start_servers().stop()
     data = servers_in(folder).postgres.data
     text = content.format(stranger=os.getpid(), data=data)  # a live process that is not PostgreSQL
     (data / "postmaster.pid").write_text(text)
@@ -211,7 +213,7 @@ def test_stale_pid_file_does_not_block_a_start(
     again = servers_in(folder)
 
     assert (again.postgres.end_orphan(), again.redis.end_orphan()) == (None, None)
-    started()
+    start_servers()
     assert processes.is_alive(os.getpid())
 
 
@@ -235,14 +237,14 @@ def test_binaries_path_with_shell_metacharacters_is_refused_with_advice(
         servers_in(folder).postgres.prepare()
 
 
-def test_interrupted_initdb_is_started_again(folder: Path, started: Callable[[], Servers]) -> None:
+def test_interrupted_initdb_is_started_again(folder: Path, start_servers: Callable[[], Servers]) -> None:
     (folder / "postgres.unfinished").mkdir()
     (folder / "postgres.unfinished" / "PG_VERSION").write_text("18\n")
 
-    assert started().postgres.answers()
+    assert start_servers().postgres.answers()
 
 
-@is_root
+@needs_root
 def test_root_runs_servers_under_an_unused_uid_if_the_folder_is_reachable(folder: Path) -> None:
     chosen = choose_account(folder, 18)
 
@@ -250,9 +252,9 @@ def test_root_runs_servers_under_an_unused_uid_if_the_folder_is_reachable(folder
     assert chosen.folder == folder
 
 
-@is_root
+@needs_root
 def test_root_uses_a_user_namespace_if_a_parent_folder_is_private(
-    folder: Path, started: Callable[[], Servers]
+    folder: Path, start_servers: Callable[[], Servers]
 ) -> None:
     if subprocess.run(["unshare", "--user", "true"], capture_output=True, check=False).returncode != 0:
         pytest.skip("this machine allows no user namespaces")
@@ -263,9 +265,9 @@ def test_root_uses_a_user_namespace_if_a_parent_folder_is_private(
 
     servers.start()
     try:
-        remember(servers, "inside")
+        store_word(servers, "inside")
         assert servers.postgres.account.identity.prefix[0] == "unshare"
-        assert remembered(servers) == (["inside"], ["inside"])
+        assert stored_words(servers) == (["inside"], ["inside"])
         assert oct(folder.stat().st_mode & 0o777) == "0o700", "rights above our folder were changed"
     finally:
         servers.stop()
@@ -279,7 +281,7 @@ def any_umask(request: pytest.FixtureRequest) -> Iterator[None]:
 
 
 @pytest.fixture
-def installed(folder: Path) -> binaries.Binaries:
+def dummy_binaries(folder: Path) -> binaries.Binaries:
     """Two dummy server binaries that only their owner can read."""
     programs = binaries.Binaries(folder / "wheel" / "pginstall" / "bin", folder / "redis-server")
     programs.postgres.mkdir(mode=0o700, parents=True)
@@ -289,17 +291,19 @@ def installed(folder: Path) -> binaries.Binaries:
     return programs
 
 
-def test_copied_binaries_are_refreshed_after_an_upgrade(installed: binaries.Binaries, folder: Path) -> None:
-    accounts._copied(installed, folder)
-    (installed.postgres / "postgres").write_text("#!/bin/sh\n# a later release\n")
+def test_copied_binaries_are_refreshed_after_an_upgrade(
+    dummy_binaries: binaries.Binaries, folder: Path
+) -> None:
+    accounts._copied(dummy_binaries, folder)
+    (dummy_binaries.postgres / "postgres").write_text("#!/bin/sh\n# a later release\n")
 
-    copied = accounts._copied(installed, folder)
+    copied = accounts._copied(dummy_binaries, folder)
 
     assert "a later release" in (copied.postgres / "postgres").read_text()
 
 
 def test_interrupted_copy_of_the_binaries_is_redone(
-    installed: binaries.Binaries, folder: Path, monkeypatch: pytest.MonkeyPatch
+    dummy_binaries: binaries.Binaries, folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def copy_half(source: Path, target: Path) -> None:
         target.write_text("#!/b")
@@ -308,22 +312,22 @@ def test_interrupted_copy_of_the_binaries_is_redone(
     with monkeypatch.context() as patch:
         patch.setattr(accounts.shutil, "copy2", copy_half)
         with pytest.raises(KeyboardInterrupt):
-            accounts._copied(installed, folder)
+            accounts._copied(dummy_binaries, folder)
 
-    assert accounts._copied(installed, folder).redis.read_text() == installed.redis.read_text()
+    assert accounts._copied(dummy_binaries, folder).redis.read_text() == dummy_binaries.redis.read_text()
 
 
-@is_root
+@needs_root
 def test_root_only_binaries_are_copied_so_the_server_uid_can_run_them(
-    installed: binaries.Binaries, folder: Path
+    dummy_binaries: binaries.Binaries, folder: Path
 ) -> None:
-    copied = accounts._copied(installed, folder)
+    copied = accounts._copied(dummy_binaries, folder)
 
     for program in (copied.postgres / "postgres", copied.redis):
         subprocess.run([program], check=True, **processes.Identity(accounts.SERVER_UID).popen_arguments())
 
 
-@is_root
+@needs_root
 @pytest.mark.usefixtures("any_umask")
 def test_root_falls_back_to_another_folder_without_user_namespaces(
     folder: Path, monkeypatch: pytest.MonkeyPatch
@@ -366,7 +370,7 @@ def test_start_is_refused_if_existing_data_is_in_the_other_location(
     assert choose_account(here, 18).folder == now
 
 
-@is_root
+@needs_root
 def test_root_gets_advice_if_servers_cannot_run_as_another_user(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -378,7 +382,7 @@ def test_root_gets_advice_if_servers_cannot_run_as_another_user(
 
 
 @pytest.fixture
-def nameless(folder: Path) -> Iterator[None]:
+def uid_without_name(folder: Path) -> Iterator[None]:
     """Run the test as a uid without a passwd entry, as under a container's `--user`. That uid owns the folder."""
     if choose_account(folder, 18).identity.uid is None:
         pytest.skip("nobody but root can reach the programs here")
@@ -388,17 +392,17 @@ def nameless(folder: Path) -> Iterator[None]:
     os.setresuid(0, 0, 0)
 
 
-@is_root
-@pytest.mark.usefixtures("nameless")
-def test_servers_start_for_a_uid_without_a_passwd_entry(started: Callable[[], Servers]) -> None:
+@needs_root
+@pytest.mark.usefixtures("uid_without_name")
+def test_servers_start_for_a_uid_without_a_passwd_entry(start_servers: Callable[[], Servers]) -> None:
     if subprocess.run(["unshare", "--user", "true"], capture_output=True, check=False).returncode != 0:
         pytest.skip("this machine allows no user namespaces")
 
-    assert started().postgres.answers()
+    assert start_servers().postgres.answers()
 
 
-@is_root
-@pytest.mark.usefixtures("nameless")
+@needs_root
+@pytest.mark.usefixtures("uid_without_name")
 def test_uid_without_a_passwd_entry_or_namespaces_gets_advice(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -409,7 +413,7 @@ def test_uid_without_a_passwd_entry_or_namespaces_gets_advice(
 
 
 @pytest.fixture
-def deep(folder: Path) -> Path:
+def deep_folder(folder: Path) -> Path:
     """A folder whose path is too long for a Unix socket inside it."""
     made = folder / ("d" * 60) / ("e" * 40)
     made.mkdir(parents=True)
@@ -428,20 +432,20 @@ def test_comma_in_the_data_path_moves_the_sockets_to_tmp(folder: Path) -> None:
     assert sockets.parent == Path("/tmp")
 
 
-def test_data_path_too_long_for_a_socket_moves_the_sockets_to_tmp(deep: Path) -> None:
-    servers = servers_in(deep, overrides=SMALL)
+def test_data_path_too_long_for_a_socket_moves_the_sockets_to_tmp(deep_folder: Path) -> None:
+    servers = servers_in(deep_folder, overrides=SMALL)
     servers.start()
     try:
-        remember(servers, "deep")
+        store_word(servers, "deep")
         assert servers.postgres.sockets.parent == Path("/tmp")
-        assert remembered(servers) == (["deep"], ["deep"])
+        assert stored_words(servers) == (["deep"], ["deep"])
     finally:
         servers.stop()
         shutil.rmtree(servers.postgres.sockets)
 
 
-def test_socket_folder_with_wrong_permissions_is_refused(deep: Path) -> None:
-    chosen = choose_account(deep, 18)
+def test_socket_folder_with_wrong_permissions_is_refused(deep_folder: Path) -> None:
+    chosen = choose_account(deep_folder, 18)
     sockets = socket_folder(chosen)
     try:
         sockets.chmod(0o755)
@@ -489,14 +493,14 @@ def test_binaries_are_preferred_in_the_order_conda_debian_wheel(
 
 
 def test_postgres_data_survives_switching_between_wheel_and_distribution_builds(
-    started: Callable[[], Servers], monkeypatch: pytest.MonkeyPatch
+    start_servers: Callable[[], Servers], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     builds = {"1": binaries.wheel_binaries, "2": binaries.find_binaries, "3": binaries.wheel_binaries}
     for word, build in builds.items():
         monkeypatch.setattr(accounts, "find_binaries", build)
-        servers = started()
-        remember(servers, word)
-        in_postgres, _ = remembered(servers)
+        servers = start_servers()
+        store_word(servers, word)
+        in_postgres, _ = stored_words(servers)
         servers.stop()
 
     assert in_postgres == list(builds)

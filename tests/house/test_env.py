@@ -64,7 +64,7 @@ def test_an_empty_environment_gives_the_specified_defaults(folder: Path) -> None
     assert found.data_dir == folder / ".gaia"
 
 
-WRONG = {
+INVALID_VALUES = {
     "SECRET_KEY": "short",
     "DEBUG": "maybe",
     "TRUSTED_ORIGINS": "gaia.example",
@@ -111,12 +111,12 @@ WRONG = {
     "XAPI_LRS_ENABLED": "sometimes",
     "XAPI_KEPT": "for ever",
 }
-ANYTHING_GOES = {"ALLOWED_HOSTS", "GAIA_DATA_DIR", "CLUSTER_DATA_DIR"}
-REFUSED = {name: value for name, value in WRONG.items() if value}
+UNVALIDATED = {"ALLOWED_HOSTS", "GAIA_DATA_DIR", "CLUSTER_DATA_DIR"}
+REFUSED = {name: value for name, value in INVALID_VALUES.items() if value}
 
 
 def test_invalid_value_cases_cover_every_validated_variable() -> None:
-    assert set(WRONG) | ANYTHING_GOES == {variable.name for variable in variables()}
+    assert set(INVALID_VALUES) | UNVALIDATED == {variable.name for variable in variables()}
 
 
 @pytest.mark.parametrize(("name", "value"), REFUSED.items(), ids=REFUSED)
@@ -264,7 +264,7 @@ def test_dotenv_must_be_utf_8_and_may_have_a_bom(folder: Path) -> None:
     assert load(folder).port == 8123
 
 
-def leave_a_running_system(folder: Path) -> None:
+def write_run_files(folder: Path) -> None:
     (folder / ".gaia").mkdir()
     run = {
         "database_url": "postgresql://gaia@/gaia?host=%2Frun",
@@ -277,7 +277,7 @@ def leave_a_running_system(folder: Path) -> None:
 
 
 def test_settings_default_to_the_servers_and_secrets_of_a_running_up(folder: Path) -> None:
-    leave_a_running_system(folder)
+    write_run_files(folder)
 
     found = load(folder)
 
@@ -288,7 +288,7 @@ def test_settings_default_to_the_servers_and_secrets_of_a_running_up(folder: Pat
 
 
 def test_up_ignores_the_run_file_of_an_earlier_start(folder: Path) -> None:
-    leave_a_running_system(folder)
+    write_run_files(folder)
 
     assert load(folder, after_up=False).database_url is None
 

@@ -44,7 +44,7 @@ def database_with(**options: Any) -> Iterator[Any]:
         own.close_pool()
 
 
-def asked(own: Any, sql: str) -> Any:
+def query_value(own: Any, sql: str) -> Any:
     with own.cursor() as cursor:
         cursor.execute(sql)
         return cursor.fetchone()[0]
@@ -66,14 +66,14 @@ def test_required_session_parameters_override_the_servers_configuration(
     setting: str, sql: str, answer: Any
 ) -> None:
     with database_with(options=f"-c {setting}") as own:
-        assert asked(own, sql) == answer
+        assert query_value(own, sql) == answer
 
 
 def test_sessions_set_server_side_tcp_keepalives() -> None:
     # Only the names are checked: on a Unix socket the values read 0, whatever they are set to.
     told = "SELECT array_agg(name ORDER BY name) FROM pg_settings WHERE name ~ '^tcp_' AND source = 'session'"
 
-    assert asked(connection, told) == [
+    assert query_value(connection, told) == [
         "tcp_keepalives_count",
         "tcp_keepalives_idle",
         "tcp_keepalives_interval",
@@ -86,9 +86,9 @@ def test_pool_replaces_idle_connections_that_the_server_terminated() -> None:
     with database_with(pool=pool, application_name="idle") as own:
         own.pool.open(wait=True)
         ending = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity WHERE application_name = 'idle'"
-        assert asked(connection, ending) == 5
+        assert query_value(connection, ending) == 5
 
-        assert asked(own, "SELECT 1") == 1
+        assert query_value(own, "SELECT 1") == 1
 
 
 def test_pool_closes_surplus_idle_connections() -> None:
@@ -104,7 +104,7 @@ def test_pool_closes_surplus_idle_connections() -> None:
 def test_plan_outdated_by_a_migration_fails_once_with_operational_error() -> None:
     def read() -> str:
         with closing(own):
-            return asked(own, "SELECT name FROM widened")
+            return query_value(own, "SELECT name FROM widened")
 
     pool = connection.settings_dict["OPTIONS"]["pool"] | {"max_size": 1}
     with database_with(pool=pool, prepare_threshold=0) as own, connection.cursor() as migration:
@@ -122,13 +122,13 @@ def test_plan_outdated_by_a_migration_fails_once_with_operational_error() -> Non
 
 def test_write_to_a_standby_raises_operational_error_and_drops_the_connection() -> None:
     with database_with() as own:
-        asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
+        query_value(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
 
         with pytest.raises(OperationalError, match="read-only"):
-            asked(own, "DELETE FROM auth_group RETURNING id")
+            query_value(own, "DELETE FROM auth_group RETURNING id")
         own.close()
 
-        assert asked(own, "SHOW transaction_read_only") == "off"
+        assert query_value(own, "SHOW transaction_read_only") == "off"
 
 
 async def test_async_write_to_a_standby_raises_operational_error() -> None:
@@ -144,7 +144,7 @@ def test_disk_full_error_increments_its_metric() -> None:
     before = REGISTRY.get_sample_value("gaia_database_disk_full_total")
 
     with database_with() as own, pytest.raises(OperationalError):
-        asked(own, "DO $$ BEGIN RAISE disk_full; END $$")
+        query_value(own, "DO $$ BEGIN RAISE disk_full; END $$")
 
     assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
 
@@ -155,7 +155,7 @@ def test_readiness_fails_on_a_standby_and_recovers_after_reconnecting(
     with database_with() as own:
         monkeypatch.setattr(health, "connection", own)
         monkeypatch.setattr(health, "release_connection", own.close)
-        asked(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
+        query_value(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
 
         assert [health.database_takes_writes(), health.database_takes_writes()] == [False, True]
 

@@ -19,7 +19,7 @@ from usability.models import App
 
 
 @pytest.fixture
-def own(django_db_blocker: Any) -> Iterator[Any]:
+def empty_database(django_db_blocker: Any) -> Iterator[Any]:
     """A connection to a new, empty database."""
     name, url = f"migrated_{os.getpid()}", os.environ["DATABASE_URL"]
     with psycopg.connect(url, autocommit=True) as server, django_db_blocker.unblock():
@@ -32,19 +32,19 @@ def own(django_db_blocker: Any) -> Iterator[Any]:
         server.execute(f"DROP DATABASE {name} WITH (FORCE)")
 
 
-class CutShort(Exception):
+class Interrupted(Exception):
     """A simulated interruption: the process was killed, or PostgreSQL went away."""
 
 
 def migrate(database: Any, *targets: tuple[str, str], statements_most: int | None = None) -> None:
-    """Migrate to `targets`, raising CutShort instead of running more than `statements_most` DDL statements."""
+    """Migrate to `targets`, raising Interrupted instead of running more than `statements_most` DDL statements."""
     left = statements_most
 
     def count(execute: Any, sql: str, *arguments: Any) -> Any:
         nonlocal left
         if left is not None and sql.startswith(("CREATE", "ALTER", "DROP")):
             if left == 0:
-                raise CutShort
+                raise Interrupted
             left -= 1
         return execute(sql, *arguments)
 
@@ -52,18 +52,18 @@ def migrate(database: Any, *targets: tuple[str, str], statements_most: int | Non
         MigrationExecutor(database).migrate(list(targets))
 
 
-def test_non_atomic_migration_can_be_rerun_after_an_interruption(own: Any) -> None:
+def test_non_atomic_migration_can_be_rerun_after_an_interruption(empty_database: Any) -> None:
     """A rerun finds some of its tables already there, and must not fail on them at every start."""
-    executor = MigrationExecutor(own)
+    executor = MigrationExecutor(empty_database)
     plan = executor.migration_plan(executor.loader.graph.leaf_nodes())
     in_steps = [migration for migration, _ in plan if not migration.atomic]
     assert len(in_steps) >= 3
 
     for migration in in_steps:
-        migrate(own, *migration.dependencies)
+        migrate(empty_database, *migration.dependencies)
         for statements in (1, 2, 3, None):
-            with contextlib.suppress(CutShort):
-                migrate(own, (migration.app_label, migration.name), statements_most=statements)
+            with contextlib.suppress(Interrupted):
+                migrate(empty_database, (migration.app_label, migration.name), statements_most=statements)
 
 
 @pytest.mark.django_db

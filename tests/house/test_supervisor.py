@@ -18,7 +18,7 @@ from gaia_site.embedded.supervisor import LINE_BYTES_MAX, Part, PartFailed, Stop
 from tests.running import ROOT, inherited
 
 
-class Lines:
+class RecordingLog:
     """A log that records its lines in memory."""
 
     def __init__(self) -> None:
@@ -32,12 +32,12 @@ class Lines:
 
 
 @pytest.fixture
-def log() -> Lines:
-    return Lines()
+def log() -> RecordingLog:
+    return RecordingLog()
 
 
 @pytest.fixture
-def supervisor(log: Lines) -> Iterator[Supervisor]:
+def supervisor(log: RecordingLog) -> Iterator[Supervisor]:
     made = Supervisor(log, lambda: None)
     yield made
     made.ask_to_stop()
@@ -57,26 +57,28 @@ def step_until(supervisor: Supervisor, condition: Callable[[], object], timeout_
         supervisor.step(0.02)
 
 
-def test_each_output_line_is_labelled_with_its_child(supervisor: Supervisor, log: Lines) -> None:
+def test_each_output_line_is_labelled_with_its_child(supervisor: Supervisor, log: RecordingLog) -> None:
     supervisor.run_to_end(shell("a", "echo one; echo two >&2"), shell("b", "printf 'no end'"), timeout_s=10)
 
     assert log.of("a") == ["one", "two"]
     assert log.of("b") == ["no end"]
 
 
-def test_endless_output_line_is_cut_at_the_size_limit(supervisor: Supervisor, log: Lines) -> None:
+def test_endless_output_line_is_cut_at_the_size_limit(supervisor: Supervisor, log: RecordingLog) -> None:
     supervisor.run_to_end(shell("a", f"head -c {5 * LINE_BYTES_MAX} /dev/zero | tr '\\0' x"), timeout_s=10)
 
     assert max(map(len, log.of("a"))) == LINE_BYTES_MAX
 
 
-def test_invalid_utf_8_output_is_replaced(supervisor: Supervisor, log: Lines) -> None:
+def test_invalid_utf_8_output_is_replaced(supervisor: Supervisor, log: RecordingLog) -> None:
     supervisor.run_to_end(shell("a", r"printf '\377\n'"), timeout_s=10)
 
     assert log.of("a") == ["\ufffd"]
 
 
-def test_killed_child_is_restarted_and_its_signal_is_logged(supervisor: Supervisor, log: Lines) -> None:
+def test_killed_child_is_restarted_and_its_signal_is_logged(
+    supervisor: Supervisor, log: RecordingLog
+) -> None:
     supervisor.start(shell("a", "exec sleep 600"))
     first = supervisor.running()[0].pid
 
@@ -86,13 +88,13 @@ def test_killed_child_is_restarted_and_its_signal_is_logged(supervisor: Supervis
     assert "SIGKILL" in log.of("up")[0]
 
 
-def test_child_killed_by_an_unnamed_signal_is_restarted(supervisor: Supervisor, log: Lines) -> None:
+def test_child_killed_by_an_unnamed_signal_is_restarted(supervisor: Supervisor, log: RecordingLog) -> None:
     supervisor.start(shell("odd", "kill -40 $$"))
 
     step_until(supervisor, lambda: "ended by signal 40; restarting" in str(log.of("up")))
 
 
-def test_children_keep_running_if_the_run_file_cannot_be_written(log: Lines) -> None:
+def test_children_keep_running_if_the_run_file_cannot_be_written(log: RecordingLog) -> None:
     supervisor = Supervisor(log, lambda: Path("/dev/full").write_text("parts"))
     try:
         supervisor.start(shell("web", "exec sleep 60"))
@@ -111,7 +113,7 @@ def test_before_restart_hook_runs_at_each_restart(supervisor: Supervisor) -> Non
 
 
 def test_fifth_death_within_a_minute_stops_the_supervisor_with_the_reason(
-    supervisor: Supervisor, log: Lines
+    supervisor: Supervisor, log: RecordingLog
 ) -> None:
     supervisor.start(shell("a", "exit 3"))
 
@@ -120,7 +122,7 @@ def test_fifth_death_within_a_minute_stops_the_supervisor_with_the_reason(
     assert len(log.of("up")) == 4
 
 
-def test_restart_delay_doubles_each_time(supervisor: Supervisor, log: Lines) -> None:
+def test_restart_delay_doubles_each_time(supervisor: Supervisor, log: RecordingLog) -> None:
     supervisor.start(shell("a", "exit 1"))
 
     with pytest.raises(PartFailed):
@@ -140,7 +142,7 @@ def test_startup_step_that_hangs_times_out(supervisor: Supervisor) -> None:
 
 
 def test_step_that_ended_while_the_supervisor_was_suspended_does_not_time_out(
-    supervisor: Supervisor, log: Lines, monkeypatch: pytest.MonkeyPatch
+    supervisor: Supervisor, log: RecordingLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def until_it_has_ended(_wait_s: float) -> None:
         os.waitid(os.P_PID, spawned[0].pid, os.WEXITED | os.WNOWAIT)
@@ -168,7 +170,7 @@ def test_stop_request_interrupts_startup_steps_and_waits(supervisor: Supervisor)
         supervisor.wait_until(lambda: False, what="nothing", timeout_s=10)
 
 
-def test_children_stop_in_the_given_order(supervisor: Supervisor, log: Lines) -> None:
+def test_children_stop_in_the_given_order(supervisor: Supervisor, log: RecordingLog) -> None:
     for name in ("postgres", "node", "web"):
         script = "trap 'echo stopped; exit 0' TERM; echo ready; while :; do sleep 0.02; done"
         supervisor.start(shell(name, script))
@@ -183,7 +185,7 @@ def test_children_stop_in_the_given_order(supervisor: Supervisor, log: Lines) ->
 
 
 def test_child_that_ignores_sigterm_is_killed_after_its_grace_period(
-    supervisor: Supervisor, log: Lines
+    supervisor: Supervisor, log: RecordingLog
 ) -> None:
     supervisor.start(shell("a", "trap '' TERM; echo ready; while :; do sleep 0.02; done", patience_s=0.2))
     step_until(supervisor, lambda: log.of("a"))

@@ -167,7 +167,7 @@ def port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 
 @pytest.fixture(scope="module")
-def hasty(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
+def impatient_port(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
     """The port of the same server with timeouts of a second or two.
 
     Use it only to test those timeouts, because any other test might hit one by accident.
@@ -181,7 +181,7 @@ def own_port(tmp_path: Path) -> Iterator[int]:
     yield from serve(tmp_path)
 
 
-def said(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
+def exchange(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
     """Send `parts`, and return everything that the server sends until it closes the connection."""
     with socket.create_connection(("127.0.0.1", port), 10) as client:
         try:
@@ -199,18 +199,18 @@ def said(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
         return answer
 
 
-def ask(port: int, target: str) -> bytes:
+def get_body(port: int, target: str) -> bytes:
     with urllib3.PoolManager(timeout=10, retries=False) as anew:
         return anew.request("GET", f"http://127.0.0.1:{port}{target}").data
 
 
-def steps_with(client: socket.socket) -> Callable[[], int]:
+def resume_counter(client: socket.socket) -> Callable[[], int]:
     """Return a function that counts how often the application has resumed after waiting for this client.
 
     It still works after the client has disconnected.
     """
     (_, port), (_, own_port) = client.getpeername(), client.getsockname()
-    return lambda: int(ask(port, f"/steps?{own_port}"))
+    return lambda: int(get_body(port, f"/steps?{own_port}"))
 
 
 def test_large_body_reaches_the_application_in_full(port: int) -> None:
@@ -222,7 +222,7 @@ def test_large_body_reaches_the_application_in_full(port: int) -> None:
 
 
 def test_chunked_body_reaches_the_application(port: int) -> None:
-    answer = said(
+    answer = exchange(
         port, HEAD + b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n3\r\nabc\r\n", b"0\r\n\r\n"
     )
 
@@ -241,7 +241,7 @@ def test_chunked_body_reaches_the_application(port: int) -> None:
     ],
 )
 def test_ambiguous_or_malformed_headers_get_400_and_a_close(port: int, more: bytes) -> None:
-    assert said(port, HEAD + more + b"\r\nabc").startswith(b"HTTP/1.1 400")
+    assert exchange(port, HEAD + more + b"\r\nabc").startswith(b"HTTP/1.1 400")
 
 
 def test_oversized_request_head_gets_400(port: int) -> None:
@@ -250,62 +250,62 @@ def test_oversized_request_head_gets_400(port: int) -> None:
         HEAD + b"".join(b"X%d: x\r\n" % number for number in range(1100)) + b"\r\n",
         b"GET /" + b"x" * 40_000 + b" HTTP/1.1\r\n\r\n",
     ):
-        assert said(port, head).startswith(b"HTTP/1.1 400")
+        assert exchange(port, head).startswith(b"HTTP/1.1 400")
 
 
 def test_endless_header_gets_400(port: int) -> None:
-    assert said(port, HEAD + b"X: ", *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
+    assert exchange(port, HEAD + b"X: ", *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
 
 
 @pytest.mark.parametrize("begun", [b"0\r\nX: ", b"3;x="], ids=["trailer", "extension"])
 def test_endless_trailer_or_chunk_extension_gets_400(port: int, begun: bytes) -> None:
     head = HEAD + b"Transfer-Encoding: chunked\r\n\r\n"
 
-    assert said(port, head + begun, *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
+    assert exchange(port, head + begun, *[b"x" * 20_000] * 20).startswith(b"HTTP/1.1 400")
 
 
-def in_crumbs(count: int, more: bytes = b"") -> bytes:
+def one_byte_chunks(count: int, more: bytes = b"") -> bytes:
     return HEAD + more + b"Transfer-Encoding: chunked\r\n\r\n" + b"1\r\nx\r\n" * count + b"0\r\n\r\n"
 
 
 def test_body_with_too_many_chunks_gets_400(port: int) -> None:
-    assert said(port, in_crumbs(20_000, b"Connection: close\r\n")).startswith(b"HTTP/1.1 400")
+    assert exchange(port, one_byte_chunks(20_000, b"Connection: close\r\n")).startswith(b"HTTP/1.1 400")
 
 
 def test_chunk_limit_applies_per_request_not_per_connection(port: int) -> None:
-    answer = said(port, in_crumbs(19_999), in_crumbs(19_999, b"Connection: close\r\n"))
+    answer = exchange(port, one_byte_chunks(19_999), one_byte_chunks(19_999, b"Connection: close\r\n"))
 
     assert answer.count(b"19999 127.0.0.1") == 2
 
 
 def test_endless_blank_lines_after_a_request_close_the_connection(port: int) -> None:
-    # `said` times out unless the server closes the connection.
-    answer = said(port, HEAD + b"\r\n", *[b"\r\n" * 10_000] * 20)
+    # `exchange` times out unless the server closes the connection.
+    answer = exchange(port, HEAD + b"\r\n", *[b"\r\n" * 10_000] * 20)
 
     assert answer.count(b"HTTP/1.1 200") <= 1
 
 
 @pytest.mark.parametrize("begun", [b"", HEAD, HEAD + b"Content-Length: 10\r\n\r\n123"])
-def test_unfinished_request_times_out(hasty: int, begun: bytes) -> None:
+def test_unfinished_request_times_out(impatient_port: int, begun: bytes) -> None:
     started_s = time.monotonic()
 
-    assert said(hasty, begun) == b""
+    assert exchange(impatient_port, begun) == b""
     assert 0.5 < time.monotonic() - started_s < 6
 
 
-def test_trickled_body_does_not_extend_the_request_timeout(hasty: int) -> None:
+def test_trickled_body_does_not_extend_the_request_timeout(impatient_port: int) -> None:
     started_s = time.monotonic()
 
-    said(hasty, HEAD + b"Content-Length: 100\r\n\r\n", *[b"x"] * 99, pause_s=0.1)
+    exchange(impatient_port, HEAD + b"Content-Length: 100\r\n\r\n", *[b"x"] * 99, pause_s=0.1)
 
     assert time.monotonic() - started_s < 6
 
 
-def test_rest_of_a_rejected_body_is_drained_only_for_a_limited_time(hasty: int) -> None:
+def test_rest_of_a_rejected_body_is_drained_only_for_a_limited_time(impatient_port: int) -> None:
     head = b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1000000000\r\n\r\n"
     started_s = time.monotonic()
 
-    answer = said(hasty, head, *[b"x" * 1000] * 200, pause_s=0.05)
+    answer = exchange(impatient_port, head, *[b"x" * 1000] * 200, pause_s=0.05)
 
     assert answer.startswith(b"HTTP/1.1 413")
     assert time.monotonic() - started_s < 8
@@ -345,8 +345,8 @@ def test_response_before_100_continue_closes_the_connection(port: int, path: byt
         assert (http.client.parse_headers(answers)["Connection"] == "close") is is_last
 
 
-def test_connection_times_out_when_the_body_arrives_after_the_response(hasty: int) -> None:
-    with socket.create_connection(("127.0.0.1", hasty), 10) as client:
+def test_connection_times_out_when_the_body_arrives_after_the_response(impatient_port: int) -> None:
+    with socket.create_connection(("127.0.0.1", impatient_port), 10) as client:
         client.sendall(b"POST /refused HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n\r\n")
         assert client.recv(1024).startswith(b"HTTP/1.1 413")
 
@@ -357,9 +357,9 @@ def test_connection_times_out_when_the_body_arrives_after_the_response(hasty: in
 
 
 def test_request_that_arrived_during_a_server_stall_is_not_timed_out(
-    hasty: int,
+    impatient_port: int,
 ) -> None:
-    client = http.client.HTTPConnection("127.0.0.1", hasty, timeout=10)
+    client = http.client.HTTPConnection("127.0.0.1", impatient_port, timeout=10)
     client.request("GET", "/pid")
     pid = int(client.getresponse().read())
     status = Path(f"/proc/{pid}/status")
@@ -380,7 +380,7 @@ def test_request_that_arrived_during_a_server_stall_is_not_timed_out(
 def test_pipelined_requests_are_answered_in_order(port: int) -> None:
     one = b"POST /any?q=%d HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\n%s\r\nx"
 
-    answer = said(port, one % (1, b"") + one % (2, b"") + one % (3, b"Connection: close\r\n"))
+    answer = exchange(port, one % (1, b"") + one % (2, b"") + one % (3, b"Connection: close\r\n"))
 
     assert [answer.count(b"q=%d" % number) for number in (1, 2, 3)] == [1, 1, 1]
     assert answer.index(b"q=1") < answer.index(b"q=2") < answer.index(b"q=3")
@@ -389,7 +389,7 @@ def test_pipelined_requests_are_answered_in_order(port: int) -> None:
 def test_excess_pipelined_requests_close_the_connection_after_the_limit(
     port: int,
 ) -> None:
-    answer = said(port, b"GET / HTTP/1.1\r\n\r\n" * 500)
+    answer = exchange(port, b"GET / HTTP/1.1\r\n\r\n" * 500)
 
     assert answer.count(b"HTTP/1.1 ") == answer.count(b"HTTP/1.1 200") == 101
     assert b"connection: close" in answer.rpartition(b"HTTP/1.1 ")[2]
@@ -398,7 +398,7 @@ def test_excess_pipelined_requests_close_the_connection_after_the_limit(
 def test_trailers_are_not_passed_on_as_headers(port: int) -> None:
     head = HEAD.replace(b"/any", b"/headers") + b"Transfer-Encoding: chunked\r\nConnection: close\r\n\r\n"
 
-    answer = said(port, head + b"3\r\nabc\r\n0\r\nAuthorization: Bearer x\r\n\r\n")
+    answer = exchange(port, head + b"3\r\nabc\r\n0\r\nAuthorization: Bearer x\r\n\r\n")
 
     assert answer.startswith(b"HTTP/1.1 200")
     assert answer.endswith(b"host,transfer-encoding,connection")
@@ -423,7 +423,7 @@ def test_a_trailer_that_says_close_ends_the_connection_instead_of_leaving_it_dea
 
 @pytest.mark.parametrize("next_one", [b"no request\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", UPGRADE])
 def test_bad_pipelined_request_does_not_affect_the_previous_response(port: int, next_one: bytes) -> None:
-    answer = said(port, HEAD + b"Content-Length: 3\r\n\r\nabc" + next_one)
+    answer = exchange(port, HEAD + b"Content-Length: 3\r\n\r\nabc" + next_one)
 
     assert answer.startswith(b"HTTP/1.1 200")
     assert answer.endswith(b"3 127.0.0.1 q=1")
@@ -437,7 +437,7 @@ def test_request_with_an_h2c_upgrade_offer_keeps_its_body(port: int, connection:
     """Java's built-in HTTP client offers HTTP/2 this way by default."""
     offer = HEAD + b"Upgrade: h2c\r\nConnection: %b\r\n" % connection + rest
 
-    answer = said(port, offer + LAST)
+    answer = exchange(port, offer + LAST)
 
     assert b"\r\n\r\n3 127.0.0.1 q=1" in answer
     assert answer.count(b"HTTP/1.1 200") == (1 if b"close" in connection else 2)
@@ -455,18 +455,18 @@ def test_body_of_an_upgrade_offer_cannot_smuggle_a_request(port: int) -> None:
 
 
 def test_connect_request_gets_400(port: int) -> None:
-    assert said(port, b"CONNECT / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").startswith(
+    assert exchange(port, b"CONNECT / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").startswith(
         b"HTTP/1.1 400"
     )
 
 
 def test_malformed_chunk_gets_400(port: int) -> None:
-    assert said(port, HEAD + b"Transfer-Encoding: chunked\r\n\r\n", b"zz\r\n").startswith(b"HTTP/1.1 400")
+    assert exchange(port, HEAD + b"Transfer-Encoding: chunked\r\n\r\n", b"zz\r\n").startswith(b"HTTP/1.1 400")
 
 
 def test_application_is_notified_of_a_client_disconnect(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(b"GET /wait HTTP/1.1\r\nHost: x\r\n\r\n")
         time.sleep(0.2)  # let the application start waiting, which cannot be observed from outside
 
@@ -478,7 +478,7 @@ def test_disconnect_reaches_a_request_with_another_pipelined_behind_it(port: int
     """On its own, uvicorn notifies only the last request that it has read."""
     paths = [b"/any"] * answered + [b"/wait", b"/any"]
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(b"".join(b"GET %b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in paths))
         assert not answered or client.recv(1024).startswith(b"HTTP/1.1 200")
 
@@ -492,25 +492,25 @@ def test_reset_connection_is_garbage_collected(port: int) -> None:
         client.recv(1)  # the rest stays unread, so closing sends a reset
         _, own_port = client.getsockname()
 
-    assert b"%d" % own_port not in ask(port, "/kept").split()
+    assert b"%d" % own_port not in get_body(port, "/kept").split()
 
 
-def large_answer(port: int) -> socket.socket:
+def request_large_response(port: int) -> socket.socket:
     """Return a client that has requested a 20 MB response and has not read any of it yet."""
     client = socket.create_connection(("127.0.0.1", port), 10)
     client.sendall(b"GET /large HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
     return client
 
 
-def test_client_that_reads_nothing_does_not_block_the_application(hasty: int) -> None:
-    with large_answer(hasty) as client:
-        steps = steps_with(client)
+def test_client_that_reads_nothing_does_not_block_the_application(impatient_port: int) -> None:
+    with request_large_response(impatient_port) as client:
+        steps = resume_counter(client)
         eventually(lambda: steps() == 1, "the application to go on", 10)
 
 
-def test_slow_reader_receives_the_whole_response(hasty: int) -> None:
+def test_slow_reader_receives_the_whole_response(impatient_port: int) -> None:
     started_s, size = time.monotonic(), 0
-    with large_answer(hasty) as client:
+    with request_large_response(impatient_port) as client:
         while chunk := client.recv(100_000):
             size += len(chunk)
             time.sleep(0.02)
@@ -539,14 +539,14 @@ def test_batched_messages_get_a_frame_each_and_none_follows_the_close(port: int)
     sizes = (0, 125, 126, 65_535, 65_536)
     frames = [*(Frame(Opcode.TEXT, b"x" * size) for size in sizes), Frame(Opcode.CLOSE, (1000).to_bytes(2))]
 
-    answer = said(port, UPGRADE.replace(b"GET /", b"GET /many?%d,%d,%d,%d,%d" % sizes))
+    answer = exchange(port, UPGRADE.replace(b"GET /", b"GET /many?%d,%d,%d,%d,%d" % sizes))
 
     assert answer.endswith(b"".join(frame.serialize(mask=False) for frame in frames))
 
 
 async def test_oversized_websocket_message_closes_with_1009(port: int) -> None:
     async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{port}/") as link:
-        steps = steps_with(link.get_extra_info("socket"))
+        steps = resume_counter(link.get_extra_info("socket"))
         await link.receive_str(timeout=5)
         await link.send_str("x" * 1_100_000)
         assert (await link.receive(timeout=5)).type is aiohttp.WSMsgType.CLOSE
@@ -566,7 +566,7 @@ async def test_invalid_websocket_frame_closes_with_1002(port: int) -> None:
 @pytest.mark.parametrize("kind", [b"\x89", b"\x8a", b"\x00"], ids=["pings", "pongs", "parts of a message"])
 def test_flood_of_frames_closes_the_websocket(port: int, kind: bytes) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(UPGRADE)
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
 
@@ -595,11 +595,11 @@ def test_daphne_root_path_header_is_ignored(port: int) -> None:
     ids=["malformed", "refused and forgotten"],
 )
 def test_failed_websocket_handshake_raises_no_server_error(port: int, handshake: bytes, status: int) -> None:
-    before = ask(port, "/errors")
+    before = get_body(port, "/errors")
 
-    assert said(port, handshake).startswith(b"HTTP/1.1 %d" % status)
+    assert exchange(port, handshake).startswith(b"HTTP/1.1 %d" % status)
 
-    assert ask(port, "/errors") == before
+    assert get_body(port, "/errors") == before
 
 
 async def test_rejected_websocket_gets_403(port: int) -> None:
@@ -613,7 +613,7 @@ async def test_rejected_websocket_gets_403(port: int) -> None:
 async def test_application_is_notified_when_a_websocket_client_vanishes(port: int) -> None:
     async with aiohttp.ClientSession() as http:
         link = await http.ws_connect(f"http://127.0.0.1:{port}/")
-        steps = steps_with(link.get_extra_info("socket"))
+        steps = resume_counter(link.get_extra_info("socket"))
         await link.receive_str(timeout=5)
         link._response.connection.transport.abort()
 
@@ -623,7 +623,7 @@ async def test_application_is_notified_when_a_websocket_client_vanishes(port: in
 def test_application_is_notified_of_a_websocket_dropped_before_accept(port: int) -> None:
     """Accepting must not reopen the socket, or the application would wait for ever."""
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /dropped"))
 
         eventually(lambda: steps() == 1, "the application to be told", 5)
@@ -631,7 +631,7 @@ def test_application_is_notified_of_a_websocket_dropped_before_accept(port: int)
 
 def test_sending_to_a_closing_websocket_is_not_an_error(port: int) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(UPGRADE)
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
 
@@ -644,16 +644,16 @@ def test_sending_to_a_closing_websocket_is_not_an_error(port: int) -> None:
 @pytest.mark.parametrize("does_read", [True, False])
 def test_websocket_backpressure_lasts_until_the_client_reads_or_leaves(port: int, does_read: bool) -> None:
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(UPGRADE.replace(b"GET /", b"GET /?flood"))
         eventually(lambda: steps() > 0, "the socket to be full", 10)
         client.settimeout(0.05)
-        eventually(lambda: not does_read or (has_read(client) and steps() == 2), "room", 10)
+        eventually(lambda: not does_read or (read_available(client) and steps() == 2), "room", 10)
 
     eventually(lambda: steps() == 3, "the application to go on and end", 10)
 
 
-def has_read(client: socket.socket) -> bool:
+def read_available(client: socket.socket) -> bool:
     """Read everything that has arrived, and return True."""
     with suppress(TimeoutError):
         while client.recv(1_000_000):
@@ -665,7 +665,7 @@ def test_server_stops_reading_a_websocket_whose_client_does_not_read(port: int) 
     """Otherwise pongs would pile up, and each message would postpone the ping timeout of a client that answers none."""
     message = b"\x81\xfe\xff\xff\0\0\0\0" + b"x" * 0xFFFF
     with socket.create_connection(("127.0.0.1", port), 10) as client:
-        steps = steps_with(client)
+        steps = resume_counter(client)
         client.sendall(UPGRADE)
         assert client.recv(1024).startswith(b"HTTP/1.1 101")
         client.settimeout(1)
@@ -675,8 +675,11 @@ def test_server_stops_reading_a_websocket_whose_client_does_not_read(port: int) 
     eventually(lambda: steps() == 1, "the application to be told", 10)
 
 
-async def test_websocket_is_exempt_from_http_timeouts(hasty: int) -> None:
-    async with aiohttp.ClientSession() as http, http.ws_connect(f"http://127.0.0.1:{hasty}/") as link:
+async def test_websocket_is_exempt_from_http_timeouts(impatient_port: int) -> None:
+    async with (
+        aiohttp.ClientSession() as http,
+        http.ws_connect(f"http://127.0.0.1:{impatient_port}/") as link,
+    ):
         await link.receive_str(timeout=5)
         with pytest.raises(TimeoutError):
             await link.receive(timeout=3)  # longer than all of this server's HTTP timeouts
