@@ -40,7 +40,7 @@ from bench.claims import Processors
 from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.system import running_system
-from coordination.agent.gaia_agent import LATER, LONG_POLL_S, REPEATABLE
+from coordination.agent.gaia_agent import LONG_POLL_S, REPEATABLE, RETRYABLE_STATUSES
 from gaia_site.runtime import raise_open_file_limit
 from tests.running import Up
 
@@ -76,7 +76,7 @@ class Fleet:
                 http = idle.pop() if idle else await Connection(self._url, self._key).open()
                 status, answer = await http.post(f"/api/v1/{path}", json.dumps(body).encode(), key=key)
                 idle.append(http)
-                if status not in LATER:
+                if status not in RETRYABLE_STATUSES:
                     break
             self.put_off[verb] += 1
             await asyncio.sleep(1)

@@ -51,8 +51,8 @@ class CoordinationConsumer(Socket):
         """
         await self.accept()
         try:
-            self._principal = await self.who()
-            after = self.cursor_given("after", "after_index")
+            self._principal = await self.current_principal()
+            after = self.requested_cursor("after", "after_index")
         except Problem as problem:
             await self.close(close_code(problem))
             return
@@ -80,7 +80,7 @@ class CoordinationConsumer(Socket):
         async with push.hints() as hint:
             revision, state = await _greeting(None)
             cursor = revision if after is None else after
-            await self.say({"type": "hello", "cursor": cursor, "state": state})
+            await self.send_message({"type": "hello", "cursor": cursor, "state": state})
             while True:
                 cursor, has_more = await self._send_after(cursor)
                 await self.wait_for_room()
@@ -93,7 +93,7 @@ class CoordinationConsumer(Socket):
     async def _send_after(self, cursor: int) -> tuple[int, bool]:
         """Send the next page of events. Return the new cursor and whether more events are waiting."""
         batch = await batch_after(cursor)
-        await self.say_all(batch.to(self._principal, EVENT))
+        await self.send_messages(batch.to(self._principal, EVENT))
         return batch.cursor, batch.has_more
 
     async def _is_still_authorized(self) -> bool:
@@ -103,7 +103,7 @@ class CoordinationConsumer(Socket):
         access.
         """
         try:
-            self._principal = await self.who()
+            self._principal = await self.current_principal()
         except Problem as problem:
             return problem.status != 401
         return access.may_use(self._principal)

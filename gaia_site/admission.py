@@ -118,7 +118,7 @@ class Gate:
         self._admit()
         return True
 
-    def stand(self, ticket: Ticket) -> None:
+    def release_seat(self, ticket: Ticket) -> None:
         """Release the ticket's seat, if it has one. The request keeps running in its thread."""
         if ticket.held.seats:
             self._hold(ticket, threads=1)
@@ -199,14 +199,14 @@ class Admission:
                 raise _NoRoom
             if not ticket.admitted.done() and await _disconnects_while_queued(ticket, receive, area):
                 return {"type": "http.disconnect"}
-            loop.call_later(SEATED_MAX_S, gate.stand, ticket)
+            loop.call_later(SEATED_MAX_S, gate.release_seat, ticket)
             return message
 
         async def leave_and_send(message: dict[str, Any]) -> None:
             gate.leave(ticket)
             await send(message)
 
-        before = BEFORE_WAITING.set(partial(loop.call_soon_threadsafe, gate.stand, ticket))
+        before = BEFORE_WAITING.set(partial(loop.call_soon_threadsafe, gate.release_seat, ticket))
         try:
             with suppress(_NoRoom):
                 await self._django(scope, receive_in_turn, leave_and_send)

@@ -122,5 +122,5 @@ drain.end_on_signals()
 application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:
     application = ProxyHeadersMiddleware(application, _with_ipv4_mapped(settings.GAIA.trusted_proxies))
-web_server.arrange()
+web_server.patch_daphne()
 tune_gc()

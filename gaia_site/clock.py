@@ -16,7 +16,7 @@ LEAP = dt.timedelta(days=1)
 NOTED_EVERY = dt.timedelta(minutes=10)
 
 
-def is_believed(now: dt.datetime) -> bool:
+def is_clock_trusted(now: dt.datetime) -> bool:
     """Return whether `now` is within a day of the last trusted time, or the clock jumped at least a day ago.
 
     A system that runs once a week only ever sees jumps, so the day need not have passed while it was running.

@@ -63,8 +63,8 @@ POLL_MAX_S = 0.5
 UNWRITTEN_MAX = 1_000
 SHARED_BYTES_MAX = 300_000
 """A larger response (it may hold a hundred payloads) is committed alone, so that it does not delay a batch."""
-TIDY_EVERY_S = 600.0
-TIDY_MAX = 10_000
+PURGE_EVERY_S = 600.0
+PURGE_MAX = 10_000
 KEPT_HEADERS = (
     "Content-Type",
     "Location",
@@ -97,14 +97,14 @@ class Attempt:
         return hashlib.sha256(identity.encode()).digest()[:16]
 
     @property
-    def kept_key(self) -> str:
+    def stored_key(self) -> str:
         """The key as stored. It is hashed, because a client may put anything in it."""
         return hashlib.sha256(self.key.encode()).hexdigest()
 
     @property
     def name(self) -> tuple[str, str, str, str]:
         """The unique key of this attempt's record."""
-        return self.caller, self.method, self.path, self.kept_key
+        return self.caller, self.method, self.path, self.stored_key
 
 
 class Started(NamedTuple):
@@ -142,26 +142,26 @@ def begin(attempt: Attempt) -> Started | HttpResponse:
     Waits while another request holds the key. Raises `idempotency-mismatch` if the key was used with a
     different body, and `overloaded` if the other request does not finish in time.
     """
-    if _is_tidying_due():
-        _tidy()
+    if _is_purge_due():
+        _purge_expired()
     waiting = _WaitState()
     begun = _start(attempt)
     while begun is None and (begun := _poll(attempt, waiting)) is None:
         release_connection()
         time.sleep(waiting.next_pause_s())
-    return _running.with_pulse(begun)
+    return _running.start_pulse(begun)
 
 
 async def begin_async(attempt: Attempt) -> Started | HttpResponse:
     """Like `begin`, for the event loop. Concurrent requests share a commit."""
-    if _is_tidying_due():
-        await in_database_slow(_tidy)
+    if _is_purge_due():
+        await in_database_slow(_purge_expired)
     waiting = _WaitState()
     begun = await _released_if_cancelled(_start_batched(attempt))
     while begun is None:
         if (begun := await _poll_async(attempt, waiting)) is None:
             await asyncio.sleep(waiting.next_pause_s())
-    return _running.with_pulse(begun)
+    return _running.start_pulse(begun)
 
 
 async def _released_if_cancelled(acquiring: asyncio.Future[Started | None]) -> Started | None:
@@ -306,7 +306,7 @@ class _Running:
         self._since_s: dict[Started, float] = {}
         self._unwritten: OrderedDict[Started, _Outcome] = OrderedDict()
 
-    def with_pulse(self, begun: Started | HttpResponse) -> Started | HttpResponse:
+    def start_pulse(self, begun: Started | HttpResponse) -> Started | HttpResponse:
         """Return `begun`, after starting its pulse if it is a `Started`."""
         if isinstance(begun, Started):
             with self._guard:
@@ -444,30 +444,30 @@ _free_batched = Batcher(partial(_write_all, _FREE))
 
 
 def delete_old(now: datetime) -> int:
-    """Delete up to TIDY_MAX expired records, and return how many were deleted."""
+    """Delete up to PURGE_MAX expired records, and return how many were deleted."""
     old = IdempotencyRecord.objects.filter(started_at__lt=now - KEPT)
-    oldest = old.order_by("started_at")[:TIDY_MAX].values("pk")
+    oldest = old.order_by("started_at")[:PURGE_MAX].values("pk")
     # Filtering on `old` again rechecks each row, so a record that was taken over meanwhile is spared.
     return old.filter(pk__in=oldest).delete()[0]
 
 
-_tidy_at_s = float("-inf")
+_purge_at_s = float("-inf")
 
 
-def _is_tidying_due() -> bool:
-    """Return True once every TIDY_EVERY_S. The request that gets it deletes expired records."""
-    global _tidy_at_s  # noqa: PLW0603  per-process state
-    is_due = time.monotonic() >= _tidy_at_s
+def _is_purge_due() -> bool:
+    """Return True once every PURGE_EVERY_S. The request that gets it deletes expired records."""
+    global _purge_at_s  # noqa: PLW0603  per-process state
+    is_due = time.monotonic() >= _purge_at_s
     if is_due:
-        _tidy_at_s = time.monotonic() + TIDY_EVERY_S
+        _purge_at_s = time.monotonic() + PURGE_EVERY_S
     return is_due
 
 
-def _tidy() -> None:
-    global _tidy_at_s  # noqa: PLW0603  per-process state
-    if delete_old(timezone.now()) == TIDY_MAX:
-        # Run again at once: more may be left, and records can expire faster than one batch per TIDY_EVERY_S.
-        _tidy_at_s = time.monotonic()
+def _purge_expired() -> None:
+    global _purge_at_s  # noqa: PLW0603  per-process state
+    if delete_old(timezone.now()) == PURGE_MAX:
+        # Run again at once: more may be left, and records can expire faster than one batch per PURGE_EVERY_S.
+        _purge_at_s = time.monotonic()
 
 
 _START = Statement(

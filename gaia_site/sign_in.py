@@ -67,7 +67,7 @@ def remember_browser(answer: HttpResponse, request: HttpRequest, user: User) -> 
     )
 
 
-def place_of(request: HttpRequest) -> str:
+def lockout_address_of(request: HttpRequest) -> str:
     """Return the address that failures are counted under: a known browser's pseudo-address, or the client's.
 
     This is the `AXES_CLIENT_IP_CALLABLE`.

@@ -46,7 +46,7 @@ class Socket(AsyncWebsocketConsumer):
         except DatabaseError:
             await self.close(TRY_AGAIN_LATER)
 
-    async def who(self) -> Principal:
+    async def current_principal(self) -> Principal:
         """Authenticate the client again, and return its current principal. Raises `not-authenticated`."""
         return await principal_now(self.secret(), self.session_key())
 
@@ -60,7 +60,7 @@ class Socket(AsyncWebsocketConsumer):
         session = self.scope.get("session")
         return session.session_key if session is not None else None
 
-    def cursor_given(self, *names: str) -> int | None:
+    def requested_cursor(self, *names: str) -> int | None:
         """Return the cursor to resume after, from the first query parameter in `names` that is present."""
         text = next(filter(None, map(self.query, names)), None)
         if text is None:
@@ -73,18 +73,18 @@ class Socket(AsyncWebsocketConsumer):
         """Return the last value of a query parameter, or None."""
         return parse_qs(self.scope["query_string"].decode("latin-1")).get(name, [None])[-1]
 
-    async def say(self, message: dict[str, Any] | msgspec.Raw) -> None:
+    async def send_message(self, message: dict[str, Any] | msgspec.Raw) -> None:
         """Send one JSON message, unless the socket has been closed."""
         if not self._is_closed:
             await self.send(text_data=msgspec.json.encode(message).decode())
 
-    async def say_all(self, messages: tuple[bytes, ...]) -> None:
+    async def send_messages(self, messages: tuple[bytes, ...]) -> None:
         """Send encoded JSON messages in one write, or one by one under plain daphne, yielding between them."""
         if "send_texts" in self.scope:
             self.scope["send_texts"](messages)
             return
         for message in messages:
-            await self.say(msgspec.Raw(message))
+            await self.send_message(msgspec.Raw(message))
             await asyncio.sleep(0)
 
     async def wait_for_room(self) -> None:

@@ -627,7 +627,7 @@ def _text_frame(text: bytes) -> bytes:
     return struct.pack("!BBQ", 0x81, 127, len(text)) + text
 
 
-def arrange() -> None:
+def patch_daphne() -> None:
     """Patch daphne to use our HTTP factory and WebSocket protocol, even when it is run on its own."""
     server.HTTPFactory = _Factory
     ws_protocol.WebSocketFactory.protocol = _Socket

@@ -15,7 +15,7 @@ from gaia_site import group_commit
 from tests.polling import eventually
 
 
-def beside(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
+def run_concurrently(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Future[Any]:
     """Call `function` in a new thread with its own database connection, and return a future of the result."""
 
     def run_and_close_connections() -> Any:
@@ -52,7 +52,7 @@ def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
     def run_other_after_match(execute: Any, sql: str, *rest: Any) -> Any:
         result = execute(sql, *rest)
         if not ended and after in sql:
-            ended.append(beside(other).result(20))
+            ended.append(run_concurrently(other).result(20))
         return result
 
     with connection.execute_wrapper(run_other_after_match):
@@ -78,7 +78,7 @@ def in_one_group(call: Callable[[Any], Any], items: Iterable[Any]) -> list[Futur
         patch.object(group_commit, "release_connection", lambda: (connection.close(), arrived.release())),
     ):
         for item in items:
-            called.append(beside(call, item))
+            called.append(run_concurrently(call, item))
             assert arrived.acquire(timeout=20)
         all_there.set()
         assert not wait(called, 20).not_done

@@ -70,8 +70,8 @@ class ClassroomConsumer(Socket):
         self._is_polling, self._heartbeat_s = False, time.monotonic()
         await self.accept(SUBPROTOCOL if SUBPROTOCOL in self.scope.get("subprotocols", ()) else None)
         try:
-            self._principal = await self.who()
-            after = self.cursor_given("after")
+            self._principal = await self.current_principal()
+            after = self.requested_cursor("after")
         except Problem as problem:
             await self.close(close_code(problem))
             return
@@ -99,7 +99,7 @@ class ClassroomConsumer(Socket):
         live = await in_database(self._read_state)
         self._cursor = live.cursor if after is None else min(after, live.cursor)
         is_resuming = self._cursor == after
-        await self.say({"type": "hello", "cursor": self._cursor, "state": state_json(live)})
+        await self.send_message({"type": "hello", "cursor": self._cursor, "state": state_json(live)})
         if is_resuming:
             await self._catch_up(live.cursor)
         async with self._send_lock:
@@ -143,16 +143,18 @@ class ClassroomConsumer(Socket):
         await self._send_changes(result.changes, self._cursor)
         self._cursor = max(self._cursor, result.baseline.cursor)
         for seat in result.seats:
-            await self.say({"type": "student", "cursor": self._cursor, "student": seat_json(seat)})
+            await self.send_message({"type": "student", "cursor": self._cursor, "student": seat_json(seat)})
         for row in result.snapshots:
-            await self.say({"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(row)})
+            await self.send_message(
+                {"type": "snapshot", "cursor": self._cursor, "snapshot": snapshot_json(row)}
+            )
         if self._is_page and self._watch is not None:
             await self._send_heartbeat(is_polling=self._watch.subscriber.is_broker_down)
 
     async def _send_heartbeat(self, *, is_polling: bool) -> None:
         if is_polling != self._is_polling or time.monotonic() - self._heartbeat_s >= HEARTBEAT_EVERY_S:
             self._is_polling, self._heartbeat_s = is_polling, time.monotonic()
-            await self.say({"type": "delivery", "cursor": self._cursor, "polling": is_polling})
+            await self.send_message({"type": "delivery", "cursor": self._cursor, "polling": is_polling})
 
     async def _send_changes(self, changes: Sequence[AlertChange], client_cursor: int) -> None:
         """Send the changes after the socket's cursor.
@@ -170,7 +172,7 @@ class ClassroomConsumer(Socket):
                 "cursor": change.cursor,
                 "alert": alert_json(change.signal),
             }
-            await self.say(message | cards.get(change.signal.alert_id, {}))
+            await self.send_message(message | cards.get(change.signal.alert_id, {}))
         if new:
             self._cursor = new[-1].cursor
 
@@ -222,7 +224,7 @@ class ClassroomConsumer(Socket):
             return True
         self._checked_s = time.monotonic()
         try:
-            self._principal = await self.who()
+            self._principal = await self.current_principal()
             await self._check_access()
         except Problem as problem:
             return problem.status == 503  # access cannot be checked now, so keep the socket

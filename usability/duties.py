@@ -21,7 +21,7 @@ from django.db import connection
 from prometheus_client import Gauge
 
 from gaia_site import idempotency
-from gaia_site.clock import is_believed
+from gaia_site.clock import is_clock_trusted
 from gaia_site.models import IdempotencyRecord
 from usability import effects, hours, partitions, snapshots
 from usability.backtest import queue, shadow
@@ -230,7 +230,7 @@ def count_hours(now: dt.datetime) -> int:
     After a backward jump it runs anyway, to rewind the watermark at once. New rows would otherwise arrive
     below the watermark and never be counted.
     """
-    return hours.count_step(now=now) if is_believed(now) or hours.is_mark_just_after(now) else 0
+    return hours.count_step(now=now) if is_clock_trusted(now) or hours.is_mark_just_after(now) else 0
 
 
 def upkeep(now: dt.datetime) -> int:
@@ -240,7 +240,7 @@ def upkeep(now: dt.datetime) -> int:
     """
     today = now.astimezone(dt.UTC).date()
     changed = len(partitions.ensure_partitions(today))
-    if not is_believed(now):
+    if not is_clock_trusted(now):
         return changed
     try:
         changed += len(partitions.drop_expired(today))
@@ -253,7 +253,7 @@ def upkeep(now: dt.datetime) -> int:
 
 def forget_old_rows(now: dt.datetime) -> bool:
     """Delete a batch of each kind of row that is past its retention. Return whether more may remain."""
-    if not is_believed(now):
+    if not is_clock_trusted(now):
         return False
     concluded, looked_at = now - CONCLUSIONS_KEPT, now - LOOKS_KEPT
     kinds: tuple[QuerySet[Any], ...] = (

@@ -55,7 +55,7 @@ BACKOFF_MAX_S = 15.0
 # A 500 may be a bug and a 403 a firewall rule, so retrying them for a whole minute is pointless.
 UNEXPECTED_REPEATS_MAX = 3
 # Statuses that mean "try again later". 520-530 are Cloudflare's for an origin that it cannot reach.
-LATER = (408, 429, 502, 503, 504, *range(520, 531))
+RETRYABLE_STATUSES = (408, 429, 502, 503, 504, *range(520, 531))
 OUTPUT_BYTES_MAX = 4 * 2**20  # kept from both the start and the end of a command's standard output
 TEXT_RESULT_MAX = 64_000  # characters
 ERROR_TEXT_MAX = 4_000
@@ -338,7 +338,7 @@ def _exit_status_of(status: int, refusal: dict[str, Any]) -> int:
     An error page from a proxy or firewall says nothing about the key, token or result, so it counts as
     UNEXPECTED unless its status asks for a retry.
     """
-    if status in LATER:
+    if status in RETRYABLE_STATUSES:
         return UNREACHED
     if status >= 500 or not _is_from_gaia(refusal):
         return UNEXPECTED

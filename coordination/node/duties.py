@@ -74,7 +74,7 @@ from coordination.projection import (
     touch_watermark,
     uncounted_ms,
 )
-from gaia_site.clock import is_believed
+from gaia_site.clock import is_clock_trusted
 from gaia_site.database.plans import without_prepared_statements
 
 log = logging.getLogger("gaia.node")
@@ -376,7 +376,7 @@ class StampDuty:
             return False
         now = database_now()
         now_ms = max(own_ms, int(now.timestamp() * 1000))
-        if stamp_ms - now_ms >= STAMP_AHEAD_MS and is_believed(now):
+        if stamp_ms - now_ms >= STAMP_AHEAD_MS and is_clock_trusted(now):
             self._submit([StampCorrect(stamp_ms=now_ms, actor=ACTOR)])
             log.warning("stamp_corrected", extra={"ahead_s": (stamp_ms - now_ms) // 1000})
         return False
@@ -715,7 +715,7 @@ class RetentionDuty:
         """Delete one batch of each kind, and lengthen `pause_s` if there was nothing to delete. Always return False."""
         if leads(self._status()):
             now = database_now()
-            deleted = self._delete(now - self._kept) if is_believed(now) else 0
+            deleted = self._delete(now - self._kept) if is_clock_trusted(now) else 0
             self.pause_s = FORGET_PAUSE_S if deleted else FORGET_REST_S
         return False
 

@@ -1,6 +1,6 @@
 """One verification run, from start-up to verdict.
 
-`throw_away` starts its own cluster and injects faults. `against` sends the same traffic to a running system,
+`on_ephemeral_system` starts its own cluster and injects faults. `on_running_system` sends the same traffic to a running system,
 without faults. `recheck` checks the record of an earlier run again.
 """
 
@@ -35,7 +35,7 @@ WATCH_TIMEOUT_S = 45.0
 SLACK_S = 0.0
 """How early a lease, lock or claim may end before that counts as a violation. See docs/verify.md."""
 
-Say = Callable[[str], None]
+ProgressCallback = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +62,7 @@ def _run_name(seed: int) -> str:
 # --- a throw-away cluster ------------------------------------------------------------------------
 
 
-async def throw_away(options: Options, say: Say) -> Verdict:
+async def on_ephemeral_system(options: Options, on_progress: ProgressCallback) -> Verdict:
     """Start a system, run traffic and faults against it, heal it, and check the record.
 
     Raises NotStarted, NetworkFailed, EmbeddedServerError or Refused if there is nothing to check.
@@ -85,10 +85,12 @@ async def throw_away(options: Options, say: Say) -> Verdict:
     )
     system = _system(settings, in_namespaces=options.in_namespaces)
     try:
-        say(f"run {run}: seed {options.seed}, {options.nodes} nodes, network by {system.network.kind}")
+        on_progress(
+            f"run {run}: seed {options.seed}, {options.nodes} nodes, network by {system.network.kind}"
+        )
         await system.start()
-        say("the system is up; traffic begins")
-        found = await _observe(options, run, system, say)
+        on_progress("the system is up; traffic begins")
+        found = await _observe(options, run, system, on_progress)
     finally:
         await system.close()
     if found.held and not options.keep:
@@ -105,7 +107,9 @@ def _system(settings: Settings, *, in_namespaces: bool) -> EphemeralSystem:
     return system
 
 
-async def _observe(options: Options, run: str, system: EphemeralSystem, say: Say) -> Verdict:
+async def _observe(
+    options: Options, run: str, system: EphemeralSystem, on_progress: ProgressCallback
+) -> Verdict:
     recorder = Recorder(system.folder / "history.jsonl")
     try:
         async with Api(system.urls, system.key) as api:
@@ -119,12 +123,12 @@ async def _observe(options: Options, run: str, system: EphemeralSystem, say: Say
                 heartbeat_s=HEARTBEAT_S,
             )
             begin_ns = time.monotonic_ns()
-            faults = Faults(system, api, on_done=lambda fault: say(f"  {_since(begin_ns)}  {fault}"))
+            faults = Faults(system, api, on_done=lambda fault: on_progress(f"  {_since(begin_ns)}  {fault}"))
             watching = _watch(load, 0)
             chaining = asyncio.ensure_future(chains.run(load))
             planned = plan(options.seed, options.seconds, _applicable_faults(options.kinds, options.nodes))
             await _under_load(load, faults.run(planned, time.monotonic() + options.seconds), options.seconds)
-            say(f"  {_since(begin_ns)}  healed; finishing the remaining tasks")
+            on_progress(f"  {_since(begin_ns)}  healed; finishing the remaining tasks")
             seconds = (time.monotonic_ns() - begin_ns) / 1e9
             troubles = [*faults.troubles, *await _settle(system)]
             chained = await chaining
@@ -299,7 +303,7 @@ async def _end_sessions(load: Traffic) -> int:
 # --- beside a running system ---------------------------------------------------------------------
 
 
-async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
+async def on_running_system(url: str, key: str, options: Options, on_progress: ProgressCallback) -> Verdict:
     """Run the traffic against a running system, under unique names and without faults, then clean up.
 
     Raises Refused.
@@ -313,7 +317,7 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
             probe = await api.ask("GET", "cluster?consistency=linearizable", deadline_s=15.0)
             if not probe.is_ok:
                 raise Refused(f"GET cluster answers {probe.status}: {probe.body}")
-            say(f"run {run}: seed {options.seed}, against {url}")
+            on_progress(f"run {run}: seed {options.seed}, against {url}")
             names = Names(run)
             interval_s = await _heartbeat_interval(api, names)
             # Heartbeat often enough for even a short run to reach SUCCESSES_MIN, or a healthy system would
@@ -330,7 +334,9 @@ async def against(url: str, key: str, options: Options, say: Say) -> Verdict:
                 seconds, record, troubles = await asyncio.shield(working)
             except asyncio.CancelledError:
                 # No other session can claim the run's tasks, so they would stay in the queue forever.
-                say("interrupted: finishing the run's tasks; press Ctrl-C again to leave them in the queue")
+                on_progress(
+                    "interrupted: finishing the run's tasks; press Ctrl-C again to leave them in the queue"
+                )
                 timer.cancel()
                 await working
                 raise

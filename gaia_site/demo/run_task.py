@@ -19,15 +19,15 @@ ROOT = Path(__file__).resolve().parents[2]
 BYTES_MAX = 2_000_000
 
 
-class WrongErrand(Exception):
+class InvalidTask(Exception):
     """The task has an unknown type, or names a path that is not allowed."""
 
 
 def file_of(task_data: dict[str, Any]) -> Path:
-    """Return the task's file. Raises WrongErrand unless it is a small file inside the checkout."""
+    """Return the task's file. Raises InvalidTask unless it is a small file inside the checkout."""
     path = (ROOT / str(task_data.get("path", ""))).resolve()
     if not path.is_relative_to(ROOT) or not path.is_file() or path.stat().st_size > BYTES_MAX:
-        raise WrongErrand(f"not a small file of the checkout: {task_data.get('path')!r}")
+        raise InvalidTask(f"not a small file of the checkout: {task_data.get('path')!r}")
     return path
 
 
@@ -77,7 +77,7 @@ def survey(task_data: dict[str, Any]) -> dict[str, Any]:
     """Count the Python files and lines in a folder. This is the last task of each lesson."""
     folder = (ROOT / str(task_data.get("folder", ""))).resolve()
     if not folder.is_relative_to(ROOT) or not folder.is_dir():
-        raise WrongErrand(f"not a folder of the checkout: {task_data.get('folder')!r}")
+        raise InvalidTask(f"not a folder of the checkout: {task_data.get('folder')!r}")
     files = sorted(folder.rglob("*.py"))
     return {"files": len(files), "lines": sum(count_lines(path)["lines"] for path in files)}
 
@@ -87,12 +87,12 @@ TASK_TYPES = (*FILE_TASKS, SURVEY)
 
 
 def run(task: dict[str, Any]) -> dict[str, Any]:
-    """Run `task` and return its result. Raises WrongErrand, SyntaxError or OSError."""
+    """Run `task` and return its result. Raises InvalidTask, SyntaxError or OSError."""
     task_type, task_data = task.get("task_type"), task.get("task_data") or {}
     if task_type == SURVEY:
         return survey(task_data)
     if task_type not in FILE_TASKS:
-        raise WrongErrand(f"no such errand: {task_type!r}")
+        raise InvalidTask(f"no such errand: {task_type!r}")
     return FILE_TASKS[task_type](file_of(task_data))
 
 
@@ -100,7 +100,7 @@ def main() -> int:
     """Print the result and return 0, or print the error on standard error and return 1."""
     try:
         result = run(json.load(sys.stdin))
-    except (WrongErrand, SyntaxError, OSError, ValueError) as error:
+    except (InvalidTask, SyntaxError, OSError, ValueError) as error:
         sys.stderr.write(f"{type(error).__name__}: {error}\n")
         return 1
     json.dump(result, sys.stdout)

@@ -75,7 +75,7 @@ OTHER_PUPILS = ("Dora Szabó", "Elias Moreau", "Frida Nyberg", "Gino Bianchi", "
 LOGINS = ("admin", "teacher", "other_teacher")
 
 
-class NotOurs(Exception):
+class UsernamesTaken(Exception):
     """The database already has users with the demo's user names, and the demo did not create them."""
 
 
@@ -88,7 +88,7 @@ class Login:
 
 
 def prepare(known: dict[str, Any], *, url: str) -> dict[str, Any]:
-    """Create what is missing and return the content of demo.json. Raises NotOurs.
+    """Create what is missing and return the content of demo.json. Raises UsernamesTaken.
 
     `known` is the previous content, whose passwords and keys are kept if they still work.
     """
@@ -125,12 +125,14 @@ def as_shell_variables(content: dict[str, Any]) -> str:
 
 
 def _refuse_existing_users() -> None:
-    """Raise NotOurs rather than take over a real user, whose password the demo would reset and print."""
+    """Raise UsernamesTaken rather than take over a real user, whose password the demo would reset and print."""
     if ApiKey.objects.filter(name__startswith=KEY_MARK).exists():
         return  # the demo was set up in this database before
     others = User.objects.filter(username__in=LOGINS).order_by("username").values_list("username", flat=True)
     if others:
-        raise NotOurs(f"The demo would overwrite existing users ({', '.join(others)}): start with DEMO=0.")
+        raise UsernamesTaken(
+            f"The demo would overwrite existing users ({', '.join(others)}): start with DEMO=0."
+        )
 
 
 def _login(name: str, known: dict[str, Any]) -> Login:

@@ -26,9 +26,9 @@ class Console:
         colour = _COLOURS.get(source.partition("-")[0])
         if self._is_coloured and colour:
             label = f"\x1b[{colour}m{label}\x1b[0m"
-        self.say(f"{label} {line}")
+        self.print_line(f"{label} {line}")
 
-    def say(self, text: str = "") -> None:
+    def print_line(self, text: str = "") -> None:
         """Write a line without a prefix."""
         # Bypass the stream's buffer, which would keep unwritten data and make the flush at exit fail.
         with suppress(OSError), open(self._stream.fileno(), "wb", closefd=False) as output:

@@ -106,7 +106,7 @@ class System:
             self._start(began)
             self._supervisor.run()
         except Stopped:
-            self._console.say("Asked to stop during the start.")
+            self._console.print_line("Asked to stop during the start.")
         except (PartFailed, EmbeddedServerError, AlreadyRunning, OSError) as error:
             raise CannotRun(str(error)) from error
         finally:
@@ -284,20 +284,20 @@ class System:
         return bool(answer.status == 200)
 
     def _print_banner(self, took_s: float) -> None:
-        say = self._console.say
-        say()
-        say(f"  GAIA is ready after {took_s:.1f} s:  {self.url}")
+        print_line = self._console.print_line
+        print_line()
+        print_line(f"  GAIA is ready after {took_s:.1f} s:  {self.url}")
         logins = self._data.read("demo.json").get("logins", {}) if self._settings.demo is not Demo.OFF else {}
         for role, login in logins.items():
-            say(f"    {role + ':':<15} {login['username']} / {login['password']}")
+            print_line(f"    {role + ':':<15} {login['username']} / {login['password']}")
         if logins:
-            say(f"    keys and ids of the demonstration: {self._data.path / 'demo.json'}")
+            print_line(f"    keys and ids of the demonstration: {self._data.path / 'demo.json'}")
         else:
-            say("    no demonstration: make a login with `.venv/bin/python manage.py createsuperuser`")
+            print_line("    no demonstration: make a login with `.venv/bin/python manage.py createsuperuser`")
         for line in self._membership_advice():
-            say(f"    {line}")
-        say("  Ctrl-C stops it.")
-        say()
+            print_line(f"    {line}")
+        print_line("  Ctrl-C stops it.")
+        print_line()
 
     def _membership_advice(self) -> Iterator[str]:
         """Yield instructions for the operator if the stored cluster's members do not match NODES."""
@@ -357,7 +357,7 @@ class System:
         if self._addresses is not None:
             self._data.remove("run.json")
         if had_children:
-            self._console.say(f"Stopped everything in {time.monotonic() - began:.1f} s.")
+            self._console.print_line(f"Stopped everything in {time.monotonic() - began:.1f} s.")
 
 
 def _with_metrics_at(address: str, part: Part) -> Part:

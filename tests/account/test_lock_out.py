@@ -13,7 +13,7 @@ from gaia_site.keys import issue_key, principal_of, principal_of_login
 from gaia_site.problems import Problem
 from gaia_site.settings import PASSWORD_HASHERS
 from tests.account.phone import FACTOR, PASSWORD, halfway, is_signed_in, scan, signed_in_with
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 
 pytestmark = pytest.mark.django_db
 
@@ -127,7 +127,7 @@ def test_new_credentials_requested_during_a_lock_out_are_refused(ada, as_ada, ad
 
     with transaction.atomic():
         factors.lock_out(ada, by=admin_user)
-        asking = beside(as_ada.post, url, given)
+        asking = run_concurrently(as_ada.post, url, given)
         until_waited_for()
 
     assert asking.result(20).status_code == 400
@@ -143,7 +143,7 @@ def test_password_rehash_during_a_lock_out_does_not_restore_the_password(ada, ad
 
     with transaction.atomic():
         factors.lock_out(ada, by=admin_user)
-        signing_in = beside(halfway)
+        signing_in = run_concurrently(halfway)
         until_waited_for()
 
     assert not is_signed_in(signing_in.result(20))
@@ -157,7 +157,7 @@ def test_user_form_saved_during_a_lock_out_does_not_restore_the_password(ada, ad
 
     with transaction.atomic():
         factors.lock_out(ada, by=admin_user)
-        saving = beside(admin_client.post, f"{USERS}{ada.pk}/change/", given)
+        saving = run_concurrently(admin_client.post, f"{USERS}{ada.pk}/change/", given)
         until_waited_for()
 
     saving.result(20)
@@ -197,7 +197,7 @@ def test_setting_a_password_in_the_admin_does_not_undo_a_concurrent_deactivation
 
     def meeting(execute, sql, *rest):
         if sql.startswith('UPDATE "auth_user"'):
-            ending.append(beside(type(ada).objects.filter(pk=ada.pk).update, is_active=False))
+            ending.append(run_concurrently(type(ada).objects.filter(pk=ada.pk).update, is_active=False))
             until_waited_for()
         return execute(sql, *rest)
 
@@ -215,7 +215,7 @@ def test_deleting_a_concurrently_deleted_user_reports_them_as_gone(ada, admin_cl
 
     with transaction.atomic():
         ada.delete()
-        deleting = beside(admin_client.post, url, {"post": "yes"}, follow=True)
+        deleting = run_concurrently(admin_client.post, url, {"post": "yes"}, follow=True)
         until_waited_for()
 
     assert "Perhaps it was deleted" in deleting.result(20).text

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from gaia_site import group_commit
 from gaia_site.group_commit import SHORT_BYTES, GroupCommit, transaction_of
-from tests.locks import beside, in_one_group
+from tests.locks import in_one_group, run_concurrently
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -86,7 +86,7 @@ def test_hanging_write_does_not_block_large_transactional_or_timed_out_writes(
         return [may_end.is_set()]
 
     monkeypatch.setattr(group_commit, "PREVIOUS_GROUP_WAIT_S", 60)
-    beside(write, "hanging", size_bytes=1)
+    run_concurrently(write, "hanging", size_bytes=1)
     assert hangs.wait(20)
     waited = [write("long", size_bytes=SHORT_BYTES + 1)]
     with transaction.atomic():

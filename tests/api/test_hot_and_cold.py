@@ -16,7 +16,7 @@ from coordination.services.sessions import METADATA_BYTES_MAX
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site.hot import SHORT_BYTES
 from tests.api.live import Caller
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 
 NOBODY = str(uuid.UUID(int=7))
 OF_THE_MOMENT = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|20\d\d-[\d-]+T[\d:.]+Z|(?<=oken.: )\d+|(?<=oken )\d+")
@@ -91,7 +91,7 @@ def targeted_life(site, post, own):
     with transaction.atomic(), connection.cursor() as cursor:
         lock_watermark(cursor)  # so that the session's row is not projected yet
         session = site.session(own)
-        first = beside(lambda: post("tasks", **wish, idempotency_key=own))
+        first = run_concurrently(lambda: post("tasks", **wish, idempotency_key=own))
         assert not wait([first], timeout=0.2).done
     made = [first.result(10), post("tasks", **wish, idempotency_key=f"{own}-second")]
     for task in made:
@@ -221,7 +221,7 @@ def test_enqueue_that_references_a_locked_row_does_not_block_other_enqueues(site
 
     with transaction.atomic():
         model.objects.select_for_update().get(pk__in=[one["id"] for one in (lesson, session, before)])
-        waiting = beside(lambda: site.task(name("during"), **named, depends_on=[before["id"]]))
+        waiting = run_concurrently(lambda: site.task(name("during"), **named, depends_on=[before["id"]]))
         until_waited_for()
         site.task(name("other"))
         assert not waiting.done()

@@ -27,7 +27,7 @@ from gaia_site.idempotency import Attempt, Started, answer_with_rows, begin, fin
 from gaia_site.keys import issue_key
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, response
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 from tests.polling import eventually
 
 
@@ -254,7 +254,7 @@ def test_slow_request_is_not_taken_over_by_its_retry(site, name):
 
 
 def is_running(key):
-    return IdempotencyRecord.objects.filter(key=attempt(key=key).kept_key, answered_at=None).first()
+    return IdempotencyRecord.objects.filter(key=attempt(key=key).stored_key, answered_at=None).first()
 
 
 # The idempotency record, without HTTP
@@ -368,7 +368,7 @@ def test_key_of_a_request_refused_with_413_is_free_for_any_body():
 def test_stored_failure_replays_as_a_retryable_503_for_older_versions():
     idempotency.abandon(begin(attempt()))
 
-    answer = idempotency._replay(IdempotencyRecord.objects.get(key=attempt().kept_key))
+    answer = idempotency._replay(IdempotencyRecord.objects.get(key=attempt().stored_key))
 
     assert (answer.status_code, answer["Content-Type"]) == (503, "application/problem+json")
     assert answer["Retry-After"] == "1"
@@ -429,7 +429,7 @@ def test_pulse_thread_survives_an_exception(monkeypatch):
 
     monkeypatch.setattr(idempotency, "PULSE_EVERY_S", 0.01)
     running.failed, running.tick = False, tick
-    running.with_pulse(Started(1, timezone.now()))
+    running.start_pulse(Started(1, timezone.now()))
 
     assert shown.wait(10)
     running._since_s.clear()
@@ -476,7 +476,7 @@ def test_cleanup_spares_an_expired_record_that_is_taken_over_concurrently():
     IdempotencyRecord.objects.update(started_at=now - idempotency.KEPT - timedelta(seconds=1))
     with transaction.atomic():
         IdempotencyRecord.objects.update(started_at=now)
-        deleting = beside(idempotency.delete_old, now)
+        deleting = run_concurrently(idempotency.delete_old, now)
         until_waited_for()
 
     assert deleting.result() == 0
@@ -487,21 +487,21 @@ def test_cleanup_spares_an_expired_record_that_is_taken_over_concurrently():
 def test_new_request_triggers_the_cleanup_of_expired_records(monkeypatch):
     begin(attempt(key="old"))
     IdempotencyRecord.objects.update(started_at=timezone.now() - idempotency.KEPT - timedelta(seconds=1))
-    monkeypatch.setattr(idempotency, "_tidy_at_s", float("-inf"))
+    monkeypatch.setattr(idempotency, "_purge_at_s", float("-inf"))
 
     begin(attempt(key="new"))
 
-    assert set(IdempotencyRecord.objects.values_list("key", flat=True)) == {attempt(key="new").kept_key}
+    assert set(IdempotencyRecord.objects.values_list("key", flat=True)) == {attempt(key="new").stored_key}
 
 
 @pytest.mark.django_db
 def test_cleanup_repeats_at_once_while_it_deletes_full_batches(monkeypatch):
-    monkeypatch.setattr(idempotency, "TIDY_MAX", 1)
-    monkeypatch.setattr(idempotency, "_tidy_at_s", float("inf"))
+    monkeypatch.setattr(idempotency, "PURGE_MAX", 1)
+    monkeypatch.setattr(idempotency, "_purge_at_s", float("inf"))
     for number in range(3):
         begin(attempt(key=f"old-{number}"))
     IdempotencyRecord.objects.update(started_at=timezone.now() - idempotency.KEPT - timedelta(seconds=1))
-    monkeypatch.setattr(idempotency, "_tidy_at_s", float("-inf"))
+    monkeypatch.setattr(idempotency, "_purge_at_s", float("-inf"))
 
     for number in range(3):
         begin(attempt(key=f"new-{number}"))
@@ -574,7 +574,7 @@ def test_record_being_written_does_not_block_other_keys_in_a_batch(name):
 
     with transaction.atomic():
         finish(started, HttpResponse())
-        begun = beside(asyncio.run, idempotency._start_all([first, other])).result(10)
+        begun = run_concurrently(asyncio.run, idempotency._start_all([first, other])).result(10)
 
     assert [bool(one) for one in begun] == [False, True]
 

@@ -17,7 +17,7 @@ from gaia_site import cors, keys
 from gaia_site.keys import forget_keys, issue_key, issue_session_token, principal_of, revoke_key
 from gaia_site.models import ApiKey, ApiKeyQuerySet
 from gaia_site.problems import Problem
-from tests.locks import beside
+from tests.locks import run_concurrently
 from tests.polling import eventually
 
 pytestmark = pytest.mark.django_db
@@ -164,9 +164,9 @@ def test_last_used_at_is_set_only_by_a_valid_credential(owner, monkeypatch, is_a
     def counts_as_use(credential):
         ApiKey.objects.update(last_used_at=None)
         with suppress(Problem):
-            beside(asyncio.run, keys.principal_of_async(credential)).result() if is_async else principal_of(
-                credential
-            )
+            run_concurrently(
+                asyncio.run, keys.principal_of_async(credential)
+            ).result() if is_async else principal_of(credential)
         return ApiKey.objects.get(pk=key.pk).last_used_at is not None
 
     assert [counts_as_use(credential) for credential in (secret, token)] == [True, True]
@@ -290,7 +290,7 @@ def test_revocation_reaches_the_fast_path_even_if_every_lookup_outlasts_its_time
     def is_refused_after_a_slow_lookup():
         with transaction.atomic(), connection.cursor() as cursor:
             cursor.execute("LOCK TABLE gaia_site_apikey")
-            error = beside(asyncio.run, keys.principal_of_async(secret)).exception(20)
+            error = run_concurrently(asyncio.run, keys.principal_of_async(secret)).exception(20)
         return error is not None and error.slug == "not-authenticated"
 
     eventually(is_refused_after_a_slow_lookup, "the revoked key to be refused", 5)

@@ -459,7 +459,7 @@ async def test_say_all_yields_between_messages_under_plain_daphne():
     socket = Socket()
     socket.scope, socket.base_send = {}, send
 
-    await socket.say_all((b"1", b"2"))
+    await socket.send_messages((b"1", b"2"))
 
     assert done == ["1", "heartbeat", "2", "heartbeat"]
 

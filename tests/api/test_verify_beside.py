@@ -14,7 +14,7 @@ async def test_verify_against_leaves_other_tasks_alone(site, name, tmp_path):
     task = site.task(name("for-anybody"))
 
     options = run.Options(base=tmp_path, seed=1, seconds=2.0)
-    await run.against(site.url, site.secrets["admin"], options, lambda line: None)
+    await run.on_running_system(site.url, site.secrets["admin"], options, lambda line: None)
 
     found = site.agent("GET", f"tasks/{task['id']}?consistency=linearizable").json()
     assert found["status"] == "pending"
@@ -30,7 +30,9 @@ async def test_interrupted_verify_against_completes_its_own_tasks(site, tmp_path
 
     monkeypatch.setattr(Traffic, "note_enqueued", noting)
     options = run.Options(base=tmp_path, seed=2, seconds=600.0, load=Load(workers=0))
-    running = asyncio.create_task(run.against(site.url, site.secrets["agent"], options, lambda line: None))
+    running = asyncio.create_task(
+        run.on_running_system(site.url, site.secrets["agent"], options, lambda line: None)
+    )
     task_type = await asyncio.wait_for(enqueued.get(), 60)
 
     running.cancel()  # asyncio turns Ctrl-C into a cancellation
@@ -46,7 +48,7 @@ async def test_verify_against_paces_heartbeats_to_fit_a_short_run(site, tmp_path
     monkeypatch.setattr(Traffic, "roles", lambda load: intervals_s.append(load.heartbeat_s) or [])
     options = run.Options(base=tmp_path, seed=3, seconds=0.2)
 
-    await run.against(site.url, site.secrets["agent"], options, lambda line: None)
+    await run.on_running_system(site.url, site.secrets["agent"], options, lambda line: None)
 
     assert intervals_s[0] * verdict.SUCCESSES_MIN <= options.seconds
 
@@ -68,7 +70,7 @@ async def test_verify_seed_can_be_reused_against_the_same_system(site, tmp_path)
 async def test_verify_against_leaves_none_of_its_sessions_online(site, tmp_path):
     options = run.Options(base=tmp_path, seed=5, seconds=2.0)
 
-    found = await run.against(site.url, site.secrets["agent"], options, lambda line: None)
+    found = await run.on_running_system(site.url, site.secrets["agent"], options, lambda line: None)
 
     newest = site.agent("GET", "sessions?ordering=-created_at&limit=500&consistency=linearizable").json()
     assert {one["status"] for one in newest["results"] if found.run in one["session_name"]} == {"offline"}

@@ -33,7 +33,7 @@ from tests.coordination.fleet import (
     session_row,
     task_row,
 )
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 from tests.polling import eventually
 
 pytestmark = pytest.mark.usefixtures("live_node")
@@ -162,7 +162,7 @@ def test_lock_wait_timeout_names_the_holder_and_leaves_the_queue():
 def test_lock_wait_survives_a_late_cancellation_from_a_previous_node():
     key = fresh("lock")
     held = services.acquire_lock(key, "a", ttl_s=60, by=CALLER)
-    asking = beside(services.acquire_lock, key, "b", ttl_s=60, wait_s=20, by=CALLER)
+    asking = run_concurrently(services.acquire_lock, key, "b", ttl_s=60, wait_s=20, by=CALLER)
     eventually(lambda: waiters(key) == 1, what="a waiter")
 
     node_client().submit([LockWaitCancel(lock_key=key, owner_id="b")])
@@ -254,7 +254,7 @@ def test_deleting_a_lesson_detaches_a_task_stored_concurrently():
     with transaction.atomic(), connection.cursor() as cursor:
         task = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type="x", lesson=lesson)
         cursor.execute("SET CONSTRAINTS ALL IMMEDIATE")  # as a commit does before its fsync
-        deleting = beside(services.delete_lesson, lesson.pk, by=CALLER)
+        deleting = run_concurrently(services.delete_lesson, lesson.pk, by=CALLER)
         until_waited_for()
 
     deleting.result()
@@ -266,7 +266,7 @@ def test_updating_a_concurrently_deleted_lesson_raises_not_found():
     lesson = services.create_lesson("Parser")
     with transaction.atomic():
         Lesson.objects.filter(pk=lesson.pk).delete()
-        changing = beside(services.update_lesson, lesson.pk, title="Lexer")
+        changing = run_concurrently(services.update_lesson, lesson.pk, title="Lexer")
         until_waited_for()
 
     with pytest.raises(NotFound):

@@ -38,7 +38,7 @@ from tests.coordination.fleet import (
     session_row,
     task_row,
 )
-from tests.locks import beside, overtaken, until_waited_for
+from tests.locks import overtaken, run_concurrently, until_waited_for
 from tests.log.net import free_ports
 from tests.losing import lost_at
 from tests.polling import eventually
@@ -94,7 +94,9 @@ def test_batches_with_the_same_keys_in_opposite_order_do_not_deadlock():
     low, high = sorted((fresh("key"), fresh("key")))
     with transaction.atomic():
         DistributedTask.objects.create(idempotency_key=low, task_type="review")
-        other = beside(services.enqueue_many, [NewTask(high, "review"), NewTask(low, "review")], by=CALLER)
+        other = run_concurrently(
+            services.enqueue_many, [NewTask(high, "review"), NewTask(low, "review")], by=CALLER
+        )
         until_waited_for()
 
         DistributedTask.objects.create(idempotency_key=high, task_type="review")
@@ -111,7 +113,7 @@ def test_lesson_deleted_during_a_batch_enqueue_fails_only_its_own_tasks():
             NewTask(fresh("key"), "x", lesson_id=lesson.pk),
             NewTask(fresh("key"), "x"),
         ]
-        answers = beside(services.enqueue_many, wishes, by=CALLER)
+        answers = run_concurrently(services.enqueue_many, wishes, by=CALLER)
         until_waited_for()
 
         Lesson.objects.filter(pk=lesson.pk).delete()

@@ -257,7 +257,8 @@ async def test_callers_that_fill_the_queue_leave_room_for_a_newcomer(order):
 
 @given(
     st.lists(
-        st.tuples(st.sampled_from(["enter", "enter", "stand", "leave"]), st.integers(0, 99)), min_size=30
+        st.tuples(st.sampled_from(["enter", "enter", "release_seat", "leave"]), st.integers(0, 99)),
+        min_size=30,
     )
 )
 def test_gate_respects_seat_limits_and_keeps_no_state_after_callers_leave(steps):

@@ -4,7 +4,7 @@ import datetime as dt
 
 import pytest
 
-from gaia_site.clock import is_believed
+from gaia_site.clock import is_clock_trusted
 
 pytestmark = pytest.mark.usefixtures("no_time_believed")
 
@@ -13,7 +13,7 @@ START = dt.datetime(2027, 3, 1, tzinfo=dt.UTC)
 
 def trusted_at(*days: float) -> list[bool]:
     """Return whether the clock is trusted at each of a series of readings, given in days after START."""
-    return [is_believed(START + dt.timedelta(days=day)) for day in days]
+    return [is_clock_trusted(START + dt.timedelta(days=day)) for day in days]
 
 
 def test_steadily_advancing_clock_is_trusted():

@@ -20,7 +20,7 @@ from django.contrib.auth.models import User
 from django.core.management import call_command
 
 from gaia_site.demo import load, run_task, setting, workload
-from gaia_site.demo.run_task import ROOT, WrongErrand
+from gaia_site.demo.run_task import ROOT, InvalidTask
 from gaia_site.env import SettingError
 from gaia_site.keys import principal_of
 from gaia_site.models import ApiKey
@@ -107,7 +107,7 @@ def test_demo_setup_refuses_to_take_over_an_existing_user() -> None:
     """By default `up` sets up the demo and prints its passwords, even on a school's real database."""
     own = User.objects.create_user("admin", password="a-long-password-1", is_active=False)
 
-    with pytest.raises(setting.NotOurs, match="DEMO=0"):
+    with pytest.raises(setting.UsernamesTaken, match="DEMO=0"):
         setting.prepare({}, url=URL)
 
     own.refresh_from_db()
@@ -213,7 +213,7 @@ def test_syntax_check_task_fails_on_a_module_that_does_not_parse(module: Path) -
     ],
 )
 def test_unknown_task_type_or_invalid_path_is_rejected(module: Path, task: dict[str, Any]) -> None:
-    with pytest.raises(WrongErrand):
+    with pytest.raises(InvalidTask):
         run_task.run(task)
 
 

@@ -229,7 +229,7 @@ from gaia_site.embedded.console import Console
 console, room, full = Console(), os.dup(1), os.open("/dev/full", os.O_WRONLY)
 for output, line in ((full, "lost"), (room, "kept"), (full, "lost at the end")):
     os.dup2(output, 1)
-    console.say(line)
+    console.print_line(line)
 """
     buffered = inherited(("PYTHONUNBUFFERED",))
 

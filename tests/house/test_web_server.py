@@ -46,7 +46,7 @@ SERVER = """
         web_server.REQUEST_TIMEOUT_S = 1.0
         web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
         web_server.LINGER_S = 0.5
-    web_server.arrange()
+    web_server.patch_daphne()
     steps, turns, ending = collections.Counter(), 0, asyncio.Event()
 
     async def application(scope, receive, send):

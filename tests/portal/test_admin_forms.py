@@ -11,7 +11,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from coordination.models import ClaudeSession, DistributedTask, Lesson, Project, SessionAffinity, TaskAttempt
-from tests.locks import beside, overtaken, until_waited_for
+from tests.locks import overtaken, run_concurrently, until_waited_for
 from tests.portal.test_admin_lists import queries_of
 from usability import services
 from usability.models import App, ClassroomTeacher, Enrollment, Intervention, Student, TeacherDashboardAlert
@@ -189,7 +189,7 @@ def test_renaming_a_class_during_an_alert_does_not_reset_the_alert_sequence(oper
 
     with transaction.atomic():
         first = raised()
-        renaming = beside(operator.post, form_of(classroom), renamed(classroom))
+        renaming = run_concurrently(operator.post, form_of(classroom), renamed(classroom))
         until_waited_for()
 
     assert renaming.result().status_code == 302

@@ -21,7 +21,7 @@ from django.test.utils import CaptureQueriesContext
 from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
 
 from tests.detection.lesson import START_MS, Pupil
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 from usability import selectors
 from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, difference, label_counts, matched
@@ -626,7 +626,7 @@ def test_concurrent_runners_do_not_both_claim_a_backtest(committed, room, lesson
 
     with transaction.atomic():
         assert queue._claim_next()
-        second = beside(queue.run_next, processes=1)
+        second = run_concurrently(queue.run_next, processes=1)
         until_waited_for()
 
     assert not second.result(20)

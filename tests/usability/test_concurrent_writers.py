@@ -13,7 +13,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
-from tests.locks import beside, overtaken, until_waited_for
+from tests.locks import overtaken, run_concurrently, until_waited_for
 from usability import decisions, services
 from usability.backtest import queue
 from usability.backtest.spec import make_spec
@@ -38,7 +38,7 @@ def met_by(other, *, after_locking):
     def meeting(execute, sql, *rest):
         result = execute(sql, *rest)
         if not begun and after_locking in sql and "UPDATE" in sql:
-            begun.append(beside(other))
+            begun.append(run_concurrently(other))
             until_waited_for()
         return result
 
@@ -86,7 +86,7 @@ def test_alert_committed_during_the_last_erasure_step_is_erased_too(raised):
     with transaction.atomic():
         raised()
         connection.check_constraints()  # As at the start of the commit.
-        erasing = beside(list, steps)
+        erasing = run_concurrently(list, steps)
         until_waited_for()
 
     erasing.result(20)
@@ -104,7 +104,7 @@ def test_unhelped_moment_committed_during_erasure_is_erased_too(room):
     with transaction.atomic():
         event.unhelped_moments.create(classroom=room, after_s=0, at=event.detected_at, **counts)
         connection.check_constraints()  # As at the start of the commit.
-        erasing = beside(erase)
+        erasing = run_concurrently(erase)
         until_waited_for()
 
     erasing.result(20)
@@ -141,7 +141,7 @@ def test_student_enrolled_during_the_retention_sweep_is_not_deleted(room):
     with transaction.atomic():
         Enrollment.objects.create(classroom=room, student_id="back")
         connection.check_constraints()  # As at the start of the commit.
-        erased = beside(pupil_data.erase_gone, since=timezone.now()).result(20)
+        erased = run_concurrently(pupil_data.erase_gone, since=timezone.now()).result(20)
 
     assert erased == 0
 
@@ -170,7 +170,7 @@ def test_alert_step_that_waited_for_an_erasure_is_not_found(raised, alice, tap):
 
     with transaction.atomic():
         erase()
-        tapping = beside(tap, alert.pk, who=alice)
+        tapping = run_concurrently(tap, alert.pk, who=alice)
         until_waited_for()
 
     with pytest.raises(NotFound):

@@ -238,7 +238,7 @@ def test_hourly_rollup_reports_a_duty_failure_only_at_its_shortest_step(room, mo
         pytest.skip("TimescaleDB keeps the hours here, by itself")
     now = timezone.now()
     MetricHoursMark.objects.create(counted_until=now - dt.timedelta(hours=1), step_s=2 * hours.SHORTEST_S)
-    monkeypatch.setattr("usability.duties.is_believed", lambda _: True)
+    monkeypatch.setattr("usability.duties.is_clock_trusted", lambda _: True)
     monkeypatch.setattr(hours, "_ADD_RECEIVED", "SELECT 1 / 0, %s, %s, %s, %s")
     duties = Duties(now)
 

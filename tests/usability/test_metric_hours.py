@@ -15,7 +15,7 @@ from django.utils import timezone
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.locks import beside
+from tests.locks import run_concurrently
 from usability import hours, importing, partitions, services
 from usability.models import MetricHour, MetricHoursMark, UsabilityMetric
 from usability.ownership import LEASE
@@ -320,7 +320,7 @@ def test_rollup_step_does_nothing_while_another_process_holds_the_lock():
 
     with transaction.atomic():
         assert hours._lock(wait=True)
-        assert beside(hours.count_step, now=MORNING + minutes(90)).result(20) == 0
+        assert run_concurrently(hours.count_step, now=MORNING + minutes(90)).result(20) == 0
 
     assert MetricHoursMark.objects.values_list("counted_until", "step_s").get() == (MORNING, 1800.0)
     assert hours.count_step(now=MORNING + minutes(90)) == 1

@@ -12,7 +12,7 @@ from django.test import Client
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
-from tests.locks import beside
+from tests.locks import run_concurrently
 from usability import services
 from usability.models import FrustrationEvent, SatisfactionRating, Student, UsabilityMetric
 
@@ -152,4 +152,4 @@ def test_rating_does_not_wait_for_an_import_that_updates_the_student(committed, 
     with transaction.atomic():
         Student.objects.filter(student_id="p1").update(display_name="Ada")
 
-        assert beside(rate, 2).result(timeout=30).rating == 2
+        assert run_concurrently(rate, 2).result(timeout=30).rating == 2

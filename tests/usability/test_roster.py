@@ -19,7 +19,7 @@ from django.test.utils import CaptureQueriesContext
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 from usability import services
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student
 from usability.roster import parse
@@ -179,7 +179,9 @@ def test_sql_parameter_count_does_not_grow_with_the_roster(run: Any) -> None:
 def test_import_does_not_deadlock_with_an_app_creating_the_same_students(run: Any) -> None:
     with transaction.atomic():
         Student.objects.ensure({"x12": "maths"})
-        importing = beside(run, zipped(edited("users", "S-001", "x99")))  # This file lists x99 before x12.
+        importing = run_concurrently(
+            run, zipped(edited("users", "S-001", "x99"))
+        )  # This file lists x99 before x12.
         until_waited_for()
 
         Student.objects.ensure({"x99": "maths"})
@@ -196,7 +198,7 @@ def test_import_busy_with_teachers_does_not_block_an_app_creating_a_student(run:
     """Otherwise help requests wait for seconds, until every class of a large roster has its teachers."""
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("LOCK TABLE usability_classroomteacher IN SHARE MODE")
-        importing = beside(run, zipped(BULK))
+        importing = run_concurrently(run, zipped(BULK))
         until_waited_for()
 
         cursor.execute("SET LOCAL lock_timeout = '1s'")
@@ -219,7 +221,7 @@ def test_import_locks_classes_in_the_same_order_as_detection(run: Any) -> None:
     renamed = BULK["classes"].replace("7B", "8B").replace("8C", "9C")
     with transaction.atomic():
         take_seq(first.pk)
-        importing = beside(run, zipped(BULK | {"classes": renamed}))
+        importing = run_concurrently(run, zipped(BULK | {"classes": renamed}))
         until_waited_for()
 
         take_seq(second.pk)

@@ -23,7 +23,7 @@ BAD_NODES = {"apply_twice": 1}
 """How many nodes get the mutation. The default, 0, means all of them."""
 
 
-def say(line: str) -> None:
+def print_progress(line: str) -> None:
     sys.stderr.write(f"{line}\n")
 
 
@@ -47,7 +47,7 @@ def main() -> None:
         ),
         bad_nodes=BAD_NODES.get(given.mutation, 0),
     )
-    found = asyncio.run(run.throw_away(options, say))
+    found = asyncio.run(run.on_ephemeral_system(options, print_progress))
     sys.stdout.write((verdict.as_text(found) if given.text else verdict.as_json(found)) + "\n")
     sys.exit(0 if found.held else 1)
 

@@ -15,7 +15,7 @@ from django.db import connection, connections, transaction
 
 from gaia_site import throttling
 from gaia_site.keys import issue_session_token, principal_of
-from tests.locks import beside, overtaken, until_waited_for
+from tests.locks import overtaken, run_concurrently, until_waited_for
 from tests.polling import eventually
 from tests.xapi.conftest import VERB, Store, statement
 from tests.xapi.test_attachments import bring
@@ -86,7 +86,7 @@ def test_consistent_through_stays_before_a_write_that_begins_during_its_query() 
             cursor.execute(f"SELECT {question}")
             return cursor.fetchone()[0]
 
-    looking = beside(promised)
+    looking = run_concurrently(promised)
     looks = "datname = current_database() AND wait_event = 'PgSleep'"
     eventually(lambda: told(f"EXISTS (SELECT FROM pg_stat_activity WHERE {looks})"), what="the look")
     stored = told("clock_timestamp()")
@@ -106,7 +106,7 @@ def test_statement_ref_stored_concurrently_with_its_target_matches_its_filters(s
 
     with transaction.atomic():
         store.put(target)
-        pointing = beside(store.put, pointer)
+        pointing = run_concurrently(store.put, pointer)
         until_waited_for()
 
     (pointer_id,) = pointing.result()
@@ -144,7 +144,7 @@ def test_retention_keeps_an_old_document_that_is_updated_concurrently(store: Sto
     XapiDocument.objects.update(updated_at=now - dt.timedelta(days=400))
     with transaction.atomic():
         store("POST", "agents/profile", {"n": 2}, **profile)
-        deleting = beside(records.delete_older_than, now - dt.timedelta(days=365))
+        deleting = run_concurrently(records.delete_older_than, now - dt.timedelta(days=365))
         until_waited_for()
 
     assert deleting.result() == 0
@@ -156,7 +156,7 @@ def test_erasure_keeps_an_activity_that_a_concurrent_statement_names(store: Stor
     store.put(statement("ada", object=item))
     with transaction.atomic():
         store.put(statement("ben", object=item))
-        erasing = beside(records.delete_student, "ada")
+        erasing = run_concurrently(records.delete_student, "ada")
         until_waited_for()
 
     assert erasing.result() == 1
@@ -167,7 +167,7 @@ def test_erasure_keeps_an_attachment_that_another_student_sends_concurrently(sto
     bring(store, "ada", b"worksheet")
     with transaction.atomic():
         bring(store, "ben", b"worksheet")
-        erasing = beside(records.delete_student, "ada")
+        erasing = run_concurrently(records.delete_student, "ada")
         until_waited_for()
 
     assert erasing.result() == 1
@@ -200,7 +200,7 @@ def test_erasure_does_not_deadlock_with_a_writer_updating_the_same_statements(st
 
     with transaction.atomic():
         store.put(statement("ben", id=second))
-        erasing = beside(records.delete_student, "ada")
+        erasing = run_concurrently(records.delete_student, "ada")
         until_waited_for()
         store.put(statement("ben", id=first))
 
@@ -217,7 +217,7 @@ def test_concurrent_requests_cannot_exceed_a_students_document_limit(
 
     with transaction.atomic():
         first = Store(token)("PUT", "activities/state", {}, stateId="a", **place)
-        second = beside(Store(token), "PUT", "activities/state", {}, stateId="b", **place)
+        second = run_concurrently(Store(token), "PUT", "activities/state", {}, stateId="b", **place)
         until_waited_for()
 
     assert (first.status_code, second.result().status_code) == (204, 403)
@@ -231,7 +231,7 @@ def test_concurrent_requests_cannot_exceed_a_students_daily_statement_limit(
 
     with transaction.atomic():
         first = Store(token)("POST", "statements", statement())
-        second = beside(Store(token), "POST", "statements", statement())
+        second = run_concurrently(Store(token), "POST", "statements", statement())
         until_waited_for()
 
     assert (first.status_code, second.result().status_code) == (200, 429)
@@ -260,7 +260,7 @@ def test_students_request_waits_only_for_their_own_earlier_request(
 
     with transaction.atomic():
         pupils.check_daily_limit(app_name="maths", student_ids=["ada"])
-        first = beside(Store(ada), "POST", "statements", statement())
+        first = run_concurrently(Store(ada), "POST", "statements", statement())
         until_waited_for()
         second = asked()
         of_ben = Store(ben)("POST", "statements", statement("ben", "liked"))
@@ -279,7 +279,7 @@ def test_request_releases_its_database_connection_while_waiting_for_its_turn() -
             pass
 
     with throttling.turn_of("ada"):
-        second = beside(ask)
+        second = run_concurrently(ask)
         eventually(lambda: wrappers and wrappers[0].connection is None, what="a connection handed back")
         assert not second.done()
 
@@ -291,7 +291,7 @@ def test_statement_id_taken_by_a_concurrent_writer_is_a_conflict(store: Store) -
 
     with transaction.atomic():
         store.put(statement("ben", "liked", id=taken))
-        second = beside(store, "POST", "statements", [statement(), statement(id=taken)])
+        second = run_concurrently(store, "POST", "statements", [statement(), statement(id=taken)])
         until_waited_for()
 
     assert second.result().json()["errors"][0]["loc"] == ["body", 1, "id"]

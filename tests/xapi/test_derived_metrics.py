@@ -18,7 +18,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 from psycopg.errors import AdminShutdown
 
-from tests.locks import beside, until_waited_for
+from tests.locks import run_concurrently, until_waited_for
 from tests.losing import lost_at
 from tests.memory import taken_by
 from tests.xapi.conftest import VERB, Store, statement
@@ -698,7 +698,7 @@ def test_envelopes_about_the_same_new_students_do_not_deadlock(key: Callable[...
     secret = key()
     with transaction.atomic():
         assert posted("caliper", envelope(by("ada")), secret).json()["accepted"] == 1
-        other = beside(posted, "caliper", envelope(by("ben"), by("ada")), secret)
+        other = run_concurrently(posted, "caliper", envelope(by("ben"), by("ada")), secret)
         until_waited_for()
 
         assert posted("caliper", envelope(by("ben")), secret).json()["accepted"] == 1

@@ -12,7 +12,7 @@ import pytest
 from django.db import connection, transaction
 
 from gaia_site.keys import issue_session_token, principal_of
-from tests.locks import beside, in_one_group, until_waited_for
+from tests.locks import in_one_group, run_concurrently, until_waited_for
 from tests.polling import eventually
 from tests.xapi.conftest import Store, statement
 from tests.xapi.test_derived_metrics import envelope, graded
@@ -62,10 +62,10 @@ def test_request_blocked_by_an_import_blocks_neither_its_group_nor_its_activity(
 
     with transaction.atomic():
         Student.objects.create(student_id="ada")
-        group = beside(answers, store.put, [ada, ben])
+        group = run_concurrently(answers, store.put, [ada, ben])
         eventually(lambda: UsabilityMetric.objects.count() == 2, what="ben's second metric")
         until_waited_for()
-        beside(store.put, ben).result(10)
+        run_concurrently(store.put, ben).result(10)
 
     assert len(group.result()) == 2
     assert UsabilityMetric.objects.count() == 4

@@ -127,11 +127,13 @@ class Command(BaseCommand):
             if not options["key"]:
                 raise CommandError("--against needs --key: an API key with the scope agent")
             return asyncio.run(
-                run.against(options["against"], options["key"], run_options, self._progress_printer(options))
+                run.on_running_system(
+                    options["against"], options["key"], run_options, self._progress_printer(options)
+                )
             )
-        return asyncio.run(run.throw_away(run_options, self._progress_printer(options)))
+        return asyncio.run(run.on_ephemeral_system(run_options, self._progress_printer(options)))
 
-    def _progress_printer(self, options: dict[str, Any]) -> run.Say:
+    def _progress_printer(self, options: dict[str, Any]) -> run.ProgressCallback:
         return _say_nothing if options["json"] else self.stdout.write
 
     def _options(self, options: dict[str, Any]) -> run.Options:

@@ -32,7 +32,7 @@ class Command(BaseCommand):
         url = options["url"] or folder.read("run.json").get("url", f"http://127.0.0.1:{settings.GAIA.port}")
         try:
             content = setting.prepare(folder.read("demo.json"), url=url)
-        except setting.NotOurs as error:
+        except setting.UsernamesTaken as error:
             raise CommandError(str(error)) from error
         folder.write("demo.json", content)
         folder.write_text("demo.env", setting.as_shell_variables(content))
