@@ -29,7 +29,7 @@ NOT_BENCHMARKS = {
     "fit_wheel_spin",
 }
 LIMIT_S = 1800
-SHORTER = {
+REDUCED_OPTIONS = {
     "backtest": ("--metrics", "300000", "--runs", "1"),
     "city": ("--seconds", "60"),
     "commands": ("--runs", "1"),
@@ -49,11 +49,11 @@ SHORTER = {
 }
 
 
-def machine() -> dict[str, object]:
+def describe_machine() -> dict[str, object]:
     """Describe the hardware and software on which the figures are measured."""
-    described = Path("/proc/cpuinfo").read_text() if Path("/proc/cpuinfo").exists() else ""
+    cpuinfo = Path("/proc/cpuinfo").read_text() if Path("/proc/cpuinfo").exists() else ""
     model = next(
-        (line.partition(":")[2].strip() for line in described.splitlines() if "model name" in line), "unknown"
+        (line.partition(":")[2].strip() for line in cpuinfo.splitlines() if "model name" in line), "unknown"
     )
     pages, size = os.sysconf("SC_PHYS_PAGES"), os.sysconf("SC_PAGE_SIZE")
     return {
@@ -69,20 +69,20 @@ def machine() -> dict[str, object]:
 
 def main(arguments: list[str]) -> int:
     names = [one for one in arguments if one != "--full"]
-    shorter = {} if names or "--full" in arguments else SHORTER
+    reduced = {} if names or "--full" in arguments else REDUCED_OPTIONS
     known = sorted(path.stem for path in HERE.glob("*.py") if path.stem not in NOT_BENCHMARKS)
     unknown = [name for name in names if name not in known]
     if unknown:
         print(f"Unknown benchmark: {', '.join(unknown)}. Choose from: {', '.join(known)}.", file=sys.stderr)
         return 2
-    print(json.dumps(machine()), flush=True)
-    failed = [name for name in names or known if not passes(name, shorter.get(name, ()))]
+    print(json.dumps(describe_machine()), flush=True)
+    failed = [name for name in names or known if not run_benchmark(name, reduced.get(name, ()))]
     if failed:
         print(f"Failed: {', '.join(failed)}.", file=sys.stderr)
     return 1 if failed else 0
 
 
-def passes(name: str, options: Sequence[str]) -> bool:
+def run_benchmark(name: str, options: Sequence[str]) -> bool:
     """Run one benchmark, passing its output through, print its duration and return whether it succeeded."""
     command = [sys.executable, "-m", f"bench.{name}", *options]
     began_s = time.monotonic()

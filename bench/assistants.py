@@ -94,8 +94,8 @@ class Trial:
         self.key = facts["keys"]["agent"]
         self.api = gaia_agent.Client(facts["url"], facts["keys"]["admin"], retry_s=10, log=print)
         self.kind = uuid.uuid4().hex
-        wish = {"idempotency_key": self.kind, "task_type": self.kind, "task_data": {}}
-        self.task_id = self.api("POST", "tasks", wish)["id"]
+        body = {"idempotency_key": self.kind, "task_type": self.kind, "task_data": {}}
+        self.task_id = self.api("POST", "tasks", body)["id"]
         self._environment = {
             "PATH": f"{programs}:{os.environ['PATH']}",
             "HOME": str(self._home),
@@ -139,9 +139,9 @@ class Trial:
         return self.api("GET", f"tasks/{self.task_id}?consistency=linearizable")
 
 
-def token(name: str, heard: str) -> int:
-    found = re.search(rf"{name}\W+(\d+)", heard)
-    assert found, heard
+def token_in(name: str, message: str) -> int:
+    found = re.search(rf"{name}\W+(\d+)", message)
+    assert found, message
     return int(found[1])
 
 
@@ -152,10 +152,10 @@ def it_works_off_a_task_by_tools(trial: Trial) -> None:
     waiting = " -c mcp_servers.gaia.required=true" if name == "codex" else ""
 
     def script() -> Script:
-        heard = yield f"{prefix}register_session", {"session_name": trial.kind, "provider": name}
-        lease = {"session_name": trial.kind, "lease_token": token("lease_token", heard)}
-        heard = yield f"{prefix}claim_tasks", lease | {"task_types": [trial.kind]}
-        claim = {"task_id": trial.task_id, "claim_token": token("claim_token", heard)}
+        message = yield f"{prefix}register_session", {"session_name": trial.kind, "provider": name}
+        lease = {"session_name": trial.kind, "lease_token": token_in("lease_token", message)}
+        message = yield f"{prefix}claim_tasks", lease | {"task_types": [trial.kind]}
+        claim = {"task_id": trial.task_id, "claim_token": token_in("claim_token", message)}
         yield f"{prefix}complete_task", claim | {"result": {"jars": [1]}} | ordered
 
     trial.run(f"{line}; {trial.assistant.unattended}{waiting}", script())
@@ -190,8 +190,8 @@ def a_cancel_ends_its_commands(trial: Trial) -> None:
         while True:  # Codex calls the model again while a command is still running
             yield trial.shell(f"python3 -c 'import time; {work}'")
 
-    with ThreadPoolExecutor() as beside:
-        worker = beside.submit(trial.work, script())
+    with ThreadPoolExecutor() as pool:
+        worker = pool.submit(trial.work, script())
         eventually(is_working, "a command that runs", LIMIT_S)
         trial.api("POST", f"tasks/{trial.task_id}/cancel", {})
         worker.result()
@@ -219,7 +219,7 @@ CHECKS = (
 )
 
 
-def passes(
+def run_check(
     check: Callable[[Trial], None], assistant: Assistant, programs: Path, facts: dict[str, Any]
 ) -> bool:
     with tempfile.TemporaryDirectory(prefix="gaia-assistant-", ignore_cleanup_errors=True) as folder:
@@ -240,14 +240,14 @@ def main(arguments: list[str]) -> int:
     missing = [assistant.name for assistant in ASSISTANTS if not (programs / assistant.name).exists()]
     if missing:
         raise SystemExit(f"Not found in {programs}: {', '.join(missing)}. Run `npm install` first.")
-    is_whole = True
+    all_passed = True
     with running_system() as (_, facts):
         for assistant in ASSISTANTS:
             checks = [*CHECKS, its_hooks_complete_what_it_claimed] if assistant.hooks_file else CHECKS
-            good = sum(passes(check, assistant, programs, facts) for check in checks)
-            report("assistants", f"checks passed by {assistant.name}", [good], f"of {len(checks)}")
-            is_whole &= good == len(checks)
-    return 0 if is_whole else 1
+            passed = sum(run_check(check, assistant, programs, facts) for check in checks)
+            report("assistants", f"checks passed by {assistant.name}", [passed], f"of {len(checks)}")
+            all_passed &= passed == len(checks)
+    return 0 if all_passed else 1
 
 
 if __name__ == "__main__":

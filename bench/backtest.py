@@ -28,7 +28,7 @@ PUPILS = 28
 LESSON_EVERY = timedelta(hours=3)
 
 
-def lessons(
+def lesson_metrics(
     pupils: list[str], start: datetime, count: int, seed: int
 ) -> Iterator[tuple[int, dict[str, object]]]:
     """Yield `count` metrics from consecutive lessons of one class, as (Unix time in ms, metric)."""
@@ -67,12 +67,12 @@ def fill(metrics: int) -> None:
         Student.objects.bulk_create([Student(student_id=one, school=school) for one in pupils])
         Enrollment.objects.bulk_create([Enrollment(student_id=one, classroom=room) for one in pupils])
         for _ in import_metrics(
-            sorted(lessons(pupils, start, metrics // CLASSES, number * 1000), key=lambda pair: pair[0])
+            sorted(lesson_metrics(pupils, start, metrics // CLASSES, number * 1000), key=lambda pair: pair[0])
         ):
             pass
 
 
-def used_s() -> float:
+def children_cpu_s() -> float:
     """Return the CPU seconds used by finished subprocesses and their children."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
@@ -103,12 +103,12 @@ def main() -> None:
         ]
         times, processor, results = [], [], []
         for _ in range(options.runs):
-            began, used = time.monotonic(), used_s()
+            began, used = time.monotonic(), children_cpu_s()
             done = subprocess.run(
                 command, check=True, cwd=ROOT, env=environment, timeout=300, stdout=subprocess.PIPE, text=True
             )
             times.append(time.monotonic() - began)
-            processor.append(used_s() - used)
+            processor.append(children_cpu_s() - used)
             results.append(json.loads(done.stdout))
         last = results[-1]
         report(

@@ -41,7 +41,7 @@ import msgspec
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import stolen_s, used_s
+from bench.idle import cpu_s_by_role, stolen_s
 from bench.ingest import METRICS
 from bench.school import PUPILS_A_CLASS, marked_wrong, new_classes
 from bench.system import running_system
@@ -55,7 +55,7 @@ BATCH_EVERY_S = 5.0
 ALREADY_AT_WORK_S = 300
 APP = "simulated-maths"
 TIMEOUT = aiohttp.ClientTimeout(total=30)
-LATEST_S = 30.0
+NOTIFY_TIMEOUT_S = 30.0
 WAITS_FOR_HELP_S = 60.0
 # These mirror gaia.js.
 SDK_BATCH_EVERY_S = 2.0
@@ -142,7 +142,7 @@ class City:
         self._classes = classes
         self._has_pages = False
         self.all_wrong = self.returning = 0
-        self._kept: dict[int, list[Metric]] = {}  # offline backlog, by class number
+        self._backlogs: dict[int, list[Metric]] = {}  # offline backlog, by class number
         # Students who have requested help, including those the simulator made ask.
         self._have_asked: set[str] = set()
         self.caught_up_s = 0.0
@@ -163,8 +163,8 @@ class City:
             self._teacher = {"Cookie": f"csrftoken={token}; sessionid={answer.cookies['sessionid'].value}"}
         app = await Connection(self._url, self._metrics_key).open()
         for student_id in chain(*self._classes.values()):
-            wish = msgspec.json.encode({"student_id": student_id, "app_name": APP})
-            _, issued = await app.post("/api/v1/usability/sessions", wish)
+            body = msgspec.json.encode({"student_id": student_id, "app_name": APP})
+            _, issued = await app.post("/api/v1/usability/sessions", body)
             self._tokens[student_id] = json.loads(issued)["token"]
         app.close()
         self._has_pages = True
@@ -176,7 +176,7 @@ class City:
             ClassSimulator(pupils, seed=number, start_ms=start_ms, app_name=APP, speed=SPEED)
             for number, pupils in enumerate(self._classes.values())
         ]
-        self._kept = {
+        self._backlogs = {
             n: one.until(round(time.time() * 1000)) for n, one in enumerate(lessons[: self.returning])
         }
         # Discard the metrics from before the run. The second pass discards those that fell due during the
@@ -217,13 +217,13 @@ class City:
         every_s = SDK_BATCH_EVERY_S if self._has_pages else BATCH_EVERY_S
         await asyncio.sleep(number * BATCH_EVERY_S / CLASSES)
         began = time.monotonic()
-        await asyncio.gather(*map(self.send_in_turn, by_pupil(self._kept.pop(number, []))))
+        await asyncio.gather(*map(self.send_in_turn, by_pupil(self._backlogs.pop(number, []))))
         self.caught_up_s = max(self.caught_up_s, time.monotonic() - began)
         while (began := time.monotonic()) < ends:
             metrics = lesson.until(round(time.time() * 1000))
             batches = by_pupil(map(marked_wrong, metrics) if number < self.all_wrong else metrics)
             await asyncio.gather(
-                *(after(random.uniform(0, 0.9 * every_s), self.send_in_turn(batch)) for batch in batches)
+                *(send_after(random.uniform(0, 0.9 * every_s), self.send_in_turn(batch)) for batch in batches)
             )
             await asyncio.sleep(began + every_s - time.monotonic())
 
@@ -271,13 +271,13 @@ class City:
             heard.append(self.on_socket.start(student_id))
             if self._has_pages:
                 heard.append(self.in_picture.start(student_id))
-            wish = {
+            body = {
                 "student_id": student_id,
                 "app_name": APP,
                 "metric_type": "help_request",
                 "metric_value": 1,
             }
-            (request_id,) = json.loads(await self.send([wish]))["help_requests"]
+            (request_id,) = json.loads(await self.send([body]))["help_requests"]
             if self._has_pages:
                 until = min(ends, time.monotonic() + WAITS_FOR_HELP_S)
                 waiting.append(asyncio.create_task(self.wait_for_help(student_id, request_id, until)))
@@ -303,7 +303,7 @@ class City:
             tasks = []
             for page in map(Page, self._classes):
                 tasks.append(group.create_task(self.watch(page)))
-                await asyncio.wait_for(page.is_open.wait(), LATEST_S)
+                await asyncio.wait_for(page.is_open.wait(), NOTIFY_TIMEOUT_S)
                 if self._has_pages:
                     tasks.append(group.create_task(self.look(page)))
             yield
@@ -317,7 +317,7 @@ class City:
         ends = time.monotonic() + seconds
         at_work = (self.class_at_work(number, lesson, ends) for number, lesson in enumerate(lessons))
         heard, *_ = await asyncio.gather(self.ask_for_help(everyone, ends), *at_work)
-        _, missing = await asyncio.wait(heard, timeout=LATEST_S)
+        _, missing = await asyncio.wait(heard, timeout=NOTIFY_TIMEOUT_S)
         assert not missing, f"{len(missing)} help requests never reached the teacher"
 
 
@@ -328,7 +328,7 @@ def by_pupil(metrics: Iterable[Metric]) -> Iterable[list[Metric]]:
     return found.values()
 
 
-async def after(delay_s: float, sending: Awaitable[object]) -> None:
+async def send_after(delay_s: float, sending: Awaitable[object]) -> None:
     await asyncio.sleep(delay_s)
     await sending
 
@@ -346,7 +346,7 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
         async with city.watched():
             lessons = await asyncio.to_thread(city.lessons)
             tune_gc()  # The client's GC pauses would otherwise count as latency of the system.
-            before = used_and_stolen_s(system)
+            before = cpu_and_steal_s(system)
             began, city.pictures = time.monotonic(), 0
             await city.run(lessons, seconds)
             lasted_s = time.monotonic() - began
@@ -368,12 +368,12 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
         report("city", "batches put off", [city.put_off], "batches")
     if has_pages:
         report("city", "pictures", [city.pictures / lasted_s], "1/s")
-    for role, after_s in used_and_stolen_s(system).items():
+    for role, after_s in cpu_and_steal_s(system).items():
         report("city", f"processor, {role}", [100 * (after_s - before[role]) / lasted_s], "% of a core")
 
 
-def used_and_stolen_s(system: Up) -> dict[str, float]:
-    return used_s(system) | {"kept by the host": stolen_s()}
+def cpu_and_steal_s(system: Up) -> dict[str, float]:
+    return cpu_s_by_role(system) | {"kept by the host": stolen_s()}
 
 
 def main() -> None:

@@ -25,7 +25,7 @@ import uvloop
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import used_s
+from bench.idle import cpu_s_by_role
 from bench.system import running_system
 from tests.running import Up
 
@@ -82,7 +82,7 @@ async def enqueue(agent: Agent, run: str, count: int) -> None:
         await agent.post("tasks", tasks)
 
 
-async def as_fast_as_they_can(agents: list[Agent], verb: str, times: int) -> float:
+async def max_rate(agents: list[Agent], verb: str, times: int) -> float:
     """Have all agents concurrently call `verb` `times` times in a row; return total calls per second."""
 
     async def work(agent: Agent) -> None:
@@ -94,9 +94,9 @@ async def as_fast_as_they_can(agents: list[Agent], verb: str, times: int) -> flo
     return len(agents) * times / (time.perf_counter() - started)
 
 
-async def paced(agents: list[Agent], verb: str, rate: int, seconds: float) -> float:
+async def paced_p99_ms(agents: list[Agent], verb: str, rate: int, seconds: float) -> float:
     """Return the p99 latency in ms at `rate` calls per second, measured from when each call was due."""
-    late: list[float] = []
+    latencies_ms: list[float] = []
     started = time.perf_counter()
 
     async def work(number: int, agent: Agent) -> None:
@@ -105,10 +105,10 @@ async def paced(agents: list[Agent], verb: str, rate: int, seconds: float) -> fl
             due = started + (turn + number / len(agents)) * step
             await asyncio.sleep(max(0.0, due - time.perf_counter()))
             await getattr(agent, verb)()
-            late.append((time.perf_counter() - due) * 1000)
+            latencies_ms.append((time.perf_counter() - due) * 1000)
 
     await asyncio.gather(*(work(number, agent) for number, agent in enumerate(agents)))
-    return percentile(late, 0.99)
+    return percentile(latencies_ms, 0.99)
 
 
 async def keep_alive(http: Connection, agents: list[Agent]) -> None:
@@ -120,7 +120,7 @@ async def keep_alive(http: Connection, agents: list[Agent]) -> None:
         await asyncio.sleep(HEARTBEAT_S)
 
 
-class Processors:
+class CpuMeter:
     """A meter of the CPU time used by each kind of process in the system, and by this client."""
 
     def __init__(self, system: Up) -> None:
@@ -128,11 +128,12 @@ class Processors:
         self._before: dict[str, float] = {}
 
     def start(self) -> None:
-        self._before = used_s(self._system)
+        self._before = cpu_s_by_role(self._system)
 
     def ms_each(self, calls: int) -> dict[str, float]:
         return {
-            role: (spent - self._before[role]) * 1000 / calls for role, spent in used_s(self._system).items()
+            role: (spent - self._before[role]) * 1000 / calls
+            for role, spent in cpu_s_by_role(self._system).items()
         }
 
 
@@ -141,33 +142,41 @@ async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:
     agents = [Agent(http, f"bench-{number}") for number, http in enumerate(connections[:-1])]
     await asyncio.gather(*(agent.register() for agent in agents))
     alive = asyncio.create_task(keep_alive(connections[-1], agents))
-    processors = Processors(system)
+    meter = CpuMeter(system)
     rates: dict[tuple[str, int], list[float]] = {}
     spent: dict[tuple[str, int], list[dict[str, float]]] = {}
-    late: dict[str, list[float]] = {}
+    latencies_ms: dict[str, list[float]] = {}
     for run in range(RUNS):
-        for many in CONNECTIONS:
-            await enqueue(agents[0], f"fast-{run}-{many}", TASKS)
+        for callers in CONNECTIONS:
+            await enqueue(agents[0], f"fast-{run}-{callers}", TASKS)
             for verb in ("claim", "complete"):
-                processors.start()
-                rate = await as_fast_as_they_can(agents[:many], verb, TASKS // many)
-                rates.setdefault((verb, many), []).append(rate)
-                spent.setdefault((verb, many), []).append(processors.ms_each(TASKS // many * many))
+                meter.start()
+                rate = await max_rate(agents[:callers], verb, TASKS // callers)
+                rates.setdefault((verb, callers), []).append(rate)
+                spent.setdefault((verb, callers), []).append(meter.ms_each(TASKS // callers * callers))
         await enqueue(agents[0], f"paced-{run}", PACED_RATE * PACED_S)
         for verb in ("claim", "complete"):
-            late.setdefault(verb, []).append(await paced(agents[:8], verb, PACED_RATE, PACED_S))
+            latencies_ms.setdefault(verb, []).append(
+                await paced_p99_ms(agents[:8], verb, PACED_RATE, PACED_S)
+            )
     alive.cancel()
     for connection in connections:
         connection.close()
-    for (verb, many), values in rates.items():
+    for (verb, callers), values in rates.items():
         cpu_ms = {
-            role: round(statistics.median(one[role] for one in spent[verb, many]), 2)
-            for role in spent[verb, many][0]
+            role: round(statistics.median(one[role] for one in spent[verb, callers]), 2)
+            for role in spent[verb, callers][0]
         }
         report(
-            "claims", f"{verb} through HTTP", values, "1/s", connections=many, keyed=is_keyed, cpu_ms=cpu_ms
+            "claims",
+            f"{verb} through HTTP",
+            values,
+            "1/s",
+            connections=callers,
+            keyed=is_keyed,
+            cpu_ms=cpu_ms,
         )
-    for verb, values in late.items():
+    for verb, values in latencies_ms.items():
         report("claims", f"{verb} p99 at {PACED_RATE}/s", values, "ms", load1=round(os.getloadavg()[0], 1))
 
 

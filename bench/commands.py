@@ -18,13 +18,13 @@ from typing import Any
 import uvloop
 from uuid_utils import uuid4
 
-from bench.claims import Agent, as_fast_as_they_can, keep_alive
+from bench.claims import Agent, keep_alive, max_rate
 from bench.connection import Connection
 from bench.figures import report
 from bench.system import running_system
 
-OF_TASKS = ("enqueue", "claim", "start", "renew", "complete")
-OF_LOCKS = ("acquire_lock", "renew_lock", "release_lock")
+TASK_VERBS = ("enqueue", "claim", "start", "renew", "complete")
+LOCK_VERBS = ("acquire_lock", "renew_lock", "release_lock")
 
 
 class Worker(Agent):
@@ -48,10 +48,10 @@ class Worker(Agent):
         )
 
     async def start(self) -> None:
-        await self._of_task(self._next_of(self.held), "start")
+        await self._post_for_task(self._next_of(self.held), "start")
 
     async def renew(self) -> None:
-        await self._of_task(self._next_of(self.held), "renew", progress={"percent": 50})
+        await self._post_for_task(self._next_of(self.held), "renew", progress={"percent": 50})
 
     async def acquire_lock(self) -> None:
         self.locks.append(
@@ -59,18 +59,18 @@ class Worker(Agent):
         )
 
     async def renew_lock(self) -> None:
-        await self._of_lock(self._next_of(self.locks), "renew")
+        await self._post_for_lock(self._next_of(self.locks), "renew")
 
     async def release_lock(self) -> None:
-        await self._of_lock(self.locks.pop(), "release")
+        await self._post_for_lock(self.locks.pop(), "release")
 
-    def _next_of(self, things: list[dict[str, Any]]) -> dict[str, Any]:
-        return things[next(self._turns) % len(things)]
+    def _next_of(self, items: list[dict[str, Any]]) -> dict[str, Any]:
+        return items[next(self._turns) % len(items)]
 
-    async def _of_task(self, task: dict[str, Any], verb: str, **more: Any) -> None:
+    async def _post_for_task(self, task: dict[str, Any], verb: str, **more: Any) -> None:
         await self.post(f"tasks/{task['id']}/{verb}", {"claim_token": task["claim_token"], **more})
 
-    async def _of_lock(self, lock: dict[str, Any], verb: str) -> None:
+    async def _post_for_lock(self, lock: dict[str, Any], verb: str) -> None:
         await self.post(
             f"locks/{lock['lock_key']}/{verb}",
             {"owner_id": self.name, "fencing_token": lock["fencing_token"]},
@@ -78,20 +78,20 @@ class Worker(Agent):
 
 
 async def measure(url: str, key: str, options: argparse.Namespace) -> None:
-    many = options.connections
-    connections = [await Connection(url, key, is_keyed=options.keyed).open() for _ in range(many + 1)]
+    callers = options.connections
+    connections = [await Connection(url, key, is_keyed=options.keyed).open() for _ in range(callers + 1)]
     agents: list[Agent] = [Worker(http, f"bench-{number}") for number, http in enumerate(connections[:-1])]
     await asyncio.gather(*(agent.register() for agent in agents))
     alive = asyncio.create_task(keep_alive(connections[-1], agents))
     rates = defaultdict(list)
     # The extra sessions register last. Otherwise their leases would expire during the other measurements.
-    for verb in (*OF_TASKS, *OF_LOCKS, "heartbeat") * options.runs + ("register_another",) * options.runs:
-        rates[verb].append(await as_fast_as_they_can(agents, verb, options.calls // many))
+    for verb in (*TASK_VERBS, *LOCK_VERBS, "heartbeat") * options.runs + ("register_another",) * options.runs:
+        rates[verb].append(await max_rate(agents, verb, options.calls // callers))
     alive.cancel()
     for connection in connections:
         connection.close()
     for verb, values in rates.items():
-        report("commands", verb.replace("_", " "), values, "1/s", connections=many, keyed=options.keyed)
+        report("commands", verb.replace("_", " "), values, "1/s", connections=callers, keyed=options.keyed)
 
 
 def main() -> None:

@@ -12,7 +12,7 @@ import httptools
 TIMEOUT_S = 60.0
 """Twice the duration of the longest long poll."""
 
-KEPT_S = 60.0
+IDLE_MAX_S = 60.0
 """Reconnect after this much idle time, so that a request cannot race with the server's keep-alive timeout."""
 
 
@@ -33,7 +33,9 @@ class Connection:
 
     async def open(self) -> Connection:
         self._loop = asyncio.get_running_loop()
-        self._transport, self._answers = await self._loop.create_connection(_Answers, self._host, self._port)
+        self._transport, self._responses = await self._loop.create_connection(
+            _ResponseParser, self._host, self._port
+        )
         self._used_s = time.monotonic()
         return self
 
@@ -46,13 +48,13 @@ class Connection:
         Raises ConnectionError if the connection closes first. It is aborted after TIMEOUT_S without a
         response.
         """
-        if self._transport.is_closing() or time.monotonic() - self._used_s > KEPT_S:
+        if self._transport.is_closing() or time.monotonic() - self._used_s > IDLE_MAX_S:
             self.close()
             await self.open()
         self._used_s = time.monotonic()
         key = key or (os.urandom(16).hex() if self._is_keyed else None)
         more = f"\r\nIdempotency-Key: {key}" if key else ""
-        self._answers.next = answer = self._loop.create_future()
+        self._responses.next = answer = self._loop.create_future()
         deadline = self._loop.call_later(TIMEOUT_S, self._transport.abort)
         self._transport.write(f"POST {path}{self._head}{len(body)}{more}\r\n\r\n".encode() + body)
         try:
@@ -61,7 +63,7 @@ class Connection:
             deadline.cancel()
 
 
-class _Answers(asyncio.Protocol):
+class _ResponseParser(asyncio.Protocol):
     """A response parser that resolves the future `next` with each response's status and body."""
 
     def __init__(self) -> None:

@@ -53,7 +53,7 @@ LESSON_MS = int(LESSON_S * 1000)
 PUPILS = [f"pupil-{index:02d}" for index in range(28)]
 DELAY_MS = 500  # from an event to its receipt
 FOUND_WITHIN_S = 60.0
-LOOK_MS = 10_000  # interval between samples of the state's size
+SAMPLE_EVERY_MS = 10_000  # interval between samples of the state's size
 STEP_MS = 100  # interval between a worker's steps
 ADDRESS = "learning.example.org/courses/mathematics/fractions/activities/exercises/"
 
@@ -101,11 +101,11 @@ def lesson(seed: int, struggles: int) -> tuple[list[Observation], tuple[Struggle
     return observations, simulator.struggles() if struggles else ()
 
 
-def judged(observations: list[Observation], profile: Profile = DEFAULT) -> list[Decision]:
+def decisions_of(observations: list[Observation], profile: Profile = DEFAULT) -> list[Decision]:
     return classroom.rebuild("bench", observations, now_ms=START_MS + LESSON_MS, profile=profile)[1]
 
 
-def judged_by_peer(observations: list[Observation], profile: Profile) -> list[Decision]:
+def baseline_decisions_of(observations: list[Observation], profile: Profile) -> list[Decision]:
     """Judge a lesson with a baseline `profile`, presenting wrong answers as errors.
 
     The reference engine has no notion of answers, so an app built for it would report wrong ones as errors.
@@ -116,7 +116,7 @@ def judged_by_peer(observations: list[Observation], profile: Profile) -> list[De
         else each
         for each in observations
     ]
-    return judged(as_errors, profile)
+    return decisions_of(as_errors, profile)
 
 
 def report(name: str, value: float, unit: str, **more: object) -> None:
@@ -133,7 +133,7 @@ def by_step(observations: list[Observation], step_ms: int) -> list[tuple[int, li
     return sorted(received.items())
 
 
-def speed(name: str, runs: int, *, step_ms: int | None = None) -> None:
+def measure_speed(name: str, runs: int, *, step_ms: int | None = None) -> None:
     """Report observations folded per CPU second, for a whole lesson at once or in steps of `step_ms`.
 
     Every step has to unpack and repack the desks it touches.
@@ -186,7 +186,7 @@ def as_stored(observations: list[Observation], name_chars: int | None) -> list[O
     The state is compressed, so sequential ids would make it look smaller than it is. With `name_chars`, items
     and skills become URLs of that length that end in a UUID, as in xAPI.
     """
-    chance = random.Random(1)
+    rng = random.Random(1)
 
     def named(name: str) -> str:
         return f"{ADDRESS}{uuid5(NAMESPACE_URL, name)}"[-name_chars:] if name and name_chars else name
@@ -194,7 +194,7 @@ def as_stored(observations: list[Observation], name_chars: int | None) -> list[O
     return [
         replace(
             each,
-            id=str(UUID(int=each.received_ms << 80 | chance.getrandbits(80))),
+            id=str(UUID(int=each.received_ms << 80 | rng.getrandbits(80))),
             item=named(each.item),
             skill=named(each.skill),
         )
@@ -207,15 +207,15 @@ def largest_sizes(observations: list[Observation]) -> tuple[int, int, int]:
 
     Desks are sampled after every step, because they are largest while observations are waiting in them.
     """
-    state, look_ms, in_memory, encoded = classroom.start("bench"), 0, 0, 0
+    state, next_sample_ms, in_memory, encoded = classroom.start("bench"), 0, 0, 0
     largest = PackedDesk(("", ""), b"", is_compressed=False, record=b"")
     for now_ms, received in by_step(observations, STEP_MS):
         # Round-trip the observations so that none share a string, as when a worker decodes them.
         fresh = msgspec.msgpack.decode(msgspec.msgpack.encode(received), type=list[Observation])
         state, _ = classroom.step(state, fresh, now_ms=now_ms)
         largest = max([largest, *state.desks.values()], key=lambda desk: len(desk.payload) + len(desk.record))
-        if now_ms >= look_ms:
-            look_ms = now_ms + LOOK_MS
+        if now_ms >= next_sample_ms:
+            next_sample_ms = now_ms + SAMPLE_EVERY_MS
             in_memory = max(in_memory, size_in_memory(state))
             encoded = max(encoded, len(classroom.encode(state)))
     return in_memory, encoded, size_in_memory(largest)
@@ -228,7 +228,7 @@ ANSWERS: dict[str, dict[str, Any]] = {
 }
 
 
-def state_size(answers: str, name_chars: int | None) -> None:
+def measure_state_size(answers: str, name_chars: int | None) -> None:
     simulated, _ = lesson(seed=1, struggles=len(KINDS))
     observations = [
         replace(one, **ANSWERS[answers]) if one.metric_type == "answer" else one for one in simulated
@@ -245,7 +245,7 @@ def state_size(answers: str, name_chars: int | None) -> None:
     )
 
 
-def above_info(decisions: list[Decision]) -> int:
+def count_above_info(decisions: list[Decision]) -> int:
     return len(
         {
             each.episode.id
@@ -255,7 +255,7 @@ def above_info(decisions: list[Decision]) -> int:
     )
 
 
-def volume(seeds: range) -> None:
+def measure_alert_volume(seeds: range) -> None:
     """Report alerts per class-hour in calm lessons.
 
     The figures are: alerts above info before the alert budget applies, alerts that interrupt, all episodes
@@ -263,24 +263,26 @@ def volume(seeds: range) -> None:
     """
     hours = len(seeds) * LESSON_S / 3600
     calm = [lesson(seed, struggles=0)[0] for seed in seeds]
-    decisions = [judged(each) for each in calm]
-    report("calm_above_info", sum(map(above_info, decisions)) / hours, "1/class-hour", lessons=len(seeds))
-    interrupting = sum(getattr(each, "interrupts", False) for told in decisions for each in told)
+    decisions = [decisions_of(each) for each in calm]
+    report(
+        "calm_above_info", sum(map(count_above_info, decisions)) / hours, "1/class-hour", lessons=len(seeds)
+    )
+    interrupting = sum(getattr(each, "interrupts", False) for of_lesson in decisions for each in of_lesson)
     report("calm_interrupting", interrupting / hours, "1/class-hour", lessons=len(seeds))
     by_detector: dict[str, int] = {}
-    for told in decisions:
-        for each in told:
+    for of_lesson in decisions:
+        for each in of_lesson:
             if isinstance(each, EpisodeOpened):
                 name = each.episode.findings[0].detector
                 by_detector[name] = by_detector.get(name, 0) + 1
     opened = sum(by_detector.values())
     report("calm_in_the_list", opened / hours, "1/class-hour", lessons=len(seeds), by_detector=by_detector)
     for name, profile in PEERS.items():
-        above = sum(above_info(judged_by_peer(each, profile)) for each in calm)
+        above = sum(count_above_info(baseline_decisions_of(each, profile)) for each in calm)
         report(f"calm_above_info_{name}", above / hours, "1/class-hour", lessons=len(seeds))
 
 
-def bell(seeds: range) -> None:
+def measure_lesson_end(seeds: range) -> None:
     """Report episodes opened in the 15 minutes after a calm lesson, with and without the lull rule.
 
     All students close the app within a minute of the lesson's end.
@@ -302,7 +304,7 @@ def bell(seeds: range) -> None:
     report("after_the_bell", opened["lull"] / lessons, "1/lesson", without_the_rule=opened["none"] / lessons)
 
 
-def found(struggle: Struggle, decisions: list[Decision]) -> float | None:
+def detection_delay_s(struggle: Struggle, decisions: list[Decision]) -> float | None:
     """Return the seconds from the struggle's onset to the first episode of its family, or None."""
     onset_s, family = ONSET_S[struggle.kind]
     times = [
@@ -316,7 +318,7 @@ def found(struggle: Struggle, decisions: list[Decision]) -> float | None:
     return min(times, default=None)
 
 
-def spoke_in_time(struggle: Struggle, decisions: list[Decision]) -> bool:
+def signalled_in_time(struggle: Struggle, decisions: list[Decision]) -> bool:
     """Return whether the student got any new signal between the struggle's start and 60 s after onset."""
     until_s = struggle.start_s + ONSET_S[struggle.kind][0] + FOUND_WITHIN_S
     times = [
@@ -336,19 +338,19 @@ def spoke_in_time(struggle: Struggle, decisions: list[Decision]) -> bool:
     )
 
 
-def recall(seeds: range) -> None:
+def measure_recall(seeds: range) -> None:
     """Report, per kind, the share of injected struggles found within 60 s of onset, and the delay."""
     delays: dict[str, list[float | None]] = {kind: [] for kind in KINDS}
-    spoke: dict[str, dict[str, int]] = {name: dict.fromkeys(KINDS, 0) for name in PEERS}
+    signalled: dict[str, dict[str, int]] = {name: dict.fromkeys(KINDS, 0) for name in PEERS}
     for seed in seeds:
         observations, struggles = lesson(seed, struggles=len(KINDS))
-        decisions = judged(observations)
+        decisions = decisions_of(observations)
         for struggle in struggles:
-            delays[struggle.kind].append(found(struggle, decisions))
+            delays[struggle.kind].append(detection_delay_s(struggle, decisions))
         for name, profile in PEERS.items():
-            theirs = judged_by_peer(observations, profile)
+            theirs = baseline_decisions_of(observations, profile)
             for struggle in struggles:
-                spoke[name][struggle.kind] += spoke_in_time(struggle, theirs)
+                signalled[name][struggle.kind] += signalled_in_time(struggle, theirs)
     for kind, of_kind in delays.items():
         in_time = [each for each in of_kind if each is not None and each <= FOUND_WITHIN_S]
         report(
@@ -358,11 +360,11 @@ def recall(seeds: range) -> None:
             injected=len(of_kind),
             found_at_all=sum(each is not None for each in of_kind),
             median_delay_s=round(statistics.median(in_time), 1) if in_time else None,
-            **{name: round(counts[kind] / len(of_kind), 3) for name, counts in spoke.items()},
+            **{name: round(counts[kind] / len(of_kind), 3) for name, counts in signalled.items()},
         )
 
 
-def by_episodes(state: ClassroomState) -> list[str]:
+def rank_by_episodes(state: ClassroomState) -> list[str]:
     """Rank the students who have an open episode by severity, then by longest duration."""
     ranked = sorted(
         open_episodes(state), key=lambda each: (-SEVERITY_RANK[each.severity], each.onset_ms, each.id)
@@ -370,13 +372,13 @@ def by_episodes(state: ClassroomState) -> list[str]:
     return list(dict.fromkeys(each.student_id for each in ranked))
 
 
-def by_idleness(state: ClassroomState) -> list[str]:
+def rank_by_idleness(state: ClassroomState) -> list[str]:
     """Rank all students, longest idle first."""
     students = [desk.unpacked().student for desk in state.desks.values()]
     return [student.student_id for student in sorted(students, key=lambda each: each.last_activity_ms)]
 
 
-def ranking(seeds: range) -> None:
+def measure_ranking(seeds: range) -> None:
     """Report the share of minutes in which a student who struggles but keeps working ranks in the top five."""
     seen = {"episodes": 0, "idleness": 0}
     minutes = 0
@@ -395,7 +397,10 @@ def ranking(seeds: range) -> None:
                 and each.start_s + ONSET_S[each.kind][0] + FOUND_WITHIN_S <= minute * 60 <= each.end_s
             ]
             minutes += len(quiet)
-            for name, ranked in (("episodes", by_episodes(state)), ("idleness", by_idleness(state))):
+            for name, ranked in (
+                ("episodes", rank_by_episodes(state)),
+                ("idleness", rank_by_idleness(state)),
+            ):
                 seen[name] += len(set(quiet) & set(ranked[:TOP]))
     report(
         "quiet_strugglers_in_the_first_five",
@@ -411,15 +416,15 @@ def main() -> None:
     parser.add_argument("--lessons", type=int, default=6, help="lessons, each with its own seed")
     parser.add_argument("--runs", type=int, default=3, help="runs of the speed measurement")
     options = parser.parse_args()
-    speed("observations", options.runs)
-    speed("observations_in_steps", options.runs, step_ms=STEP_MS)
+    measure_speed("observations", options.runs)
+    measure_speed("observations_in_steps", options.runs, step_ms=STEP_MS)
     for answers in ANSWERS:
         for name_chars in (None, 100):
-            state_size(answers, name_chars)
-    volume(range(100, 100 + options.lessons))
-    bell(range(100, 100 + options.lessons))
-    recall(range(200, 200 + options.lessons))
-    ranking(range(200, 200 + options.lessons))
+            measure_state_size(answers, name_chars)
+    measure_alert_volume(range(100, 100 + options.lessons))
+    measure_lesson_end(range(100, 100 + options.lessons))
+    measure_recall(range(200, 200 + options.lessons))
+    measure_ranking(range(200, 200 + options.lessons))
 
 
 if __name__ == "__main__":

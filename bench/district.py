@@ -18,11 +18,11 @@ from typing import Any
 
 import aiohttp
 
-from bench.city import TIMEOUT, City, used_and_stolen_s
+from bench.city import TIMEOUT, City, cpu_and_steal_s
 from bench.figures import report
 from bench.school import new_classes
 from bench.system import running_system
-from bench.workers import another_worker, at_once, in_turn, waits
+from bench.workers import another_worker, report_waits, request_help_at_once, request_help_in_turn
 from tests.running import Up
 
 AT_WORK = 20
@@ -39,18 +39,23 @@ async def measure(system: Up, demo: dict[str, Any], count: int) -> None:
         city = City(http, demo, classes)
         async with city.watched():
             await asyncio.sleep(SETTLE_S)
-            await waits(city, "district", "at first", at_once(city, islice(pupils, AT_WORK)))
-            before, began = used_and_stolen_s(system), time.monotonic()
-            await waits(city, "district", "at rest", in_turn(city, pupils))
-            after, lasted_s = used_and_stolen_s(system), time.monotonic() - began
+            await report_waits(
+                city, "district", "at first", request_help_at_once(city, islice(pupils, AT_WORK))
+            )
+            before, began = cpu_and_steal_s(system), time.monotonic()
+            await report_waits(city, "district", "at rest", request_help_in_turn(city, pupils))
+            after, lasted_s = cpu_and_steal_s(system), time.monotonic() - began
             for role in ("worker", "postgres"):
                 share = 100 * (after[role] - before[role]) / lasted_s
                 report("district", f"processor, {role}", [share], "% of a core", classes=count)
             with another_worker(like=first):
-                asking = in_turn(city, pupils, asyncio.ensure_future(asyncio.sleep(SETTLE_S)))
-                await waits(city, "district", "while a second worker takes its share", asking)
-            await waits(
-                city, "district", "after kill -9 of the second", at_once(city, islice(pupils, AT_WORK))
+                asking = request_help_in_turn(city, pupils, asyncio.ensure_future(asyncio.sleep(SETTLE_S)))
+                await report_waits(city, "district", "while a second worker takes its share", asking)
+            await report_waits(
+                city,
+                "district",
+                "after kill -9 of the second",
+                request_help_at_once(city, islice(pupils, AT_WORK)),
             )
 
 

@@ -7,7 +7,7 @@ stops at mastery. Problem ids are not used as features.
 The model is a logistic regression that predicts "not mastered within ten opportunities" after 3 to 7
 attempts. It is fitted by Newton's method, with an extra intercept for every shape but the first. The weights
 come with a covariance that says how far off they may be on other data. It is scaled as if there had been
-`WORTH` examples, whatever the real number.
+`EFFECTIVE_EXAMPLES` examples, whatever the real number.
 
 For each shape, the weights are fitted on the other shapes of half the students and evaluated on the other
 half. The AUC is printed as JSON lines for three variants: the fitted weights; weights that start there and
@@ -49,7 +49,7 @@ FITTED_AFTER = range(3, 8)
 JUDGED_AFTER = (4, 5, 6)
 STEPS = 8
 RIDGE = 1e-3
-WORTH = 5000
+EFFECTIVE_EXAMPLES = 5000
 INTERCEPT_SPREAD = 0.5  # variance left unexplained by the other weights; affects learning but not the score
 TARGET = Path(__file__).resolve().parent.parent / "usability" / "detection" / "weights.py"
 
@@ -155,40 +155,43 @@ def fitted(shapes: Sequence[list[Row]]) -> Fit:
     fit = Fit(centres, [], [])
     size = features_ + len(shapes) - 1
     found = [0.0] * size
-    curve: list[list[float]] = []
+    hessian: list[list[float]] = []
     for _ in range(STEPS):
-        slope = [0.0] * size
-        curve = [[RIDGE * (row == column) for column in range(size)] for row in range(size)]
+        gradient = [0.0] * size
+        hessian = [[RIDGE * (row == column) for column in range(size)] for row in range(size)]
         for number, rows in enumerate(shapes):
             extra = [float(number == other) for other in range(1, len(shapes))]
             for _, x, is_spinning, _, _ in rows:
                 values = [*fit.centred(x), *extra]
-                chance = 1.0 / (1.0 + exp(-sum(w * v for w, v in zip(found, values, strict=True))))
-                left, spread = is_spinning - chance, chance * (1.0 - chance)
+                probability = 1.0 / (1.0 + exp(-sum(w * v for w, v in zip(found, values, strict=True))))
+                left, spread = is_spinning - probability, probability * (1.0 - probability)
                 for row, value in enumerate(values):
                     if value:
-                        slope[row] += left * value
-                        scaled, line = spread * value, curve[row]
+                        gradient[row] += left * value
+                        scaled, line = spread * value, hessian[row]
                         for column in range(row + 1):
                             line[column] += scaled * values[column]
         for row in range(size):
             for column in range(row):
-                curve[column][row] = curve[row][column]
-        found = [w + step for w, step in zip(found, _solved(curve, slope), strict=True)]
-    return Fit(centres, found[:features_], _spread(curve, features_, WORTH / count))
+                hessian[column][row] = hessian[row][column]
+        found = [w + step for w, step in zip(found, _solve(hessian, gradient), strict=True)]
+    return Fit(centres, found[:features_], _covariance(hessian, features_, EFFECTIVE_EXAMPLES / count))
 
 
-def _spread(curve: list[list[float]], size: int, scale: float) -> list[list[float]]:
-    """Return the covariance of the first `size` weights: the inverse of the scaled Hessian `curve`.
+def _covariance(hessian: list[list[float]], size: int, scale: float) -> list[list[float]]:
+    """Return the covariance of the first `size` weights: the inverse of the scaled `hessian`.
 
     The intercept is made independent of the other weights and gets the variance `INTERCEPT_SPREAD`.
     """
     rest = range(1, size)
     lines = [
-        [scale * (curve[row][column] - curve[row][0] * curve[0][column] / curve[0][0]) for column in rest]
+        [
+            scale * (hessian[row][column] - hessian[row][0] * hessian[0][column] / hessian[0][0])
+            for column in rest
+        ]
         for row in rest
     ]
-    columns = [_solved(lines, [float(row == column) for row in rest]) for column in rest]
+    columns = [_solve(lines, [float(row == column) for row in rest]) for column in rest]
     return [
         [INTERCEPT_SPREAD] + [0.0] * (size - 1),
         *([0.0, *((columns[r][c] + columns[c][r]) / 2 for c in range(size - 1))] for r in range(size - 1)),
@@ -196,8 +199,12 @@ def _spread(curve: list[list[float]], size: int, scale: float) -> list[list[floa
 
 
 def report(shape: str, rows: list[Row], fit: Fit) -> None:
-    learning, leaning = _learning(rows, fit)
-    for name, scored in (("fitted", _fixed(rows, fit)), ("learning", learning), ("production", leaning)):
+    learning, leaning = _online_scores(rows, fit)
+    for name, scored in (
+        ("fitted", _fixed_scores(rows, fit)),
+        ("learning", learning),
+        ("production", leaning),
+    ):
         for k in JUDGED_AFTER:
             judged = [each for tries, each in scored if tries == k]
             auc = quality(judged, k=k, resamples=0, seed=1).auc.value
@@ -205,15 +212,15 @@ def report(shape: str, rows: list[Row], fit: Fit) -> None:
             print(json.dumps({"bench": "fit_wheel_spin", **figures}), flush=True)
 
 
-def _fixed(rows: list[Row], fit: Fit) -> list[tuple[int, Sample]]:
+def _fixed_scores(rows: list[Row], fit: Fit) -> list[tuple[int, Sample]]:
     return [
-        (tries, Sample(student, _product(fit.weights, fit.centred(x)), is_spinning))
+        (tries, Sample(student, _dot(fit.weights, fit.centred(x)), is_spinning))
         for tries, x, is_spinning, student, _ in rows
     ]
 
 
-def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]], list[tuple[int, Sample]]]:
-    """Score the rows like `_fixed`, but with weights that keep learning from the earlier students.
+def _online_scores(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]], list[tuple[int, Sample]]]:
+    """Score the rows like `_fixed_scores`, but with weights that keep learning from the earlier students.
 
     Returns two lists: these scores, and the same with each skill's learned offset (`leaning`) added.
     """
@@ -227,7 +234,7 @@ def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]], list
             for tries, x, is_spinning, student, skill in group
         ]
         for tries, x, is_spinning, student, skill in own:
-            logit = _product(weighing.means, x) - weighing.means[0] + fit.weights[0]
+            logit = _dot(weighing.means, x) - weighing.means[0] + fit.weights[0]
             learning.append((tries, Sample(student, logit, is_spinning)))
             logit += known.get(skill, NO_NORM).leaning
             leaning.append((tries, Sample(student, logit, is_spinning)))
@@ -239,11 +246,11 @@ def _learning(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]], list
     return learning, leaning
 
 
-def _product(left: Sequence[float], right: Sequence[float]) -> float:
+def _dot(left: Sequence[float], right: Sequence[float]) -> float:
     return sum(w * x for w, x in zip(left, right, strict=True))
 
 
-def written(fit: Fit) -> str:
+def weights_source(fit: Fit) -> str:
     names = ", ".join(f'"{name}"' for name in weights.NAMES)
     spread = "".join(
         f"    ({', '.join(f'{each:.3e}'.replace('e+', 'e') for each in row)}),\n" for row in fit.spread
@@ -271,7 +278,7 @@ def main() -> int:
         report(name, shaped[1][name], fitted(others))
     if options.write:
         whole = [rows_of(shape(pupils, random.Random(11))) for shape in SHAPES.values()]
-        TARGET.write_text(written(fitted(whole)))
+        TARGET.write_text(weights_source(fitted(whole)))
     return 0
 
 
@@ -283,7 +290,7 @@ def _renamed(pupil: Pupil, name: Callable[[Attempt], str]) -> Pupil:
     return Pupil(pupil.student, tuple(replace(each, skill=name(each)) for each in pupil.attempts))
 
 
-def _solved(matrix: list[list[float]], right: list[float]) -> list[float]:
+def _solve(matrix: list[list[float]], right: list[float]) -> list[float]:
     """Solve a positive definite linear system by Gaussian elimination."""
     size = len(right)
     lines = [[*row, value] for row, value in zip(matrix, right, strict=True)]

@@ -36,7 +36,7 @@ import aiohttp
 import psycopg
 import uvloop
 
-from bench.claims import Processors
+from bench.claims import CpuMeter
 from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.system import running_system
@@ -58,7 +58,7 @@ class Fleet:
         self._url, self._key, self._is_pushed = url, key, is_pushed
         self._lessons: list[str] = []
         self._last_completed: list[str] = []
-        self._chance = random.Random(7)
+        self._rng = random.Random(7)
         self.took_ms: defaultdict[str, list[float]] = defaultdict(list)
         self.waited_ms: list[float] = []
         self.put_off: Counter[str] = Counter()
@@ -70,7 +70,7 @@ class Fleet:
         The call is retried every second while the connection fails or the server says to try later.
         """
         verb, began_s = path.rpartition("/")[2], time.perf_counter()
-        key = None if path.endswith(REPEATABLE) else self._chance.randbytes(16).hex()
+        key = None if path.endswith(REPEATABLE) else self._rng.randbytes(16).hex()
         while True:
             with suppress(ConnectionError):
                 http = idle.pop() if idle else await Connection(self._url, self._key).open()
@@ -89,26 +89,26 @@ class Fleet:
         post = partial(self.post, [])
         session = {"session_name": name, "tier": "worker", "provider": "claude"}
         lease = await post("sessions", session | {"accepts_push": self._is_pushed})
-        wish = {
+        body = {
             "session_name": name,
             "wait_s": LONG_POLL_S,
             "task_types": ["none"] if self._is_pushed else [],
         }
-        proof = {"lease_token": lease["lease_token"]}
+        token = {"lease_token": lease["lease_token"]}
 
         async def beat() -> None:
             while True:
                 await asyncio.sleep(lease["heartbeat_interval_s"])
-                await post(f"sessions/{name}/heartbeat", proof)
+                await post(f"sessions/{name}/heartbeat", token)
 
         async def work() -> None:
             while True:
-                claimed = await post("tasks/claim", wish | proof)
+                claimed = await post("tasks/claim", body | token)
                 for task in claimed["tasks"]:
                     self.waited_ms.append((time.perf_counter() - task["task_data"]["due_s"]) * 1000)
                     held = {"claim_token": task["claim_token"]}
                     await post(f"tasks/{task['id']}/start", held)
-                    await asyncio.sleep(self._chance.uniform(*WORK_S))
+                    await asyncio.sleep(self._rng.uniform(*WORK_S))
                     result = {"output": self._text(4_000)} if self._lessons else {"ok": True}
                     await post(f"tasks/{task['id']}/complete", held | {"result": result})
                     self._last_completed = [task["id"]]
@@ -134,11 +134,11 @@ class Fleet:
         task = {"idempotency_key": f"t-{number}", "task_type": "bench", "task_data": {"due_s": due_s}}
         if self._lessons:
             task["task_data"]["prompt"] = self._text(8_000)
-            task |= {"lesson_id": self._chance.choice(self._lessons), "depends_on": self._last_completed}
+            task |= {"lesson_id": self._rng.choice(self._lessons), "depends_on": self._last_completed}
         return task
 
     def _text(self, length: int) -> str:
-        return self._chance.randbytes(length // 2).hex()
+        return self._rng.randbytes(length // 2).hex()
 
 
 def completed_once(database_url: str) -> int:
@@ -167,12 +167,12 @@ async def listen(url: str, key: str, ages_ms: list[float], *, is_socket: bool) -
     raise ConnectionError("a listener was cut off")
 
 
-def cores(processors: Processors, seconds: float) -> dict[str, float]:
-    return {role: round(ms / 1000 / seconds, 2) for role, ms in processors.ms_each(1).items()}
+def cores(meter: CpuMeter, seconds: float) -> dict[str, float]:
+    return {role: round(ms / 1000 / seconds, 2) for role, ms in meter.ms_each(1).items()}
 
 
 async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
-    fleet, processors = Fleet(system.url, key, is_pushed=options.push), Processors(system)
+    fleet, meter = Fleet(system.url, key, is_pushed=options.push), CpuMeter(system)
     if options.planned:
         await fleet.plan()
     count = round(options.tasks_a_minute * options.seconds / 60)
@@ -187,19 +187,19 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
             for number in range(options.sockets + options.streams)
         ]
         await asyncio.sleep(ARRIVING_S)
-        processors.start()
+        meter.start()
         await asyncio.sleep(LONG_POLL_S)
-        spent = {"while all wait": cores(processors, LONG_POLL_S)}
+        spent = {"while all wait": cores(meter, LONG_POLL_S)}
         fleet.took_ms.clear()
         ages_ms.clear()
-        processors.start()
+        meter.start()
         began_s = time.perf_counter()
         if options.kill:
             victim = system.pids(options.kill)[0]
             asyncio.get_running_loop().call_later(options.seconds / 2, os.kill, victim, signal.SIGKILL)
         await fleet.send(count, options.seconds)
         if not options.kill:
-            spent["at work"] = cores(processors, time.perf_counter() - began_s)
+            spent["at work"] = cores(meter, time.perf_counter() - began_s)
         async with asyncio.timeout(FINISH_S):
             while fleet.completed < count or completed_once(system.run_file()["database_url"]) < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.25)

@@ -52,12 +52,12 @@ TURNS = 40
 BATCH_MAX = 5_000  # the API's limit, which a delayed turn can exceed
 # Time for the worker to set up its rooms and for the simulated students to start (within 20 s).
 WARM_UP_S = 25.0
-LOOK_S = 10.0
+SAMPLE_S = 10.0
 CAUGHT_UP_MS = 2_000
 CATCHES_UP_MAX_S = 600.0
 
 
-class Look(NamedTuple):
+class Sample(NamedTuple):
     """One measured interval: its wall time, the CPU time used, and the observations read."""
 
     lasted_s: float
@@ -65,7 +65,7 @@ class Look(NamedTuple):
     observations: float
 
 
-class Held(NamedTuple):
+class MemoryUse(NamedTuple):
     """The worker's memory use. `waiting` counts the rows it has read but not yet folded."""
 
     state_bytes: int
@@ -91,7 +91,7 @@ async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
             assert status == 202, answer
 
 
-def pupils_at_work(demo: dict[str, Any], student_ids: list[str]) -> None:
+def run_senders(demo: dict[str, Any], student_ids: list[str]) -> None:
     asyncio.run(send(demo, student_ids))
 
 
@@ -112,31 +112,31 @@ def work(worker: Worker, seconds: float) -> None:
             time.sleep(REST_S)
 
 
-def look(worker: Worker) -> Look:
-    """Run the worker for `LOOK_S` and return the measurements."""
+def sample_worker(worker: Worker) -> Sample:
+    """Run the worker for `SAMPLE_S` and return the measurements."""
     read, used_s, began_s = observations_read(), time.process_time(), time.monotonic()
-    work(worker, LOOK_S)
-    return Look(
+    work(worker, SAMPLE_S)
+    return Sample(
         lasted_s=time.monotonic() - began_s,
         used_s=time.process_time() - used_s,
         observations=observations_read() - read,
     )
 
 
-def held_by(worker: Worker) -> Held:
+def memory_of(worker: Worker) -> MemoryUse:
     """Measure the worker's memory.
 
     Call this only at the end. It blocks the worker for seconds, and the resulting backlog would distort later
     measurements.
     """
-    return Held(
+    return MemoryUse(
         state_bytes=size_in_memory([room.state for room in worker.rooms.values()]),
         all_bytes=size_in_memory(worker),
         waiting=sum(len(room.waiting) for room in worker.rooms.values()),
     )
 
 
-def stall(worker: Worker, seconds: float) -> None:
+def measure_stall(worker: Worker, seconds: float) -> None:
     """Pause the worker for `seconds`, then report the time and memory it needs to catch up.
 
     It has caught up when it has all its rooms again and no room's clock lags by `CAUGHT_UP_MS` or more.
@@ -168,22 +168,24 @@ def measure(options: argparse.Namespace) -> None:
         worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
         tune_gc()
         work(worker, WARM_UP_S)
-        looks = [look(worker) for _ in range(math.ceil(options.seconds / LOOK_S))]
+        samples = [sample_worker(worker) for _ in range(math.ceil(options.seconds / SAMPLE_S))]
         if options.stall:
-            stall(worker, options.stall)
+            measure_stall(worker, options.stall)
         else:
-            tell(looks, held_by(worker), options.classes, is_in_use=options.in_use)
+            report_samples(samples, memory_of(worker), options.classes, is_in_use=options.in_use)
 
 
-def tell(looks: list[Look], held: Held, classes: int, *, is_in_use: bool) -> None:
-    rates = [round(one.observations / one.used_s) for one in looks]
-    share = sum(one.used_s for one in looks) / sum(one.lasted_s for one in looks)
+def report_samples(samples: list[Sample], memory: MemoryUse, classes: int, *, is_in_use: bool) -> None:
+    rates = [round(one.observations / one.used_s) for one in samples]
+    share = sum(one.used_s for one in samples) / sum(one.lasted_s for one in samples)
     about = {"classes": classes, "in_use": is_in_use, "of_a_core": round(share, 2)}
     report("folding", "observations", rates, "1/s of CPU time", **about)
     pupils = classes * PUPILS_A_CLASS
-    beside = (held.all_bytes - held.state_bytes) // pupils
-    report("folding", "state at the end", [held.state_bytes // pupils], "bytes a pupil")
-    report("folding", "beside the state at the end", [beside], "bytes a pupil", waiting_rows=held.waiting)
+    other_bytes = (memory.all_bytes - memory.state_bytes) // pupils
+    report("folding", "state at the end", [memory.state_bytes // pupils], "bytes a pupil")
+    report(
+        "folding", "beside the state at the end", [other_bytes], "bytes a pupil", waiting_rows=memory.waiting
+    )
 
 
 def main() -> None:
@@ -198,7 +200,7 @@ def main() -> None:
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
         classes = new_classes(system.run_file()["database_url"], options.classes, is_in_use=options.in_use)
         os.environ.update(GAIA_DATA_DIR=str(system.data), DJANGO_SETTINGS_MODULE="gaia_site.settings")
-        pupils = multiprocessing.Process(target=pupils_at_work, args=(demo, list(chain(*classes.values()))))
+        pupils = multiprocessing.Process(target=run_senders, args=(demo, list(chain(*classes.values()))))
         pupils.start()
         try:
             measure(options)

@@ -68,7 +68,7 @@ LIMIT_S = 30.0
 MEMBERS = ("n0", "n1", "n2")
 
 
-def until(is_done: Callable[[], Any], turn: Callable[[], object]) -> None:
+def step_until(is_done: Callable[[], Any], turn: Callable[[], object]) -> None:
     """Call `turn` until `is_done()` is true, for at most `LIMIT_S`."""
     ends_s = time.monotonic() + LIMIT_S
     while not is_done():
@@ -79,7 +79,7 @@ def until(is_done: Callable[[], Any], turn: Callable[[], object]) -> None:
 # Client and node
 
 
-class AtOnce:
+class InstantMember:
     """A stub for the member and its state machine that commits every proposal immediately."""
 
     stale = ""
@@ -97,8 +97,8 @@ class AtOnce:
         return 1
 
 
-async def answer_for_ever(port: int, is_ready: threading.Event) -> None:
-    member: Any = AtOnce()
+async def serve_forever(port: int, is_ready: threading.Event) -> None:
+    member: Any = InstantMember()
     interface = NodeInterface(
         member=member,
         replica=member,
@@ -129,7 +129,7 @@ async def client_and_node(port: int, node: threading.Thread) -> tuple[float, flo
 # Links
 
 
-class Heard:
+class FrameCounter:
     """A link listener that tracks the connected peers and counts the frames received."""
 
     def __init__(self) -> None:
@@ -146,11 +146,11 @@ class Heard:
         self.frames += 1
 
 
-def one_frame() -> float:
+def frame_cpu_s() -> float:
     """Return the CPU seconds per frame, for sender and receiver together."""
     addresses = {name: f"127.0.0.1:{port}" for name, port in zip(MEMBERS, free_ports(3), strict=True)}
-    links, heard = [], [Heard() for _ in MEMBERS]
-    for name, listener in zip(MEMBERS, heard, strict=True):
+    links, listeners = [], [FrameCounter() for _ in MEMBERS]
+    for name, listener in zip(MEMBERS, listeners, strict=True):
         peers = tuple(Peer(other, addresses[other]) for other in MEMBERS if other != name)
         links.append(
             PeerLinks(
@@ -158,14 +158,14 @@ def one_frame() -> float:
             )
         )
         links[-1].listener = listener
-    until(
-        lambda: all(len(each.peers) == 2 for each in heard),
+    step_until(
+        lambda: all(len(each.peers) == 2 for each in listeners),
         lambda: [link.poll(0.01) for link in links],
     )
     started = time.thread_time()
     for number in range(1, CLAIMS + 1):
         links[0].send(MEMBERS[1], bytes(FRAME_BYTES))
-        while heard[1].frames < number:
+        while listeners[1].frames < number:
             links[1].poll(1.0)
     taken = time.thread_time() - started
     for link in links:
@@ -185,7 +185,7 @@ class Members:
         self._logs = {name: self._log(name, folder / name) for name in MEMBERS}
         for name, other in itertools.permutations(MEMBERS, 2):
             self._logs[name].link_up(other)
-        until(lambda: self._logs["n0"].role == "leader", self._turn)
+        step_until(lambda: self._logs["n0"].role == "leader", self._turn)
 
     def _log(self, name: str, folder: Path) -> Log:
         # Only n0 times out soon enough to stand for election.
@@ -211,13 +211,13 @@ class Members:
         )
         return Log(settings, DataDirectory(folder), links, Replica(Policy()), lambda *_: None)
 
-    def _hear(self, name: str, most: int = 1_000) -> None:
+    def _deliver(self, name: str, most: int = 1_000) -> None:
         for _ in range(min(most, len(self._frames[name]))):
             self._logs[name].frame(*self._frames[name].popleft())
 
     def _step(self, name: str, hears: int = 1_000) -> None:
         self._logs[name].next_wakeup()
-        self._hear(name, hears)
+        self._deliver(name, hears)
         self._logs[name].step()
 
     def _turn(self) -> None:
@@ -233,18 +233,18 @@ class Members:
     def ask(self, *commands: AnyCommand) -> list[Any]:
         """Commit `commands` without timing them, and return their outcomes."""
         answers = self._propose(list(commands))
-        until(lambda: answers, self._turn)
+        step_until(lambda: answers, self._turn)
         return answers[0].result.outcomes  # type: ignore[union-attr, attr-defined]
 
     def claim(self, command: TaskClaim) -> None:
         """Commit one claim, timing each step."""
-        until(lambda: not any(self._frames.values()), self._turn)
+        step_until(lambda: not any(self._frames.values()), self._turn)
         answers = self._propose([command])
         for hop, name, hears in (("leader", "n0", 0), ("follower", "n1", 1_000), ("commit", "n0", 1)):
             started = time.thread_time()
             self._step(name, hears)
             self.taken[hop].append(time.thread_time() - started)
-        until(lambda: answers, self._turn)
+        step_until(lambda: answers, self._turn)
 
 
 def measure_members(folder: Path) -> dict[str, float]:
@@ -264,14 +264,14 @@ def measure_members(folder: Path) -> dict[str, float]:
 
 def main() -> None:
     (port,), is_ready = free_ports(1), threading.Event()
-    node = threading.Thread(target=lambda: uvloop.run(answer_for_ever(port, is_ready)), daemon=True)
+    node = threading.Thread(target=lambda: uvloop.run(serve_forever(port, is_ready)), daemon=True)
     node.start()
     assert is_ready.wait(LIMIT_S), "the node's interface did not start"
     hops: dict[str, list[float]] = defaultdict(list)
     with tempfile.TemporaryDirectory(prefix="gaia-bench-") as folder:
         for run in range(RUNS):
             client_s, node_s = uvloop.run(client_and_node(port, node))
-            found = {"client": client_s, "node": node_s, "frame": one_frame()}
+            found = {"client": client_s, "node": node_s, "frame": frame_cpu_s()}
             for hop, seconds in (found | measure_members(Path(folder) / str(run))).items():
                 hops[hop].append(seconds)
         report("hops", "disk sync p50", [sync_ms(Path(folder)) * 1000], "us")

@@ -23,7 +23,7 @@ RUNS = 3
 TICKS = os.sysconf("SC_CLK_TCK")
 
 
-def family(pids: list[int]) -> set[int]:
+def process_tree(pids: list[int]) -> set[int]:
     """Return `pids` and all their descendants."""
     parents = {}
     for entry in Path("/proc").iterdir():
@@ -65,19 +65,19 @@ def cpu_s(pids: set[int]) -> float:
     return total
 
 
-def used_s(
+def cpu_s_by_role(
     system: Up, roles: tuple[str, ...] = ("web", "worker", "node", "postgres", "redis")
 ) -> dict[str, float]:
     """Return the CPU seconds used so far by each of `roles` and by this client.
 
     The processes are looked up on every call, because PostgreSQL's come and go.
     """
-    return {role: cpu_s(family(system.pids(role))) for role in roles} | {"client": time.process_time()}
+    return {role: cpu_s(process_tree(system.pids(role))) for role in roles} | {"client": time.process_time()}
 
 
 def memory_of(part: dict[str, Any]) -> int:
     """Return the MiB used by a process and its children. `up`, the parent of all others, counts alone."""
-    pids = {part["pid"]} if part["role"] == "up" else family([part["pid"]])
+    pids = {part["pid"]} if part["role"] == "up" else process_tree([part["pid"]])
     return round(sum(map(pss_mib, pids)))
 
 
@@ -86,11 +86,11 @@ def main() -> None:
         time.sleep(SETTLE_S)
         memory, share = [], []
         for _run in range(RUNS):
-            pids = family(system.pids())
+            pids = process_tree(system.pids())
             before, started = cpu_s(pids), time.monotonic()
             time.sleep(WINDOW_S)
             share.append(100 * (cpu_s(pids) - before) / (time.monotonic() - started))
-            memory.append(sum(map(pss_mib, family(system.pids()))))
+            memory.append(sum(map(pss_mib, process_tree(system.pids()))))
             by_process = {one["name"]: memory_of(one) for one in system.run_file()["processes"]}
     report("idle", "memory of all processes (PSS)", memory, "MiB", by_process=by_process)
     report("idle", "processor", share, "% of one core")

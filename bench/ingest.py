@@ -32,7 +32,7 @@ import psycopg
 
 from bench.connection import Connection
 from bench.figures import percentile, report
-from bench.idle import used_s
+from bench.idle import cpu_s_by_role
 from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
 from tests.running import Up
@@ -57,16 +57,14 @@ RAW_RATE = 300_000
 TYPES = ("keypress", "backspace", "mouse_movement", "answer", "hesitation")
 
 
-def metrics(chance: random.Random) -> list[Metric]:
+def random_batch(rng: random.Random) -> list[Metric]:
     """Return a batch like that of a busy app server: many students, and metadata on every other metric."""
     batch = []
     for number in range(BATCH):
-        student = chance.randrange(STUDENTS)
+        student = rng.randrange(STUDENTS)
         details = Metadata(item=f"item-{number % 50}", skill="fractions", seq=number) if number % 2 else None
         batch.append(
-            Metric(
-                f"stu-{student + 1}", APP, chance.choice(TYPES), 1.0, None, f"sitting-{student:05}", details
-            )
+            Metric(f"stu-{student + 1}", APP, rng.choice(TYPES), 1.0, None, f"sitting-{student:05}", details)
         )
     return batch
 
@@ -74,20 +72,20 @@ def metrics(chance: random.Random) -> list[Metric]:
 def as_json(batch: list[Metric]) -> bytes:
     """Encode `batch` as the JSON list of a request body, with a timestamp on every metric."""
     return json.dumps(
-        [{name: value for name, value in shown(one).items() if value is not None} for one in batch]
+        [{name: value for name, value in as_dict(one).items() if value is not None} for one in batch]
     ).encode()
 
 
-def shown(metric: Metric) -> dict[str, object]:
-    whole: dict[str, object] = {name: getattr(metric, name) for name in metric.__struct_fields__}
-    whole["timestamp"] = time.strftime("%Y-%m-%dT%H:%M:%S.123Z", time.gmtime())
+def as_dict(metric: Metric) -> dict[str, object]:
+    fields: dict[str, object] = {name: getattr(metric, name) for name in metric.__struct_fields__}
+    fields["timestamp"] = time.strftime("%Y-%m-%dT%H:%M:%S.123Z", time.gmtime())
     if metric.metadata is not None:
-        whole["metadata"] = {
+        fields["metadata"] = {
             "item": metric.metadata.item,
             "skill": metric.metadata.skill,
             "seq": metric.metadata.seq,
         }
-    return whole
+    return fields
 
 
 class Load:
@@ -102,8 +100,8 @@ class Load:
 
     async def run(self, seconds: float) -> float:
         """Send for `seconds` and return metrics accepted per second. All are timestamped at the start."""
-        chance = random.Random(7)
-        self._bodies = [as_json(metrics(chance)) for _ in range(BODIES)]
+        rng = random.Random(7)
+        self._bodies = [as_json(random_batch(rng)) for _ in range(BODIES)]
         self.accepted, self.refused, self.latencies_ms = 0, 0, []
         begun = time.perf_counter()
         await asyncio.gather(*(self._send(number, begun + seconds) for number in range(CONNECTIONS)))
@@ -125,10 +123,10 @@ class Load:
                 await asyncio.sleep(0.1)
 
 
-async def singles(url: str, key: str) -> list[float]:
+async def single_latencies_ms(url: str, key: str) -> list[float]:
     """Return the latencies in ms of sequential requests with one metric each."""
     connection = await Connection(url, key).open()
-    (body,) = (as_json(metrics(random.Random(n))[:1])[1:-1] for n in (1,))
+    (body,) = (as_json(random_batch(random.Random(n))[:1])[1:-1] for n in (1,))
     took = []
     for _ in range(SINGLES):
         begun = time.perf_counter()
@@ -138,7 +136,7 @@ async def singles(url: str, key: str) -> list[float]:
     return took
 
 
-def syncs(folder: Path) -> list[float]:
+def sync_times_ms(folder: Path) -> list[float]:
     """Return samples of the time in ms that the disk takes to sync one page."""
     took = []
     with (folder / "sync").open("wb", buffering=0) as file:
@@ -152,10 +150,10 @@ def syncs(folder: Path) -> list[float]:
 
 def raw_copy(database_url: str, seconds: float, connections: int) -> float:
     """Return rows per second for plain COPY of pre-encoded data. Stops early if the data runs out."""
-    chance = random.Random(7)
+    rng = random.Random(7)
     encoder = Encoder(lambda *_: None)
     known = [
-        [one for _ in range(COMMIT_ROWS // BATCH) for one in metrics(chance)] for _ in range(RAW_COMMITS)
+        [one for _ in range(COMMIT_ROWS // BATCH) for one in random_batch(rng)] for _ in range(RAW_COMMITS)
     ]
 
     def encoded(number: int) -> bytes:
@@ -188,7 +186,7 @@ def rows_in(database_url: str) -> int:
         return connection.execute("SELECT count(*) FROM usability_metrics").fetchone()[0]
 
 
-class Measured:
+class MeasuredSystem:
     """The load on one running system, and the results of each run."""
 
     def __init__(self, system: Up, key: str) -> None:
@@ -217,7 +215,7 @@ class Measured:
 
     def _cpu_s(self) -> dict[str, float]:
         """Return the CPU seconds that each kind of process has used so far."""
-        return used_s(self.system, ("web", "postgres", "redis"))
+        return cpu_s_by_role(self.system, ("web", "postgres", "redis"))
 
     def show(self, **given: object) -> None:
         """Print the rate, the CPU time per metric and the batch latency."""
@@ -240,12 +238,12 @@ def main(seconds: float, runs: int) -> None:
             )
             for count in (1, 2)
         ]
-        one, two = (Measured(system, demo["keys"]["metrics"]) for system, demo in systems)
+        one, two = (MeasuredSystem(system, demo["keys"]["metrics"]) for system, demo in systems)
         # Single metrics come first, because light load also means that PostgreSQL has nothing left to flush
         # or vacuum.
         for _ in range(runs):
-            disk.append(syncs(one.system.data))
-            single.append(asyncio.run(singles(one.system.url, systems[0][1]["keys"]["metrics"])))
+            disk.append(sync_times_ms(one.system.data))
+            single.append(asyncio.run(single_latencies_ms(one.system.url, systems[0][1]["keys"]["metrics"])))
         for _ in range(runs):
             one.sustain(seconds)
             two.sustain(seconds)
@@ -253,7 +251,7 @@ def main(seconds: float, runs: int) -> None:
                 rates.append(raw_copy(one.database_url, min(seconds, RAW_S), connections))
     with running_system() as (system, demo):
         new_classes(system.run_file()["database_url"], STUDENTS // PUPILS_A_CLASS)
-        with_all = Measured(system, demo["keys"]["metrics"])
+        with_all = MeasuredSystem(system, demo["keys"]["metrics"])
         for _ in range(runs):
             with_all.sustain(seconds)
     given = {"batch": BATCH, "connections": CONNECTIONS, "seconds": seconds}

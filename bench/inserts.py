@@ -21,7 +21,7 @@ import psycopg
 from uuid_utils.compat import uuid7
 
 from bench.figures import report
-from bench.ingest import BATCH, COMMIT_ROWS, Measured, as_json, metrics, raw_copy, shown
+from bench.ingest import BATCH, COMMIT_ROWS, MeasuredSystem, as_dict, as_json, random_batch, raw_copy
 from bench.system import running_system
 
 BENCH = "inserts"
@@ -32,7 +32,7 @@ INSERT = (
 )
 
 
-def repeated(seconds: float, store: Callable[[], int]) -> float:
+def rows_per_second(seconds: float, store: Callable[[], int]) -> float:
     """Call `store` repeatedly for `seconds` and return rows per second."""
     rows, begun = 0, time.perf_counter()
     while time.perf_counter() < begun + seconds:
@@ -42,8 +42,8 @@ def repeated(seconds: float, store: Callable[[], int]) -> float:
 
 def by_unnest(database_url: str, seconds: float) -> float:
     """Return rows per second for INSERT from one array per column."""
-    chance = random.Random(7)
-    rows = [shown(one) for _ in range(COMMIT_ROWS // BATCH) for one in metrics(chance)]
+    rng = random.Random(7)
+    rows = [as_dict(one) for _ in range(COMMIT_ROWS // BATCH) for one in random_batch(rng)]
     names = ("student_id", "app_name", "session_id", "metric_type", "metric_value")
     columns = [[row[name] for row in rows] for name in names]
     details = [json.dumps(row["metadata"]) if row["metadata"] else None for row in rows]
@@ -53,7 +53,7 @@ def by_unnest(database_url: str, seconds: float) -> float:
             ids = [uuid7() for _ in rows]
             return connection.execute(INSERT, [*columns, details, ids]).rowcount
 
-        return repeated(seconds, store)
+        return rows_per_second(seconds, store)
 
 
 def by_serializers(seconds: float) -> float:
@@ -71,19 +71,21 @@ def by_serializers(seconds: float) -> float:
         session_id = serializers.CharField(max_length=100)
         metadata = serializers.DictField(required=False)
 
-    body = as_json(metrics(random.Random(7)))
+    body = as_json(random_batch(random.Random(7)))
 
     def store() -> int:
-        told = MetricSerializer(data=json.loads(body), many=True)
-        told.is_valid(raise_exception=True)
-        return len(UsabilityMetric.objects.bulk_create(UsabilityMetric(**one) for one in told.validated_data))
+        serializer = MetricSerializer(data=json.loads(body), many=True)
+        serializer.is_valid(raise_exception=True)
+        return len(
+            UsabilityMetric.objects.bulk_create(UsabilityMetric(**one) for one in serializer.validated_data)
+        )
 
-    return repeated(seconds, store)
+    return rows_per_second(seconds, store)
 
 
 def main(seconds: float, runs: int) -> None:
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
-        ours = Measured(system, demo["keys"]["metrics"])
+        ours = MeasuredSystem(system, demo["keys"]["metrics"])
         facts = system.run_file()
         os.environ |= {
             "DJANGO_SETTINGS_MODULE": "gaia_site.settings",

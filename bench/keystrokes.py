@@ -24,13 +24,13 @@ from itertools import accumulate
 from pathlib import Path
 from uuid import UUID
 
-from bench.detection import above_info, report
+from bench.detection import count_above_info, report
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.observations import Observation, from_metric
 from usability.detection.policy import DEFAULT, REFERENCE
 
-CLASS = 25
+CLASS_SIZE = 25
 HOUR_MS = 3_600_000
 
 
@@ -71,20 +71,23 @@ def main() -> None:
         print(json.dumps({"bench": "keystrokes", "skipped": "no path of recorded keystrokes was given"}))
         return
     recorded = list(sittings(path))
-    class_hours = sum(each[-1].at_ms - each[0].at_ms for each in recorded) / HOUR_MS / CLASS
+    class_hours = sum(each[-1].at_ms - each[0].at_ms for each in recorded) / HOUR_MS / CLASS_SIZE
     for name, profile in (("defaults", DEFAULT), ("reference_thresholds", REFERENCE)):
-        told = [
+        per_sitting = [
             classroom.rebuild("bench", each, now_ms=each[-1].at_ms, profile=profile)[1] for each in recorded
         ]
         opened = Counter(
             one.episode.findings[0].detector
-            for decisions in told
+            for decisions in per_sitting
             for one in decisions
             if isinstance(one, EpisodeOpened)
         )
         more = {"sittings": len(recorded), "class_hours": round(class_hours, 1)}
         report(
-            f"keystrokes_above_info_{name}", sum(map(above_info, told)) / class_hours, "1/class-hour", **more
+            f"keystrokes_above_info_{name}",
+            sum(map(count_above_info, per_sitting)) / class_hours,
+            "1/class-hour",
+            **more,
         )
         report(
             f"keystrokes_in_the_list_{name}",

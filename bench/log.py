@@ -238,7 +238,7 @@ def one_run(cluster: Cluster, count: int, window: int) -> dict[str, float]:
     raise AssertionError(f"the leader changed during each of {RUNS_MAX} runs")
 
 
-def throughput(cluster: Cluster, members: str) -> None:
+def measure_throughput(cluster: Cluster, members: str) -> None:
     for window, count in WINDOWS.items():
         found = [one_run(cluster, count, window) for _ in range(RUNS)]
         more = {"outstanding": window, "payload_bytes": PAYLOAD_BYTES}
@@ -247,7 +247,7 @@ def throughput(cluster: Cluster, members: str) -> None:
         report("log", f"commit p99, {members}", [run["p99_ms"] for run in found], "ms", **more)
 
 
-def idle(cluster: Cluster) -> None:
+def measure_idle(cluster: Cluster) -> None:
     time.sleep(1.0)
     before = {name: process.cpu_s() for name, process in cluster.running.items()}
     time.sleep(IDLE_S)
@@ -258,7 +258,7 @@ def idle(cluster: Cluster) -> None:
         report("log", "idle follower", list(shares.values()), "% of a core", members=len(cluster.running))
 
 
-def failover(cluster: Cluster) -> None:
+def measure_failover(cluster: Cluster) -> None:
     taken = []
     for _ in range(FAILOVERS):
         leader = cluster.leader()
@@ -279,10 +279,10 @@ def main() -> None:
             cluster = Cluster(Path(folder) / members.replace(" ", "-"), size)
             try:
                 cluster.leader()
-                throughput(cluster, members)
-                idle(cluster)
+                measure_throughput(cluster, members)
+                measure_idle(cluster)
                 if size > 1:
-                    failover(cluster)
+                    measure_failover(cluster)
             finally:
                 cluster.close()
 

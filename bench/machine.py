@@ -69,13 +69,13 @@ def report(figure: str, value: float, unit: str, **more: float) -> None:
     print(json.dumps({"figure": figure, "value": round(value, 1), "unit": unit, **rounded}), flush=True)
 
 
-def seconds(work: Callable[[], object]) -> float:
+def cpu_seconds(work: Callable[[], object]) -> float:
     start = time.process_time()
     work()
     return time.process_time() - start
 
 
-def answer(machine: Machine, *commands: AnyCommand) -> Any:
+def apply_entry(machine: Machine, *commands: AnyCommand) -> Any:
     """Apply `commands` as one log entry and return the result of the last."""
     payload = codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=list(commands)))
     return machine.apply(payload).outcomes[-1].value  # type: ignore[union-attr]
@@ -87,15 +87,15 @@ def longest_entries(sessions: int, tasks: int) -> None:
     def filled(spec_of: Callable[[int], TaskSpec], *, is_chain: bool = False) -> Machine:
         machine = Machine()
         for n in range(sessions):
-            wish = {"max_concurrent_tasks": BATCH, "accepts_push": True}
-            answer(machine, SessionRegister(session_id=f"s{n}", session_name=f"s{n}", **wish))
+            options = {"max_concurrent_tasks": BATCH, "accepts_push": True}
+            apply_entry(machine, SessionRegister(session_id=f"s{n}", session_name=f"s{n}", **options))
         for n in range(tasks):
             after = (str(n - 1),) if is_chain and n else ()
-            answer(machine, TaskEnqueue(task_id=str(n), spec=spec_of(n), depends_on=after))
+            apply_entry(machine, TaskEnqueue(task_id=str(n), spec=spec_of(n), depends_on=after))
         return machine
 
     def measure(name: str, machine: Machine, *commands: AnyCommand) -> None:
-        took_s = seconds(lambda: answer(machine, *commands))
+        took_s = cpu_seconds(lambda: apply_entry(machine, *commands))
         report(f"machine.{name}", 1000 * took_s, "ms", sessions=sessions, tasks=tasks)
 
     claims = [TaskClaim(session_name=f"s{n}", lease_token=n + 1, max_tasks=BATCH) for n in range(sessions)]
@@ -104,7 +104,7 @@ def longest_entries(sessions: int, tasks: int) -> None:
     measure("claim_among_capabilities", machine, claims[0])
     machine = filled(lambda n: TaskSpec(task_type="work", lesson_id=str(n % 5)))
     plan: dict[str, str] = {}
-    took_s = seconds(lambda: plan.update(plan_assignments(machine.state, BATCH)))
+    took_s = cpu_seconds(lambda: plan.update(plan_assignments(machine.state, BATCH)))
     report("machine.plan", 1000 * took_s, "ms", sessions=sessions, tasks=tasks, planned=len(plan))
     measure(
         "assignments", machine, *(TaskAssign(task_id=one, session_name=name) for one, name in plan.items())
@@ -114,8 +114,8 @@ def longest_entries(sessions: int, tasks: int) -> None:
     )
     machine = filled(lambda _: TaskSpec(task_type="work", lesson_id="L"))
     measure("lesson_is_deleted", machine, LessonDelete(lesson_id="L"))
-    answer(machine, *claims)
-    ticks = [seconds(lambda: answer(machine, Tick(elapsed_ms=1_000, term=0))) for _ in range(40)]
+    apply_entry(machine, *claims)
+    ticks = [cpu_seconds(lambda: apply_entry(machine, Tick(elapsed_ms=1_000, term=0))) for _ in range(40)]
     report("machine.all_leases_end", 1000 * max(ticks), "ms", sessions=sessions, tasks=tasks)
 
 
@@ -125,10 +125,10 @@ def longest_ticks(tasks: int) -> None:
     A member sends nothing during a tick, so one that outlasts the election timeout causes an election.
     """
     machine = Machine()
-    ask = partial(answer, machine)
+    ask = partial(apply_entry, machine)
 
     def longest_ms() -> float:
-        return 1000 * max(seconds(lambda: ask(Tick(elapsed_ms=1_000, term=0))) for _ in range(700))
+        return 1000 * max(cpu_seconds(lambda: ask(Tick(elapsed_ms=1_000, term=0))) for _ in range(700))
 
     lease = ask(SessionRegister(session_id="s", session_name="s", max_concurrent_tasks=BATCH)).lease_token
     for at in range(0, tasks, BATCH):
@@ -195,8 +195,8 @@ def main() -> None:
         nonlocal snapshot
         snapshot = machine.snapshot()
 
-    report("machine.snapshot", seconds(take), "s", tasks=tasks, mib=len(snapshot) / 2**20)
-    report("machine.restore", seconds(lambda: Machine().restore(snapshot)), "s", tasks=tasks)
+    report("machine.snapshot", cpu_seconds(take), "s", tasks=tasks, mib=len(snapshot) / 2**20)
+    report("machine.restore", cpu_seconds(lambda: Machine().restore(snapshot)), "s", tasks=tasks)
     claims: list[AnyCommand] = [
         TaskClaim(request_id=request_id(2_000_000 + n), session_name=name, lease_token=tokens[name])
         for n, name in enumerate(list(tokens) * 20)

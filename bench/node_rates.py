@@ -26,7 +26,7 @@ from bench.figures import percentile, report
 from bench.idle import cpu_s
 from bench.log import sync_ms
 from bench.nodes import Nodes
-from bench.peers import BATCH, LIMIT_S, NODE_SETTINGS, Ours, closed_loop
+from bench.peers import BATCH, LIMIT_S, NODE_SETTINGS, GaiaCallers, closed_loop
 from coordination.machine.commands import SessionHeartbeat, SessionRegister, TaskClaim, TaskEnqueue, TaskSpec
 from coordination.machine.outcomes import Accepted
 
@@ -47,7 +47,7 @@ REGISTERED_MAX = "many/17999"
 Work = Callable[[int], Awaitable[int]]
 
 
-class Posts(Ours):
+class Posts(GaiaCallers):
     """Callers that post like the web process: independent posts of a hundred commands each."""
 
     def __init__(self, url: str) -> None:
@@ -96,7 +96,7 @@ class Posts(Ours):
         self._beating = itertools.cycle(self.tokens)
 
 
-async def paced(work: Work, rate: int, seconds: float) -> list[float]:
+async def paced_latencies_s(work: Work, rate: int, seconds: float) -> list[float]:
     """Make `rate` calls per second and return their latencies in s, measured from when each was due."""
     started, taken = time.perf_counter(), list[float]()
 
@@ -138,7 +138,7 @@ class Figures:
             self._times.setdefault(f"{figure} p50", []).append(percentile(latencies, 0.5) * 1000)
 
     async def light(self, figure: str, work: Work) -> None:
-        latencies = await paced(work, PACED_RATE, PACED_S)
+        latencies = await paced_latencies_s(work, PACED_RATE, PACED_S)
         for name, share in (("p50", 0.5), ("p99", 0.99)):
             self._times.setdefault(f"{figure} {name}, {PACED_RATE}/s", []).append(
                 percentile(latencies, share) * 1000
@@ -181,11 +181,11 @@ async def one_run(figures: Figures, url: str, seconds: float) -> None:
     await figures.light("complete", posts.complete)
     await figures.rate("claims of one caller", 1, posts.claim, SINGLE_S)
     await figures.rate("completes of one caller", 1, posts.complete, SINGLE_S)
-    await beside_idle_agents(figures, posts)
+    await measure_with_idle_agents(figures, posts)
     await posts.client.close()
 
 
-async def beside_idle_agents(figures: Figures, posts: Posts) -> None:
+async def measure_with_idle_agents(figures: Figures, posts: Posts) -> None:
     """Measure one caller's enqueue, claim and complete while other agents wait for another task type."""
     for count in (0, IDLE_AGENTS):
         waiting = asyncio.gather(*map(posts.wait_in_vain, list(posts.tokens)[:count]))
@@ -194,7 +194,7 @@ async def beside_idle_agents(figures: Figures, posts: Posts) -> None:
         await waiting
 
 
-def idle(nodes: Nodes) -> None:
+def measure_idle(nodes: Nodes) -> None:
     """Report each node's share of a core while there are no requests and no sessions."""
     before = [cpu_s({process.pid}) for process in nodes.processes]
     time.sleep(IDLE_S)
@@ -215,7 +215,7 @@ def main() -> None:
             folder.mkdir()
             with Nodes(folder, **NODE_SETTINGS) as nodes:
                 if run == 0:
-                    idle(nodes)
+                    measure_idle(nodes)
                 figures.follow(nodes)
                 asyncio.run(one_run(figures, nodes.leader_url(), options.seconds))
         figures.print()

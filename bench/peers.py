@@ -56,7 +56,7 @@ CALLERS = (1, 8, 64)
 CONNECTIONS = (1, 8, 32)
 SESSIONS = 64
 BATCH = 100
-ALONE = "claims, one command a request"
+UNBATCHED = "claims, one command a request"
 TASKS_DEFERRED = 2_000
 LIMIT_S = 120.0
 REGISTERS_S = 1.0
@@ -107,7 +107,7 @@ class Table:
         """Print GAIA's figure divided by the other system's, for the comparisons that have goals."""
         for what, name, ours, theirs in (
             ("claims, 64 callers, by etcd's", "rate_per_s", ("ours", "claims", 64), ("etcd", "claims", 64)),
-            ("p50 of one caller's claim, by etcd's", "p50_ms", ("ours", ALONE, 1), ("etcd", "claims", 1)),
+            ("p50 of one caller's claim, by etcd's", "p50_ms", ("ours", UNBATCHED, 1), ("etcd", "claims", 1)),
             (
                 "pairs, 64 callers, by SKIP LOCKED's, 32 connections",
                 "rate_per_s",
@@ -190,7 +190,7 @@ class Http:
 # Ours
 
 
-class Ours:
+class GaiaCallers:
     """Callers of the leader's node interface. They share one client, which batches concurrent commands."""
 
     def __init__(self, url: str) -> None:
@@ -279,7 +279,7 @@ class Ours:
         return count
 
 
-async def requests_alone(ours: Ours, callers: int, seconds: float) -> tuple[float, list[float]]:
+async def unbatched_claims(ours: GaiaCallers, callers: int, seconds: float) -> tuple[float, list[float]]:
     """Measure claims with one command per request and one connection per caller.
 
     This uses the same plain HTTP client as the etcd measurement, which does no batching.
@@ -301,7 +301,7 @@ async def requests_alone(ours: Ours, callers: int, seconds: float) -> tuple[floa
 
 
 async def measure_ours(table: Table, nodes: Nodes, seconds: float) -> None:
-    ours = Ours(nodes.leader_url())
+    ours = GaiaCallers(nodes.leader_url())
     for number in range(SESSIONS):
         await ours.register(number)
 
@@ -320,7 +320,7 @@ async def measure_ours(table: Table, nodes: Nodes, seconds: float) -> None:
     await enqueue(40_000)
     for callers in CALLERS:
         ours.seat(callers)
-        table.add("ours", ALONE, callers, *await requests_alone(ours, callers, seconds))
+        table.add("ours", UNBATCHED, callers, *await unbatched_claims(ours, callers, seconds))
         await closed_loop(callers, ours.complete, LIMIT_S)
     await enqueue(100_000)
     ours.seat(8)
@@ -388,17 +388,17 @@ class Etcd:
         raise AssertionError("etcd elected no leader within 30 s")
 
 
-def text(value: bytes) -> str:
+def b64(value: bytes) -> str:
     return base64.b64encode(value).decode()
 
 
 async def measure_etcd(table: Table, etcd: Etcd, seconds: float) -> None:
     url = await etcd.leader_url()
     connections = [await Http(url).open() for _ in range(max(CALLERS))]
-    value = text(bytes(64))
+    value = b64(bytes(64))
 
     async def claim(number: int) -> int:
-        key = text(os.urandom(16))
+        key = b64(os.urandom(16))
         body = {
             "compare": [{"key": key, "result": "EQUAL", "target": "CREATE", "create_revision": "0"}],
             "success": [{"requestPut": {"key": key, "value": value}}],
@@ -408,7 +408,7 @@ async def measure_etcd(table: Table, etcd: Etcd, seconds: float) -> None:
         return 1
 
     async def put(number: int) -> int:
-        body = {"key": text(os.urandom(16)), "value": value}
+        body = {"key": b64(os.urandom(16)), "value": value}
         await connections[number].post("/v3/kv/put", json.dumps(body).encode())
         return 1
 
@@ -498,11 +498,11 @@ def measure_procrastinate(table: Table, url: str) -> None:
     table.add("procrastinate", "tasks", 8, float(done.stdout.split()[-1]), [])
 
 
-def left_out(system: str, why: str) -> None:
+def report_left_out(system: str, why: str) -> None:
     print(json.dumps({"bench": "peers", "system": system, "left_out": why}), flush=True)
 
 
-def with_database(table: Table, folder: Path, only: list[str], seconds: float) -> None:
+def measure_on_postgresql(table: Table, folder: Path, only: list[str], seconds: float) -> None:
     home = folder / "servers"
     home.mkdir(mode=0o711)
     servers = servers_in(home)
@@ -514,7 +514,7 @@ def with_database(table: Table, folder: Path, only: list[str], seconds: float) -
             try:
                 measure_procrastinate(table, servers.postgres.url)
             except (subprocess.CalledProcessError, subprocess.TimeoutExpired) as error:
-                left_out("procrastinate", f"{error}: {(error.stderr or '')[-300:]}")
+                report_left_out("procrastinate", f"{error}: {(error.stderr or '')[-300:]}")
     finally:
         servers.stop()
 
@@ -534,12 +534,12 @@ def main() -> None:
             with Nodes(folder, **NODE_SETTINGS) as nodes:
                 uvloop.run(measure_ours(table, nodes, options.seconds))
         if "etcd" in options.only and shutil.which("etcd") is None:
-            left_out("etcd", "the program is not installed (Debian: etcd-server)")
+            report_left_out("etcd", "the program is not installed (Debian: etcd-server)")
         elif "etcd" in options.only:
             with Etcd(folder) as etcd:
                 uvloop.run(measure_etcd(table, etcd, options.seconds))
         if {"postgresql", "procrastinate"} & set(options.only):
-            with_database(table, folder, options.only, options.seconds)
+            measure_on_postgresql(table, folder, options.only, options.seconds)
         table.ratios()
     finally:
         shutil.rmtree(folder, ignore_errors=True)

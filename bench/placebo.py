@@ -33,7 +33,7 @@ from usability.simulator import KINDS
 if TYPE_CHECKING:
     from gaia_site.demo.past import Shown
 
-_PUT_RIGHT = """
+_CORRECT_ANSWERS = """
 UPDATE usability_metrics SET metric_value = 1, metadata = metadata || '{"correct": true}'
 WHERE student_id = %(pupil)s AND metric_type = 'answer' AND extract(microseconds FROM timestamp)::int %% 2000 = 0
   AND timestamp >= %(at)s AND timestamp < %(at)s + interval '10 minutes'
@@ -57,23 +57,25 @@ def trial(
             for alert_id, comes, kind in past.visits(shown, rng):
                 given = services.record_intervention(alert_id, who=teacher, kind=kind, now=comes)
                 if helps:
-                    cursor.execute(_PUT_RIGHT, {"pupil": given.alert.student_id, "at": comes})
+                    cursor.execute(_CORRECT_ANSWERS, {"pupil": given.alert.student_id, "at": comes})
             past.measure(begin)
         trends = selectors.trends(demo["classroom_id"], who=teacher, since=min(term), until=datetime.now(UTC))
-        said = [
+        verdicts = [
             ("visits", *one)
             for one in Intervention.objects.values_list("effect__measure", "effect__compared")
         ]
-        said += [("kinds of help", one.effect.measure, one.effect.compared) for one in trends.help_kinds]
+        verdicts += [("kinds of help", one.effect.measure, one.effect.compared) for one in trends.help_kinds]
         transaction.set_rollback(True)
     return Counter(
-        (what, compared) for what, measure, compared in said if not helps or measure == "right_answers"
+        (what, compared) for what, measure, compared in verdicts if not helps or measure == "right_answers"
     )
 
 
-def tell(said: Counter[tuple[str, str]], *, helps: bool) -> None:
+def report_verdicts(verdicts: Counter[tuple[str, str]], *, helps: bool) -> None:
     for what in ("visits", "kinds of help"):
-        more, less, like = (said[what, f"{word}_without_help"] for word in ("more_than", "less_than", "like"))
+        more, less, like = (
+            verdicts[what, f"{word}_without_help"] for word in ("more_than", "less_than", "like")
+        )
         figure = f"{what} that help, called more" if helps else f"{what} that do nothing, called more or less"
         share = 100 * (more if helps else more + less) / max(1, more + less + like)
         report("placebo", figure, [share], "%", more=more, less=less, like=like)
@@ -99,7 +101,7 @@ def main() -> None:
         }
         for helps in (False, True):
             trials = (trial(demo, term, seed, helps=helps) for seed in range(options.trials))
-            tell(sum(trials, Counter()), helps=helps)
+            report_verdicts(sum(trials, Counter()), helps=helps)
 
 
 if __name__ == "__main__":

@@ -28,8 +28,8 @@ import aiohttp
 import psycopg
 
 from bench.figures import report
-from bench.idle import family
-from bench.ingest import BATCH, as_json, metrics
+from bench.idle import process_tree
+from bench.ingest import BATCH, as_json, random_batch
 from bench.system import running_system
 from tests.running import Up
 
@@ -60,7 +60,7 @@ class Clients:
         self._url = f"{url}/api/v1/usability/metrics"
         self._headers = {"Authorization": f"Bearer {key}", "Content-Type": "application/json"}
         self._connections = connections
-        self._body = as_json(metrics(random.Random(7)))
+        self._body = as_json(random_batch(random.Random(7)))
         self._name = name
         self._numbers = iter(range(1 << 60))
         self.seen = Seen()
@@ -120,13 +120,13 @@ class Clients:
 def stopped_database(system: Up) -> Iterator[None]:
     """Suspend all of PostgreSQL's processes for the duration of the block."""
     (server,) = system.pids("postgres")
-    standing = family([server])
-    for pid in standing:
+    suspended = process_tree([server])
+    for pid in suspended:
         os.kill(pid, signal.SIGSTOP)
     try:
         yield
     finally:
-        for pid in standing:
+        for pid in suspended:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
 
@@ -149,7 +149,7 @@ async def under_pressure(system: Up, clients: Clients, seconds: float) -> tuple[
     return before, most
 
 
-def stored(database_url: str) -> Counter[int]:
+def stored_counts(database_url: str) -> Counter[int]:
     """Count the stored metric rows and this benchmark's batch ids."""
     with psycopg.connect(database_url) as connection:
         rows = connection.execute("SELECT count(*) FROM usability_metrics").fetchone()[0]
@@ -162,11 +162,11 @@ def stored(database_url: str) -> Counter[int]:
 def main(seconds: float) -> None:
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
         clients = Clients(system.url, demo["keys"]["metrics"], CONNECTIONS)
-        at_first = stored(system.run_file()["database_url"])
+        at_first = stored_counts(system.run_file()["database_url"])
         before, most = asyncio.run(under_pressure(system, clients, seconds))
         answers = dict(clients.seen.answers)
         asyncio.run(clients.repeat_refused())
-        found = stored(system.run_file()["database_url"]) - at_first
+        found = stored_counts(system.run_file()["database_url"]) - at_first
         everything = clients.seen.acknowledged | clients.seen.refused
         assert found["batches"] == len(everything), "an acknowledged batch is missing"
         assert found["rows"] == BATCH * len(everything), "a batch was stored twice or only in part"

@@ -68,9 +68,9 @@ def scripted_model(script: Script) -> Iterator[str]:
     """Serve `script` and yield the server's URL. Once the script is exhausted, the model says "Done."."""
     is_begun = False
 
-    def next_step(heard: str) -> Step:
+    def next_step(last_message: str) -> Step:
         nonlocal is_begun
-        given, is_begun = heard if is_begun else None, True
+        given, is_begun = last_message if is_begun else None, True
         try:
             return script.send(given)
         except StopIteration:
@@ -78,9 +78,9 @@ def scripted_model(script: Script) -> Iterator[str]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            asked = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-            (field,) = APIS.keys() & asked.keys()
-            last = next(one for one in reversed(asked[field]) if one.get("role") != "system")
+            request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+            (field,) = APIS.keys() & request.keys()
+            last = next(one for one in reversed(request[field]) if one.get("role") != "system")
             step = next_step(json.dumps(last))
             if isinstance(step, HTTPStatus):
                 self.answer(step, "application/json", json.dumps({"error": {"message": REFUSAL}}))

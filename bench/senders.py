@@ -15,15 +15,22 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from bench.detection import DELAY_MS, FOUND_WITHIN_S, above_info, found, judged, lesson
+from bench.detection import (
+    DELAY_MS,
+    FOUND_WITHIN_S,
+    count_above_info,
+    decisions_of,
+    detection_delay_s,
+    lesson,
+)
 from bench.figures import report
 from usability.detection.observations import Observation
 from usability.simulator import KINDS, LESSON_S
 
 BATCH_MS = 2_000
-MARKED = frozenset({"answer", "hint", "completion"})
+SERVER_SENT_TYPES = frozenset({"answer", "hint", "completion"})
 
-Way = Callable[[Observation], Observation]
+Delivery = Callable[[Observation], Observation]
 
 
 def by_the_page(one: Observation, **changed: Any) -> Observation:
@@ -36,11 +43,11 @@ def by_the_page(one: Observation, **changed: Any) -> Observation:
     return replace(one, received_ms=one.at_ms + wait_ms + DELAY_MS, **changed)
 
 
-def marked_by_the_server(*, queued_ms: int = 0, behind_ms: int = 0, session_id: str = "") -> Way:
-    """Return a `Way` in which the app's server sends answers, hints and completions, the page the rest."""
+def marked_by_the_server(*, queued_ms: int = 0, behind_ms: int = 0, session_id: str = "") -> Delivery:
+    """Return a `Delivery` in which the app's server sends answers, hints and completions, the page the rest."""
 
     def sent(one: Observation) -> Observation:
-        if one.metric_type not in MARKED:
+        if one.metric_type not in SERVER_SENT_TYPES:
             return by_the_page(one)
         return replace(
             one, at_ms=one.at_ms - behind_ms, received_ms=one.received_ms + queued_ms, session_id=session_id
@@ -49,7 +56,7 @@ def marked_by_the_server(*, queued_ms: int = 0, behind_ms: int = 0, session_id: 
     return sent
 
 
-WAYS: dict[str, Way] = {
+DELIVERIES: dict[str, Delivery] = {
     "all by the page": by_the_page,
     "a session for each item": lambda one: by_the_page(one, session_id=one.item),
     "answers by the server": marked_by_the_server(),
@@ -66,20 +73,22 @@ def main() -> None:
     lessons = parser.parse_args().lessons
     calm = [lesson(100 + number, struggles=0)[0] for number in range(lessons)]
     hard = [lesson(200 + number, struggles=len(KINDS)) for number in range(lessons)]
-    for name, way in WAYS.items():
+    for name, delivery in DELIVERIES.items():
         missed = []
         for observations, struggles in hard:
-            decisions = judged(list(map(way, observations)))
-            delays_s = [(struggle.kind, found(struggle, decisions)) for struggle in struggles]
+            decisions = decisions_of(list(map(delivery, observations)))
+            delays_s = [(struggle.kind, detection_delay_s(struggle, decisions)) for struggle in struggles]
             missed += [kind for kind, delay_s in delays_s if delay_s is None or delay_s > FOUND_WITHIN_S]
-        said = sum(above_info(judged(list(map(way, observations)))) for observations in calm)
+        alerts = sum(
+            count_above_info(decisions_of(list(map(delivery, observations)))) for observations in calm
+        )
         report(
             "senders",
             name,
             [lessons * len(KINDS) - len(missed)],
             f"struggles of {lessons * len(KINDS)} found in time",
             missed={kind: missed.count(kind) for kind in sorted(set(missed))},
-            calm_above_info_a_class_hour=round(said * 3600 / (lessons * LESSON_S), 1),
+            calm_above_info_a_class_hour=round(alerts * 3600 / (lessons * LESSON_S), 1),
         )
 
 

@@ -47,10 +47,10 @@ TURNS = 2_000
 SESSIONS = 1_000
 BATCH = 100
 STAMP_MS = 1_700_000_000_000
-MEMORY = Path("/dev/shm")
+RAM_DISK = Path("/dev/shm")
 
 
-class Alone:
+class NoPeers:
     """Stub peer links for a single-member cluster."""
 
     def send(self, peer: str, frame: bytes) -> bool:
@@ -67,7 +67,7 @@ def payload(*commands: AnyCommand) -> bytes:
     return codec.encode_batch(Batch(stamp_ms=STAMP_MS, commands=list(commands)))
 
 
-def ask(log: Log, content: bytes) -> None:
+def propose(log: Log, content: bytes) -> None:
     """Propose `content` to a single-member log, ignoring the outcome."""
     log.propose(content, PendingRequest(lambda _: None, math.inf))
 
@@ -92,7 +92,7 @@ def stalls_ms(log: Log, *, with_snapshots: bool) -> tuple[list[float], int]:
     late, first = [], log.counters.get("snapshots_taken", 0)
     for _ in range(TURNS):
         name = f"agent/{next(numbers) % SESSIONS}"
-        ask(log, payload(SessionHeartbeat(session_name=name, lease_token=1)))
+        propose(log, payload(SessionHeartbeat(session_name=name, lease_token=1)))
         if with_snapshots:
             log.forceLogCompaction()
         started = time.perf_counter()
@@ -103,24 +103,26 @@ def stalls_ms(log: Log, *, with_snapshots: bool) -> tuple[list[float], int]:
 
 
 def measure_stalls(tasks: int) -> None:
-    aside = ThreadPoolExecutor(1)
+    pool = ThreadPoolExecutor(1)
 
     def run_in_background(work) -> Future[int]:  # type: ignore[no-untyped-def]
-        return aside.submit(work)
+        return pool.submit(work)
 
-    with tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None) as folder:
+    with tempfile.TemporaryDirectory(dir=RAM_DISK if RAM_DISK.is_dir() else None) as folder:
         machine = Replica(Policy())
         settings = MemberSettings("n1", Path(folder), snapshot_entries=1 << 40, snapshot_bytes=1 << 40)
         before = resident_mib()
-        log = Log(settings, DataDirectory(Path(folder)), Alone(), machine, lambda *_: None, run_in_background)
+        log = Log(
+            settings, DataDirectory(Path(folder)), NoPeers(), machine, lambda *_: None, run_in_background
+        )
         for at in range(0, SESSIONS, 100):
             commands = [
                 SessionRegister(session_id=f"s{n}", session_name=f"agent/{n}") for n in range(at, at + 100)
             ]
-            ask(log, payload(*commands))
+            propose(log, payload(*commands))
             log.step()
         for at in range(0, tasks, 100):
-            ask(log, payload(*map(task, range(at, at + 100))))
+            propose(log, payload(*map(task, range(at, at + 100))))
             log.step()
         while log.raftLastApplied < log.journal.last_index:
             log.step()
@@ -138,7 +140,7 @@ def measure_stalls(tasks: int) -> None:
                     tasks=tasks,
                     taken=taken,
                 )
-        aside.shutdown(wait=True)
+        pool.shutdown(wait=True)
         log.journal.close()
 
 
@@ -155,16 +157,16 @@ def measure_restore(tasks: int) -> None:
     report("snapshots", "restore", [time.process_time() - started], "s of CPU time", tasks=tasks)
 
 
-def beaten(log: Log, commands: int) -> None:
+def fill_with_heartbeats(log: Log, commands: int) -> None:
     """Fill the log with heartbeats from a hundred sessions."""
     body = payload(*(SessionHeartbeat(session_name=f"agent/{n}", lease_token=n + 1) for n in range(BATCH)))
     for _ in range(0, commands, 100 * BATCH):
         for _ in range(100):
-            ask(log, body)
+            propose(log, body)
         log.step()
 
 
-def worked(log: Log, commands: int) -> None:
+def fill_with_tasks(log: Log, commands: int) -> None:
     """Fill the log with tasks that a hundred sessions enqueue, claim and complete, a third of `commands` each.
 
     The tasks span five types, seven priorities and a hundred lessons. Every tenth requires a capability that
@@ -202,7 +204,7 @@ def worked(log: Log, commands: int) -> None:
             SessionHeartbeat(session_name=f"agent/{n}", lease_token=n + 1)
             for n in range(turn % 10, BATCH, 10)
         ]
-        ask(log, payload(*done, *beats, Tick(elapsed_ms=250, term=1)))
+        propose(log, payload(*done, *beats, Tick(elapsed_ms=250, term=1)))
 
 
 def measure_replay(what: str, commands: int, fill: Callable[[Log, int], None]) -> None:
@@ -210,14 +212,14 @@ def measure_replay(what: str, commands: int, fill: Callable[[Log, int], None]) -
     with tempfile.TemporaryDirectory() as folder:
         settings = MemberSettings("n1", Path(folder), snapshot_entries=1 << 40, snapshot_bytes=1 << 40)
         disk = DataDirectory(Path(folder))
-        log = Log(settings, disk, Alone(), Replica(Policy()), lambda *_: None)
+        log = Log(settings, disk, NoPeers(), Replica(Policy()), lambda *_: None)
         sessions = [
             SessionRegister(
                 session_id=f"s{n}", session_name=f"agent/{n}", capabilities=("gpu",) if n % 2 else ()
             )
             for n in range(BATCH)
         ]
-        ask(log, payload(*sessions))
+        propose(log, payload(*sessions))
         for _ in range(5):
             log.step()
         fill(log, commands)
@@ -226,7 +228,7 @@ def measure_replay(what: str, commands: int, fill: Callable[[Log, int], None]) -
         log.journal.close()
         disk.close()
         started, cpu = time.perf_counter(), time.process_time()
-        log = Log(settings, DataDirectory(Path(folder)), Alone(), Replica(Policy()), lambda *_: None)
+        log = Log(settings, DataDirectory(Path(folder)), NoPeers(), Replica(Policy()), lambda *_: None)
         while log.raftLastApplied < last:
             log.step()
         report(
@@ -248,8 +250,8 @@ def main() -> None:
     measure_restore(options.tasks)
     measure_stalls(options.tasks)
     if options.replay:
-        measure_replay("heartbeats", options.replay, beaten)
-        measure_replay("tasks enqueued, claimed and completed", options.replay, worked)
+        measure_replay("heartbeats", options.replay, fill_with_heartbeats)
+        measure_replay("tasks enqueued, claimed and completed", options.replay, fill_with_tasks)
 
 
 if __name__ == "__main__":

@@ -43,7 +43,7 @@ PUPILS_A_CLASS = 25
 LESSONS_A_DAY = 6
 FIRST_HOUR = 8
 LESSON = dt.timedelta(minutes=45)
-QUESTIONS = 100
+QUERY_REPEATS = 100
 RUNS = 3
 WRITERS = 2
 GOAL_MS = 100
@@ -113,7 +113,7 @@ CROSS JOIN LATERAL generate_series(
 
 
 @contextmanager
-def store(folder: Path) -> Iterator[str]:
+def running_database(folder: Path) -> Iterator[str]:
     """Start and migrate a PostgreSQL in `folder`, set up Django to use it, and yield its URL."""
     servers = servers_in(folder)
     servers.start()
@@ -193,11 +193,11 @@ def add_signals(now: dt.datetime) -> None:
     """Add two ended episodes per student, and an open episode with an alert for every eighth student."""
     from usability.models import Enrollment, FrustrationEvent, TeacherDashboardAlert  # noqa: PLC0415
 
-    chance = random.Random(7)
+    rng = random.Random(7)
     events, alerts = [], []
     for number, enrollment in enumerate(Enrollment.objects.order_by("student_id").iterator()):
         who = {"student_id": enrollment.student_id, "classroom_id": enrollment.classroom_id, "app_name": APP}
-        for age in (chance.uniform(1, DAYS), chance.uniform(1, DAYS)):
+        for age in (rng.uniform(1, DAYS), rng.uniform(1, DAYS)):
             at = now - dt.timedelta(days=age)
             events.append(
                 FrustrationEvent(
@@ -210,7 +210,7 @@ def add_signals(now: dt.datetime) -> None:
                 )
             )
         if number % 8 == 0:
-            at = now - dt.timedelta(minutes=chance.uniform(1, 20))
+            at = now - dt.timedelta(minutes=rng.uniform(1, 20))
             event = FrustrationEvent(**who, event_type="accuracy", severity="high", detected_at=at)
             events.append(event)
             alerts.append(
@@ -248,7 +248,7 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 
 
 @contextmanager
-def rows_alone() -> Iterator[None]:
+def without_hourly_aggregates() -> Iterator[None]:
     """Make queries ignore the hourly aggregates for the duration of the block."""
     from usability import hours  # noqa: PLC0415
 
@@ -260,11 +260,11 @@ def rows_alone() -> Iterator[None]:
         hours.whole_hours = counted
 
 
-Question = Callable[[Any, Any, str], object]
+Query = Callable[[Any, Any, str], object]
 """A query, called with (teacher, classroom id, student id)."""
 
 
-def questions(now: dt.datetime) -> dict[str, Question]:
+def queries(now: dt.datetime) -> dict[str, Query]:
     """Return the queries to measure, by name."""
     from usability.ingest.rows import rows_of_class  # noqa: PLC0415
     from usability.models import Classroom  # noqa: PLC0415
@@ -317,7 +317,7 @@ def questions(now: dt.datetime) -> dict[str, Question]:
     }
 
 
-LONG = ("numbers of a class, a week", "numbers of a class, a month")
+LONG_RANGE_QUERIES = ("numbers of a class, a week", "numbers of a class, a month")
 """The queries that are also measured without the hourly aggregates."""
 
 _numbers: dict[Any, int] = {}
@@ -330,29 +330,29 @@ def pupils_of(classroom: Any) -> range:
     return range((number - 1) * PUPILS_A_CLASS + 1, number * PUPILS_A_CLASS + 1)
 
 
-def ask_all(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
+def time_queries(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
     """Return each query's latencies in ms. Every call picks a random class in `lesson` and a student in it."""
     from usability.models import ClassroomTeacher  # noqa: PLC0415
 
     taught = list(ClassroomTeacher.objects.select_related("classroom", "user"))
     _numbers.update((one.classroom_id, int(one.classroom.name.removeprefix("class-"))) for one in taught)
     at_work = [one for one in taught if _numbers[one.classroom_id] % LESSONS_A_DAY == lesson]
-    chance = random.Random()
+    rng = random.Random()
     took: dict[str, list[float]] = {}
 
-    def ask_often(name: str, ask: Question) -> None:
-        for _ in range(QUESTIONS):
-            one = chance.choice(at_work)
-            pupil = f"stu-{chance.choice(pupils_of(one.classroom_id))}"
+    def time_query(name: str, query: Query) -> None:
+        for _ in range(QUERY_REPEATS):
+            one = rng.choice(at_work)
+            pupil = f"stu-{rng.choice(pupils_of(one.classroom_id))}"
             begun = time.perf_counter()
-            ask(one.user, one.classroom_id, pupil)
+            query(one.user, one.classroom_id, pupil)
             took.setdefault(name, []).append((time.perf_counter() - begun) * 1000)
 
-    for name, ask in questions(now).items():
-        ask_often(name, ask)
-        if name in LONG:
-            with rows_alone():
-                ask_often(f"{name}, from the rows alone", ask)
+    for name, query in queries(now).items():
+        time_query(name, query)
+        if name in LONG_RANGE_QUERIES:
+            with without_hourly_aggregates():
+                time_query(f"{name}, from the rows alone", query)
     return took
 
 
@@ -382,7 +382,7 @@ def report_hours(url: str, now: dt.datetime, count: int) -> None:
 def measure(folder: Path, rows: int) -> None:
     """Build the database unless it exists, run the queries, and report."""
     lesson = LESSONS_A_DAY - 1
-    with store(folder) as url:
+    with running_database(folder) as url:
         with psycopg.connect(url) as connection:
             newest = connection.execute('SELECT max("timestamp") FROM usability_metrics').fetchone()[0]
         is_empty = newest is None
@@ -404,7 +404,7 @@ def measure(folder: Path, rows: int) -> None:
         report_hours(url, now, count)
         p50, p95 = {}, {}
         for _ in range(RUNS):
-            for name, took in ask_all(now, lesson).items():
+            for name, took in time_queries(now, lesson).items():
                 p50.setdefault(name, []).append(percentile(took, 0.5))
                 p95.setdefault(name, []).append(percentile(took, 0.95))
         for name, values in p95.items():

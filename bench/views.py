@@ -41,8 +41,8 @@ class Callers:
 
     async def prepare(self) -> None:
         for pupil in self._pupils:
-            wish = {"student_id": pupil, "app_name": APP}
-            issued = await self._ask("POST", "/api/v1/usability/sessions", self._keys["metrics"], json=wish)
+            body = {"student_id": pupil, "app_name": APP}
+            issued = await self._ask("POST", "/api/v1/usability/sessions", self._keys["metrics"], json=body)
             self._tokens[pupil] = issued["token"]
         task = {"task_type": "bench", "idempotency_key": "bench"}
         self._task_id = (await self._ask("POST", "/api/v1/tasks", self._keys["agent"], json=task))["id"]
@@ -54,8 +54,8 @@ class Callers:
         await self._ask("GET", f"/api/v1/tasks/{self._task_id}", self._keys["agent"])
 
     async def statement_by_key(self) -> None:
-        told = statement_of(random.choice(self._pupils))
-        await self._ask("POST", "/xapi/statements", self._keys["metrics"], json=told)
+        body = statement_of(random.choice(self._pupils))
+        await self._ask("POST", "/xapi/statements", self._keys["metrics"], json=body)
 
     async def statement_by_token(self) -> None:
         pupil = random.choice(self._pupils)
@@ -68,12 +68,12 @@ class Callers:
 
     async def rating_by_token(self) -> None:
         pupil = random.choice(self._pupils)
-        told = {"student_id": pupil, "app_name": APP, "session_id": uuid.uuid4().hex, "rating": 4}
-        await self._ask("POST", "/api/v1/usability/ratings", self._tokens[pupil], json=told)
+        body = {"student_id": pupil, "app_name": APP, "session_id": uuid.uuid4().hex, "rating": 4}
+        await self._ask("POST", "/api/v1/usability/ratings", self._tokens[pupil], json=body)
 
     async def caliper_event(self) -> None:
-        told = envelope_of(random.choice(self._pupils))
-        taken = await self._ask("POST", "/api/v1/usability/caliper", self._keys["metrics"], json=told)
+        body = envelope_of(random.choice(self._pupils))
+        taken = await self._ask("POST", "/api/v1/usability/caliper", self._keys["metrics"], json=body)
         assert taken["accepted"] == 1, taken
 
     async def _ask(self, method: str, path: str, secret: str, **more: Any) -> Any:
@@ -108,13 +108,13 @@ def envelope_of(pupil: str) -> dict[str, object]:
 async def per_second(call: Callable[[], Awaitable[None]], connections: int, seconds: float) -> float:
     began_s, answered = time.monotonic(), 0
 
-    async def again_and_again() -> None:
+    async def call_repeatedly() -> None:
         nonlocal answered
         while time.monotonic() < began_s + seconds:
             await call()
             answered += 1
 
-    await asyncio.gather(*(again_and_again() for _ in range(connections)))
+    await asyncio.gather(*(call_repeatedly() for _ in range(connections)))
     return answered / (time.monotonic() - began_s)
 
 

@@ -26,7 +26,7 @@ from typing import Any
 
 import aiohttp
 
-from bench.city import APP, CLASSES, LATEST_S, TIMEOUT, City
+from bench.city import APP, CLASSES, NOTIFY_TIMEOUT_S, TIMEOUT, City
 from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.ingest import BATCH, METRICS
@@ -38,7 +38,7 @@ CONNECTIONS = 4
 FLOODED_CLASSES = 20
 ROUND_S = 10.0
 
-Heard = list[asyncio.Future[None]]
+Notifications = list[asyncio.Future[None]]
 
 
 async def flood(demo: dict[str, Any], student_ids: list[str], count: int) -> None:
@@ -63,29 +63,35 @@ async def flood(demo: dict[str, Any], student_ids: list[str], count: int) -> Non
     )
 
 
-async def in_turn(city: City, pupils: Iterator[str], until: asyncio.Future[None] | None = None) -> Heard:
+async def request_help_in_turn(
+    city: City, pupils: Iterator[str], until: asyncio.Future[None] | None = None
+) -> Notifications:
     """Request help for one student per second, for one round or in rounds until `until` is done."""
-    heard = await city.ask_for_help(pupils, time.monotonic() + ROUND_S)
+    notifications = await city.ask_for_help(pupils, time.monotonic() + ROUND_S)
     while until is not None and not until.done():
-        heard += await city.ask_for_help(pupils, time.monotonic() + ROUND_S)
-    return heard
+        notifications += await city.ask_for_help(pupils, time.monotonic() + ROUND_S)
+    return notifications
 
 
-async def at_once(city: City, pupils: Iterator[str]) -> Heard:
+async def request_help_at_once(city: City, pupils: Iterator[str]) -> Notifications:
     return [
         one for (one,) in await asyncio.gather(*(city.ask_for_help([pupil], math.inf) for pupil in pupils))
     ]
 
 
-async def waits(city: City, bench: str, when: str, asking: Awaitable[Heard]) -> None:
+async def report_waits(city: City, bench: str, when: str, asking: Awaitable[Notifications]) -> None:
     """Print how long the teachers waited for the help requests that `asking` sends."""
     city.on_socket.took.clear()
-    heard = await asking
-    await asyncio.wait(heard, timeout=4 * LATEST_S)
+    notifications = await asking
+    await asyncio.wait(notifications, timeout=4 * NOTIFY_TIMEOUT_S)
     took = list(city.on_socket.took.values())
-    assert len(took) == len(heard), f"{len(took)} of {len(heard)} requests for help arrived {when}"
+    assert len(took) == len(notifications), (
+        f"{len(took)} of {len(notifications)} requests for help arrived {when}"
+    )
     p50 = round(percentile(took, 0.5), 2)
-    report(bench, f"longest wait of another class, {when}", [max(took)], "s", p50=p50, asked=len(heard))
+    report(
+        bench, f"longest wait of another class, {when}", [max(took)], "s", p50=p50, asked=len(notifications)
+    )
 
 
 @contextmanager
@@ -112,14 +118,24 @@ async def measure(system: Up, demo: dict[str, Any], count: int, senders: int) ->
     async with aiohttp.ClientSession(timeout=TIMEOUT) as http:
         city = City(http, demo, classes)
         async with city.watched():
-            await waits(city, "workers", "at rest", in_turn(city, pupils))
+            await report_waits(city, "workers", "at rest", request_help_in_turn(city, pupils))
             flooding = asyncio.ensure_future(flood(demo, flooding_pupils, count))
-            await waits(city, "workers", "during the flood", in_turn(city, pupils, flooding))
+            await report_waits(
+                city, "workers", "during the flood", request_help_in_turn(city, pupils, flooding)
+            )
             await flooding
             with another_worker(like=first):
-                await waits(city, "workers", "while a second worker takes its share", in_turn(city, pupils))
-            await waits(
-                city, "workers", "after kill -9 of the second", at_once(city, islice(pupils, len(others)))
+                await report_waits(
+                    city,
+                    "workers",
+                    "while a second worker takes its share",
+                    request_help_in_turn(city, pupils),
+                )
+            await report_waits(
+                city,
+                "workers",
+                "after kill -9 of the second",
+                request_help_at_once(city, islice(pupils, len(others))),
             )
 
 

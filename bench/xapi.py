@@ -68,15 +68,15 @@ def per_second(send: Callable[[bytes], None], bodies: list[bytes]) -> float:
     return BATCH * len(bodies) / (time.monotonic() - started)
 
 
-def copied_per_second(database_url: str, told: list[list[dict[str, object]]]) -> float:
+def copied_per_second(database_url: str, statements: list[list[dict[str, object]]]) -> float:
     with psycopg.connect(database_url, autocommit=True) as connection:
         connection.execute("CREATE TABLE IF NOT EXISTS bench_xapi (body jsonb)")
         started = time.monotonic()
-        for batch in told:
+        for batch in statements:
             with connection.cursor() as cursor, cursor.copy("COPY bench_xapi FROM STDIN") as copy:
                 for one in batch:
                     copy.write_row([json.dumps(one)])
-        rate = BATCH * len(told) / (time.monotonic() - started)
+        rate = BATCH * len(statements) / (time.monotonic() - started)
         connection.execute("DROP TABLE bench_xapi")
     return rate
 
@@ -97,9 +97,9 @@ def main() -> None:
 
         taken, copied = [], []
         for _run in range(RUNS):
-            told = batches()
-            taken.append(per_second(send, [json.dumps(batch).encode() for batch in told]))
-            copied.append(copied_per_second(system.run_file()["database_url"], told))
+            statements = batches()
+            taken.append(per_second(send, [json.dumps(batch).encode() for batch in statements]))
+            copied.append(copied_per_second(system.run_file()["database_url"], statements))
         report("xapi", "statements taken, one client, batches of 500", taken, "1/s")
         report("xapi", "peer: COPY of the bodies alone", copied, "1/s")
         agent = json.dumps({"account": {"homePage": "https://school.example", "name": "learner-3"}})
@@ -110,11 +110,11 @@ def main() -> None:
             "by activity": {"activity": "https://maths.example/items/7"},
             "by set": {"activity": "https://maths.example/sets/1", "related_activities": "true"},
         }
-        for name, told_filter in filters.items():
+        for name, parameters in filters.items():
             times = []
             for _page in range(PAGES):
                 started = time.monotonic()
-                answer = pool.request("GET", address, fields={"limit": "50", **told_filter}, headers=headers)
+                answer = pool.request("GET", address, fields={"limit": "50", **parameters}, headers=headers)
                 times.append(1000 * (time.monotonic() - started))
                 assert answer.status == 200
             report("xapi", f"page of 50, {name}, p95", [percentile(times, 0.95)], "ms")

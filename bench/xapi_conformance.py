@@ -22,7 +22,7 @@ VERSIONS = ("1.0.3", "2.0.0")
 LIMIT_S = 400
 
 
-def passed(suite: Path, endpoint: str, key: str, version: str) -> tuple[int, int]:
+def run_suite(suite: Path, endpoint: str, key: str, version: str) -> tuple[int, int]:
     """Run the suite for one xAPI version and return (tests passed, total tests)."""
     options = ["-e", endpoint, "-a", "-u", "suite", "-p", key, "-x", version, "-z"]
     done = subprocess.run(
@@ -53,16 +53,16 @@ def main(arguments: list[str]) -> int:
             )
         )
         return 0
-    is_whole = True
+    all_passed = True
     with running_system() as (system, facts):
         for version in VERSIONS:
-            good, total = passed(
+            passed, total = run_suite(
                 Path(place).resolve(), f"{facts['url']}/xapi", facts["keys"]["metrics"], version
             )
-            report("xapi_conformance", f"tests passed of {version}", [good], f"of {total}")
-            is_whole &= good == total
+            report("xapi_conformance", f"tests passed of {version}", [passed], f"of {total}")
+            all_passed &= passed == total
         assert system.process.poll() is None
-    return 0 if is_whole else 1
+    return 0 if all_passed else 1
 
 
 if __name__ == "__main__":

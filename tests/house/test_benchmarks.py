@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from bench.city import Stopwatch
-from bench.workers import Heard, waits
+from bench.workers import Notifications, report_waits
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -39,12 +39,12 @@ def test_every_benchmark_can_be_imported() -> None:
 async def test_alert_latency_report_counts_only_the_current_round(capsys: pytest.CaptureFixture[str]) -> None:
     city = SimpleNamespace(on_socket=Stopwatch())
 
-    async def asking(student_id: str) -> Heard:
+    async def asking(student_id: str) -> Notifications:
         heard = city.on_socket.start(student_id)
         city.on_socket.stop(student_id)
         return [heard]
 
-    await waits(city, "workers", "at first", asking("alice"))
-    await waits(city, "workers", "later", asking("bob"))
+    await report_waits(city, "workers", "at first", asking("alice"))
+    await report_waits(city, "workers", "later", asking("bob"))
 
     assert [json.loads(line)["asked"] for line in capsys.readouterr().out.splitlines()] == [1, 1]

@@ -47,12 +47,12 @@ def test_frozen_database_keeps_memory_bounded_and_loses_no_acknowledged_batch(
 ) -> None:
     system, key = two_webs
     clients = pressure.Clients(system.url, key, connections=60)
-    at_first = pressure.stored(system.run_file()["database_url"])
+    at_first = pressure.stored_counts(system.run_file()["database_url"])
 
     before, most = asyncio.run(pressure.under_pressure(system, clients, 4.0))
     asyncio.run(clients.repeat_refused())
 
-    found = pressure.stored(system.run_file()["database_url"]) - at_first
+    found = pressure.stored_counts(system.run_file()["database_url"]) - at_first
     everything = clients.seen.acknowledged | clients.seen.refused
     assert set(clients.seen.answers) == {202, 503}
     assert clients.seen.without_retry_after == 0
@@ -65,7 +65,7 @@ def test_batch_sent_to_two_web_processes_is_stored_once(two_webs: tuple[Up, str]
     """Four senders use the same batch ids, so each batch is sent four times at about the same moment."""
     system, key = two_webs
     senders = [pressure.Clients(system.url, key, connections=8, name="both") for _ in range(4)]
-    at_first = pressure.stored(system.run_file()["database_url"])
+    at_first = pressure.stored_counts(system.run_file()["database_url"])
 
     async def all_at_once() -> None:
         await asyncio.gather(*(sender.run(1.0) for sender in senders))
@@ -73,7 +73,7 @@ def test_batch_sent_to_two_web_processes_is_stored_once(two_webs: tuple[Up, str]
     asyncio.run(all_at_once())
 
     sent = set().union(*(sender.seen.acknowledged for sender in senders))
-    found = pressure.stored(system.run_file()["database_url"]) - at_first
+    found = pressure.stored_counts(system.run_file()["database_url"]) - at_first
     assert len(system.pids("web")) == 2
     assert not any(sender.seen.refused for sender in senders)
     assert found["rows"] == pressure.BATCH * len(sent)
@@ -85,7 +85,7 @@ def test_killing_web_or_postgres_under_traffic_loses_and_duplicates_nothing(
 ) -> None:
     system, key = two_webs
     clients = pressure.Clients(system.url, key, connections=8, name=f"pressure-{role}")
-    at_first = pressure.stored(system.run_file()["database_url"])
+    at_first = pressure.stored_counts(system.run_file()["database_url"])
     killed = system.pids(role)
 
     async def killed_amid_the_traffic() -> None:
@@ -98,7 +98,7 @@ def test_killing_web_or_postgres_under_traffic_loses_and_duplicates_nothing(
 
     asyncio.run(killed_amid_the_traffic())
 
-    found = pressure.stored(system.run_file()["database_url"]) - at_first
+    found = pressure.stored_counts(system.run_file()["database_url"]) - at_first
     everything = clients.seen.acknowledged | clients.seen.refused
     assert found["batches"] == len(everything)
     assert found["rows"] == pressure.BATCH * len(everything)
