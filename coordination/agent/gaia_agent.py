@@ -571,9 +571,10 @@ class Session:
             claims=state.get("claims", {}) if is_same else {},
             quiet_until=time.time() + granted["heartbeat_interval_s"] / 2,
         )
-        if state.get("suspension") and not is_same:
-            granted["status"] = state["suspension"]["status"]
-            with contextlib.suppress(AgentError):  # the next heartbeat tries again
+        suspension = state.get("suspension")
+        if suspension and suspension["lease_token"] != granted["lease_token"]:
+            granted["status"] = suspension["status"]
+            with contextlib.suppress(AgentError):  # the next heartbeat, claim or registration tries again
                 self._restore_suspension(granted["lease_token"], **kwargs)
         else:
             self._store_suspension(granted["status"], granted["lease_token"])
@@ -617,12 +618,9 @@ class Session:
 
         The response has `tasks`, and a `reason` if there are none.
         """
-        body = {
-            "session_name": self.name,
-            "lease_token": self.lease_token,
-            "max": max_tasks,
-            "wait_s": wait_s,
-        }
+        lease_token = self.lease_token
+        self._restore_suspension(lease_token, **kwargs)
+        body = {"session_name": self.name, "lease_token": lease_token, "max": max_tasks, "wait_s": wait_s}
         if task_types:
             body["task_types"] = task_types
         answer = self.client("POST", "tasks/claim", body, timeout_s=wait_s + CALL_TIMEOUT_S, **kwargs)

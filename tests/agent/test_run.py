@@ -792,22 +792,29 @@ def test_paused_or_failed_worker_stays_so_under_a_new_lease(server, agent, statu
     assert kinds(events)[:6] == ["registered", "paused", "lease_lost", "registered", "resumed", "claimed"]
 
 
-def test_pause_is_restored_by_the_next_heartbeat_if_that_failed_at_registration(server, agent):
-    server.with_tasks()
+@pytest.mark.parametrize(
+    ("command", "requests"),
+    [
+        ("heartbeat", ["pause", "heartbeat"]),
+        ("claim", ["pause", "claim"]),
+        ("register", ["sessions", "pause"]),
+    ],
+)
+def test_pause_is_restored_by_the_next_command_if_that_failed_at_registration(
+    server, agent, command, requests
+):
     server.on(
         "POST sessions", (201, {}, GRANTED | {"status": "paused"}), (201, {}, GRANTED | {"lease_token": 50})
     )
     server.on("POST sessions/ann/pause", problem(503, "no-leader"), {})
+    server.on("POST sessions/ann/heartbeat", ALIVE)
+    server.on("POST tasks/claim", {"tasks": []})
     agent.register()
     agent("register", "--retry-s", "0")
 
-    agent("heartbeat")
+    agent(command)
 
-    assert [request.verb.rpartition("/")[2] for request in server.requests[2:]] == [
-        "pause",
-        "pause",
-        "heartbeat",
-    ]
+    assert [re.split("[ /]", request.verb)[-1] for request in server.requests[2:]] == ["pause", *requests]
 
 
 def test_sigterm_lets_the_task_finish(server, agent, tmp_path):
