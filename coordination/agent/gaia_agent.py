@@ -924,9 +924,9 @@ def record_signals(received: list[int]) -> None:
 
 
 class Tail:
-    """A buffer of the last `most` bytes of a stream.
+    """A buffer of the last `max_bytes` bytes of a stream.
 
-    `beginning` also keeps the first chunks, until they exceed `most` bytes.
+    `beginning` also keeps the first chunks, until they exceed `max_bytes` bytes.
     """
 
     def __init__(self, max_bytes: int) -> None:
@@ -946,7 +946,7 @@ class Tail:
 
     @property
     def content(self) -> bytes:
-        """The last `most` bytes, or all of them if there are fewer."""
+        """The last `max_bytes` bytes, or all of them if there are fewer."""
         return b"".join(self._chunks)[-self._max_bytes :]
 
 

@@ -126,6 +126,6 @@ class Replica:
             yield self._machine.state
 
     def read(self, query: Callable[[State], Answer]) -> Answer:
-        """Return `question(state)`, called under the lock. It must be quick."""
+        """Return `query(state)`, called under the lock. It must be quick."""
         with self.reading() as state:
             return query(state)

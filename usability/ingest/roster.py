@@ -60,8 +60,8 @@ def places_of(
 ) -> dict[str, tuple[Place, ...]]:
     """Return the classes of each student who has a `Student` row, latest enrollment first.
 
-    A student who is in a lesson right now gets only that lesson's class. Pass `is_of_now=False` for
-    historical metrics, to which the current lesson is irrelevant.
+    A student who is in a lesson right now gets only that lesson's class. Pass `use_current_lesson=False`
+    for historical metrics, to which the current lesson is irrelevant.
     """
     found: dict[str, tuple[Place, ...]] = {}
     rows = (

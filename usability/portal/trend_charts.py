@@ -86,7 +86,7 @@ class ShareChart:
 
 
 def share_chart(trends: Trends) -> ShareChart:
-    """Lay out the chart of `found.spans`."""
+    """Lay out the chart of `trends.spans`."""
     top_share = max((span.high or 0.0 for span in trends.spans), default=0.0)
     # Choose a maximum for the y axis whose quarters are round numbers.
     top = next(step for step in (0.2, 0.4, 0.6, 0.8, 1.0) if step >= min(1.0, top_share) - 1e-9)
