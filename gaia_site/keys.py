@@ -274,7 +274,7 @@ def _prefix(secret: str) -> str:
     return prefix
 
 
-def _cache_entry(prefix: str, entry: _CacheEntry) -> _CacheEntry:
+def _store_entry(prefix: str, entry: _CacheEntry) -> _CacheEntry:
     target, other = (_negative_cache, _cache) if entry.principal is None else (_cache, _negative_cache)
     other.pop(prefix, None)
     target[prefix] = entry
@@ -305,7 +305,7 @@ def _read_all(credentials: Sequence[str]) -> list[_CacheEntry]:
     keys = {
         key.prefix: key for key in _keys_with_owners(prefixes) if key.is_usable(now) and key.owner.is_active
     }
-    entries = [_cache_entry(prefix, _entry_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
+    entries = [_store_entry(prefix, _entry_of(keys.get(prefix), read_at_s)) for prefix in prefixes]
     noted_since = now - timedelta(seconds=USED_RESOLUTION_S)
     used = []
     for secret, key, entry in zip(credentials, map(keys.get, prefixes), entries, strict=True):

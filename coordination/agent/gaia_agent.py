@@ -738,11 +738,11 @@ for group in groups:
 
     def watch(self, group: int) -> None:
         """Have `group` killed when this process ends."""
-        self._emit(f"watch {group}\n")
+        self._send(f"watch {group}\n")
 
     def forget(self, group: int) -> None:
         """Stop watching a group that has ended, because its id may be reused."""
-        self._emit(f"forget {group}\n")
+        self._send(f"forget {group}\n")
 
     def close(self) -> None:
         """Stop the watchdog, which kills the groups that it is still watching."""
@@ -750,7 +750,7 @@ for group in groups:
         self._process.stdin.close()
         self._process.wait()
 
-    def _emit(self, line: str) -> None:
+    def _send(self, line: str) -> None:
         assert self._process.stdin is not None
         # A watchdog that was killed or closed is no reason to fail a task.
         with contextlib.suppress(OSError, ValueError):

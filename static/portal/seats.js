@@ -55,7 +55,7 @@ function pick(input) {
   show();
 }
 
-function moveTo(place) {
+function movePickedTo(place) {
   const other = inputAt(place);
   const from = picked.value;
   if (other && other !== picked) other.value = from;
@@ -74,7 +74,7 @@ function press(button) {
   } else if (picked === occupant) {
     cancelPick();
   } else if (place) {
-    moveTo(place);
+    movePickedTo(place);
   } else {
     pick(occupant);
   }
@@ -135,7 +135,7 @@ editor.addEventListener("drop", (event) => {
   const button = event.target.closest("[data-place]");
   if (!button || !picked) return;
   event.preventDefault();
-  moveTo(button.dataset.place);
+  movePickedTo(button.dataset.place);
 });
 // Cancel a drag that ended outside the seats. Otherwise the next tap on a seat would move this student there.
 editor.addEventListener("dragend", () => {
