@@ -107,7 +107,8 @@ A restore creates a new cluster, so it involves every node:
   2. Give every node CLUSTER_BOOTSTRAP=true and the same
      CLUSTER_DISCOVERY_NODES, listing all members.
   3. Run this command on every node, with the same FILE and --name.
-  4. Start the nodes.
+  4. Start the nodes. Keep CLUSTER_BOOTSTRAP=true until you have run
+     `manage.py cluster snapshot`, which records the membership.
 
 Never restore just one member of several. To replace one lost disk, start that
 node with an empty data directory instead. See docs/cluster.md.
