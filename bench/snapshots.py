@@ -41,6 +41,7 @@ from coordination.machine.machine import Applied, Machine
 from coordination.machine.outcomes import Accepted, ClaimAnswer, Grant
 from coordination.machine.policy import Policy
 from coordination.node.replica import Replica
+from gaia_site.runtime import tune_gc
 
 PAUSE_S = 0.002
 TURNS = 2_000
@@ -247,6 +248,7 @@ def main() -> None:
     parser.add_argument("--tasks", type=int, default=100_000)
     parser.add_argument("--replay", type=int, default=1_000_000)
     options = parser.parse_args()
+    tune_gc()  # as `raft_node` does
     measure_restore(options.tasks)
     measure_stalls(options.tasks)
     if options.replay:
