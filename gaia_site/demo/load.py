@@ -183,7 +183,7 @@ def run(
     )
     activities = (
         Repeating("class", METRICS_EVERY_S, lesson.send),
-        Repeating("errands", LESSON_EVERY_S, producer.enqueue_lesson),
+        Repeating("tasks", LESSON_EVERY_S, producer.enqueue_lesson),
     )
     while not supervisor.must_stop:
         for activity in activities:

@@ -92,7 +92,7 @@ def run(task: dict[str, Any]) -> dict[str, Any]:
     if task_type == SURVEY:
         return survey(task_data)
     if task_type not in FILE_TASKS:
-        raise InvalidTask(f"no such errand: {task_type!r}")
+        raise InvalidTask(f"unknown task type: {task_type!r}")
     return FILE_TASKS[task_type](file_of(task_data))
 
 

@@ -329,7 +329,7 @@ def test_failed_demo_activity_is_retried_at_its_next_interval() -> None:
         tried.append(1)
         raise load.Refused("503")
 
-    activity = load.Repeating("errands", 20.0, fail)
+    activity = load.Repeating("tasks", 20.0, fail)
 
     assert [activity.step(now) for now in (100.0, 101.0, 120.0)] == [True, False, True]
     assert len(tried) == 2

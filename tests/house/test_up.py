@@ -254,7 +254,7 @@ def test_demo_generates_tasks_and_metrics_without_flooding_the_console(
         metrics = get(f"usability/students/{demo['student_ids'][0]}/metrics?app_name={APP_NAME}", "metrics")
         return bool(metrics["results"])
 
-    eventually(this_one_is_at_work, "an errand that no earlier demonstration did", 90, running.lines)
+    eventually(this_one_is_at_work, "a task that no earlier demo ran", 90, running.lines)
     eventually(an_agent_has_completed_a_survey, "a survey", 90, running.lines)
     eventually(the_class_is_at_work, "metrics of the class", 30, running.lines)
     assert not re.search("registered|claimed|completed", demonstration.read_text())
@@ -274,7 +274,7 @@ def test_demo_agents_do_not_claim_other_task_types(running: Up) -> None:
     def a_later_one_is_done() -> bool:
         return bool(ask("GET", f"tasks?status=completed&created_after={mine['created_at']}")["results"])
 
-    eventually(a_later_one_is_done, "an errand that came later", 90, running.lines)
+    eventually(a_later_one_is_done, "a task that was enqueued later", 90, running.lines)
     assert ask("GET", f"tasks/{mine['id']}")["status"] == "pending"
 
 
