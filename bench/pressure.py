@@ -38,6 +38,8 @@ CONNECTIONS = 400
 BEFORE_S = 3.0
 GROWTH_GOAL_MIB = 300
 ANSWER_LIMIT_S = 40.0
+RESEND_CONNECTIONS = 16
+RESEND_LIMIT_S = 120.0
 PAUSE_S = 0.5
 """A connection's pause after a refusal. It is shorter than Retry-After, which not all clients obey."""
 
@@ -105,15 +107,17 @@ class Clients:
         return status
 
     async def repeat_refused(self) -> None:
-        """Resend every refused or unanswered batch until it is acknowledged."""
+        """Resend every refused or unanswered batch until it is acknowledged, for up to `RESEND_LIMIT_S` each."""
+        batch_ids = iter(sorted(self.seen.refused))
         async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=ANSWER_LIMIT_S)) as http:
-            left = set(self.seen.refused)
-            deadline = time.monotonic() + 120
-            while left:
-                assert time.monotonic() < deadline, f"{len(left)} batches are still refused"
-                for batch_id in sorted(left):
-                    if await self._post(http, batch_id) == 202:
-                        left.discard(batch_id)
+            await asyncio.gather(*(self._resend(http, batch_ids) for _ in range(RESEND_CONNECTIONS)))
+
+    async def _resend(self, http: aiohttp.ClientSession, batch_ids: Iterator[str]) -> None:
+        for batch_id in batch_ids:
+            deadline = time.monotonic() + RESEND_LIMIT_S
+            while (status := await self._post(http, batch_id)) != 202:
+                assert time.monotonic() < deadline, f"batch {batch_id} is still refused, with status {status}"
+                await asyncio.sleep(PAUSE_S)
 
 
 @contextlib.contextmanager
