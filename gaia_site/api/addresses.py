@@ -16,6 +16,8 @@ class LenientRoute(RoutePattern):
         """Match `path`. Lower-casing it is safe, because no route with a UUID also has a case-sensitive name."""
         has_uuid = any(isinstance(one, UUIDConverter) for one in self.converters.values())
         path = path.lower() if has_uuid else path
+        if not path.endswith("/"):
+            return super().match(path)
         # The second form is for a name that is only a slash, as in `locks//`.
         return super().match(path.removesuffix("/")) or super().match(path)
 
