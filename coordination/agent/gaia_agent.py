@@ -65,6 +65,7 @@ LOCK_MARGIN_S = 0.25  # time needed to notice that a lock is expiring and to kil
 LOCK_GRANTS_MAX = 3  # how many grants may arrive already expired before `acquire` gives up
 PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
+SHARED_SIGNAL_WAIT_S = 1.0  # how long after its command the worker may get a signal that was sent to both
 HOOK_TIMEOUT_S = 3.0  # short, because the assistant blocks on its hooks
 MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
@@ -1359,12 +1360,23 @@ class Worker:
             work.stop(self._arguments.grace_s)
             self._drop(work)
             return None
-        # Systemd signals every process of a service, so this is a shutdown and not a failure of the task.
-        # A command that handles the signal exits with 128 plus its number.
-        if (status < 0 or status == 128 + signal.SIGTERM) and self._signals:
+        if self._was_ended_by_shutdown(status):
             self._emit("handed_back", task=work.id)
             return None
         return status
+
+    def _was_ended_by_shutdown(self, status: int) -> bool:
+        """Return whether a command was ended by a signal that is stopping the worker too.
+
+        Systemd signals every process of a service, which is not a failure of the task. The command's exit
+        can be noticed before the main thread has handled the worker's own signal, so this waits briefly.
+        """
+        # A command that handles a signal conventionally exits with 128 plus its number.
+        if status >= 0 and status != 128 + signal.SIGTERM:
+            return False
+        _sleep(SHARED_SIGNAL_WAIT_S, lambda: bool(self._signals))
+        self._check_signals()  # or this thread could claim another task before the main one stops it
+        return bool(self._signals)
 
     def _drop(self, work: Work) -> None:
         self._session.state_file.forget_claim(work.id)

@@ -880,6 +880,30 @@ def test_task_is_handed_back_if_worker_and_command_both_get_sigterm(server, agen
     assert server.received("DELETE sessions/ann")
 
 
+def test_task_is_handed_back_if_the_command_dies_of_sigterm_just_before_the_worker_gets_it(server, agent):
+    """A service manager signals the processes of a service one after another, in any order."""
+    script = """
+import os, signal, time
+worker, command = os.getppid(), os.getpid()
+if sender := os.fork():
+    os.setpgid(sender, sender)
+    os.kill(command, signal.SIGTERM)
+os.closerange(0, 3)
+try:
+    while True:
+        os.kill(command, 0)
+        time.sleep(0.02)
+except ProcessLookupError:  # the worker has collected the command's exit status
+    os.kill(worker, signal.SIGTERM)
+"""
+    server.with_tasks(task(1), task(2))
+
+    running = agent.begin("run", "--json", "--", sys.executable, "-c", script)
+
+    assert kinds(running.events()) == ["registered", "claimed", "handed_back", "goodbye"]
+    assert len(server.received("POST tasks/claim")) == 1
+
+
 @pytest.mark.usefixtures("hears_of_the_terminal")
 def test_sighup_stops_the_command_and_signs_off(server, agent, tmp_path):
     server.with_tasks(task(1))
