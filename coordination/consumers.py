@@ -19,9 +19,9 @@ from django.urls import path
 
 from coordination import access, push, selectors
 from coordination.api.events import batch_after
-from gaia_site.background import Batcher
+from gaia_site.database.background import Batcher
 from gaia_site.problems import Problem
-from gaia_site.sockets import NOT_ALLOWED, NOT_AUTHENTICATED, TRY_AGAIN_LATER, Socket, close_code
+from gaia_site.web.sockets import NOT_ALLOWED, NOT_AUTHENTICATED, TRY_AGAIN_LATER, Socket, close_code
 
 log = logging.getLogger("gaia.push")
 

@@ -22,8 +22,8 @@ from django.db import Error as DatabaseError
 from redis.exceptions import RedisError
 
 from coordination import selectors
-from gaia_site.background import in_database
 from gaia_site.broker import new_channel_in
+from gaia_site.database.background import in_database
 
 log = logging.getLogger("gaia.push")
 

@@ -30,8 +30,8 @@ from coordination.models import (
     SessionAffinity,
     TaskAttempt,
 )
-from gaia_site.background import Batcher, release_connection
-from gaia_site.statements import Statement
+from gaia_site.database.background import Batcher, release_connection
+from gaia_site.database.statements import Statement
 
 WRITE_SHOWN_S = 1.0
 """How long the response to a write waits for the projection to include that write."""

@@ -16,9 +16,9 @@ from django.utils import timezone
 
 from gaia_site.account.admin import PersonAdmin
 from gaia_site.account.factors import still_signed_in
+from gaia_site.admin_site.row_page import RowPage
 from gaia_site.keys import active_owner, issue_key, origins_of, revoke_key
 from gaia_site.models import ApiKey, Scope
-from gaia_site.row_page import RowPage
 
 admin.site.site_title = "GAIA admin"
 apps.get_app_config("axes").verbose_name = "Sign-in attempts"

@@ -23,4 +23,4 @@ class AdminConfig(admin_apps.SimpleAdminConfig):
     """Django's admin, using our `AdminSite`."""
 
     default = False  # `SiteConfig` is this module's default
-    default_site = "gaia_site.admin_site.AdminSite"
+    default_site = "gaia_site.admin_site.site.AdminSite"

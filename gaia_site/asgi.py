@@ -28,13 +28,14 @@ from django.urls import re_path
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
 
 from coordination import consumers as coordination_consumers
-from gaia_site import hot, web_server
-from gaia_site.admission import Admission
+from gaia_site.api import hot
 from gaia_site.api.routes import hot_routes
 from gaia_site.database.watched import WatchedConnection
-from gaia_site.drain import Drain
-from gaia_site.handler import Handler
 from gaia_site.runtime import tune_gc
+from gaia_site.web.admission import Admission
+from gaia_site.web.drain import Drain
+from gaia_site.web.handler import Handler
+from gaia_site.web.server import patch_daphne
 from usability import consumers as usability_consumers
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
@@ -122,5 +123,5 @@ drain.end_on_signals()
 application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:
     application = ProxyHeadersMiddleware(application, _with_ipv4_mapped(settings.GAIA.trusted_proxies))
-web_server.patch_daphne()
+patch_daphne()
 tune_gc()

@@ -13,7 +13,7 @@ from django.views.decorators.http import require_safe
 from redis import Redis, RedisError
 
 from gaia_site import broker, telemetry
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 
 PROBE_TIMEOUT_S = 2.0
 

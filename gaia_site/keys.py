@@ -44,7 +44,7 @@ from rest_framework import authentication
 from rest_framework.request import Request
 
 from gaia_site.account.required import is_confined
-from gaia_site.background import Batcher, RefreshAhead, in_database, in_database_urgent
+from gaia_site.database.background import Batcher, RefreshAhead, in_database, in_database_urgent
 from gaia_site.models import ApiKey, Scope
 from gaia_site.problems import Problem
 

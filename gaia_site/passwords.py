@@ -23,7 +23,7 @@ from django.contrib.auth.hashers import (
 from django.contrib.auth.models import User
 from django.http import HttpRequest
 
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 
 _turns = threading.Semaphore(os.cpu_count() or 1)
 

@@ -48,7 +48,7 @@ MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.locale.LocaleMiddleware",
     "django.middleware.common.CommonMiddleware",
-    "gaia_site.bodies.BoundedForms",
+    "gaia_site.api.bodies.BoundedForms",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",
     "django.contrib.messages.middleware.MessageMiddleware",
@@ -158,7 +158,7 @@ else:
     CHANNEL_LAYERS = {"default": {"BACKEND": "channels.layers.InMemoryChannelLayer"}}
     CACHES = {"default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"}}
 
-# Overrides for the rate limits in gaia_site.throttling: policy name -> (quota, window_s).
+# Overrides for the rate limits in gaia_site.api.throttling: policy name -> (quota, window_s).
 RATE_LIMITS: dict[str, tuple[int, int]] = {}
 
 # Sign-in
@@ -179,7 +179,7 @@ LOGOUT_REDIRECT_URL = LOGIN_URL
 AXES_FAILURE_LIMIT = 10
 AXES_COOLOFF_TIME = timedelta(minutes=10)
 AXES_LOCKOUT_PARAMETERS = [["username", "ip_address"]]
-AXES_CLIENT_IP_CALLABLE = "gaia_site.sign_in.lockout_address_of"
+AXES_CLIENT_IP_CALLABLE = "gaia_site.account.sign_in.lockout_address_of"
 AXES_RESET_ON_SUCCESS = True
 AXES_LOCKOUT_TEMPLATE = "portal/locked_out.html"
 AXES_VERBOSE = False
@@ -200,7 +200,7 @@ CONTENT_SECURITY_POLICY = {
 }
 X_FRAME_OPTIONS = "DENY"
 SECURE_REFERRER_POLICY = "same-origin"
-SESSION_ENGINE = "gaia_site.logins"
+SESSION_ENGINE = "gaia_site.account.logins"
 SESSION_COOKIE_AGE = 8 * 3600  # one school day, for every sign-in page
 SESSION_COOKIE_HTTPONLY = True
 SESSION_COOKIE_SAMESITE = "Lax"
@@ -255,7 +255,7 @@ REST_FRAMEWORK = {
     "DEFAULT_RENDERER_CLASSES": ["gaia_site.api.parsers.FastJSONRenderer"],
     "DEFAULT_PARSER_CLASSES": ["gaia_site.api.parsers.StrictJSONParser"],
     "DEFAULT_CONTENT_NEGOTIATION_CLASS": "gaia_site.api.parsers.JSONWhateverIsAccepted",
-    "DEFAULT_SCHEMA_CLASS": "gaia_site.schema.EndpointSchema",
+    "DEFAULT_SCHEMA_CLASS": "gaia_site.api.schema.EndpointSchema",
     "EXCEPTION_HANDLER": "gaia_site.problems.exception_handler",
     "COERCE_DECIMAL_TO_STRING": False,
     "UNAUTHENTICATED_USER": "django.contrib.auth.models.AnonymousUser",
@@ -280,7 +280,7 @@ SPECTACULAR_SETTINGS = {
     },
     "POSTPROCESSING_HOOKS": [
         "drf_spectacular.hooks.postprocess_schema_enums",
-        "gaia_site.schema.complete",
+        "gaia_site.api.schema.complete",
     ],
 }
 CSRF_FAILURE_VIEW = "gaia_site.problems.csrf_failure"

@@ -8,7 +8,9 @@ from django.urls import include, path, re_path
 from django.views.generic import RedirectView
 
 from coordination.api import agent
-from gaia_site import health, needs_now, sign_in
+from gaia_site import health
+from gaia_site.account import sign_in
+from gaia_site.admin_site import needs_now
 
 admin.autodiscover()
 

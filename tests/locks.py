@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from django.db import connection, connections
 
-from gaia_site import group_commit
+from gaia_site.database import group_commit
 from tests.polling import eventually
 
 

@@ -25,10 +25,10 @@ from django.urls import URLPattern
 from django.utils import timezone
 
 from gaia_site.api.addresses import LenientRoute
-from gaia_site.background import in_database
+from gaia_site.database.background import in_database
 from gaia_site.models import Scope
 from gaia_site.problems import Problem
-from gaia_site.sockets import NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
+from gaia_site.web.sockets import NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
 from usability import access, selectors, watching
 from usability.errors import NotFound
 from usability.kinds import AlertState

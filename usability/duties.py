@@ -20,7 +20,7 @@ from django.db import Error as DatabaseError
 from django.db import connection
 from prometheus_client import Gauge
 
-from gaia_site import idempotency
+from gaia_site.api import idempotency
 from gaia_site.clock import is_clock_trusted
 from gaia_site.models import IdempotencyRecord
 from usability import effects, hours, partitions, snapshots

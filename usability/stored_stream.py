@@ -24,7 +24,7 @@ import redis
 from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
-from gaia_site.background import run_and_release_connection
+from gaia_site.database.background import run_and_release_connection
 from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
 from usability.ingest.stream import (

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Protocol
 from django.db import Error as DatabaseError
 from prometheus_client import Gauge
 
-from gaia_site.background import Batcher, in_database
+from gaia_site.database.background import Batcher, in_database
 from usability import push, selectors
 from usability.selectors.watch import Baseline, PollResult, poll_alerts, poll_seats
 

@@ -11,7 +11,7 @@ from django.utils.safestring import SafeString
 from coordination import services
 from coordination.admin.window import Window, badge, related_link_to, related_link_to_history
 from coordination.models import DistributedTask, Lesson, Project, SessionAffinity
-from gaia_site.row_page import RelatedLink
+from gaia_site.admin_site.row_page import RelatedLink
 
 
 @admin.register(Lesson)

@@ -11,7 +11,7 @@ from coordination import services
 from coordination.admin.sessions import describe_time_left
 from coordination.admin.window import Window, related_link_to_history, skip_regranted
 from coordination.models import DistributedLock
-from gaia_site.row_page import RelatedLink
+from gaia_site.admin_site.row_page import RelatedLink
 
 
 @admin.register(DistributedLock)

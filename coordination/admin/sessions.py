@@ -22,7 +22,7 @@ from coordination.admin.window import Window, badge, related_link_to_history, sk
 from coordination.api.fields import TimeWindowSerializer
 from coordination.errors import NotAvailable
 from coordination.models import ClaudeSession, SessionAffinity, SessionStatus, TaskAttempt
-from gaia_site.row_page import RelatedLink
+from gaia_site.admin_site.row_page import RelatedLink
 
 ORDER = ("failed", "draining", "paused", "busy", "idle", "offline")
 ATTEMPTS_SHOWN = 50

@@ -19,8 +19,8 @@ from coordination.admin.window import ROWS_MAX, Window, badge, related_link_to_h
 from coordination.errors import CoordinationError, NotAvailable, NotFound
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
-from gaia_site.row_page import RelatedLink
-from gaia_site.window import StepFilter, as_text
+from gaia_site.admin_site.row_page import RelatedLink
+from gaia_site.admin_site.window import StepFilter, as_text
 
 KEY_SHOWN = 28
 """How many characters of an idempotency key a list shows."""

@@ -24,9 +24,9 @@ from coordination import selectors
 from coordination.access import Caller, caller_in_admin
 from coordination.errors import CoordinationError, NotAvailable, OutcomeUnknown, RejectedError
 from coordination.models import ProjectionState
-from gaia_site import window
+from gaia_site.admin_site import window
+from gaia_site.admin_site.row_page import RelatedLink
 from gaia_site.icons import icon
-from gaia_site.row_page import RelatedLink
 
 REASON_MAX = 500
 REFUSALS_SHOWN = 5

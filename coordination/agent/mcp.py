@@ -41,8 +41,8 @@ from mcp_types import PARSE_ERROR, ToolAnnotations
 from pydantic import Field
 
 from coordination import push
-from gaia_site.bodies import LIMIT_BYTES, check_values, decode_json
-from gaia_site.hot import HotRequest, HotResponse
+from gaia_site.api.bodies import LIMIT_BYTES, check_values, decode_json
+from gaia_site.api.hot import HotRequest, HotResponse
 from gaia_site.problems import Problem
 
 LEASE_TTL_S = 900

@@ -16,7 +16,7 @@ from coordination.api.sessions import check_lesson
 from coordination.models import SessionAffinity
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.rows import RowSerializer
-from gaia_site.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
+from gaia_site.api.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
 
 TAG = "affinities"
 ORDERINGS = ("-affinity_score", "created_at", "updated_at")

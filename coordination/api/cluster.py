@@ -15,8 +15,8 @@ from coordination.api.refusals import STALE_HEADER
 from coordination.services.cluster import NODE_ID_LENGTH_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField
+from gaia_site.api.schema import NOT_FOUND, answer_header, describes
 from gaia_site.problems import Problem
-from gaia_site.schema import NOT_FOUND, answer_header, describes
 
 TAG = "cluster"
 STALE = answer_header(STALE_HEADER, "`true` if this state may be out of date. `stale` says why.", 200, 201)

@@ -18,7 +18,7 @@ from coordination import access, selectors
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import NotAvailable, OutcomeUnknown
 from gaia_site.api.endpoint import Endpoint, shared_serializer
-from gaia_site.pagination import READ_PARAMETERS, filtered, page, whole_number
+from gaia_site.api.pagination import READ_PARAMETERS, filtered, page, whole_number
 from gaia_site.problems import Problem, field_errors, invalid, validation
 
 AGENTS = ("agent", "admin")

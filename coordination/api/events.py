@@ -23,11 +23,11 @@ from rest_framework.request import Request
 from coordination import access, push, selectors
 from coordination.api.endpoint import AGENTS, CoordinationEndpoint
 from coordination.models import CoordinationEvent
-from gaia_site.background import Batcher
+from gaia_site.api.pagination import LIMIT_DEFAULT, LIMIT_MAX, whole_number
+from gaia_site.api.schema import READ_PARAMETERS, describes
+from gaia_site.database.background import Batcher
 from gaia_site.keys import Principal, bearer, principal_now
-from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MAX, whole_number
 from gaia_site.problems import Problem, invalid
-from gaia_site.schema import READ_PARAMETERS, describes
 
 log = logging.getLogger("gaia.push")
 

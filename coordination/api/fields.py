@@ -14,10 +14,10 @@ from rest_framework import serializers
 from coordination.machine.commands import TimeWindow
 from coordination.models import SESSION_NAME_PATTERN
 from coordination.services.submitting import as_json_text, end_unix_ms, unix_ms
+from gaia_site.api.bodies import stored_bytes
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntegerField
-from gaia_site.bodies import stored_bytes
-from gaia_site.timestamps import parse_rfc3339
+from gaia_site.api.timestamps import parse_rfc3339
 
 DAYS = ("mon", "tue", "wed", "thu", "fri", "sat", "sun")
 INTEGER_MAX = 2**63 - 1

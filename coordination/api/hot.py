@@ -27,11 +27,11 @@ from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
 from coordination.services.tasks import RESULT_BYTES_MAX
-from gaia_site import cors
+from gaia_site.api import cors
+from gaia_site.api.bodies import any_json, check_batch, decoder_of
 from gaia_site.api.endpoint import shared_serializer
-from gaia_site.background import in_database
-from gaia_site.bodies import any_json, check_batch, decoder_of
-from gaia_site.hot import Handler, HotRequest, HotResponse, Route, decode
+from gaia_site.api.hot import Handler, HotRequest, HotResponse, Route, decode
+from gaia_site.database.background import in_database
 from gaia_site.problems import FieldError, Problem, invalid, validation
 
 Name = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"\A[A-Za-z0-9._:/-]+\Z")]

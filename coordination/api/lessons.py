@@ -20,8 +20,8 @@ from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField, choices_filter
 from gaia_site.api.rows import RowSerializer
+from gaia_site.api.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
 from gaia_site.problems import invalid
-from gaia_site.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
 
 TAG = "lessons"
 ORDERINGS = ("-created_at", "priority", "updated_at")

@@ -19,8 +19,8 @@ from coordination.services.sessions import METADATA_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictCharField, StrictIntegerField
 from gaia_site.api.rows import RowSerializer
+from gaia_site.api.schema import ProblemSerializer, describes, help_texts, list_parameters, page_of
 from gaia_site.problems import MEDIA_TYPE, invalid
-from gaia_site.schema import ProblemSerializer, describes, help_texts, list_parameters, page_of
 
 TAG = "locks"
 ORDERINGS = ("lock_key", "expires_at", "acquired_at")

@@ -31,13 +31,21 @@ from coordination.errors import NotFound, RejectedError
 from coordination.models import ClaudeSession, Health, Lesson, Provider, SessionStatus, Tier
 from coordination.services.enqueueing import sessions_named
 from coordination.services.sessions import METADATA_BYTES_MAX
+from gaia_site.api.bodies import check_batch
 from gaia_site.api.endpoint import StrictSerializer, shared_serializer
 from gaia_site.api.fields import Flag, StrictCharField, StrictIntegerField, choices_filter
 from gaia_site.api.rows import RowSerializer
-from gaia_site.bodies import check_batch
+from gaia_site.api.schema import (
+    NOT_FOUND,
+    describes,
+    help_texts,
+    lines_of,
+    list_parameters,
+    one_or_many,
+    page_of,
+)
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
-from gaia_site.schema import NOT_FOUND, describes, help_texts, lines_of, list_parameters, one_or_many, page_of
 
 TAG = "sessions"
 ORDERINGS = ("created_at", "session_name", "updated_at")

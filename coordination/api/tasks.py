@@ -43,6 +43,7 @@ from coordination.models import (
 )
 from coordination.services.enqueueing import LARGE
 from coordination.services.tasks import ERROR_MESSAGE_MAX, RESULT_BYTES_MAX
+from gaia_site.api.bodies import check_batch
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import (
     BoundedListField,
@@ -53,9 +54,7 @@ from gaia_site.api.fields import (
     choices_filter,
 )
 from gaia_site.api.rows import RowSerializer
-from gaia_site.bodies import check_batch
-from gaia_site.problems import invalid
-from gaia_site.schema import (
+from gaia_site.api.schema import (
     NOT_FOUND,
     describes,
     help_texts,
@@ -65,6 +64,7 @@ from gaia_site.schema import (
     one_or_many,
     page_of,
 )
+from gaia_site.problems import invalid
 
 TAG = "tasks"
 ORDERINGS = ("-created_at", "priority", "updated_at")

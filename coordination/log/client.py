@@ -700,7 +700,7 @@ def node_client() -> NodeClient:
     """
     from django.conf import settings  # noqa: PLC0415  the rest of this module needs no Django
 
-    from gaia_site.background import release_connection  # noqa: PLC0415
+    from gaia_site.database.background import release_connection  # noqa: PLC0415
 
     release_connection()
     settings.GAIA.require("CLUSTER_SECRET")

@@ -45,7 +45,7 @@ from coordination.node.membership import members_of
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Listener, Replica
 from coordination.node.waiters import WaitingClaims, WaitingLocks, freed_by
-from gaia_site.background import release_connection_if_needed
+from gaia_site.database.background import release_connection_if_needed
 from gaia_site.env import Environment
 
 log = logging.getLogger("gaia.node")

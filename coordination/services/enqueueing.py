@@ -56,9 +56,9 @@ from coordination.services.submitting import (
     submit,
     submit_async,
 )
-from gaia_site.background import Batcher, in_database_slow
-from gaia_site.bodies import stored_bytes
-from gaia_site.statements import Statement
+from gaia_site.api.bodies import stored_bytes
+from gaia_site.database.background import Batcher, in_database_slow
+from gaia_site.database.statements import Statement
 
 TEMPORARY_REJECTIONS = frozenset(
     {RejectionCode.UNKNOWN_DEPENDENCY, RejectionCode.OVERLOADED, RejectionCode.CONFLICT}

@@ -32,10 +32,10 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
-from gaia_site.background import Batcher
-from gaia_site.bodies import stored_bytes
+from gaia_site.api.bodies import stored_bytes
+from gaia_site.database.background import Batcher
 from gaia_site.database.plans import without_prepared_statements
-from gaia_site.statements import Statement
+from gaia_site.database.statements import Statement
 
 METADATA_BYTES_MAX = 16 * 1024
 

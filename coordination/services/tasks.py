@@ -52,9 +52,9 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
-from gaia_site.background import Batcher, in_database_slow, is_database_timeout
-from gaia_site.bodies import stored_bytes
-from gaia_site.statements import Statement
+from gaia_site.api.bodies import stored_bytes
+from gaia_site.database.background import Batcher, in_database_slow, is_database_timeout
+from gaia_site.database.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
 ERROR_MESSAGE_MAX = 4_000

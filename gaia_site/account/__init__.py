@@ -1,1 +1,1 @@
-"""A user's own account: password, second factor, and the pages that manage them."""
+"""A user's own account: sign-in, password, second factor, and the pages that manage them."""

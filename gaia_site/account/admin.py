@@ -20,8 +20,8 @@ from django.urls import reverse
 from gaia_site import spreadsheets
 from gaia_site.account import invitations
 from gaia_site.account.factors import held, lock_out, remove_factor, still_signed_in
+from gaia_site.admin_site.row_page import RowPage
 from gaia_site.models import SecondFactor
-from gaia_site.row_page import RowPage
 
 
 class PersonForm(UserChangeForm):

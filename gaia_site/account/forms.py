@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from gaia_site.account import factors, invitations
-from gaia_site.sign_in import SignInForm
+from gaia_site.account.sign_in import SignInForm
 
 
 def posted(request: HttpRequest) -> QueryDict | None:

@@ -33,7 +33,7 @@ from gaia_site.account.forms import (
     posted,
 )
 from gaia_site.account.required import CODE_SHOWN, is_confined, is_required_of
-from gaia_site.sign_in import remember_browser
+from gaia_site.account.sign_in import remember_browser
 
 OFFER = "offered_secret"
 OFFERED_FOR_S = 15 * 60

@@ -1,1 +1,1 @@
-"""What all API calls share: the endpoint base class, parsers, URL routing, schema and documentation."""
+"""What all API calls share: endpoints and the fast path, parsing, idempotency, limits, paging and the schema."""

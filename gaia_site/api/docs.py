@@ -14,7 +14,7 @@ from django.template.loader import render_to_string
 from django.views.generic import View
 from drf_spectacular.generators import SchemaGenerator
 
-from gaia_site.schema import DESCRIPTION, NOUNS
+from gaia_site.api.schema import DESCRIPTION, NOUNS
 
 VERBS = ("get", "post", "put", "patch", "delete")
 ALTERNATIVES = ("oneOf", "anyOf", "allOf")

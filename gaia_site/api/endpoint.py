@@ -20,10 +20,10 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 from rest_framework.views import APIView
 
-from gaia_site import cors, idempotency, throttling
-from gaia_site.bodies import check_batch
+from gaia_site.api import cors, idempotency, throttling
+from gaia_site.api.bodies import check_batch
+from gaia_site.api.pagination import check_parameters
 from gaia_site.keys import Principal
-from gaia_site.pagination import check_parameters
 from gaia_site.problems import Problem, invalid
 
 UNSAFE = frozenset({"POST", "PUT", "PATCH", "DELETE"})

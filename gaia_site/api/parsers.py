@@ -12,7 +12,7 @@ from rest_framework.parsers import BaseParser
 from rest_framework.renderers import BaseRenderer
 from rest_framework.request import Request
 
-from gaia_site.bodies import (
+from gaia_site.api.bodies import (
     LIMIT_BYTES,
     check_declared_size,
     check_student_body_size,
@@ -20,12 +20,12 @@ from gaia_site.bodies import (
     inflate,
     values_in,
 )
+from gaia_site.api.throttling import StudentBudget
 from gaia_site.keys import Principal
-from gaia_site.throttling import StudentBudget
 
 
 class StrictJSONParser(BaseParser):
-    """A parser for `application/json`, optionally gzipped, within the limits of :mod:`gaia_site.bodies`.
+    """A parser for `application/json`, optionally gzipped, within the limits of :mod:`gaia_site.api.bodies`.
 
     It leaves the decompressed bytes in `request.json_bytes`, for the idempotency check to compare.
     """

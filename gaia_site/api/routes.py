@@ -1,9 +1,9 @@
-"""The registry of fast-path routes (see `gaia_site.hot`)."""
+"""The registry of fast-path routes (see `gaia_site.api.hot`)."""
 
 from __future__ import annotations
 
 from coordination.api import hot as coordination
-from gaia_site.hot import Route
+from gaia_site.api.hot import Route
 from usability.api import hot as usability
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from django import template
 
-from gaia_site.needs_now import summary_context
+from gaia_site.admin_site.needs_now import summary_context
 
 register = template.Library()
 

@@ -6,8 +6,8 @@ caller's text, or an exception's message, which might quote it.
 
 from __future__ import annotations
 
+from gaia_site.api.hot import Application
 from gaia_site.env import SettingError
-from gaia_site.hot import Application
 
 
 def traced(application: Application) -> Application:

@@ -16,7 +16,7 @@ from opentelemetry.context import Context
 from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, format_trace_id, set_span_in_context
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from gaia_site.hot import Application, Receive, Scope, Send
+from gaia_site.api.hot import Application, Receive, Scope, Send
 from gaia_site.telemetry import OF_REQUEST
 
 _request: ContextVar[tuple[Tracer, Span] | None] = ContextVar("traced_request", default=None)

@@ -18,7 +18,7 @@ from django.db.backends.utils import CursorWrapper
 from opentelemetry.trace import INVALID_SPAN, Span
 
 from coordination.log.client import AsyncNodeClient, NodeClient, Outcomes
-from gaia_site.background import Batcher
+from gaia_site.database.background import Batcher
 from gaia_site.tracing.server import begin_child, end
 
 VERBS = frozenset({"SELECT", "INSERT", "UPDATE", "DELETE", "WITH", "SET", "SAVEPOINT", "RELEASE", "ROLLBACK"})

@@ -4,7 +4,7 @@ import pytest
 from axes.models import AccessAttempt
 from django.test import Client
 
-from gaia_site.sign_in import BROWSER_COOKIE
+from gaia_site.account.sign_in import BROWSER_COOKIE
 from tests.account.phone import PASSWORD, halfway, is_signed_in, signed_in_with
 from tests.losing import lost_at
 

@@ -12,10 +12,10 @@ from django.test import Client
 from django.utils import timezone
 
 from gaia_site.account import codes, factors
+from gaia_site.account.sign_in import BROWSER_COOKIE
 from gaia_site.keys import principal_of_login
 from gaia_site.models import SecondFactor
 from gaia_site.problems import Problem
-from gaia_site.sign_in import BROWSER_COOKIE
 from tests.account.phone import CODE, FACTOR, RIGHT, halfway, is_signed_in, signed_in_with
 
 pytestmark = pytest.mark.django_db
@@ -170,7 +170,7 @@ def test_enrolment_ends_a_sign_in_whose_response_is_not_yet_sent(ada, monkeypatc
     def enrolled_meanwhile(*_call):
         recovery[:] = factors.enrol(ada, sealed=codes.new_sealed_secret(), step=0)
 
-    for step in ("gaia_site.sign_in", "gaia_site.account.views"):
+    for step in ("gaia_site.account.sign_in", "gaia_site.account.views"):
         monkeypatch.setattr(f"{step}.remember_browser", enrolled_meanwhile)
 
     assert not is_signed_in(halfway())

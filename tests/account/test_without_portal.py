@@ -4,7 +4,7 @@ import pytest
 from django.contrib import admin
 from django.urls import include, path
 
-from gaia_site.sign_in import AdminSignIn
+from gaia_site.account.sign_in import AdminSignIn
 from tests.account.phone import FACTOR, RIGHT
 
 urlpatterns = [

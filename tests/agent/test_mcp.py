@@ -19,7 +19,7 @@ from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 
 from coordination.agent.mcp import claim_tasks
-from gaia_site.bodies import VALUES_LIMIT
+from gaia_site.api.bodies import VALUES_LIMIT
 from tests.agent.server import CLIENT
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import clear, projected

@@ -13,7 +13,7 @@ from django.contrib.auth import get_user_model
 from django.db import connections
 from django.test import Client
 
-from gaia_site import throttling
+from gaia_site.api import throttling
 from gaia_site.keys import forget_keys, issue_key
 from gaia_site.models import ApiKey
 from tests.api.live import Caller, Web

@@ -34,9 +34,9 @@ from coordination.models import (
     TaskAttempt,
 )
 from coordination.services.cluster import ClusterMember
+from gaia_site.admin_site.needs_now import summary_context
 from gaia_site.keys import issue_key, principal_of, revoke_key
 from gaia_site.models import ApiKey
-from gaia_site.needs_now import summary_context
 from gaia_site.problems import Problem
 from tests.cluster import empty_tables
 from tests.losing import lost_at

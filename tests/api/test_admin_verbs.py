@@ -16,7 +16,7 @@ from django.urls import reverse
 from coordination import services
 from coordination.errors import NotAvailable
 from coordination.log.client import NodeClient
-from gaia_site.needs_now import OLDEST_TASK_FIRST
+from gaia_site.admin_site.needs_now import OLDEST_TASK_FIRST
 from tests.polling import eventually
 
 

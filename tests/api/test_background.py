@@ -1,4 +1,4 @@
-"""Database access from the event loop (`gaia_site.background`): batched calls, cached reads, outages."""
+"""Database access from the event loop (`gaia_site.database.background`): batched calls, cached reads, outages."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import pytest
 from django.db import OperationalError, connection
 from psycopg_pool import PoolTimeout
 
-from gaia_site.background import Batcher, RefreshAhead
+from gaia_site.database.background import Batcher, RefreshAhead
 from gaia_site.problems import from_exception
 
 

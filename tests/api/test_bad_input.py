@@ -8,7 +8,7 @@ import json
 import pytest
 import urllib3
 
-from gaia_site.bodies import DEPTH_LIMIT
+from gaia_site.api.bodies import DEPTH_LIMIT
 
 NUL = "\u0000"
 LONG = "x" * 256

@@ -12,8 +12,8 @@ from django.test import Client
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gaia_site import hot
-from gaia_site.bodies import (
+from gaia_site.api import hot
+from gaia_site.api.bodies import (
     DEPTH_LIMIT,
     ESCAPES_LIMIT,
     LIMIT_BYTES,

@@ -13,8 +13,8 @@ from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log.client import NodeClient
 from coordination.models import DistributedTask, Lesson
 from gaia_site.api import docs
+from gaia_site.api.bodies import LIMIT_BYTES
 from gaia_site.api.docs import schema
-from gaia_site.bodies import LIMIT_BYTES
 from tests.coordination import rows
 
 pytestmark = pytest.mark.django_db

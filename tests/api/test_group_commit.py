@@ -9,8 +9,8 @@ from django.db import OperationalError, transaction
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gaia_site import group_commit
-from gaia_site.group_commit import SHORT_BYTES, GroupCommit, transaction_of
+from gaia_site.database import group_commit
+from gaia_site.database.group_commit import SHORT_BYTES, GroupCommit, transaction_of
 from tests.locks import in_one_group, run_concurrently
 
 pytestmark = pytest.mark.django_db(transaction=True)

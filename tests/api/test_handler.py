@@ -14,7 +14,7 @@ from django.http import HttpResponse, StreamingHttpResponse
 from django.urls import path
 from django.utils import timezone
 
-from gaia_site.handler import Handler
+from gaia_site.web.handler import Handler
 
 pytestmark = [pytest.mark.urls(__name__), pytest.mark.django_db(transaction=True)]
 urlpatterns = [path("", lambda request: request.scope["view"]())]

@@ -27,8 +27,8 @@ from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskClaim, TaskEnqueue, TaskSpec
 from coordination.projection.writer import lock_watermark
-from gaia_site import hot, throttling
-from gaia_site.bodies import LIMIT_BYTES
+from gaia_site.api import hot, throttling
+from gaia_site.api.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
 from gaia_site.problems import Problem
 from tests.api.live import MANAGE_WEB, Caller, Web, gauge, waiting

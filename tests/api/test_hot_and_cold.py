@@ -14,7 +14,7 @@ from coordination.models import ClaudeSession, DistributedTask, Lesson
 from coordination.projection.writer import lock_watermark
 from coordination.services.sessions import METADATA_BYTES_MAX
 from coordination.services.tasks import RESULT_BYTES_MAX
-from gaia_site.hot import SHORT_BYTES
+from gaia_site.api.hot import SHORT_BYTES
 from tests.api.live import Caller
 from tests.locks import run_concurrently, until_waited_for
 

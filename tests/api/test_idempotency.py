@@ -20,10 +20,10 @@ from django.utils import timezone
 from rest_framework.response import Response
 
 from coordination.models import Lesson
-from gaia_site import idempotency
+from gaia_site.api import idempotency
 from gaia_site.api.endpoint import Endpoint
-from gaia_site.background import in_database
-from gaia_site.idempotency import Attempt, Started, answer_with_rows, begin, finish
+from gaia_site.api.idempotency import Attempt, Started, answer_with_rows, begin, finish
+from gaia_site.database.background import in_database
 from gaia_site.keys import issue_key
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, response

@@ -13,7 +13,8 @@ from django.db import OperationalError, connection, transaction
 from django.forms import model_to_dict
 from django.utils import timezone
 
-from gaia_site import cors, keys
+from gaia_site import keys
+from gaia_site.api import cors
 from gaia_site.keys import forget_keys, issue_key, issue_session_token, principal_of, revoke_key
 from gaia_site.models import ApiKey, ApiKeyQuerySet
 from gaia_site.problems import Problem

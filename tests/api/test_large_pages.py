@@ -6,7 +6,7 @@ import pytest
 from django.db import connection
 
 from coordination.models import DistributedTask
-from gaia_site import pagination
+from gaia_site.api import pagination
 from tests.plans import execute
 
 pytestmark = pytest.mark.django_db

@@ -23,9 +23,9 @@ from hypothesis import strategies as st
 from coordination import consumers, selectors
 from coordination.api import events
 from coordination.models import CoordinationEvent
-from gaia_site.background import in_database
+from gaia_site.database.background import in_database
 from gaia_site.keys import revoke_key
-from gaia_site.sockets import Socket
+from gaia_site.web.sockets import Socket
 from tests.api.live import DAPHNE, MANAGE_WEB, Web
 from tests.cluster import clear
 from tests.ingest.senders import app_key

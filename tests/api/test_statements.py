@@ -13,8 +13,8 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db import DataError, IntegrityError, OperationalError, connection, transaction
 
-from gaia_site import statements
-from gaia_site.statements import Statement
+from gaia_site.database import statements
+from gaia_site.database.statements import Statement
 from tests.polling import eventually
 
 pytestmark = pytest.mark.django_db(transaction=True)

@@ -11,8 +11,8 @@ from itertools import chain
 
 import pytest
 
-from gaia_site import throttling
-from gaia_site.throttling import Policy, allowance, take, take_async
+from gaia_site.api import throttling
+from gaia_site.api.throttling import Policy, allowance, take, take_async
 
 
 @pytest.fixture(autouse=True)

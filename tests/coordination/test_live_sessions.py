@@ -12,7 +12,7 @@ from coordination.errors import InvalidError, NotFound, RejectedError
 from coordination.machine.commands import TimeWindow
 from coordination.models import ClaudeSession, CoordinationEvent, DistributedLock, TaskAttempt
 from coordination.services import Heartbeat, NewSession, Progress
-from gaia_site.background import in_database
+from gaia_site.database.background import in_database
 from tests.coordination.fleet import (
     CALLER,
     await_tick,

@@ -24,7 +24,7 @@ from coordination.models import DistributedTask, Lesson, TaskAttempt, TaskResult
 from coordination.node.duties import FeedDuty
 from coordination.projection import delete_old_tasks
 from coordination.services import Completion, NewTask
-from gaia_site.background import in_database
+from gaia_site.database.background import in_database
 from tests.coordination.fleet import (
     CALLER,
     await_tick,

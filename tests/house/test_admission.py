@@ -13,12 +13,12 @@ from django.utils import timezone
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gaia_site import admission
-from gaia_site.admission import Admission, Gate, Ticket
-from gaia_site.background import BEFORE_WAITING
+from gaia_site.account.logins import SessionStore
+from gaia_site.database.background import BEFORE_WAITING
 from gaia_site.keys import issue_key, issue_session_token, principal_of
-from gaia_site.logins import SessionStore
 from gaia_site.problems import Problem
+from gaia_site.web import admission
+from gaia_site.web.admission import Admission, Gate, Ticket
 
 
 class Site:

@@ -26,7 +26,7 @@ APPLICATION = """
     import asyncio
     import threading
     from pathlib import Path
-    from gaia_site.drain import Drain
+    from gaia_site.web.drain import Drain
 
     async def slow(scope, receive, send):
         if scope["type"] == "http":
@@ -58,7 +58,7 @@ OUR_SERVER = """
     asyncioreactor.install(uvloop.new_event_loop())
 
     from slow_site import application, ending
-    from gaia_site.web_server import WebServer
+    from gaia_site.web.server import WebServer
 
     WebServer(application, socket.socket(fileno=int(sys.argv[2])), ending).run()
 """

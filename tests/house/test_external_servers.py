@@ -21,9 +21,10 @@ from django.db import OperationalError, connection, transaction
 from django.db.utils import ConnectionHandler
 from prometheus_client import REGISTRY
 
-from gaia_site import env, health, throttling
+from gaia_site import env, health
+from gaia_site.api import throttling
+from gaia_site.database.statements import Statement
 from gaia_site.env import SettingError
-from gaia_site.statements import Statement
 from tests.broker import OwnRedis
 from tests.polling import eventually
 from tests.relay import RedisRelay

@@ -40,7 +40,7 @@ SERVER = """
     loop.set_exception_handler(lambda _, about: errors.append(about) or loop.default_exception_handler(about))
     asyncioreactor.install(loop)
 
-    from gaia_site import web_server
+    from gaia_site.web import server as web_server
 
     if "hasty" in sys.argv:
         web_server.REQUEST_TIMEOUT_S = 1.0

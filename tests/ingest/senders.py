@@ -9,7 +9,7 @@ from typing import Any
 
 from uuid_utils.compat import uuid7
 
-from gaia_site.hot import HotRequest, HotResponse
+from gaia_site.api.hot import HotRequest, HotResponse
 from gaia_site.keys import Principal
 from usability.ingest import endpoint
 from usability.ingest.rows import rows_with_ids

@@ -14,7 +14,7 @@ from django.contrib.auth import get_user_model
 from django.test import Client
 from django.utils import timezone
 
-from gaia_site import idempotency
+from gaia_site.api import idempotency
 from gaia_site.api.docs import schema
 from gaia_site.keys import forget_keys, issue_key
 from gaia_site.models import Scope

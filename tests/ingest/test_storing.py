@@ -11,7 +11,7 @@ from asgiref.sync import sync_to_async
 from django.db.models import Sum
 from uuid_utils.compat import uuid7
 
-from gaia_site.hot import HotResponse
+from gaia_site.api.hot import HotResponse
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, send_batch
 from usability.ingest.endpoint import Ingest, _conninfo

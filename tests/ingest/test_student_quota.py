@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from django.test import Client
 
-from gaia_site import throttling
+from gaia_site.api import throttling
 from gaia_site.keys import issue_key, issue_session_token, principal_of
 from gaia_site.problems import Problem
 from tests.ingest.senders import metric

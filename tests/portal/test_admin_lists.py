@@ -98,7 +98,7 @@ def test_admin_list_query_count_is_bounded_and_independent_of_rows(label, operat
     ],
 )
 def test_lists_of_large_tables_run_no_unbounded_query(label, table, operator, classroom, alice, monkeypatch):
-    monkeypatch.setattr("gaia_site.window.Window.list_per_page", 1)
+    monkeypatch.setattr("gaia_site.admin_site.window.Window.list_per_page", 1)
     for number in range(2):
         add_rows(classroom, alice, number)
         services.record_event(

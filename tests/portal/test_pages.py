@@ -21,8 +21,8 @@ from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
 
-from gaia_site import passwords, problems, sign_in
-from gaia_site.account import factors
+from gaia_site import passwords, problems
+from gaia_site.account import factors, sign_in
 from gaia_site.passwords import Backend
 from gaia_site.settings import PASSWORD_HASHERS
 from usability import services

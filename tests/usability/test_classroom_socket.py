@@ -20,7 +20,7 @@ from django.test import Client
 from django.utils import timezone
 
 from gaia_site import broker
-from gaia_site.background import Batcher
+from gaia_site.database.background import Batcher
 from tests.cluster import test_database_url
 from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching

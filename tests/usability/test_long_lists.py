@@ -7,7 +7,7 @@ from django.test import RequestFactory
 from django.test.utils import CaptureQueriesContext
 from rest_framework.request import Request
 
-from gaia_site.pagination import filtered, page
+from gaia_site.api.pagination import filtered, page
 from tests.plans import execute
 from usability.api.alerts import AlertFilter
 from usability.models import (

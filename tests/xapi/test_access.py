@@ -16,7 +16,7 @@ from django.test import Client
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gaia_site import cors
+from gaia_site.api import cors
 from tests.xapi.conftest import Store, statement
 from usability.xapi.web import fields_of
 

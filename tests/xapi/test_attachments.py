@@ -18,7 +18,7 @@ from cryptography.x509.oid import NameOID
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gaia_site.bodies import VALUES_LIMIT
+from gaia_site.api.bodies import VALUES_LIMIT
 from tests.xapi.conftest import Store, statement
 from usability import services
 from usability.xapi import multipart, processing, query

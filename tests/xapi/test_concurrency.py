@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from django.db import connection, connections, transaction
 
-from gaia_site import throttling
+from gaia_site.api import throttling
 from gaia_site.keys import issue_session_token, principal_of
 from tests.locks import overtaken, run_concurrently, until_waited_for
 from tests.polling import eventually

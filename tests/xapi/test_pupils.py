@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from gaia_site import cors, throttling
+from gaia_site.api import cors, throttling
 from gaia_site.keys import issue_session_token, principal_of, revoke_key
 from gaia_site.models import ApiKey
 from tests.xapi.conftest import VERB, Store, statement

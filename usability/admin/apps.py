@@ -13,8 +13,8 @@ from django.urls import URLPattern, path, reverse
 from django.utils import timezone
 from django.utils.html import format_html
 
+from gaia_site.admin_site.window import StepFilter
 from gaia_site.keys import principal_in_admin
-from gaia_site.window import StepFilter
 from usability import selectors
 from usability.admin.large_tables import LargeTableAdmin
 from usability.admin.roster import RosterAdmin

@@ -23,8 +23,8 @@ from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.views.decorators.http import require_POST
 
+from gaia_site.admin_site.window import Window
 from gaia_site.keys import principal_in_admin
-from gaia_site.window import Window
 from usability.backtest import queue
 from usability.backtest.spec import SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.contrib import admin
 
-from gaia_site.window import StepFilter, Window
+from gaia_site.admin_site.window import StepFilter, Window
 from usability.admin.large_tables import LargeTableAdmin
 from usability.models import IngestBatch, StreamPartition, StudentAccess
 

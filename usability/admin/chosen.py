@@ -14,7 +14,7 @@ from django.contrib.admin.widgets import AutocompleteSelect
 from django.db.models import ForeignKey, Model, QuerySet
 from django.http import HttpRequest
 
-from gaia_site.admin_site import can_hold
+from gaia_site.admin_site.site import can_hold
 
 
 def save_changed(obj: Model, form: forms.ModelForm, *, change: bool) -> None:

@@ -13,8 +13,8 @@ from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.timesince import timesince
 
+from gaia_site.admin_site.window import StepFilter, as_text
 from gaia_site.keys import principal_in_admin, principal_of_user
-from gaia_site.window import StepFilter, as_text
 from usability import services
 from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.large_tables import LargeTableAdmin

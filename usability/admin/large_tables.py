@@ -8,7 +8,7 @@ from django.db import connection
 from django.http import HttpRequest
 from django.utils.functional import cached_property
 
-from gaia_site.window import Window
+from gaia_site.admin_site.window import Window
 
 COUNTED_MAX = 10_000
 PAGES_MAX = 200

@@ -23,9 +23,9 @@ from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
+from gaia_site.admin_site.row_page import RelatedLink
+from gaia_site.admin_site.window import Window
 from gaia_site.keys import principal_in_admin
-from gaia_site.row_page import RelatedLink
-from gaia_site.window import Window
 from usability.admin.app_filter import AppFilter
 from usability.admin.quiet_hours import DAYS, QuietHoursField
 from usability.backtest.spec import Parameter, parameters

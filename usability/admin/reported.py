@@ -12,7 +12,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils import timezone
 
-from gaia_site.window import StepFilter, as_text
+from gaia_site.admin_site.window import StepFilter, as_text
 from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.large_tables import LargeTableAdmin
 from usability.ingest.decode import METRIC_TYPES

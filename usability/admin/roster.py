@@ -22,8 +22,8 @@ from django.utils import timezone
 from django.utils.html import format_html_join
 from django.utils.safestring import SafeString
 
+from gaia_site.admin_site.row_page import RowPage
 from gaia_site.keys import principal_in_admin
-from gaia_site.row_page import RowPage
 from usability import services
 from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.chosen import ChosenForm, ChosenInline, save_changed

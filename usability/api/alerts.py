@@ -13,8 +13,8 @@ from rest_framework.response import Response
 
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import Flag, StrictIntegerField, WholeNumberFilter, choices_filter
-from gaia_site.pagination import filtered, page
-from gaia_site.schema import NOT_FOUND, describes, list_parameters, page_of, page_parameters
+from gaia_site.api.pagination import filtered, page
+from gaia_site.api.schema import NOT_FOUND, describes, list_parameters, page_of, page_parameters
 from usability import access, services
 from usability.api.endpoint import EmptySerializer, UsabilityEndpoint
 from usability.api.fields import NoteField, SlugField

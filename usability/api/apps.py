@@ -10,8 +10,8 @@ from rest_framework.response import Response
 
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictIntegerField
+from gaia_site.api.schema import NOT_FOUND, describes
 from gaia_site.keys import TOKEN_TTL_LIMIT_S
-from gaia_site.schema import NOT_FOUND, describes
 from usability import selectors, services
 from usability.api.endpoint import SINCE, UNTIL, UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField, serializer_for

@@ -9,9 +9,9 @@ from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from gaia_site.api.pagination import page
 from gaia_site.api.rows import RowSerializer
-from gaia_site.pagination import page
-from gaia_site.schema import NOT_FOUND, describes, help_texts, page_of, page_parameters
+from gaia_site.api.schema import NOT_FOUND, describes, help_texts, page_of, page_parameters
 from usability import access, selectors
 from usability.api.endpoint import APP_NAME, SINCE, UNTIL, UsabilityEndpoint, results
 from usability.api.fields import serializer_for

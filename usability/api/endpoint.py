@@ -11,7 +11,7 @@ from drf_spectacular.types import OpenApiTypes
 from drf_spectacular.utils import OpenApiParameter
 
 from gaia_site.api.endpoint import Endpoint, StrictSerializer
-from gaia_site.pagination import moment, whole_number
+from gaia_site.api.pagination import moment, whole_number
 from gaia_site.problems import invalid
 from usability import services
 

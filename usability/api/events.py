@@ -10,8 +10,8 @@ from rest_framework.request import Request
 from rest_framework.response import Response
 
 from gaia_site.api.fields import Flag, choices_filter
-from gaia_site.pagination import filtered, page
-from gaia_site.schema import NOT_FOUND, describes, list_parameters, page_of
+from gaia_site.api.pagination import filtered, page
+from gaia_site.api.schema import NOT_FOUND, describes, list_parameters, page_of
 from usability import access, services
 from usability.api.endpoint import EmptySerializer, UsabilityEndpoint
 from usability.api.rows import FrustrationEventSerializer

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from django.conf import settings
 
-from gaia_site.background import in_database
-from gaia_site.hot import HotRequest, HotResponse, Route
+from gaia_site.api.hot import HotRequest, HotResponse, Route
+from gaia_site.database.background import in_database
 from gaia_site.models import Scope
 from usability import selectors, services
 from usability.api.apps import HelpRequestState, NewSessionTokenSerializer, SessionTokens

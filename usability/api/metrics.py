@@ -20,7 +20,7 @@ from rest_framework.response import Response
 
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.parsers import JSONWhateverIsAccepted, read
-from gaia_site.schema import describes, one_or_many
+from gaia_site.api.schema import describes, one_or_many
 from usability.api.endpoint import UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, PseudonymField
 from usability.ingest import direct, health

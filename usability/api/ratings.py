@@ -8,10 +8,10 @@ from rest_framework.response import Response
 
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictIntegerField, WholeNumberFilter
+from gaia_site.api.pagination import filtered, page
+from gaia_site.api.schema import describes, list_parameters
 from gaia_site.keys import Principal
-from gaia_site.pagination import filtered, page
 from gaia_site.problems import Problem
-from gaia_site.schema import describes, list_parameters
 from usability import access, selectors, services
 from usability.api.endpoint import APP_NAME, SINCE, UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, NoteField, PseudonymField, serializer_for

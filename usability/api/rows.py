@@ -7,7 +7,7 @@ from typing import Any
 from rest_framework import serializers
 
 from gaia_site.api.rows import RowSerializer
-from gaia_site.schema import help_texts, page_of
+from gaia_site.api.schema import help_texts, page_of
 from usability.models import (
     FrustrationEvent,
     Intervention,

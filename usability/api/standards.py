@@ -15,8 +15,8 @@ from rest_framework.parsers import BaseParser
 from rest_framework.request import Request
 from rest_framework.response import Response
 
+from gaia_site.api.schema import answer_header, describes
 from gaia_site.problems import FieldError, Problem, invalid, validation
-from gaia_site.schema import answer_header, describes
 from usability.api.endpoint import UsabilityEndpoint
 from usability.api.metrics import AnyBody, BytesParser, RejectedMetricSerializer
 from usability.ingest.adapters.caliper import VERSIONS

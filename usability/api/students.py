@@ -14,9 +14,9 @@ from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from gaia_site.pagination import page
+from gaia_site.api.pagination import page
+from gaia_site.api.schema import ABOUT_NEXT, ABOUT_PREVIOUS, NOT_FOUND, describes, page_parameters
 from gaia_site.problems import invalid
-from gaia_site.schema import ABOUT_NEXT, ABOUT_PREVIOUS, NOT_FOUND, describes, page_parameters
 from usability import access, selectors
 from usability.api.endpoint import (
     APP_NAME,

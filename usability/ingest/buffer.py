@@ -35,7 +35,7 @@ from prometheus_client import Counter as Total
 from prometheus_client import Gauge, Histogram
 from psycopg.pq import TransactionStatus
 
-from gaia_site.background import in_database
+from gaia_site.database.background import in_database
 from gaia_site.database.session import SET_UP
 from usability import partitions
 from usability.ingest import exchange

@@ -25,13 +25,13 @@ from psycopg.conninfo import make_conninfo
 from psycopg.errors import LockNotAvailable
 from psycopg.pq import Conninfo
 
-from gaia_site.background import Batcher, RefreshAhead, in_database_urgent
-from gaia_site.bodies import values_in
-from gaia_site.hot import HotRequest, HotResponse
-from gaia_site.idempotency import read_key
+from gaia_site.api.bodies import values_in
+from gaia_site.api.hot import HotRequest, HotResponse
+from gaia_site.api.idempotency import read_key
+from gaia_site.api.throttling import ITEMS_A_REQUEST, StudentBudget
+from gaia_site.database.background import Batcher, RefreshAhead, in_database_urgent
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
-from gaia_site.throttling import ITEMS_A_REQUEST, StudentBudget
 from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable, WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from

@@ -20,7 +20,7 @@ from asgiref.sync import async_to_sync
 from django.http import HttpRequest, HttpResponse
 from prometheus_client import Counter
 
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 from usability.portal.decorators import View
 
 # After this long the next rendering starts anyway, so that one slow class does not hold up the others.

@@ -30,7 +30,7 @@ from django.utils.translation import gettext_lazy
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.http import require_GET, require_POST
 
-from gaia_site.sign_in import PasswordStep, SignInForm
+from gaia_site.account.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
 from usability.errors import UsabilityError
 from usability.kinds import AlertState, AlertVerb

@@ -20,7 +20,7 @@ from django.db import OperationalError, connection, transaction
 from django.db.models import Q
 from django.utils import timezone
 
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 from usability import access, partitions
 from usability.detection import classroom as fold
 from usability.detection.budget import is_quiet

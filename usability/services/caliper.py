@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 from django.utils import timezone
 
-from gaia_site.group_commit import GroupCommit, transaction_of
+from gaia_site.database.group_commit import GroupCommit, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import caliper as adapter
 from usability.ingest.adapters.caliper import Rating

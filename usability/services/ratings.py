@@ -10,7 +10,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from gaia_site import keys
-from gaia_site.group_commit import GroupCommit, transaction_of
+from gaia_site.database.group_commit import GroupCommit, transaction_of
 from gaia_site.models import Scope
 from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted

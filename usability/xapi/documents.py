@@ -16,7 +16,7 @@ import msgspec
 from django.db import connection, transaction
 from django.utils import timezone
 
-from gaia_site.bodies import LIMIT_BYTES, too_large
+from gaia_site.api.bodies import LIMIT_BYTES, too_large
 from usability.xapi.models import NO_REGISTRATION, XapiDocument
 from usability.xapi.values import InvalidValue
 

@@ -22,8 +22,8 @@ from typing import Any
 from django.conf import settings
 from django.db import Error as DatabaseError
 
-from gaia_site.bodies import decode_json
-from gaia_site.group_commit import GroupCommit, transaction_of
+from gaia_site.api.bodies import decode_json
+from gaia_site.database.group_commit import GroupCommit, transaction_of
 from usability.ingest import direct, health
 from usability.ingest.adapters import xapi as adapter
 from usability.ingest.decode import Decoded, Rules, validate_values

@@ -20,11 +20,11 @@ from typing import Any
 from django.db import connection, transaction
 from django.utils import timezone
 
-from gaia_site.bodies import too_large, values_in
+from gaia_site.api.bodies import too_large, values_in
+from gaia_site.api.throttling import StudentBudget
 from gaia_site.keys import Principal
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem
-from gaia_site.throttling import StudentBudget
 from usability.xapi.actors import pseudonym_of
 from usability.xapi.documents import JSON, Owner
 from usability.xapi.values import Place

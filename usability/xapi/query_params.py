@@ -12,7 +12,7 @@ import datetime as dt
 import uuid
 from typing import Any
 
-from gaia_site.bodies import decode_json
+from gaia_site.api.bodies import decode_json
 from gaia_site.problems import Problem
 from usability.xapi import actors, values
 from usability.xapi.values import InvalidValue

@@ -18,7 +18,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
 
-from gaia_site.bodies import any_json, check_values
+from gaia_site.api.bodies import any_json, check_values
 from usability.xapi import fingerprint
 from usability.xapi.statement import SIGNATURE, statement
 from usability.xapi.values import InvalidValue, Place, moment

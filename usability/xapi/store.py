@@ -20,7 +20,7 @@ from zlib import crc32
 import msgspec
 from django.db import connection, transaction
 
-from gaia_site.bodies import LIMIT_BYTES, stored_bytes, too_large
+from gaia_site.api.bodies import LIMIT_BYTES, stored_bytes, too_large
 from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import fingerprint, values
 from usability.xapi.activities import merge_definition

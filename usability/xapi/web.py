@@ -22,8 +22,8 @@ from django.utils.decorators import method_decorator
 from django.views import View
 from django.views.decorators.csrf import csrf_exempt
 
-from gaia_site import cors, throttling
-from gaia_site.bodies import LIMIT_BYTES, check_declared_size, inflate, too_large
+from gaia_site.api import cors, throttling
+from gaia_site.api.bodies import LIMIT_BYTES, check_declared_size, inflate, too_large
 from gaia_site.keys import Principal, basic_or_bearer, principal_of
 from gaia_site.models import Scope
 from gaia_site.problems import FieldError, Problem, from_exception, response, validation

@@ -59,7 +59,7 @@ class Command(BaseCommand):
         # Install the reactor first: the imports below would otherwise make Twisted choose its own.
         asyncioreactor.install(uvloop.new_event_loop())
         from gaia_site.asgi import application, ending  # noqa: PLC0415
-        from gaia_site.web_server import WebServer  # noqa: PLC0415
+        from gaia_site.web.server import WebServer  # noqa: PLC0415
 
         listener = _listener(options["host"], options["port"], options["fd"])
         watchdog = monitor.Watchdog("web")

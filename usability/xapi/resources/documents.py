@@ -11,7 +11,7 @@ from typing import Any, ClassVar
 from django.http import HttpResponse
 from django.utils.http import http_date
 
-from gaia_site.bodies import decode_json
+from gaia_site.api.bodies import decode_json
 from gaia_site.problems import Problem
 from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import documents, pupils, query_params

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 from django.db import InterfaceError, OperationalError, connection, transaction
 from psycopg.errors import DeadlockDetected, LockNotAvailable
 
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 
 GROUP_MAX = 100
 SHORT_BYTES = 32 * 1024

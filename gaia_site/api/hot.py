@@ -25,9 +25,8 @@ from django.template.loader import render_to_string
 from django.urls.converters import UUIDConverter
 from rest_framework.serializers import Serializer
 
-from gaia_site import cors, idempotency, throttling
-from gaia_site.api.endpoint import shared_serializer
-from gaia_site.bodies import (
+from gaia_site.api import cors, idempotency, throttling
+from gaia_site.api.bodies import (
     LIMIT_BYTES,
     any_json,
     check_declared_size,
@@ -39,6 +38,7 @@ from gaia_site.bodies import (
     too_large,
     unreadable,
 )
+from gaia_site.api.endpoint import shared_serializer
 from gaia_site.keys import Principal, bearer, end_of_key, principal_of_async
 from gaia_site.models import Scope as KeyScope
 from gaia_site.problems import (

@@ -40,7 +40,7 @@ from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
 from gaia_site.account import halfway
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 from gaia_site.problems import LOAD_ANEW
 
 BROWSER_COOKIE = "known-browser"

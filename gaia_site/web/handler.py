@@ -21,8 +21,8 @@ from django.db import close_old_connections
 from django.http.response import HttpResponseBase
 from django.urls import set_script_prefix
 
-from gaia_site.bodies import PlainRequest
-from gaia_site.hot import Receive, Scope, Send
+from gaia_site.api.bodies import PlainRequest
+from gaia_site.api.hot import Receive, Scope, Send
 
 
 class Handler(ASGIHandler):

@@ -23,8 +23,8 @@ from django.utils.dateparse import parse_datetime
 from django_filters import FilterSet, IsoDateTimeFilter
 from rest_framework.request import Request
 
+from gaia_site.api.timestamps import parse_rfc3339
 from gaia_site.problems import FieldError, invalid, validation
-from gaia_site.timestamps import parse_rfc3339
 
 LIMIT_DEFAULT = 100
 LIMIT_MAX = 500

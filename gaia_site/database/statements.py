@@ -24,7 +24,7 @@ from psycopg.pq.abc import PGresult
 from psycopg.waiting import wait_async
 from psycopg_pool import ConnectionPool
 
-from gaia_site.background import HOLD_S, has_waiters
+from gaia_site.database.background import HOLD_S, has_waiters
 from gaia_site.database.watched import WatchedConnection
 
 TIMEOUT_S = 30.0

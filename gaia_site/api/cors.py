@@ -12,7 +12,7 @@ from itertools import chain
 
 from django.db import Error as DatabaseError
 
-from gaia_site.background import RefreshAhead, in_database_urgent
+from gaia_site.database.background import RefreshAhead, in_database_urgent
 from gaia_site.keys import Principal
 from gaia_site.models import ApiKey
 from gaia_site.problems import Problem

@@ -19,10 +19,10 @@ from typing import Any
 from django.conf import settings
 from django.http import parse_cookie
 
-from gaia_site.background import BEFORE_WAITING
-from gaia_site.hot import Application, Receive, Scope, Send
+from gaia_site.account.logins import is_known_login
+from gaia_site.api.hot import Application, Receive, Scope, Send
+from gaia_site.database.background import BEFORE_WAITING
 from gaia_site.keys import has_good_token, has_known_key
-from gaia_site.logins import is_known_login
 from gaia_site.problems import Problem
 from gaia_site.telemetry import REQUESTS_SHED, REQUESTS_WAITING
 

@@ -13,7 +13,7 @@ from django.http import HttpRequest
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
-from gaia_site.row_page import RowPage
+from gaia_site.admin_site.row_page import RowPage
 
 MATCHES_MAX = 1_000
 """Maximum number of matching related rows, such as students or sessions, that a search follows."""

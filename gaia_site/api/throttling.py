@@ -26,7 +26,7 @@ import redis.asyncio
 from django.conf import settings
 
 from gaia_site import broker
-from gaia_site.background import release_connection
+from gaia_site.database.background import release_connection
 from gaia_site.problems import Problem
 
 log = logging.getLogger("gaia.api")

@@ -26,7 +26,7 @@ from drf_spectacular.utils import (
 from rest_framework import serializers
 
 from gaia_site.api.endpoint import UNSAFE
-from gaia_site.pagination import LIMIT_DEFAULT, LIMIT_MAX
+from gaia_site.api.pagination import LIMIT_DEFAULT, LIMIT_MAX
 from gaia_site.problems import KINDS, MEDIA_TYPE
 
 DESCRIPTION = """\

@@ -35,10 +35,10 @@ from django.http import HttpResponse
 from django.utils import timezone
 from uuid_utils import uuid4
 
-from gaia_site.background import Batcher, in_database_slow, release_connection
+from gaia_site.database.background import Batcher, in_database_slow, release_connection
+from gaia_site.database.statements import Row, Statement
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, invalid, render
-from gaia_site.statements import Row, Statement
 
 log = logging.getLogger("gaia.api")
 
