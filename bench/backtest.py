@@ -56,8 +56,8 @@ def fill(metrics: int) -> None:
     import django  # noqa: PLC0415
 
     django.setup()
-    from usability.importing import import_metrics  # noqa: PLC0415
     from usability.models import Classroom, Enrollment, School, Student  # noqa: PLC0415
+    from usability.recordings.importing import import_metrics  # noqa: PLC0415
 
     school = School.objects.create(name="Bench school")
     start = datetime.now(UTC) - timedelta(days=6)

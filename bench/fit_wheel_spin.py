@@ -14,7 +14,7 @@ half. The AUC is printed as JSON lines for three variants: the fitted weights; w
 keep learning from student to student; and those plus a per-skill residual, as in production. `--write` fits
 on all students and writes `usability/detection/weights.py`.
 
-Run: python -m bench.fit_wheel_spin PATH [--write]   (format: see usability/recordings.py)
+Run: python -m bench.fit_wheel_spin PATH [--write]   (format: see usability/recordings/formats.py)
 """
 
 import argparse
@@ -41,9 +41,9 @@ from usability.detection.practice import (
     features,
     learned,
 )
-from usability.evaluation import Sample, quality
-from usability.recordings import Attempt, read_sequences
-from usability.recordings import Sequence as Pupil
+from usability.recordings.evaluation import Sample, quality
+from usability.recordings.formats import Attempt, read_sequences
+from usability.recordings.formats import Sequence as Pupil
 
 FITTED_AFTER = range(3, 8)
 JUDGED_AFTER = (4, 5, 6)

@@ -42,7 +42,7 @@ from gaia_site.runtime import tune_gc
 from usability.simulator import ClassSimulator
 
 if TYPE_CHECKING:
-    from usability.worker import Worker
+    from usability.worker.loop import Worker
 
 APP = "simulated-maths"
 BATCH_EVERY_S = 2.0
@@ -162,7 +162,7 @@ def measure(options: argparse.Namespace) -> None:
     from django.conf import settings  # noqa: PLC0415
     from django.utils import timezone  # noqa: PLC0415
 
-    from usability.worker import Worker  # noqa: PLC0415
+    from usability.worker.loop import Worker  # noqa: PLC0415
 
     with ThreadPoolExecutor(1) as sweeper:
         worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)

@@ -146,7 +146,7 @@ def lesson_begin(day: dt.date, lesson: int) -> dt.datetime:
 
 def build(url: str, rows: int, today: dt.date) -> float:
     """Fill the database and return the metrics stored per second."""
-    from usability.partitions import create_days  # noqa: PLC0415
+    from usability.storage.partitions import create_days  # noqa: PLC0415
 
     days = [first_day(today) + dt.timedelta(days=n) for n in range(DAYS)]
     *whole, newest = days
@@ -233,7 +233,7 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 
     Returns the metrics counted, the total seconds, and the seconds of the longest step.
     """
-    from usability import hours  # noqa: PLC0415
+    from usability.storage import hours  # noqa: PLC0415
 
     mark = hours.MetricHoursMark.objects
     rows, longest_s = 0, 0.0
@@ -250,7 +250,7 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 @contextmanager
 def without_hourly_aggregates() -> Iterator[None]:
     """Make queries ignore the hourly aggregates for the duration of the block."""
-    from usability import hours  # noqa: PLC0415
+    from usability.storage import hours  # noqa: PLC0415
 
     counted = hours.whole_hours
     hours.whole_hours = lambda *_: None
@@ -361,7 +361,7 @@ def report_hours(url: str, now: dt.datetime, count: int) -> None:
 
     A database reused with --keep has no such work left.
     """
-    from usability.partitions import summarise_new_pages  # noqa: PLC0415
+    from usability.storage.partitions import summarise_new_pages  # noqa: PLC0415
 
     begun = time.perf_counter()
     summarise_new_pages()

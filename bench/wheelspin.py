@@ -3,7 +3,7 @@
 All scores are evaluated on the same (student, skill) pairs. Prints one JSON line per figure: the AUC after 4,
 5 and 6 attempts, with its 95 % interval (resampled by student).
 
-Run: python bench/wheelspin.py PATH   (format: see usability/recordings.py; no data is in this repository)
+Run: python bench/wheelspin.py PATH   (format: see usability/recordings/formats.py; no data is in this repository)
 """
 
 import argparse
@@ -16,8 +16,8 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from usability.evaluation import JUDGED_AFTER, Collector, Pair, Score, quality, scores
-from usability.recordings import read_sequences
+from usability.recordings.evaluation import JUDGED_AFTER, Collector, Pair, Score, quality, scores
+from usability.recordings.formats import read_sequences
 
 
 def errors_so_far(found: list[Score]) -> Iterator[Score]:

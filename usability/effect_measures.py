@@ -17,9 +17,9 @@ from django.db import connection
 from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 from usability.detection.detector import ACTIVITY
 from usability.detection.lull import LESSON_SHARE
-from usability.hours import IS_RIGHT
 from usability.proportions import Share
 from usability.querysets import NEXT_TO_NOTHING
+from usability.storage.hours import IS_RIGHT
 
 BIN_S = 30
 WINDOW = dt.timedelta(minutes=10)

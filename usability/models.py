@@ -355,7 +355,7 @@ class UsabilityMetric(models.Model):
 class MetricHour(models.Model):
     """The hourly rollup of one student's metrics of one type, app and classroom. Hours are in UTC.
 
-    `usability.hours` maintains it. It is a table, or a view if TimescaleDB keeps it as a continuous
+    `usability.storage.hours` maintains it. It is a table, or a view if TimescaleDB keeps it as a continuous
     aggregate.
     """
 

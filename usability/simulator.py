@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from heapq import merge
 from typing import Any, Literal
 
-from usability.replay import rfc3339
+from usability.recordings.replay import rfc3339
 
 StruggleKind = Literal[
     "stuck", "guessing", "wheel", "corrections", "silent", "away", "hints", "pauses", "help"

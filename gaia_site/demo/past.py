@@ -16,11 +16,10 @@ from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import F, OuterRef, Subquery
 
-from usability import decisions, effects, services, snapshots
+from usability import effects, services, snapshots
 from usability.detection import classroom as detection
 from usability.detection.kinds import AlertSeverity
 from usability.detection.observations import from_metric
-from usability.importing import import_metrics
 from usability.models import (
     Classroom,
     FrustrationEvent,
@@ -29,8 +28,10 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.policies import from_ms, to_ms
+from usability.recordings.importing import import_metrics
 from usability.selectors.classrooms import pupils_of
 from usability.simulator import LESSON_S, ClassSimulator
+from usability.worker import decisions
 
 APP_NAME = "simulated-fractions"
 """The app of the past lessons, which must differ from the live lesson's.

@@ -12,8 +12,8 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from usability.detection.practice import KEPT_SKILLS
-from usability.evaluation import Collector, Sample, quality, scores
-from usability.recordings import RecordingError, is_sequence_file, read_metrics, read_sequences
+from usability.recordings.evaluation import Collector, Sample, quality, scores
+from usability.recordings.formats import RecordingError, is_sequence_file, read_metrics, read_sequences
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 SHARED = Path(__file__).parents[3] / "shared" / "data" / "assist2009" / "sequences.txt.gz"

@@ -286,7 +286,7 @@ def test_row_write_check_detects_a_queryset_update() -> None:
         ("coordination.api.tasks", "coordination.log.client"),
         ("usability.services.alerts", "rest_framework.response"),
         ("coordination.services", "pysyncobj"),
-        ("usability.worker", "channels.layers.get_channel_layer"),
+        ("usability.worker.loop", "channels.layers.get_channel_layer"),
         ("coordination.models", "coordination.machine.state"),
         ("coordination.agent.gaia_agent", "usability.models"),
     ],

@@ -25,8 +25,8 @@ DEPLOY = ROOT / "deploy"
 DECLARED = {variable.name for variable in env.variables()}
 SECRETS = {"SECRET_KEY": "s" * 32, "CLUSTER_SECRET": "c" * 32}
 METRIC_MODULES = (
-    *("coordination.node.meters", "gaia_site.monitor", "usability.worker", "usability.watching"),
-    *("usability.duties", "usability.ingest.buffer", "usability.portal.pacing"),
+    *("coordination.node.meters", "gaia_site.monitor", "usability.worker.loop", "usability.watching"),
+    *("usability.worker.duties", "usability.ingest.buffer", "usability.portal.pacing"),
 )
 
 

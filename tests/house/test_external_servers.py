@@ -28,7 +28,7 @@ from gaia_site.env import SettingError
 from tests.broker import OwnRedis
 from tests.polling import eventually
 from tests.relay import RedisRelay
-from usability.stored_stream import StreamReader
+from usability.worker.stored_stream import StreamReader
 
 pytestmark = pytest.mark.django_db
 

@@ -19,7 +19,7 @@ async def stored(transactional_db: None) -> AsyncIterator[None]:
     from asgiref.sync import sync_to_async
     from django.db import connections
 
-    from usability.partitions import ensure_partitions
+    from usability.storage.partitions import ensure_partitions
 
     await sync_to_async(ensure_partitions)(dt.datetime.now(tz=dt.UTC).date())
     yield

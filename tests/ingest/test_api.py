@@ -35,7 +35,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
-from usability.partitions import ensure_partitions
+from usability.storage.partitions import ensure_partitions
 
 pytestmark = pytest.mark.django_db
 

@@ -22,13 +22,13 @@ from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import until
 from tests.relay import Relay
-from usability import partitions
 from usability.ingest import buffer
 from usability.ingest.copy import Encoder, ids_from
 from usability.ingest.decode import Decoded, Metric
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.rows import SETTLE
 from usability.models import UsabilityMetric
+from usability.storage import partitions
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

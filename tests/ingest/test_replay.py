@@ -29,16 +29,15 @@ from usability import snapshots
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import SignalFamily
-from usability.importing import import_metrics
 from usability.ingest import direct
 from usability.ingest.decode import Rules, validate_values
 from usability.ingest.endpoint import Ingest
 from usability.ingest.stream import observation_of
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student, UsabilityMetric
-from usability.partitions import drop_expired
 from usability.policies import to_ms
-from usability.recordings import RecordingError
-from usability.replay import (
+from usability.recordings.formats import RecordingError
+from usability.recordings.importing import import_metrics
+from usability.recordings.replay import (
     ATTEMPTS_MAX,
     Answer,
     ReplayRefusedError,
@@ -50,6 +49,7 @@ from usability.replay import (
 )
 from usability.selectors.trends import class_hours, trends
 from usability.selectors.watch import Baseline, poll_seats
+from usability.storage.partitions import drop_expired
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 T0 = 1_760_000_000_000
@@ -350,7 +350,7 @@ def test_import_rejects_and_reports_a_metric_that_ingest_would_reject():
 @pytest.mark.usefixtures("stored")
 @pytest.mark.parametrize("commits", [0, 1, 2, None])
 def test_rerunning_an_interrupted_import_stores_only_the_missing_metrics(monkeypatch, commits):
-    monkeypatch.setattr("usability.importing.ROWS_A_COMMIT", 4)
+    monkeypatch.setattr("usability.recordings.importing.ROWS_A_COMMIT", 4)
     click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 0.1}
     timed = [(T0 + 700 * (number // 3), click) for number in range(15)]  # three identical ones at a time
     list(islice(import_metrics(timed), commits))
@@ -550,7 +550,7 @@ def test_replay_command_reports_an_unreadable_run_file(settings, tmp_path):
 
 
 def test_replay_command_reports_an_unreachable_server(monkeypatch, site):
-    monkeypatch.setattr("usability.replay.RETRY_MAX_S", 0.001)
+    monkeypatch.setattr("usability.recordings.replay.RETRY_MAX_S", 0.001)
     site.shutdown()
     site.server_close()
     url = f"http://127.0.0.1:{site.server_port}"

@@ -14,7 +14,6 @@ from django.db import IntegrityError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from usability import partitions
 from usability.models import (
     Classroom,
     ClassroomTeacher,
@@ -26,6 +25,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
+from usability.storage import partitions
 
 pytestmark = pytest.mark.django_db
 

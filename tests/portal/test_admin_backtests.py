@@ -23,8 +23,8 @@ from usability import services
 from usability.backtest import queue
 from usability.ingest.copy import ids_from
 from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount, UsabilityMetric
-from usability.partitions import ensure_partitions
 from usability.services.profiles import save_version
+from usability.storage.partitions import ensure_partitions
 
 pytestmark = pytest.mark.django_db
 ADD = "admin:usability_backtest_add"

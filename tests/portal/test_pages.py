@@ -674,7 +674,7 @@ def test_more_than_five_students_in_another_class_are_counted_and_not_named(as_a
 def test_halted_note_is_shown_when_no_worker_owns_the_class(
     as_alice, classroom, monkeypatch, lease_s, judged_s, is_said
 ):
-    monkeypatch.setattr("usability.ownership.LEASE", dt.timedelta(minutes=10))
+    monkeypatch.setattr("usability.worker.ownership.LEASE", dt.timedelta(minutes=10))
     until, judged = (one and timezone.now() + dt.timedelta(seconds=one) for one in (lease_s, judged_s))
     partition = partition_of(classroom_id=str(classroom.pk), student_id="")
     StreamPartition.objects.create(partition=partition, until=until, cursor_received_at=judged)

@@ -17,9 +17,9 @@ from usability.detection.explain import explain
 from usability.errors import UsabilityError
 from usability.ingest.copy import ids_from
 from usability.models import Classroom, Enrollment, FrustrationEvent, StudentAccess, UsabilityMetric
-from usability.partitions import ensure_partitions
 from usability.portal import why
 from usability.selectors.explain import ClassWhy, Recorded, Why
+from usability.storage.partitions import ensure_partitions
 
 pytestmark = pytest.mark.django_db
 

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 @pytest.fixture
 def days(db: None) -> None:
     """Ensure that the daily metric partitions exist. The migration creates them, but a flush may remove them."""
-    from usability.partitions import ensure_partitions
+    from usability.storage.partitions import ensure_partitions
 
     ensure_partitions(dt.datetime.now(tz=dt.UTC).date())
 
@@ -132,7 +132,7 @@ def committed(transactional_db: None) -> Iterator[None]:
     """Provide a database that really commits, with the daily partitions for metrics."""
     from django.db import connections
 
-    from usability.partitions import ensure_partitions
+    from usability.storage.partitions import ensure_partitions
 
     ensure_partitions(dt.datetime.now(tz=dt.UTC).date())
     yield

@@ -8,9 +8,9 @@ import pytest
 from django.db import connection
 
 from usability import services
-from usability.buckets import ORIGIN, bucket_start
 from usability.models import UsabilityMetric
 from usability.selectors.activity import buckets_of
+from usability.storage.buckets import ORIGIN, bucket_start
 
 NOON = dt.datetime.now(dt.UTC).replace(hour=12, minute=0, second=0, microsecond=0) - dt.timedelta(days=1)
 

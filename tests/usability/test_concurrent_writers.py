@@ -14,7 +14,7 @@ from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from tests.locks import overtaken, run_concurrently, until_waited_for
-from usability import decisions, services
+from usability import services
 from usability.backtest import queue
 from usability.backtest.spec import make_spec
 from usability.detection.classroom import EpisodeClosed, rebuild
@@ -23,6 +23,7 @@ from usability.errors import NotFound
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, Student
 from usability.policies import to_ms
 from usability.services import pupil_data
+from usability.worker import decisions
 
 pytestmark = pytest.mark.usefixtures("committed")
 
@@ -221,7 +222,7 @@ def test_two_workers_superseding_each_others_events_do_not_deadlock(room, other_
 
 
 def test_two_workers_opening_the_same_events_in_opposite_order_do_not_deadlock(room, other_room, monkeypatch):
-    monkeypatch.setattr("usability.decided_rows.ROWS_A_STATEMENT", 1)
+    monkeypatch.setattr("usability.worker.decided_rows.ROWS_A_STATEMENT", 1)
     apps = [f"app-{number}" for number in range(20)]
     other = partial(write, other_room, *(opened(other_room, "p1", app) for app in reversed(apps)))
 

@@ -13,7 +13,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, save_class_settings, worker_at
 
-from usability import effects, ownership, selectors, services
+from usability import effects, selectors, services
 from usability.ingest import direct
 from usability.ingest.decode import Rules, validate_values
 from usability.ingest.rows import rows_with_ids
@@ -29,7 +29,8 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.selectors.live import is_detection_halted
-from usability.worker import Worker
+from usability.worker import ownership
+from usability.worker.loop import Worker
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -70,7 +71,7 @@ def test_wrong_answers_in_a_row_become_one_event_and_one_alert(room):
 def test_worker_started_before_migrate_releases_its_classes(room, monkeypatch):
     """If it kept renewing its leases, no other worker could take over and the page would not show the halt."""
     monkeypatch.setattr(
-        "usability.worker.room_policies", Mock(side_effect=ProgrammingError("no such column"))
+        "usability.worker.loop.room_policies", Mock(side_effect=ProgrammingError("no such column"))
     )
 
     with pytest.raises(ProgrammingError):
@@ -85,7 +86,7 @@ def test_worker_backs_off_after_a_schema_error(room, monkeypatch):
     clock = Clock(begin_of_lesson())
     worker = worker_at(clock)
     with monkeypatch.context() as before_migrate:
-        before_migrate.setattr("usability.worker.room_policies", Mock(side_effect=ProgrammingError))
+        before_migrate.setattr("usability.worker.loop.room_policies", Mock(side_effect=ProgrammingError))
         with pytest.raises(ProgrammingError):
             worker.step()
 

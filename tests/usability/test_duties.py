@@ -24,8 +24,7 @@ from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
 from gaia_site.models import IdempotencyRecord
 from tests.polling import eventually
-from usability import hours, ownership, partitions, services
-from usability.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
+from usability import services
 from usability.ingest.endpoint import _conninfo
 from usability.management.commands import usability_worker
 from usability.models import (
@@ -49,8 +48,11 @@ from usability.models import (
     UnhelpedMoment,
     UsabilityMetric,
 )
-from usability.partitions import existing_days, partition_name
 from usability.snapshots import AGAIN_AFTER, Window, take_imported, window_before
+from usability.storage import hours, partitions
+from usability.storage.partitions import existing_days, partition_name
+from usability.worker import ownership
+from usability.worker.duties import BATCH_IDS_KEPT, CLASSES_A_STEP, Duties, forget_old_rows, upkeep
 
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 
@@ -194,7 +196,7 @@ def test_duty_failing_gauge_clears_on_success_or_when_the_duty_moves_away(room, 
     now = timezone.now()
     duties = Duties(now)
     with monkeypatch.context() as patch:
-        patch.setattr("usability.duties.expire_alerts", refused)
+        patch.setattr("usability.worker.duties.expire_alerts", refused)
         with pytest.raises(DatabaseError):
             all_turns(duties, room, now, held=[0])
     assert failing() == 1
@@ -238,7 +240,7 @@ def test_hourly_rollup_reports_a_duty_failure_only_at_its_shortest_step(room, mo
         pytest.skip("TimescaleDB keeps the hours here, by itself")
     now = timezone.now()
     MetricHoursMark.objects.create(counted_until=now - dt.timedelta(hours=1), step_s=2 * hours.SHORTEST_S)
-    monkeypatch.setattr("usability.duties.is_clock_trusted", lambda _: True)
+    monkeypatch.setattr("usability.worker.duties.is_clock_trusted", lambda _: True)
     monkeypatch.setattr(hours, "_ADD_RECEIVED", "SELECT 1 / 0, %s, %s, %s, %s")
     duties = Duties(now)
 
@@ -344,7 +346,7 @@ def test_expired_batch_ids_are_deleted_in_successive_batches(db, monkeypatch):
         IngestBatch.objects.create(
             scope="s", batch_id=batch_id, fingerprint=b"", received_at=now - dt.timedelta(hours=age)
         )
-    monkeypatch.setattr("usability.duties.BATCH_IDS_A_CALL", 1)
+    monkeypatch.setattr("usability.worker.duties.BATCH_IDS_A_CALL", 1)
     duties = Duties(now)
 
     for seconds in (0, 10, 20):
@@ -382,7 +384,7 @@ def test_upkeep_only_worker_expires_stale_alerts(raised, monkeypatch):
 
 
 def test_old_rows_are_deleted_in_limited_batches(room, monkeypatch):
-    monkeypatch.setattr("usability.duties.OLD_ROWS_A_CALL", 2)
+    monkeypatch.setattr("usability.worker.duties.OLD_ROWS_A_CALL", 2)
     now = timezone.now()
     for _ in range(5):
         StudentAccess.objects.create(student_id="s-1", action="export", at=now - dt.timedelta(days=800))

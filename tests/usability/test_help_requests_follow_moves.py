@@ -10,9 +10,9 @@ from usability_lessons import APP, Clock, run_until, worker_at
 
 from tests.plans import execute, most_read
 from usability import selectors, services
-from usability.duties import FIRST, Duties
 from usability.models import Classroom, Enrollment, HelpRequest, UsabilityMetric
 from usability.services.hands import pass_on_hands
+from usability.worker.duties import FIRST, Duties
 
 pytestmark = pytest.mark.usefixtures("days", "no_time_believed")
 

@@ -16,10 +16,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.locks import run_concurrently
-from usability import hours, importing, partitions, services
+from usability import services
 from usability.models import MetricHour, MetricHoursMark, UsabilityMetric
-from usability.ownership import LEASE
+from usability.recordings import importing
 from usability.selectors import activity
+from usability.storage import hours, partitions
+from usability.worker.ownership import LEASE
 
 pytestmark = pytest.mark.usefixtures("days")
 

@@ -16,7 +16,7 @@ from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Interval
 from usability.detection.policy import DEFAULT, Profile
 from usability.models import DetectorProfile, Enrollment
 from usability.policies import CLASSES_KEPT, effective_profile, profile_of, room_policies, to_ms
-from usability.worker import LESSONS_EVERY_S
+from usability.worker.loop import LESSONS_EVERY_S
 
 pytestmark = pytest.mark.usefixtures("days")
 

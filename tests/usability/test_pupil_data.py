@@ -21,7 +21,6 @@ from usability_lessons import Clock, Lesson, run_until, worker_at
 from tests.losing import lost_at
 from usability import services
 from usability.detection.classroom import decode
-from usability.duties import forget_old_rows
 from usability.models import (
     AlertStep,
     BackTest,
@@ -37,6 +36,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.services import pupil_data
+from usability.worker.duties import forget_old_rows
 from usability.xapi.models import XapiDocument, XapiStatement
 
 ABOUT_P0 = {

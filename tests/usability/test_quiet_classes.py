@@ -10,9 +10,9 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
-from usability import worker as workers
-from usability.duties import SNAPSHOTS_FOR_S
 from usability.models import Classroom, RoomCheckpoint, TeacherDashboardAlert
+from usability.worker import loop as workers
+from usability.worker.duties import SNAPSHOTS_FOR_S
 
 pytestmark = pytest.mark.usefixtures("days")
 

@@ -4,7 +4,7 @@ import datetime as dt
 import random
 
 from bench.detection import size_in_memory
-from usability.seen_ids import SeenIds
+from usability.worker.seen_ids import SeenIds
 
 BEGIN = dt.datetime(2026, 3, 2, 8, tzinfo=dt.UTC)
 

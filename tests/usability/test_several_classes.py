@@ -10,14 +10,13 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
-from usability import access, hours, selectors, services
+from usability import access, selectors, services
 from usability.backtest import rows
 from usability.backtest.replay import replay
 from usability.backtest.run import PRESENT, policies_of
 from usability.backtest.spec import BackTestSpec
 from usability.effect_measures import RIGHT_ANSWERS, WORKING, Stretch, measured
 from usability.errors import NotFound
-from usability.importing import import_metrics
 from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
@@ -30,10 +29,12 @@ from usability.models import (
 from usability.policies import to_ms
 from usability.proportions import Share
 from usability.querysets import LESSON_LENGTH
+from usability.recordings.importing import import_metrics
 from usability.selectors.explain import student_why
 from usability.selectors.watch import Baseline, poll_seats
 from usability.services.routing import classroom_of
 from usability.snapshots import take_due, window_before
+from usability.storage import hours
 
 pytestmark = pytest.mark.usefixtures("days")
 

@@ -16,10 +16,10 @@ import pytest
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
-from usability import floods
 from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
 from usability.models import UsabilityMetric
-from usability.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
+from usability.worker import floods
+from usability.worker.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator

@@ -16,7 +16,6 @@ from prometheus_client import REGISTRY
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from tests.plans import execute, most_read, rows_read
-from usability import worker as worker_module
 from usability.ingest import rows as stored_rows
 from usability.ingest.endpoint import _conninfo
 from usability.models import (
@@ -28,6 +27,7 @@ from usability.models import (
     StreamPartition,
     Student,
 )
+from usability.worker import loop as worker_module
 
 pytestmark = pytest.mark.usefixtures("days")
 

@@ -14,9 +14,9 @@ from usability_lessons import Clock, Lesson, arriving, publish_rows, run_until, 
 from usability.ingest.stream import KEEP_MS
 from usability.models import FrustrationEvent
 from usability.policies import from_ms
-from usability.stored_stream import POLL_EVERY_S
 from usability.stream_partition import partition_of
-from usability.worker import WATERMARK_EVERY_S, Worker
+from usability.worker.loop import WATERMARK_EVERY_S, Worker
+from usability.worker.stored_stream import POLL_EVERY_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable

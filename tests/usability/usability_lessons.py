@@ -14,7 +14,7 @@ from usability import services
 from usability.ingest.copy import ids_from
 from usability.ingest.stream import FIELD, VERSION, key_of
 from usability.models import DetectorProfile, UsabilityMetric
-from usability.worker import Worker
+from usability.worker.loop import Worker
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable

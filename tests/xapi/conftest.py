@@ -84,7 +84,7 @@ def key(db: None) -> Callable[..., str]:
     from django.contrib.auth import get_user_model
 
     from gaia_site.keys import forget_keys, issue_key
-    from usability.partitions import ensure_partitions
+    from usability.storage.partitions import ensure_partitions
 
     forget_keys()
     ensure_partitions(dt.datetime.now(tz=dt.UTC).date())

@@ -360,7 +360,7 @@ def room(db: None) -> Classroom:
 
 def detected(room: Classroom) -> list[str]:
     """Run a worker for 60 simulated seconds over the stored metrics, and return the types of its alerts."""
-    from usability.worker import Worker
+    from usability.worker.loop import Worker
 
     class Clock:
         now = dt.datetime.now(tz=dt.UTC)

@@ -20,10 +20,10 @@ from usability.admin.large_tables import LargeTableAdmin
 from usability.admin.roster import RosterAdmin
 from usability.detection.kinds import MetricType
 from usability.errors import NotFound
-from usability.hours import hour_of
 from usability.ingest.decode import APP_NAME_LIMIT, TYPE_LIMIT, is_id
 from usability.models import App, AppHealthCount
 from usability.selectors.apps import ITEMS_SHOWN
+from usability.storage.hours import hour_of
 
 SPANS = {"day": timedelta(days=1), "week": timedelta(days=7), "month": timedelta(days=30)}
 DEFAULT_SPAN = "day"

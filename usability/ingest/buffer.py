@@ -37,10 +37,10 @@ from psycopg.pq import TransactionStatus
 
 from gaia_site.database.background import in_database
 from gaia_site.database.session import SET_UP
-from usability import partitions
 from usability.ingest import exchange
 from usability.ingest.copy import COPY_STATEMENT, Encoded, copy_data
 from usability.ingest.health import ADD_COUNTS, CountKey, columns_of
+from usability.storage import partitions
 
 log = logging.getLogger("gaia.ingest")
 

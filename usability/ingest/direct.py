@@ -13,12 +13,12 @@ from django.db import IntegrityError, connection, transaction
 from django.db.models.functions import Now
 from psycopg.errors import CheckViolation
 
-from usability import partitions
 from usability.ingest import roster
 from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, HelpCall, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric, Rejection
 from usability.ingest.repeats import codes_of
 from usability.models import HelpRequest, IngestBatch
+from usability.storage import partitions
 
 Committed = Callable[[Encoded], None]
 """A callback that receives the stored metrics after the commit."""

@@ -15,9 +15,9 @@ from typing import Any
 from django.db import OperationalError, connection
 from msgspec import UNSET
 
-from usability.hours import hour_of
 from usability.ingest.decode import CLICK_TYPES, Decoded
 from usability.kinds import HealthMeasure
+from usability.storage.hours import hour_of
 
 log = logging.getLogger("gaia.ingest")
 

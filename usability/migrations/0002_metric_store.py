@@ -12,7 +12,7 @@ import django.utils.timezone
 import uuid_utils.compat
 from django.db import migrations, models
 
-from usability import partitions
+from usability.storage import partitions
 
 
 def create_store(apps, schema_editor):

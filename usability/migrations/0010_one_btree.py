@@ -8,7 +8,7 @@ rows.
 
 from django.db import migrations
 
-from usability import partitions
+from usability.storage import partitions
 
 
 def replace_key(apps, schema_editor):

@@ -6,7 +6,7 @@ code is deployed.
 
 from django.db import migrations, models
 
-from usability import hours, partitions
+from usability.storage import hours, partitions
 
 
 def create_hours(apps, schema_editor):

@@ -8,7 +8,7 @@ from importlib import import_module
 
 from django.db import migrations, models
 
-from usability import hours
+from usability.storage import hours
 
 first = import_module("usability.migrations.0011_metric_hours")
 

@@ -15,11 +15,11 @@ from django.db import connection
 from django.db.models import Count, Q, Sum
 
 from gaia_site.database.plans import without_prepared_statements
-from usability import hours
-from usability.buckets import ORIGIN, bucket_start
 from usability.models import MetricHour, UsabilityMetric
 from usability.querysets import NEXT_TO_NOTHING
 from usability.selectors.shapes import Bucket, Mark, Strip
+from usability.storage import hours
+from usability.storage.buckets import ORIGIN, bucket_start
 
 if TYPE_CHECKING:
     import uuid
@@ -204,7 +204,7 @@ def buckets_of(
     """Return counts in buckets of `bucket_s` seconds, oldest first, omitting empty buckets.
 
     Buckets are aligned to a fixed origin, so a timestamp falls into the same bucket whatever the range. If
-    `bucket_s` is a whole number of hours, the hourly rollups (`usability.hours`) are used where they exist.
+    `bucket_s` is a whole number of hours, the hourly rollups (`usability.storage.hours`) are used where they exist.
     """
     params: dict[str, Any] = {"student_id__in": list(student_ids)}
     if app_name is not None:

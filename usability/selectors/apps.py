@@ -10,10 +10,10 @@ from django.db.models.functions import RowNumber
 
 from usability import access
 from usability.errors import NotFound
-from usability.hours import hour_of
 from usability.kinds import HealthMeasure
 from usability.models import App, AppHealthCount
 from usability.selectors.shapes import AppHealth
+from usability.storage.hours import hour_of
 
 if TYPE_CHECKING:
     import datetime as dt

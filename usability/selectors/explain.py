@@ -21,7 +21,7 @@ from django.db.models import Q
 from django.utils import timezone
 
 from gaia_site.database.background import release_connection
-from usability import access, partitions
+from usability import access
 from usability.detection import classroom as fold
 from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
@@ -40,6 +40,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms
+from usability.storage import partitions
 
 # As far back as a worker replays when it has no checkpoint.
 LOOK_BACK = timedelta(hours=2)

@@ -9,7 +9,7 @@ from django.db import connection, transaction
 from django.db.models import F, Max
 from django.utils import timezone
 
-from usability import access, ownership
+from usability import access
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS
 from usability.kinds import AlertState
 from usability.models import Classroom, DetectorProfile, Enrollment, Intervention, TeacherDashboardAlert
@@ -28,6 +28,7 @@ from usability.selectors.shapes import (
 )
 from usability.selectors.signals import HELP_TYPES, in_order, roster_of, severity_of, signal_of, with_people
 from usability.stream_partition import partition_of
+from usability.worker import ownership
 
 if TYPE_CHECKING:
     import uuid

@@ -19,7 +19,6 @@ from django.db import connection, transaction
 from django.db.models import Exists, Min, Model, OuterRef, Q, QuerySet
 from django.utils import timezone
 
-from usability import hours
 from usability.errors import NotFound
 from usability.models import (
     AlertStep,
@@ -38,6 +37,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.services.access_log import log_access
+from usability.storage import hours
 from usability.xapi.models import XapiAttachment, XapiDocument, XapiStatement
 from usability.xapi.store import attachments_of_student, delete_student
 

@@ -8,7 +8,7 @@ from django.core.management import call_command
 from django.core.management.base import BaseCommand, CommandParser
 from django.utils import timezone
 
-from usability.partitions import ensure_partitions
+from usability.storage.partitions import ensure_partitions
 
 
 class Command(BaseCommand):

@@ -10,8 +10,8 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
 
-from usability.evaluation import JUDGED_AFTER, Collector, Interval, Quality, quality, scores
-from usability.recordings import RecordingError, read_sequences
+from usability.recordings.evaluation import JUDGED_AFTER, Collector, Interval, Quality, quality, scores
+from usability.recordings.formats import RecordingError, read_sequences
 
 RESAMPLES_MAX = 100_000
 

@@ -13,13 +13,12 @@ from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
 from gaia_site.arguments import not_empty
-from usability.importing import Imported, import_metrics
 from usability.models import Enrollment
-from usability.partitions import RETENTION_DAYS, oldest_kept
 from usability.policies import from_ms, to_ms
 from usability.querysets import TIMESTAMP_AFTER_RECEIPT
-from usability.recordings import RecordingError, is_sequence_file
-from usability.replay import (
+from usability.recordings.formats import RecordingError, is_sequence_file
+from usability.recordings.importing import Imported, import_metrics
+from usability.recordings.replay import (
     Answer,
     Post,
     ReplayRefusedError,
@@ -31,6 +30,7 @@ from usability.replay import (
     with_students,
 )
 from usability.snapshots import take_imported
+from usability.storage.partitions import RETENTION_DAYS, oldest_kept
 
 TIMEOUT_S = 15.0
 

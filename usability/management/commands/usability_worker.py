@@ -22,9 +22,16 @@ from django.utils import timezone
 
 from gaia_site import monitor
 from gaia_site.runtime import tune_gc
-from usability.duties import SNAPSHOTS_FOR_S, UPKEEP_EVERY, Duties, forget_batch_ids, forget_old_rows, upkeep
 from usability.services.alerts import expire_alerts
-from usability.worker import Worker
+from usability.worker.duties import (
+    SNAPSHOTS_FOR_S,
+    UPKEEP_EVERY,
+    Duties,
+    forget_batch_ids,
+    forget_old_rows,
+    upkeep,
+)
+from usability.worker.loop import Worker
 
 log = logging.getLogger("gaia.detection")
 

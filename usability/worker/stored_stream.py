@@ -25,7 +25,6 @@ from prometheus_client import Counter, Gauge
 from redis.exceptions import RedisError
 
 from gaia_site.database.background import run_and_release_connection
-from usability import floods
 from usability.ingest.rows import SETTLE, ids_received, rows_with_ids
 from usability.ingest.stream import (
     FIELD,
@@ -38,7 +37,8 @@ from usability.ingest.stream import (
     ms_of,
 )
 from usability.querysets import OLDEST_THAT_COUNTS
-from usability.seen_ids import SeenIds
+from usability.worker import floods
+from usability.worker.seen_ids import SeenIds
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator

@@ -23,7 +23,7 @@ from prometheus_client import Gauge
 from gaia_site.api import idempotency
 from gaia_site.clock import is_clock_trusted
 from gaia_site.models import IdempotencyRecord
-from usability import effects, hours, partitions, snapshots
+from usability import effects, snapshots
 from usability.backtest import queue, shadow
 from usability.backtest.process import BackTestProcess
 from usability.models import (
@@ -41,8 +41,9 @@ from usability.models import (
 from usability.services.alerts import expire_alerts
 from usability.services.hands import pass_on_hands
 from usability.services.pupil_data import erase_gone
+from usability.storage import hours, partitions
 from usability.stream_partition import partition_of
-from usability.worker import REBUILD
+from usability.worker.loop import REBUILD
 from usability.xapi import store as xapi
 
 if TYPE_CHECKING:

@@ -15,14 +15,15 @@ from itertools import compress, groupby
 
 from django.db import connection, transaction
 
-from usability import hours, snapshots
+from usability import snapshots
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Rejection, Rules, decode
 from usability.ingest.direct import copy_rows
 from usability.ingest.roster import Roster, look_up, types_by_app
-from usability.partitions import create_days
 from usability.policies import from_ms
-from usability.replay import Timed, rfc3339
+from usability.recordings.replay import Timed, rfc3339
+from usability.storage import hours
+from usability.storage.partitions import create_days
 
 ROWS_A_COMMIT = 20_000
 REFUSALS_KEPT = 5

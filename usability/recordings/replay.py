@@ -12,7 +12,13 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
 
-from usability.recordings import RecordingError, Sequence, is_sequence_file, read_metrics, read_sequences
+from usability.recordings.formats import (
+    RecordingError,
+    Sequence,
+    is_sequence_file,
+    read_metrics,
+    read_sequences,
+)
 
 BATCH_METRICS = 500
 FLUSH_MS = 1000  # metrics within one second are sent together

@@ -11,7 +11,7 @@ from functools import cache
 from django.db.models import DateTimeField, F, Func, Value
 from timescale.db.models.expressions import TimeBucket
 
-from usability import partitions
+from usability.storage import partitions
 
 # TimescaleDB's default origin for buckets shorter than a month. It is a Monday.
 ORIGIN = dt.datetime(2000, 1, 3, tzinfo=dt.UTC)

@@ -17,7 +17,7 @@ No classroom can stall the others. A step folds a bounded slice of the waiting r
 so leases are renewed in time whatever the backlog. Rooms that keep up are folded in every step, and the
 others take turns in the remaining time, like sparse and heavy flows in RFC 8290, section 3. A room that is
 far behind leaves the stream and pages through the table instead, which keeps memory bounded. A flood from one
-student is skipped (usability.floods), and if a detector fails on an observation, only that observation is
+student is skipped (usability.worker.floods), and if a detector fails on an observation, only that observation is
 dropped.
 
 Most classrooms of a city have no lesson at any given time. For those, the worker reads nothing and only
@@ -42,23 +42,23 @@ from django.db import Error as DatabaseError
 from django.db import ProgrammingError
 from prometheus_client import Counter, Gauge, Histogram
 
-from usability import decisions, ownership
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id, next_rows_of_class
 from usability.ingest.stream import KEEP_MS, StreamRow, observation_of
 from usability.models import Classroom, DetectionWorker, RoomCheckpoint
-from usability.ownership import CLOCK_AHEAD, Fenced, Lease
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
 from usability.querysets import moment_of
-from usability.stored_stream import StoredStream
 from usability.stream_partition import partition_of
+from usability.worker import decisions, ownership
+from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
+from usability.worker.stored_stream import StoredStream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Executor
 
-    from usability.decisions import WritableDecision
     from usability.detection.classroom import ClassroomState
+    from usability.worker.decisions import WritableDecision
 
 log = logging.getLogger("gaia.detection")
 

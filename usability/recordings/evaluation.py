@@ -21,7 +21,7 @@ from usability.detection.practice import (
     learned,
 )
 from usability.detection.skill_detector import Standing
-from usability.recordings import Sequence
+from usability.recordings.formats import Sequence
 
 JUDGED_AFTER = (4, 5, 6)
 OPERATING_SCORE = DETECTOR.Params().score

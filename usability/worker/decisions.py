@@ -25,7 +25,6 @@ from django.db import DataError, IntegrityError, connection, transaction
 from msgspec.structs import replace
 from prometheus_client import Counter, Histogram
 
-from usability.decided_rows import DecidedRows
 from usability.detection.classroom import (
     AppHealth,
     ClassroomState,
@@ -48,6 +47,7 @@ from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherD
 from usability.policies import REOPEN_AFTER, from_ms, to_ms
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seqs_of_free
+from usability.worker.decided_rows import DecidedRows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence

@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING
 
 from django.db import DatabaseError, connection, transaction
 
-from usability import partitions
 from usability.models import MetricHour, MetricHoursMark
 from usability.querysets import CLOCKS_APART, TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
+from usability.storage import partitions
 
 if TYPE_CHECKING:
     from collections.abc import Sequence

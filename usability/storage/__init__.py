@@ -1,0 +1,1 @@
+"""How metrics are laid out in PostgreSQL, with and without TimescaleDB: partitions, rollups and time buckets."""
