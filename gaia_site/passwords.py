@@ -2,6 +2,8 @@
 
 A hash deliberately takes a lot of CPU and memory. Without these limits, a whole staff room signing in at
 once, or someone guessing passwords, would take every pooled connection and every core.
+
+Do not move this module: every login stores the path of `Backend`, so everyone would be signed out.
 """
 
 from __future__ import annotations

@@ -33,8 +33,8 @@ from django.views.decorators.http import require_GET, require_POST
 from gaia_site.account.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
 from usability.errors import UsabilityError
-from usability.kinds import AlertState, AlertVerb
-from usability.models import AlertStep, InterventionKind
+from usability.kinds import AlertState, AlertVerb, InterventionKind
+from usability.models import AlertStep
 from usability.portal import timeline, why
 from usability.portal.cards import Card, call_of, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES

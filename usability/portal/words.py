@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from django.utils.translation import gettext_lazy
 
-from usability.models import InterventionKind
+from usability.kinds import InterventionKind
 
 HELP_KINDS: dict[str, str] = {
     InterventionKind.EXPLAINED: gettext_lazy("Explained it"),
