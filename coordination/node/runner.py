@@ -27,19 +27,12 @@ from coordination.machine.events import LockAcquired, LockWaitExpired, Recorded
 from coordination.machine.outcomes import Accepted, Rejected
 from coordination.machine.policy import Policy
 from coordination.node.backlog import Backlog
-from coordination.node.duties import (
-    FEED_PAUSE_S,
-    STAMP_PAUSE_S,
-    TICK_COUNTED_MS_MAX,
-    TICK_MS,
-    BeginDuty,
-    FeedDuty,
-    ProjectDuty,
-    RetentionDuty,
-    ScheduleDuty,
-    StampDuty,
-    TickDuty,
-)
+from coordination.node.duties.begin import BeginDuty
+from coordination.node.duties.clocks import STAMP_PAUSE_S, TICK_COUNTED_MS_MAX, TICK_MS, StampDuty, TickDuty
+from coordination.node.duties.feed import FEED_PAUSE_S, FeedDuty
+from coordination.node.duties.forget import RetentionDuty
+from coordination.node.duties.project import ProjectDuty
+from coordination.node.duties.schedule import ScheduleDuty
 from coordination.node.http import SHUTDOWN_S, NodeInterface, serve
 from coordination.node.membership import members_of
 from coordination.node.proposer import Proposer

@@ -21,7 +21,7 @@ from coordination.log.client import NodeClient, node_client
 from coordination.log.contract import LEADER
 from coordination.machine import commands
 from coordination.models import DistributedTask, Lesson, TaskAttempt, TaskResult
-from coordination.node.duties import FeedDuty
+from coordination.node.duties.feed import FeedDuty
 from coordination.projection import delete_old_tasks
 from coordination.services import Completion, NewTask
 from gaia_site.database.background import in_database

@@ -76,26 +76,22 @@ from coordination.machine.commands import (
 from coordination.machine.outcomes import Accepted, Done, Rejected, SessionAnswer
 from coordination.machine.policy import Policy
 from coordination.models import ClaudeSession, DistributedTask, ProjectionState
-from coordination.node import duties, waiters
 from coordination.node import proposer as node_proposer
+from coordination.node import waiters
 from coordination.node.archive import inspected, packed, restore, unpacked
 from coordination.node.backlog import Backlog
-from coordination.node.duties import (
-    TICK_COUNTED_MS_MAX,
-    BeginDuty,
-    FeedDuty,
-    ProjectDuty,
-    RetentionDuty,
-    ScheduleDuty,
-    StampDuty,
-    TickDuty,
-)
+from coordination.node.duties.begin import BeginDuty
+from coordination.node.duties.clocks import TICK_COUNTED_MS_MAX, StampDuty, TickDuty
+from coordination.node.duties.feed import FeedDuty
+from coordination.node.duties.forget import RetentionDuty
+from coordination.node.duties.project import ProjectDuty
+from coordination.node.duties.schedule import ScheduleDuty
 from coordination.node.http import Gate, observe
 from coordination.node.membership import NotAMember, require_member, static_members
 from coordination.node.proposer import ENTRY_COMMANDS_MAX, HEARTBEAT_PERIOD_S, HEARTBEATS_AT_ONCE, Proposer
 from coordination.node.replica import Replica
 from coordination.node.waiters import WaitingLocks
-from coordination.projection import Watermark, database_now, read_watermark, uncounted_ms
+from coordination.projection import REVISION_MARGIN, Watermark, database_now, read_watermark, uncounted_ms
 from gaia_site import env
 from gaia_site.models import BelievedTime
 from tests.cluster import ROOT
@@ -623,8 +619,12 @@ def test_events_in_transit_to_the_backlog_are_not_treated_as_a_gap():
 @pytest.mark.django_db
 def test_projection_stall_time_counts_failures_but_not_idle_time(monkeypatch):
     now = SimpleNamespace(s=100.0)
-    monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s, perf_counter=float))
-    monkeypatch.setattr(duties, "connection", Mock())  # the duty closes it after a failure
+    monkeypatch.setattr(
+        "coordination.node.duties.project.time", SimpleNamespace(monotonic=lambda: now.s, perf_counter=float)
+    )
+    monkeypatch.setattr(
+        "coordination.node.duties.project.connection", Mock()
+    )  # the duty closes it after a failure
     log, backlog = Log(), Backlog()
     projection = ProjectDuty(log.replica, status, backlog, lambda term: None)
     ProjectionState.objects.all().delete()
@@ -638,7 +638,10 @@ def test_projection_stall_time_counts_failures_but_not_idle_time(monkeypatch):
 
     log.submit([Tick(elapsed_ms=0, term=1)])
     with monkeypatch.context() as full:
-        full.setattr(duties, "project", Mock(side_effect=OperationalError("No space left on device")))
+        full.setattr(
+            "coordination.node.duties.project.project",
+            Mock(side_effect=OperationalError("No space left on device")),
+        )
         assert [stuck_s_a_minute_later() for _ in range(3)] == [0, 60, 120]
     assert [stuck_s_a_minute_later() for _ in range(2)] == [0, 0]
 
@@ -653,7 +656,9 @@ def rows_of_another(*, revision: int, age_s: int) -> None:
 @pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
 def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch, waited_s, begins):
     now = SimpleNamespace(s=100.0)
-    monkeypatch.setattr(duties, "time", SimpleNamespace(monotonic=lambda: now.s, time=time.time))
+    monkeypatch.setattr(
+        "coordination.node.duties.begin.time", SimpleNamespace(monotonic=lambda: now.s, time=time.time)
+    )
     log = Log()
     duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
     rows_of_another(revision=7, age_s=1)
@@ -705,8 +710,8 @@ def test_watermark_of_another_cluster_does_not_count_as_projected(revision, age_
 @pytest.mark.django_db
 @pytest.mark.parametrize(("heartbeats", "left"), [(1, 2), (50, 0)])
 def test_projection_writes_in_small_batches_unless_it_is_far_behind(monkeypatch, heartbeats, left):
-    monkeypatch.setattr(duties, "PROJECT_HISTORY_MAX", 2)
-    monkeypatch.setattr(duties, "CATCH_UP_EVENTS", 20)
+    monkeypatch.setattr("coordination.node.duties.project.PROJECT_HISTORY_MAX", 2)
+    monkeypatch.setattr("coordination.node.duties.project.CATCH_UP_EVENTS", 20)
     rows_of_another(revision=0, age_s=0)
     log, backlog, of_follower = Log(), Backlog(), Backlog()
     log.replica.listen(backlog)
@@ -724,7 +729,7 @@ def test_projection_writes_in_small_batches_unless_it_is_far_behind(monkeypatch,
 @pytest.mark.django_db
 def test_rejected_rows_do_not_block_the_feeder_from_later_ones(monkeypatch):
     """Many urgent tasks stored during an outage may depend on a less urgent one, and must not wait forever."""
-    monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
+    monkeypatch.setattr("coordination.node.duties.feed.FEED_ROWS_MAX", 2)
     log = Log()
     begun(log)
     first = DistributedTask.objects.create(idempotency_key="first", task_type="x")
@@ -777,7 +782,7 @@ def stored(key: str, *needs: DistributedTask) -> DistributedTask:
 @pytest.mark.django_db
 def test_exceeding_the_dependant_limit_does_not_block_the_feeder(monkeypatch):
     """If that rejection were taken for a full queue, the feeder would never get past their page."""
-    monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
+    monkeypatch.setattr("coordination.node.duties.feed.FEED_ROWS_MAX", 2)
     log = Log(Policy(max_dependents=1))
     gate = stored("gate")
     for number in range(4):
@@ -793,7 +798,7 @@ def test_exceeding_the_dependant_limit_does_not_block_the_feeder(monkeypatch):
 
 @pytest.mark.django_db
 def test_feeder_retries_its_first_page_while_the_queue_is_full(monkeypatch):
-    monkeypatch.setattr(duties, "FEED_ROWS_MAX", 2)
+    monkeypatch.setattr("coordination.node.duties.feed.FEED_ROWS_MAX", 2)
     log = Log(Policy(max_tasks=1))
     waiting = [str(stored(f"{number}").pk) for number in range(4)]
     duty = FeedDuty(status, log.submit)
@@ -931,7 +936,7 @@ def test_scheduler_pushes_a_task_and_then_idles():
     ],
 )
 def test_scheduler_sleeps_until_a_session_accepts_push(taker, monkeypatch):
-    monkeypatch.setattr("coordination.node.duties.SCHEDULE_RECHECK_S", 3_600)
+    monkeypatch.setattr("coordination.node.duties.schedule.SCHEDULE_RECHECK_S", 3_600)
     log = Log()
     duty = ScheduleDuty(log.replica, status, log.submit)
     log.replica.listen(duty)
@@ -1030,7 +1035,9 @@ def test_retention_deletes_nothing_after_the_database_clock_jumps(monkeypatch):
     ended_before(days=1)
     duty = RetentionDuty(Log().replica, status, timedelta(days=90))
     duty.step()
-    monkeypatch.setattr("coordination.node.duties.database_now", lambda: timezone.now() + timedelta(days=365))
+    monkeypatch.setattr(
+        "coordination.node.duties.forget.database_now", lambda: timezone.now() + timedelta(days=365)
+    )
 
     duty.step()
 
@@ -1666,8 +1673,8 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
         gate.check()
     assert not ScheduleDuty(new.replica, status, new.submit).step()
 
-    monkeypatch.setattr("coordination.node.duties.read_watermark", lambda: rows)
-    monkeypatch.setattr("coordination.node.duties.uncounted_ms", lambda clock_ms: 0)
+    monkeypatch.setattr("coordination.node.duties.begin.read_watermark", lambda: rows)
+    monkeypatch.setattr("coordination.node.duties.begin.uncounted_ms", lambda clock_ms: 0)
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
 
     gate.check()
@@ -1678,9 +1685,11 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
 
 def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:
     """Begin the cluster `new` at the time `unix_s`, on a dump of another cluster, and return its revision."""
-    monkeypatch.setattr(duties, "read_watermark", lambda: Watermark(dumped_revision, "lost"))
-    monkeypatch.setattr(duties, "uncounted_ms", lambda clock_ms: 0)
-    monkeypatch.setattr(duties, "time", SimpleNamespace(time=lambda: unix_s))
+    monkeypatch.setattr(
+        "coordination.node.duties.begin.read_watermark", lambda: Watermark(dumped_revision, "lost")
+    )
+    monkeypatch.setattr("coordination.node.duties.begin.uncounted_ms", lambda clock_ms: 0)
+    monkeypatch.setattr("coordination.node.duties.begin.time", SimpleNamespace(time=lambda: unix_s))
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
     return new.replica.read(lambda state: state.revision)
 
@@ -1706,7 +1715,7 @@ def test_restore_under_a_wrong_clock_starts_above_the_dump_and_within_the_intege
 ):
     revision = first_revision(monkeypatch, Log(), dumped_revision=10**15, unix_s=unix_s)
 
-    assert 10**15 + duties.REVISION_MARGIN <= revision < 2**53 - 10**15
+    assert 10**15 + REVISION_MARGIN <= revision < 2**53 - 10**15
 
 
 def test_ticks_advance_the_clock_after_restoring_a_backup_of_a_high_term(tmp_path):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordination.node.duties import PROJECT_AT_ONCE_EVENTS, PROJECT_PERIOD_S, ProjectionPacer
+from coordination.node.duties.project import PROJECT_AT_ONCE_EVENTS, PROJECT_PERIOD_S, ProjectionPacer
 
 
 def test_pacer_does_not_pause_after_a_few_events():

@@ -11,12 +11,11 @@ from coordination.log.contract import LEADER, SoftState
 from coordination.machine.commands import PolicySet, TaskCancel, TaskDelete
 from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, ProjectionState
-from coordination.node import duties
-from coordination.node.duties import FeedDuty
+from coordination.node.duties.feed import FeedDuty
 from coordination.offers import dependencies_of
 from coordination.projection import project
 from coordination.selectors import wait_until_projected
-from coordination.services import NewTask, enqueueing, submitting, tasks
+from coordination.services import NewTask, submitting, tasks
 from tests.coordination.fleet import CALLER
 from tests.coordination.histories import History
 from tests.coordination.test_projection import US
@@ -110,14 +109,14 @@ def test_task_is_cancelled_if_its_dependency_was_just_deleted(history, by_whom):
     assert late.completed_at is not None
 
 
-@pytest.mark.parametrize("reader", [enqueueing, duties], ids=["enqueue", "feeder"])
+@pytest.mark.parametrize("reader", ["services.enqueueing", "node.duties.feed"], ids=["enqueue", "feeder"])
 def test_task_is_not_queued_if_its_dependency_row_vanishes_before_it_is_read(history, monkeypatch, reader):
     def read_after_the_projection(task_ids):
         project(history.events, US)
         return dependencies_of(task_ids)
 
     deleted = deleted_with_its_row_left(history)
-    monkeypatch.setattr(reader, "dependencies_of", read_after_the_projection)
+    monkeypatch.setattr(f"coordination.{reader}.dependencies_of", read_after_the_projection)
 
     services.enqueue(NewTask("late", "review", depends_on=(deleted,)), by=CALLER)
     feed(history)

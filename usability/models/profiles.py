@@ -8,10 +8,7 @@ from django.db import models
 from django.db.models import Q
 from django.utils import timezone
 
-from usability.kinds import (
-    ProfileState,
-    RunState,
-)
+from usability.kinds import ProfileState, RunState
 from usability.models.fields import USER, Stamped, one_of
 from usability.models.roster import Classroom
 

@@ -9,9 +9,7 @@ from django.utils import timezone
 from uuid_utils.compat import uuid7
 
 from usability import querysets
-from usability.kinds import (
-    HealthMeasure,
-)
+from usability.kinds import HealthMeasure
 from usability.models.fields import ID_PATTERN_SQL, Stamped, one_of, valid_id
 from usability.models.roster import Classroom, Student
 

@@ -9,9 +9,7 @@ from django.db import models
 from django.db.models import Q
 
 from usability import querysets
-from usability.kinds import (
-    TeacherRole,
-)
+from usability.kinds import TeacherRole
 from usability.models.fields import ID_PATTERN_SQL, USER, Stamped, one_of, valid_id
 
 SEAT_PATTERN = r"^[A-Z]{1,2}[1-9][0-9]?\Z"

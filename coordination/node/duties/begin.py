@@ -1,0 +1,174 @@
+"""The first commands of a new cluster, and of each leader's term."""
+
+import logging
+import threading
+import time
+from dataclasses import dataclass
+
+from coordination.errors import NotAvailable
+from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, TaskUpdate, Tick
+from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
+from coordination.machine.policy import Policy
+from coordination.machine.state import State
+from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
+from coordination.node.duties.project import ROWS_TAKEN, WATERMARK_LIVE_S
+from coordination.node.replica import Replica
+from coordination.projection import REVISION_MARGIN, Watermark, read_watermark, uncounted_ms
+
+log = logging.getLogger("gaia.node")
+
+UNCOUNTED_MS_MIN = 5_000
+"""Delayed tasks are adjusted only after an outage this long. A normal election is not worth a command for each."""
+UPDATES_MAX = 1_000
+"""How many delayed tasks one proposal adjusts."""
+REFUSED_AFTER_S = 30.0
+"""After waiting this long for another cluster to stop, a leader gives up for the rest of its term.
+
+Otherwise it would take over the database during that cluster's next outage.
+"""
+REVISION_FLOOR_MAX = 2**52
+"""The year 2112 in microseconds. However wrong a clock is, tokens stay below 2^53, exact for JSON clients."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowsBefore:
+    """The projection as the leader of `term` first found it.
+
+    `revision` is the watermark. `clock_ms` is what the logical clock would show if it had kept running since
+    the watermark was written.
+    """
+
+    term: int
+    revision: int
+    clock_ms: int
+
+
+class BeginDuty:
+    """The duty that starts each leader's term.
+
+    It raises a new cluster's revision above the watermark, applies the configured policy, and shortens the
+    waits of delayed tasks by the time that passed without a leader.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        status: Status,
+        submit: Submit,
+        barrier: ReadBarrier,
+        policy: Policy,
+        *,
+        has_database: bool,
+    ) -> None:
+        self._replica = replica
+        self._status = status
+        self._submit = submit
+        self._barrier = barrier
+        self._policy = policy
+        self._has_database = has_database
+        self._done_in_term = -1
+        self._rows_before = RowsBefore(term=-1, revision=0, clock_ms=0)
+        self._rows_lock = threading.Lock()
+        self._foreign_since_s: float | None = None
+        self._refused_in_term = -1
+
+    def rows_before(self, term: int) -> RowsBefore:
+        """Return the projection's state before the first write of `term`.
+
+        It is read once per term, by whichever thread asks first, because that write resets the watermark's
+        age. Raises NotAvailable if another running cluster uses the database, since both would hand out the
+        same tasks.
+        """
+        with self._rows_lock:
+            if self._has_database and self._rows_before.term < term:
+                watermark = read_watermark()
+                self._require_free(watermark, term)
+                self._rows_before = RowsBefore(term, watermark.revision, uncounted_ms(0))
+            return self._rows_before
+
+    def _require_free(self, watermark: Watermark, term: int) -> None:
+        if watermark.is_foreign_to(self._status().cluster_id) and watermark.age_s < WATERMARK_LIVE_S:
+            self._foreign_since_s = self._foreign_since_s or time.monotonic()
+            if time.monotonic() - self._foreign_since_s >= REFUSED_AFTER_S:
+                self._refused_in_term = term
+        elif self._refused_in_term != term:
+            self._foreign_since_s = None
+            return
+        raise NotAvailable(ROWS_TAKEN)
+
+    def step(self) -> bool:
+        """Once per term, on the leader: raise the revision if the projection is ahead, set the policy, and tick."""
+        status = self._status()
+        if not leads(status) or status.term == self._done_in_term:
+            return False
+        watermark = read_watermark() if self._has_database else None
+        rows = self.rows_before(status.term)
+        self._barrier()  # Now our state covers everything this cluster had projected, whoever leads by now.
+        with self._replica.reading() as state:
+            revision, policy, has_begun = state.revision, state.policy, state.has_begun
+            passed_ms = rows.clock_ms - state.clock_ms
+            waits_ms = _waits_ms(state)
+        waits_ms = _waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
+        projected_revision = watermark.revision if watermark is not None else 0
+        is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
+        commands: list[AnyCommand] = []
+        if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
+            begin_at = max(max(revision, projected_revision) + REVISION_MARGIN, _revision_floor())
+            commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
+            log.warning("revision_raised", extra={"to": begin_at, "rows_showed": projected_revision})
+        # Until the log has a policy, each member uses its own configured one.
+        if policy != self._policy or not has_begun:
+            commands.append(PolicySet(policy=self._policy, actor=ACTOR))
+        commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
+        self._submit(commands)
+        if passed_ms >= UNCOUNTED_MS_MIN:
+            self._shorten(waits_ms, passed_ms)
+        self._done_in_term = status.term
+        log.info("term_begun", extra={"term": status.term, "node": status.node_id})
+        return True
+
+    def _shorten(self, waits_ms: dict[str, int], passed_ms: int) -> None:
+        updates = [
+            TaskUpdate(task_id=task_id, delay_ms=max(0, wait_ms - passed_ms), actor=ACTOR)
+            for task_id, wait_ms in waits_ms.items()
+        ]
+        for start in range(0, len(updates), UPDATES_MAX):
+            self._submit(updates[start : start + UPDATES_MAX])
+
+
+def _revision_floor() -> int:
+    """Return the lowest revision at which a cluster may replace another: the Unix time in microseconds.
+
+    A backup or dump knows nothing of the clusters that were restored after it was taken. No cluster sustains a
+    million revisions a second, so the clock has overtaken their tokens.
+    """
+    return min(int(time.time() * 1_000_000), REVISION_FLOOR_MAX)
+
+
+def _waits_ms(state: State) -> dict[str, int]:
+    """Return the remaining wait of each delayed task, by task id."""
+    return {
+        task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values() if task.run_after_ms
+    }
+
+
+def _waits_unchanged_by(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
+    """Return the waits that no event in `later` has set, since those may be new or already shortened.
+
+    If the events are no longer available (`later` is None), return none: a task may run late, but never
+    early.
+    """
+    if later is None:
+        return {}
+    set_later = {
+        recorded.event.task_id
+        for recorded in later
+        if isinstance(recorded.event, TaskEnqueued | TaskRequeued | TaskUpdated)
+    }
+    return {task_id: wait_ms for task_id, wait_ms in waits_ms.items() if task_id not in set_later}
+
+
+def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:
+    """Return whether the projection has revisions that this cluster lacks, after data loss or from another cluster."""
+    is_foreign = watermark.is_foreign_to(cluster_id)
+    return watermark.revision > revision or (is_foreign and watermark.revision == revision)

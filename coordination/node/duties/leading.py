@@ -1,0 +1,18 @@
+"""What all duties share: the node's operations that they are given, and the check for leadership."""
+
+from collections.abc import Callable, Sequence
+
+from coordination.log.contract import LEADER, SoftState
+from coordination.machine.commands import AnyCommand
+from coordination.machine.outcomes import Accepted, Rejected
+
+Submit = Callable[[Sequence[AnyCommand]], list[Accepted | Rejected]]
+ReadBarrier = Callable[[], None]
+Status = Callable[[], SoftState]
+
+ACTOR = "coordinator"
+
+
+def leads(status: SoftState) -> bool:
+    """Return whether this node believes that it is the leader."""
+    return status.role == LEADER
