@@ -460,6 +460,10 @@ class ClaudeSession(Stamped, Windowed):
         )
 
 
+FeedPosition = tuple[int, datetime, uuid.UUID]
+"""A place in the order in which stored tasks are queued: a task's priority, creation time and id."""
+
+
 class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
     """Queries on tasks."""
 
@@ -537,14 +541,13 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         """Return the pending tasks that are stored but, as far as the projection shows, not queued in the log."""
         return self.filter(status="pending", enqueued_revision__isnull=True)
 
-    def unknown_to_machine(
-        self, limit: int, after: "DistributedTask | None" = None
-    ) -> "DistributedTaskQuerySet":
-        """Return up to `limit` unqueued tasks in the order to queue them, continuing from the task `after`."""
+    def unknown_to_machine(self, limit: int, after: FeedPosition | None = None) -> "DistributedTaskQuerySet":
+        """Return up to `limit` unqueued tasks in the order to queue them, continuing from `after`."""
         rows = self.unqueued()
         if after is not None:
-            is_younger = Q(created_at__gt=after.created_at) | Q(created_at=after.created_at, id__gt=after.pk)
-            rows = rows.filter(Q(priority__lt=after.priority) | Q(priority=after.priority) & is_younger)
+            priority, created_at, task_id = after
+            is_younger = Q(created_at__gt=created_at) | Q(created_at=created_at, id__gt=task_id)
+            rows = rows.filter(Q(priority__lt=priority) | Q(priority=priority) & is_younger)
         return rows.order_by("-priority", "created_at", "id")[:limit]
 
     def ended_before(self, moment: datetime) -> "DistributedTaskQuerySet":

@@ -222,7 +222,7 @@ class Node:
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
         self._start("fingerprint", replica.take_fingerprint, lambda: self._pause(FINGERPRINT_PAUSE_S))
         if self._settings.has_database:
-            feed = FeedDuty(member.soft_state, self._submit)
+            feed = FeedDuty(replica, member.soft_state, self._submit)
             self._start(
                 "feed", lambda: projection.has_rows and feed.step(), lambda: self._pause(FEED_PAUSE_S)
             )

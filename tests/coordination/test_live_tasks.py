@@ -20,8 +20,10 @@ from coordination.errors import InvalidError, NotAvailable, NotFound, OutcomeUnk
 from coordination.log.client import NodeClient, node_client
 from coordination.log.contract import LEADER
 from coordination.machine import commands
+from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, Lesson, TaskAttempt, TaskResult
 from coordination.node.duties.feed import FeedDuty
+from coordination.node.replica import Replica
 from coordination.projection import delete_old_tasks
 from coordination.services import Completion, NewTask
 from gaia_site.database.background import in_database
@@ -757,7 +759,7 @@ def test_feeder_cancels_a_task_that_was_deleted_while_it_was_being_queued():
             services.delete_task(row.pk, by=CALLER)
         return node_client().submit(commands)
 
-    duty = FeedDuty(lambda: SimpleNamespace(role=LEADER), submit)
+    duty = FeedDuty(Replica(Policy()), lambda: SimpleNamespace(role=LEADER), submit)
     with transaction.atomic():  # hide the row from the node's own feeder, which could queue it first
         row = DistributedTask.objects.create(idempotency_key=fresh("key"), task_type=fresh("type"))
         duty.step()

@@ -65,6 +65,7 @@ from coordination.machine.commands import (
     SessionHeartbeat,
     SessionRegister,
     SessionUpdate,
+    TaskCancel,
     TaskClaim,
     TaskComplete,
     TaskEnqueue,
@@ -736,7 +737,7 @@ def test_rejected_rows_do_not_block_the_feeder_from_later_ones(monkeypatch):
     for number in range(4):
         urgent = DistributedTask.objects.create(idempotency_key=f"{number}", task_type="x", priority=1)
         urgent.depends_on.add(first)
-    duty = FeedDuty(status, log.submit)
+    duty = FeedDuty(log.replica, status, log.submit)
 
     for _ in range(6):  # two passes over three pages
         duty.step()
@@ -748,16 +749,18 @@ def test_rejected_rows_do_not_block_the_feeder_from_later_ones(monkeypatch):
 def test_feeder_does_not_read_task_payloads():
     """While the queue is full, the feeder reads the same thousand rows every second, each up to 256 KiB."""
     stored("waits")
+    log = Log()
 
     with CaptureQueriesContext(connection) as queries:
-        FeedDuty(status, Log().submit).step()
+        FeedDuty(log.replica, status, log.submit).step()
 
     assert not [query for query in queries if "task_data" in query["sql"]]
 
 
 @pytest.mark.django_db
 def test_feeder_does_not_scan_a_table_that_grew_after_its_plan_was_cached():
-    table, duty = DistributedTask._meta.db_table, FeedDuty(status, Log().submit)
+    log = Log()
+    table, duty = DistributedTask._meta.db_table, FeedDuty(log.replica, status, log.submit)
     DistributedTask.objects.create(
         idempotency_key="done", task_type="x", status="completed", enqueued_revision=1
     )
@@ -788,7 +791,7 @@ def test_exceeding_the_dependant_limit_does_not_block_the_feeder(monkeypatch):
     for number in range(4):
         stored(f"{number}", gate)
     later = stored("later")
-    duty = FeedDuty(status, log.submit)
+    duty = FeedDuty(log.replica, status, log.submit)
 
     for _ in range(3):
         duty.step()
@@ -801,12 +804,29 @@ def test_feeder_retries_its_first_page_while_the_queue_is_full(monkeypatch):
     monkeypatch.setattr("coordination.node.duties.feed.FEED_ROWS_MAX", 2)
     log = Log(Policy(max_tasks=1))
     waiting = [str(stored(f"{number}").pk) for number in range(4)]
-    duty = FeedDuty(status, log.submit)
+    duty = FeedDuty(log.replica, status, log.submit)
 
     for _ in range(2):
         duty.step()
 
-    assert [command.task_id for command in log.commands] == waiting[:2] * 2
+    assert [command.task_id for command in log.commands] == [waiting[0], waiting[1], waiting[1]]
+
+
+@pytest.mark.django_db
+def test_feeder_passes_over_tasks_that_only_wait_for_the_projection(monkeypatch):
+    """Offering them again would add work just when the projection is behind."""
+    monkeypatch.setattr("coordination.node.duties.feed.FEED_ROWS_MAX", 2)
+    log = Log()
+    queued, finished, missed = (str(stored(key).pk) for key in ("queued", "finished", "missed"))
+    log.submit([TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="x")) for task_id in (queued, finished)])
+    log.submit([TaskCancel(task_id=finished)])
+    log.commands.clear()
+    duty = FeedDuty(log.replica, status, log.submit)
+
+    for _ in range(2):
+        duty.step()
+
+    assert [command.task_id for command in log.commands] == [missed]
 
 
 def test_only_the_leader_ticks_and_only_while_a_deadline_is_pending():

@@ -12,6 +12,7 @@ from coordination.machine.commands import PolicySet, TaskCancel, TaskDelete
 from coordination.machine.policy import Policy
 from coordination.models import DistributedTask, ProjectionState
 from coordination.node.duties.feed import FeedDuty
+from coordination.node.replica import Replica
 from coordination.offers import dependencies_of
 from coordination.projection import project
 from coordination.selectors import wait_until_projected
@@ -38,7 +39,11 @@ def history(monkeypatch) -> History:
 
 
 def feed(history: History) -> None:
-    FeedDuty(lambda: SoftState("n1", LEADER, 1, "c1"), lambda commands: history.submit(*commands)).step()
+    FeedDuty(
+        Replica(Policy()),
+        lambda: SoftState("n1", LEADER, 1, "c1"),
+        lambda commands: history.submit(*commands),
+    ).step()
 
 
 def test_repeated_enqueue_does_not_requeue_a_finished_and_forgotten_task(history):
