@@ -459,14 +459,16 @@ def _offer_unqueued(
     waiting = [row for row in rows if _waits_for_offer(row)]
     if not waiting:
         return [row.enqueued_revision or 0 for row in rows]
-    dependencies, request = dependencies_of({row.pk for row in waiting}), id_or_fresh(by.request_id)
+    request = id_or_fresh(by.request_id)
+    dependencies: Mapping[uuid.UUID, _Dependencies] = {}
     if has_dependants:
+        dependencies = dependencies_of({row.pk for row in waiting})
         _note_cancellations(waiting)
         waiting = [row for row in waiting if _waits_for_offer(row)]
     # Derive each id from the position among all rows. On a retry fewer rows are unqueued, and each must get
     # the same id as before.
     offers = [
-        _offer(row, dependencies[row.pk], sub_id(request, part), by)
+        _offer(row, dependencies.get(row.pk, ()), sub_id(request, part), by)
         for part, row in enumerate(rows)
         if _waits_for_offer(row)
     ]
