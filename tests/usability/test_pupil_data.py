@@ -12,7 +12,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.core.management import CommandError, call_command
-from django.db import OperationalError
+from django.db import OperationalError, connection
 from django.test import Client
 from django.urls import reverse
 from django.utils import timezone
@@ -193,6 +193,34 @@ def test_erasure_removes_all_data_of_the_student_and_none_of_another(kept, room)
     assert kept.details["students"] == ["p1"]
     assert not RoomCheckpoint.objects.filter(classroom=room).exists()
     assert list(StudentAccess.objects.filter(student_id="p0").values_list("action", flat=True)) == ["erase"]
+
+
+def test_planner_statistics_never_copy_names_or_free_text(kept, alice):
+    """ANALYZE keeps sample values of a column, which neither erasure nor retention would remove."""
+    secret = "a secret"
+    for _ in range(2):  # a value that occurs twice is sampled
+        LogEntry.objects.create(user=alice, action_flag=CHANGE)
+    texts = {
+        Student: {"display_name": secret},
+        LogEntry: {"object_repr": secret},
+        SatisfactionRating: {"feedback_text": secret},
+        TeacherDashboardAlert: {"note": secret},
+        AlertStep: {"before": {"note": secret}},
+        Intervention: {"note": secret},
+        XapiStatement: {"body": {"response": secret}},
+        XapiDocument: {"content": secret.encode()},
+    }
+
+    with connection.cursor() as cursor:
+        for model, columns in texts.items():
+            model.objects.update(**columns)
+            cursor.execute(f"ANALYZE {model._meta.db_table}")
+        cursor.execute(
+            "SELECT tablename, attname FROM pg_stats WHERE concat(most_common_vals, histogram_bounds) ~ %s",
+            [f"{secret}|{secret.encode().hex()}"],
+        )
+
+        assert cursor.fetchall() == []
 
 
 def test_erasure_removes_only_that_students_backtest_examples(kept):

@@ -1,0 +1,21 @@
+"""A migration operation that keeps columns out of the planner's statistics.
+
+ANALYZE sorts a sample of every column and stores some of its values in `pg_statistic`. For a payload that no
+plan depends on, the sort is wasted, and for JSON it is slow. For personal data, the stored values are a copy
+that erasure and retention do not reach.
+"""
+
+from django.db.migrations import RunSQL
+
+
+def without_statistics(table: str, **column_types: str) -> RunSQL:
+    """Return an operation that discards the statistics of these columns and stops ANALYZE from gathering more.
+
+    Give each column's present SQL type. Setting it again is how a table's owner can discard statistics in
+    every supported version of PostgreSQL. That locks the table for a moment, and does not rewrite it.
+    """
+    changes = [
+        f"ALTER {name} TYPE {kind}, ALTER {name} SET STATISTICS 0" for name, kind in column_types.items()
+    ]
+    reversals = [f"ALTER {name} SET STATISTICS -1" for name in column_types]
+    return RunSQL(f"ALTER TABLE {table} {', '.join(changes)}", f"ALTER TABLE {table} {', '.join(reversals)}")
