@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 from django.db import Error, connection, connections, transaction
+from django.utils import timezone
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
@@ -263,6 +264,24 @@ def all_rows() -> dict[str, Any]:
         model.__name__: list(model.objects.order_by("pk").values())
         for model in (ClaudeSession, DistributedTask, TaskAttempt, Lesson, DistributedLock, CoordinationEvent)
     }
+
+
+def test_attempts_end_on_the_page_where_they_began():
+    """Only then is the update heap-only, which spares an entry in each of the table's indexes."""
+    base_rows()
+    now = timezone.now()
+    TaskAttempt.objects.bulk_create(
+        TaskAttempt(task_id=TASKS[0], attempt_number=number, claim_token=number, started_at=now)
+        for number in range(500)
+    )
+    heap_only = "SELECT pg_stat_get_xact_tuples_hot_updated('coordination_taskattempt'::regclass)"
+
+    with connection.cursor() as cursor:
+        (before,) = cursor.execute(heap_only).fetchone()
+        TaskAttempt.objects.update(outcome="completed", ended_at=now, updated_at=now)
+        (after,) = cursor.execute(heap_only).fetchone()
+
+    assert after - before >= 450  # a page that earlier tests used may have run out of line pointers
 
 
 def test_projection_is_idempotent():
