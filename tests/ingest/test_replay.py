@@ -508,6 +508,24 @@ def test_import_rejects_only_the_metric_with_a_lone_surrogate(half_an_emoji):
     assert "1 metrics stored at their original times, 1 rejected" in out.getvalue()
 
 
+def test_playback_prints_why_the_first_metrics_were_rejected(monkeypatch):
+    def reject_all(body: dict[str, Any]) -> Answer:
+        rejected = [
+            {"index": index, "loc": ["body", "metrics", index, "app_name"], "msg": "not this key's app"}
+            for index in range(len(body["metrics"]))
+        ]
+        return Answer(202, {"accepted": 0, "rejected": rejected})
+
+    monkeypatch.setattr("usability.management.commands.replay_metrics._make_post", lambda *_: reject_all)
+    errors = StringIO()
+
+    call_command("replay_metrics", OURS, speed=10_000, url="http://site", key="k", stderr=errors)
+
+    assert errors.getvalue().splitlines() == [
+        f"  body.metrics.{index}.app_name: not this key's app" for index in range(5)
+    ]
+
+
 def test_replay_command_fails_with_the_status_of_the_api(site):
     url = f"http://127.0.0.1:{site.server_port}/elsewhere"
 

@@ -21,12 +21,11 @@ from usability.ingest.decode import BATCH_LIMIT, Decoded, Rejection, Rules, deco
 from usability.ingest.direct import copy_rows
 from usability.ingest.roster import Roster, look_up, types_by_app
 from usability.policies import from_ms
-from usability.recordings.replay import Timed, rfc3339
+from usability.recordings.replay import REFUSALS_KEPT, Timed, rfc3339
 from usability.storage import hours
 from usability.storage.partitions import create_days
 
 ROWS_A_COMMIT = 20_000
-REFUSALS_KEPT = 5
 
 # Stored timestamps are rounded for the comparison: a recording is read to the nearest millisecond, but a row
 # that came through the API may have microseconds.

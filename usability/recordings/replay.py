@@ -7,7 +7,7 @@ without waiting.
 import uuid
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from usability.recordings.formats import (
 
 BATCH_METRICS = 500
 FLUSH_MS = 1000  # metrics within one second are sent together
+REFUSALS_KEPT = 5
 ATTEMPTS_MAX = 8
 RETRY_MAX_S = 10.0
 RETRY_STATUSES = frozenset({429, 503})
@@ -48,12 +49,13 @@ class Answer:
 
 @dataclass(slots=True)
 class Tally:
-    """The running totals of a playback."""
+    """The running totals of a playback. `refusals` holds the first rejections, as the API returned them."""
 
     batches: int = 0
     accepted: int = 0
     rejected: int = 0
     retries: int = 0
+    refusals: list[Mapping[str, Any]] = field(default_factory=list)
 
 
 Post = Callable[[Metric], Answer]
@@ -118,7 +120,9 @@ def play(
         answer = _send_with_retries(metrics, post=post, clock_ms=clock_ms, sleep=sleep, tally=tally)
         tally.batches += 1
         tally.accepted += answer.body.get("accepted", 0)
-        tally.rejected += len(answer.body.get("rejected", ()))
+        rejected = answer.body.get("rejected", ())
+        tally.rejected += len(rejected)
+        tally.refusals += rejected[: REFUSALS_KEPT - len(tally.refusals)]
         yield tally
 
 

@@ -155,6 +155,8 @@ class Command(BaseCommand):
             f"{tally.accepted} metrics accepted, {tally.rejected} rejected, "
             f"{tally.batches} batches, {tally.retries} sent again"
         )
+        for refusal in tally.refusals:
+            self.stderr.write(f"  {'.'.join(map(str, refusal['loc']))}: {refusal['msg']}")
 
 
 def _shift_to_last_midnight(timed: list[Timed]) -> list[Timed]:
