@@ -7,6 +7,7 @@ import dataclasses
 import datetime as dt
 import gzip
 import json
+import os
 import threading
 import time
 from collections import Counter
@@ -524,6 +525,15 @@ def test_playback_prints_why_the_first_metrics_were_rejected(monkeypatch):
     assert errors.getvalue().splitlines() == [
         f"  body.metrics.{index}.app_name: not this key's app" for index in range(5)
     ]
+
+
+def test_recording_from_a_pipe_is_rejected_instead_of_losing_its_start():
+    reading, writing = os.pipe()
+    os.write(writing, OURS.read_bytes())
+    os.close(writing)
+
+    with os.fdopen(reading), pytest.raises(CommandError, match="expected a file, found a pipe"):
+        call_command("replay_metrics", f"/dev/fd/{reading}", url="http://127.0.0.1:9", key="k")
 
 
 def test_replay_command_fails_with_the_status_of_the_api(site):

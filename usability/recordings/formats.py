@@ -61,7 +61,12 @@ def read_metrics(path: Path) -> Iterator[dict[str, Any]]:
 
 
 def is_sequence_file(path: Path) -> bool:
-    """Return whether a file holds attempt sequences: its first non-blank line starts no JSON object or array."""
+    """Return whether a file holds attempt sequences: its first non-blank line starts no JSON object or array.
+
+    Raises RecordingError for a pipe, because what is read here would be lost to the next reader.
+    """
+    if path.is_fifo():
+        raise RecordingError("expected a file, found a pipe; save the recording to a file first")
     with _opened(path) as lines:
         return not next(filter(None, map(str.strip, lines)), "").startswith(("{", "["))
 
