@@ -264,6 +264,14 @@ def test_sequence_file_may_have_a_bom_no_problem_ids_and_trailing_blank_lines(tm
     ]
 
 
+@pytest.mark.parametrize(("name", "encode"), [("A.GZ", gzip.compress), ("unpacked.gz", bytes)])
+def test_gzip_is_recognised_by_content_and_not_by_name(name, encode, tmp_path):
+    path = tmp_path / name
+    path.write_bytes(encode(OURS.read_bytes()))
+
+    assert list(read_sequences(path)) == list(read_sequences(OURS))
+
+
 def test_students_after_a_blank_group_are_read(tmp_path):
     path = tmp_path / "gap.txt"
     path.write_text("7\n\n3\n1\n" + "\n" * 4 + "8\n\n3\n0\n")

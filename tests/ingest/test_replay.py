@@ -732,8 +732,8 @@ def test_undecodable_file_is_a_command_error_and_not_a_traceback(
 ) -> None:
     path = tmp_path / f"picture{suffix}"
     whole = gzip.compress(OURS.read_bytes())
-    # As .txt this is invalid UTF-8, and as .gz it is a truncated archive.
-    path.write_bytes(whole[: len(whole) // 2])
+    # The .gz is a truncated archive, and the .txt is invalid UTF-8.
+    path.write_bytes(whole[: len(whole) // 2] if suffix == ".gz" else b"\x89PNG")
     more = ["--scores", str(tmp_path / "scores.csv")] if command == ["evaluate_detectors"] else []
 
     with pytest.raises(CommandError, match="UTF-8"):

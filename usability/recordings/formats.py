@@ -6,6 +6,7 @@ the data set has no problem ids. There are no timestamps. Files may be gzipped.
 """
 
 import gzip
+import io
 import json
 import zlib
 from collections.abc import Iterator
@@ -16,6 +17,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 LINES_A_STUDENT = 4
+GZIP_MAGIC = b"\x1f\x8b"
 
 
 class RecordingError(ValueError):
@@ -71,16 +73,17 @@ def is_sequence_file(path: Path) -> bool:
         return not next(filter(None, map(str.strip, lines)), "").startswith(("{", "["))
 
 
-def _open(path: Path) -> TextIO:
-    """Open a plain or gzipped text file, skipping the byte order mark that Windows programs add."""
-    return (gzip.open if path.suffix == ".gz" else open)(path, "rt", encoding="utf-8-sig")
-
-
 @contextmanager
 def _opened(path: Path) -> Iterator[TextIO]:
+    """Open a plain or gzipped text file, skipping the byte order mark that Windows programs add.
+
+    The content decides which it is, because a download may be unpacked and still be named `.gz`.
+    """
     try:
-        with _open(path) as lines:
-            yield lines
+        with path.open("rb") as raw:
+            unpacked = gzip.GzipFile(fileobj=raw) if raw.peek().startswith(GZIP_MAGIC) else raw
+            with io.TextIOWrapper(unpacked, encoding="utf-8-sig") as lines:
+                yield lines
     except (UnicodeDecodeError, EOFError, zlib.error) as error:
         raise RecordingError(f"expected UTF-8 text, plain or as a complete gzip file: {error}") from error
 
