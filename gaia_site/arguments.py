@@ -2,6 +2,7 @@
 
 from argparse import ArgumentParser, ArgumentTypeError, RawDescriptionHelpFormatter
 from textwrap import fill
+from urllib.parse import urlsplit
 
 from django.core.management.base import DjangoHelpFormatter
 
@@ -23,4 +24,14 @@ def not_empty(text: str) -> str:
     """Reject an empty argument, so that `--app "$APP"` with APP unset does not silently mean every app."""
     if not text:
         raise ArgumentTypeError("is empty: give a value, or leave the option out")
+    return text
+
+
+def site_url(text: str) -> str:
+    """Reject an address without http(s) and a host. Guessing the scheme could send an API key unencrypted."""
+    parts = urlsplit(not_empty(text))
+    if parts.scheme not in ("http", "https") or not parts.hostname:
+        raise ArgumentTypeError(
+            f"expected an address such as https://gaia.example or http://127.0.0.1:8000, found {text!r}"
+        )
     return text

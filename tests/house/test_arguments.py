@@ -24,7 +24,7 @@ def test_empty_option_is_rejected_instead_of_treated_as_omitted(line: str) -> No
     name, *words = line.split()
     parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
 
-    parser.parse_args([*words, "something"])
+    parser.parse_args([*words, "http://something"])
     with pytest.raises(CommandError, match=f"{words[-1]}: is empty"):
         parser.parse_args([*words, ""])
 
@@ -38,6 +38,16 @@ def test_help_of_every_command_can_be_printed(name: str) -> None:
     parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
 
     assert f"manage.py {name}" in parser.format_help()
+
+
+@pytest.mark.parametrize("line", ["verify --against", "replay_metrics recording --url"])
+@pytest.mark.parametrize("url", ["gaia.example", "localhost:8000", "ftp://gaia.example", "https://"])
+def test_site_address_needs_an_http_scheme_and_a_host(line: str, url: str) -> None:
+    name, *words = line.split()
+    parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
+
+    with pytest.raises(CommandError, match="expected an address such as https://"):
+        parser.parse_args([*words, url])
 
 
 def test_lists_in_help_text_keep_their_line_breaks() -> None:

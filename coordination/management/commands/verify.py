@@ -18,7 +18,7 @@ from coordination.verify.faults import KINDS
 from coordination.verify.history import HistoryDamaged
 from coordination.verify.network import NetworkFailed, enter_namespaces
 from coordination.verify.traffic import Refused
-from gaia_site.arguments import HELP_COLUMNS, add_notes, not_empty
+from gaia_site.arguments import HELP_COLUMNS, add_notes, site_url
 from gaia_site.embedded.binaries import EmbeddedServerError
 
 NODES_MAX = 9
@@ -95,7 +95,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--against",
             metavar="URL",
-            type=not_empty,
+            type=site_url,
             help="check the running system at this address; injects no faults, and uses only its own sessions, tasks"
             " and locks; needs --key",
         )

@@ -12,7 +12,7 @@ from django.core.exceptions import ValidationError
 from django.core.management.base import BaseCommand, CommandError
 from django.utils import timezone
 
-from gaia_site.arguments import not_empty
+from gaia_site.arguments import not_empty, site_url
 from usability.models import Enrollment
 from usability.policies import from_ms, to_ms
 from usability.querysets import TIMESTAMP_AFTER_RECEIPT
@@ -65,7 +65,7 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--url",
-            type=not_empty,
+            type=site_url,
             help="the site's address (default: the system started by `make run` in this checkout)",
         )
         parser.add_argument(
