@@ -221,8 +221,9 @@ class SessionAdmin(Window):
         return badge(session.status)
 
     @admin.display(description="health", ordering="health_status")
-    def health(self, session: ClaudeSession) -> SafeString:
-        return badge(session.health_status)
+    def health(self, session: ClaudeSession) -> str:
+        """Return a health badge, or a dash if offline: even an orderly goodbye is stored as unhealthy."""
+        return "–" if session.status == "offline" else badge(session.health_status)
 
     @admin.display(description="tier, provider", ordering="tier")
     def kind(self, session: ClaudeSession) -> str:

@@ -212,6 +212,13 @@ def test_offline_session_shows_no_remaining_lease(client, operator, fleet):
     assert page(client, "coordination_claudesession_changelist").count(" h left") == 3
 
 
+def test_only_sessions_that_are_not_offline_are_flagged_as_unhealthy(client, operator, fleet):
+    ClaudeSession.objects.update(health_status="unhealthy")
+    ClaudeSession.objects.exclude(pk=fleet[0].pk).update(status="offline")
+
+    assert page(client, "coordination_claudesession_changelist").count("</svg>unhealthy</span>") == 1
+
+
 def test_fleet_counts_give_the_oldest_waiting_tasks_age_since_creation(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="again", created_at=timezone.now() - timedelta(days=7))
 
