@@ -148,22 +148,24 @@ def sync_times_ms(folder: Path) -> list[float]:
     return took
 
 
+def random_commit(rng: random.Random) -> list[Metric]:
+    return [one for _ in range(COMMIT_ROWS // BATCH) for one in random_batch(rng)]
+
+
+def as_copy_data(encoder: Encoder, metrics: list[Metric]) -> bytes:
+    """Return the input for COPY_STATEMENT, with new ids and the present time."""
+    now_us = time.time_ns() // 1000
+    decoded = Decoded(metrics, [one.sitting for one in metrics], [now_us] * len(metrics))
+    return copy_data([encoder.encode(decoded, ids_from(now_us, len(metrics)), now_us)])
+
+
 def raw_copy(database_url: str, seconds: float, connections: int) -> float:
     """Return rows per second for plain COPY of pre-encoded data. Stops early if the data runs out."""
     rng = random.Random(7)
     encoder = Encoder(lambda *_: None)
-    known = [
-        [one for _ in range(COMMIT_ROWS // BATCH) for one in random_batch(rng)] for _ in range(RAW_COMMITS)
-    ]
-
-    def encoded(number: int) -> bytes:
-        now_us = time.time_ns() // 1000
-        batch = known[number % RAW_COMMITS]
-        decoded = Decoded(batch, [one.sitting for one in batch], [now_us] * len(batch))
-        return copy_data([encoder.encode(decoded, ids_from(now_us, len(batch)), now_us)])
-
-    prepared = [encoded(number) for number in range(int(seconds * RAW_RATE / COMMIT_ROWS))]
-    count = len(prepared)
+    known = [random_commit(rng) for _ in range(RAW_COMMITS)]
+    count = int(seconds * RAW_RATE / COMMIT_ROWS)
+    prepared = [as_copy_data(encoder, known[number % RAW_COMMITS]) for number in range(count)]
     begun = time.perf_counter()
 
     def write() -> None:

@@ -21,7 +21,14 @@ import psycopg
 from uuid_utils.compat import uuid7
 
 from bench.figures import report
-from bench.ingest import BATCH, COMMIT_ROWS, MeasuredSystem, as_dict, as_json, random_batch, raw_copy
+from bench.ingest import (
+    MeasuredSystem,
+    as_dict,
+    as_json,
+    random_batch,
+    random_commit,
+    raw_copy,
+)
 from bench.system import running_system
 
 BENCH = "inserts"
@@ -43,7 +50,7 @@ def rows_per_second(seconds: float, store: Callable[[], int]) -> float:
 def by_unnest(database_url: str, seconds: float) -> float:
     """Return rows per second for INSERT from one array per column."""
     rng = random.Random(7)
-    rows = [as_dict(one) for _ in range(COMMIT_ROWS // BATCH) for one in random_batch(rng)]
+    rows = [as_dict(one) for one in random_commit(rng)]
     names = ("student_id", "app_name", "session_id", "metric_type", "metric_value")
     columns = [[row[name] for row in rows] for name in names]
     details = [json.dumps(row["metadata"]) if row["metadata"] else None for row in rows]
