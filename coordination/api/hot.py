@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from coordination import access, selectors, services
-from coordination.api import locks, sessions, tasks
+from coordination.api import claims, heartbeats, locks, sessions, tasks
 from coordination.api.endpoint import AGENTS
 from coordination.api.fields import is_too_long
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
@@ -110,7 +110,7 @@ class Acquire(Struct, forbid_unknown_fields=True):
 
 
 class _WaitField(Struct):
-    wait_s: Annotated[float, Meta(ge=0, le=max(tasks.CLAIM_WAIT_MAX_S, locks.WAIT_MAX_S))] = 0.0
+    wait_s: Annotated[float, Meta(ge=0, le=max(claims.CLAIM_WAIT_MAX_S, locks.WAIT_MAX_S))] = 0.0
 
 
 class _ToolArguments(Struct):
@@ -194,13 +194,13 @@ async def claim(request: HotRequest) -> HotResponse:
         wait_s=body.wait_s,
         by=_caller(request),
     )
-    return await _answer(tasks.claim_answer(claimed), claimed.revision)
+    return await _answer(claims.claim_answer(claimed), claimed.revision)
 
 
 @_translate_errors
 async def start(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/start`."""
-    task_id, body = _task_id(request), request.validated(tasks.TokenSerializer)
+    task_id, body = _task_id(request), request.validated(claims.TokenSerializer)
     done = await services.start.from_loop(task_id, **body, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
@@ -208,7 +208,7 @@ async def start(request: HotRequest) -> HotResponse:
 @_translate_errors
 async def renew(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/renew`."""
-    task_id, body = _task_id(request), request.validated(tasks.RenewTaskSerializer)
+    task_id, body = _task_id(request), request.validated(claims.RenewTaskSerializer)
     progress = body.get("progress") or {}
     done = await services.renew.from_loop(task_id, body["claim_token"], **progress, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
@@ -217,7 +217,7 @@ async def renew(request: HotRequest) -> HotResponse:
 @_translate_errors
 async def fail(request: HotRequest) -> HotResponse:
     """Handle `POST tasks/{id}/fail`."""
-    task_id, body = _task_id(request), request.validated(tasks.FailSerializer)
+    task_id, body = _task_id(request), request.validated(claims.FailSerializer)
     done = await services.fail.from_loop(task_id, **body, by=_caller(request))
     return await _answer(tasks.task_change(done), done.revision)
 
@@ -241,10 +241,9 @@ async def complete_many(request: HotRequest) -> HotResponse:
     ]
     by = access.caller_of(request.principal)
     answers = await services.complete_many_async(completions, by=by) if completions else []
-    lines = dict(zip(valid, tasks.completion_lines(completions, answers), strict=True))
+    lines = dict(zip(valid, claims.completion_lines(completions, answers), strict=True))
     lines |= {index: item(problem) for index, problem in problems.items()}
-    newest = max((getattr(answer, "revision", 0) for answer in answers), default=0)
-    return await _answer([lines[index] for index in sorted(lines)], newest)
+    return await _answer([lines[index] for index in sorted(lines)], tasks.highest_revision(answers))
 
 
 @_translate_errors
@@ -255,11 +254,11 @@ async def heartbeat(request: HotRequest) -> HotResponse:
     (done,) = await services.record_heartbeats_async([beat], by=access.caller_of(request.principal))
     if isinstance(done, CoordinationError):
         raise done
-    return await _answer(sessions.heartbeat_answer(done), done.revision)
+    return await _answer(heartbeats.heartbeat_answer(done), done.revision)
 
 
 @_translate_errors
-async def heartbeats(request: HotRequest) -> HotResponse:
+async def heartbeat_many(request: HotRequest) -> HotResponse:
     """Handle `POST heartbeats`."""
     parts = _decoded(request, _heartbeats).heartbeats
     valid, problems = _decode_batch(
@@ -268,7 +267,7 @@ async def heartbeats(request: HotRequest) -> HotResponse:
     beats = [_service_heartbeat(one.session_name, one) for one in valid.values()]
     by = access.caller_of(request.principal)
     done = await services.record_heartbeats_async(beats, by=by) if beats else []
-    answer = sessions.heartbeats_answer(beats, done)
+    answer = heartbeats.heartbeats_answer(beats, done)
     answer["rejected"] += [
         {"session_name": _name_in(parts[index]), "type": problem.slug, "detail": problem.detail}
         for index, problem in problems.items()
@@ -337,7 +336,7 @@ def routes() -> tuple[Route, ...]:
         ),
         Route("POST", f"{base}/tasks/claim", claim, AGENTS, waits=_asks_to_wait, grants=lambda _: True),
         Route("POST", f"{base}/tasks/complete", complete_many, AGENTS),
-        Route("POST", f"{base}/heartbeats", heartbeats, AGENTS),
+        Route("POST", f"{base}/heartbeats", heartbeat_many, AGENTS),
         Route("POST", f"{base}/tasks/{{id}}/complete", complete, AGENTS),
         Route("POST", f"{base}/sessions/{{name}}/heartbeat", heartbeat, AGENTS),
         Route("POST", f"{base}/locks/{{key}}/acquire", acquire, AGENTS, waits=_asks_to_wait),

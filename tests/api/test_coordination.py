@@ -10,7 +10,7 @@ from urllib.parse import quote
 import pytest
 
 from coordination import services
-from coordination.api.tasks import ExplanationSerializer
+from coordination.api.explanations import ExplanationSerializer
 from coordination.errors import InvalidError
 from tests.api.live import waiting
 from tests.polling import eventually
