@@ -1,1 +1,1 @@
-"""OneRoster CSV import: `parse` reads the zip, `plan` compares it with the database, `apply` writes."""
+"""OneRoster CSV import: `parse` reads the zip, `planner` compares it with the database, `apply` writes."""

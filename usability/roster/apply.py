@@ -13,7 +13,8 @@ from django.utils.crypto import salted_hmac
 
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student
 from usability.roster.parse import RosterFile
-from usability.roster.plan import Change, Ending, Plan, plan_import
+from usability.roster.plan import Change, Ending, Plan
+from usability.roster.planner import plan_import
 
 ROWS_A_STATEMENT = 1_000
 # The advisory lock that serialises imports. Any unused number would do; this is "rost" in ASCII.

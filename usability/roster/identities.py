@@ -1,0 +1,113 @@
+"""The names and ids of a roster's people: which are safe as a pseudonym or username, and who is the same person."""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections.abc import Collection
+from itertools import permutations
+
+from django.contrib.auth.validators import UnicodeUsernameValidator
+
+from usability.ingest.decode import can_be_linked
+from usability.models import ID_PATTERN, Student
+from usability.roster.parse import Issue, RosterError, User
+from usability.selectors.signals import without_accents
+
+PSEUDONYM_LIMIT = 50
+USERNAME_LIMIT = 150
+# Shorter parts of a name would occur in too many ids by coincidence.
+NAME_PART_MIN = 3
+_SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü": "ue"})
+# Letters that Unicode does not decompose into a base letter and an accent.
+_PLAIN = str.maketrans(
+    {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
+)
+
+
+def name_of(user: User) -> str:
+    """Return the name that teachers see: the given name, then the family name."""
+    return " ".join(filter(None, (user.given_name, user.family_name)))
+
+
+def all_ids_of(user: User) -> tuple[str, ...]:
+    """Return the user's identifier and username, without empty or repeated values."""
+    return tuple(dict.fromkeys(filter(None, (user.identifier, user.username))))
+
+
+def usable_ids_of(user: User) -> tuple[str, ...]:
+    """Return the user's ids that can serve as a pseudonym: well-formed, and not revealing the name."""
+    parts = _all_names_of(user)
+    names = {part for part in parts if len(part) >= NAME_PART_MIN}
+    # Two short parts together are no coincidence: they can be the whole name, as with Bo Li.
+    pairs = {"".join(pair) for pair in permutations([part for part in parts if len(part) == 2], 2)}
+    return tuple(
+        value
+        for value in all_ids_of(user)
+        if len(value) <= PSEUDONYM_LIMIT
+        and re.match(ID_PATTERN, value)
+        and can_be_linked(value)
+        and not any(name in value.casefold() for name in names)
+        and not any(pair in re.sub(r"[\W_]", "", value.casefold()) for pair in pairs)
+    )
+
+
+def is_other_name(user: User, name: Collection[str]) -> bool:
+    """Return whether `name` (given, family) belongs to somebody other than `user`.
+
+    It does if both names are complete and either part of `name` shares no word with the user's names.
+    """
+    is_whole = all(map(_normalised_words, (user.given_name, user.family_name, *name)))
+    return is_whole and any(_all_names_of(user).isdisjoint(_normalised_words(part)) for part in name)
+
+
+def matches_name(user: User, name: str) -> bool:
+    """Return whether `name` and the user's name agree, apart from spelling and words that one of them omits."""
+    return (
+        name == name_of(user)
+        or _normalised_words(name) <= _all_names_of(user)
+        or _normalised_words(name_of(user)) <= _normalised_words(name)
+    )
+
+
+def _all_names_of(user: User) -> set[str]:
+    return _normalised_words(f"{name_of(user)} {user.official_name}")
+
+
+def _normalised_words(name: str) -> set[str]:
+    """Return the words of a name as ids would spell them: Müller gives muller and mueller."""
+    lower = unicodedata.normalize("NFC", name.casefold())
+    both = f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN)
+    return set(re.findall(r"\w+", without_accents(both)))
+
+
+def check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
+    """Raise `RosterError` if a stored student's sourcedId has been given to a different student.
+
+    This is detected when the stored student's pseudonym and name appear together on another line of the file.
+    """
+    lines = {(one, name_of(user)): user.line for user in pupils for one in all_ids_of(user)}
+    issues = []
+    for user in pupils:
+        stored = known.get(user.sourced_id)
+        if stored is None or stored.display_name in ("", name_of(user)):
+            continue
+        if line := lines.get((stored.student_id, stored.display_name)):
+            msg = f"previously belonged to the pupil on line {line}, whose data would go to this pupil"
+            issues.append(Issue("users.csv", user.line, "sourcedId", msg))
+    if issues:
+        raise RosterError(issues)
+
+
+def username_error(user: User, accounts: dict[str, User]) -> str:
+    """Return why the user's username cannot be used for an account, or "" if it can."""
+    if not user.username:
+        return "is empty, but a teacher needs a username to sign in"
+    if len(user.username) > USERNAME_LIMIT:
+        return f"must have at most {USERNAME_LIMIT} characters, not {len(user.username)}"
+    if not re.match(UnicodeUsernameValidator.regex, user.username):
+        return "may contain only letters, digits and @ . + - _"
+    other = accounts.get(user.username)
+    if other is not None and other.sourced_id != user.sourced_id:
+        return f"is already used on line {other.line}"
+    return ""
