@@ -159,10 +159,10 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
         "log/test_founding.py::test_member_restarted_on_another_port_is_found_at_its_new_address",
     ),
     "every server gets the same address, three form no cluster": (
-        "coordination/test_node_parts.py::test_static_members_are_parsed_into_ids_and_addresses",
+        "coordination/test_node_start.py::test_static_members_are_parsed_into_ids_and_addresses",
     ),
     "a node is not in its own configuration": (
-        "coordination/test_node_parts.py::test_node_missing_from_its_member_list_does_not_start",
+        "coordination/test_node_start.py::test_node_missing_from_its_member_list_does_not_start",
     ),
     "a node that has begun once fails at its restart": (
         "log/test_founding.py::test_majority_is_enough_to_restart_a_founded_cluster",
@@ -171,7 +171,7 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
         "log/test_member.py::test_propose_returns_the_machines_result_and_calls_the_applied_hook",
     ),
     "a time-out is reported as a failure": (
-        "coordination/test_node_parts.py::test_one_unknown_attempt_makes_the_outcome_unknown_at_the_deadline",
+        "coordination/test_node_client.py::test_one_unknown_attempt_makes_the_outcome_unknown_at_the_deadline",
     ),
     "a follower refuses writes": (
         "log/test_cluster.py::test_every_member_accepts_writes_and_all_apply_them_in_the_same_order",
@@ -234,7 +234,7 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
         "coordination/test_projection.py::test_projecting_events_and_reconciling_from_state_give_the_same_rows",
     ),
     "each heartbeat is an entry of the log": (
-        "coordination/test_node_parts.py::test_steady_heartbeats_are_rate_limited_into_shared_entries",
+        "coordination/test_proposer.py::test_steady_heartbeats_are_rate_limited_into_shared_entries",
     ),
     "the first health check never ends": (
         "house/test_health.py::test_readyz_is_200_with_database_broker_and_leader",

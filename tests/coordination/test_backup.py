@@ -1,0 +1,133 @@
+"""Backups, and the tokens and clock of a restored cluster."""
+
+import dataclasses
+import time
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from coordination.errors import NotAvailable
+from coordination.log.contract import MemberSettings
+from coordination.log.raft import Member
+from coordination.machine import codec
+from coordination.machine.commands import SessionRegister, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.outcomes import Accepted
+from coordination.machine.policy import Policy
+from coordination.node.archive import packed, restore, unpacked
+from coordination.node.duties.begin import BeginDuty
+from coordination.node.duties.schedule import ScheduleDuty
+from coordination.node.http import Gate
+from coordination.node.replica import Replica
+from coordination.projection import REVISION_MARGIN, Watermark
+from tests.coordination.duties import Log, begun, register, status
+
+
+def back_up(settings, file: Path, *urls: str) -> None:
+    settings.GAIA = dataclasses.replace(settings.GAIA, cluster_node_urls=urls)
+    call_command("cluster", "backup", str(file))
+
+
+def test_backup_comes_from_the_most_up_to_date_node(live_node, scripted, settings, tmp_path):
+    """The first node in the list may have been removed or cut off long ago."""
+    removed = scripted((200, {"node_id": "removed", "revision": 1, "stale": "no leader is known"}))
+    (last,) = live_node.client().submit([register("backed-up")])
+
+    back_up(settings, tmp_path / "backup", removed.url, *live_node.urls)
+
+    assert codec.decode_snapshot(unpacked((tmp_path / "backup").read_bytes())).revision >= last.revision
+
+
+def test_backup_fails_if_only_an_empty_node_responds(scripted, settings, tmp_path):
+    wiped = scripted((200, {"node_id": "wiped", "revision": 0, "stale": "no leader is known"}))
+
+    with pytest.raises(CommandError, match="no node that holds any state responded"):
+        back_up(settings, tmp_path / "backup", wiped.url)
+
+    assert not (tmp_path / "backup").exists()
+
+
+def restored(folder: Path, old: Log) -> Replica:
+    """Restore a backup of `old` into `folder`, and return the replica that a member loads from it."""
+    restore(packed(old.replica.encoded()), folder, "n0")
+    replica = Replica(Policy())
+    member = Member(MemberSettings("n0", folder), replica)
+    member.start()
+    member.stop()
+    return replica
+
+
+@pytest.mark.parametrize(
+    "rows",
+    [Watermark(5_000, "lost"), Watermark(3, "lost"), Watermark(0, "")],
+    ids=["newer than the backup", "older than the backup", "lost as well"],
+)
+def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_path, monkeypatch, rows):
+    old, new = Log(), Log()
+    begun(old, term=40)
+    old.submit([SessionRegister(session_id="i", session_name="s", accepts_push=True)])
+    old.submit([TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x"))])
+    known = max(rows.revision, old.replica.read(lambda state: state.revision))
+    new.replica = restored(tmp_path / "data", old)
+    gate = Gate(new.replica)
+    with pytest.raises(NotAvailable, match="being started"):
+        gate.check()
+    assert not ScheduleDuty(new.replica, status, new.submit).step()
+
+    monkeypatch.setattr("coordination.node.duties.begin.read_watermark", lambda: rows)
+    monkeypatch.setattr("coordination.node.duties.begin.uncounted_ms", lambda clock_ms: 0)
+    BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
+
+    gate.check()
+    assert ScheduleDuty(new.replica, status, new.submit).step()
+    heartbeats_a_week = Policy().max_sessions * 7 * 86_400 // 10
+    assert new.replica.read(lambda state: state.tasks["t"].claim.token) > known + heartbeats_a_week
+
+
+def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:
+    """Begin the cluster `new` at the time `unix_s`, on a dump of another cluster, and return its revision."""
+    monkeypatch.setattr(
+        "coordination.node.duties.begin.read_watermark", lambda: Watermark(dumped_revision, "lost")
+    )
+    monkeypatch.setattr("coordination.node.duties.begin.uncounted_ms", lambda clock_ms: 0)
+    monkeypatch.setattr("coordination.node.duties.begin.time", SimpleNamespace(time=lambda: unix_s))
+    BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
+    return new.replica.read(lambda state: state.revision)
+
+
+@pytest.mark.parametrize("has_backup", [True, False], ids=["backup and dump", "dump alone"])
+@pytest.mark.parametrize("second_dump", [5_000, 3], ids=["same dump", "older dump"])
+def test_second_restore_starts_above_every_token_of_the_first(tmp_path, monkeypatch, has_backup, second_dump):
+    old, first, second = Log(), Log(), Log()
+    begun(old)
+    if has_backup:
+        first.replica, second.replica = restored(tmp_path / "first", old), restored(tmp_path / "second", old)
+    now_s, busiest_minute = time.time(), 60 * 500_000
+
+    earlier = first_revision(monkeypatch, first, dumped_revision=5_000, unix_s=now_s)
+    later = first_revision(monkeypatch, second, dumped_revision=second_dump, unix_s=now_s + 60)
+
+    assert later > earlier + busiest_minute
+
+
+@pytest.mark.parametrize("unix_s", [0.0, 1e11], ids=["1970", "5138"])
+def test_restore_under_a_wrong_clock_starts_above_the_dump_and_within_the_integers_of_json(
+    monkeypatch, unix_s
+):
+    revision = first_revision(monkeypatch, Log(), dumped_revision=10**15, unix_s=unix_s)
+
+    assert 10**15 + REVISION_MARGIN <= revision < 2**53 - 10**15
+
+
+def test_ticks_advance_the_clock_after_restoring_a_backup_of_a_high_term(tmp_path):
+    old, new = Log(), Log()
+    begun(old, term=40)
+    old.submit([register("s")])
+    new.replica = restored(tmp_path / "data", old)
+    begun(new, term=2)
+
+    (outcome,) = new.submit([Tick(elapsed_ms=250, term=2)])
+
+    assert isinstance(outcome, Accepted)
+    assert new.clock_ms == old.clock_ms + 250

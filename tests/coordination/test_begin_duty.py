@@ -1,0 +1,189 @@
+"""The start of a leader's term: the policy, the time without a leader, and another cluster's database."""
+
+import time
+from contextlib import suppress
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from coordination.errors import NotAvailable, OutcomeUnknown
+from coordination.machine.commands import PolicySet, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.policy import Policy
+from coordination.models import ProjectionState
+from coordination.node.backlog import Backlog
+from coordination.node.duties.begin import BeginDuty
+from coordination.node.duties.project import ProjectDuty
+from tests.coordination.duties import Log, begun, projected_days_ago, register, rows_of_another, status
+
+
+def test_new_leader_sets_the_policy_and_ticks_once_per_term():
+    log = Log(Policy(lease_ms=60_000))
+    duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=False)
+
+    assert duty.step()
+    assert not duty.step()
+
+    assert [type(command).__name__ for command in log.commands] == ["PolicySet", "Tick"]
+    assert log.replica.read(lambda state: (state.policy, state.term)) == (Policy(), 1)
+
+
+def test_replay_gives_the_same_state_whatever_the_local_settings():
+    """The log may be replayed by another member, or by this one after SESSION_LEASE_TIMEOUT has changed."""
+    first, other = Log(), Log(Policy(lease_ms=60_000))
+    begun(first)
+    first.submit([register("s")])
+
+    other.submit(first.commands)
+
+    assert other.replica.encoded() == first.replica.encoded()
+
+
+@pytest.mark.django_db
+def test_days_without_a_leader_count_towards_task_delays():
+    """`run_after` is a wall-clock time, so a shutdown over the holidays must not postpone it."""
+    log, hour_ms = Log(), 3_600_000
+    begun(log)
+    for task_id, hours in (("over", 48), ("to come", 73)):
+        spec = TaskSpec(task_type="x")
+        log.submit([TaskEnqueue(task_id=task_id, spec=spec, delay_ms=hours * hour_ms)])
+    projected_days_ago(log)
+
+    BeginDuty(
+        log.replica, lambda: status(term=2), log.submit, lambda: None, Policy(), has_database=True
+    ).step()
+
+    waits_ms = log.replica.read(
+        lambda state: {task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values()}
+    )
+    assert log.replica.read(lambda state: state.tasks["over"].is_claimable)
+    assert waits_ms["to come"] == pytest.approx(hour_ms, abs=10_000)
+
+
+class AfterDays(Log):
+    """A log with a new leader after 72 hours without one. The task "old" has a delay of 73 hours."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        begun(self)
+        self.delay("old", hours=73)
+        projected_days_ago(self)
+        self.begin = BeginDuty(
+            self.replica, lambda: status(term=2), self.submit, lambda: None, Policy(), has_database=True
+        )
+
+    def delay(self, task_id: str, *, hours: int) -> None:
+        self.submit([TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="x"), delay_ms=hours * 3_600_000)])
+
+    def hours_left(self, task_id: str) -> int:
+        return self.replica.read(
+            lambda state: round((state.tasks[task_id].run_after_ms - state.clock_ms) / 3_600_000)
+        )
+
+
+@pytest.mark.django_db
+def test_downtime_shortens_delays_even_if_the_projection_duty_runs_first():
+    log = AfterDays()
+    log.submit([Tick(elapsed_ms=0, term=2)])
+    ProjectDuty(log.replica, lambda: status(term=2), Backlog(), log.begin.rows_before).step()
+
+    log.begin.step()
+
+    assert log.hours_left("old") == 1
+
+
+@pytest.mark.django_db
+def test_downtime_does_not_shorten_the_delay_of_a_task_enqueued_after_it():
+    log = AfterDays()
+    log.delay("new", hours=5)
+
+    log.begin.step()
+
+    assert (log.hours_left("old"), log.hours_left("new")) == (1, 5)
+
+
+@pytest.mark.django_db
+def test_downtime_does_not_shorten_the_delay_of_a_task_of_unknown_age():
+    """The projection is further behind than the event ring reaches, as after a restore of PostgreSQL.
+
+    The task must not run days early.
+    """
+    log = AfterDays()
+    log.submit([PolicySet(policy=Policy(event_ring=2))])
+    log.delay("new", hours=5)
+    log.submit([register(name) for name in "abc"])
+
+    log.begin.step()
+
+    assert log.hours_left("new") == 5
+
+
+@pytest.mark.django_db
+def test_downtime_is_subtracted_once_if_the_response_was_lost(monkeypatch):
+    log = AfterDays()
+    shorten = log.begin._shorten
+
+    def unanswered(*arguments) -> None:
+        shorten(*arguments)
+        raise OutcomeUnknown("no answer in time")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(log.begin, "_shorten", unanswered)
+        with pytest.raises(OutcomeUnknown):
+            log.begin.step()
+    log.begin.step()
+
+    assert log.hours_left("old") == 1
+
+
+@pytest.mark.django_db
+def test_downtime_is_still_subtracted_if_the_command_was_lost(monkeypatch):
+    log = AfterDays()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(log.begin, "_shorten", Mock(side_effect=OutcomeUnknown("no answer in time")))
+        with pytest.raises(OutcomeUnknown):
+            log.begin.step()
+    log.begin.step()
+
+    assert log.hours_left("old") == 1
+
+
+@pytest.mark.django_db
+def test_deposed_leader_does_not_mistake_a_newer_projection_for_data_loss():
+    """It would raise the revision by ten billion, and the projection would be reconciled as after a gap."""
+    log = Log()
+    begun(log)
+    projected_days_ago(log)
+
+    def barrier_and_then_a_successor() -> None:
+        ProjectionState.objects.update(revision=1_000)
+
+    BeginDuty(
+        log.replica, status, log.submit, barrier_and_then_a_successor, Policy(), has_database=True
+    ).step()
+
+    assert log.replica.read(lambda state: state.revision) < 1_000
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
+def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch, waited_s, begins):
+    now = SimpleNamespace(s=100.0)
+    monkeypatch.setattr(
+        "coordination.node.duties.begin.time", SimpleNamespace(monotonic=lambda: now.s, time=time.time)
+    )
+    log = Log()
+    duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
+    rows_of_another(revision=7, age_s=1)
+    for _ in range(2):
+        with pytest.raises(NotAvailable, match="another cluster"):
+            duty.step()
+        now.s += waited_s
+    assert not log.commands
+
+    rows_of_another(revision=7, age_s=20)
+    with suppress(NotAvailable):
+        duty.step()
+
+    assert bool(log.commands) is begins
