@@ -254,7 +254,8 @@ def moment(query: Mapping[str, str], name: str) -> datetime | None:
     try:
         return parse_rfc3339(text)
     except ValueError as error:
-        raise invalid(("query", name), str(error)) from None
+        advice = " In a URL, write + as %2B: a plain + arrives as a space." if " " in text else ""
+        raise invalid(("query", name), f"{error}{advice}") from None
 
 
 def whole_number(query: Mapping[str, str], name: str, *, least: int = 0, most: int = 2**63 - 1) -> int | None:

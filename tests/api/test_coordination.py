@@ -689,6 +689,12 @@ def test_time_filter_accepts_any_utc_offset(site, name):
         assert task["id"] in {one["id"] for one in answer.json()["results"]}, answer.body
 
 
+def test_time_filter_with_an_unescaped_plus_is_told_how_to_write_it(site):
+    answer = site.agent("GET", "tasks?created_after=2026-01-01T00:00:00+01:00")
+
+    assert "write + as %2B" in answer.json()["errors"][0]["msg"]
+
+
 def test_timestamps_may_use_lower_case_t_and_z(site, name):
     task = site.task(name("t"), run_after="2026-01-01t00:00:00z")
 
