@@ -422,6 +422,22 @@ def test_rollup_matches_raw_rows_after_each_refresh_on_either_store(monkeypatch,
         assert told[2] is not None
 
 
+@pytest.mark.django_db
+def test_rollup_is_indexed_only_by_student_and_by_hour():
+    table = hours.TABLE
+    with connection.cursor() as cursor:
+        if hours.is_aggregate():
+            (table,) = cursor.execute(
+                "SELECT materialization_hypertable_schema || '.' || materialization_hypertable_name"
+                " FROM timescaledb_information.continuous_aggregates"
+            ).fetchone()
+        cursor.execute(
+            "SELECT pg_get_indexdef(indexrelid, 1, true) FROM pg_index WHERE indrelid = %s::regclass", [table]
+        )
+
+        assert sorted(column for (column,) in cursor.fetchall()) == ["hour", "student_id"]
+
+
 @pytest.mark.django_db(transaction=True)
 def test_continuous_aggregate_has_refresh_and_retention_policies():
     if not hours.is_aggregate():
