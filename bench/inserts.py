@@ -5,7 +5,9 @@ batches of 500, validated and acknowledged once durable. The others use one conn
 pre-encoded data and INSERT from arrays (both 5,000 rows per commit), and what a DRF view would do with a
 request of 500 metrics (parse, validate with a serializer, `bulk_create`).
 
-Run: python -m bench.inserts [--seconds 4] [--runs 3]
+With --database-url, the rows go into that empty database and stay there. Use it to measure TimescaleDB.
+
+Run: python -m bench.inserts [--seconds 4] [--runs 3] [--database-url URL]
 """
 
 from __future__ import annotations
@@ -90,8 +92,8 @@ def by_serializers(seconds: float) -> float:
     return rows_per_second(seconds, store)
 
 
-def main(seconds: float, runs: int) -> None:
-    with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
+def main(seconds: float, runs: int, database_url: str) -> None:
+    with running_system(FRUSTRATION_DETECTION_ENABLED="false", DATABASE_URL=database_url) as (system, demo):
         ours = MeasuredSystem(system, demo["keys"]["metrics"])
         facts = system.run_file()
         os.environ |= {
@@ -124,5 +126,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=4)
     parser.add_argument("--runs", type=int, default=3)
+    parser.add_argument("--database-url", default="")
     given = parser.parse_args()
-    main(given.seconds, given.runs)
+    main(given.seconds, given.runs, given.database_url)

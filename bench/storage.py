@@ -9,7 +9,10 @@ Each query is run for a random student or class, as that class's teacher, throug
 and the pages call. The weekly and monthly class queries are also run without the hourly aggregates, in the
 same rounds. Goal: every query under 100 ms (p95).
 
-Run: python -m bench.storage [--rows 50000000] [--keep FOLDER]
+With --database-url, that database is filled instead and kept. If its server has TimescaleDB, the metrics are in
+a hypertable, and its compression and its continuous aggregate are brought up to date before the queries.
+
+Run: python -m bench.storage [--rows 50000000] [--keep FOLDER | --database-url URL]
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -96,6 +99,12 @@ FROM (
 ) made
 """
 
+NATIVE_BYTES = (
+    "SELECT sum(pg_total_relation_size(inhrelid))::float8 FROM pg_inherits"
+    " WHERE inhparent = 'usability_metrics'::regclass"
+)
+HYPERTABLE_BYTES = "SELECT hypertable_size('usability_metrics')"
+
 SNAPSHOTS = """
 INSERT INTO classroom_metrics_snapshots (id, classroom_id, app_name, window_start, window_end, student_count,
   active_count, struggling_student_count, snapshot_data, created_at, updated_at)
@@ -113,13 +122,14 @@ CROSS JOIN LATERAL generate_series(
 
 
 @contextmanager
-def running_database(folder: Path) -> Iterator[str]:
-    """Start and migrate a PostgreSQL in `folder`, set up Django to use it, and yield its URL."""
+def running_database(folder: Path, url: str = "") -> Iterator[str]:
+    """Start the servers in `folder`, set up Django for their database or `url`, migrate, and yield the URL."""
     servers = servers_in(folder)
     servers.start()
+    url = url or servers.postgres.url
     try:
         os.environ |= {
-            "DATABASE_URL": servers.postgres.url,
+            "DATABASE_URL": url,
             "REDIS_URL": servers.redis.url,
             "DJANGO_SETTINGS_MODULE": "gaia_site.settings",
             "SECRET_KEY": "a-key-for-this-benchmark-alone-0123456789",
@@ -129,7 +139,7 @@ def running_database(folder: Path) -> Iterator[str]:
         from django.core.management import call_command  # noqa: PLC0415  needs django.setup() first
 
         call_command("migrate", verbosity=0)
-        yield servers.postgres.url
+        yield url
     finally:
         servers.stop()
 
@@ -187,6 +197,27 @@ def fill_day(
         begin = lesson_begin(day, lesson)
         given = {"app": APP, "number": f"{day:%m%d}", "begin": begin, "pause": LESSON / steps}
         connection.execute(LESSON_ROWS, {**given, "steps": steps, "lesson": lesson})
+
+
+@contextmanager
+def timescale_jobs_afterwards(url: str, now: dt.datetime) -> Iterator[None]:
+    """Switch off TimescaleDB's policies, and after the block do once what they would have done by `now`."""
+    from usability.storage import hours, partitions  # noqa: PLC0415
+
+    with psycopg.connect(url, autocommit=True, cursor_factory=psycopg.ClientCursor) as connection:
+        connection.execute(
+            "SELECT alter_job(job_id, scheduled => false) FROM timescaledb_information.jobs"
+            " WHERE hypertable_name IS NOT NULL"
+        )
+        yield
+        for days in reversed(range(DAYS)):  # in one go, the refresh would sort the whole month
+            until = now - hours.HOUR - dt.timedelta(days=days)
+            connection.execute("CALL refresh_continuous_aggregate(%s, NULL, %s)", [hours.TABLE, until])
+        connection.execute(
+            "SELECT compress_chunk(chunk) FROM show_chunks(%s, older_than => %s) AS chunk",
+            [partitions.TABLE, now - dt.timedelta(days=partitions.COMPRESS_AFTER_DAYS)],
+        )
+        connection.execute("ANALYZE")
 
 
 def add_signals(now: dt.datetime) -> None:
@@ -357,15 +388,7 @@ def time_queries(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
 
 
 def report_hours(url: str, now: dt.datetime, count: int) -> None:
-    """Run and time the workers' maintenance: BRIN summaries and hourly aggregates.
-
-    A database reused with --keep has no such work left.
-    """
-    from usability.storage.partitions import summarise_new_pages  # noqa: PLC0415
-
-    begun = time.perf_counter()
-    summarise_new_pages()
-    report(BENCH, "making a lesson's pages known to BRIN", [time.perf_counter() - begun], "s", rows=count)
+    """Build and time the hourly aggregates. A database that is reused has no such work left."""
     rows, took_s, longest_s = count_hours(now)
     if rows:
         report(BENCH, "metrics counted by hour", [rows / took_s], "1/s", rows=rows)
@@ -379,10 +402,12 @@ def report_hours(url: str, now: dt.datetime, count: int) -> None:
     report(BENCH, "hours on disk beside a metric, with their indexes", [size / count], "bytes", rows=lines)
 
 
-def measure(folder: Path, rows: int) -> None:
+def measure(folder: Path, rows: int, database_url: str) -> None:
     """Build the database unless it exists, run the queries, and report."""
     lesson = LESSONS_A_DAY - 1
-    with running_database(folder) as url:
+    with running_database(folder, database_url) as url:
+        from usability.storage import hours, partitions  # noqa: PLC0415
+
         with psycopg.connect(url) as connection:
             newest = connection.execute('SELECT max("timestamp") FROM usability_metrics').fetchone()[0]
         is_empty = newest is None
@@ -390,18 +415,22 @@ def measure(folder: Path, rows: int) -> None:
         last_day = (newest or dt.datetime.now(tz=dt.UTC) - dt.timedelta(days=1)).astimezone(dt.UTC).date()
         now = lesson_begin(last_day, lesson) + dt.timedelta(minutes=40)
         if is_empty:
-            rate = build(url, rows, last_day + dt.timedelta(days=1))
+            with timescale_jobs_afterwards(url, now) if hours.is_aggregate() else nullcontext():
+                rate = build(url, rows, last_day + dt.timedelta(days=1))
             add_signals(now)
         with psycopg.connect(url) as connection:
             count = connection.execute("SELECT count(*) FROM usability_metrics").fetchone()[0]
             size = connection.execute(
-                "SELECT sum(pg_total_relation_size(inhrelid))::float8 FROM pg_inherits"
-                " WHERE inhparent = 'usability_metrics'::regclass"
+                NATIVE_BYTES if partitions.is_native() else HYPERTABLE_BYTES
             ).fetchone()[0]
         if is_empty:
             report(BENCH, "metrics stored by SQL", [rate], "1/s", rows=count, writers=WRITERS)
         report(BENCH, "a metric on disk, with its indexes", [size / count], "bytes", rows=count)
-        report_hours(url, now, count)
+        begun = time.perf_counter()
+        partitions.summarise_new_pages()
+        report(BENCH, "making a lesson's pages known to BRIN", [time.perf_counter() - begun], "s", rows=count)
+        if not hours.is_aggregate():
+            report_hours(url, now, count)
         p50, p95 = {}, {}
         for _ in range(RUNS):
             for name, took in time_queries(now, lesson).items():
@@ -413,12 +442,12 @@ def measure(folder: Path, rows: int) -> None:
             report(BENCH, f"{name}, p95", values, "ms", **goal, rows=count)
 
 
-def main(rows: int, keep: Path | None) -> None:
+def main(rows: int, keep: Path | None, database_url: str) -> None:
     folder = keep or Path(tempfile.mkdtemp(prefix="gaia-storage-", dir="/tmp"))
     folder.mkdir(exist_ok=True)
     folder.chmod(0o711)  # PostgreSQL may run under another account
     try:
-        measure(folder, rows)
+        measure(folder, rows, database_url)
     finally:
         if keep is None:
             shutil.rmtree(folder, ignore_errors=True)
@@ -430,5 +459,8 @@ if __name__ == "__main__":
     parser.add_argument(
         "--keep", type=Path, help="keep the database in this folder, and reuse it if it exists"
     )
+    parser.add_argument(
+        "--database-url", default="", help="an empty database, or one that an earlier run has filled"
+    )
     given = parser.parse_args()
-    main(given.rows, given.keep)
+    main(given.rows, given.keep, given.database_url)
