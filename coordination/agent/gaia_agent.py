@@ -41,6 +41,7 @@ VERSION = "1"
 DONE, UNEXPECTED, USAGE, NOTHING, REFUSED, STALE, DENIED, UNREACHED, MISSING, INVALID = range(10)
 PERMANENT_FAILURE = 100  # CMD's exit status for "do not retry this task"
 TEMPORARY_FAILURE = os.EX_TEMPFAIL  # CMD's exit status for "try again later" (sysexits.h)
+TERMINATED = (-signal.SIGTERM, 128 + signal.SIGTERM)  # CMD died of SIGTERM, or handled it and exited
 
 LOCK_TTL_S = 60.0
 CALL_TIMEOUT_S = 30.0
@@ -1356,27 +1357,19 @@ class Worker:
         status = None
         while child is not None and status is None and not work.cancelled.is_set():
             status = child.wait(0.1)
+        if status in TERMINATED:
+            # The worker's own SIGTERM may be on its way, or waiting for the main thread to handle it.
+            _sleep(SHARED_SIGNAL_WAIT_S, lambda: bool(self._signals))
         if status is None or work.cancelled.is_set():
             work.stop(self._arguments.grace_s)
             self._drop(work)
             return None
-        if self._was_ended_by_shutdown(status):
+        # Systemd signals every process of a service, so this is a shutdown and not a failure of the task.
+        if (status < 0 or status in TERMINATED) and self._signals:
+            self._stop_claiming.set()  # or this thread could claim again before the main one has noticed
             self._emit("handed_back", task=work.id)
             return None
         return status
-
-    def _was_ended_by_shutdown(self, status: int) -> bool:
-        """Return whether a command was ended by a signal that is stopping the worker too.
-
-        Systemd signals every process of a service, which is not a failure of the task. The command's exit
-        can be noticed before the main thread has handled the worker's own signal, so this waits briefly.
-        """
-        # A command that handles a signal conventionally exits with 128 plus its number.
-        if status >= 0 and status != 128 + signal.SIGTERM:
-            return False
-        _sleep(SHARED_SIGNAL_WAIT_S, lambda: bool(self._signals))
-        self._check_signals()  # or this thread could claim another task before the main one stops it
-        return bool(self._signals)
 
     def _drop(self, work: Work) -> None:
         self._session.state_file.forget_claim(work.id)
