@@ -11,10 +11,11 @@ import psycopg
 import pytest
 from django.conf import settings
 from django.core.management import call_command
-from django.db import connections
+from django.db import OperationalError, connections
 from django.db.migrations.executor import MigrationExecutor
 from django.db.utils import ConnectionHandler
 
+from gaia_site.database import statistics
 from usability.models import App
 
 
@@ -64,6 +65,30 @@ def test_non_atomic_migration_can_be_rerun_after_an_interruption(empty_database:
         for statements in (1, 2, 3, None):
             with contextlib.suppress(Interrupted):
                 migrate(empty_database, (migration.app_label, migration.name), statements_most=statements)
+
+
+def test_discarding_statistics_gives_way_to_a_long_reader_and_can_be_rerun(
+    empty_database: Any, monkeypatch
+) -> None:
+    def discard() -> None:
+        with empty_database.schema_editor(atomic=False) as editor:
+            editor.execute("SET lock_timeout = 0; SET statement_timeout = '20s'")
+            statistics.without_statistics("notes", note="text").database_forwards("any", editor, None, None)
+
+    monkeypatch.setattr(statistics, "LOCK_TIMEOUT", "50ms")
+    sampled = "SELECT attname FROM pg_stats WHERE tablename = 'notes'"
+    name = empty_database.settings_dict["NAME"]
+    with psycopg.connect(os.environ["DATABASE_URL"], dbname=name, autocommit=True) as reader:
+        reader.execute("CREATE TABLE notes AS SELECT 'private' AS note; ANALYZE notes")
+        with reader.transaction():
+            reader.execute("TABLE notes")
+            with pytest.raises(OperationalError, match="lock timeout"):
+                discard()
+        assert reader.execute(sampled).fetchall() == [("note",)]
+
+        discard()
+
+        assert reader.execute(sampled).fetchall() == []
 
 
 @pytest.mark.django_db

@@ -21,6 +21,7 @@ def drop_unused_indexes(apps, schema_editor):
     if not hours.is_aggregate(schema_editor.connection):
         return
     with schema_editor.connection.cursor() as cursor:
+        cursor.execute("SET LOCAL lock_timeout = '3s'")  # readers of the rollup queue behind a waiting DROP
         cursor.execute(UNUSED_INDEXES, [hours.TABLE])
         for (index,) in cursor.fetchall():
             cursor.execute(f"DROP INDEX {index}")
