@@ -246,6 +246,7 @@ class Worker:
             "-inf"
         )
         self._read_s = monotonic_s()
+        self._is_flowing = False  # whether the last read returned rows
 
     def step(self) -> bool:
         """Do whatever is due and return whether there was work.
@@ -302,13 +303,18 @@ class Worker:
         self._catch_up(now)
         if self._stop_if_stalled():
             return True
+        is_behind = any(room.left_behind_s is not None for room in self._runnable_rooms())
+        every_s = 0.0 if is_behind else STEP_EVERY_S
+        if self._is_flowing and self._monotonic_s() - self._stepped_s < every_s:
+            # New rows would only wait for the next fold, and one large read costs less than several small ones.
+            return False
         self._read_s = self._monotonic_s()
         rows = self._read(self._clock())
+        self._is_flowing = bool(rows)
         if self._stop_if_stalled():
             # The stall may also have come just before the read, which cannot detect it.
             return True
-        is_behind = any(room.left_behind_s is not None for room in self._runnable_rooms())
-        if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
+        if not self._is_due("_stepped_s", every_s):
             return bool(rows)
         began_s = self._monotonic_s()
         has_written = self._fold(self._clock(), to_ms(self._stream.read_until - LAG))
@@ -468,7 +474,7 @@ class Worker:
         following = {
             classroom_id: room for classroom_id, room in self.rooms.items() if room.unread_after is None
         }
-        has_work = any(room.waiting for room in self._runnable_rooms())
+        has_work = self._is_flowing or any(room.waiting for room in self._runnable_rooms())
         keep_from = min(filter(None, (room.overlap_since for room in self.rooms.values())), default=None)
         rows = self._stream.read(
             following, now, block_ms=0 if has_work else self._block_ms, keep_from=keep_from
