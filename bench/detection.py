@@ -39,9 +39,9 @@ from usability.detection.classroom import (
     Decision,
     EpisodeEscalated,
     EpisodeOpened,
-    PackedDesk,
     open_episodes,
 )
+from usability.detection.desk import PackedDesk
 from usability.detection.engine import Plan
 from usability.detection.kinds import SEVERITY_RANK, AlertSeverity, SignalFamily
 from usability.detection.observations import Observation, from_metric

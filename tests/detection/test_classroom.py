@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.detection.lesson import START_MS, Pupil, episode_changes, observed, run
-from usability.detection import class_stuck, classroom, engine
+from usability.detection import class_stuck, classroom, engine, ordering
 from usability.detection.answer_times import times_of
 from usability.detection.budget import Controls, Interval
 from usability.detection.classroom import (
@@ -29,6 +29,7 @@ from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.policy import DEFAULT, REFERENCE, from_dict
 from usability.detection.practice import SkillNorm
+from usability.detection.registry import DETECTORS
 from usability.detection.signals import Signal
 from usability.detection.student import NEVER, StudentState
 
@@ -135,7 +136,7 @@ def test_help_request_is_reported_on_receipt_even_after_newer_observations():
 def test_new_help_request_is_reported_even_if_its_id_precedes_all_remembered_ones():
     """Ids start with the receipt time, and the clock of one web process may be behind another's."""
     pupil = Pupil()
-    for at_s in range(10, 10 + classroom.AT_ONCE_IDS):
+    for at_s in range(10, 10 + ordering.AT_ONCE_IDS):
         pupil.does(at_s, "help_request")
     pupil.does(30, "completion").does(40, "help_request")
     pupil.observations[-1] = msgspec.structs.replace(pupil.observations[-1], id="a")
@@ -660,7 +661,7 @@ def test_app_health_signal_is_passed_on_and_rating_only_joins_an_open_episode(mo
     assert health[0].family == SignalFamily.APP_HEALTH
     assert alone == []
     room = classroom._Room(state, frozenset(), DEFAULT, {}, classroom.Controls())
-    room._emit(state.desks["pupil-1", "maths"].unpacked(), health)
+    room.alerting.emit(state.desks["pupil-1", "maths"].unpacked(), health)
     assert [type(each) for each in room.decisions] == [AppHealth]
 
 
@@ -732,7 +733,7 @@ def test_budget_cooldown_and_lull_survive_snapshots_and_expire_after_the_day(pup
 
 def test_a_snapshot_of_another_format_is_refused(monkeypatch):
     payload = classroom.encode(run(Pupil().answers("---"), until_s=60)[0])
-    monkeypatch.setattr(classroom, "FORMAT", 99)
+    monkeypatch.setattr("usability.detection.snapshot.FORMAT", 99)
 
     assert classroom.decode(payload) is None
 
@@ -792,7 +793,7 @@ def test_student_without_answers_adds_no_norms():
 def test_snapshot_with_other_detector_versions_is_refused(monkeypatch):
     state, _ = run(Pupil().answers("---"), until_s=60)
     payload = classroom.encode(state)
-    monkeypatch.setattr(type(classroom.DETECTORS[0]), "version", 99)
+    monkeypatch.setattr(type(DETECTORS[0]), "version", 99)
 
     assert classroom.decode(payload) is None
 
@@ -914,7 +915,7 @@ def test_delays_within_the_reorder_window_do_not_change_decisions(lesson, seed):
     rng = random.Random(seed)
     delayed = [
         msgspec.structs.replace(
-            each, received_ms=each.at_ms + rng.randint(0, classroom.REORDER_MS - classroom.GATHER_MS)
+            each, received_ms=each.at_ms + rng.randint(0, ordering.REORDER_MS - ordering.GATHER_MS)
         )
         for each in lesson
     ]
@@ -1012,7 +1013,7 @@ def test_random_hour_keeps_the_state_bounded_and_episode_ids_consistent():
 
     desk = state.desks["pupil-1", "maths"].unpacked()
     assert len(classroom.encode(state)) < 40_000
-    assert len(desk.student.record.at_once_ids) <= classroom.AT_ONCE_IDS
+    assert len(desk.student.record.at_once_ids) <= ordering.AT_ONCE_IDS
     closed = {each.episode.id for each in decisions if isinstance(each, EpisodeClosed)}
     opened = [each.episode.id for each in decisions if isinstance(each, EpisodeOpened)]
     assert len(opened) == len(set(opened))

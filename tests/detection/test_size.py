@@ -13,6 +13,7 @@ from bench import detection as bench
 from tests.detection.lesson import START_MS, Pupil, run
 from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT, times_of, with_time
+from usability.detection.desk import Desk
 from usability.detection.packing import needs_dictionary
 from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT
@@ -41,7 +42,7 @@ def forbid_decompressing(monkeypatch):
 @pytest.fixture
 def crowded(monkeypatch):
     """Provide a state with one open episode, whose desk is packed as if it were among the very largest."""
-    monkeypatch.setattr(classroom, "LARGE_BYTES", 0)
+    monkeypatch.setattr("usability.detection.desk.LARGE_BYTES", 0)
     return run(Pupil().answers("-----").does(100, "keypress"), until_s=110)[0]
 
 
@@ -96,7 +97,7 @@ def test_packing_state_between_steps_does_not_change_decisions(lesson):
 def test_compressed_desk_unpacks_unchanged(monkeypatch):
     pupil = Pupil().answers("---").does(60, "keypress")
     (usual,) = run(pupil, until_s=60)[0].desks.values()
-    monkeypatch.setattr(classroom, "LARGE_BYTES", 0)
+    monkeypatch.setattr("usability.detection.desk.LARGE_BYTES", 0)
 
     (large,) = run(pupil, until_s=60)[0].desks.values()
 
@@ -120,10 +121,7 @@ def test_snapshot_can_be_decompressed_without_preset_dictionaries(crowded):
     ((_, payload, _, record, _),) = msgspec.msgpack.decode(classroom.encode(crowded))["desks"]
 
     assert needs_dictionary(desk.record)
-    assert (
-        msgspec.msgpack.decode(zlib.decompress(payload), type=classroom.Desk).seen_ms
-        == desk.unpacked().seen_ms
-    )
+    assert msgspec.msgpack.decode(zlib.decompress(payload), type=Desk).seen_ms == desk.unpacked().seen_ms
     assert msgspec.msgpack.decode(zlib.decompress(record), type=Record) == desk.unpacked().student.record
 
 
@@ -200,3 +198,16 @@ def test_item_times_evict_the_least_recently_answered_item():
 
     assert [times_of(times, "maths", item) for item in "012"] == [(1000, 1000), (), (1000,)]
     assert times_of(times, "reading", "0") == ()
+
+
+def test_step_does_not_modify_the_containers_it_shares_with_the_earlier_state(lesson):
+    """A worker folds the earlier state again if it could not write the decisions."""
+    end_of_day = (START_MS + 86_400_000, [])
+    state = classroom.start("room-1")
+    for now_ms, received in [*bench.by_step(all_wrong(lesson[:4000]), 10_000), end_of_day]:
+        earlier, snapshot = state, classroom.encode(state)
+
+        state, _ = classroom.step(earlier, received, now_ms=now_ms)
+
+        assert classroom.encode(earlier) == snapshot
+    assert state.norms

@@ -16,6 +16,7 @@ from prometheus_client import REGISTRY
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from tests.plans import execute, most_read, rows_read
+from usability.detection.registry import DETECTORS
 from usability.ingest import rows as stored_rows
 from usability.ingest.endpoint import _conninfo
 from usability.models import (
@@ -567,7 +568,7 @@ def test_partition_cursor_does_not_advance_past_a_lagging_class(room, monkeypatc
 
 def fail_on_item(monkeypatch: pytest.MonkeyPatch, item: str) -> None:
     """Make the error streak detector raise on every observation of `item`."""
-    kind = type(next(one for one in worker_module.room_fold.DETECTORS if one.name == "error_streak"))
+    kind = type(next(one for one in DETECTORS if one.name == "error_streak"))
     advance = kind.advance
 
     def failing(self, state, observation, *rest, **named):

@@ -6,7 +6,7 @@ Nothing in this package reads a clock, draws a random number, does I/O or logs. 
 - `episodes` merges the signals of one *family*, such as accuracy, into an *episode* with a severity. `engine`
   runs both layers for one student.
 - `classroom` orders the observations of a whole class, opens *class cards* when several students are stuck on
-  the same thing, and applies the alert `budget`.
+  the same thing, and applies the alert `budget`. Its docstring names the modules that it is built from.
 
 A worker uses it like this:
 

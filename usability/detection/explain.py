@@ -9,15 +9,18 @@ from typing import Literal, cast
 import msgspec
 
 from usability.detection import engine, episodes, lull
+from usability.detection.alerting import topics_of
 from usability.detection.budget import Controls, HeldBack, decide, full
-from usability.detection.classroom import REORDER_MS, ClassroomState, Desk, topics_of
+from usability.detection.desk import Desk
 from usability.detection.engine import Listener
 from usability.detection.episodes import FamilyState
 from usability.detection.kinds import ALERT_SEVERITY, SignalFamily
+from usability.detection.ordering import REORDER_MS
 from usability.detection.policy import DEFAULT, Profile
 from usability.detection.practice import NO_NORMS, Norms
 from usability.detection.signals import Evidence, Reason
 from usability.detection.skill_detector import AnySkillDetector, Standing
+from usability.detection.state import ClassroomState
 
 Status = Literal[
     "interrupted",  # an open episode that has interrupted
