@@ -28,7 +28,9 @@ from usability.models import (
     StreamPartition,
     Student,
 )
+from usability.worker import intake, limits
 from usability.worker import loop as worker_module
+from usability.worker import room as room_module
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -69,8 +71,8 @@ def test_slice_size_of_a_backlog_does_not_change_the_detected_events(room, monke
     run_until(first, clock, lesson.at(240), step_s=2)
     expected = told()
     begin_again(first)
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
-    monkeypatch.setattr(worker_module, "SLICE_MIN", 3)
+    monkeypatch.setattr(limits, "STEP_ROWS", 1)
+    monkeypatch.setattr(limits, "SLICE_MIN", 3)
     clock = Clock(lesson.at(200))
     sliced = worker_at(clock, "w2")
 
@@ -126,7 +128,7 @@ def test_students_locked_event_in_another_class_does_not_block_a_new_event(room,
 
 @pytest.mark.usefixtures("committed")
 def test_locked_class_with_a_backlog_backs_off_and_resumes_when_unlocked(room, monkeypatch):
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 5)
+    monkeypatch.setattr(limits, "STEP_ROWS", 5)
     lesson = two_strugglers(room)
     lesson.store()
     clock = Clock(lesson.at(200))
@@ -201,7 +203,7 @@ def test_events_and_alerts_of_all_classes_are_read_and_written_in_bulk(room, oth
 
 
 def test_flooded_class_does_not_delay_other_classes(room, other_room, monkeypatch):
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 400)
+    monkeypatch.setattr(limits, "STEP_ROWS", 400)
     flood = Lesson(room, begin_of_lesson())
     for number in range(6_000):
         flood.does(5 + number / 100, "p0", "keypress", 3)
@@ -243,11 +245,11 @@ def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID
     fold, slices = worker_module.room_fold.step, []
 
     def slowly(state, *args, **kwargs):
-        clock.now += dt.timedelta(seconds=3 * worker_module.TURNS_S)
+        clock.now += dt.timedelta(seconds=3 * limits.TURNS_S)
         slices.append(uuid.UUID(state.classroom_id))
         return fold(state, *args, **kwargs)
 
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
+    monkeypatch.setattr(limits, "STEP_ROWS", 1)
     monkeypatch.setattr(worker_module.room_fold, "step", slowly)
     return slices
 
@@ -293,11 +295,11 @@ def test_locked_lagging_classes_yield_their_turns_to_an_unlocked_class(room, mon
 def in_miniature(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scale all of the worker's row limits down to a hundredth."""
     for name in [
-        *(name for name in vars(worker_module) if name.endswith("_ROWS")),
+        *(name for name in vars(limits) if name.endswith("_ROWS")),
         "WAITING_MAX",
         "SLICE_MIN",
     ]:
-        monkeypatch.setattr(worker_module, name, getattr(worker_module, name) // 100)
+        monkeypatch.setattr(limits, name, getattr(limits, name) // 100)
     monkeypatch.setattr(stored_rows, "PUPIL_ROWS_MAX", stored_rows.PUPIL_ROWS_MAX // 100)
 
 
@@ -357,7 +359,7 @@ def test_backlog_query_avoids_a_scan_when_one_other_student_fills_the_table(room
         after=stored_rows.least_id(lesson.begin),
         until=lesson.at(60),
         late=dt.timedelta(minutes=1),
-        limit=worker_module.FEW_ROWS,
+        limit=limits.FEW_ROWS,
         unordered=unordered,
     )
 
@@ -366,8 +368,8 @@ def test_backlog_query_avoids_a_scan_when_one_other_student_fills_the_table(room
 
 
 def test_new_worker_alerts_a_quiet_class_before_reading_other_backlogs(room, other_room, monkeypatch):
-    monkeypatch.setattr(worker_module, "FEW_ROWS", 25)
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 80)
+    monkeypatch.setattr(limits, "FEW_ROWS", 25)
+    monkeypatch.setattr(limits, "STEP_ROWS", 80)
     begin = begin_of_lesson()
     for student_id in ("r0", "r1", "r2", "r3"):
         busy_class(room.school, student_id, begin).store()
@@ -382,7 +384,7 @@ def test_new_worker_alerts_a_quiet_class_before_reading_other_backlogs(room, oth
         reads.append(rows_read("usability_metrics") - before)
         return rows
 
-    monkeypatch.setattr(worker_module, "next_rows_of_class", counted)
+    monkeypatch.setattr(intake, "next_rows_of_class", counted)
 
     worker_at(Clock(quiet.at(70))).step()
 
@@ -487,7 +489,7 @@ def test_overload_across_many_classes_bounds_the_queue_and_loses_no_events(room,
     with monkeypatch.context() as patch:
         bounds = {"STEP_ROWS": 20, "SLICE_MIN": 2, "BUSY_ROWS": 50, "PAGE_ROWS": 50, "WAITING_MAX": 100}
         for name, bound in (bounds | {"TURNS_S": 0}).items():
-            patch.setattr(worker_module, name, bound)
+            patch.setattr(limits, name, bound)
         run_until(worker, clock, lessons[0].at(60), step_s=1, before_step=note)
     run_until(worker, clock, lessons[0].at(90), before_step=store)
     found = told()
@@ -527,7 +529,7 @@ def test_worker_stalled_for_minutes_reads_the_missed_rows_in_pages(room, monkeyp
         worker.step()
     worker.step()
 
-    assert 0 < len(worker.rooms[room.pk].waiting) <= worker_module.PAGE_ROWS
+    assert 0 < len(worker.rooms[room.pk].waiting) <= limits.PAGE_ROWS
 
 
 def test_worker_still_detects_when_every_sweep_is_as_slow_as_a_stall(room, monkeypatch):
@@ -547,8 +549,8 @@ def test_worker_still_detects_when_every_sweep_is_as_slow_as_a_stall(room, monke
 
 
 def test_partition_cursor_does_not_advance_past_a_lagging_class(room, monkeypatch):
-    monkeypatch.setattr(worker_module, "STEP_ROWS", 1)
-    monkeypatch.setattr(worker_module, "SLICE_MIN", 5)
+    monkeypatch.setattr(limits, "STEP_ROWS", 1)
+    monkeypatch.setattr(limits, "SLICE_MIN", 5)
     lesson = Lesson(room, begin_of_lesson())
     for number in range(50):
         lesson.does(number, "p0", "keypress", 3)
@@ -630,9 +632,9 @@ def test_burst_that_moves_a_class_from_streaming_to_paging_is_folded_once(room, 
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
         keys(lesson, student_id, 120, begin_s=5)
-    folded, observation_of = [], worker_module.observation_of
+    folded, observation_of = [], room_module.observation_of
     monkeypatch.setattr(
-        worker_module, "observation_of", lambda row: folded.append(row.id) or observation_of(row)
+        room_module, "observation_of", lambda row: folded.append(row.id) or observation_of(row)
     )
     store, clock = arriving(lesson.rows), Clock(lesson.at(0))
     worker = worker_at(clock)

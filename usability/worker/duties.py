@@ -38,12 +38,12 @@ from usability.models import (
     StudentAccess,
     TeacherDashboardAlert,
 )
+from usability.policies import REBUILD
 from usability.services.alerts import expire_alerts
 from usability.services.hands import pass_on_hands
 from usability.services.pupil_data import erase_gone
 from usability.storage import hours, partitions
 from usability.stream_partition import partition_of
-from usability.worker.loop import REBUILD
 from usability.xapi import store as xapi
 
 if TYPE_CHECKING:

@@ -16,9 +16,8 @@ table.
 No classroom can stall the others. A step folds a bounded slice of the waiting rows, shared among the rooms,
 so leases are renewed in time whatever the backlog. Rooms that keep up are folded in every step, and the
 others take turns in the remaining time, like sparse and heavy flows in RFC 8290, section 3. A room that is
-far behind leaves the stream and pages through the table instead, which keeps memory bounded. A flood from one
-student is skipped (usability.worker.floods), and if a detector fails on an observation, only that observation is
-dropped.
+far behind leaves the stream (usability.worker.intake). A flood from one student is skipped
+(usability.worker.floods), and if a detector fails on an observation, only that observation is dropped.
 
 Most classrooms of a city have no lesson at any given time. For those, the worker reads nothing and only
 advances the room's clock now and then.
@@ -31,34 +30,31 @@ import datetime as dt
 import logging
 import time
 import uuid
-from bisect import bisect_right
-from dataclasses import dataclass, field, replace
-from functools import cache, partial
+from dataclasses import replace
+from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-import msgspec
 from django.db import Error as DatabaseError
 from django.db import ProgrammingError
 from prometheus_client import Counter, Gauge, Histogram
 
 from usability.detection import classroom as room_fold
-from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id, next_rows_of_class
-from usability.ingest.stream import KEEP_MS, StreamRow, observation_of
-from usability.models import Classroom, DetectionWorker, RoomCheckpoint
+from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
+from usability.ingest.stream import KEEP_MS, StreamRow
+from usability.models import Classroom, DetectionWorker
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
-from usability.querysets import moment_of
 from usability.stream_partition import partition_of
-from usability.worker import decisions, ownership
+from usability.worker import checkpoints, decisions, limits, ownership
+from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
+from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped_back
 from usability.worker.stored_stream import StoredStream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
     from concurrent.futures import Executor
 
-    from usability.detection.classroom import ClassroomState
-    from usability.worker.decisions import WritableDecision
 
 log = logging.getLogger("gaia.detection")
 
@@ -76,28 +72,6 @@ CHECKPOINT_EVERY_S = 20.0
 # The checkpoint interval of an idle room. It must stay well below REBUILD.
 IDLE_CHECKPOINT_EVERY_S = 600.0
 WATERMARK_EVERY_S = 2.0
-# How many rows of a room are read at once. A room with fewer than FEW_ROWS to catch up on reads them when it
-# is set up. Otherwise it reads pages of PAGE_ROWS, and then the most recent seconds in one larger page.
-FEW_ROWS = 2_500
-PAGE_ROWS = 20_000
-LAST_PAGE_ROWS = 100_000
-# The most observations that one step folds across all rooms, and the smallest slice per room. With smaller
-# slices, forty busy classrooms would send rows faster than they are folded.
-STEP_ROWS = 8_000
-SLICE_MIN = 100
-# The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of
-# other rooms are delayed by this much.
-TURNS_S = 0.1
-# Rooms that are behind split STEP_ROWS into at most this many slices. Every slice has a fixed cost, however
-# short it is: the state of the whole class is unpacked and packed again.
-TURNS_SHARING = 8
-# While BUSY_ROWS rows are waiting, a room with FAR_BEHIND_ROWS of them leaves the stream. No further pages
-# are read while the rooms that are paging hold BUSY_ROWS.
-BUSY_ROWS = 50_000
-FAR_BEHIND_ROWS = 5_000
-# If this many rows are waiting nonetheless, every room with more than a minimal slice leaves the stream, and
-# no further room is set up.
-WAITING_MAX = 250_000
 # A worker that has not read for this long stops and starts afresh, like a successor. By then the stream has
 # dropped entries, and a sweep would fetch all of their rows at once.
 STALL_S = KEEP_MS / 1000
@@ -118,12 +92,6 @@ SCHEMA_BACKOFF_S = 30.0
 # The minimum time between resets of a room after a backward clock jump. While one web process's clock is
 # ahead of another's, the clock appears to jump back all the time.
 CLOCK_RESET_EVERY_S = 600.0
-# The cap on the backoff of a room whose classroom row is locked. The room waits as long as the lock has
-# lasted so far: a teacher's action holds it for a moment, and a roster import for a minute.
-LOCK_BACKOFF_MAX_S = 1.0
-# Decisions made at least this long before the previous owner's watermark are assumed to be written already.
-# Later ones are written again and deduplicated by id and revision.
-REWRITE_WINDOW = dt.timedelta(seconds=60)
 BLOCK_MS = 100
 
 STEP_SECONDS = Histogram(
@@ -143,76 +111,6 @@ BROKEN = Counter(
     "gaia_detection_broken_rooms_total", "Classes whose detection failed and whose state is rebuilt"
 )
 FENCED = Counter("gaia_detection_fenced_total", "Writes refused because the partition had another owner")
-
-
-@dataclass(slots=True)
-class Room:
-    """One classroom in memory: its last committed state, and the rows that have arrived since.
-
-    - `previous_watermark`: the previous owner's watermark, until the room has caught up. Earlier rows are
-      replays.
-    - `has_caught_up`: the room has caught up once since it was set up, and its stored alerts were reconciled
-      with its state.
-    - `unread_after`: the id after which its next page starts, or None while it follows the stream.
-    - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
-      before then.
-    - `due_ms`: when its state will next change through the passage of time alone.
-    - `worked_s`: when it last had anything to fold.
-    - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
-    """
-
-    classroom_id: uuid.UUID
-    partition: int
-    state: ClassroomState
-    policy: RoomPolicy
-    policy_read_s: float
-    lessons_read_s: float
-    worked_s: float
-    checkpoint_due_s: float
-    due_ms: float
-    waiting: list[StreamRow] = field(default_factory=list)
-    previous_watermark: dt.datetime | None = None
-    has_caught_up: bool = False
-    unread_after: uuid.UUID | None = None
-    left_stream_at: dt.datetime | None = None
-    paged_s: float = float("-inf")
-    left_behind_s: float | None = None
-    locked_since_s: float | None = None
-    backoff_until_s: float = float("-inf")
-    clock_reset_s: float = float("-inf")
-
-    @property
-    def overlap_since(self) -> dt.datetime | None:
-        """The receipt time from which the next page may repeat rows from the stream, or None if it cannot."""
-        if self.unread_after is None or self.left_stream_at is None:
-            return None
-        begins_at = moment_of(self.unread_after)
-        return begins_at if begins_at <= self.left_stream_at + SETTLE else None
-
-    def has_work(self, until_ms: int) -> bool:
-        """Return whether folding up to `until_ms` would do more than advance the room's clock."""
-        return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
-
-
-@dataclass(frozen=True, slots=True)
-class FoldResult:
-    """The uncommitted result of folding one slice: the room's new state, the decisions and the remaining rows."""
-
-    room: Room
-    state: ClassroomState
-    decisions: list[WritableDecision]
-    left_out: list[room_fold.LeftOut]
-    waiting: list[StreamRow]
-
-    @property
-    def is_up_to_date(self) -> bool:
-        """Whether the room has no rows left to fold and no pages left to read."""
-        return not self.waiting and self.room.unread_after is None
-
-    @property
-    def opens_class_card(self) -> bool:
-        """Whether one of the decisions opens a card about the whole class."""
-        return any(isinstance(decision, room_fold.ClassStuckOpened) for decision in self.decisions)
 
 
 class Worker:
@@ -242,6 +140,7 @@ class Worker:
         self._block_ms = block_ms
         self._stall_s = stall_s
         self._stream = StoredStream(redis_url, monotonic_s, sweeper)
+        self._intake = Intake(self._stream, monotonic_s)
         self._renewed_s = self._restarted_s = self._stepped_s = self._policies_s = self._watermark_s = float(
             "-inf"
         )
@@ -300,7 +199,7 @@ class Worker:
         if self._is_due("_renewed_s", ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
             self._renew(now)
         self._set_up_next(now)
-        self._catch_up(now)
+        self._intake.catch_up(self.rooms.values(), now)
         if self._stop_if_stalled():
             return True
         is_behind = any(room.left_behind_s is not None for room in self._runnable_rooms())
@@ -310,7 +209,6 @@ class Worker:
             return False
         self._read_s = self._monotonic_s()
         rows = self._read(self._clock())
-        self._is_flowing = bool(rows)
         if self._stop_if_stalled():
             # The stall may also have come just before the read, which cannot detect it.
             return True
@@ -384,7 +282,7 @@ class Worker:
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
         for classroom_id in due:
-            if self._waiting_count() >= WAITING_MAX or self._monotonic_s() > ends_s:
+            if waiting_count(self.rooms.values()) >= limits.WAITING_MAX or self._monotonic_s() > ends_s:
                 return
             del self._to_set_up[classroom_id]
             lease = self.held.get(_partition(classroom_id))
@@ -398,12 +296,8 @@ class Worker:
         policy: RoomPolicy,
         now: dt.datetime,
     ) -> None:
-        """Load a room from its checkpoint, and queue the rows received since if there are only a few.
-
-        A larger backlog is left for `_catch_up`. Reading its first page here would delay the rooms that are
-        not set up yet.
-        """
-        state = _decode_checkpoint(RoomCheckpoint.objects.filter(classroom=classroom_id).first(), now)
+        """Load a room from its checkpoint, or start it empty, and begin to read its rows."""
+        state = checkpoints.load(classroom_id, now)
         if state is None:
             REBUILDS.labels("rows").inc()
             state, since = room_fold.start(str(classroom_id)), now - REBUILD
@@ -425,70 +319,19 @@ class Worker:
             previous_watermark=None if is_watermark_ahead else lease.watermark,
             unread_after=least_id(since),
         )
-        rows = _unread_rows(room, now, FEW_ROWS, unordered=True)
-        if len(rows) < FEW_ROWS:
-            self._stream.mark_seen(rows, now)
-            room.waiting, room.unread_after = rows, None
+        self._intake.begin(room, now)
 
-    # ------------------------------------------------------------ reading rows
-
-    def _waiting_count(self) -> int:
-        return sum(len(room.waiting) for room in self.rooms.values())
+    # ------------------------------------------------------------ before a fold
 
     def _runnable_rooms(self) -> list[Room]:
         at_s = self._monotonic_s()
         return [room for room in self.rooms.values() if room.backoff_until_s <= at_s]
 
-    def _catch_up(self, now: dt.datetime) -> None:
-        """Read the next page of rooms that are behind, in turn, until the step's time or row budget is used up."""
-        behind = [room for room in self.rooms.values() if room.unread_after is not None]
-        if sum(len(room.waiting) for room in behind) >= BUSY_ROWS:
-            return
-        rows_read, ends_s = 0, self._monotonic_s() + TURNS_S
-        for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
-            self._read_page(room, now)
-            rows_read += len(room.waiting)
-            if rows_read >= STEP_ROWS or self._monotonic_s() >= ends_s:
-                return
-
-    def _read_page(self, room: Room, now: dt.datetime) -> None:
-        """Read the room's next page of rows. After its last page, the room follows the stream.
-
-        Rows of the last few seconds can commit out of id order. A page that reaches that period therefore
-        continues to the end: the stream will find a row that commits late, but a later page would skip it.
-        """
-        for max_rows in (PAGE_ROWS, LAST_PAGE_ROWS):
-            rows = _unread_rows(room, now, max_rows)
-            new = self._stream.mark_seen(rows, now)
-            room.waiting += new if room.left_stream_at else rows
-            room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == max_rows else None
-            if room.unread_after is None or room.unread_after < least_id(now - SETTLE):
-                break
-        room.paged_s = self._monotonic_s()
-
     def _read(self, now: dt.datetime) -> list[StreamRow]:
-        """Read new rows, queue them in the rooms that follow the stream, and return them.
-
-        The other rooms miss nothing, because every row is stored and they will read it in a page.
-        """
-        following = {
-            classroom_id: room for classroom_id, room in self.rooms.items() if room.unread_after is None
-        }
+        """Queue the new rows and return them. Only a worker with nothing else to do waits for rows."""
         has_work = self._is_flowing or any(room.waiting for room in self._runnable_rooms())
-        keep_from = min(filter(None, (room.overlap_since for room in self.rooms.values())), default=None)
-        rows = self._stream.read(
-            following, now, block_ms=0 if has_work else self._block_ms, keep_from=keep_from
-        )
-        queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
-        for row in rows:
-            queues[row.classroom_id].append(row)
-        if (waiting := self._waiting_count()) >= BUSY_ROWS:
-            too_many = FAR_BEHIND_ROWS if waiting < WAITING_MAX else SLICE_MIN + 1
-            for room in following.values():
-                if len(room.waiting) >= too_many:
-                    assert self._stream.settled is not None  # it is set while any partition is held
-                    room.unread_after, room.left_stream_at = least_id(self._stream.settled), now
-                    log.warning("room_far_behind", extra={"classroom": str(room.classroom_id)})
+        rows = self._intake.read(self.rooms.values(), now, block_ms=0 if has_work else self._block_ms)
+        self._is_flowing = bool(rows)
         return rows
 
     def _prepare(self, working: list[Room], now: dt.datetime) -> None:
@@ -497,7 +340,7 @@ class Worker:
         for room in working:
             room.worked_s = at_s
             room.checkpoint_due_s = min(room.checkpoint_due_s, at_s + CHECKPOINT_EVERY_S)
-            if at_s - room.clock_reset_s >= CLOCK_RESET_EVERY_S and _has_clock_jumped_back(room, now):
+            if at_s - room.clock_reset_s >= CLOCK_RESET_EVERY_S and has_clock_jumped_back(room, now):
                 log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
                 room.state, room.clock_reset_s = room_fold.start(str(room.classroom_id)), at_s
         stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
@@ -540,8 +383,10 @@ class Worker:
         rooms = [
             room for room in (runnable if is_watermark_due else working) if room.classroom_id in self.rooms
         ]
-        max_rows = max(SLICE_MIN, STEP_ROWS // max(1, sum(1 for room in working if room.waiting)))
-        turn_size = max(max_rows, STEP_ROWS // TURNS_SHARING)
+        max_rows = max(
+            limits.SLICE_MIN, limits.STEP_ROWS // max(1, sum(1 for room in working if room.waiting))
+        )
+        turn_size = max(max_rows, limits.STEP_ROWS // limits.TURNS_SHARING)
         slices = (
             (room, max_rows if room.left_behind_s is None else turn_size)
             for room in self._in_fold_order(rooms)
@@ -552,17 +397,9 @@ class Worker:
         if partitions := {room.partition for room in advancing}:
             folded = self._write(folded, partitions, now)
         for result in folded:
-            result.room.state, result.room.waiting, result.room.locked_since_s = (
-                result.state,
-                result.waiting,
-                None,
-            )
-            result.room.due_ms = room_fold.next_due_ms(result.state)
-            result.room.left_behind_s = self._monotonic_s() if result.waiting else None
+            result.room.adopt(result, self._monotonic_s())
             for left_out in result.left_out:
                 _report_left_out(result.room, left_out)
-            if result.is_up_to_date:
-                result.room.previous_watermark, result.room.has_caught_up = None, True
         if is_watermark_due:
             self._report_backlog(now)
         self._checkpoint_overdue()
@@ -579,7 +416,7 @@ class Worker:
         locked = [room for room in behind if room.locked_since_s is not None]
         yield from (room for room in rooms if room.left_behind_s is None)
         yield from sorted(locked, key=attrgetter("backoff_until_s"))[:1]
-        ends_s = self._monotonic_s() + TURNS_S
+        ends_s = self._monotonic_s() + limits.TURNS_S
         for room in sorted(free, key=attrgetter("left_behind_s")):
             yield room
             if self._monotonic_s() >= ends_s:
@@ -590,10 +427,10 @@ class Worker:
         decided = {result.room.classroom_id: result.decisions for result in folded if result.decisions}
         # A class card's id comes from the room's clock, which a row that commits slowly finds further on than
         # it does in a replay. So the card is committed with a checkpoint, or a successor would raise it again.
-        checkpoints = [_checkpoint_of(result.state, now) for result in folded if result.opens_class_card]
+        with_cards = [checkpoints.row_of(result.state, now) for result in folded if result.opens_class_card]
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
-            _store_checkpoints([row for row in checkpoints if row.classroom_id in written])
+            checkpoints.store([row for row in with_cards if row.classroom_id in written])
             done = [
                 result for result in folded if not result.decisions or result.room.classroom_id in written
             ]
@@ -602,14 +439,8 @@ class Worker:
                 {number: self._watermark_of(number, new_clocks_ms) for number in partitions}
             )
         for classroom_id in decided.keys() - written:
-            self._back_off(self.rooms[classroom_id])
+            self.rooms[classroom_id].back_off(self._monotonic_s())
         return done
-
-    def _back_off(self, room: Room) -> None:
-        at_s = self._monotonic_s()
-        if room.locked_since_s is None:
-            room.locked_since_s = at_s
-        room.backoff_until_s = at_s + min(at_s - room.locked_since_s, LOCK_BACKOFF_MAX_S)
 
     def _watermark_of(self, partition: int, new_clocks_ms: Mapping[uuid.UUID, int]) -> dt.datetime:
         """Return a partition's watermark: the earliest clock of its rooms.
@@ -632,11 +463,11 @@ class Worker:
     def _fold_room(self, room: Room, now_ms: int, max_rows: int) -> FoldResult | None:
         """Fold the room's next slice. If that raises, schedule the room to be rebuilt and return None."""
         try:
-            return _fold_slice(room, now_ms, max_rows)
+            return fold_slice(room, now_ms, max_rows)
         except Exception:
             BROKEN.inc()
             log.exception("room_broken", extra={"classroom": str(room.classroom_id)})
-            RoomCheckpoint.objects.filter(classroom=room.classroom_id).delete()
+            checkpoints.discard(room.classroom_id)
             del self.rooms[room.classroom_id]
             self._to_set_up[room.classroom_id] = self._monotonic_s() + BROKEN_BACKOFF_S
             return None
@@ -650,10 +481,10 @@ class Worker:
             self._save(due)
 
     def _save(self, room: Room) -> None:
-        row = _checkpoint_of(room.state, self._clock())
+        row = checkpoints.row_of(room.state, self._clock())
         with ownership.fenced(self.name, [self.held[room.partition]]):
             ownership.advance_watermarks({room.partition: self._watermark_of(room.partition, {})})
-            _store_checkpoints([row])
+            checkpoints.store([row])
 
     def _report_backlog(self, now: dt.datetime) -> None:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
@@ -661,60 +492,8 @@ class Worker:
         backlog_s = min(max(0.0, now.timestamp() - oldest_ms / 1000), REBUILD.total_seconds())
         BACKLOG.set(backlog_s)
         ROOMS.set(len(self.rooms))
-        WAITING.set(self._waiting_count())
+        WAITING.set(waiting_count(self.rooms.values()))
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
-
-
-def _unread_rows(room: Room, now: dt.datetime, limit: int, *, unordered: bool = False) -> list[StreamRow]:
-    assert room.unread_after is not None
-    return next_rows_of_class(
-        room.classroom_id,
-        room.policy.roster,
-        after=room.unread_after,
-        until=now + CLOCK_AHEAD,
-        late=room.policy.late,
-        limit=limit,
-        unordered=unordered,
-    )
-
-
-def _fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
-    """Fold about `max_rows` of the room's earliest waiting rows.
-
-    The clock advances to `now_ms` or, if more rows remain, only to the last receipt time in the slice. Rows
-    received after `now_ms`, by a clock that runs ahead, do not hold it back. The result does not depend on
-    how the rows are sliced, because the fold steps through every receipt time.
-    """
-    waiting = sorted(room.waiting, key=attrgetter("id"))  # an id starts with the receipt time
-    if len(waiting) > max_rows:  # never split a millisecond: the fold orders the rows within it
-        max_rows = bisect_right(waiting, waiting[max_rows - 1].received_ms, key=attrgetter("received_ms"))
-    current_slice, later = waiting[:max_rows], waiting[max_rows:]
-    until_ms = now_ms
-    if later or room.unread_after is not None:
-        until_ms = min(now_ms, current_slice[-1].received_ms if current_slice else room.state.clock_ms)
-    step = partial(
-        room_fold.step,
-        roster=room.policy.roster,
-        profile=room.policy.profile,
-        app_profiles=room.policy.app_profiles,
-        controls=room.policy.controls,
-    )
-    state = room.state
-    if room.previous_watermark is not None:
-        # Replay the period that the previous owner has written, and discard its decisions. A rebuilt state
-        # can differ from the original only at the start of the look-back, and this keeps such differences out
-        # of the database. The cut is by the fold's clock, not by each decision's own time: a decision about a
-        # late answer has an old time, but has not been written.
-        written_ms = min(until_ms, to_ms(room.previous_watermark - REWRITE_WINDOW))
-        written = bisect_right(current_slice, written_ms, key=attrgetter("received_ms"))
-        state, _ = step(state, map(observation_of, current_slice[:written]), now_ms=written_ms)
-        current_slice = current_slice[written:]
-    state, outputs = step(state, map(observation_of, current_slice), now_ms=until_ms)
-    left_out = [decision for decision in outputs if isinstance(decision, room_fold.LeftOut)]
-    decided: list[WritableDecision] = [
-        decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
-    ]
-    return FoldResult(room, state, decided, left_out, later)
 
 
 def _with_reconciliation(folded: list[FoldResult]) -> list[FoldResult]:
@@ -736,50 +515,11 @@ def _with_reconciliation(folded: list[FoldResult]) -> list[FoldResult]:
     ]
 
 
-def _has_clock_jumped_back(room: Room, now: dt.datetime) -> bool:
-    """Return whether the room's clock is so far ahead of real time that every new row would count as too late."""
-    limit_ms = room.state.clock_ms - CLOCK_AHEAD // dt.timedelta(milliseconds=1)
-    return (
-        to_ms(now) < limit_ms
-        and bool(room.waiting)
-        and all(row.received_ms < limit_ms for row in room.waiting)
-    )
-
-
 def _report_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
     """Log and count a detector's failure on an observation. Only the operator is told."""
     LEFT_OUT.inc()
     about = {"classroom": str(room.classroom_id), "metric_type": left_out.metric_type}
     log.error("observation_left_out", extra={**about, "error": left_out.error})
-
-
-def _checkpoint_of(state: ClassroomState, now: dt.datetime) -> RoomCheckpoint:
-    return RoomCheckpoint(
-        classroom_id=uuid.UUID(state.classroom_id),
-        clock_ms=state.clock_ms,
-        state=room_fold.encode(state),
-        saved_at=now,
-    )
-
-
-def _store_checkpoints(rows: list[RoomCheckpoint]) -> None:
-    RoomCheckpoint.objects.bulk_create(
-        rows,
-        update_conflicts=True,
-        unique_fields=["classroom"],
-        update_fields=["clock_ms", "state", "saved_at"],
-    )
-
-
-def _decode_checkpoint(checkpoint: RoomCheckpoint | None, now: dt.datetime) -> ClassroomState | None:
-    """Return a checkpoint's state, or None if it is older than `REBUILD`, in the future or from other detectors."""
-    if checkpoint is None or not to_ms(now - REBUILD) <= checkpoint.clock_ms <= to_ms(now + CLOCK_AHEAD):
-        return None
-    try:
-        return room_fold.decode(bytes(checkpoint.state))
-    except msgspec.MsgspecError:
-        log.warning("checkpoint_unreadable", extra={"classroom": str(checkpoint.classroom_id)})
-        return None
 
 
 @cache  # called for every classroom once a second

@@ -1,0 +1,57 @@
+"""Checkpoints: the stored states of rooms, from which a worker that takes over continues."""
+
+from __future__ import annotations
+
+import datetime as dt
+import logging
+import uuid
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from usability.detection import classroom as room_fold
+from usability.models import RoomCheckpoint
+from usability.policies import REBUILD, to_ms
+from usability.worker.ownership import CLOCK_AHEAD
+
+if TYPE_CHECKING:
+    from usability.detection.classroom import ClassroomState
+
+log = logging.getLogger("gaia.detection")
+
+
+def row_of(state: ClassroomState, now: dt.datetime) -> RoomCheckpoint:
+    """Encode `state` as an unsaved checkpoint."""
+    return RoomCheckpoint(
+        classroom_id=uuid.UUID(state.classroom_id),
+        clock_ms=state.clock_ms,
+        state=room_fold.encode(state),
+        saved_at=now,
+    )
+
+
+def store(rows: list[RoomCheckpoint]) -> None:
+    """Replace the checkpoints of these classrooms. Call this inside `ownership.fenced`."""
+    RoomCheckpoint.objects.bulk_create(
+        rows,
+        update_conflicts=True,
+        unique_fields=["classroom"],
+        update_fields=["clock_ms", "state", "saved_at"],
+    )
+
+
+def load(classroom_id: uuid.UUID, now: dt.datetime) -> ClassroomState | None:
+    """Return the stored state, or None if it is missing, older than `REBUILD`, in the future or from other detectors."""
+    checkpoint = RoomCheckpoint.objects.filter(classroom=classroom_id).first()
+    if checkpoint is None or not to_ms(now - REBUILD) <= checkpoint.clock_ms <= to_ms(now + CLOCK_AHEAD):
+        return None
+    try:
+        return room_fold.decode(bytes(checkpoint.state))
+    except msgspec.MsgspecError:
+        log.warning("checkpoint_unreadable", extra={"classroom": str(checkpoint.classroom_id)})
+        return None
+
+
+def discard(classroom_id: uuid.UUID) -> None:
+    """Delete the classroom's checkpoint, so that its state is rebuilt from the stored rows."""
+    RoomCheckpoint.objects.filter(classroom=classroom_id).delete()

@@ -1,0 +1,24 @@
+"""The bounds on a worker's rows: how many it reads at once, keeps waiting, and folds in one step."""
+
+# How many rows of a room are read at once. A room with fewer than FEW_ROWS to catch up on reads them when it
+# is set up. Otherwise it reads pages of PAGE_ROWS, and then the most recent seconds in one larger page.
+FEW_ROWS = 2_500
+PAGE_ROWS = 20_000
+LAST_PAGE_ROWS = 100_000
+# The most observations that one step folds across all rooms, and the smallest slice per room. With smaller
+# slices, forty busy classrooms would send rows faster than they are folded.
+STEP_ROWS = 8_000
+SLICE_MIN = 100
+# The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of
+# other rooms are delayed by this much.
+TURNS_S = 0.1
+# Rooms that are behind split STEP_ROWS into at most this many slices. Every slice has a fixed cost, however
+# short it is: the state of the whole class is unpacked and packed again.
+TURNS_SHARING = 8
+# While BUSY_ROWS rows are waiting, a room with FAR_BEHIND_ROWS of them leaves the stream. No further pages
+# are read while the rooms that are paging hold BUSY_ROWS.
+BUSY_ROWS = 50_000
+FAR_BEHIND_ROWS = 5_000
+# If this many rows are waiting nonetheless, every room with more than a minimal slice leaves the stream, and
+# no further room is set up.
+WAITING_MAX = 250_000

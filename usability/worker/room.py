@@ -1,0 +1,162 @@
+"""A *room*, which is a classroom that a worker has in memory, and the fold of one slice of its rows."""
+
+from __future__ import annotations
+
+import datetime as dt
+import uuid
+from bisect import bisect_right
+from dataclasses import dataclass, field
+from functools import partial
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from usability.detection import classroom as room_fold
+from usability.ingest.rows import SETTLE
+from usability.ingest.stream import StreamRow, observation_of
+from usability.policies import RoomPolicy, to_ms
+from usability.querysets import moment_of
+from usability.worker.ownership import CLOCK_AHEAD
+
+if TYPE_CHECKING:
+    from usability.detection.classroom import ClassroomState
+    from usability.worker.decisions import WritableDecision
+
+# The cap on the backoff of a room whose classroom row is locked. The room waits as long as the lock has
+# lasted so far: a teacher's action holds it for a moment, and a roster import for a minute.
+LOCK_BACKOFF_MAX_S = 1.0
+# Decisions made at least this long before the previous owner's watermark are assumed to be written already.
+# Later ones are written again and deduplicated by id and revision.
+REWRITE_WINDOW = dt.timedelta(seconds=60)
+
+
+@dataclass(slots=True)
+class Room:
+    """One classroom in memory: its last committed state, and the rows that have arrived since.
+
+    - `previous_watermark`: the previous owner's watermark, until the room has caught up. Earlier rows are
+      replays.
+    - `has_caught_up`: the room has caught up once since it was set up, and its stored alerts were reconciled
+      with its state.
+    - `unread_after`: the id after which its next page starts, or None while it follows the stream.
+    - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
+      before then.
+    - `due_ms`: when its state will next change through the passage of time alone.
+    - `worked_s`: when it last had anything to fold.
+    - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
+    """
+
+    classroom_id: uuid.UUID
+    partition: int
+    state: ClassroomState
+    policy: RoomPolicy
+    policy_read_s: float
+    lessons_read_s: float
+    worked_s: float
+    checkpoint_due_s: float
+    due_ms: float
+    waiting: list[StreamRow] = field(default_factory=list)
+    previous_watermark: dt.datetime | None = None
+    has_caught_up: bool = False
+    unread_after: uuid.UUID | None = None
+    left_stream_at: dt.datetime | None = None
+    paged_s: float = float("-inf")
+    left_behind_s: float | None = None
+    locked_since_s: float | None = None
+    backoff_until_s: float = float("-inf")
+    clock_reset_s: float = float("-inf")
+
+    @property
+    def overlap_since(self) -> dt.datetime | None:
+        """The receipt time from which the next page may repeat rows from the stream, or None if it cannot."""
+        if self.unread_after is None or self.left_stream_at is None:
+            return None
+        begins_at = moment_of(self.unread_after)
+        return begins_at if begins_at <= self.left_stream_at + SETTLE else None
+
+    def has_work(self, until_ms: int) -> bool:
+        """Return whether folding up to `until_ms` would do more than advance the room's clock."""
+        return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
+
+    def adopt(self, result: FoldResult, at_s: float) -> None:
+        """Continue from `result`, whose decisions must have been committed."""
+        self.state, self.waiting, self.locked_since_s = result.state, result.waiting, None
+        self.due_ms = room_fold.next_due_ms(result.state)
+        self.left_behind_s = at_s if result.waiting else None
+        if result.is_up_to_date:
+            self.previous_watermark, self.has_caught_up = None, True
+
+    def back_off(self, at_s: float) -> None:
+        """Postpone the next fold, because the classroom's row was found locked."""
+        if self.locked_since_s is None:
+            self.locked_since_s = at_s
+        self.backoff_until_s = at_s + min(at_s - self.locked_since_s, LOCK_BACKOFF_MAX_S)
+
+
+@dataclass(frozen=True, slots=True)
+class FoldResult:
+    """The uncommitted result of folding one slice: the room's new state, the decisions and the remaining rows."""
+
+    room: Room
+    state: ClassroomState
+    decisions: list[WritableDecision]
+    left_out: list[room_fold.LeftOut]
+    waiting: list[StreamRow]
+
+    @property
+    def is_up_to_date(self) -> bool:
+        """Whether the room has no rows left to fold and no pages left to read."""
+        return not self.waiting and self.room.unread_after is None
+
+    @property
+    def opens_class_card(self) -> bool:
+        """Whether one of the decisions opens a card about the whole class."""
+        return any(isinstance(decision, room_fold.ClassStuckOpened) for decision in self.decisions)
+
+
+def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
+    """Fold about `max_rows` of the room's earliest waiting rows.
+
+    The clock advances to `now_ms` or, if more rows remain, only to the last receipt time in the slice. Rows
+    received after `now_ms`, by a clock that runs ahead, do not hold it back. The result does not depend on
+    how the rows are sliced, because the fold steps through every receipt time.
+    """
+    waiting = sorted(room.waiting, key=attrgetter("id"))  # an id starts with the receipt time
+    if len(waiting) > max_rows:  # never split a millisecond: the fold orders the rows within it
+        max_rows = bisect_right(waiting, waiting[max_rows - 1].received_ms, key=attrgetter("received_ms"))
+    current_slice, later = waiting[:max_rows], waiting[max_rows:]
+    until_ms = now_ms
+    if later or room.unread_after is not None:
+        until_ms = min(now_ms, current_slice[-1].received_ms if current_slice else room.state.clock_ms)
+    step = partial(
+        room_fold.step,
+        roster=room.policy.roster,
+        profile=room.policy.profile,
+        app_profiles=room.policy.app_profiles,
+        controls=room.policy.controls,
+    )
+    state = room.state
+    if room.previous_watermark is not None:
+        # Replay the period that the previous owner has written, and discard its decisions. A rebuilt state
+        # can differ from the original only at the start of the look-back, and this keeps such differences out
+        # of the database. The cut is by the fold's clock, not by each decision's own time: a decision about a
+        # late answer has an old time, but has not been written.
+        written_ms = min(until_ms, to_ms(room.previous_watermark - REWRITE_WINDOW))
+        written = bisect_right(current_slice, written_ms, key=attrgetter("received_ms"))
+        state, _ = step(state, map(observation_of, current_slice[:written]), now_ms=written_ms)
+        current_slice = current_slice[written:]
+    state, outputs = step(state, map(observation_of, current_slice), now_ms=until_ms)
+    left_out = [decision for decision in outputs if isinstance(decision, room_fold.LeftOut)]
+    decided: list[WritableDecision] = [
+        decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
+    ]
+    return FoldResult(room, state, decided, left_out, later)
+
+
+def has_clock_jumped_back(room: Room, now: dt.datetime) -> bool:
+    """Return whether the room's clock is so far ahead of real time that every new row would count as too late."""
+    limit_ms = room.state.clock_ms - CLOCK_AHEAD // dt.timedelta(milliseconds=1)
+    return (
+        to_ms(now) < limit_ms
+        and bool(room.waiting)
+        and all(row.received_ms < limit_ms for row in room.waiting)
+    )
