@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from unittest.mock import Mock
 
 import pytest
 from django.db import connection
@@ -10,7 +11,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
-from usability.models import Classroom, RoomCheckpoint, TeacherDashboardAlert
+from usability.models import Classroom, RoomCheckpoint, StreamPartition, TeacherDashboardAlert
 from usability.worker import loop as workers
 from usability.worker.duties import SNAPSHOTS_FOR_S
 
@@ -33,6 +34,19 @@ def test_idle_class_causes_no_enrollment_query_and_no_checkpoint(lesson):
 
     assert not [one for one in asked if "usability_enrollment" in one["sql"]]
     assert not RoomCheckpoint.objects.exists()
+
+
+def test_idle_class_advances_its_watermark_without_being_folded(room, lesson, monkeypatch):
+    clock, fold = Clock(lesson.begin), Mock(wraps=workers.fold_slice)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(5))
+    monkeypatch.setattr(workers, "fold_slice", fold)
+
+    run_until(worker, clock, lesson.at(60))
+
+    partition = StreamPartition.objects.get(partition=worker.rooms[room.pk].partition)
+    assert lesson.at(59) < partition.cursor_received_at < lesson.at(60)
+    fold.assert_not_called()
 
 
 def test_class_that_becomes_active_uses_a_pause_set_while_it_was_idle(room, lesson):

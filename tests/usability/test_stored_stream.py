@@ -76,9 +76,9 @@ def test_row_in_both_the_stream_and_the_table_is_delivered_once(own_redis, lesso
     rows = kept([lesson.does(1, "p1", "hint"), lesson.does(2, "p1", "error")])
     publish_rows(own_redis.client, rows, 1)
 
-    found = stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    found = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     clock.now += dt.timedelta(seconds=6)
-    again = stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    again = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
     assert ids(found) == {row.id for row in rows}
     assert len(found) == 2
@@ -90,26 +90,26 @@ def test_row_streamed_long_after_a_sweep_found_it_is_not_delivered_again(own_red
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     (swept,) = kept([lesson.does(25, "p1", "hint")])
-    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {swept.id}
+    assert ids(stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)) == {swept.id}
     beside = lesson.does(25, "p2", "hint")  # This row is not stored, so only the stream can deliver it.
     publish_rows(own_redis.client, [swept, beside], 1)
     clock.now = lesson.at(55)
 
-    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {beside.id}
+    assert ids(stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)) == {beside.id}
 
 
 def test_row_missing_from_the_stream_is_found_in_the_table(own_redis, lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     first, lost, third = kept([lesson.does(n, "p1", "hint", delay_s=30 - n) for n in (1, 2, 3)])
     publish_rows(own_redis.client, [first], 1)
     publish_rows(own_redis.client, [third], 3)
 
     found = [
-        *stream.read([lesson.classroom.pk], clock(), block_ms=1),
-        *stream.read([lesson.classroom.pk], clock(), block_ms=1),
+        *stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1),
+        *stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1),
     ]
 
     assert ids(found) == {first.id, lost.id, third.id}
@@ -117,7 +117,7 @@ def test_row_missing_from_the_stream_is_found_in_the_table(own_redis, lesson):
 
 
 def test_row_lost_by_a_killed_web_process_is_delivered_with_its_successors_first(own_redis, lesson):
-    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     publish_rows(own_redis.client, kept([lesson.does(27, "p1", "answer")]), 1)
@@ -129,7 +129,7 @@ def test_row_lost_by_a_killed_web_process_is_delivered_with_its_successors_first
 
 
 def test_row_lost_during_a_blocking_read_is_delivered_with_the_next_entry(own_redis, lesson):
-    classes = [lesson.classroom.pk]
+    classes = [lesson.classroom.pk.bytes]
     # The clock advances by 0.1 s each time it is read.
     stream = StoredStream(own_redis.url, itertools.count(0.0, 0.1).__next__)
     stream.follow([3])
@@ -143,7 +143,7 @@ def test_row_lost_during_a_blocking_read_is_delivered_with_the_next_entry(own_re
 
 @pytest.mark.parametrize("is_emptied", [True, False])
 def test_table_is_swept_at_once_only_if_redis_was_flushed(own_redis, lesson, is_emptied):
-    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
     stream, another = (StoredStream(own_redis.url, clock.monotonic_s) for _ in range(2))
     stream.follow([3])
     stream.read(classes, clock(), block_ms=0)
@@ -162,9 +162,9 @@ def test_row_whose_id_has_no_timestamp_does_not_block_other_rows(lesson):
     by_hand.id = uuid.UUID("f47ac10b-58cc-4372-a567-0e02b2c3d479")
     kept([by_hand, other])
 
-    assert ids(StoredStream(None, clock.monotonic_s).read([lesson.classroom.pk], clock(), block_ms=1)) == {
-        other.id
-    }
+    assert ids(
+        StoredStream(None, clock.monotonic_s).read([lesson.classroom.pk.bytes], clock(), block_ms=1)
+    ) == {other.id}
 
 
 class Sweeping:
@@ -172,7 +172,7 @@ class Sweeping:
 
     def __init__(self, own_redis: OwnRedis, lesson: Lesson, sweeper: ThreadPoolExecutor) -> None:
         self.clock = Clock(lesson.at(30))
-        self.classes = [lesson.classroom.pk]
+        self.classes = [lesson.classroom.pk.bytes]
         self.stream = StoredStream(own_redis.url, self.clock.monotonic_s, sweeper)
         self.stream.follow([3])
         self.read()
@@ -237,22 +237,22 @@ def test_table_is_polled_while_redis_is_down_and_streaming_resumes_afterwards(ow
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     assert stream._reader.is_up
 
     own_redis.stop()
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     clock.now += dt.timedelta(seconds=1)
     without = kept([lesson.does(30.5, "p1", "hint")])
-    polled = stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    polled = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     was_streaming = stream._reader.is_up
 
     own_redis.start()
     clock.now += dt.timedelta(seconds=3)
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     with_it = kept([lesson.does(32, "p1", "error")])
     publish_rows(own_redis.client, with_it, 1)
-    streamed = stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    streamed = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
     assert not was_streaming
     assert ids(polled) == {row.id for row in without}
@@ -267,19 +267,19 @@ def test_table_is_polled_while_redis_refuses_writes(own_redis, lesson, caplog, s
     clock = Clock(lesson.at(30))
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
-    stream.read([lesson.classroom.pk], clock(), block_ms=0)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)
     own_redis.client.config_set(setting, 1)
 
     for at_s in (31, 32, 33, 34):  # This passes the next reconnection attempt, but not the next sweep.
         (row,) = kept([lesson.does(at_s - 0.5, "p1", "help_request")])
         clock.now = lesson.at(at_s)
-        assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
+        assert ids(stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)) == {row.id}
         assert not stream._reader.is_up
     assert sum(reason in record.reason for record in caplog.records if record.msg == "stream_lost") == 1
 
     own_redis.client.config_set(setting, 0)
     clock.now = lesson.at(37)
-    stream.read([lesson.classroom.pk], clock(), block_ms=0)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)
     assert stream._reader.is_up
 
 
@@ -288,15 +288,15 @@ def test_partitions_followed_while_redis_is_down_are_streamed_when_it_returns(ow
     own_redis.stop()
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
     own_redis.start()
     clock.now += dt.timedelta(seconds=3)
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     rows = kept([lesson.does(32, "p1", "error")])
     publish_rows(own_redis.client, rows, 1)
 
-    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=1)) == {row.id for row in rows}
+    assert ids(stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)) == {row.id for row in rows}
     assert stream._reader.is_up
 
 
@@ -304,10 +304,10 @@ def test_rows_are_found_after_the_clock_is_set_back(lesson):
     now = timezone.now()
     # The clock advances by ten seconds each time it is read.
     stream = StoredStream(None, itertools.count(0.0, 10.0).__next__)
-    stream.read([lesson.classroom.pk], now + dt.timedelta(hours=1), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], now + dt.timedelta(hours=1), block_ms=1)
     rows = kept([lesson.does(20, "p1", "hint")])
 
-    found = stream.read([lesson.classroom.pk], now, block_ms=1)
+    found = stream.read([lesson.classroom.pk.bytes], now, block_ms=1)
 
     assert ids(found) == {row.id for row in rows}
 
@@ -318,19 +318,19 @@ def test_recreated_stream_is_read_although_its_old_entry_ids_were_in_the_future(
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
     own_redis.client.delete(key_of(3))
-    stream.read([lesson.classroom.pk], clock(), block_ms=0)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)
     row = lesson.does(31, "p1", "hint")  # This row is not stored, so only the stream can deliver it.
     publish_rows(own_redis.client, [row], 1)
 
-    assert ids(stream.read([lesson.classroom.pk], clock(), block_ms=0)) == {row.id}
+    assert ids(stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)) == {row.id}
 
 
 def test_seen_ids_from_the_future_are_dropped_when_the_clock_is_set_back(lesson):
     stream = StoredStream(None, itertools.count().__next__)
     kept([lesson.does(25, "p1", "hint")])
-    assert stream.read([lesson.classroom.pk], lesson.at(30), block_ms=0)
+    assert stream.read([lesson.classroom.pk.bytes], lesson.at(30), block_ms=0)
 
-    stream.read([lesson.classroom.pk], lesson.at(-86_400), block_ms=0)
+    stream.read([lesson.classroom.pk.bytes], lesson.at(-86_400), block_ms=0)
 
     assert remembered(stream) == set()
 
@@ -344,7 +344,7 @@ def test_without_redis_every_row_is_polled_once(lesson):
     for row in rows:
         kept([row])
         clock.now = max(clock.now, row.received_at) + dt.timedelta(seconds=0.3)
-        found += stream.read([lesson.classroom.pk], clock(), block_ms=1)
+        found += stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
     assert [row.id for row in found] == [row.id.bytes for row in rows]
 
@@ -354,17 +354,17 @@ def test_without_redis_a_stalled_worker_skips_no_earlier_row(lesson, stood_s):
     clock = Clock(lesson.at(30))
     with ThreadPoolExecutor(1) as sweeper:
         stream = StoredStream(None, clock.monotonic_s, sweeper)
-        stream.read([lesson.classroom.pk], clock(), block_ms=0)
+        stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)
         rows = kept([lesson.does(30.5, "p1", "hint"), lesson.does(29 + stood_s, "p1", "hint")])
         clock.now = lesson.at(30 + stood_s)
 
-        found = stream.read([lesson.classroom.pk], clock(), block_ms=0)
+        found = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)
 
     assert ids(found) == {row.id for row in rows}
 
 
 def test_without_redis_the_read_that_collects_a_sweep_also_polls(transactional_db, lesson):
-    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk]
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
     with ThreadPoolExecutor(1) as sweeper:
         stream = StoredStream(None, clock.monotonic_s, sweeper)
         stream.read(classes, clock(), block_ms=0)
@@ -395,12 +395,12 @@ def test_seen_ids_expire(lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(None, clock.monotonic_s)
     kept([lesson.does(25 + n / 100, "p1", "hint") for n in range(50)])
-    stream.read([lesson.classroom.pk], clock(), block_ms=1)
+    stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
     assert len(remembered(stream)) == 50
 
     for _ in range(14):
         clock.now += dt.timedelta(seconds=6)
-        stream.read([lesson.classroom.pk], clock(), block_ms=1)
+        stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
     assert remembered(stream) == set()
 
@@ -413,7 +413,7 @@ def test_rows_of_another_workers_classes_are_not_delivered(own_redis, lesson, ot
     )
     publish_rows(own_redis.client, [theirs], 1)
 
-    assert ids(stream.read([lesson.classroom.pk], lesson.at(30), block_ms=1)) == {ours.id}
+    assert ids(stream.read([lesson.classroom.pk.bytes], lesson.at(30), block_ms=1)) == {ours.id}
 
 
 @pytest.mark.parametrize("is_streamed", [True, False], ids=["from the stream", "from the rows"])
@@ -432,7 +432,7 @@ def test_flood_is_capped_without_dropping_help_requests_classmates_or_later_rows
 
     found = []
     while clock.now < lesson.at(170):
-        found += stream.read([lesson.classroom.pk], clock(), block_ms=1)
+        found += stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
         clock.now += dt.timedelta(seconds=6)
 
     assert ids(found) > {row.id for row in beside + after}

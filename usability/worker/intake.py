@@ -76,15 +76,17 @@ class Intake:
 
         The other rooms miss nothing, because every row is stored and they will read it in a page.
         """
-        following = {room.classroom_id: room for room in rooms if room.unread_after is None}
-        keep_from = min(filter(None, (room.overlap_since for room in rooms)), default=None)
-        rows = self._stream.read(following, now, block_ms=block_ms, keep_from=keep_from)
-        queues = {key: following[uuid.UUID(bytes=key)].waiting for key in {row.classroom_id for row in rows}}
+        following = [room for room in rooms if room.unread_after is None]
+        overlaps = (room.overlap_since for room in rooms if room.unread_after is not None)
+        queues = {room.key: room.waiting for room in following}
+        keep_from = min(filter(None, overlaps), default=None)
+        rows = self._stream.read(queues, now, block_ms=block_ms, keep_from=keep_from)
         for row in rows:
+            assert row.classroom_id is not None  # it is one of the keys asked for
             queues[row.classroom_id].append(row)
         if (waiting := waiting_count(rooms)) >= limits.BUSY_ROWS:
             too_many = limits.FAR_BEHIND_ROWS if waiting < limits.WAITING_MAX else limits.SLICE_MIN + 1
-            for room in following.values():
+            for room in following:
                 if len(room.waiting) >= too_many:
                     assert self._stream.settled is not None  # it is set while any partition is held
                     room.unread_after, room.left_stream_at = least_id(self._stream.settled), now
@@ -94,7 +96,7 @@ class Intake:
 
 def waiting_count(rooms: Iterable[Room]) -> int:
     """Return how many rows these rooms have read but not yet folded."""
-    return sum(len(room.waiting) for room in rooms)
+    return sum(len(room.waiting) for room in rooms if room.waiting)
 
 
 def _unread_rows(room: Room, now: dt.datetime, limit: int, *, unordered: bool = False) -> list[StreamRow]:

@@ -30,13 +30,13 @@ import datetime as dt
 import logging
 import time
 import uuid
-from dataclasses import replace
 from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import Error as DatabaseError
 from django.db import ProgrammingError
+from msgspec.structs import replace
 from prometheus_client import Counter, Gauge, Histogram
 
 from usability.detection import classroom as room_fold
@@ -202,7 +202,7 @@ class Worker:
         self._intake.catch_up(self.rooms.values(), now)
         if self._stop_if_stalled():
             return True
-        is_behind = any(room.left_behind_s is not None for room in self._runnable_rooms())
+        is_behind = self._is_behind()
         every_s = 0.0 if is_behind else STEP_EVERY_S
         if self._is_flowing and self._monotonic_s() - self._stepped_s < every_s:
             # New rows would only wait for the next fold, and one large read costs less than several small ones.
@@ -219,6 +219,13 @@ class Worker:
         if rows or has_written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
         return bool(rows) or has_written or is_behind
+
+    def _is_behind(self) -> bool:
+        """Return whether a room that may be folded now has rows left over from its last slice."""
+        at_s = self._monotonic_s()
+        return any(
+            room.backoff_until_s <= at_s for room in self.rooms.values() if room.left_behind_s is not None
+        )
 
     def _stop_if_stalled(self) -> bool:
         """Stop if the worker has stalled, so that the next step starts afresh. Return whether it stopped."""
@@ -336,11 +343,11 @@ class Worker:
 
     def _prepare(self, working: list[Room], now: dt.datetime) -> None:
         """Before a fold, schedule checkpoints, handle a backward clock jump and refresh stale policies."""
-        at_s = self._monotonic_s()
+        at_s, now_ms = self._monotonic_s(), to_ms(now)
         for room in working:
             room.worked_s = at_s
             room.checkpoint_due_s = min(room.checkpoint_due_s, at_s + CHECKPOINT_EVERY_S)
-            if at_s - room.clock_reset_s >= CLOCK_RESET_EVERY_S and has_clock_jumped_back(room, now):
+            if at_s - room.clock_reset_s >= CLOCK_RESET_EVERY_S and has_clock_jumped_back(room, now_ms):
                 log.warning("room_set_back", extra={"classroom": str(room.classroom_id)})
                 room.state, room.clock_reset_s = room_fold.start(str(room.classroom_id)), at_s
         stale = [room.classroom_id for room in working if at_s - room.policy_read_s >= POLICIES_EVERY_S]
@@ -389,7 +396,7 @@ class Worker:
         turn_size = max(max_rows, limits.STEP_ROWS // limits.TURNS_SHARING)
         slices = (
             (room, max_rows if room.left_behind_s is None else turn_size)
-            for room in self._in_fold_order(rooms)
+            for room in self._in_fold_order(_skip_idle(rooms, until_ms) if is_watermark_due else rooms)
         )
         folded = [result for room, size in slices if (result := self._fold_room(room, until_ms, size))]
         folded = _with_reconciliation(folded)
@@ -494,6 +501,17 @@ class Worker:
         ROOMS.set(len(self.rooms))
         WAITING.set(waiting_count(self.rooms.values()))
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
+
+
+def _skip_idle(rooms: list[Room], until_ms: int) -> list[Room]:
+    """Advance the clocks of the rooms that need nothing else, and return the other rooms."""
+    others = []
+    for room in rooms:
+        if room.has_caught_up and not room.has_work(until_ms):
+            room.idle_until(until_ms)
+        else:
+            others.append(room)
+    return others
 
 
 def _with_reconciliation(folded: list[FoldResult]) -> list[FoldResult]:

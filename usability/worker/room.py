@@ -6,9 +6,10 @@ import datetime as dt
 import uuid
 from bisect import bisect_right
 from dataclasses import dataclass, field
-from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE
@@ -27,6 +28,7 @@ LOCK_BACKOFF_MAX_S = 1.0
 # Decisions made at least this long before the previous owner's watermark are assumed to be written already.
 # Later ones are written again and deduplicated by id and revision.
 REWRITE_WINDOW = dt.timedelta(seconds=60)
+CLOCK_AHEAD_MS = CLOCK_AHEAD // dt.timedelta(milliseconds=1)
 
 
 @dataclass(slots=True)
@@ -64,6 +66,10 @@ class Room:
     locked_since_s: float | None = None
     backoff_until_s: float = float("-inf")
     clock_reset_s: float = float("-inf")
+    key: bytes = field(init=False)  # the classroom's id as rows have it
+
+    def __post_init__(self) -> None:
+        self.key = self.classroom_id.bytes
 
     @property
     def overlap_since(self) -> dt.datetime | None:
@@ -76,6 +82,10 @@ class Room:
     def has_work(self, until_ms: int) -> bool:
         """Return whether folding up to `until_ms` would do more than advance the room's clock."""
         return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
+
+    def idle_until(self, until_ms: int) -> None:
+        """Advance the clock of a room that has no work up to `until_ms`, without the cost of a fold."""
+        self.state = msgspec.structs.replace(self.state, clock_ms=max(self.state.clock_ms, until_ms))
 
     def adopt(self, result: FoldResult, at_s: float) -> None:
         """Continue from `result`, whose decisions must have been committed."""
@@ -92,8 +102,7 @@ class Room:
         self.backoff_until_s = at_s + min(at_s - self.locked_since_s, LOCK_BACKOFF_MAX_S)
 
 
-@dataclass(frozen=True, slots=True)
-class FoldResult:
+class FoldResult(msgspec.Struct, frozen=True):
     """The uncommitted result of folding one slice: the room's new state, the decisions and the remaining rows."""
 
     room: Room
@@ -127,13 +136,6 @@ def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
     until_ms = now_ms
     if later or room.unread_after is not None:
         until_ms = min(now_ms, current_slice[-1].received_ms if current_slice else room.state.clock_ms)
-    step = partial(
-        room_fold.step,
-        roster=room.policy.roster,
-        profile=room.policy.profile,
-        app_profiles=room.policy.app_profiles,
-        controls=room.policy.controls,
-    )
     state = room.state
     if room.previous_watermark is not None:
         # Replay the period that the previous owner has written, and discard its decisions. A rebuilt state
@@ -142,9 +144,9 @@ def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
         # late answer has an old time, but has not been written.
         written_ms = min(until_ms, to_ms(room.previous_watermark - REWRITE_WINDOW))
         written = bisect_right(current_slice, written_ms, key=attrgetter("received_ms"))
-        state, _ = step(state, map(observation_of, current_slice[:written]), now_ms=written_ms)
+        state, _ = _step(state, current_slice[:written], room.policy, written_ms)
         current_slice = current_slice[written:]
-    state, outputs = step(state, map(observation_of, current_slice), now_ms=until_ms)
+    state, outputs = _step(state, current_slice, room.policy, until_ms)
     left_out = [decision for decision in outputs if isinstance(decision, room_fold.LeftOut)]
     decided: list[WritableDecision] = [
         decision for decision in outputs if not isinstance(decision, room_fold.LeftOut)
@@ -152,11 +154,23 @@ def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
     return FoldResult(room, state, decided, left_out, later)
 
 
-def has_clock_jumped_back(room: Room, now: dt.datetime) -> bool:
+def _step(
+    state: ClassroomState, rows: list[StreamRow], policy: RoomPolicy, until_ms: int
+) -> tuple[ClassroomState, list[room_fold.Decision]]:
+    return room_fold.step(
+        state,
+        map(observation_of, rows),
+        now_ms=until_ms,
+        roster=policy.roster,
+        profile=policy.profile,
+        app_profiles=policy.app_profiles,
+        controls=policy.controls,
+    )
+
+
+def has_clock_jumped_back(room: Room, now_ms: int) -> bool:
     """Return whether the room's clock is so far ahead of real time that every new row would count as too late."""
-    limit_ms = room.state.clock_ms - CLOCK_AHEAD // dt.timedelta(milliseconds=1)
+    limit_ms = room.state.clock_ms - CLOCK_AHEAD_MS
     return (
-        to_ms(now) < limit_ms
-        and bool(room.waiting)
-        and all(row.received_ms < limit_ms for row in room.waiting)
+        now_ms < limit_ms and bool(room.waiting) and all(row.received_ms < limit_ms for row in room.waiting)
     )

@@ -285,7 +285,7 @@ class StoredStream:
 
     def read(
         self,
-        classroom_ids: Collection[uuid.UUID],
+        classroom_ids: Collection[bytes],
         now: dt.datetime,
         *,
         block_ms: int,
@@ -293,8 +293,8 @@ class StoredStream:
     ) -> list[StreamRow]:
         """Return the rows of these classrooms that have not been delivered yet, in no particular order.
 
-        Seen ids are remembered back to the receipt time `keep_from`, for later calls of `mark_seen`. Raises
-        django.db.Error if the database is unavailable.
+        `classroom_ids` are in the form that rows have, `UUID.bytes`. Seen ids are remembered back to the receipt
+        time `keep_from`, for later calls of `mark_seen`. Raises django.db.Error if the database is unavailable.
         """
         at_s = self._monotonic_s()  # the monotonic time of `now`, so taken before waiting for Redis
         streamed = self._reader.read(block_ms)
@@ -323,7 +323,7 @@ class StoredStream:
         self._reader.close()
 
     def _read_from_table(
-        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, waited_s: float
+        self, classroom_ids: Collection[bytes], now: dt.datetime, at_s: float, *, waited_s: float
     ) -> list[StreamRow]:
         """Return rows that the stream missed, if a sweep or poll is due.
 
@@ -343,7 +343,7 @@ class StoredStream:
         )
 
     def _sweep_in_background(
-        self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float, *, is_due: bool
+        self, classroom_ids: Collection[bytes], now: dt.datetime, at_s: float, *, is_due: bool
     ) -> list[StreamRow]:
         """Return the rows that the background sweep found, once it is done.
 
@@ -363,7 +363,7 @@ class StoredStream:
             self._running_sweep = _Sweep(found, since, now)
         return []
 
-    def _poll(self, classroom_ids: Collection[uuid.UUID], now: dt.datetime, at_s: float) -> list[StreamRow]:
+    def _poll(self, classroom_ids: Collection[bytes], now: dt.datetime, at_s: float) -> list[StreamRow]:
         """While the stream is down, return the rows received since the last poll."""
         if self._reader.is_up or at_s - self._polled_at_s < POLL_EVERY_S:
             return []
@@ -382,12 +382,12 @@ class StoredStream:
         return min(self.settled or now, now - SETTLE)
 
     def _search(
-        self, classroom_ids: Collection[uuid.UUID], since: dt.datetime, until: dt.datetime
+        self, classroom_ids: Collection[bytes], since: dt.datetime, until: dt.datetime
     ) -> Callable[[], Found]:
         """Return a callable that queries the ids received in this period. It can be run later, in any thread."""
         return partial(
             ids_received,
-            list(classroom_ids),
+            [uuid.UUID(bytes=key) for key in classroom_ids],
             since=since,
             until=until,
             at_oldest=since - OLDEST_THAT_COUNTS,
@@ -395,7 +395,7 @@ class StoredStream:
         )
 
     def _fetch_unseen(
-        self, found: Found, classroom_ids: Collection[uuid.UUID], since: dt.datetime
+        self, found: Found, classroom_ids: Collection[bytes], since: dt.datetime
     ) -> list[StreamRow]:
         """Fetch the rows of the few ids in `found` that are unseen, keeping those of the classrooms still wanted."""
         # A seen row whose id is older than its receipt time is reported as unknown here. It is fetched, and
@@ -423,7 +423,5 @@ class StoredStream:
         self._seen.pack(oldest=oldest, newest=now + REMEMBER_AHEAD)
 
 
-def _of_classes(rows: list[StreamRow], classroom_ids: Collection[uuid.UUID]) -> Iterator[StreamRow]:
-    named = {row.classroom_id for row in rows}
-    wanted = {key for key in named if key is not None and uuid.UUID(bytes=key) in classroom_ids}
-    return (row for row in rows if row.classroom_id in wanted)
+def _of_classes(rows: list[StreamRow], classroom_ids: Collection[bytes]) -> Iterator[StreamRow]:
+    return (row for row in rows if row.classroom_id in classroom_ids)
