@@ -145,7 +145,6 @@ class Worker:
             "-inf"
         )
         self._read_s = monotonic_s()
-        self._is_flowing = False  # whether the last read returned rows
 
     def step(self) -> bool:
         """Do whatever is due and return whether there was work.
@@ -202,17 +201,13 @@ class Worker:
         self._intake.catch_up(self.rooms.values(), now)
         if self._stop_if_stalled():
             return True
-        is_behind = self._is_behind()
-        every_s = 0.0 if is_behind else STEP_EVERY_S
-        if self._is_flowing and self._monotonic_s() - self._stepped_s < every_s:
-            # New rows would only wait for the next fold, and one large read costs less than several small ones.
-            return False
         self._read_s = self._monotonic_s()
         rows = self._read(self._clock())
         if self._stop_if_stalled():
             # The stall may also have come just before the read, which cannot detect it.
             return True
-        if not self._is_due("_stepped_s", every_s):
+        is_behind = self._is_behind()
+        if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
         has_written = self._fold(self._clock(), to_ms(self._stream.read_until - LAG))
@@ -336,10 +331,8 @@ class Worker:
 
     def _read(self, now: dt.datetime) -> list[StreamRow]:
         """Queue the new rows and return them. Only a worker with nothing else to do waits for rows."""
-        has_work = self._is_flowing or any(room.waiting for room in self._runnable_rooms())
-        rows = self._intake.read(self.rooms.values(), now, block_ms=0 if has_work else self._block_ms)
-        self._is_flowing = bool(rows)
-        return rows
+        has_work = any(room.waiting for room in self._runnable_rooms())
+        return self._intake.read(self.rooms.values(), now, block_ms=0 if has_work else self._block_ms)
 
     def _prepare(self, working: list[Room], now: dt.datetime) -> None:
         """Before a fold, schedule checkpoints, handle a backward clock jump and refresh stale policies."""
