@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime as dt
 from collections import Counter
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connection
 from django.db.models import Count, Q, Sum
@@ -338,11 +338,25 @@ WHERE student_id = ANY(%(students)s) AND hour >= %(begin)s AND hour < %(end)s
 """  # noqa: S608 - constants alone
 _TOTALS = """
 SELECT metric_type, CASE WHEN metric_type IN ('answer', 'hint') THEN sum(n) ELSE sum(total) END, sum(n)::bigint,
-  sum(right_answers)::bigint, max(last_received)
-FROM ({parts}) AS part GROUP BY metric_type ORDER BY metric_type
+  sum(right_answers)::bigint, max(last_received), array_agg(student_id::text)
+FROM (
+  SELECT student_id, metric_type, sum(n) AS n, sum(total) AS total, sum(right_answers) AS right_answers,
+    max(last_received) AS last_received
+  FROM ({parts}) AS part GROUP BY student_id, metric_type
+) AS of_student GROUP BY metric_type ORDER BY metric_type
 """
-_ACTIVE = "SELECT DISTINCT student_id FROM ({parts}) AS part"
 _LAST = "SELECT max(last_received) FROM ({parts}) AS part"
+
+
+class _TypeTotal(NamedTuple):
+    """A row of `_TOTALS`."""
+
+    metric_type: str
+    total: float
+    n: int
+    right: int
+    last_received: dt.datetime
+    student_ids: list[str]
 
 
 def _activity_sql(
@@ -381,14 +395,14 @@ def totals_of(
     Answers and hints are counted, because their values are a verdict and a level. Other values are summed.
     """
     parts, params = _activity_sql(student_ids, since, until, app_name, within)
-    rows = _fetch_all(_TOTALS.format(parts=parts), params)
+    rows = [_TypeTotal(*row) for row in _fetch_all(_TOTALS.format(parts=parts), params)]
     return Totals(
-        pupils=frozenset(row[0] for row in _fetch_all(_ACTIVE.format(parts=parts), params)),
-        counts={metric_type: float(total) for metric_type, total, *_ in rows},
-        attempts=sum(count for metric_type, _, count, *_ in rows if metric_type == "answer"),
-        right=sum(right for *_, right, _ in rows),
-        hesitations=sum(count for metric_type, _, count, *_ in rows if metric_type == "hesitation"),
-        last_received=max((row[4] for row in rows), default=None),
+        pupils=frozenset(student_id for row in rows for student_id in row.student_ids),
+        counts={row.metric_type: float(row.total) for row in rows},
+        attempts=sum(row.n for row in rows if row.metric_type == "answer"),
+        right=sum(row.right for row in rows),
+        hesitations=sum(row.n for row in rows if row.metric_type == "hesitation"),
+        last_received=max((row.last_received for row in rows), default=None),
     )
 
 

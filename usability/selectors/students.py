@@ -55,8 +55,9 @@ def student_now(
     enrollments.sort(key=lambda one: one.classroom_id != classroom_id)
     pupil = pupil_of(student_id, student.display_name, enrollments[0].seat if enrollments else "")
     of_app = {} if app_name is None else {"app_name": app_name}
-    alerts = with_people(access.visible_alerts(who).filter(student=student, **of_app).open())
-    strips = strips_of([student_id], until=now or timezone.now(), within=access.classes_within(who))
+    alerts = list(with_people(access.visible_alerts(who).filter(student=student, **of_app).open()))
+    now = now or timezone.now()
+    strips = strips_of([student_id], until=now, within=access.classes_within(who)) if alerts else {}
     return StudentNow(
         pupil=pupil,
         classroom_ids=tuple(one.classroom_id for one in enrollments),
