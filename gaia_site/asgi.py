@@ -17,12 +17,14 @@ django.setup(set_prefix=False)  # must come before anything that imports models
 
 from collections.abc import Callable
 from ipaddress import ip_network
+from threading import Thread
 from typing import Any
 from urllib.parse import urlparse
 
 from channels.routing import ProtocolTypeRouter, URLRouter
 from channels.security.websocket import OriginValidator
 from channels.sessions import SessionMiddlewareStack
+from daphne.server import reactor
 from django.conf import settings
 from django.urls import re_path
 from uvicorn.middleware.proxy_headers import ProxyHeadersMiddleware
@@ -31,6 +33,7 @@ from coordination import consumers as coordination_consumers
 from gaia_site.api import hot
 from gaia_site.api.routes import hot_routes
 from gaia_site.database.watched import WatchedConnection
+from gaia_site.keys import keep_cache_swept
 from gaia_site.runtime import tune_gc
 from gaia_site.web.admission import Admission
 from gaia_site.web.drain import Drain
@@ -120,6 +123,7 @@ drain = Drain(
     ending,
 )
 drain.end_on_signals()
+reactor.callWhenRunning(Thread(target=keep_cache_swept, args=[ending], name="gaia-keys", daemon=True).start)
 application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:
     application = ProxyHeadersMiddleware(application, _with_ipv4_mapped(settings.GAIA.trusted_proxies))

@@ -3,7 +3,8 @@
 A key is looked up by its public prefix and verified by its SHA-256. The secret part is 256 random bits, so a
 slow hash would add nothing. Each process caches a key for less than a second, so a revocation takes effect
 everywhere within a second. While the database is down, the cached state stays valid for up to
-`STALE_LIMIT_S`, so that agents keep their leases. That state may predate a revocation (docs/security.md).
+`STALE_LIMIT_S`, so that agents keep their leases. `keep_cache_swept` removes revoked keys from the cache
+while nobody uses them, so that an outage does not bring them back.
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from typing import Any
 from uuid import UUID
 
 import msgspec
+import structlog
 from django.conf import settings
 from django.contrib.auth import get_user, get_user_model
 from django.contrib.auth.models import AbstractBaseUser
@@ -44,7 +46,13 @@ from rest_framework import authentication
 from rest_framework.request import Request
 
 from gaia_site.account.required import is_confined
-from gaia_site.database.background import Batcher, RefreshAhead, in_database, in_database_urgent
+from gaia_site.database.background import (
+    Batcher,
+    RefreshAhead,
+    in_database,
+    in_database_urgent,
+    run_and_release_connection,
+)
 from gaia_site.models import ApiKey, Scope
 from gaia_site.problems import Problem
 
@@ -53,11 +61,14 @@ TOKEN_MARK = "gaiat"  # noqa: S105  a prefix, not a secret
 CACHE_S = 0.8
 CACHE_SIZE = 10_000
 WATCH_EVERY_S = 0.5
+SWEEP_EVERY_S = 1.0
 TOKENS_REMEMBERED = 10_000
 STALE_LIMIT_S = 600.0
 READ_TIMEOUT_S = 2.0
 USED_RESOLUTION_S = 60
 TOKEN_TTL_LIMIT_S = 86_400
+
+log = structlog.get_logger("gaia.web")
 
 _PREFIX = re.compile(r"[0-9a-f]{12}")
 # Any scheme is allowed, because pages embedded in native apps use their own.
@@ -421,6 +432,29 @@ async def _watch() -> None:
             await asyncio.sleep(WATCH_EVERY_S)
     finally:
         del _watches[loop]
+
+
+def keep_cache_swept(ending: asyncio.Event) -> None:
+    """Call :func:`sweep_cache` every `SWEEP_EVERY_S`, until `ending` is set. Needs a thread of its own."""
+    while not ending.is_set():
+        with suppress(DatabaseError):  # keys stay valid while the database is down
+            run_and_release_connection(sweep_cache)
+        time.sleep(SWEEP_EVERY_S)
+
+
+def sweep_cache() -> None:
+    """Evict the keys that are no longer usable but would still be trusted in an outage. Makes one query at most."""
+    now_s = time.monotonic()
+    prefixes = {
+        entry.principal.key_id: prefix
+        for prefix, entry in _cache.copy().items()  # other threads change the cache
+        if entry.principal is not None and now_s - entry.read_at_s <= STALE_LIMIT_S
+    }
+    if not prefixes:
+        return
+    for key_id in _ended_among(set(prefixes)):
+        _cache.pop(prefixes[key_id], None)
+        log.info("key_evicted", prefix=prefixes[key_id])
 
 
 def _ended_among(key_ids: set[str]) -> set[str]:

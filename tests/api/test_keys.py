@@ -280,6 +280,36 @@ def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, 
         principal_of(secret)
 
 
+@pytest.mark.parametrize(
+    "end",
+    [
+        pytest.param(lambda rows: rows.update(revoked_at=timezone.now()), id="revoked"),
+        pytest.param(lambda rows: rows.update(expires_at=timezone.now()), id="expired"),
+        pytest.param(lambda rows: rows.delete(), id="deleted"),
+    ],
+)
+def test_sweep_evicts_only_the_key_that_another_process_ended(owner, end, django_assert_num_queries):
+    (key, ended), (_, kept) = (issue_key(name=name, owner=owner, scopes=["agent"]) for name in "ab")
+    for secret in (ended, kept):
+        principal_of(secret)
+    end(ApiKey.objects.filter(pk=key.pk))
+
+    with django_assert_num_queries(1):
+        keys.sweep_cache()
+
+    assert [keys.has_known_key(f"Bearer {secret}") for secret in (ended, kept)] == [False, True]
+
+
+def test_sweep_makes_no_query_once_every_key_is_past_the_stale_limit(
+    owner, monkeypatch, django_assert_num_queries
+):
+    principal_of(issue_key(name="k", owner=owner, scopes=["agent"])[1])
+    monkeypatch.setattr(keys, "STALE_LIMIT_S", -1.0)
+
+    with django_assert_num_queries(0):
+        keys.sweep_cache()
+
+
 @pytest.mark.django_db(transaction=True)
 def test_revocation_reaches_the_fast_path_even_if_every_lookup_outlasts_its_timeout(owner, monkeypatch):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])

@@ -15,6 +15,7 @@ from psycopg.conninfo import conninfo_to_dict
 
 from gaia_site.database import probe, watched
 from gaia_site.database.watched import DatabaseUnresponsive, WatchedConnection
+from gaia_site.keys import revoke_key
 from tests.api.live import Caller, Web
 from tests.polling import eventually
 from tests.relay import Relay
@@ -142,3 +143,20 @@ def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(
 
         relay.flowing.set()
         eventually(lambda: all(call().status < 500 for call in calls[:6]), what="answers again")
+
+
+def test_key_revoked_while_unused_does_not_work_again_in_an_outage(site, relay, name):
+    session = site.session(name("s"))
+    beat = f"sessions/{session['session_name']}/heartbeat", {"lease_token": session["lease_token"]}
+    key, secret = site.disposable_key("agent")
+    with closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web:
+        thief, agent = Caller(web.url, secret), Caller(web.url, site.secrets["agent"])
+        assert [caller("POST", *beat).status for caller in (thief, agent)] == [200, 200]
+        revoke_key(key)
+        eventually(lambda: "key_evicted" in web.log, "web to notice the revocation")
+
+        relay.flowing.clear()
+        statuses = [caller("POST", *beat).status for caller in (thief, agent)]
+        relay.flowing.set()
+
+    assert statuses == [503, 200]
