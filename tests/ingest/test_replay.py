@@ -509,7 +509,13 @@ def test_import_rejects_only_the_metric_with_a_lone_surrogate(half_an_emoji):
     assert "1 metrics stored at their original times, 1 rejected" in out.getvalue()
 
 
-def test_playback_prints_why_the_first_metrics_were_rejected(monkeypatch):
+@pytest.mark.usefixtures("stored")
+def test_import_fails_if_every_metric_is_rejected():
+    with pytest.raises(CommandError, match="every metric was rejected"):
+        call_command("replay_metrics", OURS, "--import", app="not an app", stderr=StringIO())
+
+
+def test_playback_fails_and_prints_the_first_reasons_if_every_metric_is_rejected(monkeypatch):
     def reject_all(body: dict[str, Any]) -> Answer:
         rejected = [
             {"index": index, "loc": ["body", "metrics", index, "app_name"], "msg": "not this key's app"}
@@ -520,7 +526,8 @@ def test_playback_prints_why_the_first_metrics_were_rejected(monkeypatch):
     monkeypatch.setattr("usability.management.commands.replay_metrics._make_post", lambda *_: reject_all)
     errors = StringIO()
 
-    call_command("replay_metrics", OURS, speed=10_000, url="http://site", key="k", stderr=errors)
+    with pytest.raises(CommandError, match="every metric was rejected"):
+        call_command("replay_metrics", OURS, speed=10_000, url="http://site", key="k", stderr=errors)
 
     assert errors.getvalue().splitlines() == [
         f"  body.metrics.{index}.app_name: not this key's app" for index in range(5)

@@ -137,6 +137,8 @@ class Command(BaseCommand):
             )
         for refusal in imported.refusals:
             self.stderr.write(f"  {'.'.join(map(str, refusal.loc))}: {refusal.msg}")
+        if imported.rejected and not imported.stored + imported.known:
+            raise RecordingError("every metric was rejected")
 
     def _play(self, timed: list[Timed], options: dict[str, Any]) -> None:
         url = options["url"] or _read_run_value("run.json", "url")
@@ -157,6 +159,8 @@ class Command(BaseCommand):
         )
         for refusal in tally.refusals:
             self.stderr.write(f"  {'.'.join(map(str, refusal['loc']))}: {refusal['msg']}")
+        if tally.rejected and not tally.accepted:
+            raise RecordingError("every metric was rejected")
 
 
 def _shift_to_last_midnight(timed: list[Timed]) -> list[Timed]:
