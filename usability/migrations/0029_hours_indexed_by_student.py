@@ -6,6 +6,7 @@ only ever read by student. Runs before or after the code is deployed.
 
 from django.db import migrations
 
+from gaia_site.database.statistics import LOCK_TIMEOUT
 from usability.storage import hours
 
 UNUSED_INDEXES = """
@@ -21,7 +22,7 @@ def drop_unused_indexes(apps, schema_editor):
     if not hours.is_aggregate(schema_editor.connection):
         return
     with schema_editor.connection.cursor() as cursor:
-        cursor.execute("SET LOCAL lock_timeout = '3s'")  # readers of the rollup queue behind a waiting DROP
+        cursor.execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}'")  # readers queue behind a waiting DROP
         cursor.execute(UNUSED_INDEXES, [hours.TABLE])
         for (index,) in cursor.fetchall():
             cursor.execute(f"DROP INDEX {index}")
