@@ -3,6 +3,7 @@
 
 BIN := .venv/bin
 INSTALLED := .venv/.installed
+SERVERS_TRIED := .venv/.servers-tried$(PG)
 TESTS ?= tests
 # Three test processes for two cores, because some tests mostly wait.
 WORKERS ?= 3
@@ -50,11 +51,15 @@ check: venv
 	@$(BIN)/python -m mypy
 	@$(BIN)/python -m pytest -q tests/house/test_architecture.py
 
-venv: $(INSTALLED)
+venv: $(INSTALLED) $(SERVERS_TRIED)
 
-$(INSTALLED): requirements.txt requirements-dev.txt .ci/servers
+$(INSTALLED): requirements.txt requirements-dev.txt
 	@sh .ci/venv $(PYTHON)
-	@sh .ci/servers
+
+# Tried once for each version, so that a machine that cannot reach conda-forge does not wait at every start.
+$(SERVERS_TRIED): $(INSTALLED) .ci/servers
+	@sh .ci/servers $(PG)
+	@touch $@
 
 # Pins every dependency with its hashes, starting from the direct dependencies in *.in.
 lock: venv

@@ -346,9 +346,7 @@ class Environment:
         "WEB_PROCESSES", _whole_number(1, 4), "1", "How many web processes `up` runs at the one port."
     )
     demo: Demo = _variable("DEMO", _one_of(Demo), "1", "Demonstration data and load, data alone, or neither.")
-    postgres_version: int = _variable(
-        "PG", Kind({"16": 16, "18": 18}.__getitem__, "16 or 18"), "18", "Which embedded PostgreSQL is run."
-    )
+    postgres_version: int = _variable("PG", _whole_number(15, 18), "18", "Which embedded PostgreSQL is run.")
 
     # The cluster
     cluster_enabled: bool = _variable(

@@ -479,17 +479,32 @@ def test_binaries_are_preferred_in_the_order_conda_debian_wheel(
     monkeypatch.setattr(binaries, "CONDA", tmp_path / "conda")
     monkeypatch.setattr(binaries, "DEBIAN", tmp_path / "usr")
     debians = binaries.Binaries(tmp_path / "usr/lib/postgresql/18/bin", tmp_path / "usr/bin/redis-server")
-    condas = binaries.Binaries(tmp_path / "conda/bin", tmp_path / "conda/bin/redis-server")
-    cut_short = ("conda/bin/postgres", "conda/bin/redis-server", "conda/conda-meta/postgresql-18.6-0.json")
+    condas = binaries.Binaries(tmp_path / "conda/18/bin", tmp_path / "conda/18/bin/redis-server")
+    cut_short = ("conda/18/bin/postgres", "conda/18/bin/redis-server")
 
     assert install("usr/lib/postgresql/15/bin/postgres") == binaries.wheel_binaries(18)
     assert install("usr/lib/postgresql/18/bin/postgres", "usr/bin/redis-server") == debians
     assert install(*cut_short) == debians
-    (tmp_path / "conda/.installed").write_text("/where/it/was/before")
+    (tmp_path / "conda/18/.installed").write_text("/where/it/was/before")
     assert install() == debians
-    (tmp_path / "conda/.installed").write_text(str(tmp_path / "conda"))
+    (tmp_path / "conda/18/.installed").write_text(str(tmp_path / "conda/18"))
     assert install() == condas
     assert binaries.find_binaries(16).postgres == binaries.wheel_binaries(16).postgres
+
+
+def test_postgres_version_that_no_wheel_has_is_refused_with_advice_until_it_is_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(binaries, "CONDA", tmp_path / "conda")
+    monkeypatch.setattr(binaries, "DEBIAN", tmp_path / "usr")
+    with pytest.raises(EmbeddedServerError, match=r"postgresql-15.*sh \.ci/servers 15"):
+        binaries.find_binaries(15)
+
+    debians = tmp_path / "usr/lib/postgresql/15/bin"
+    debians.mkdir(parents=True)
+    (debians / "postgres").touch()
+
+    assert binaries.find_binaries(15) == binaries.Binaries(debians, binaries.wheel_binaries(18).redis)
 
 
 def test_postgres_data_survives_switching_between_wheel_and_distribution_builds(
