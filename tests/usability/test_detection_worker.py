@@ -283,7 +283,7 @@ def test_stalled_worker_is_fenced_when_it_resumes_after_a_takeover(room):
     before = outcome()
 
     # The stalled worker believes that it has just renewed its lease.
-    stopped._renewed_s = clock.monotonic_s() + 60
+    stopped._renewals.last_s = clock.monotonic_s() + 60
     clock.now += dt.timedelta(seconds=1)
     stopped.step()
 
@@ -305,8 +305,8 @@ def test_fenced_worker_writes_neither_new_decisions_nor_a_checkpoint(room):
 
     with pytest.raises(ownership.Fenced):
         stopped._save(its_room)
-    stopped._renewed_s = clock.monotonic_s() + 3_600
-    its_room.checkpoint_due_s = stopped._renewed_s
+    stopped._renewals.last_s = clock.monotonic_s() + 3_600
+    its_room.checkpoint_due_s = stopped._renewals.last_s
     clock.now = lesson.at(120)
     store(clock.now)
     stopped.step()

@@ -30,6 +30,7 @@ import datetime as dt
 import logging
 import time
 import uuid
+from dataclasses import dataclass
 from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING
@@ -113,6 +114,22 @@ BROKEN = Counter(
 FENCED = Counter("gaia_detection_fenced_total", "Writes refused because the partition had another owner")
 
 
+@dataclass(slots=True)
+class _Timer:
+    """The time at which a periodic action last ran."""
+
+    monotonic_s: Callable[[], float]
+    last_s: float = float("-inf")
+
+    def fires(self, every_s: float) -> bool:
+        """Return whether `every_s` seconds have passed, and if so, begin the next period."""
+        at_s = self.monotonic_s()
+        if at_s - self.last_s < every_s:
+            return False
+        self.last_s = at_s
+        return True
+
+
 class Worker:
     """A worker that runs detection for the partitions it owns.
 
@@ -141,9 +158,11 @@ class Worker:
         self._stall_s = stall_s
         self._stream = StoredStream(redis_url, monotonic_s, sweeper)
         self._intake = Intake(self._stream, monotonic_s)
-        self._renewed_s = self._restarted_s = self._stepped_s = self._policies_s = self._watermark_s = float(
-            "-inf"
-        )
+        self._renewals = _Timer(monotonic_s)
+        self._restarts = _Timer(monotonic_s)
+        self._folds = _Timer(monotonic_s)
+        self._policy_reads = _Timer(monotonic_s)
+        self._watermarks = _Timer(monotonic_s)
         self._read_s = monotonic_s()
 
     def step(self) -> bool:
@@ -162,7 +181,7 @@ class Worker:
             # The schema is of another version, as before `migrate`. Give up the partitions, or each retry
             # would renew the leases and the classrooms would appear to be served.
             self.forget()
-            self._renewed_s = self._monotonic_s() + SCHEMA_BACKOFF_S
+            self._renewals.last_s = self._monotonic_s() + SCHEMA_BACKOFF_S
             ownership.release(self.name)
             raise
         except DatabaseError:
@@ -175,7 +194,7 @@ class Worker:
         for gauge in (HELD, ROOMS, WAITING):
             gauge.set(0)
         self._stream.follow(())
-        self._renewed_s, self._read_s = float("-inf"), self._monotonic_s()
+        self._renewals.last_s, self._read_s = float("-inf"), self._monotonic_s()
 
     def stop(self) -> None:
         """Checkpoint the rooms and release all partitions. A room that already has a new owner is skipped."""
@@ -195,7 +214,7 @@ class Worker:
 
     def _step(self) -> bool:
         now = self._clock()
-        if self._is_due("_renewed_s", ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
+        if self._renewals.fires(ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
             self._renew(now)
         self._set_up_next(now)
         self._intake.catch_up(self.rooms.values(), now)
@@ -207,7 +226,7 @@ class Worker:
             # The stall may also have come just before the read, which cannot detect it.
             return True
         is_behind = self._is_behind()
-        if not self._is_due("_stepped_s", 0.0 if is_behind else STEP_EVERY_S):
+        if not self._folds.fires(0.0 if is_behind else STEP_EVERY_S):
             return bool(rows)
         began_s = self._monotonic_s()
         has_written = self._fold(self._clock(), to_ms(self._stream.read_until - LAG))
@@ -225,17 +244,10 @@ class Worker:
     def _stop_if_stalled(self) -> bool:
         """Stop if the worker has stalled, so that the next step starts afresh. Return whether it stopped."""
         has_stalled = self._monotonic_s() - self._read_s > self._stall_s
-        if not (has_stalled and self._is_due("_restarted_s", RESTART_EVERY_S)):
+        if not (has_stalled and self._restarts.fires(RESTART_EVERY_S)):
             return False
         log.warning("worker_stood_still", extra={"worker": self.name})
         self.stop()
-        return True
-
-    def _is_due(self, attribute: str, every_s: float) -> bool:
-        at_s = self._monotonic_s()
-        if at_s - getattr(self, attribute) < every_s:
-            return False
-        setattr(self, attribute, at_s)
         return True
 
     # ------------------------------------------------------------ partitions and room set-up
@@ -348,7 +360,7 @@ class Worker:
             return
         # Refresh all recently active rooms together, but at most once per interval. In between, read only the
         # rooms that have just become active: when lessons start, every step has one.
-        if self._is_due("_policies_s", POLICIES_EVERY_S):
+        if self._policy_reads.fires(POLICIES_EVERY_S):
             stale = self.active_classrooms(RECENT_WORK_S)
         self._read_policies({classroom_id: self.rooms[classroom_id] for classroom_id in stale}, now, at_s)
 
@@ -379,7 +391,7 @@ class Worker:
         runnable = self._runnable_rooms()
         working = [room for room in runnable if room.has_work(until_ms)]
         self._prepare(working, now)
-        is_watermark_due = self._is_due("_watermark_s", WATERMARK_EVERY_S)
+        is_watermark_due = self._watermarks.fires(WATERMARK_EVERY_S)
         rooms = [
             room for room in (runnable if is_watermark_due else working) if room.classroom_id in self.rooms
         ]
