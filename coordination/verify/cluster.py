@@ -134,6 +134,7 @@ class Settings:
     folder: Path
     nodes: int
     web: int = 2
+    postgres_version: int = 18
     build: Build = field(default_factory=Build)
     bad_nodes: int = 0
     """How many nodes run `build`, counting from the first; the rest run the normal build. 0 means all."""
@@ -155,8 +156,7 @@ class EphemeralSystem:
         }
         self.nodes: list[Part] = []
         self.web: list[Part] = []
-        self.postgres: Part
-        self.redis: Part
+        self._servers: dict[str, Part] = {}
         self._database: postgres.Postgres
         self._broker: redis.RedisServer
         self._listeners: list[socket.socket] = []
@@ -188,9 +188,9 @@ class EphemeralSystem:
         await self.until(self.web_answers, START_TIMEOUT_S, "web")
 
     async def _start_servers(self) -> None:
-        account = choose_account(self.folder, 18)
+        account = choose_account(self.folder, self.settings.postgres_version)
         sockets = socket_folder(account)
-        self._database = postgres.Postgres(account, sockets, 18, SMALL_POSTGRES)
+        self._database = postgres.Postgres(account, sockets, self.settings.postgres_version, SMALL_POSTGRES)
         self._broker = redis.RedisServer(account, sockets)
         self._database.prepare()
         self._broker.prepare()
@@ -203,13 +203,13 @@ class EphemeralSystem:
                 cwd="/",
                 identity=account.identity,
             )
-            setattr(self, name, part)
+            self._servers[name] = part
             part.start()
             await self.until(server.answers, START_TIMEOUT_S, name)
 
     async def restart_server(self, name: str, number: signal.Signals) -> None:
         """End PostgreSQL or Redis with a signal, start it again, and wait until it answers."""
-        part: Part = getattr(self, name)
+        part = self._servers[name]
         server = self._database if name == "postgres" else self._broker
         await part.end(number)
         await asyncio.to_thread(server.end_orphan)
@@ -344,8 +344,7 @@ class EphemeralSystem:
     @property
     def parts(self) -> list[Part]:
         """All processes of the system."""
-        servers = [getattr(self, name) for name in ("postgres", "redis") if hasattr(self, name)]
-        return [*self.web, *self.nodes, *servers]
+        return [*self.web, *self.nodes, *self._servers.values()]
 
     def pids(self) -> dict[int, int]:
         """Return the process ids of the running nodes, by node number."""
@@ -476,9 +475,8 @@ class EphemeralSystem:
                 part.send(signal.SIGCONT)
             await asyncio.gather(*(part.end(signal.SIGTERM) for part in group))
         for name, number in (("redis", redis.STOP_SIGNAL), ("postgres", postgres.STOP_SIGNAL)):
-            server: Part | None = getattr(self, name, None)
-            if server is not None:
-                await server.end(number)
+            if name in self._servers:
+                await self._servers[name].end(number)
         await self.network.close()
         for listener in self._listeners:
             listener.close()

@@ -46,6 +46,7 @@ class Options:
     seed: int
     seconds: float
     nodes: int = 3
+    postgres_version: int = 18
     in_namespaces: bool = False
     kinds: Sequence[str] = KINDS
     build: Build = field(default_factory=Build)
@@ -73,6 +74,7 @@ async def on_ephemeral_system(options: Options, on_progress: ProgressCallback) -
     settings = Settings(
         folder=folder,
         nodes=options.nodes,
+        postgres_version=options.postgres_version,
         build=options.build,
         bad_nodes=options.bad_nodes,
         version=options.version,

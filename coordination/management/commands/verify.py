@@ -157,6 +157,7 @@ class Command(BaseCommand):
             )
         return run.Options(
             base=Path(settings.GAIA.data_dir) / "verify",
+            postgres_version=settings.GAIA.postgres_version,
             seed=seed,
             seconds=minutes * 60.0,
             nodes=nodes,
