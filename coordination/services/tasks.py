@@ -61,8 +61,8 @@ ERROR_MESSAGE_MAX = 4_000
 PAYLOAD_TRIES = 2
 """How often to try reading payloads. One lost connection is not an outage: a new one may work."""
 
-Payloads = dict[str, str] | None
-"""Payloads as JSON text by task id, or None if PostgreSQL is unavailable. Claims succeed either way."""
+Payloads = dict[str, str]
+"""Payloads as JSON text by task id. Reading them gives None if PostgreSQL is unavailable."""
 
 
 class ClaimedTask(msgspec.Struct, frozen=True):
@@ -382,12 +382,15 @@ def claim(
     for attempt, left_s in _claim_attempts(command, wait_s):
         answer, revision = submit_one(attempt, by, ClaimAnswer, wait_s=left_s)
         payloads = _payloads([grant.task_id for grant in answer.grants])
-        lost = _cancellations_of_lost(answer, payloads)
-        if lost:
+        if payloads is None:
+            with after_a_change():
+                payloads = _null_payloads(answer, submit(_status_probes(answer), by))
+        elif lost := _cancellations_of_lost(answer, payloads):
             _cancel_lost(lost, by)
-        if not lost or len(lost) < len(answer.grants):
+        claimed = _claimed_tasks(answer, payloads, revision)
+        if claimed.tasks or not answer.grants:
             break
-    return _claimed_tasks(answer, payloads, revision)
+    return claimed
 
 
 async def claim_async(
@@ -407,12 +410,15 @@ async def claim_async(
         if not answer.grants:
             return ClaimedTasks((), answer.reason, revision)
         payloads = await _payloads_batched([grant.task_id for grant in answer.grants])
-        lost = _cancellations_of_lost(answer, payloads)
-        if lost:
+        if payloads is None:
+            with after_a_change():
+                payloads = _null_payloads(answer, await submit_async(_status_probes(answer), by))
+        elif lost := _cancellations_of_lost(answer, payloads):
             await in_database_slow(_cancel_lost, lost, by)
-        if len(lost) < len(answer.grants):
+        claimed = _claimed_tasks(answer, payloads, revision)
+        if claimed.tasks:
             break
-    return _claimed_tasks(answer, payloads, revision)
+    return claimed
 
 
 def _claim_attempts(command: commands.TaskClaim, wait_s: float) -> Iterator[tuple[commands.TaskClaim, float]]:
@@ -441,13 +447,28 @@ def _claim_command(
     )
 
 
-def _is_lost(grant: Grant, payloads: Payloads) -> bool:
-    """Return whether the task's row is gone, as after restoring PostgreSQL from an earlier backup."""
-    return payloads is not None and grant.task_id not in payloads
+def _status_probes(answer: ClaimAnswer) -> list[commands.TaskStart]:
+    """Build a command for each grant that is rejected with its task's status, since no claim has the token 0."""
+    return [commands.TaskStart(task_id=grant.task_id, claim_token=0) for grant in answer.grants]
+
+
+def _null_payloads(answer: ClaimAnswer, probed: Sequence[Outcome]) -> Payloads:
+    """Return the payloads to use without PostgreSQL: null for each granted task that is not cancelled.
+
+    A retried request gets its remembered grants, including those that it found lost and cancelled before.
+    """
+    return {
+        grant.task_id: "null"
+        for grant, outcome in zip(answer.grants, probed, strict=True)
+        if not (isinstance(outcome, Rejected) and outcome.data.get("status") == TaskStatus.CANCELLED)
+    }
 
 
 def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[commands.TaskCancel]:
-    """Build cancellations for the granted tasks whose row is gone. Without a payload they cannot be done."""
+    """Build cancellations for the granted tasks whose row is gone. Without a payload they cannot be done.
+
+    Rows are lost by restoring PostgreSQL from an earlier backup.
+    """
     return [
         commands.TaskCancel(
             request_id=id_or_fresh(b""),
@@ -455,7 +476,7 @@ def _cancellations_of_lost(answer: ClaimAnswer, payloads: Payloads) -> list[comm
             reason="its payload is missing from the database",
         )
         for grant in answer.grants
-        if _is_lost(grant, payloads)
+        if grant.task_id not in payloads
     ]
 
 
@@ -472,7 +493,7 @@ def _cancel_lost(cancellations: list[commands.TaskCancel], by: Caller) -> None:
 
 
 def _claimed_tasks(answer: ClaimAnswer, payloads: Payloads, revision: int) -> ClaimedTasks:
-    claimed = tuple(_claimed(grant, payloads) for grant in answer.grants if not _is_lost(grant, payloads))
+    claimed = tuple(_claimed(grant, payloads) for grant in answer.grants if grant.task_id in payloads)
     return ClaimedTasks(claimed, answer.reason, revision)
 
 
@@ -482,7 +503,7 @@ _READ_PAYLOADS = Statement(
 )
 
 
-def _payloads(task_ids: Sequence[str]) -> Payloads:
+def _payloads(task_ids: Sequence[str]) -> Payloads | None:
     for _ in range(PAYLOAD_TRIES):
         try:
             return dict(_READ_PAYLOADS.run(task_ids)) if task_ids else {}
@@ -493,7 +514,7 @@ def _payloads(task_ids: Sequence[str]) -> Payloads:
     return None
 
 
-async def _payloads_of_many(claims: list[list[str]]) -> list[Payloads]:
+async def _payloads_of_many(claims: list[list[str]]) -> list[Payloads | None]:
     """Read the payloads of several claims with one query. Each claim gets the whole mapping."""
     task_ids = [task_id for claim in claims for task_id in claim]
     for _ in range(PAYLOAD_TRIES):
@@ -512,7 +533,7 @@ def _claimed(grant: Grant, payloads: Payloads) -> ClaimedTask:
     return ClaimedTask(
         id=uuid.UUID(grant.task_id),
         task_type=grant.task_type,
-        task_data=json.loads(payloads[grant.task_id]) if payloads else None,
+        task_data=json.loads(payloads[grant.task_id]),
         attempt=grant.attempt,
         claim_token=grant.claim_token,
         claim_expires_at=in_ms(grant.ttl_ms),

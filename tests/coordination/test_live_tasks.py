@@ -504,6 +504,36 @@ async def test_long_poll_continues_past_lost_tasks_and_its_retry_gets_the_same_g
     assert [task.claim_token for task in retried.tasks] == [first.tasks[0].claim_token]
 
 
+@pytest.mark.parametrize("max_tasks", [1, 2])
+@pytest.mark.parametrize("is_async", [False, True], ids=["thread", "event loop"])
+async def test_claim_retried_without_the_database_still_leaves_out_a_lost_task(
+    async_client, monkeypatch, is_async, max_tasks
+):
+    session, task_type = await in_database(registered), fresh("type")
+    lost = await in_database(enqueued, task_type=task_type, priority=1)
+    await in_database(DistributedTask.objects.filter(pk=lost.pk).delete)
+    intact = await in_database(enqueued, task_type=task_type)
+    poll = partial(
+        services.claim_async if is_async else partial(in_database, services.claim),
+        session.session_name,
+        session.lease_token,
+        by=Caller(actor="key:test", owner="", request_id=uuid.uuid4().bytes),
+        task_types=(task_type,),
+        max_tasks=max_tasks,
+        wait_s=10,
+    )
+    (first,) = (await poll()).tasks
+    down = Mock(side_effect=OperationalError)
+    for reader in ("tasks._READ_PAYLOADS.run", "tasks._READ_PAYLOADS.run_async", "cluster.read_watermark"):
+        monkeypatch.setattr(f"coordination.services.{reader}", down)
+
+    (retried,) = (await poll()).tasks
+
+    assert (retried.id, retried.claim_token, retried.task_data) == (intact.pk, first.claim_token, None)
+    revision = await in_database(selectors.applied_revision)
+    assert (await in_database(task_row, intact.pk, revision)).status == "assigned"
+
+
 async def test_async_claim_cancels_a_task_whose_row_was_lost(async_client):
     session, task_type = await in_database(registered), fresh("type")
     lost = await in_database(enqueued, task_type=task_type)
