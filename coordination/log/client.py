@@ -103,7 +103,9 @@ class _Signer:
 
 
 def _body_of(commands: Sequence[AnyCommand], owners: list[str], wait_s: float) -> bytes:
-    return protocol.encode(protocol.Submit(list(commands), round(wait_s * 1000), owners))
+    return protocol.encode(
+        protocol.Submit(list(commands), round(wait_s * 1000), owners, adds_lease_tokens=True)
+    )
 
 
 def _body_builder(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> Callable[[str], bytes]:

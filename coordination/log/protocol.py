@@ -85,11 +85,16 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     `wait_ms` is how long a claim may wait for a task, or a lock request for its lock; 0 means no waiting.
     `owners` names, for each command, the user whose sessions and claims it may affect, or "" for any (see
     `node.owners`).
+
+    `adds_lease_tokens` lets the node add a token to commands that only name their session. Members below
+    DATA_VERSION 6 would ignore that token and diverge. Web processes are upgraded last, so a request that
+    sets the flag shows that no such member is left.
     """
 
     commands: list[AnyCommand]
     wait_ms: int = 0
     owners: list[str] = []
+    adds_lease_tokens: bool = False
 
 
 def weight_of(commands: Sequence[AnyCommand]) -> int:

@@ -26,7 +26,7 @@ from coordination.machine.outcomes import Accepted, Rejected
 from coordination.machine.scoring import explain
 from coordination.machine.state import State
 from coordination.node import meters
-from coordination.node.owners import admitted, has_any_to_check, has_any_without_token
+from coordination.node.owners import admitted, has_any_to_check, has_any_without_token, with_lease_tokens
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
 from coordination.node.server import Request, Response, Server
@@ -168,7 +168,10 @@ class NodeInterface:
         if not has_any_without_token(commands) and self._replica.read(check) == commands:
             return commands
         await self._committed(self._member.read_index)
-        return self._replica.read(check)
+        with self._replica.reading() as state:
+            if submission.adds_lease_tokens:
+                commands = with_lease_tokens(state, commands, owners)
+            return admitted(state, commands, owners)
 
     async def _withdraw(self, rest: str, body: bytes) -> Response:
         """Withdraw a waiting claim whose caller has gone. The body is its request id."""

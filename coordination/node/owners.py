@@ -16,7 +16,7 @@ state never lets more through; it can only void a valid token.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any, TypeVar, get_args
 
 from msgspec.structs import replace
 
@@ -27,7 +27,8 @@ from coordination.machine.state import Session, State
 VOID = -1
 """The invalid token to substitute when the caller supplied none."""
 
-_WITHOUT_TOKEN = frozenset({c.SessionUpdate, c.SessionTransition, c.SessionFailure})
+_ByName = c.SessionUpdate | c.SessionTransition | c.SessionFailure
+_WITHOUT_TOKEN = frozenset(get_args(_ByName))
 
 _Leased = TypeVar("_Leased", c.SessionRegister, c.SessionHeartbeat, c.SessionDeregister, c.TaskClaim)
 _Held = TypeVar("_Held", c.TaskStart, c.TaskRenew, c.TaskComplete, c.TaskFail, c.HeldTask, c.TaskProgress)
@@ -38,6 +39,21 @@ def admitted(state: State, commands: Sequence[AnyCommand], owners: Sequence[str]
     return [
         _CHECKS[kind](state, command, owner)
         if (kind := type(command)) in _CHECKS and (owner or kind is c.SessionRegister)
+        else command
+        for command, owner in zip(commands, owners, strict=True)
+    ]
+
+
+def with_lease_tokens(
+    state: State, commands: Sequence[AnyCommand], owners: Sequence[str]
+) -> list[AnyCommand]:
+    """Return `commands` with the owner's lease token in each one that only names its session.
+
+    Without a token, the command would affect whichever session has that name when it is applied.
+    """
+    return [
+        replace(command, lease_token=_own_lease(state, command.session_name, owner) or VOID)
+        if owner and isinstance(command, _ByName) and not command.lease_token
         else command
         for command, owner in zip(commands, owners, strict=True)
     ]
@@ -111,16 +127,15 @@ def _check_deregister(state: State, command: c.SessionDeregister, owner: str) ->
     return replace(command, lease_token=_own_lease(state, command.session_name, owner) or VOID)
 
 
-def _check_by_session_name(
-    state: State, command: c.SessionUpdate | c.SessionTransition | c.SessionFailure, owner: str
-) -> AnyCommand:
+def _check_by_session_name(state: State, command: _ByName, owner: str) -> AnyCommand:
     """Check a command whose token is optional, and replace it with an invalid heartbeat if it is not allowed.
 
     Voiding its token would not do, because members of earlier versions ignore it. The heartbeat keeps the
     request id, so a retry still gets its original outcome. The command is also replaced if the lease has
     ended, because anyone could take the name before the command is applied.
     """
-    if _own_lease(state, command.session_name, owner):
+    own_token = _own_lease(state, command.session_name, owner)
+    if own_token and command.lease_token in (0, own_token):
         return command
     return c.SessionHeartbeat(
         request_id=command.request_id,

@@ -7,9 +7,11 @@ import pytest
 
 from coordination.errors import NotAvailable
 from coordination.log import protocol
+from coordination.log.client import _body_of
 from coordination.log.contract import Committed, NotApplied
 from coordination.machine import commands as c
 from coordination.machine.codec import encode_batch
+from coordination.machine.kinds import SessionStatus
 from coordination.machine.policy import Policy
 from coordination.node.http import NodeInterface
 from coordination.node.proposer import Proposer
@@ -56,8 +58,8 @@ class Node:
 
     async def submit(self, *asked: tuple[str, c.AnyCommand]) -> list[str]:
         """Submit (owner, command) pairs in one POST, and return `done` or the rejection code for each."""
-        post = protocol.Submit([command for _, command in asked], owners=[owner for owner, _ in asked])
-        outcomes = await self._interface._outcomes(protocol.decode_submit(protocol.encode(post)))
+        post = _body_of([command for _, command in asked], [owner for owner, _ in asked], wait_s=0)
+        outcomes = await self._interface._outcomes(protocol.decode_submit(post))
         return [getattr(outcome, "code", "done") for outcome in outcomes]
 
 
@@ -146,6 +148,37 @@ async def test_tokenless_deregistration_does_not_end_a_later_lease(node):
     node.in_flight = [GOODBYE, register(ALICE)]
 
     assert await node.submit((BOB, GOODBYE)) == ["lease-expired"]
+
+
+BY_NAME = [
+    c.SessionUpdate(session_name="s", max_concurrent_tasks=1),
+    c.SessionTransition(session_name="s", to=SessionStatus.PAUSED),
+    c.SessionFailure(session_name="s"),
+]
+
+
+@pytest.mark.parametrize("command", BY_NAME, ids=["update", "pause", "fail"])
+@pytest.mark.parametrize(("owner", "expected"), [(BOB, "lease-expired"), (ADMIN, "done")])
+async def test_only_an_admins_tokenless_command_affects_a_later_lease(node, command, owner, expected):
+    node.apply(register(BOB))
+    node.in_flight = [GOODBYE, register(ALICE)]
+
+    assert await node.submit((owner, command)) == [expected]
+
+
+async def test_token_guessed_before_its_grant_does_not_fail_a_later_lease(node):
+    node.apply(register(BOB))
+    node.in_flight = [GOODBYE, register(ALICE)]
+
+    assert await node.submit((BOB, c.SessionFailure(session_name="s", lease_token=3))) == ["lease-expired"]
+    assert await node.submit((ALICE, c.SessionFailure(session_name="s", lease_token=3))) == ["done"]
+
+
+async def test_commands_from_an_older_web_process_get_no_token_that_older_members_would_ignore(node):
+    node.apply(register(BOB))
+    post = protocol.decode_submit(protocol.encode([BY_NAME, 0, [BOB] * len(BY_NAME)]))
+
+    assert await node._interface._admitted(post) == BY_NAME
 
 
 async def test_previous_owner_cannot_fail_the_new_session_at_a_lagging_node(node):
