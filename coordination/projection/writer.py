@@ -15,6 +15,7 @@ from coordination.machine.events import (
     RevisionRaised,
     SessionRegistered,
     StampCorrected,
+    TaskCompleted,
     TermStarted,
 )
 from coordination.machine.state import State
@@ -391,6 +392,7 @@ def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lo
     changes = changes_of(state)
     _end_unknown_attempts(cursor, state)
     changes.deleted_tasks.update(filter(is_uuid, state.deleted))
+    _drop_strangers_results(cursor, state)
     _settle_finals(cursor, state)
     _clear_results_of_live_tasks(cursor, state)
     _settle_unknown_tasks(cursor, state, watermark, is_lost=is_lost)
@@ -443,6 +445,34 @@ def _finals(state: State) -> tuple[list[str], list[int], list[str], list[int]]:
         [final.status.value for final in finals],
         [final.retry_count for final in finals],
     )
+
+
+def _drop_strangers_results(cursor: CursorWrapper, state: State) -> None:
+    """Delete the results that other owners sent for the completions among the state's latest events.
+
+    A claim that began during the gap has no attempt row from which `tables.result_under` could tell its owner.
+    """
+    if completions := list(_owned_completions(state)):
+        cursor.execute(
+            "DELETE FROM coordination_taskresult AS r"
+            " USING unnest(%s::uuid[], %s::bigint[], %s::text[]) AS c (task_id, token, owner)"
+            " WHERE r.task_id = c.task_id AND r.claim_token = c.token AND r.owner NOT IN ('', c.owner)",
+            [list(column) for column in zip(*completions, strict=True)],
+        )
+
+
+def _owned_completions(state: State) -> Iterator[tuple[str, int, str]]:
+    """Yield the task id, claim token and owner of each completion in the ring whose owner is known."""
+    events = [recorded.event for recorded in state.ring]
+    owners = {session.session_name: session.user for session in state.sessions.values()}
+    for event in events:
+        if type(event) is SessionRegistered and event.how != "resumed":
+            owners.pop(event.session_name, None)  # the name may have had another owner before this event
+    for event in events:
+        if type(event) is SessionRegistered:
+            owners[event.session_name] = event.user
+        elif type(event) is TaskCompleted and is_uuid(event.task_id) and owners.get(event.session_name):
+            yield event.task_id, event.claim_token, owners[event.session_name]
 
 
 def _settle_finals(cursor: CursorWrapper, state: State) -> None:

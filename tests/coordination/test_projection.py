@@ -571,6 +571,28 @@ def test_task_gets_its_owners_result_even_after_the_session_name_changes_owner(
     assert DistributedTask.objects.get(pk=TASKS[0]).result == "right"
 
 
+@pytest.mark.parametrize("sent", ["right", None], ids=["with a result", "without one"])
+@pytest.mark.parametrize("is_taken_over", [False, True], ids=["name kept", "name taken over"])
+def test_task_claimed_during_a_gap_does_not_get_a_strangers_result(django_user_model, sent, is_taken_over):
+    base_rows()
+    alice, bob = (str(django_user_model.objects.create_user(name).pk) for name in ("alice", "bob"))
+    history = History()
+    history.submit(SessionRegister(session_id="s", session_name="ann", user=alice))
+    history.submit(TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")))
+    history.submit(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
+    token = history.token_of(TASKS[0])
+    TaskResult.objects.create(task_id=TASKS[0], claim_token=token, owner=bob, result="forged")
+    if sent:
+        TaskResult.objects.create(task_id=TASKS[0], claim_token=token, owner=alice, result=sent)
+    history.submit(TaskComplete(task_id=TASKS[0], claim_token=token), SessionDeregister(session_name="ann"))
+    if is_taken_over:
+        history.submit(SessionRegister(session_id="s", session_name="ann", user=bob))
+
+    reconcile(history.state, US)
+
+    assert DistributedTask.objects.get(pk=TASKS[0]).result == sent
+
+
 def test_invalid_text_and_json_do_not_block_the_projection():
     """PostgreSQL rejects NUL, so one such error message would block the projection forever."""
     base_rows()
