@@ -31,6 +31,8 @@ REVISION_MARGIN = 10_000_000_000
 The margin must exceed the number of revisions that the lost cluster used after those, or tokens would go
 backwards. The heartbeats of 20,000 sessions use 170 million revisions a day.
 """
+CLOCK_REVISION_MIN = 10**15
+"""The year 2001 in microseconds. Only a cluster that took its first revision from the clock gets this high."""
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
 IDLE_TRANSACTION_TIMEOUT = "30s"
@@ -515,14 +517,14 @@ def _settle_unknown_tasks(
       unseen, even one never marked as queued. It must not run again automatically, so it is failed and left
       for a person to decide.
     - Otherwise, rows that were never queued are left alone.
-    - If the cluster was lost, or a restore raised its revision by REVISION_MARGIN, the queued rows did not
-      finish. They go back to pending, and the feeder queues them again.
+    - If the cluster was lost, or a restore raised its revision, the queued rows did not finish. They go back
+      to pending, and the feeder queues them again.
     - In the remaining case they were deleted, in a log from an earlier version. They are cancelled, so that
       no lesson counts them.
     """
     known = [*state.tasks, *state.finals]
     has_forgotten = not is_lost and state.forgotten_revision > watermark.revision
-    was_restored = state.revision >= watermark.revision + REVISION_MARGIN
+    was_restored = state.revision >= min(watermark.revision + REVISION_MARGIN, CLOCK_REVISION_MIN)
     condition = (
         " WHERE status IN ('pending', 'assigned', 'in_progress') AND NOT id::text = ANY(%s::text[])"
         " AND (enqueued_revision IS NOT NULL OR created_at < to_timestamp(%s / 1000.0))"

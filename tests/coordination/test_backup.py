@@ -111,6 +111,22 @@ def test_second_restore_starts_above_every_token_of_the_first(tmp_path, monkeypa
     assert later > earlier + busiest_minute
 
 
+def test_older_dump_starts_above_every_token_of_several_restores_in_quick_succession(monkeypatch):
+    now_s, revision, busiest_minute = time.time(), 5_000, 60 * 500_000
+    for minute in range(3):
+        began_at = first_revision(monkeypatch, Log(), dumped_revision=revision, unix_s=now_s + 60 * minute)
+        assert began_at > revision + busiest_minute
+        revision = began_at
+
+    last = first_revision(monkeypatch, Log(), dumped_revision=5_000, unix_s=now_s + 180)
+
+    assert last > revision + busiest_minute
+
+
+def test_clock_that_restarted_in_1970_does_not_replace_the_margin(monkeypatch):
+    assert first_revision(monkeypatch, Log(), dumped_revision=5_000, unix_s=60) >= 5_000 + REVISION_MARGIN
+
+
 @pytest.mark.parametrize("unix_s", [0.0, 1e11], ids=["1970", "5138"])
 def test_restore_under_a_wrong_clock_starts_above_the_dump_and_within_the_integers_of_json(
     monkeypatch, unix_s

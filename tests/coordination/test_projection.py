@@ -447,6 +447,19 @@ def test_task_lost_by_a_restore_with_the_same_cluster_id_is_requeued():
     assert (row.status, row.enqueued_revision) == ("pending", None)
 
 
+def test_task_lost_by_a_second_restore_a_minute_later_is_requeued():
+    base_rows()
+    first_us, new = BASE_MS * 1000, History()
+    project(busy_history().events, US)
+    ProjectionState.objects.update(revision=first_us)
+    new.submit(RevisionRaise(revision=first_us + 60_000_000))
+
+    reconcile(new.state, US)
+
+    row = DistributedTask.objects.get(pk=TASKS[1])
+    assert (row.status, row.enqueued_revision) == ("pending", None)
+
+
 def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
     """Tokens must never decrease, or an old holder could write again."""
     base_rows()

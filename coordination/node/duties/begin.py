@@ -13,7 +13,13 @@ from coordination.machine.state import State
 from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
 from coordination.node.duties.project import ROWS_TAKEN, WATERMARK_LIVE_S
 from coordination.node.replica import Replica
-from coordination.projection import REVISION_MARGIN, Watermark, read_watermark, uncounted_ms
+from coordination.projection import (
+    CLOCK_REVISION_MIN,
+    REVISION_MARGIN,
+    Watermark,
+    read_watermark,
+    uncounted_ms,
+)
 
 log = logging.getLogger("gaia.node")
 
@@ -113,7 +119,7 @@ class BeginDuty:
         is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
         commands: list[AnyCommand] = []
         if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
-            begin_at = max(max(revision, projected_revision) + REVISION_MARGIN, _revision_floor())
+            begin_at = _first_revision(max(revision, projected_revision))
             commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
             log.warning("revision_raised", extra={"to": begin_at, "rows_showed": projected_revision})
         # Until the log has a policy, each member uses its own configured one.
@@ -136,13 +142,15 @@ class BeginDuty:
             self._submit(updates[start : start + UPDATES_MAX])
 
 
-def _revision_floor() -> int:
-    """Return the lowest revision at which a cluster may replace another: the Unix time in microseconds.
+def _first_revision(known: int) -> int:
+    """Return the revision at which a cluster replaces another, whose last known revision is `known`.
 
-    A backup or dump knows nothing of the clusters that were restored after it was taken. No cluster sustains a
-    million revisions a second, so the clock has overtaken their tokens.
+    That is normally the Unix time in microseconds. A backup or dump knows nothing of the clusters that were
+    restored after it was taken. No cluster sustains a million revisions a second, so the clock has overtaken
+    their tokens, provided that none of them started ahead of it. The margin is for a clock that is behind.
     """
-    return min(int(time.time() * 1_000_000), REVISION_FLOOR_MAX)
+    now_us = min(int(time.time() * 1_000_000), REVISION_FLOOR_MAX)
+    return now_us if now_us > known >= CLOCK_REVISION_MIN else max(now_us, known + REVISION_MARGIN)
 
 
 def _waits_ms(state: State) -> dict[str, int]:
