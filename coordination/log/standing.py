@@ -41,6 +41,7 @@ class Admissions(ReplicaState):
                 self._settings.address,
                 self.members,
                 acknowledged if self._state == LEADER else 0,
+                mine.version,
             ),
         )
 
@@ -67,7 +68,12 @@ class Admissions(ReplicaState):
         for node in self._greeted:
             self.greet(node)
 
-    def _on_greeting(self, node: Node, sender_term: int, greeting: wire.Greeting) -> None:
+    def _refuse_if_incompatible(self, node: Node, greeting: wire.Greeting) -> bool:
+        """Drop a peer of another cluster, or one that would join on an older version. Return whether it was dropped.
+
+        A member may run an older version, as during a rolling upgrade. But an empty directory has no record of
+        an upgrade, so an older version would start in it and misread the commands written since.
+        """
         mine = self.identity.cluster_id
         if mine and greeting.cluster_id and mine != greeting.cluster_id:
             self._count("refused_wrong_cluster")
@@ -76,6 +82,19 @@ class Admissions(ReplicaState):
                 extra={"peer": node.id, "theirs": greeting.cluster_id, "ours": mine},
             )
             self._links.drop(node.id, "it belongs to another cluster")
+            return True
+        if greeting.standing != identity.MEMBER and greeting.data_version < self.identity.version:
+            self._count("refused_older_version")
+            log.error(
+                "peer_of_an_older_version",
+                extra={"peer": node.id, "theirs": greeting.data_version, "ours": self.identity.version},
+            )
+            self._links.drop(node.id, "it must be upgraded before it can join")
+            return True
+        return False
+
+    def _on_greeting(self, node: Node, sender_term: int, greeting: wire.Greeting) -> None:
+        if self._refuse_if_incompatible(node, greeting):
             return
         is_new = node not in self._greeted
         self._greeted[node] = greeting

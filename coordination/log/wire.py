@@ -29,6 +29,7 @@ class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
     - `members`: the sender's current membership.
     - `acknowledged`: if the sender leads, the last index that the receiver acknowledged in this term;
       otherwise 0.
+    - `data_version`: the sender's `identity.DATA_VERSION`, or 0 from a version that did not send it yet.
     """
 
     cluster_id: Name
@@ -38,6 +39,7 @@ class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
     address: Name
     members: Members
     acknowledged: Index = 0
+    data_version: Index = 0
 
 
 class AppendEntries(Struct, frozen=True, array_like=True, tag="append"):

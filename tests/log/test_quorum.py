@@ -200,7 +200,11 @@ def test_learner_wiped_before_its_promotion_must_catch_up_again(monkeypatch) -> 
     leading.replica.link_down("n4")
     leading.replica.link_up("n4")
     cluster_id = leading.replica.identity.cluster_id
-    leading.hear("n4", 0, wire.Greeting(cluster_id, "wiped", identity.JOINING, False, "", FOUNDERS))
+    leading.hear(
+        "n4",
+        0,
+        wire.Greeting(cluster_id, "wiped", identity.JOINING, False, "", FOUNDERS, 0, identity.DATA_VERSION),
+    )
 
     leading.answered("n2")
 

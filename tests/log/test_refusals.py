@@ -57,7 +57,9 @@ def greeting(
     of: members.Members = FOUNDERS,
     address: str = "",
 ) -> wire.Greeting:
-    return wire.Greeting(cluster_id, instance, standing, history, address, of)
+    return wire.Greeting(
+        cluster_id, instance, standing, history, address, of, data_version=identity.DATA_VERSION
+    )
 
 
 class ReplicaHarness:
@@ -119,6 +121,27 @@ def test_peer_of_another_cluster_is_dropped_and_counted(harness) -> None:
 
     assert harness.wire.dropped == ["n2"]
     assert harness.replica.counters["refused_wrong_cluster"] == 1
+
+
+@pytest.mark.parametrize(
+    ("standing", "dropped"), [(identity.NEW, ["n2"]), (identity.JOINING, ["n2"]), (identity.MEMBER, [])]
+)
+def test_peer_of_an_older_version_may_stay_but_not_join(harness, standing, dropped) -> None:
+    without_version = [
+        "greeting",
+        harness.replica.identity.cluster_id,
+        "old",
+        standing,
+        False,
+        "",
+        FOUNDERS,
+        0,
+    ]
+
+    harness.replica.frame("n2", msgspec.msgpack.encode([0, without_version]))
+
+    assert harness.wire.dropped == dropped
+    assert harness.replica.counters.get("refused_older_version", 0) == len(dropped)
 
 
 def test_malformed_frame_drops_the_peer_and_changes_nothing(harness) -> None:
@@ -250,7 +273,7 @@ def test_directory_copy_from_before_its_promotion_does_not_become_a_voter() -> N
 
 def test_greeting_with_fewer_or_extra_fields_still_decodes() -> None:
     """This lets members of adjacent versions work together during an upgrade."""
-    plain = greeting("ab", "instance", identity.MEMBER, history=True)
+    plain = wire.Greeting("ab", "instance", identity.MEMBER, True, "", FOUNDERS)
     term, fields = msgspec.msgpack.decode(wire.encode(1, plain))
 
     for other in (fields[:-1], [*fields, "of a later version"]):
