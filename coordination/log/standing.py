@@ -74,24 +74,20 @@ class Admissions(ReplicaState):
         A member may run an older version, as during a rolling upgrade. But an empty directory has no record of
         an upgrade, so an older version would start in it and misread the commands written since.
         """
-        mine = self.identity.cluster_id
-        if mine and greeting.cluster_id and mine != greeting.cluster_id:
+        mine = self.identity
+        if mine.cluster_id and greeting.cluster_id and mine.cluster_id != greeting.cluster_id:
             self._count("refused_wrong_cluster")
-            log.error(
-                "peer_of_another_cluster",
-                extra={"peer": node.id, "theirs": greeting.cluster_id, "ours": mine},
-            )
-            self._links.drop(node.id, "it belongs to another cluster")
-            return True
-        if greeting.standing != identity.MEMBER and greeting.data_version < self.identity.version:
+            event, theirs, ours = "peer_of_another_cluster", greeting.cluster_id, mine.cluster_id
+        elif greeting.standing != identity.MEMBER and greeting.data_version < mine.version:
             self._count("refused_older_version")
-            log.error(
-                "peer_of_an_older_version",
-                extra={"peer": node.id, "theirs": greeting.data_version, "ours": self.identity.version},
-            )
-            self._links.drop(node.id, "it must be upgraded before it can join")
-            return True
-        return False
+            event, theirs, ours = "peer_of_an_older_version", str(greeting.data_version), str(mine.version)
+        else:
+            return False
+        if self._refused_instances.get(node) != greeting.instance:  # the peer reconnects many times a second
+            self._refused_instances[node] = greeting.instance
+            log.error(event, extra={"peer": node.id, "theirs": theirs, "ours": ours})
+        self._links.drop(node.id, event)
+        return True
 
     def _on_greeting(self, node: Node, sender_term: int, greeting: wire.Greeting) -> None:
         if self._refuse_if_incompatible(node, greeting):

@@ -227,6 +227,7 @@ class ReplicaState(SyncObj):
         self._heard = -math.inf  # when we last heard from the leader
         self._verified = (0, 0)  # (term, index) up to which our log matches that term's leader
         self._greeted: dict[Node, wire.Greeting] = {}
+        self._refused_instances: dict[Node, str] = {}  # incompatible peers that are already logged
         self._waits_for: list[str] = []  # unconnected voters that hold up our admission
         self._incoming = snapshot.IncomingSnapshot()
         self._compacting: Future[int] | None = None

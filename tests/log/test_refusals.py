@@ -144,6 +144,14 @@ def test_peer_of_an_older_version_may_stay_but_not_join(harness, standing, dropp
     assert harness.replica.counters.get("refused_older_version", 0) == len(dropped)
 
 
+def test_refused_peer_that_keeps_reconnecting_is_logged_once_per_data_directory(harness, caplog) -> None:
+    for instance in ("one", "one", "another"):
+        harness.hear("n2", 9, greeting("ff" * 16, instance, identity.MEMBER, history=True))
+
+    assert caplog.messages.count("peer_of_another_cluster") == 2
+    assert harness.replica.counters["refused_wrong_cluster"] == len(harness.wire.dropped) == 3
+
+
 def test_malformed_frame_drops_the_peer_and_changes_nothing(harness) -> None:
     before = harness.facts()
 
