@@ -1,14 +1,14 @@
 """Backup and restore of a cluster's state, and inspection of a journal.
 
 A backup is the whole encoded state with a checksum. It is restored into the empty data directory of every
-member, which creates a new cluster. The cluster id is derived from the backup and the name of the restore, so
-the members recognise each other.
+member, which creates a new cluster. The cluster id is derived from the backup, the name of the restore and
+the list of members, so the members recognise each other.
 """
 
 import hashlib
 import os
 import secrets
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -90,11 +90,13 @@ def unpacked(backup: bytes) -> bytes:
     return state
 
 
-def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snapshot:
+def restore(
+    backup: bytes, data_dir: Path, node_id: str, name: str = "", member_ids: Iterable[str] = ()
+) -> Snapshot:
     """Initialise an empty data directory from `backup`, and return the restored state.
 
-    Members restored with different values of `name` reject each other. BackupDamaged and NotEmpty are raised
-    before anything is written. After a disk error the directory is emptied again.
+    Members restored with a different `name` or different `member_ids` reject each other. BackupDamaged and
+    NotEmpty are raised before anything is written. After a disk error the directory is emptied again.
     """
     state = unpacked(backup)
     if data_dir.exists() and any(path.name not in NO_DATA for path in data_dir.iterdir()):
@@ -103,7 +105,8 @@ def restore(backup: bytes, data_dir: Path, node_id: str, name: str = "") -> Snap
     # raises the revision before it accepts any command.
     restored = msgspec.structs.replace(decode_snapshot(state), term=0)
     state = encode_snapshot(restored)
-    cluster_id = hashlib.sha256(b"restored\0" + backup + name.encode()).hexdigest()[: 2 * identity.ID_BYTES]
+    label = "\0".join([name, *sorted(member_ids)]).encode()
+    cluster_id = hashlib.sha256(b"restored\0" + backup + label).hexdigest()[: 2 * identity.ID_BYTES]
     disk = DataDirectory(data_dir)
     try:
         content = snapshot.encode(snapshot.Snapshot(BASE_INDEX, BASE_TERM, state), bytes.fromhex(cluster_id))

@@ -148,6 +148,24 @@ def test_restore_derives_the_cluster_id_from_the_name_option(tmp_path, settings)
     assert cluster_id("left over") != cluster_id("a", "--name", "again") == cluster_id("b", "--name", "again")
 
 
+def test_nodes_restored_with_different_members_are_different_clusters(tmp_path, settings):
+    """Under one cluster id both groups would lead and use the database, and one would dismiss the other."""
+    save(packed(Machine().snapshot()), tmp_path / "backup")
+
+    def cluster_id(node_id, *listed):
+        settings.GAIA = dataclasses.replace(
+            settings.GAIA,
+            cluster_enabled=True,
+            cluster_node_id=node_id,
+            cluster_data_dir=tmp_path / node_id,
+            cluster_discovery_nodes=tuple(f"{member}={member}:7400" for member in listed),
+        )
+        run_cluster_command("restore", str(tmp_path / "backup"))
+        return json.loads((tmp_path / node_id / "identity.json").read_text())["cluster_id"]
+
+    assert cluster_id("a", "a") != cluster_id("b", "a", "b", "c") == cluster_id("c", "c", "b", "a")
+
+
 def test_restore_is_refused_when_bootstrap_is_disabled(tmp_path, settings):
     """Discovery lists differ in a cluster that has grown, and each node would use its own."""
     save(packed(Machine().snapshot()), tmp_path / "backup")

@@ -27,6 +27,7 @@ from coordination.node.archive import (
     restore,
     save,
 )
+from coordination.node.membership import static_members
 from coordination.services import (
     ClusterStatus,
     add_member,
@@ -264,7 +265,12 @@ def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
         )
     data_dir = settings.GAIA.cluster_data_dir
     name = options["name"] or ""
-    restored = restore(options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, name)
+    # A DNS name is not resolved here, because it may have no records while the nodes are stopped.
+    listed = settings.GAIA.cluster_discovery_nodes if settings.GAIA.cluster_enabled else ()
+    member_ids = [member.node_id for member in static_members(listed, settings.GAIA)]
+    restored = restore(
+        options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, name, member_ids
+    )
     return [
         {
             "data_dir": str(data_dir),
