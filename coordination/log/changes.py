@@ -281,6 +281,9 @@ class MembershipChanges(Elections):
         existing = membership.find(node_id)
         if not self._settings.bind:
             waiting.settle(NotApplied("this node runs alone: CLUSTER_ENABLED is false", CONFLICT))
+        elif max(len(node_id), len(address)) > members.NAME_LENGTH_MAX:
+            reason = f"an id or address can have at most {members.NAME_LENGTH_MAX} characters"
+            waiting.settle(NotApplied(reason, CONFLICT))
         elif existing is not None and existing.address == address:
             waiting.settle(Committed(membership))
         elif existing is not None:

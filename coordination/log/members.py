@@ -13,8 +13,10 @@ from msgspec import Meta, Struct
 KIND = b"\x04"
 """Kind byte of a membership entry; pysyncobj's own kinds are 0 to 3."""
 FILE_NAME = "membership.json"
+NAME_LENGTH_MAX = 255
+"""The longest id or address. A membership with a longer one cannot be decoded."""
 
-_Name = Annotated[str, Meta(max_length=255)]
+_Name = Annotated[str, Meta(max_length=NAME_LENGTH_MAX)]
 
 
 class MemberConfig(Struct, frozen=True, array_like=True):

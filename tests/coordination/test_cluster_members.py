@@ -60,6 +60,15 @@ def roles(cluster: Cluster, by: NodeProcess) -> dict[str, str]:
     return {member["id"]: member["role"] for member in status_of(cluster, by).get("members", ())}
 
 
+def test_address_too_long_for_the_log_is_refused_and_stops_no_node(cluster):
+    valid_host = ".".join(["a" * 62] * 4)
+
+    with pytest.raises(CommandError, match="at most 255 characters"):
+        run_cluster_command("add", "far", f"{valid_host}:17400")
+
+    assert all(set(roles(cluster, node)) == {"n0", "n1", "n2"} for node in cluster.nodes)
+
+
 def test_added_member_becomes_a_voter_and_counts_towards_the_majority(cluster):
     client = cluster.client(*cluster.nodes)
     for number in range(50):
