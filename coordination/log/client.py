@@ -26,7 +26,14 @@ from coordination.errors import NotAvailable, NotFound, OutcomeUnknown, Rejected
 from coordination.log import protocol
 from coordination.log.contract import CONFLICT, MISSING
 from coordination.log.links import CONNECT_TIMEOUT_S, LOOK_PATH, LOOK_TIMEOUT_S, SILENT_S, Links
-from coordination.machine.commands import AnyCommand, LockAcquire, SessionHeartbeat, TasksComplete, Tick
+from coordination.machine.commands import (
+    AnyCommand,
+    LockAcquire,
+    SessionHeartbeat,
+    TasksComplete,
+    TaskStart,
+    Tick,
+)
 from coordination.machine.outcomes import Accepted, Rejected
 
 DEADLINE_S = 10.0
@@ -49,10 +56,11 @@ POSTS_IN_FLIGHT_MAX = 2
 """Per lane. Commands accumulate while these are in flight, so a higher limit would only make the batches smaller."""
 COMMANDS_WAITING_MAX = 20_000
 
-_REPEATABLE_WITHOUT_ID = (SessionHeartbeat, TasksComplete)
+_REPEATABLE_WITHOUT_ID = (SessionHeartbeat, TaskStart, TasksComplete)
 """Commands that are safe to retry without a request id.
 
-A heartbeat renews its lease from the moment it is applied, and a task remembers the token that completed it.
+A heartbeat renews its lease from the moment it is applied, starting a task again changes nothing, and a task
+remembers the token that completed it.
 """
 
 Outcomes = list[Accepted | Rejected]

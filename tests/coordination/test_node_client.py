@@ -23,6 +23,7 @@ from coordination.machine.commands import (
     TaskEnqueue,
     TaskFail,
     TaskSpec,
+    TaskStart,
 )
 from coordination.machine.outcomes import Accepted, Done, Rejected, SessionAnswer
 from tests.coordination.scripted_node import NAMED, SECRET, Scripted
@@ -65,6 +66,14 @@ def test_client_retries_an_unknown_outcome_with_the_same_request_id(scripted, re
 
     assert outcome.revision == 1
     assert first.bodies == second.bodies
+
+
+def test_client_retries_the_start_of_a_task_even_without_a_request_id(scripted, refusals_are_heard):
+    first, second = scripted(MAYBE), scripted(DONE)
+
+    (outcome,) = NodeClient([first.url, second.url], SECRET).submit([TaskStart(task_id="t", claim_token=0)])
+
+    assert outcome.revision == 1
 
 
 def test_client_does_not_retry_an_unknown_outcome_without_a_request_id(scripted):
