@@ -41,6 +41,16 @@ def members_of(environment: Environment) -> tuple[Peer, ...]:
     return members
 
 
+def listed_ids(environment: Environment) -> list[str]:
+    """Return the member ids of a static list. Raises NotAMember if this node could not found a cluster with it.
+
+    A DNS name gives no ids, because it may have no records while the nodes are stopped.
+    """
+    if environment.cluster_discovery_type is DiscoveryType.DNS:
+        return []
+    return [member.node_id for member in members_of(environment)]
+
+
 def static_members(nodes: Sequence[str], environment: Environment) -> tuple[Peer, ...]:
     """Parse `ID=HOST:PORT` entries. Without `ID=`, the id is the address, or CLUSTER_NODE_ID for our own address."""
     peers = []

@@ -157,6 +157,7 @@ def test_nodes_restored_with_different_members_are_different_clusters(tmp_path, 
             settings.GAIA,
             cluster_enabled=True,
             cluster_node_id=node_id,
+            cluster_advertise_addr=f"{node_id}:7400",
             cluster_data_dir=tmp_path / node_id,
             cluster_discovery_nodes=tuple(f"{member}={member}:7400" for member in listed),
         )
@@ -164,6 +165,23 @@ def test_nodes_restored_with_different_members_are_different_clusters(tmp_path, 
         return json.loads((tmp_path / node_id / "identity.json").read_text())["cluster_id"]
 
     assert cluster_id("a", "a") != cluster_id("b", "a", "b", "c") == cluster_id("c", "c", "b", "a")
+
+
+def test_restore_writes_nothing_if_the_node_would_refuse_its_list_of_members(tmp_path, settings):
+    """The list is part of the cluster id, so correcting it afterwards would be too late."""
+    save(packed(Machine().snapshot()), tmp_path / "backup")
+    settings.GAIA = dataclasses.replace(
+        settings.GAIA,
+        cluster_enabled=True,
+        cluster_advertise_addr="a:7400",
+        cluster_data_dir=tmp_path / "data",
+        cluster_discovery_nodes=("a:7400", "b:7400"),
+    )
+
+    with pytest.raises(CommandError, match="has no id for b:7400"):
+        run_cluster_command("restore", str(tmp_path / "backup"))
+
+    assert not (tmp_path / "data").exists()
 
 
 def test_restore_is_refused_when_bootstrap_is_disabled(tmp_path, settings):

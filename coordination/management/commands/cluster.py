@@ -27,7 +27,7 @@ from coordination.node.archive import (
     restore,
     save,
 )
-from coordination.node.membership import static_members
+from coordination.node.membership import NotAMember, listed_ids
 from coordination.services import (
     ClusterStatus,
     add_member,
@@ -189,7 +189,7 @@ class Command(BaseCommand):
             raise CommandError(f"it is not known whether this was done: {error}{hint}") from error
         except NotAvailable as error:
             raise CommandError(f"{error}{hint}") from error
-        except (CoordinationError, DatabaseError, *FILE_ERRORS) as error:
+        except (CoordinationError, DatabaseError, NotAMember, *FILE_ERRORS) as error:
             raise CommandError(str(error)) from error
 
     def _print(self, line: str) -> None:
@@ -265,9 +265,7 @@ def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
         )
     data_dir = settings.GAIA.cluster_data_dir
     name = options["name"] or ""
-    # A DNS name is not resolved here, because it may have no records while the nodes are stopped.
-    listed = settings.GAIA.cluster_discovery_nodes if settings.GAIA.cluster_enabled else ()
-    member_ids = [member.node_id for member in static_members(listed, settings.GAIA)]
+    member_ids = listed_ids(settings.GAIA)
     restored = restore(
         options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, name, member_ids
     )
