@@ -26,7 +26,7 @@ from coordination.projection.tables import Patch
 GAP_SEQUENCE = 2_000_000_000
 """The sequence number of a gap marker in the history, which sorts it after every event of its revision."""
 REVISION_MARGIN = 10_000_000_000
-"""How far above the projection's and the backup's revision a new cluster starts.
+"""How far above the projection's and the backup's revision a new cluster starts if its clock is behind them.
 
 The margin must exceed the number of revisions that the lost cluster used after those, or tokens would go
 backwards. The heartbeats of 20,000 sessions use 170 million revisions a day.
