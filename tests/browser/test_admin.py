@@ -293,3 +293,15 @@ def test_operator_force_releases_a_lock_with_a_reason(desk: Page, demo: Demo) ->
     give_reason(desk, "Force release")
 
     eventually(lambda: answer(demo, f"locks/{key}")[0] == 404)
+
+
+def test_search_icon_does_not_touch_its_label(desk: Page) -> None:
+    desk.goto("/admin/usability/student/")
+
+    gap_px = desk.locator("label[for=searchbar] svg").evaluate("""icon => {
+      const words = document.createRange();
+      words.selectNode(icon.nextSibling);
+      return words.getBoundingClientRect().left - icon.getBoundingClientRect().right;
+    }""")
+
+    assert gap_px >= 3
