@@ -11,13 +11,28 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from functools import cache
 
-from django.db.models import TextField
-from django.db.models.functions import Cast
+from django.db import connection
 from django.utils import timezone
 
-from usability.models import App, Enrollment, Student
+from gaia_site.database.plans import without_prepared_statements
+from usability.models import App, Student
 
 CACHE_LIMIT = 200_000
+# The conditions are those of `Enrollment.objects.current()` and `.lessons()`. Every help request waits for this
+# query, and building it with the ORM would take longer than running it. A student's latest running lesson ranks
+# first. Without a lesson, all the student's classes tie for the first rank.
+_PLACES = """
+SELECT student_id, classroom_id::text, app_names::text FROM (
+  SELECT e.id, e.created_at, e.student_id, e.classroom_id, c.app_names, rank() OVER (
+    PARTITION BY e.student_id ORDER BY lesson.lesson_begun_at DESC NULLS LAST, lesson.id DESC
+  )
+  FROM usability_enrollment e JOIN usability_classroom c ON c.id = e.classroom_id
+  LEFT JOIN LATERAL (
+    SELECT c.id, c.lesson_begun_at WHERE c.lesson_begun_at <= %(lesson_at)s AND c.lesson_ends_at > %(lesson_at)s
+  ) AS lesson ON true
+  WHERE e.student_id = ANY(%(students)s) AND e.ended_on IS NULL AND NOT c.is_archived
+) AS ranked WHERE rank = 1 ORDER BY created_at DESC, id DESC
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,29 +78,20 @@ def places_of(
     A student who is in a lesson right now gets only that lesson's class. Pass `use_current_lesson=False`
     for historical metrics, to which the current lesson is irrelevant.
     """
+    if not student_ids:
+        return {}
     found: dict[str, tuple[Place, ...]] = {}
-    rows = (
-        Enrollment.objects.current()
-        .filter(student_id__in=student_ids)
-        .order_by("-created_at", "-id")
-        .values_list(
-            "student_id", Cast("classroom_id", TextField()), Cast("classroom__app_names", TextField())
-        )
-    )
+    lesson_at = timezone.now() if use_current_lesson else None
+    # No single plan suits both one student and a whole school.
+    with without_prepared_statements(), connection.cursor() as cursor:
+        cursor.execute(_PLACES, {"students": list(student_ids), "lesson_at": lesson_at})
+        rows = cursor.fetchall()
     place_of = cache(_place_of)  # decode each class once, and share it between its students
     for student_id, classroom_id, app_names in rows:
         found[student_id] = (*found.get(student_id, ()), place_of(classroom_id, app_names))
     if classless := [student_id for student_id in student_ids if student_id not in found]:
         known = Student.objects.filter(student_id__in=classless).values_list("student_id", flat=True)
         found |= dict.fromkeys(known, ())
-    if use_current_lesson and (
-        in_several := [student_id for student_id, places in found.items() if len(places) > 1]
-    ):
-        now = timezone.now()
-        for classroom_id, _, _, learners in Enrollment.objects.filter(student_id__in=in_several).lessons(
-            now, now
-        ):
-            found |= dict.fromkeys(learners, (Place(classroom_id, frozenset()),))
     return found
 
 
