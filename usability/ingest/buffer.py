@@ -28,6 +28,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 
+import msgspec
 import psycopg
 from django.conf import settings
 from django.db import Error as DatabaseError
@@ -484,19 +485,18 @@ class WriteBuffer:
         named = {batch.batch_key: batch for batch in group if batch.batch_key}
         # Every writer inserts in sorted order, or two of them could deadlock.
         keys = sorted(named)
+        # One JSON parameter, with bytes in Base64, costs the event loop far less than psycopg's arrays.
+        rows = [
+            (*key, named[key].fingerprint, named[key].first_help_id, named[key].rejections) for key in keys
+        ]
         async with connection.pipeline():
             await connection.execute("BEGIN")
             inserted = await connection.execute(
                 "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint, first_help_id, rejections)"
-                " SELECT * FROM unnest(%s::text[], %s::text[], %s::bytea[], %s::uuid[], %s::bytea[])"
+                " SELECT one->>0, one->>1, decode(one->>2, 'base64'), (one->>3)::uuid, decode(one->>4, 'base64')"
+                " FROM jsonb_array_elements(%s::jsonb) AS one"
                 " ON CONFLICT (scope, batch_id) DO NOTHING RETURNING scope, batch_id",
-                [
-                    [scope for scope, _ in keys],
-                    [key for _, key in keys],
-                    [named[key].fingerprint for key in keys],
-                    [named[key].first_help_id for key in keys],
-                    [named[key].rejections for key in keys],
-                ],
+                [msgspec.json.encode(rows).decode()],
             )
         new = set(await inserted.fetchall())
         if len(new) < len(keys):
