@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import uuid
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
@@ -34,6 +35,10 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
+
+# How many teachers' subqueries are kept. Only the SQL expression is cached, never its result, so a change to
+# the roster takes effect with the next query.
+SUBQUERIES_KEPT = 1_024
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,10 +165,12 @@ def classes_within(who: Any) -> list[uuid.UUID] | None:
     return list(visible_classrooms(who).values_list("pk", flat=True))
 
 
+@lru_cache(SUBQUERIES_KEPT)
 def _taught_by(teacher_id: Any, classroom: str = "pk") -> Exists:
     return Exists(ClassroomTeacher.objects.filter(classroom_id=OuterRef(classroom), user_id=teacher_id))
 
 
+@lru_cache(SUBQUERIES_KEPT)
 def _enrolled_with(teacher_id: Any) -> Exists:
     return Exists(
         Enrollment.objects.current().filter(
