@@ -99,9 +99,11 @@ def student_page(
         now=now,
     )
     bucket_s = bucket_s or bucket_for(since, until)
-    buckets = student_buckets(
+    within = access.classes_within(who)
+    buckets = _visible_buckets(
         student_id,
         who=who,
+        within=within,
         since=since,
         until=until,
         bucket_s=bucket_s,
@@ -124,7 +126,7 @@ def student_page(
             since=min(since, now - dt.timedelta(days=7)),
             until=now,
             app_name=access.visibility_of(who).app_name or None,
-            within=access.classes_within(who),
+            within=within,
         ),
         late_count=sum(bucket.late for bucket in buckets),
     )
@@ -144,7 +146,31 @@ def student_buckets(
 
     Raise `NotFound` if `who` may not see the student, and `Invalid` if there would be too many buckets.
     """
-    student = access.get_student(who, student_id)
+    access.get_student(who, student_id)
+    return _visible_buckets(
+        student_id,
+        who=who,
+        within=access.classes_within(who),
+        since=since,
+        until=until,
+        bucket_s=bucket_s,
+        app_name=app_name,
+        metric_type=metric_type,
+    )
+
+
+def _visible_buckets(
+    student_id: str,
+    *,
+    who: Any,
+    within: list[uuid.UUID] | None,
+    since: dt.datetime,
+    until: dt.datetime,
+    bucket_s: int,
+    app_name: str | None,
+    metric_type: str | None,
+) -> list[Bucket]:
+    """Return `student_buckets`. The caller must have checked that `who` may see the student."""
     if bucket_s < 1:
         raise Invalid("bucket_s", f"must be at least 1, not {bucket_s}", place="query")
     if (until - since).total_seconds() / bucket_s > BUCKETS_LIMIT:
@@ -157,13 +183,13 @@ def student_buckets(
     if visibility.app_name and app_name not in (None, visibility.app_name):
         return []
     return buckets_of(
-        [student.student_id],
+        [student_id],
         since=since,
         until=until,
         bucket_s=bucket_s,
         app_name=visibility.app_name or app_name,
         metric_type=metric_type,
-        within=access.classes_within(who),
+        within=within,
     )
 
 
