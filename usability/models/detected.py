@@ -306,10 +306,10 @@ class HelpRequest(models.Model):
         if self.alert is None:
             is_over = timezone.now() - self.requested_at > HELP_RUNS_OUT
             return is_over or self.classroom_id is None or not settings.GAIA.frustration_detection_enabled
-        has_ended_alone = not self.alert.is_open and self.alert.closed_by_id is None
+        if self.alert.is_open or self.alert.closed_by_id is not None or self.alert.helping_at is not None:
+            return False
         # Only help given since this request counts, because the alert may have been reopened.
-        helped_since = self.alert.interventions.filter(at__gte=self.requested_at)
-        return has_ended_alone and self.alert.helping_at is None and not helped_since.exists()
+        return not self.alert.interventions.filter(at__gte=self.requested_at).exists()
 
 
 class Intervention(Stamped):
