@@ -16,7 +16,8 @@ from __future__ import annotations
 
 import asyncio
 import time
-from functools import cached_property
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
@@ -25,7 +26,8 @@ from django.urls import URLPattern
 from django.utils import timezone
 
 from gaia_site.api.addresses import LenientRoute
-from gaia_site.database.background import in_database
+from gaia_site.database.background import in_database, run_and_release_connection
+from gaia_site.keys import Principal, principal_of_login
 from gaia_site.models import Scope
 from gaia_site.problems import Problem
 from gaia_site.web.sockets import NOT_ALLOWED, TRY_AGAIN_LATER, Socket, close_code
@@ -39,7 +41,7 @@ from usability.selectors.signals import CHANGES_LIMIT
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Sequence
+    from collections.abc import Awaitable, Callable, Iterable, Sequence
 
     from usability.models import Classroom
     from usability.selectors.shapes import AlertChange, LiveClass, Seat, Signal
@@ -54,6 +56,19 @@ BUFFER_LIMIT = 100
 # A page cannot see WebSocket pings, so it gets a heartbeat message with each poll, but no more often than
 # this.
 HEARTBEAT_EVERY_S = 2.0
+
+_HELP_THREADS = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-help")
+
+
+def _in_thread_for(signals: Iterable[Signal], work: Callable[[], Any]) -> Awaitable[Any]:
+    """Run `work`, which must precede the sending of `signals`, in a thread that may use the ORM.
+
+    Help requests have their own threads. In the shared ones they would queue behind every other socket's
+    access check and every waiting student's poll.
+    """
+    if any(signal.kind == "help" and _is_unattended(signal) for signal in signals):
+        return asyncio.get_running_loop().run_in_executor(_HELP_THREADS, run_and_release_connection, work)
+    return in_database(work)
 
 
 class ClassroomConsumer(Socket):
@@ -93,7 +108,7 @@ class ClassroomConsumer(Socket):
 
     async def _send_initial_state(self, after: int | None) -> None:
         """Subscribe first and read the state second, so that any change the read misses arrives as an update."""
-        await self._check_access()
+        await in_database(self._check_access, self._principal)
         self._watch = await watching.subscribe(self._classroom_id, self)
         await self._watch.subscriber.wait_for_broker()
         live = await in_database(self._read_state)
@@ -126,7 +141,7 @@ class ClassroomConsumer(Socket):
     async def deliver(self, result: PollResult) -> None:
         """Send or buffer an update, in order. Close the socket if the caller has lost access."""
         async with self._send_lock:
-            if not await self._still_has_access(CHECK_QUIET_EVERY_S if result.is_empty else CHECK_EVERY_S):
+            if not await self._still_has_access(result):
                 await self.close(NOT_ALLOWED)
             elif self._buffered is None:
                 await self._send_update(result)
@@ -190,7 +205,7 @@ class ClassroomConsumer(Socket):
         moved = [
             signal for signal in unattended if self._sent_cards[signal.alert_id] != previous[signal.alert_id]
         ]
-        rendered = await in_database(self._render_cards, moved) if moved else {}
+        rendered = await _in_thread_for(moved, partial(self._render_cards, moved)) if moved else {}
         return {signal.alert_id: {"reworded": True} for signal in unattended} | rendered
 
     def _render_cards(self, signals: Sequence[Signal]) -> dict[uuid.UUID, dict[str, Any]]:
@@ -215,26 +230,31 @@ class ClassroomConsumer(Socket):
             return offered[1]
         return super().secret()
 
-    async def _still_has_access(self, every_s: float) -> bool:
+    async def _still_has_access(self, result: PollResult) -> bool:
         """Return whether the key or login is still valid and may still see the classroom.
 
-        Rechecks every `every_s`.
+        The last check counts for longer if `result` has nothing to send.
         """
+        every_s = CHECK_QUIET_EVERY_S if result.is_empty else CHECK_EVERY_S
         if time.monotonic() - self._checked_s < every_s:
             return True
         self._checked_s = time.monotonic()
         try:
-            self._principal = await self.current_principal()
-            await self._check_access()
+            # A key is usually cached. A login is read together with the classroom, on one connection.
+            of_key = None if self.secret() is None else await self.current_principal()
+            await _in_thread_for(
+                (change.signal for change in result.changes),
+                lambda: self._check_access(of_key or principal_of_login(self.session_key())),
+            )
         except Problem as problem:
             return problem.status == 503  # access cannot be checked now, so keep the socket
         return True
 
-    async def _check_access(self) -> None:
-        """Load the classroom. Raises `NotFound` if the caller may not see it."""
-        if not self._principal.has_any(Scope.TEACHER, Scope.ADMIN):
+    def _check_access(self, principal: Principal) -> None:
+        """Adopt `principal` and load the classroom. Raises `NotFound` if the caller may not see it."""
+        if not principal.has_any(Scope.TEACHER, Scope.ADMIN):
             raise NotFound
-        self._classroom = await in_database(access.get_classroom, self._principal, self._classroom_id)
+        self._principal, self._classroom = principal, access.get_classroom(principal, self._classroom_id)
 
 
 # ---------------------------------------------------------------- messages

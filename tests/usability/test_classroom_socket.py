@@ -20,7 +20,7 @@ from django.test import Client
 from django.utils import timezone
 
 from gaia_site import broker
-from gaia_site.database.background import Batcher
+from gaia_site.database.background import THREADS, Batcher, in_database
 from tests.cluster import test_database_url
 from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching
@@ -500,6 +500,48 @@ async def test_revoked_key_is_disconnected_at_the_next_alert(room, alice, raised
         await in_thread(revoke_key, key)
         await in_thread(raised)
         assert await socket.closed_with() == 4403
+
+
+@pytest.fixture
+def alices_browser(client, alice):
+    """Sign `client` in as Alice, and return the headers with which her page opens a socket."""
+    client.force_login(alice)
+    return [
+        (b"cookie", f"sessionid={client.cookies['sessionid'].value}".encode()),
+        (b"origin", b"http://localhost"),
+    ]
+
+
+@pytest.mark.parametrize("alert_type", ["accuracy", "help"])
+@pytest.mark.parametrize("loss", ["signed out", "removed"])
+async def test_page_that_lost_access_is_disconnected_instead_of_getting_the_card(
+    room, raised, client, alices_browser, monkeypatch, alert_type, loss
+):
+    monkeypatch.setattr(consumers, "CHECK_EVERY_S", 0.0)
+    async with Socket(room.pk, query="?html=1", headers=alices_browser) as page:
+        await page.next("hello")
+
+        await in_thread(client.logout if loss == "signed out" else room.teachers.all().delete)
+        await in_thread(raised, alert_type=alert_type)
+
+        assert await page.closed_with(after="delivery") == 4403
+
+
+async def test_help_card_is_sent_while_the_shared_threads_are_busy(room, raised, alices_browser, monkeypatch):
+    monkeypatch.setattr(consumers, "CHECK_EVERY_S", 0.0)
+    monkeypatch.setattr(push, "_backoff_until_s", float("-inf"))
+    monkeypatch.setattr(watching._Poll, "_until_next_poll_s", lambda _: 3600.0)
+    released = threading.Event()
+    async with Socket(room.pk, query="?html=1", headers=alices_browser) as page:
+        await page.next("hello")
+        busy = asyncio.gather(*(in_database(released.wait) for _ in range(THREADS)))
+        try:
+            alert = await in_thread(raised, alert_type="help")
+
+            assert str(alert.pk) in (await page.next("alert"))["html"]
+        finally:
+            released.set()
+            await busy
 
 
 async def test_alert_addressed_to_one_teacher_is_not_sent_to_another(room, bob, raised, alices_key):
