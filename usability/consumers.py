@@ -26,7 +26,7 @@ from django.urls import URLPattern
 from django.utils import timezone
 
 from gaia_site.api.addresses import LenientRoute
-from gaia_site.database.background import in_database, run_and_release_connection
+from gaia_site.database.background import in_database, in_thread_of
 from gaia_site.keys import Principal, principal_of_login
 from gaia_site.models import Scope
 from gaia_site.problems import Problem
@@ -67,7 +67,7 @@ def _in_thread_for(signals: Iterable[Signal], work: Callable[[], Any]) -> Awaita
     access check and every waiting student's poll.
     """
     if any(signal.kind == "help" and _is_unattended(signal) for signal in signals):
-        return asyncio.get_running_loop().run_in_executor(_HELP_THREADS, run_and_release_connection, work)
+        return in_thread_of(_HELP_THREADS, work)
     return in_database(work)
 
 

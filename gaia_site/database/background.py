@@ -64,13 +64,14 @@ def run_and_release_connection(work: Callable[[], R]) -> R:
         connections.close_all()
 
 
-async def _in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
+async def in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
+    """Like :func:`in_database`, in a thread of `pool`."""
     return await asyncio.get_running_loop().run_in_executor(pool, run_and_release_connection, work)
 
 
 async def in_database(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Run `function` in one of a few shared threads that may use the ORM, and return its result."""
-    return await _in_thread_of(_POOL, lambda: function(*args, **kwargs))
+    return await in_thread_of(_POOL, lambda: function(*args, **kwargs))
 
 
 async def in_database_urgent(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
@@ -79,12 +80,12 @@ async def in_database_urgent(function: Callable[P, R], *args: P.args, **kwargs: 
     They use separate threads, so they are not delayed when all of a school's teachers open their pages at
     once.
     """
-    return await _in_thread_of(_URGENT_POOL, lambda: function(*args, **kwargs))
+    return await in_thread_of(_URGENT_POOL, lambda: function(*args, **kwargs))
 
 
 async def in_database_slow(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Like :func:`in_database`, for writes that may be slow or wait for a lock and must not delay sockets."""
-    return await _in_thread_of(_SLOW_POOL, lambda: function(*args, **kwargs))
+    return await in_thread_of(_SLOW_POOL, lambda: function(*args, **kwargs))
 
 
 class RefreshAhead:
