@@ -559,16 +559,22 @@ def test_task_gets_the_result_stored_under_the_completing_token():
     assert not TaskResult.objects.exists()
 
 
-@pytest.mark.parametrize("is_reconciled", [False, True])
-def test_task_gets_its_owners_result_even_after_the_session_name_changes_owner(
-    django_user_model, is_reconciled
-):
+def claimed_by_alice(django_user_model):
+    """Return a history in which Alice's session `ann` claims the first task, and the ids of Alice and Bob."""
     base_rows()
     alice, bob = (str(django_user_model.objects.create_user(name).pk) for name in ("alice", "bob"))
     history = History()
     history.submit(SessionRegister(session_id="s", session_name="ann", user=alice))
     history.submit(TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")))
     history.submit(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
+    return history, alice, bob
+
+
+@pytest.mark.parametrize("is_reconciled", [False, True])
+def test_task_gets_its_owners_result_even_after_the_session_name_changes_owner(
+    django_user_model, is_reconciled
+):
+    history, alice, bob = claimed_by_alice(django_user_model)
     project(history.events, US)
     token = history.token_of(TASKS[0])
     for owner, result in ((bob, "forged"), (alice, "right")):
@@ -587,12 +593,7 @@ def test_task_gets_its_owners_result_even_after_the_session_name_changes_owner(
 @pytest.mark.parametrize("sent", ["right", None], ids=["with a result", "without one"])
 @pytest.mark.parametrize("is_taken_over", [False, True], ids=["name kept", "name taken over"])
 def test_task_claimed_during_a_gap_does_not_get_a_strangers_result(django_user_model, sent, is_taken_over):
-    base_rows()
-    alice, bob = (str(django_user_model.objects.create_user(name).pk) for name in ("alice", "bob"))
-    history = History()
-    history.submit(SessionRegister(session_id="s", session_name="ann", user=alice))
-    history.submit(TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")))
-    history.submit(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
+    history, alice, bob = claimed_by_alice(django_user_model)
     token = history.token_of(TASKS[0])
     TaskResult.objects.create(task_id=TASKS[0], claim_token=token, owner=bob, result="forged")
     if sent:

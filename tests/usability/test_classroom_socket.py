@@ -16,7 +16,6 @@ from channels.layers import get_channel_layer
 from channels.testing import WebsocketCommunicator
 from django.db import Error as DatabaseError
 from django.db import transaction
-from django.test import Client
 from django.utils import timezone
 
 from gaia_site import broker
@@ -414,10 +413,8 @@ async def test_a_malformed_cursor_closes_with_4400(room, alices_key):
         assert await socket.closed_with() == 4400
 
 
-async def test_session_cookie_is_accepted_only_from_the_same_origin(room, alice):
-    client = Client()
-    await in_thread(client.force_login, alice)
-    cookie = (b"cookie", f"sessionid={client.cookies['sessionid'].value}".encode())
+async def test_session_cookie_is_accepted_only_from_the_same_origin(room, alices_browser):
+    cookie, _ = alices_browser
 
     async with Socket(room.pk, headers=[cookie, (b"origin", b"http://localhost")]) as socket:
         assert (await socket.next())["type"] == "hello"
