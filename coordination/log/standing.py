@@ -83,7 +83,7 @@ class Admissions(ReplicaState):
             event, theirs, ours = "peer_of_an_older_version", str(greeting.data_version), str(mine.version)
         else:
             return False
-        if self._refused_instances.get(node) != greeting.instance:  # the peer reconnects many times a second
+        if self._refused_instances.get(node) != greeting.instance:  # the peer keeps reconnecting
             self._refused_instances[node] = greeting.instance
             log.error(event, extra={"peer": node.id, "theirs": theirs, "ours": ours})
         self._links.drop(node.id, event)

@@ -119,6 +119,17 @@ class _Dial:
     tries: int = 0
     resolving: "Future[tuple[int, object]] | None" = None
 
+    def note_lost(self, link: _Link, now: float) -> None:
+        """Plan the reconnection after an authenticated connection has ended.
+
+        One that ended at once counts as a failed attempt: a node of another cluster can know the secret, and is
+        only turned away after its greeting.
+        """
+        if now - link.since >= LAST_RETRY_S:
+            self.wait_s, self.tries = FIRST_RETRY_S, 0
+        if self.is_late:
+            self.due = now + LATE_S * random.uniform(1.0, 2.0)
+
 
 def resolve(address: str, turn: int = 0) -> tuple[int, object]:
     """Return the (address family, socket address) for `host:port`. This can block indefinitely.
@@ -492,8 +503,6 @@ class PeerLinks:
         self._current[link.peer] = link
         link.heard = self._clock()
         self._quiet_until = 0.0
-        if link.peer in self._dials:
-            self._dials[link.peer].wait_s, self._dials[link.peer].tries = FIRST_RETRY_S, 0
         log.info("peer_connected", extra={"peer": link.peer, "connection": link.number})
         self.listener.link_up(link.peer)
 
@@ -530,9 +539,8 @@ class PeerLinks:
             log.info(
                 "peer_disconnected", extra={"peer": link.peer, "connection": link.number, "reason": reason}
             )
-            dial = self._dials.get(link.peer)
-            if dial is not None and dial.is_late:
-                dial.due = self._clock() + LATE_S * random.uniform(1.0, 2.0)
+            if dial := self._dials.get(link.peer):
+                dial.note_lost(link, self._clock())
             self.listener.link_down(link.peer)
 
     def close(self) -> None:

@@ -7,7 +7,7 @@ import struct
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 
@@ -46,6 +46,7 @@ class End:
         secret: str = SECRET,
         silence_s: float = 5.0,
         others: tuple[Peer, ...] = (),
+        listed: tuple[Peer, ...] = (),
     ) -> None:
         peers = tuple(Peer(other, f"127.0.0.1:{port}") for other, port in ports.items() if other != node_id)
         peers += others
@@ -55,6 +56,7 @@ class End:
             secret=secret,
             bind=f"127.0.0.1:{ports[node_id]}",
             peers=peers,
+            listed=listed,
             ping_s=silence_s / 4,
             silence_s=silence_s,
         )
@@ -303,6 +305,28 @@ def test_peers_reconnect_after_a_dropped_connection() -> None:
         poll_until(lambda: len(first.heard.up) == len(second.heard.up) == 2, first, second)
 
         assert (first.heard.down, second.heard.down) == (["n2"], ["n1"])
+
+
+def test_peer_that_is_turned_away_after_the_handshake_backs_off() -> None:
+    with two() as (first, second):
+        second.links.forget("n1")
+        second.heard.link_up = lambda peer: second.links.drop(peer, "it is of another cluster")
+        began = time.monotonic()
+
+        poll_until(lambda: len(second.heard.down) >= 8, first, second, limit_s=30)
+
+        assert time.monotonic() - began > 2 * transport.LAST_RETRY_S
+
+
+def test_listed_address_is_tried_if_the_node_at_the_last_known_one_turns_us_away() -> None:
+    """The peer has moved, and its namesake in a replaced cluster still runs at the old address."""
+    ours, old, new = free_ports(3)
+    dialling = End("n1", {"n1": ours, "n2": old}, listed=(Peer("n2", f"127.0.0.1:{new}"),))
+    namesake, moved = End("n2", {"n2": old}), End("n2", {"n2": new})
+    namesake.heard.link_up = lambda peer: namesake.links.drop(peer, "it is of another cluster")
+
+    with closing(dialling.links), closing(namesake.links), closing(moved.links):
+        poll_until(lambda: moved.heard.up, dialling, namesake, moved)
 
 
 def test_idle_links_stay_open_and_a_silent_peer_is_disconnected() -> None:
