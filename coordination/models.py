@@ -939,7 +939,10 @@ class CoordinationEvent(models.Model):
 
 
 class ProjectionState(models.Model):
-    """The watermark: the last revision written to these tables, and the node and cluster that wrote it."""
+    """The watermark: the last revision written to these tables, and the node and cluster that wrote it.
+
+    `reserved_by` is a cluster that is taking the database over, until its first write.
+    """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
     cluster_id = models.CharField(max_length=64, blank=True, default="", db_default="")
@@ -947,6 +950,7 @@ class ProjectionState(models.Model):
     term = models.BigIntegerField(default=0, db_default=0)
     node_id = models.CharField(max_length=255, blank=True, default="", db_default="")
     clock_ms = models.BigIntegerField(default=0, db_default=0)
+    reserved_by = models.CharField(max_length=64, blank=True, default="", db_default="")
     reconciled_count = models.PositiveIntegerField(default=0, db_default=0)
     updated_at = models.DateTimeField(auto_now=True, db_default=Now())
 

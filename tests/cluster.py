@@ -312,7 +312,7 @@ def projected(client: NodeClient, timeout_s: float = 15.0) -> int:
 
 def clear(client: NodeClient) -> None:
     """Delete all coordination rows, and any state from which the node could later project new ones."""
-    from coordination.projection.writer import lock_watermark
+    from coordination.projection.watermark import lock_watermark
 
     with transaction.atomic(), connection.cursor() as cursor:
         lock_watermark(cursor)

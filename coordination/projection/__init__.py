@@ -6,20 +6,23 @@ projectors take turns. `delete_old_tasks`, `delete_old_sessions` and `delete_old
 """
 
 from coordination.projection.retention import delete_old_events, delete_old_sessions, delete_old_tasks
+from coordination.projection.watermark import (
+    Watermark,
+    WriterIdentity,
+    database_now,
+    read_watermark,
+    reserve_database,
+    touch_watermark,
+    uncounted_ms,
+)
 from coordination.projection.writer import (
     CLOCK_REVISION_MIN,
     REVISION_MARGIN,
     Behind,
     Gap,
-    Watermark,
-    WriterIdentity,
     cancel_unqueued_dependants,
-    database_now,
     project,
-    read_watermark,
     reconcile,
-    touch_watermark,
-    uncounted_ms,
 )
 
 __all__ = [
@@ -37,6 +40,7 @@ __all__ = [
     "project",
     "read_watermark",
     "reconcile",
+    "reserve_database",
     "touch_watermark",
     "uncounted_ms",
 ]

@@ -13,7 +13,8 @@ from django.db import connection, transaction
 from django.db.models import OuterRef, QuerySet, Subquery
 
 from coordination.models import LIVE, ClaudeSession, CoordinationEvent, DistributedTask
-from coordination.projection.writer import database_now, delete_tasks, lock_watermark
+from coordination.projection.watermark import database_now, lock_watermark
+from coordination.projection.writer import delete_tasks
 
 EVENTS_FORGOTTEN = "events_forgotten"
 READ_CHUNK = 50

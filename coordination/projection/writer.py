@@ -1,10 +1,7 @@
 """The projection's transactions: lock the watermark's row, write the changes in bulk, and advance the watermark."""
 
-import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
-from datetime import datetime
 
 from django.db import connection, transaction
 from django.db.backends.utils import CursorWrapper
@@ -22,6 +19,7 @@ from coordination.machine.state import State
 from coordination.projection import tables
 from coordination.projection.changes import Changes, changes_of, fold, history_of, is_uuid, json_text, text
 from coordination.projection.tables import Patch
+from coordination.projection.watermark import Watermark, WriterIdentity, advance_watermark, lock_watermark
 
 GAP_SEQUENCE = 2_000_000_000
 """The sequence number of a gap marker in the history, which sorts it after every event of its revision."""
@@ -35,30 +33,6 @@ CLOCK_REVISION_MIN = 10**15
 """The year 2001 in microseconds. Only a cluster that took its first revision from the clock gets this high."""
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
-IDLE_TRANSACTION_TIMEOUT = "30s"
-"""The idle timeout within a projection transaction. Preparing the rows of the largest state takes far less."""
-
-
-@dataclass(frozen=True, slots=True)
-class WriterIdentity:
-    """The node that writes the projection, recorded with the watermark."""
-
-    node_id: str
-    cluster_id: str
-    term: int
-
-
-@dataclass(frozen=True, slots=True)
-class Watermark:
-    """The last projected revision, the cluster that wrote it, and the time since its leader last touched it."""
-
-    revision: int
-    cluster_id: str
-    age_s: float = math.inf
-
-    def is_foreign_to(self, cluster_id: str) -> bool:
-        """Return whether a cluster other than `cluster_id` wrote the projection."""
-        return self.revision > 0 and self.cluster_id != cluster_id
 
 
 class Gap(Exception):
@@ -71,52 +45,6 @@ class Gap(Exception):
 
 class Behind(Exception):
     """The state is not ahead of the projection, so it must catch up before it can be reconciled."""
-
-
-def read_watermark() -> Watermark:
-    """Return the watermark without locking it."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            # `abs`, because the timestamp is in the future if the clock has been set back since.
-            "SELECT revision, cluster_id, abs(extract(epoch FROM now() - updated_at))::float8"
-            " FROM coordination_projectionstate WHERE id = 1"
-        )
-        found = cursor.fetchone()
-    return Watermark(*found) if found else Watermark(0, "")
-
-
-def touch_watermark(cluster_id: str) -> None:
-    """Touch the watermark to show that an idle cluster is still running. `uncounted_ms` is unaffected."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "UPDATE coordination_projectionstate SET updated_at = now(),"
-            " clock_ms = clock_ms + (extract(epoch FROM now() - updated_at) * 1000)::bigint WHERE id IN"
-            " (SELECT id FROM coordination_projectionstate WHERE cluster_id = %s FOR UPDATE SKIP LOCKED)",
-            [cluster_id],
-        )
-
-
-def database_now() -> datetime:
-    """Return the time by PostgreSQL's clock, the only one that all nodes share."""
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT now()")
-        found: datetime = cursor.fetchone()[0]
-    return found
-
-
-def uncounted_ms(clock_ms: int) -> int:
-    """Return how far the logical clock, now at `clock_ms`, has fallen behind real time since the watermark moved.
-
-    The logical clock stops while there is no leader.
-    """
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT (extract(epoch FROM now() - updated_at) * 1000)::bigint + clock_ms - %s"
-            " FROM coordination_projectionstate WHERE id = 1",
-            [clock_ms],
-        )
-        found = cursor.fetchone()
-    return max(0, found[0]) if found else 0
 
 
 def project(events: Sequence[Recorded], writer: WriterIdentity) -> int:
@@ -132,26 +60,8 @@ def project(events: Sequence[Recorded], writer: WriterIdentity) -> int:
         if not new:
             return watermark.revision
         _write_in_parts(cursor, new)
-        _advance_watermark(cursor, new[-1].revision, new[-1].clock_ms, writer)
+        advance_watermark(cursor, new[-1].revision, new[-1].clock_ms, writer)
         return new[-1].revision
-
-
-def lock_watermark(cursor: CursorWrapper) -> Watermark:
-    """Lock the watermark's row for this transaction, and return the watermark.
-
-    If this node hangs, PostgreSQL ends the transaction after IDLE_TRANSACTION_TIMEOUT.
-    """
-    select = (
-        "SELECT revision, cluster_id, set_config('idle_in_transaction_session_timeout', %s, true)"
-        " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
-    )
-    cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
-    found = cursor.fetchone()
-    if found is None:
-        cursor.execute("INSERT INTO coordination_projectionstate (id) VALUES (1) ON CONFLICT DO NOTHING")
-        cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
-        found = cursor.fetchone()
-    return Watermark(*found[:2])
 
 
 def _require_next(new: Sequence[Recorded], watermark: Watermark, writer: WriterIdentity) -> None:
@@ -163,16 +73,6 @@ def _require_next(new: Sequence[Recorded], watermark: Watermark, writer: WriterI
         if not follows and not (isinstance(recorded.event, RevisionRaised) and last == 0):
             raise Gap(watermark, recorded.revision)
         last = recorded.revision
-
-
-def _advance_watermark(
-    cursor: CursorWrapper, revision: int, clock_ms: int, writer: WriterIdentity, *, reconciled: int = 0
-) -> None:
-    cursor.execute(
-        "UPDATE coordination_projectionstate SET revision = %s, clock_ms = %s, term = %s, node_id = %s,"
-        " cluster_id = %s, reconciled_count = reconciled_count + %s, updated_at = now() WHERE id = 1",
-        [revision, clock_ms, writer.term, writer.node_id, writer.cluster_id, reconciled],
-    )
 
 
 def _write_in_parts(cursor: CursorWrapper, events: Iterable[Recorded]) -> None:
@@ -386,7 +286,7 @@ def reconcile(state: State, writer: WriterIdentity) -> int:
             return watermark.revision
         _rewrite(cursor, state, watermark, is_lost=is_foreign)
         _note_gap(cursor, state, watermark, is_lost=is_foreign)
-        _advance_watermark(cursor, state.revision, state.clock_ms, writer, reconciled=1)
+        advance_watermark(cursor, state.revision, state.clock_ms, writer, reconciled=1)
         return state.revision
 
 

@@ -26,7 +26,7 @@ from urllib3.exceptions import ReadTimeoutError
 from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskClaim, TaskEnqueue, TaskSpec
-from coordination.projection.writer import lock_watermark
+from coordination.projection.watermark import lock_watermark
 from gaia_site.api import hot, throttling
 from gaia_site.api.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key

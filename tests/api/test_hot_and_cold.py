@@ -11,7 +11,7 @@ import pytest
 from django.db import connection, transaction
 
 from coordination.models import ClaudeSession, DistributedTask, Lesson
-from coordination.projection.writer import lock_watermark
+from coordination.projection.watermark import lock_watermark
 from coordination.services.sessions import METADATA_BYTES_MAX
 from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site.api.hot import SHORT_BYTES

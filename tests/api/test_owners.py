@@ -11,7 +11,7 @@ import pytest
 from django.db import connection, transaction
 
 from coordination.models import ClaudeSession
-from coordination.projection.writer import lock_watermark
+from coordination.projection.watermark import lock_watermark
 from gaia_site.keys import principal_of
 from tests.api.conftest import Api
 from tests.api.live import Caller

@@ -20,8 +20,8 @@ from coordination.node.duties.begin import BeginDuty
 from coordination.node.duties.schedule import ScheduleDuty
 from coordination.node.http import Gate
 from coordination.node.replica import Replica
-from coordination.projection import REVISION_MARGIN, Watermark
-from tests.coordination.duties import Log, begun, register, status
+from coordination.projection import REVISION_MARGIN
+from tests.coordination.duties import Log, begun, register, rows_of_another, status
 
 
 def back_up(settings, file: Path, *urls: str) -> None:
@@ -58,25 +58,23 @@ def restored(folder: Path, old: Log) -> Replica:
     return replica
 
 
+@pytest.mark.django_db
 @pytest.mark.parametrize(
-    "rows",
-    [Watermark(5_000, "lost"), Watermark(3, "lost"), Watermark(0, "")],
-    ids=["newer than the backup", "older than the backup", "lost as well"],
+    "projected", [5_000, 3, 0], ids=["newer than the backup", "older than the backup", "lost as well"]
 )
-def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_path, monkeypatch, rows):
+def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_path, projected):
     old, new = Log(), Log()
     begun(old, term=40)
     old.submit([SessionRegister(session_id="i", session_name="s", accepts_push=True)])
     old.submit([TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x"))])
-    known = max(rows.revision, old.replica.read(lambda state: state.revision))
+    known = max(projected, old.replica.read(lambda state: state.revision))
     new.replica = restored(tmp_path / "data", old)
     gate = Gate(new.replica)
     with pytest.raises(NotAvailable, match="being started"):
         gate.check()
     assert not ScheduleDuty(new.replica, status, new.submit).step()
 
-    monkeypatch.setattr("coordination.node.duties.begin.read_watermark", lambda: rows)
-    monkeypatch.setattr("coordination.node.duties.begin.uncounted_ms", lambda clock_ms: 0)
+    rows_of_another(revision=projected, age_s=60)
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
 
     gate.check()
@@ -87,15 +85,13 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
 
 def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:
     """Begin the cluster `new` at the time `unix_s`, on a dump of another cluster, and return its revision."""
-    monkeypatch.setattr(
-        "coordination.node.duties.begin.read_watermark", lambda: Watermark(dumped_revision, "lost")
-    )
-    monkeypatch.setattr("coordination.node.duties.begin.uncounted_ms", lambda clock_ms: 0)
+    rows_of_another(revision=dumped_revision, age_s=60)
     monkeypatch.setattr("coordination.node.duties.begin.time", SimpleNamespace(time=lambda: unix_s))
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
     return new.replica.read(lambda state: state.revision)
 
 
+@pytest.mark.django_db
 @pytest.mark.parametrize("has_backup", [True, False], ids=["backup and dump", "dump alone"])
 @pytest.mark.parametrize("second_dump", [5_000, 3], ids=["same dump", "older dump"])
 def test_second_restore_starts_above_every_token_of_the_first(tmp_path, monkeypatch, has_backup, second_dump):
@@ -111,6 +107,7 @@ def test_second_restore_starts_above_every_token_of_the_first(tmp_path, monkeypa
     assert later > earlier + busiest_minute
 
 
+@pytest.mark.django_db
 def test_older_dump_starts_above_every_token_of_several_restores_in_quick_succession(monkeypatch):
     now_s, revision, busiest_minute = time.time(), 5_000, 60 * 500_000
     for minute in range(3):
@@ -123,10 +120,12 @@ def test_older_dump_starts_above_every_token_of_several_restores_in_quick_succes
     assert last > revision + busiest_minute
 
 
+@pytest.mark.django_db
 def test_clock_that_restarted_in_1970_does_not_replace_the_margin(monkeypatch):
     assert first_revision(monkeypatch, Log(), dumped_revision=5_000, unix_s=60) >= 5_000 + REVISION_MARGIN
 
 
+@pytest.mark.django_db
 @pytest.mark.parametrize("unix_s", [0.0, 1e11], ids=["1970", "5138"])
 def test_restore_under_a_wrong_clock_starts_above_the_dump_and_within_the_integers_of_json(
     monkeypatch, unix_s

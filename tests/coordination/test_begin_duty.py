@@ -2,10 +2,13 @@
 
 import time
 from contextlib import suppress
+from dataclasses import replace
+from datetime import timedelta
 from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from django.db.models.functions import Now
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.machine.commands import PolicySet, TaskEnqueue, TaskSpec, Tick
@@ -187,3 +190,33 @@ def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch,
         duty.step()
 
     assert bool(log.commands) is begins
+
+
+def begins(cluster_id: str) -> bool:
+    """Return whether a new leader of this cluster starts its term. It projects nothing."""
+    log = Log()
+    leading = replace(status(), cluster_id=cluster_id)
+    with suppress(NotAvailable):
+        BeginDuty(log.replica, lambda: leading, log.submit, lambda: None, Policy(), has_database=True).step()
+    return bool(log.commands)
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("is_used", [False, True], ids=["empty database", "database of a lost cluster"])
+def test_only_one_of_two_new_clusters_begins_even_before_its_first_write(is_used):
+    """Both would grant the same lock. A failover within the first cluster does not cost it the reservation."""
+    ProjectionState.objects.all().delete()
+    if is_used:
+        rows_of_another(revision=7, age_s=20)
+
+    assert [begins("first"), begins("second"), begins("first")] == [True, False, True]
+
+
+@pytest.mark.django_db
+def test_reservation_lapses_if_its_cluster_never_writes():
+    ProjectionState.objects.all().delete()
+    assert begins("first")
+
+    ProjectionState.objects.update(updated_at=Now() - timedelta(seconds=20))
+
+    assert [begins("second"), begins("first")] == [True, False]

@@ -14,7 +14,7 @@ from coordination.machine import commands as c
 from coordination.machine.outcomes import Accepted, ClaimAnswer, Grant
 from coordination.node import throttle
 from coordination.node.throttle import BEHIND_EVENTS, TRICKLE_RATE, Throttle
-from coordination.projection.writer import lock_watermark
+from coordination.projection.watermark import lock_watermark
 
 GRANT = Grant(task_id="t", task_type="work", attempt=1, claim_token=1, expires_ms=1, ttl_ms=1)
 

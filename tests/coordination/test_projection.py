@@ -4,7 +4,7 @@ import random
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -58,9 +58,12 @@ from coordination.projection import (
     project,
     read_watermark,
     reconcile,
+    reserve_database,
+    watermark,
     writer,
 )
 from tests.cluster import without_shared_node
+from tests.coordination.duties import rows_of_another
 from tests.coordination.histories import BASE_MS, LESSONS, NAMES, TASKS, History
 
 pytestmark = pytest.mark.django_db
@@ -689,15 +692,32 @@ def test_concurrent_projectors_write_each_event_once():
 
 
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("is_used", [False, True], ids=["empty database", "database of a lost cluster"])
+def test_one_of_many_clusters_that_ask_at_once_reserves_the_database(is_used):
+    if is_used:
+        rows_of_another(revision=7, age_s=60)
+    together = threading.Barrier(4, timeout=30)
+
+    def reserves(cluster_id: str) -> bool:
+        with closing(connection):
+            connection.ensure_connection()
+            together.wait()
+            return reserve_database(cluster_id)
+
+    with ThreadPoolExecutor(4) as pool:
+        assert sum(pool.map(reserves, "abcd")) == 1
+
+
+@pytest.mark.django_db(transaction=True)
 def test_hung_leader_loses_the_watermark_lock_after_a_timeout(monkeypatch):
     base_rows()
     history = busy_history()
     turn = transaction.atomic()
     with ThreadPoolExecutor(1) as hanging:
         with monkeypatch.context() as patch:
-            patch.setattr(writer, "IDLE_TRANSACTION_TIMEOUT", "2s")
+            patch.setattr(watermark, "IDLE_TRANSACTION_TIMEOUT", "2s")
             hanging.submit(turn.__enter__).result()
-            hanging.submit(lambda: writer.lock_watermark(connection.cursor())).result()
+            hanging.submit(lambda: watermark.lock_watermark(connection.cursor())).result()
         try:
             assert project(history.events, US) == history.state.revision
         finally:

@@ -11,13 +11,14 @@ from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, Ta
 from coordination.machine.policy import Policy
 from coordination.machine.state import State
 from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
-from coordination.node.duties.project import ROWS_TAKEN, WATERMARK_LIVE_S
+from coordination.node.duties.project import ROWS_TAKEN
 from coordination.node.replica import Replica
 from coordination.projection import (
     CLOCK_REVISION_MIN,
     REVISION_MARGIN,
     Watermark,
     read_watermark,
+    reserve_database,
     uncounted_ms,
 )
 
@@ -88,18 +89,21 @@ class BeginDuty:
         with self._rows_lock:
             if self._has_database and self._rows_before.term < term:
                 watermark = read_watermark()
-                self._require_free(watermark, term)
+                self._reserve(watermark, term)
                 self._rows_before = RowsBefore(term, watermark.revision, uncounted_ms(0))
             return self._rows_before
 
-    def _require_free(self, watermark: Watermark, term: int) -> None:
-        if watermark.is_foreign_to(self._status().cluster_id) and watermark.age_s < WATERMARK_LIVE_S:
-            self._foreign_since_s = self._foreign_since_s or time.monotonic()
-            if time.monotonic() - self._foreign_since_s >= REFUSED_AFTER_S:
-                self._refused_in_term = term
-        elif self._refused_in_term != term:
+    def _reserve(self, watermark: Watermark, term: int) -> None:
+        if self._refused_in_term == term:
+            raise NotAvailable(ROWS_TAKEN)
+        cluster_id = self._status().cluster_id
+        # A normal failover needs no reservation, and must not wait for a row that a hung predecessor has locked.
+        if watermark.cluster_id == cluster_id or reserve_database(cluster_id):
             self._foreign_since_s = None
             return
+        self._foreign_since_s = self._foreign_since_s or time.monotonic()
+        if time.monotonic() - self._foreign_since_s >= REFUSED_AFTER_S:
+            self._refused_in_term = term
         raise NotAvailable(ROWS_TAKEN)
 
     def step(self) -> bool:

@@ -24,6 +24,7 @@ from coordination.projection import (
     project,
     read_watermark,
     reconcile,
+    reserve_database,
     touch_watermark,
 )
 
@@ -34,8 +35,6 @@ ROWS_TAKEN = (
     " to replace that cluster, stop it and then restart this node"
 )
 WATERMARK_TOUCH_S = 2.0
-WATERMARK_LIVE_S = 10.0
-"""Another cluster that touched the watermark this recently counts as running, so its database is not taken over."""
 PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
 """Audited events per transaction: few enough that the next batch is ready while the throttle holds claims back."""
 CATCH_UP_EVENTS = 20_000
@@ -181,8 +180,8 @@ class ProjectDuty:
         if gap.watermark.is_foreign_to(writer.cluster_id):
             self.has_rows = False
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
-            # Check the age again: two clusters that start together can both find the database free.
-            if is_below or read_watermark().age_s < WATERMARK_LIVE_S:
+            # Reserve again: another cluster may have taken the database since this term began.
+            if is_below or not reserve_database(writer.cluster_id):
                 raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
