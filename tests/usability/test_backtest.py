@@ -240,13 +240,20 @@ def test_backtest_of_one_app_counts_moved_alerts_by_that_apps_hold(room, lesson)
     assert of_app["difference"] == of_class["difference"]
 
 
-def test_precision_against_teacher_labels_is_reported_for_both_profiles(room, lesson, alice):
+@pytest.mark.parametrize("is_account_deleted", [False, True])
+def test_precision_against_teacher_labels_is_reported_for_both_profiles(
+    room, lesson, alice, is_account_deleted
+):
     clock = Clock(lesson.begin)
     run_until(worker_at(clock), clock, lesson.begin + 10 * MINUTE)
     first = TeacherDashboardAlert.objects.get(student_id="p0", alert_type="accuracy")
     second = TeacherDashboardAlert.objects.get(student_id="p1", alert_type="accuracy")
     TeacherDashboardAlert.objects.filter(pk=first.pk).update(state="dismissed", closed_by=alice)
-    TeacherDashboardAlert.objects.filter(pk=second.pk).update(acknowledged_by=alice)
+    TeacherDashboardAlert.objects.filter(pk=second.pk).update(
+        acknowledged_by=alice, acknowledged_at=clock.now
+    )
+    if is_account_deleted:
+        alice.delete()
 
     found = run(spec_for(room, lesson, "episodes.hold_s=120"))
 

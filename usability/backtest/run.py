@@ -223,13 +223,14 @@ def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -
         .annotate(was_helped=helped)
         .values_list(
             *("student_id", "app_name", "alert_type", "detected_at", "state", "was_helped"),
-            *("acknowledged_by", "helping_by", "closed_by"),
+            # Every action that counts also acknowledges, and its time outlives the teacher's account.
+            *("acknowledged_at", "closed_by"),
         )
     )
     labels = []
-    for student_id, app_name, family, at, state, was_helped, *people in alerts:
+    for student_id, app_name, family, at, state, was_helped, *actions in alerts:
         is_dismissed = state == AlertState.DISMISSED
-        if is_dismissed or was_helped or any(one is not None for one in people):
+        if is_dismissed or was_helped or any(one is not None for one in actions):
             labels.append(Label(student_id, app_name, family, to_ms(at), was_helped or not is_dismissed))
     return labels
 
