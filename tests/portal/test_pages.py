@@ -729,6 +729,15 @@ def test_student_timeline_table_uses_the_portal_label_for_the_kind_of_help(as_al
     assert "Device or app, Alice" in page
 
 
+def test_timeline_title_names_the_day_on_which_it_ends(as_alice, alice, classroom, alert):
+    services.helped(alert.pk, who=alice, category="technical", now=dt.datetime(2025, 12, 31, tzinfo=dt.UTC))
+    address = reverse("portal:student", args=[classroom.pk, "s-0"])
+
+    page = as_alice.get(address, {"until": "2026-01-02T10:52:00Z", "span": "week"}).content.decode()
+
+    assert "26 Dec 10:52 – 2 Jan 10:52" in page
+
+
 def test_student_in_two_classes_shows_the_seat_of_the_viewed_class(as_alice, alice, classroom):
     science = Classroom.objects.create(school=classroom.school, name="7B Science")
     ClassroomTeacher.objects.create(classroom=science, user=alice)
