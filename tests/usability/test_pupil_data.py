@@ -422,3 +422,14 @@ def test_admin_cannot_delete_a_student_row_without_erasure(kept, as_operator):
     assert as_operator.get(reverse("admin:usability_student_delete", args=[pk])).status_code == 403
     assert act(as_operator, "delete_selected", "p0", post="yes").status_code == 302
     assert Student.objects.filter(pk=pk).exists()
+
+
+def test_account_cannot_be_deleted_while_the_access_log_names_it(client, room, alice, bob, operator):
+    services.log_access(alice, student_id="p1", action="view_timeline")
+    client.force_login(operator)
+
+    for teacher in (alice, bob):
+        client.post(f"/admin/auth/user/{teacher.pk}/delete/", {"post": "yes"})
+
+    assert StudentAccess.objects.get().user == alice
+    assert [one.user for one in room.teachers.all()] == [alice]

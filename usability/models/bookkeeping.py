@@ -90,7 +90,7 @@ class StudentAccess(models.Model):
 
     id = models.UUIDField(primary_key=True, default=uuid7, editable=False)
     at = models.DateTimeField(default=timezone.now, db_default=Now())
-    user = models.ForeignKey(USER, null=True, on_delete=models.SET_NULL, related_name="+")
+    user = models.ForeignKey(USER, null=True, on_delete=models.PROTECT, related_name="+")
     key_name = models.CharField(
         max_length=100,
         blank=True,
