@@ -50,8 +50,10 @@
   let place = {}; // the current item and skill
   let status;
 
-  // Monotonic within a page, even if the system clock changes. Comparable between pages as long as it does not.
+  // Monotonic within a page, even if the system clock changes.
   const now = () => performance.timeOrigin + performance.now();
+  // How far `now` is behind the system clock, the only one that pages share. On many devices `now` stops during sleep.
+  const lag = () => Date.now() - now();
   const newId = () => Array.from(crypto.getRandomValues(new Uint8Array(16)), (byte) => byte.toString(16).padStart(2, "0")).join("");
   const warn = (...words) => console.warn("GAIA:", ...words);
   const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
@@ -114,7 +116,7 @@
   }
 
   function enqueue(what, isUrgent) {
-    const batch = { id: newId(), at: now(), session: run.session, ...what };
+    const batch = { id: newId(), at: now(), lag: lag(), session: run.session, ...what };
     const text = JSON.stringify(batch);
     batch.chars = text.length;
     queue[isUrgent ? "unshift" : "push"](batch);
@@ -139,14 +141,22 @@
     settle(batch, null);
   }
 
+  /** Move a stored batch's times from its page's clock to this page's. Batches of older versions have no `lag`. */
+  function redated(batch) {
+    const by = batch.lag - lag() || 0;
+    batch.at += by;
+    batch.rows?.forEach((row) => row[2] += by);
+    return batch;
+  }
+
   /** Queue the batches that earlier pages left for this student and app. Delete expired ones, whoever owns them. */
   function recall() {
     try {
       for (const key of Object.keys(localStorage).filter((one) => one.startsWith("gaia|"))) {
         const text = localStorage.getItem(key);
         let batch = {};
-        try { batch = { ...JSON.parse(text) }; } catch { /* corrupt: it is removed below */ }
-        const isWhole = batch.id && (Array.isArray(batch.rows) || batch.rating);
+        try { batch = redated(JSON.parse(text)); } catch { /* corrupt: it is removed below */ }
+        const isWhole = batch.id && (batch.rows || batch.rating);
         if (!isWhole || !(Math.abs(now() - batch.at) < KEPT_MS)) localStorage.removeItem(key);
         else if (key.startsWith(run.prefix)) queue.push({ ...batch, chars: text.length });
       }

@@ -712,16 +712,20 @@ def test_no_metrics_are_lost_while_the_token_callback_fails(
     comes_to(app, student, {"answer": 1})
 
 
+def cut_off_for_good(page: Page) -> None:
+    """Cut the network inside the page, because Chromium restores a closing page's network before it has gone."""
+    page.evaluate(
+        "() => { navigator.sendBeacon = () => true; window.fetch = async () => { throw new TypeError('away'); }; }"
+    )
+
+
 def test_metrics_of_a_page_closed_offline_are_sent_by_the_same_students_next_page(
     app: AppSite, context: BrowserContext
 ) -> None:
     student, other = pupil(), pupil()
     page = app.open(context, student)
     settled(page)
-    # Cut the network inside the page, because Chromium restores a closing page's network before it has gone.
-    page.evaluate(
-        "() => { navigator.sendBeacon = () => true; window.fetch = async () => { throw new TypeError('away'); }; }"
-    )
+    cut_off_for_good(page)
     page.locator("#answer").press_sequentially("abcdef")
     page.evaluate("GAIA.attempt({ correct: true }); GAIA.flush()")
     page.close()
@@ -733,6 +737,32 @@ def test_metrics_of_a_page_closed_offline_are_sent_by_the_same_students_next_pag
     settled(app.open(context, student))
 
     comes_to(app, student, {"keypress": 6, "answer": 1})
+
+
+@pytest.mark.parametrize(
+    ("sleeper", "minutes"),
+    [(0, 20), (0, 900), (1, 900)],
+    ids=["stored after a break", "stored after a night", "sent after a night"],
+)
+def test_stored_metrics_keep_their_time_if_a_tab_has_slept(
+    app: AppSite, context: BrowserContext, sleeper: int, minutes: int
+) -> None:
+    """The monotonic clock of an open tab stops while the lid is closed, and stays behind afterwards."""
+    student = pupil()
+    storing, sending = pages = context.new_page(), context.new_page()
+    pages[sleeper].add_init_script(
+        f'Object.defineProperty(performance, "timeOrigin", {{ value: performance.timeOrigin - {minutes * 60_000} }})'
+    )
+    settled(app.open(context, student, page=storing))
+    cut_off_for_good(storing)
+    storing.evaluate("GAIA.attempt({ correct: true }); GAIA.flush()")
+    storing.close()
+
+    settled(app.open(context, student, page=sending))
+
+    comes_to(app, student, {"answer": 1})
+    (age_s,) = app.times(student, "answer")
+    assert age_s < 60
 
 
 def test_corrupt_and_expired_stored_batches_are_discarded_without_blocking(
