@@ -18,7 +18,9 @@ With --all-wrong N, the app marks every answer wrong in N classes.
 
 With --returning N, N classes were offline until the run begins and first send a five-minute backlog.
 
-Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0] [--returning 0]
+With --database-url, the system uses that empty database and leaves its rows there. Use it to measure TimescaleDB.
+
+Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0] [--returning 0] [--database-url URL]
 """
 
 from __future__ import annotations
@@ -383,9 +385,10 @@ def main() -> None:
     parser.add_argument("--in-use", action="store_true")
     parser.add_argument("--all-wrong", type=int, default=0)
     parser.add_argument("--returning", type=int, default=0)
+    parser.add_argument("--database-url", default="")
     options = parser.parse_args()
     raise_open_file_limit()
-    with running_system() as (system, demo):
+    with running_system(DATABASE_URL=options.database_url) as (system, demo):
         asyncio.run(measure(system, demo, options))
 
 
