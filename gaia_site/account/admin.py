@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 from typing import Any
 
 from django import forms
 from django.conf import settings
 from django.contrib import admin, messages
+from django.contrib.admin.models import LogEntry
+from django.contrib.admin.options import get_content_type_for_model
 from django.contrib.auth.admin import UserAdmin
 from django.contrib.auth.forms import UserChangeForm
 from django.contrib.auth.hashers import UNUSABLE_PASSWORD_PREFIX
 from django.contrib.auth.models import User
 from django.db import transaction
-from django.db.models import Exists, OuterRef, QuerySet
+from django.db.models import Exists, OuterRef, QuerySet, TextField
+from django.db.models.functions import Cast
 from django.http import HttpRequest, HttpResponse
 from django.urls import reverse
 
@@ -75,6 +79,19 @@ class PersonAdmin(RowPage, UserAdmin):
             with still_signed_in(request) if user == request.user else held(user):
                 return super().get_object(request, object_id, from_field)  # None if deleted meanwhile
         return user
+
+    def get_deleted_objects(self, objs: Iterable[User], request: HttpRequest) -> tuple[Any, ...]:
+        """Protect users who have changed anything but their own account. Django would delete that history with them."""
+        *deleted, protected = super().get_deleted_objects(objs, request)
+        authors = (
+            LogEntry.objects.filter(user__in=list(objs))
+            .exclude(content_type=get_content_type_for_model(User), object_id=Cast("user", TextField()))
+            .order_by("user__username")
+            .values_list("user__username", flat=True)
+            .distinct()
+        )
+        histories = [f"The history of changes by {name}. Deactivate the account instead." for name in authors]
+        return *deleted, [*histories, *protected]
 
     def actions_for(self, request: HttpRequest, user: User) -> list[str]:
         """Return the actions that apply to `user`. None applies to one's own account."""

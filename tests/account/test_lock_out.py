@@ -219,3 +219,17 @@ def test_deleting_a_concurrently_deleted_user_reports_them_as_gone(ada, admin_cl
         until_waited_for()
 
     assert "Perhaps it was deleted" in deleting.result(20).text
+
+
+@pytest.mark.parametrize("is_bulk", [False, True], ids=["from its page", "from the list"])
+def test_account_that_changed_another_cannot_be_deleted_with_its_history(
+    ada, admin_client, django_user_model, is_bulk
+):
+    """A thief could otherwise work under a second account, and then delete it to leave no trace."""
+    factors.lock_out(django_user_model.objects.create_user("victim"), by=ada)
+    selection = {"action": "delete_selected", "_selected_action": ada.pk} if is_bulk else {}
+
+    answer = admin_client.post(USERS if is_bulk else f"{USERS}{ada.pk}/delete/", {"post": "yes", **selection})
+
+    assert LogEntry.objects.filter(user=ada).exists()
+    assert "Deactivate the account instead" in answer.text
