@@ -70,9 +70,11 @@ def cpu_s_by_role(
 ) -> dict[str, float]:
     """Return the CPU seconds used so far by each of `roles` and by this client.
 
-    The processes are looked up on every call, because PostgreSQL's come and go.
+    The processes are looked up on every call, because PostgreSQL's come and go. A role that `up` does not
+    run, such as an external database, is left out.
     """
-    return {role: cpu_s(process_tree(system.pids(role))) for role in roles} | {"client": time.process_time()}
+    used = {role: cpu_s(process_tree(pids)) for role in roles if (pids := system.pids(role))}
+    return used | {"client": time.process_time()}
 
 
 def memory_of(part: dict[str, Any]) -> int:
