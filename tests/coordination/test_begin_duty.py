@@ -220,3 +220,19 @@ def test_reservation_lapses_if_its_cluster_never_writes():
     ProjectionState.objects.update(updated_at=Now() - timedelta(seconds=20))
 
     assert [begins("second"), begins("first")] == [True, False]
+
+
+@pytest.mark.django_db
+def test_cluster_that_lost_its_reservation_between_two_attempts_does_not_begin():
+    ProjectionState.objects.all().delete()
+    log, barrier = Log(), Mock(side_effect=[NotAvailable("no majority"), None])
+    duty = BeginDuty(log.replica, status, log.submit, barrier, Policy(), has_database=True)
+    with pytest.raises(NotAvailable, match="no majority"):
+        duty.step()
+    ProjectionState.objects.update(updated_at=Now() - timedelta(seconds=20))
+    assert begins("second")
+
+    with pytest.raises(NotAvailable, match="another cluster"):
+        duty.step()
+
+    assert not log.commands

@@ -130,6 +130,8 @@ class BeginDuty:
         if policy != self._policy or not has_begun:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
+        if watermark is not None and not has_begun:
+            self._reserve(watermark, status.term)  # it may have lapsed since an earlier attempt in this term
         self._submit(commands)
         if passed_ms >= UNCOUNTED_MS_MIN:
             self._shorten(waits_ms, passed_ms)
