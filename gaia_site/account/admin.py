@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Collection
 from typing import Any
 
 from django import forms
@@ -80,7 +80,7 @@ class PersonAdmin(RowPage, UserAdmin):
                 return super().get_object(request, object_id, from_field)  # None if deleted meanwhile
         return user
 
-    def get_deleted_objects(self, objs: Iterable[User], request: HttpRequest) -> tuple[Any, ...]:
+    def get_deleted_objects(self, objs: Collection[User], request: HttpRequest) -> tuple[Any, ...]:
         """Protect users who have changed anything but their own account. Django would delete that history with them."""
         *deleted, protected = super().get_deleted_objects(objs, request)
         authors = (
@@ -91,6 +91,8 @@ class PersonAdmin(RowPage, UserAdmin):
             .distinct()
         )
         histories = [f"The history of changes by {name}. Deactivate the account instead." for name in authors]
+        if request.user in objs:  # the record of this very deletion would be lost
+            protected.append("Your own account. Ask another admin to delete it.")
         return *deleted, [*histories, *protected]
 
     def actions_for(self, request: HttpRequest, user: User) -> list[str]:

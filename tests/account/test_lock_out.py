@@ -233,3 +233,12 @@ def test_account_that_changed_another_cannot_be_deleted_with_its_history(
 
     assert LogEntry.objects.filter(user=ada).exists()
     assert "Deactivate the account instead" in answer.text
+
+
+def test_admin_cannot_hide_a_deletion_by_including_their_own_account(ada, admin_client, admin_user):
+    both = [ada.pk, admin_user.pk]
+
+    answer = admin_client.post(USERS, {"post": "yes", "action": "delete_selected", "_selected_action": both})
+
+    assert "Ask another admin" in answer.text
+    assert type(ada).objects.filter(pk__in=both).count() == 2
