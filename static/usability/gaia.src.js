@@ -144,9 +144,7 @@
   /** Move a stored batch's times from its page's clock to this page's. Batches of older versions have no `lag`. */
   function redated(batch) {
     const by = batch.lag - lag() || 0;
-    batch.at += by;
-    batch.rows?.forEach((row) => row[2] += by);
-    return batch;
+    return { ...batch, at: batch.at + by, rows: batch.rows?.map(([type, value, at, kept]) => [type, value, at + by, kept]) };
   }
 
   /** Queue the batches that earlier pages left for this student and app. Delete expired ones, whoever owns them. */

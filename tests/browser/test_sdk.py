@@ -775,6 +775,7 @@ def test_corrupt_and_expired_stored_batches_are_discarded_without_blocking(
         """(prefix) => {
           const at = performance.timeOrigin;
           const left = ["{", "null", "7", `{"id": "b", "at": ${at}}`, `{"id": "c", "at": ${at - 4e6}, "rows": []}`];
+          left.push(`{"id": "d", "at": ${at}, "rows": [{}]}`);
           left.forEach((text, number) => localStorage.setItem(`${prefix}${number}`, text));
         }""",
         f"gaia|{APP}|{student}|",
