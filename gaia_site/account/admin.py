@@ -82,7 +82,7 @@ class PersonAdmin(RowPage, UserAdmin):
 
     def get_deleted_objects(self, objs: Collection[User], request: HttpRequest) -> tuple[Any, ...]:
         """Protect users who have changed anything but their own account. Django would delete that history with them."""
-        *deleted, protected = super().get_deleted_objects(objs, request)
+        *deleted, forbidden, protected = super().get_deleted_objects(objs, request)
         authors = (
             LogEntry.objects.filter(user__in=list(objs))
             .exclude(content_type=get_content_type_for_model(User), object_id=Cast("user", TextField()))
@@ -90,10 +90,12 @@ class PersonAdmin(RowPage, UserAdmin):
             .values_list("user__username", flat=True)
             .distinct()
         )
-        histories = [f"The history of changes by {name}. Deactivate the account instead." for name in authors]
+        protected += [f"The history of changes by {name}" for name in authors]
         if request.user in objs:  # the record of this very deletion would be lost
             protected.append("Your own account. Ask another admin to delete it.")
-        return *deleted, [*histories, *protected]
+        if forbidden or protected:
+            self.message_user(request, "Lock out and deactivate the account instead.", messages.WARNING)
+        return *deleted, forbidden, protected
 
     def actions_for(self, request: HttpRequest, user: User) -> list[str]:
         """Return the actions that apply to `user`. None applies to one's own account."""

@@ -232,7 +232,7 @@ def test_account_that_changed_another_cannot_be_deleted_with_its_history(
     answer = admin_client.post(USERS if is_bulk else f"{USERS}{ada.pk}/delete/", {"post": "yes", **selection})
 
     assert LogEntry.objects.filter(user=ada).exists()
-    assert "Deactivate the account instead" in answer.text
+    assert "deactivate the account instead" in answer.text
 
 
 def test_admin_cannot_hide_a_deletion_by_including_their_own_account(ada, admin_client, admin_user):
