@@ -4,7 +4,7 @@ import random
 import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -65,6 +65,7 @@ from coordination.projection import (
 from tests.cluster import without_shared_node
 from tests.coordination.duties import rows_of_another
 from tests.coordination.histories import BASE_MS, LESSONS, NAMES, TASKS, History
+from tests.locks import run_concurrently
 
 pytestmark = pytest.mark.django_db
 
@@ -699,13 +700,13 @@ def test_one_of_many_clusters_that_ask_at_once_reserves_the_database(is_used):
     together = threading.Barrier(4, timeout=30)
 
     def reserves(cluster_id: str) -> bool:
-        with closing(connection):
-            connection.ensure_connection()
-            together.wait()
-            return reserve_database(cluster_id)
+        connection.ensure_connection()
+        together.wait()
+        return reserve_database(cluster_id)
 
-    with ThreadPoolExecutor(4) as pool:
-        assert sum(pool.map(reserves, "abcd")) == 1
+    asking = [run_concurrently(reserves, cluster_id) for cluster_id in "abcd"]
+
+    assert sum(one.result(60) for one in asking) == 1
 
 
 @pytest.mark.django_db(transaction=True)
