@@ -15,6 +15,7 @@ from coordination.machine import codec
 from coordination.machine.commands import SessionRegister, TaskEnqueue, TaskSpec, Tick
 from coordination.machine.outcomes import Accepted
 from coordination.machine.policy import Policy
+from coordination.models import ProjectionState
 from coordination.node.archive import packed, restore, unpacked
 from coordination.node.duties.begin import BeginDuty
 from coordination.node.duties.schedule import ScheduleDuty
@@ -74,7 +75,9 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
         gate.check()
     assert not ScheduleDuty(new.replica, status, new.submit).step()
 
-    rows_of_another(revision=projected, age_s=60)
+    ProjectionState.objects.all().delete()
+    if projected:
+        rows_of_another(revision=projected, age_s=60)
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
 
     gate.check()
