@@ -8,12 +8,14 @@ function shut(menu) {
   if (focused) menu.querySelector("summary").focus();
 }
 
-function shutOthers(target) {
+function shutOthers({ target }) {
   for (const menu of document.querySelectorAll(".menu[open]")) if (!menu.contains(target)) menu.open = false;
 }
 
-// Not `click`, which iPads fire only on interactive elements. Scrolling with a finger fires no `pointerup`.
-document.addEventListener("pointerup", ({ target }) => shutOthers(target));
+// iPads fire `click` only on interactive elements. Scrolling with a finger fires no `pointerup`.
+document.addEventListener("pointerup", shutOthers);
+// For the keyboard. Not `toggle`, which is queued: on a busy device, one menu's can arrive after the next has opened.
+document.addEventListener("click", shutOthers);
 
 document.addEventListener("keydown", ({ key }) => {
   if (key === "Escape") document.querySelectorAll(".menu[open]").forEach(shut);
@@ -23,7 +25,6 @@ document.addEventListener("keydown", ({ key }) => {
 // The class is set on the root element, since a refresh resets a card's classes and only one menu is open at a time.
 document.addEventListener("toggle", ({ target: menu }) => {
   if (!menu.matches(".menu[open]")) return;
-  shutOthers(menu);
   const { top, bottom } = menu.querySelector("summary").getBoundingClientRect();
   const height = menu.querySelector(".menu__list").offsetHeight;
   document.documentElement.classList.toggle("menu-upwards", bottom + height > innerHeight && top > height);

@@ -49,6 +49,20 @@ def test_opening_a_menu_closes_the_previous_one(teacher: Page, demo: Demo) -> No
     expect(card.get_by_role("button", name="Explained it")).to_be_visible()
 
 
+def test_last_menu_stays_open_when_a_busy_device_handles_two_presses_at_once(
+    teacher: Page, demo: Demo
+) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+
+    page.locator(".masthead summary, [data-card] summary").evaluate_all(
+        "(buttons) => buttons.forEach((button) => button.click())"
+    )
+
+    expect(page.get_by_role("button", name="Sign out")).to_be_hidden()
+    expect(card.get_by_role("button", name="Explained it")).to_be_visible()
+
+
 @pytest.mark.parametrize("room_below", [10, 400])
 def test_i_helped_menu_opens_inside_the_viewport_without_moving_its_button(
     teacher: Page, demo: Demo, room_below: int
