@@ -91,7 +91,7 @@ _nodes = urllib3.PoolManager(
 
 
 def _leader_is_known() -> bool:
-    """Return whether any node reports that it is ready, which means that it knows a leader."""
+    """Return whether any node reports that it is ready, which takes a leader and a cluster that may serve."""
     return any(_is_ready(url) for url in settings.GAIA.cluster_node_urls)
 
 

@@ -46,18 +46,27 @@ Route = Callable[[str, bytes], Awaitable[Response]]
 
 
 class Gate:
-    """A guard that rejects commands until a new or restored cluster has chosen its starting revision."""
+    """A guard that turns clients away while this node's answers could contradict another cluster's.
 
-    def __init__(self, replica: Replica) -> None:
+    That is so until a new or restored cluster has chosen its starting revision (`BeginDuty`), and whenever
+    `fence` returns a reason (`ProjectDuty.fence`).
+    """
+
+    def __init__(self, replica: Replica, fence: Callable[[], str] = str) -> None:
         self._replica = replica
-        self._is_open = False
+        self._fence = fence
+        self._has_begun = False
+
+    def why_closed(self) -> str:
+        """Return why the gate is closed, or "" if it is open."""
+        if not self._has_begun:
+            self._has_begun = self._replica.read(lambda state: state.has_begun)
+        return self._fence() if self._has_begun else "the cluster is being started"
 
     def check(self) -> None:
-        """Raise NotAvailable until the cluster's first leader has run `BeginDuty`."""
-        if not self._is_open:
-            self._is_open = self._replica.read(lambda state: state.has_begun)
-        if not self._is_open:
-            raise NotAvailable("the cluster is being started")
+        """Raise NotAvailable if the gate is closed."""
+        if reason := self.why_closed():
+            raise NotAvailable(reason)
 
 
 class NodeInterface:
@@ -74,6 +83,7 @@ class NodeInterface:
         key: bytes,
         projected_revision: Callable[[], int],
         projection_stuck_s: Callable[[], float] = float,
+        fence: Callable[[], str] = str,
     ) -> None:
         self._member = member
         self._replica = replica
@@ -83,7 +93,7 @@ class NodeInterface:
         self._key = key
         self._projected_revision = projected_revision
         self._projection_stuck_s = projection_stuck_s
-        self._gate = Gate(replica)
+        self._gate = Gate(replica, fence)
         # Keyed by method, route name, and whether the path continues after the name.
         self._routes: dict[tuple[str, str, bool], Route] = {
             ("POST", "commands", False): self._commands,
@@ -143,6 +153,8 @@ class NodeInterface:
             return _refused(413, f"more than {protocol.COMMANDS_MAX} commands")
         self._gate.check()
         outcomes = await self._outcomes(submission)
+        if reason := self._gate.why_closed():  # it may have closed during a long poll
+            raise OutcomeUnknown(reason)
         return _packed(protocol.Submitted(outcomes))
 
     async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
@@ -186,6 +198,7 @@ class NodeInterface:
     async def _read_index(self, rest: str, body: bytes) -> Response:
         """Return a revision that covers every write acknowledged before this call."""
         await self._committed(self._member.read_index)
+        self._gate.check()
         return _packed(protocol.ReadIndex(self._replica.read(lambda state: state.revision)))
 
     async def _explain(self, rest: str, body: bytes) -> Response:
@@ -248,13 +261,13 @@ class NodeInterface:
         return _json({"status": "ok"})
 
     async def _readyz(self, rest: str, body: bytes) -> Response:
-        """Respond with 200 if the cluster has begun, a leader is known and the disk has space, else with 503."""
+        """Respond with 200 if the gate is open, a leader is known and the disk has space, else with 503."""
         status = self._member.status()
-        has_begun = self._replica.read(lambda state: state.has_begun)
-        is_ready = has_begun and not status.stale
-        state = "ready" if is_ready else "stale" if has_begun else "missing"
-        answer = {"status": state, "leader": status.leader or None, "reason": status.stale or None}
-        return _json(answer, status=200 if is_ready else 503)
+        why_closed = self._gate.why_closed()
+        reason = status.stale or why_closed
+        state = "missing" if why_closed else "stale" if status.stale else "ready"
+        answer = {"status": state, "leader": status.leader or None, "reason": reason or None}
+        return _json(answer, status=503 if reason else 200)
 
     async def _metrics(self, rest: str, body: bytes) -> Response:
         observe(self._member, self._replica, self._projected_revision())

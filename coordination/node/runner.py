@@ -187,6 +187,7 @@ class Node:
             key=protocol.derive_key(self._settings.secret),
             projected_revision=lambda: projection.revision,
             projection_stuck_s=projection.stuck_s,
+            fence=projection.fence if self._settings.has_database else str,
         )
         await asyncio.to_thread(member.start)
         try:

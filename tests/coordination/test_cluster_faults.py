@@ -9,11 +9,13 @@ import tempfile
 import threading
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import psycopg
 import pytest
+import urllib3
 
 from coordination.errors import CoordinationError
 from coordination.log.client import NodeClient
@@ -294,6 +296,43 @@ def test_second_cluster_on_the_same_database_does_not_take_over_the_projection(s
         assert stray.client().status()["revision"] == 0
     finally:
         stray.close()
+
+
+LAPSE = "UPDATE coordination_projectionstate SET updated_at = now() - interval '10 s'"
+"""Saves waiting for a stopped cluster's reservation of the database to lapse."""
+
+
+def lock_token(cluster: Cluster, key: str) -> int | None:
+    """Acquire the lock `key` and return its token, or None if the cluster does not accept the command."""
+    with suppress(CoordinationError):
+        acquire = commands.LockAcquire(lock_key=key, owner_id="owner", ttl_ms=60_000)
+        return cluster.client().submit([acquire])[0].value.fencing_token
+    return None
+
+
+def test_replaced_cluster_grants_nothing_until_it_has_its_database_back(servers, cluster):
+    for node in cluster.nodes:
+        node.stop()
+    query(servers, LAPSE)
+    with closing(Cluster(1, database_url=servers.postgres.url)) as replacement:
+        replacement.start()
+        token = eventually(lambda: lock_token(replacement, "deploy"), "the replacement's lock", 30)
+
+        cluster.start()
+
+        assert lock_token(cluster, "deploy") is None
+        with pytest.raises(CoordinationError):
+            cluster.client().read_index(deadline_s=1)
+        for node in cluster.nodes:
+            readiness = urllib3.request("GET", f"{node.url}/readyz", timeout=10)
+            assert (readiness.status, readiness.json()["status"]) == (503, "missing")
+    query(servers, LAPSE)
+    leader = cluster.leader()
+    leader.stop()
+    leader.start()
+    cluster.wait_until_ready()
+
+    assert eventually(lambda: lock_token(cluster, "deploy"), "the first cluster's lock", 60) > token
 
 
 def test_wiped_cluster_issues_higher_tokens_and_requeues_pending_tasks(servers, cluster):

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from coordination.errors import NotAvailable
+from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.log.client import _body_of
 from coordination.log.contract import Committed, NotApplied
@@ -32,6 +32,7 @@ class Node:
         self.in_flight: list[c.AnyCommand] = []
         self.reads = 0
         self.has_leader = True
+        self.fence = ""
         self._interface = NodeInterface(
             member=self,
             replica=self.replica,
@@ -40,6 +41,7 @@ class Node:
             locks=None,
             key=b"",
             projected_revision=int,
+            fence=lambda: self.fence,
         )
 
     def apply(self, *commands):
@@ -211,11 +213,11 @@ async def test_post_without_owners_from_an_older_web_process_is_accepted(node):
 
 
 async def test_linearizable_read_at_a_lagging_node_covers_committed_writes(node):
-    node.committed = [register(ALICE)]
+    node.committed = [c.Tick(elapsed_ms=0, term=1), register(ALICE)]
 
     answer = await node._interface._read_index("", b"")
 
-    assert protocol.decode_read_index(answer.body).revision == 1
+    assert protocol.decode_read_index(answer.body).revision == 2
 
 
 async def test_commands_are_refused_until_the_first_term_has_begun(node):
@@ -232,3 +234,11 @@ async def test_every_route_except_probes_and_metrics_requires_a_signature(node):
         target = f"/{name}/x" if has_rest else f"/{name}"
         request = SimpleNamespace(method=method, target=target, authorization="", body=b"")
         assert (await node._interface.answer(request)).status == 401, target
+
+
+async def test_grant_is_withheld_if_the_node_was_fenced_while_the_request_waited(node):
+    node.apply(c.Tick(elapsed_ms=0, term=1))
+    asyncio.get_running_loop().call_soon(setattr, node, "fence", "replaced")
+
+    with pytest.raises(OutcomeUnknown, match="replaced"):
+        await node._interface._commands("", _body_of([register(ALICE)], [ALICE], wait_s=0))

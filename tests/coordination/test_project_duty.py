@@ -22,7 +22,7 @@ from coordination.machine.commands import (
 from coordination.machine.policy import Policy
 from coordination.models import ProjectionState
 from coordination.node.backlog import Backlog
-from coordination.node.duties.project import ProjectDuty
+from coordination.node.duties.project import FIRST_READ_S, ProjectDuty
 from coordination.projection import read_watermark, uncounted_ms
 from tests.coordination.duties import (
     Log,
@@ -54,15 +54,19 @@ def test_events_in_transit_to_the_backlog_are_not_treated_as_a_gap():
     assert ProjectionState.objects.values_list("revision", "reconciled_count").get() == (5, 0)
 
 
-@pytest.mark.django_db
-def test_projection_stall_time_counts_failures_but_not_idle_time(monkeypatch):
+@pytest.fixture
+def now(monkeypatch) -> SimpleNamespace:
+    """Give the duty a clock that the test sets, and keep it from closing the test's connection after a failure."""
     now = SimpleNamespace(s=100.0)
     monkeypatch.setattr(
         "coordination.node.duties.project.time", SimpleNamespace(monotonic=lambda: now.s, perf_counter=float)
     )
-    monkeypatch.setattr(
-        "coordination.node.duties.project.connection", Mock()
-    )  # the duty closes it after a failure
+    monkeypatch.setattr("coordination.node.duties.project.connection", Mock())
+    return now
+
+
+@pytest.mark.django_db
+def test_projection_stall_time_counts_failures_but_not_idle_time(monkeypatch, now):
     log, backlog = Log(), Backlog()
     projection = ProjectDuty(log.replica, status, backlog, lambda term: None)
     ProjectionState.objects.all().delete()
@@ -113,7 +117,31 @@ def test_watermark_of_another_cluster_does_not_count_as_projected(revision, age_
     follower.step()
 
     assert [(duty.revision, duty.has_rows) for duty in (leader, follower)] == [(0, False)] * 2
+    assert all("another cluster" in duty.fence() for duty in (leader, follower))
     assert read_watermark().cluster_id == "other"
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("last_seen", "is_fenced"),
+    [("nothing", [True, False]), ("own rows", [False, False]), ("foreign rows", [True, True])],
+)
+def test_database_outage_leaves_the_fence_as_it_is_and_delays_a_start_only_briefly(
+    monkeypatch, now, last_seen, is_fenced
+):
+    follower = ProjectDuty(Log().replica, lambda: status(role="follower"), Backlog(), lambda term: None)
+    rows_of_another(revision=1_000 if last_seen == "foreign rows" else 0, age_s=0)
+    if last_seen != "nothing":
+        follower.step()
+    monkeypatch.setattr("coordination.node.duties.project.read_watermark", Mock(side_effect=OperationalError))
+
+    def is_fenced_later() -> bool:
+        now.s += FIRST_READ_S
+        with pytest.raises(OperationalError):
+            follower.step()
+        return bool(follower.fence())
+
+    assert [is_fenced_later(), is_fenced_later()] == is_fenced
 
 
 @pytest.mark.django_db

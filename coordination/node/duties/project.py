@@ -34,6 +34,8 @@ ROWS_TAKEN = (
     "another cluster has written to this database: check DATABASE_URL, CLUSTER_ENABLED and CLUSTER_DATA_DIR;"
     " to replace that cluster, stop it and then restart this node"
 )
+FIRST_READ_S = 3.0
+"""How long a starting node waits to learn whose database it has. After that, it assumes an outage and serves."""
 WATERMARK_TOUCH_S = 2.0
 PROJECT_HISTORY_MAX = BEHIND_EVENTS // 3
 """Audited events per transaction: few enough that the next batch is ready while the throttle holds claims back."""
@@ -80,11 +82,7 @@ class ProjectionPacer:
 
 
 class ProjectDuty:
-    """The duty that writes events to PostgreSQL on the leader, and trims the written ones from a follower's backlog.
-
-    `has_rows` says whether the projection belonged to this cluster when last checked. Another cluster's rows
-    are neither fed nor deleted, and our own events then count as unwritten.
-    """
+    """The duty that writes events to PostgreSQL on the leader, and trims the written ones from a follower's backlog."""
 
     def __init__(
         self, replica: Replica, status: Status, backlog: Backlog, before_writing: Callable[[int], object]
@@ -96,8 +94,26 @@ class ProjectDuty:
         self.pace = ProjectionPacer()
         self._trimmed_s = 0.0
         self._progress_s: float | None = None
+        self._seen: Watermark | None = None
         self.revision = 0
-        self.has_rows = False
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether the projection belonged to this cluster when it was last read or written.
+
+        Another cluster's rows are neither fed nor deleted, and our own events then count as unwritten.
+        """
+        return self._seen is not None and not self._seen.is_foreign_to(self._status().cluster_id)
+
+    def fence(self) -> str:
+        """Return why this node must not serve clients, or "" if it may.
+
+        A cluster that has been replaced would grant locks and tasks that its successor has granted too. The
+        answer does not change while PostgreSQL is unreachable, because claims must outlast such an outage.
+        """
+        if self._seen is None:
+            return "the node has not read the database yet" if self.stuck_s() < FIRST_READ_S else ""
+        return "" if self.has_rows else "another cluster was the last to write to the database"
 
     def stuck_s(self) -> float:
         """Return the time since the projection was last written or checked, normally about a second."""
@@ -116,6 +132,8 @@ class ProjectDuty:
         self._progress_s = self._progress_s or time.monotonic()
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
         try:
+            if self._seen is None:
+                self._refresh_watermark(status)  # `fence` must not wait for a long first transaction
             if leads(status) and self._may_write(status.term):
                 return self._project(status)
             self._trim(status)
@@ -143,7 +161,7 @@ class ProjectDuty:
         self.pace.note(len(events), time.monotonic())
         began_s = time.perf_counter()
         try:
-            self._record_progress(project(events, writer))
+            self._record_progress(project(events, writer), writer.cluster_id)
         except Gap as gap:
             log.warning("projection_gap", extra={"watermark": gap.watermark.revision})
             self._close_gap(gap, writer)
@@ -178,7 +196,7 @@ class ProjectDuty:
     def _close_gap(self, gap: Gap, writer: WriterIdentity) -> None:
         """Close a gap from the events that the state still holds, or else by reconciling from the whole state."""
         if gap.watermark.is_foreign_to(writer.cluster_id):
-            self.has_rows = False
+            self._seen = gap.watermark
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
             # Reserve again: another cluster may have taken the database since this term began.
             if is_below or not reserve_database(writer.cluster_id):
@@ -186,14 +204,14 @@ class ProjectDuty:
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
             try:
-                self._record_progress(project(missed, writer))
+                self._record_progress(project(missed, writer), writer.cluster_id)
             except Gap:
                 pass
             else:
                 return
         state = state_of(decode_snapshot(self._replica.encoded()))
         try:
-            self._record_progress(reconcile(state, writer))
+            self._record_progress(reconcile(state, writer), writer.cluster_id)
         except Behind as behind:
             log.warning("reconciliation_waits", extra={"reason": str(behind)})
             return
@@ -215,11 +233,12 @@ class ProjectDuty:
     def _refresh_watermark(self, status: SoftState) -> Watermark:
         watermark = read_watermark()
         if watermark.is_foreign_to(status.cluster_id):
-            self.has_rows = False
+            self._seen = watermark
         else:
-            self._record_progress(watermark.revision)
+            self._record_progress(watermark.revision, watermark.cluster_id)
         return watermark
 
-    def _record_progress(self, revision: int) -> None:
-        self.revision, self._progress_s, self.has_rows = revision, time.monotonic(), True
+    def _record_progress(self, revision: int, cluster_id: str) -> None:
+        self._seen = Watermark(revision, cluster_id)
+        self.revision, self._progress_s = revision, time.monotonic()
         meters.PROJECTION_REVISION.set(revision)
