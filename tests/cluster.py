@@ -157,7 +157,7 @@ class Cluster:
         )
 
     def start(self) -> Cluster:
-        """Start every node and wait until the cluster accepts commands."""
+        """Start every node and wait until the cluster has begun."""
         for node in self.nodes:
             node.start()
         self.wait_until_ready()

@@ -172,6 +172,7 @@ class Node:
             has_database=self._settings.has_database,
         )
         projection = ProjectDuty(replica, member.soft_state, backlog, begin.rows_before)
+        self._fence: Callable[[], str] = projection.fence if self._settings.has_database else str
         long_polls = _LongPollListener(self._loop, claims, locks)
         listeners: list[Listener] = (
             [long_polls, schedule, backlog] if self._settings.has_database else [long_polls, schedule]
@@ -187,7 +188,7 @@ class Node:
             key=protocol.derive_key(self._settings.secret),
             projected_revision=lambda: projection.revision,
             projection_stuck_s=projection.stuck_s,
-            fence=projection.fence if self._settings.has_database else str,
+            fence=self._fence,
         )
         await asyncio.to_thread(member.start)
         try:
@@ -218,8 +219,11 @@ class Node:
         backlog: Backlog,
     ) -> None:
         tick = TickDuty(replica, member.soft_state, self._submit)
-        self._start("begin", begin.step, lambda: self._pause(BEGIN_PAUSE_S))
-        self._start("tick", tick.step, lambda: self._pause(TICK_MS / 1000))
+        self._start(
+            "begin", lambda: begin.step(is_fenced=bool(self._fence())), lambda: self._pause(BEGIN_PAUSE_S)
+        )
+        # A fenced cluster refuses heartbeats, so its leases and claims must not run out.
+        self._start("tick", lambda: not self._fence() and tick.step(), lambda: self._pause(TICK_MS / 1000))
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
         self._start("fingerprint", replica.take_fingerprint, lambda: self._pause(FINGERPRINT_PAUSE_S))
         if self._settings.has_database:

@@ -7,6 +7,7 @@ projectors take turns. `delete_old_tasks`, `delete_old_sessions` and `delete_old
 
 from coordination.projection.retention import delete_old_events, delete_old_sessions, delete_old_tasks
 from coordination.projection.watermark import (
+    WATERMARK_LIVE_S,
     Watermark,
     WriterIdentity,
     database_now,
@@ -28,6 +29,7 @@ from coordination.projection.writer import (
 __all__ = [
     "CLOCK_REVISION_MIN",
     "REVISION_MARGIN",
+    "WATERMARK_LIVE_S",
     "Behind",
     "Gap",
     "Watermark",

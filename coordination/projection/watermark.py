@@ -28,11 +28,15 @@ class WriterIdentity:
 
 @dataclass(frozen=True, slots=True)
 class Watermark:
-    """The last projected revision, the cluster that wrote it, and the time since its leader last touched it."""
+    """The last projected revision, the cluster that wrote it, and the time since its leader last touched it.
+
+    `reserved_by` is a cluster that is about to take the database over.
+    """
 
     revision: int
     cluster_id: str
     age_s: float = math.inf
+    reserved_by: str = ""
 
     def is_foreign_to(self, cluster_id: str) -> bool:
         """Return whether a cluster other than `cluster_id` wrote the projection."""
@@ -44,7 +48,7 @@ def read_watermark() -> Watermark:
     with connection.cursor() as cursor:
         cursor.execute(
             # `abs`, because the timestamp is in the future if the clock has been set back since.
-            "SELECT revision, cluster_id, abs(extract(epoch FROM now() - updated_at))::float8"
+            "SELECT revision, cluster_id, abs(extract(epoch FROM now() - updated_at))::float8, reserved_by"
             " FROM coordination_projectionstate WHERE id = 1"
         )
         found = cursor.fetchone()
@@ -52,7 +56,7 @@ def read_watermark() -> Watermark:
 
 
 def reserve_database(cluster_id: str) -> bool:
-    """Reserve the database for a cluster that has not written to it yet. Return False if another one uses it.
+    """Reserve the database for a cluster that was not the last to write to it. Return False if another one uses it.
 
     Of several clusters that ask at once, one succeeds. The revision and its author stay as they are until the
     first write, which needs to know that the rows are foreign. `uncounted_ms` is unaffected.

@@ -27,6 +27,7 @@ from coordination.services.cluster import (
     explain_task,
     remove_member,
     status_after_change,
+    take_over_database,
     take_snapshot,
     transfer_leadership,
 )
@@ -151,6 +152,7 @@ __all__ = [
     "set_session_status",
     "start",
     "status_after_change",
+    "take_over_database",
     "take_snapshot",
     "transfer_leadership",
     "update_affinity",

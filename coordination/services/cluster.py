@@ -20,7 +20,7 @@ from coordination.errors import (
 )
 from coordination.log.client import node_client
 from coordination.machine.fingerprint import Fingerprint, diverged_groups
-from coordination.projection import read_watermark
+from coordination.projection import WATERMARK_LIVE_S, read_watermark, reserve_database
 from coordination.selectors import projected_revision
 from gaia_site.env import split_address
 from gaia_site.health import database_takes_writes
@@ -228,6 +228,25 @@ def remove_member(node_id: str) -> ClusterStatus:
 def take_snapshot() -> list[dict[str, Any]]:
     """Make every reachable node take a snapshot. Return each node's id and how far it has applied the log."""
     return node_client().snapshot()
+
+
+def take_over_database() -> str:
+    """Reserve another cluster's database for this one, whose leader then rewrites the projection. Return its id.
+
+    Raises RejectedError if no other cluster has the database, or if that cluster is still running. Also raises
+    NotAvailable.
+    """
+    cluster_id = cluster_status().cluster_id
+    if not cluster_id:
+        raise NotAvailable("the nodes have not formed a cluster yet")
+    if not read_watermark().is_foreign_to(cluster_id):
+        raise RejectedError("conflict", "no other cluster has this database")
+    if not reserve_database(cluster_id):
+        why = (
+            f"another cluster used this database in the last {WATERMARK_LIVE_S:.0f} s: stop it, and try again"
+        )
+        raise RejectedError("conflict", why)
+    return cluster_id
 
 
 def status_after_change() -> ClusterStatus:

@@ -62,4 +62,4 @@ def projected_days_ago(log: Log) -> None:
 def rows_of_another(*, revision: int, age_s: int) -> None:
     ProjectionState.objects.update_or_create(id=1, defaults={"revision": revision, "cluster_id": "other"})
     written_at = database_now() - timedelta(seconds=age_s)
-    ProjectionState.objects.update(updated_at=written_at)
+    ProjectionState.objects.update(updated_at=written_at, reserved_by="")

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from django.db import OperationalError
 from django.db.models.functions import Now
 
 from coordination.errors import NotAvailable, OutcomeUnknown
@@ -17,6 +18,7 @@ from coordination.models import ProjectionState
 from coordination.node.backlog import Backlog
 from coordination.node.duties.begin import BeginDuty
 from coordination.node.duties.project import ProjectDuty
+from coordination.projection import WATERMARK_LIVE_S, reserve_database
 from tests.coordination.duties import Log, begun, projected_days_ago, register, rows_of_another, status
 
 
@@ -169,13 +171,19 @@ def test_deposed_leader_does_not_mistake_a_newer_projection_for_data_loss():
     assert log.replica.read(lambda state: state.revision) < 1_000
 
 
-@pytest.mark.django_db
-@pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
-def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch, waited_s, begins):
+@pytest.fixture
+def now(monkeypatch) -> SimpleNamespace:
+    """Give the duty a monotonic clock that the test sets."""
     now = SimpleNamespace(s=100.0)
     monkeypatch.setattr(
         "coordination.node.duties.begin.time", SimpleNamespace(monotonic=lambda: now.s, time=time.time)
     )
+    return now
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("waited_s", "begins"), [(5, True), (60, False)], ids=["stops", "has an outage"])
+def test_new_cluster_begins_only_after_the_previous_one_has_stopped(now, waited_s, begins):
     log = Log()
     duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
     rows_of_another(revision=7, age_s=1)
@@ -190,6 +198,43 @@ def test_new_cluster_begins_only_after_the_previous_one_has_stopped(monkeypatch,
         duty.step()
 
     assert bool(log.commands) is begins
+
+
+@pytest.mark.django_db
+def test_new_cluster_does_not_mistake_a_database_outage_for_the_end_of_the_other(monkeypatch, now):
+    log = Log()
+    duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
+    rows_of_another(revision=7, age_s=20)
+    with monkeypatch.context() as outage, suppress(OperationalError):
+        outage.setattr("coordination.node.duties.begin.read_watermark", Mock(side_effect=OperationalError))
+        duty.step()
+
+    with pytest.raises(NotAvailable, match="another cluster"):
+        duty.step()
+    now.s += WATERMARK_LIVE_S
+    assert duty.step()
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("was_leading", [False, True], ids=["restarted", "within its term"])
+def test_replaced_cluster_takes_the_database_back_only_when_an_operator_says_so(now, was_leading):
+    """Its state is older, and would undo what its successor has finished."""
+    ProjectionState.objects.all().delete()
+    log = Log()
+    # After a restart, the state shows that the cluster has begun only once the barrier has passed.
+    duty = BeginDuty(log.replica, status, log.submit, lambda: begun(log), Policy(), has_database=True)
+    if was_leading:
+        duty.step()
+    rows_of_another(revision=1_000, age_s=3_600)
+    for _ in range(2):
+        with pytest.raises(NotAvailable, match="take-over"):
+            duty.step(is_fenced=True)
+        now.s += 60
+
+    assert reserve_database(status().cluster_id)
+
+    assert [duty.step(is_fenced=True), duty.step(is_fenced=True)] == [True, False]
+    assert log.replica.read(lambda state: state.revision) > 1_000
 
 
 def begins(cluster_id: str) -> bool:

@@ -310,7 +310,22 @@ def lock_token(cluster: Cluster, key: str) -> int | None:
     return None
 
 
+def take_over(cluster: Cluster) -> str:
+    """Run `cluster take-over`, and return its error output."""
+    return subprocess.run(
+        [sys.executable, str(ROOT / "manage.py"), "cluster", "take-over"],
+        env=cluster.nodes[0].environment | {"CLUSTER_NODE_URLS": ",".join(cluster.urls)},
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=60,
+    ).stderr
+
+
 def test_replaced_cluster_grants_nothing_until_it_has_its_database_back(servers, cluster):
+    eventually(lambda: lock_token(cluster, "kept"), "a lock, which keeps the logical clock running")
+    wait_until_projected(servers, cluster.client())
+    assert "no other cluster" in take_over(cluster)
     for node in cluster.nodes:
         node.stop()
     query(servers, LAPSE)
@@ -321,16 +336,17 @@ def test_replaced_cluster_grants_nothing_until_it_has_its_database_back(servers,
         cluster.start()
 
         assert lock_token(cluster, "deploy") is None
+        clock_ms = cluster.client().status()["clock_ms"]
         with pytest.raises(CoordinationError):
             cluster.client().read_index(deadline_s=1)
         for node in cluster.nodes:
             readiness = urllib3.request("GET", f"{node.url}/readyz", timeout=10)
             assert (readiness.status, readiness.json()["status"]) == (503, "missing")
+        assert "stop it" in take_over(cluster)
+    assert cluster.client().status()["clock_ms"] == clock_ms, "nothing expires while it cannot be renewed"
     query(servers, LAPSE)
-    leader = cluster.leader()
-    leader.stop()
-    leader.start()
-    cluster.wait_until_ready()
+
+    assert not take_over(cluster)
 
     assert eventually(lambda: lock_token(cluster, "deploy"), "the first cluster's lock", 60) > token
 

@@ -122,6 +122,24 @@ def test_watermark_of_another_cluster_does_not_count_as_projected(revision, age_
 
 
 @pytest.mark.django_db
+def test_leader_serves_before_its_first_write_and_is_fenced_when_a_write_finds_foreign_rows():
+    ProjectionState.objects.all().delete()
+    log, backlog, fences = Log(), Backlog(), []
+    log.replica.listen(backlog)
+    leader = ProjectDuty(log.replica, status, backlog, lambda term: fences.append(leader.fence()))
+    log.submit([register("a")])
+    leader.step()
+    assert fences == [""]
+
+    rows_of_another(revision=1_000, age_s=0)
+    log.submit([register("b")])
+    with pytest.raises(NotAvailable):
+        leader.step()
+
+    assert "another cluster" in leader.fence()
+
+
+@pytest.mark.django_db
 @pytest.mark.parametrize(
     ("last_seen", "is_fenced"),
     [("nothing", [True, False]), ("own rows", [False, False]), ("foreign rows", [True, True])],

@@ -33,6 +33,7 @@ from coordination.services import (
     add_member,
     cluster_status,
     remove_member,
+    take_over_database,
     take_snapshot,
     transfer_leadership,
 )
@@ -84,6 +85,14 @@ HELP = {
     "restore": (
         "restore a backup into this node's empty data directory",
         "Restore a backup into this node's data directory, which must be empty.",
+    ),
+    "take-over": (
+        "take the database over from another cluster",
+        (
+            "Give the database to the cluster at CLUSTER_NODE_URLS, which is fenced because another cluster has written"
+            " there. Stop the other one first. The leader then rewrites the projection from its own state: tasks that"
+            " it still holds run again, even if the other cluster has finished them. See docs/cluster.md."
+        ),
     ),
     "inspect-journal": (
         "list the records in a node's journal",
@@ -160,6 +169,7 @@ class Command(BaseCommand):
             help="a name for this restore, from which the new cluster's id is derived; use the same name on every"
             " node, and a new one each time you restore the same file",
         )
+        part("take-over")
         part("inspect-journal").add_argument(
             "data_dir",
             type=Path,
@@ -179,6 +189,7 @@ class Command(BaseCommand):
             "transfer": _transfer,
             "backup": _backup,
             "restore": _restore,
+            "take-over": _take_over,
             "inspect-journal": _inspect,
         }
         hint = LEADER_HINT if options["part"] in ("add", "remove", "transfer") else ""
@@ -278,6 +289,10 @@ def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
             "locks": len(restored.locks),
         }
     ]
+
+
+def _take_over(options: dict[str, Any]) -> list[dict[str, Any]]:
+    return [{"reserved_for": take_over_database()}]
 
 
 def _inspect(options: dict[str, Any]) -> Iterable[dict[str, Any]]:

@@ -5,6 +5,8 @@ import threading
 import time
 from dataclasses import dataclass
 
+from django.db import Error as DatabaseError
+
 from coordination.errors import NotAvailable
 from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, TaskUpdate, Tick
 from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
@@ -16,6 +18,7 @@ from coordination.node.replica import Replica
 from coordination.projection import (
     CLOCK_REVISION_MIN,
     REVISION_MARGIN,
+    WATERMARK_LIVE_S,
     Watermark,
     read_watermark,
     reserve_database,
@@ -78,6 +81,7 @@ class BeginDuty:
         self._rows_lock = threading.Lock()
         self._foreign_since_s: float | None = None
         self._refused_in_term = -1
+        self._takeover_after_s = 0.0
 
     def rows_before(self, term: int) -> RowsBefore:
         """Return the projection's state before the first write of `term`.
@@ -88,17 +92,25 @@ class BeginDuty:
         """
         with self._rows_lock:
             if self._has_database and self._rows_before.term < term:
-                watermark = read_watermark()
+                watermark = self._read_watermark()
                 self._reserve(watermark, term)
                 self._rows_before = RowsBefore(term, watermark.revision, uncounted_ms(0))
             return self._rows_before
 
+    def _read_watermark(self) -> Watermark:
+        try:
+            return read_watermark()
+        except DatabaseError:
+            # An outage also keeps the database's own cluster from renewing its reservation. Let it go first.
+            self._takeover_after_s = time.monotonic() + WATERMARK_LIVE_S
+            raise
+
     def _reserve(self, watermark: Watermark, term: int) -> None:
-        if self._refused_in_term == term:
-            raise NotAvailable(ROWS_TAKEN)
         cluster_id = self._status().cluster_id
         # A normal failover needs no reservation, and must not wait for a row that a hung predecessor has locked.
-        if watermark.cluster_id == cluster_id or reserve_database(cluster_id):
+        if watermark.cluster_id == cluster_id or (
+            self._may_reserve(watermark, cluster_id, term) and reserve_database(cluster_id)
+        ):
             self._foreign_since_s = None
             return
         self._foreign_since_s = self._foreign_since_s or time.monotonic()
@@ -106,12 +118,36 @@ class BeginDuty:
             self._refused_in_term = term
         raise NotAvailable(ROWS_TAKEN)
 
-    def step(self) -> bool:
-        """Once per term, on the leader: raise the revision if the projection is ahead, set the policy, and tick."""
-        status = self._status()
-        if not leads(status) or status.term == self._done_in_term:
+    def _may_reserve(self, watermark: Watermark, cluster_id: str, term: int) -> bool:
+        """Return whether to try. A replaced cluster needs an operator, as its state would overwrite newer results."""
+        if watermark.reserved_by == cluster_id:
+            return True
+        if self._refused_in_term == term:
             return False
-        watermark = read_watermark() if self._has_database else None
+        if not watermark.is_foreign_to(cluster_id):
+            return True
+        self._barrier()  # until its log is applied, a restarted cluster looks like a new one
+        return not self._is_replaced(watermark) and time.monotonic() >= self._takeover_after_s
+
+    def _is_replaced(self, watermark: Watermark) -> bool:
+        """Return whether another cluster took the database after this one had begun. A successor starts above it."""
+        return watermark.is_foreign_to(self._status().cluster_id) and self._replica.read(
+            lambda state: state.has_begun and state.revision <= watermark.revision
+        )
+
+    def step(self, *, is_fenced: bool = False) -> bool:
+        """Once per term, on the leader: raise the revision if the projection is ahead, set the policy, and tick.
+
+        A leader that loses the database during its term does so again when it is given back.
+        """
+        status = self._status()
+        if not leads(status):
+            return False
+        if status.term == self._done_in_term and not (
+            is_fenced and self._is_replaced(self._read_watermark())
+        ):
+            return False
+        watermark = self._read_watermark() if self._has_database else None
         rows = self.rows_before(status.term)
         self._barrier()  # Now our state covers everything this cluster had projected, whoever leads by now.
         with self._replica.reading() as state:
@@ -119,6 +155,8 @@ class BeginDuty:
             passed_ms = rows.clock_ms - state.clock_ms
             waits_ms = _waits_ms(state)
         waits_ms = _waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
+        if watermark is not None and (not has_begun or self._is_replaced(watermark)):
+            self._reserve(watermark, status.term)  # it may have lapsed since an earlier attempt in this term
         projected_revision = watermark.revision if watermark is not None else 0
         is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
         commands: list[AnyCommand] = []
@@ -130,8 +168,6 @@ class BeginDuty:
         if policy != self._policy or not has_begun:
             commands.append(PolicySet(policy=self._policy, actor=ACTOR))
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
-        if watermark is not None and not has_begun:
-            self._reserve(watermark, status.term)  # it may have lapsed since an earlier attempt in this term
         self._submit(commands)
         if passed_ms >= UNCOUNTED_MS_MIN:
             self._shorten(waits_ms, passed_ms)

@@ -32,7 +32,7 @@ log = logging.getLogger("gaia.node")
 
 ROWS_TAKEN = (
     "another cluster has written to this database: check DATABASE_URL, CLUSTER_ENABLED and CLUSTER_DATA_DIR;"
-    " to replace that cluster, stop it and then restart this node"
+    " to replace that cluster, stop it and then run `manage.py cluster take-over`"
 )
 FIRST_READ_S = 3.0
 """How long a starting node waits to learn whose database it has. After that, it assumes an outage and serves."""
