@@ -39,6 +39,7 @@ from usability.models import (
 )
 
 SECRET = "xylophone quandary mother"
+ANONYMOUS = {"id": "http://purl.imsglobal.org/caliper/Person", "type": "Person"}
 
 
 # ---------------------------------------------------------------- statements, one by one
@@ -532,6 +533,8 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
         ("unknown_event", simple("ViewEvent", "Viewed") | {"action": ["Viewed"]}),
         ("bad_time", simple("ViewEvent", "Viewed") | {"eventTime": "yesterday"}),
         ("no_pseudonym", simple("ViewEvent", "Viewed") | {"actor": "https://x.example/users/Ada%20L"}),
+        ("no_pseudonym", simple("ViewEvent", "Viewed") | {"actor": ANONYMOUS}),
+        ("no_pseudonym", graded(object=attempt(assignee=ANONYMOUS["id"]))),
         ("no_score", graded(generated={})),
         ("no_item", graded(object=attempt(assignable={"id": "a:b", "type": "Assessment"}))),
         ("no_scale", simple("FeedbackEvent", "Ranked")),
@@ -610,6 +613,15 @@ def test_numeric_scales_rank_by_value_and_word_scales_by_position(
 
     assert isinstance(made, caliper.Rating)
     assert made.rating == rating
+
+
+def test_ranking_in_an_anonymous_session_is_kept_under_its_event_id() -> None:
+    anonymous = {"id": "urn:uuid:e-1", "session": "http://purl.imsglobal.org/caliper/Session"}
+
+    made = caliper.translate_event(ranked(3, minValue=1, maxValue=5) | anonymous, app_name="maths")
+
+    assert isinstance(made, caliper.Rating)
+    assert made.session_id == "e-1"
 
 
 def ranked_ago(selection: int, **ago: int) -> dict[str, Any]:

@@ -20,6 +20,8 @@ from usability.xapi.values import InvalidValue, Place, list_at, moment, string
 DATA_LIMIT = 5_000
 VERSIONS = ("http://purl.imsglobal.org/ctx/caliper/v1p2", "http://purl.imsglobal.org/ctx/caliper/v1p1")
 RATINGS = (1, 5)
+TYPE_PREFIX = "http://purl.imsglobal.org/caliper/"
+"""An anonymous entity has the IRI of its type as its id, so all anonymous people share one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +83,7 @@ def translate_event(
     if not isinstance(translated, LeftOut) and not (
         translated.student_id if isinstance(translated, Rating) else translated["student_id"]
     ):
-        return LeftOut("no_pseudonym", "the last part of actor.id is not a valid student id")
+        return LeftOut("no_pseudonym", "actor is anonymous, or its id does not end in a valid student id")
     return translated
 
 
@@ -125,9 +127,9 @@ Translator = Callable[[_Event], Metric | Rating | LeftOut]
 
 
 def _id(entity: Any) -> str:
-    """Return the id of an entity, which may be given as an object or as a bare id."""
+    """Return the id of an entity, given as an object or as a bare id, or "" if it is anonymous."""
     found = entity.get("id") if isinstance(entity, dict) else entity
-    return found if isinstance(found, str) else ""
+    return found if isinstance(found, str) and not found.startswith(TYPE_PREFIX) else ""
 
 
 def _app_of(event: dict[str, Any]) -> str:
@@ -151,7 +153,8 @@ def _translate_grade(event: _Event) -> Metric | LeftOut:
     learner = student_id(last_part(_id(attempt.get("assignee"))))
     if not learner:
         return LeftOut(
-            "no_pseudonym", "object.assignee is missing or its id does not end in a valid student id"
+            "no_pseudonym",
+            "object.assignee is missing or anonymous, or its id does not end in a valid student id",
         )
     assignable = attempt.get("assignable")
     kind = assignable.get("type") if isinstance(assignable, dict) else ""
