@@ -567,6 +567,17 @@ def test_caliper_envelope_is_stored_once_and_lists_its_rejected_events(key: Call
 
 
 @pytest.mark.django_db
+def test_envelope_with_its_members_in_another_order_is_a_duplicate(key: Callable[..., str]) -> None:
+    secret, event = key(), graded()
+    posted("caliper", envelope(event), secret)
+
+    again = posted("caliper", envelope(json.loads(json.dumps(event, sort_keys=True))), secret)
+
+    assert again.json()["duplicate"]
+    assert UsabilityMetric.objects.count() == 1
+
+
+@pytest.mark.django_db
 def test_same_envelope_from_another_app_is_not_a_duplicate(key: Callable[..., str]) -> None:
     sent = envelope(graded())
 

@@ -56,7 +56,7 @@ def record_envelope(
     """
     envelope = adapter.envelope(value)
     parts = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
-    events = msgspec.json.encode(envelope.data)
+    events = msgspec.json.encode(envelope.data, order="sorted")
     read = _Envelope(hashlib.sha256(events).hexdigest(), *parts)
     return _record(read, app_name, owner, committed, size_bytes=len(events))
 
