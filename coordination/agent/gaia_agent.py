@@ -31,10 +31,11 @@ import urllib.parse
 import urllib.request
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any
+from weakref import WeakValueDictionary
 
 VERSION = "1"
 
@@ -265,12 +266,13 @@ class Client:
                 if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MAX:
                     raise problem
             pause_s = backoff.next_pause_s(retry_after_s)
+            if pause_s is not None and not stop():
+                self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
+                _sleep(pause_s, stop)
             if pause_s is None or stop():
                 # Whatever the last error was, another attempt might have succeeded.
                 problem.code = UNREACHED
                 raise problem
-            self._log("retrying", pause_s=round(pause_s, 2), reason=str(problem))
-            _sleep(pause_s, stop)
 
     def _send_once(
         self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
@@ -393,13 +395,38 @@ class Bridge:
         self._version = ""
         self._conversation = uuid.uuid4().hex
 
-    def relay(self, line: bytes) -> None:
+    def serve(self, lines: Iterable[bytes]) -> None:
+        """Relay each line, and return once all are answered.
+
+        The server can cancel only a call that it is running. One that is waiting here, for a thread or for
+        its next attempt, is cancelled here. Cancellations have their own threads, to overtake waiting calls.
+        """
+        unanswered: WeakValueDictionary[str, threading.Event] = WeakValueDictionary()
+        with ThreadPoolExecutor(MCP_CALLS_MAX) as calls, ThreadPoolExecutor(MCP_CALLS_MAX) as cancellations:
+            for message in map(_json_object, filter(bytes.strip, lines)):
+                params, cancelled = message.get("params"), threading.Event()
+                if "id" in message:
+                    unanswered[repr(message["id"])] = cancelled
+                if message.get("method") == "notifications/cancelled" and isinstance(params, dict):
+                    if call := unanswered.get(repr(params.get("requestId"))):
+                        call.set()
+                    cancellations.submit(self._relay, message, cancelled.is_set)
+                else:
+                    calls.submit(self._relay, message, cancelled.is_set)
+
+    def _relay(self, message: dict[str, Any], is_cancelled: Callable[[], bool]) -> None:
         """Forward one message and write the response, unless it is a notification. Thread-safe."""
-        message = _json_object(line)
+        if is_cancelled():
+            return
         method = message.get("method", "")
         try:
             answer = self._client(
-                "POST", "/mcp", message, timeout_s=MCP_TIMEOUT_S, more_headers=self._headers(message)
+                "POST",
+                "/mcp",
+                message,
+                timeout_s=MCP_TIMEOUT_S,
+                stop=is_cancelled,
+                more_headers=self._headers(message),
             )
         except Exception as error:  # noqa: BLE001  whatever it is: an assistant waits for the answer
             answer = getattr(error, "body", None) or {}
@@ -2575,10 +2602,7 @@ def perform_mcp(client: Client, printer: Printer) -> int:
     """Run `mcp` until standard input ends."""
     bridge = Bridge(client, printer.line)
     threading.Thread(target=exit_when_stdout_closes, daemon=True).start()
-    with ThreadPoolExecutor(MCP_CALLS_MAX) as pool:
-        for line in sys.stdin.buffer:
-            if line.strip():
-                pool.submit(bridge.relay, line)
+    bridge.serve(sys.stdin.buffer)
     return DONE
 
 

@@ -18,9 +18,10 @@ from mcp import Client, StdioServerParameters
 from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 
+from coordination.agent.gaia_agent import MCP_CALLS_MAX
 from coordination.agent.mcp import claim_tasks
 from gaia_site.api.bodies import VALUES_LIMIT
-from tests.agent.server import CLIENT
+from tests.agent.server import CLIENT, problem
 from tests.api.live import Caller, Web, gauge, waiting
 from tests.cluster import clear, projected
 from tests.polling import eventually
@@ -358,6 +359,51 @@ def test_bridge_exits_at_once_when_its_assistant_is_killed(server, agent):
             assert bridge.wait(5) == 0
         finally:
             is_over.set()
+
+
+@pytest.fixture
+def bridge(agent):
+    command = [sys.executable, str(CLIENT), "mcp"]
+    pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
+    with subprocess.Popen(command, env=agent.environment, text=True, **pipes) as process:
+        yield process
+        process.kill()
+
+
+def tell(bridge, method, **fields):
+    bridge.stdin.write(json.dumps({"jsonrpc": "2.0", "method": method, **fields}) + "\n")
+    bridge.stdin.flush()
+
+
+def relayed_ids(server):
+    return [request.body["id"] for request in server.received("POST /mcp") if "id" in request.body]
+
+
+@pytest.mark.parametrize(("cancelled", "sent"), [(1, [1]), (2, [1, 1])])
+def test_bridge_retries_a_call_unless_it_was_cancelled(server, bridge, cancelled, sent):
+    """The server cannot cancel a claim between two attempts, and the next would take a task for nobody."""
+    server.on("POST /mcp", problem(503, "overloaded", Retry_After="3"), {})
+    tell(bridge, "tools/call", id=1)
+    assert "retrying" in bridge.stderr.readline()
+
+    tell(bridge, "notifications/cancelled", params={"requestId": cancelled})
+    bridge.communicate(timeout=TIMEOUT_S)
+
+    assert relayed_ids(server) == sent
+
+
+def test_busy_bridge_passes_a_cancellation_on_and_drops_the_queued_call(server, bridge):
+    is_over = threading.Event()
+    server.on("POST /mcp", lambda _: (200, {}, {"waited": is_over.wait(TIMEOUT_S)}))
+    for number in range(MCP_CALLS_MAX + 1):
+        tell(bridge, "tools/call", id=number)
+
+    tell(bridge, "notifications/cancelled", params={"requestId": MCP_CALLS_MAX})
+    eventually(lambda: len(server.requests) > MCP_CALLS_MAX, what="the cancellation")
+    is_over.set()
+    bridge.communicate(timeout=TIMEOUT_S)
+
+    assert sorted(relayed_ids(server)) == list(range(MCP_CALLS_MAX))
 
 
 def registered(site, session_name):
