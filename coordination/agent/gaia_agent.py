@@ -1864,7 +1864,14 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
     except AgentError as error:
         if error.code not in (STALE, MISSING, USAGE):
             raise
-        _register_conversation(session, arguments)  # the lease has expired, or there never was one
+        try:
+            _register_conversation(session, arguments)  # the lease has expired, or there never was one
+        except AgentError:
+            if not claims:
+                raise
+            # Stopping the work comes first. The next hook tries to register again.
+            for task_id in claims:
+                session.state_file.forget_claim(task_id)
         return list(claims)
     cancelled = {
         directive["task_id"]
@@ -2660,7 +2667,9 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
             answer = {"hookSpecificOutput": output}
     except (AgentError, OSError) as error:
         printer.remark("hook_failed", hook=arguments.event, reason=str(error))
-        if arguments.event not in POST_TOOL_EVENTS:  # these hooks run too often to show a message each time
+        # Tool hooks run too often to show a failure that may pass by itself.
+        needs_the_user = isinstance(error, AgentError) and error.code in (DENIED, REFUSED)
+        if needs_the_user or arguments.event not in POST_TOOL_EVENTS:
             answer = {"systemMessage": f"GAIA: {error}"}
     if answer:
         printer.answer(answer, json.dumps(answer))

@@ -1846,6 +1846,24 @@ def test_tool_hook_registers_again_after_lease_expiry_and_reports_lost_claims(se
     assert len(server.received("POST sessions")) == 2
 
 
+def test_tool_hook_reports_lost_claims_even_if_another_agent_has_taken_the_name(server, agent, cancelled):
+    server.on("POST sessions/ann/heartbeat", problem(409, "lease-expired"))
+    server.on("POST sessions", problem(409, "conflict"))
+
+    first, second = converse(agent, "hook PostToolUse", "hook PostToolUse")
+
+    assert "claim on task t1 has ended" in first
+    assert "choose a different --name" in json.loads(second)["systemMessage"]
+
+
+def test_tool_hook_shows_the_user_a_refused_key_but_not_at_every_call(server, agent, cancelled):
+    server.on("POST sessions/ann/heartbeat", problem(403, "permission-denied"))
+
+    told = [agent("hook", "PostToolUse").stdout for _ in range(2)]
+
+    assert ["systemMessage" in one for one in told] == [True, False]
+
+
 @pytest.mark.parametrize(
     ("steps", "paused_leases"),
     [
