@@ -27,6 +27,7 @@ from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
 from coordination.machine.events import Recorded
 from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, ClaimAnswer, LockAnswer, Rejected
+from coordination.machine.rules.lock_passing import TIMED_OUT
 from coordination.machine.rules.locks import CANCELLED, held_answer
 from coordination.machine.rules.tasks import finds_nothing
 from coordination.machine.state import State
@@ -409,14 +410,22 @@ class WaitingLocks:
         if not isinstance(event, happened.LockAcquired | happened.LockWaitExpired):
             return
         waiting = self._waiting.get(event.request_id)
-        if waiting is not None and not waiting.turn.done():
-            waiting.turn.set_result(self._ended_by(recorded, waiting.command))
+        if waiting is None or waiting.turn.done():
+            return
+        if isinstance(event, happened.LockAcquired):
+            waiting.turn.set_result(_held(event, recorded.revision))
+        else:
+            waiting.turn.set_result(self._ended_by(event, waiting.command, recorded.revision))
 
-    def _ended_by(self, recorded: Recorded, command: LockAcquire) -> Accepted | Rejected:
-        if isinstance(recorded.event, happened.LockWaitExpired) and recorded.event.reason == CANCELLED:
+    def _ended_by(self, event: happened.LockWaitExpired, command: LockAcquire, revision: int) -> Rejected:
+        if event.reason == CANCELLED:
             # The node that had the request before has cancelled it.
-            return self._wait_already_ended(command, recorded.revision)
-        return _held(recorded) or self._refused(command, recorded.revision)
+            return self._wait_already_ended(command, revision)
+        refusal = self._refused(command, revision)
+        if event.reason == TIMED_OUT:
+            return refusal
+        detail = f"stopped waiting for lock {command.lock_key}: {event.reason}"
+        return msgspec.structs.replace(refusal, detail=detail)
 
     def note_restored(self) -> None:
         """Wake the requests that hold their lock after a snapshot restore.
@@ -436,11 +445,7 @@ def _state_of(outcome: Accepted | Rejected) -> str:
     return ""
 
 
-def _held(recorded: Recorded) -> Accepted | None:
-    """Return the outcome for a LockAcquired event, or None if the wait expired instead."""
-    event = recorded.event
-    if not isinstance(event, happened.LockAcquired):
-        return None
+def _held(event: happened.LockAcquired, revision: int) -> Accepted:
     answer = LockAnswer(
         state="held",
         lock_key=event.lock_key,
@@ -449,7 +454,7 @@ def _held(recorded: Recorded) -> Accepted | None:
         expires_ms=event.expires_ms,
         ttl_ms=event.ttl_ms,
     )
-    return Accepted(revision=recorded.revision, value=answer)
+    return Accepted(revision=revision, value=answer)
 
 
 def _held_by(state: State, command: LockAcquire) -> Accepted | None:

@@ -6,7 +6,14 @@ import pytest
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.machine.codec import encode_batch
-from coordination.machine.commands import Batch, LockAcquire, LockRelease, PolicySet
+from coordination.machine.commands import (
+    Batch,
+    LockAcquire,
+    LockRelease,
+    PolicySet,
+    SessionDeregister,
+    SessionRegister,
+)
 from coordination.machine.policy import Policy
 from coordination.node import waiters
 from coordination.node.replica import Replica
@@ -101,3 +108,12 @@ async def test_lock_wait_that_cannot_be_cancelled_without_a_leader_is_unknown(no
 
     assert node.queue == ["ann"]
     assert type(waiting.exception()) is OutcomeUnknown
+
+
+async def test_wait_that_ends_with_its_session_is_not_reported_as_a_timeout(node):
+    (registered,) = apply(node.replica, SessionRegister(session_id="a", session_name="ann"))
+    waiting = await node.wait("ann")
+
+    apply(node.replica, SessionDeregister(session_name="ann", lease_token=registered.value.lease_token))
+
+    assert (await waiting).detail == "stopped waiting for lock k: session left"

@@ -5,6 +5,9 @@ from coordination.machine.state import Lock, State
 
 from .decision import Effects
 
+TIMED_OUT = "wait expired"
+"""The reason recorded when a wait has lasted as long as its caller asked."""
+
 
 def free_lock(state: State, lock: Lock, reason: str) -> Effects:
     """Release a lock and pass it on."""
@@ -28,7 +31,7 @@ def expire_waiters(state: State, lock_key: str) -> Effects:
                 lock_key=lock_key,
                 owner_id=waiter.owner_id,
                 request_id=waiter.request_id,
-                reason="wait expired",
+                reason=TIMED_OUT,
             )
 
 
