@@ -98,7 +98,7 @@ def record_ratings(
             session_id__in={rating.session_id for rating in ratings},
         )
         rows = {_session_key(row): row for row in stored.order_by("student_id", "app_name", "session_id")}
-        changed, replaced = {}, []
+        changed, replaced = {}, {}
         for rating in ratings:
             row = rows[_session_key(rating)]
             # A later rating arrived first. A rating that is given right now is never skipped.
@@ -109,11 +109,16 @@ def record_ratings(
             if (row.rating, row.feedback_text) != (rating.rating, rating.feedback_text):
                 row.classroom_id = rating.classroom_id  # an app session may outlast a lesson
             if row.pk != rating.pk:
-                row.rating, row.feedback_text, row.updated_at = rating.rating, rating.feedback_text, now
+                row.rating, row.feedback_text = rating.rating, rating.feedback_text
                 row.created_at = rating.created_at
-                replaced.append(row)
-        updated_fields = ["rating", "feedback_text", "classroom", "created_at", "updated_at"]
-        SatisfactionRating.objects.bulk_update(replaced, updated_fields)
+                replaced[row.pk] = row
+        # An upsert, because `bulk_update` builds a CASE per column, which takes quadratic time.
+        SatisfactionRating.objects.bulk_create(
+            replaced.values(),
+            update_conflicts=True,
+            unique_fields=["id"],
+            update_fields=["rating", "feedback_text", "classroom", "created_at", "updated_at"],
+        )
         _store_as_metrics(list(changed.values()), now, committed)
     return [rows[_session_key(rating)] for rating in ratings]
 
