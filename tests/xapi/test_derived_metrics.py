@@ -40,6 +40,7 @@ from usability.models import (
 
 SECRET = "xylophone quandary mother"
 ANONYMOUS = {"id": "http://purl.imsglobal.org/caliper/Person", "type": "Person"}
+CRAWLER = {"id": "https://x.example/crawler", "type": "SoftwareApplication"}
 
 
 # ---------------------------------------------------------------- statements, one by one
@@ -535,6 +536,7 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
         ("no_pseudonym", simple("ViewEvent", "Viewed") | {"actor": "https://x.example/users/Ada%20L"}),
         ("no_pseudonym", simple("ViewEvent", "Viewed") | {"actor": ANONYMOUS}),
         ("no_pseudonym", graded(object=attempt(assignee=ANONYMOUS["id"]))),
+        ("no_pseudonym", simple("ViewEvent", "Viewed") | {"actor": CRAWLER}),
         ("no_score", graded(generated={})),
         ("no_item", graded(object=attempt(assignable={"id": "a:b", "type": "Assessment"}))),
         ("no_scale", simple("FeedbackEvent", "Ranked")),

@@ -77,13 +77,15 @@ def translate_event(
         at = moment(event["eventTime"], ("eventTime",)) + skew
     except (InvalidValue, OverflowError):
         return LeftOut("bad_time", "eventTime is not an RFC 3339 timestamp")
-    learner = student_id(last_part(_id(event.get("actor"))))
+    learner = _student_of(event.get("actor"))
     app = app_name or _app_of(event)
     translated = translator(_Event(event, learner, app, at))
     if not isinstance(translated, LeftOut) and not (
         translated.student_id if isinstance(translated, Rating) else translated["student_id"]
     ):
-        return LeftOut("no_pseudonym", "actor is anonymous, or its id does not end in a valid student id")
+        return LeftOut(
+            "no_pseudonym", "actor is anonymous or software, or its id does not end in a valid student id"
+        )
     return translated
 
 
@@ -132,6 +134,12 @@ def _id(entity: Any) -> str:
     return found if isinstance(found, str) and not found.startswith(TYPE_PREFIX) else ""
 
 
+def _student_of(agent: Any) -> str:
+    """Return the student id of a person, or "" if `agent` is software or has no valid one."""
+    is_software = isinstance(agent, dict) and agent.get("type") == "SoftwareApplication"
+    return "" if is_software else student_id(last_part(_id(agent)))
+
+
 def _app_of(event: dict[str, Any]) -> str:
     name = last_part(_id(event.get("edApp")))
     return name if name and is_id(name, APP_NAME_LIMIT) else "caliper"
@@ -150,7 +158,7 @@ def _translate_grade(event: _Event) -> Metric | LeftOut:
     given, most = score.get("scoreGiven"), score.get("maxScore")
     if not _is_number(given) or not _is_number(most) or most <= 0:
         return LeftOut("no_score", "generated must have a numeric scoreGiven and a positive maxScore")
-    learner = student_id(last_part(_id(attempt.get("assignee"))))
+    learner = _student_of(attempt.get("assignee"))
     if not learner:
         return LeftOut(
             "no_pseudonym",
