@@ -415,7 +415,7 @@ class Bridge:
                     calls.submit(self._relay, message, cancelled.is_set)
 
     def _relay(self, message: dict[str, Any], is_cancelled: Callable[[], bool]) -> None:
-        """Forward one message and write the response, unless it is a notification. Thread-safe."""
+        """Forward one message and write the response, unless it is a notification or cancelled. Thread-safe."""
         if is_cancelled():
             return
         method = message.get("method", "")
@@ -435,7 +435,7 @@ class Bridge:
                 answer = {"jsonrpc": "2.0", "id": message.get("id"), "error": rpc_error}
         if method == "initialize":
             self._version = answer.get("result", {}).get("protocolVersion", "")
-        if "id" in message or not method:
+        if ("id" in message or not method) and not is_cancelled():
             self._write(json.dumps(answer))
 
     def _headers(self, message: dict[str, Any]) -> dict[str, str]:
@@ -1698,7 +1698,13 @@ def heartbeat_while_running(session: Session, pid: int) -> None:
         beat_at = time.monotonic()
         while is_running(pid) and session.has_lease:
             if time.monotonic() >= beat_at:
-                session.heartbeat([], retry_s=math.inf, timeout_s=timeout_s, stop=lambda: not is_running(pid))
+                try:
+                    session.heartbeat(
+                        [], retry_s=math.inf, timeout_s=timeout_s, stop=lambda: not is_running(pid)
+                    )
+                except AgentError:
+                    if is_running(pid):
+                        raise
                 beat_at = time.monotonic() + interval_s
             time.sleep(min(1.0, interval_s))
         if session.has_lease:

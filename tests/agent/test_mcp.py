@@ -387,9 +387,10 @@ def test_bridge_retries_a_call_unless_it_was_cancelled(server, bridge, cancelled
     assert "retrying" in bridge.stderr.readline()
 
     tell(bridge, "notifications/cancelled", params={"requestId": cancelled})
-    bridge.communicate(timeout=TIMEOUT_S)
+    answer, _ = bridge.communicate(timeout=TIMEOUT_S)
 
     assert relayed_ids(server) == sent
+    assert bool(answer) == (cancelled != 1)
 
 
 def test_busy_bridge_passes_a_cancellation_on_and_drops_the_queued_call(server, bridge):

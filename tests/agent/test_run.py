@@ -1756,6 +1756,18 @@ def test_keep_alive_repeats_an_unanswered_heartbeat_long_before_the_usual_timeou
         keeper.end()
 
 
+def test_keep_alive_signs_off_if_the_assistant_exits_between_two_attempts(server, agent):
+    server.with_tasks().on("POST sessions/ann/heartbeat", problem(503, "overloaded", Retry_After="5"))
+    agent.register()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as assistant:
+        keep_alive = agent.begin("heartbeat", "--while", str(assistant.pid))
+        eventually(lambda: server.received("POST sessions/ann/heartbeat"), what="a heartbeat")
+
+    keep_alive.end()
+
+    assert server.received("DELETE sessions/ann")
+
+
 def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
     server.with_tasks()
 
