@@ -201,12 +201,13 @@ def test_new_cluster_begins_only_after_the_previous_one_has_stopped(now, waited_
 
 
 @pytest.mark.django_db
-def test_new_cluster_does_not_mistake_a_database_outage_for_the_end_of_the_other(monkeypatch, now):
+@pytest.mark.parametrize("failing", ["read_watermark", "reserve_database"], ids=["down", "read-only"])
+def test_new_cluster_does_not_mistake_a_database_outage_for_the_end_of_the_other(monkeypatch, now, failing):
     log = Log()
     duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
     rows_of_another(revision=7, age_s=20)
     with monkeypatch.context() as outage, suppress(OperationalError):
-        outage.setattr("coordination.node.duties.begin.read_watermark", Mock(side_effect=OperationalError))
+        outage.setattr(f"coordination.node.duties.begin.{failing}", Mock(side_effect=OperationalError))
         duty.step()
 
     with pytest.raises(NotAvailable, match="another cluster"):
@@ -235,6 +236,28 @@ def test_replaced_cluster_takes_the_database_back_only_when_an_operator_says_so(
 
     assert [duty.step(is_fenced=True), duty.step(is_fenced=True)] == [True, False]
     assert log.replica.read(lambda state: state.revision) > 1_000
+
+
+@pytest.mark.django_db
+def test_higher_revision_does_not_entitle_a_cluster_to_the_database_of_another():
+    """An interrupted takeover leaves it higher, and the other cluster's next outage would complete that."""
+    log = AfterDays()
+    rows_of_another(revision=1, age_s=3_600)
+
+    with pytest.raises(NotAvailable, match="take-over"):
+        log.begin.step()
+
+
+@pytest.mark.django_db
+def test_logical_clock_of_the_other_cluster_makes_no_task_early_after_a_takeover():
+    log = AfterDays()
+    rows_of_another(revision=1_000, age_s=20)
+    ProjectionState.objects.update(clock_ms=100 * 3_600_000)
+    reserve_database(status().cluster_id)
+
+    log.begin.step()
+
+    assert log.hours_left("old") == 73
 
 
 def begins(cluster_id: str) -> bool:

@@ -102,7 +102,11 @@ def test_idle_cluster_touches_the_watermark():
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize(("revision", "age_s"), [(1_000, 20), (1, 1)], ids=["above", "below, and runs"])
+@pytest.mark.parametrize(
+    ("revision", "age_s"),
+    [(1_000, 20), (1, 1), (1, 20)],
+    ids=["above", "below, and runs", "below, and is down"],
+)
 def test_watermark_of_another_cluster_does_not_count_as_projected(revision, age_s):
     """Otherwise a cluster whose database was taken over would report itself healthy, and no alert would fire."""
     log, backlog = Log(), Backlog()

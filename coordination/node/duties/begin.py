@@ -3,11 +3,14 @@
 import logging
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from django.db import Error as DatabaseError
 
 from coordination.errors import NotAvailable
+from coordination.log.contract import SoftState
 from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, TaskUpdate, Tick
 from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
 from coordination.machine.policy import Policy
@@ -92,16 +95,20 @@ class BeginDuty:
         """
         with self._rows_lock:
             if self._has_database and self._rows_before.term < term:
-                watermark = self._read_watermark()
-                self._reserve(watermark, term)
-                self._rows_before = RowsBefore(term, watermark.revision, uncounted_ms(0))
+                with self._noting_outages():
+                    watermark = read_watermark()
+                    self._reserve(watermark, term)
+                # Unless we were restored from its backup, another cluster's clock is unrelated to ours.
+                clock_ms = 0 if self._is_replaced(watermark) else uncounted_ms(0)
+                self._rows_before = RowsBefore(term, watermark.revision, clock_ms)
             return self._rows_before
 
-    def _read_watermark(self) -> Watermark:
+    @contextmanager
+    def _noting_outages(self) -> Iterator[None]:
+        """After a database error, let the database's own cluster go first: it could not renew its reservation."""
         try:
-            return read_watermark()
+            yield
         except DatabaseError:
-            # An outage also keeps the database's own cluster from renewing its reservation. Let it go first.
             self._takeover_after_s = time.monotonic() + WATERMARK_LIVE_S
             raise
 
@@ -122,18 +129,19 @@ class BeginDuty:
         """Return whether to try. A replaced cluster needs an operator, as its state would overwrite newer results."""
         if watermark.reserved_by == cluster_id:
             return True
-        if self._refused_in_term == term:
+        if self._refused_in_term == term or self._is_replaced(watermark):
             return False
-        if not watermark.is_foreign_to(cluster_id):
-            return True
-        self._barrier()  # until its log is applied, a restarted cluster looks like a new one
-        return not self._is_replaced(watermark) and time.monotonic() >= self._takeover_after_s
+        return not watermark.is_foreign_to(cluster_id) or time.monotonic() >= self._takeover_after_s
 
     def _is_replaced(self, watermark: Watermark) -> bool:
-        """Return whether another cluster took the database after this one had begun. A successor starts above it."""
-        return watermark.is_foreign_to(self._status().cluster_id) and self._replica.read(
-            lambda state: state.has_begun and state.revision <= watermark.revision
-        )
+        """Return whether the rows are another cluster's, although this one is neither new nor just restored."""
+        if not watermark.is_foreign_to(self._status().cluster_id):
+            return False
+        self._barrier()  # until its log is applied, a restarted cluster looks like a new one
+        return self._replica.read(lambda state: state.has_begun)
+
+    def _is_overtaken(self, cluster_id: str) -> bool:
+        return _is_above(read_watermark(), cluster_id, self._replica.read(lambda state: state.revision))
 
     def step(self, *, is_fenced: bool = False) -> bool:
         """Once per term, on the leader: raise the revision if the projection is ahead, set the policy, and tick.
@@ -143,11 +151,14 @@ class BeginDuty:
         status = self._status()
         if not leads(status):
             return False
-        if status.term == self._done_in_term and not (
-            is_fenced and self._is_replaced(self._read_watermark())
-        ):
+        if status.term == self._done_in_term and not (is_fenced and self._is_overtaken(status.cluster_id)):
             return False
-        watermark = self._read_watermark() if self._has_database else None
+        with self._noting_outages():
+            self._begin(status)
+        return True
+
+    def _begin(self, status: SoftState) -> None:
+        watermark = read_watermark() if self._has_database else None
         rows = self.rows_before(status.term)
         self._barrier()  # Now our state covers everything this cluster had projected, whoever leads by now.
         with self._replica.reading() as state:
@@ -155,7 +166,7 @@ class BeginDuty:
             passed_ms = rows.clock_ms - state.clock_ms
             waits_ms = _waits_ms(state)
         waits_ms = _waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
-        if watermark is not None and (not has_begun or self._is_replaced(watermark)):
+        if watermark is not None and (not has_begun or watermark.is_foreign_to(status.cluster_id)):
             self._reserve(watermark, status.term)  # it may have lapsed since an earlier attempt in this term
         projected_revision = watermark.revision if watermark is not None else 0
         is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
@@ -173,7 +184,6 @@ class BeginDuty:
             self._shorten(waits_ms, passed_ms)
         self._done_in_term = status.term
         log.info("term_begun", extra={"term": status.term, "node": status.node_id})
-        return True
 
     def _shorten(self, waits_ms: dict[str, int], passed_ms: int) -> None:
         updates = [

@@ -198,8 +198,9 @@ class ProjectDuty:
         if gap.watermark.is_foreign_to(writer.cluster_id):
             self._seen = gap.watermark
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
-            # Reserve again: another cluster may have taken the database since this term began.
-            if is_below or not reserve_database(writer.cluster_id):
+            # Renew the reservation, but make none: the other cluster may have returned since this term began.
+            is_reserved = read_watermark().reserved_by == writer.cluster_id
+            if is_below or not is_reserved or not reserve_database(writer.cluster_id):
                 raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
