@@ -114,7 +114,7 @@ def lock_watermark(cursor: CursorWrapper) -> Watermark:
     If this node hangs, PostgreSQL ends the transaction after IDLE_TRANSACTION_TIMEOUT.
     """
     select = (
-        "SELECT revision, cluster_id, set_config('idle_in_transaction_session_timeout', %s, true)"
+        "SELECT revision, cluster_id, reserved_by, set_config('idle_in_transaction_session_timeout', %s, true)"
         " FROM coordination_projectionstate WHERE id = 1 FOR UPDATE"
     )
     cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
@@ -123,7 +123,8 @@ def lock_watermark(cursor: CursorWrapper) -> Watermark:
         cursor.execute("INSERT INTO coordination_projectionstate (id) VALUES (1) ON CONFLICT DO NOTHING")
         cursor.execute(select, [IDLE_TRANSACTION_TIMEOUT])
         found = cursor.fetchone()
-    return Watermark(*found[:2])
+    revision, cluster_id, reserved_by, _ = found
+    return Watermark(revision, cluster_id, reserved_by=reserved_by)
 
 
 def advance_watermark(

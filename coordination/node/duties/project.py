@@ -199,7 +199,7 @@ class ProjectDuty:
             self._seen = gap.watermark
             is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
             # Renew the reservation, but make none: the other cluster may have returned since this term began.
-            is_reserved = read_watermark().reserved_by == writer.cluster_id
+            is_reserved = gap.watermark.reserved_by == writer.cluster_id
             if is_below or not is_reserved or not reserve_database(writer.cluster_id):
                 raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
