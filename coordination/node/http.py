@@ -16,7 +16,7 @@ from urllib.parse import unquote
 import msgspec
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
-from coordination.errors import NotAvailable, OutcomeUnknown
+from coordination.errors import NotAvailable, OutcomeUnknown, after_a_change
 from coordination.log import protocol
 from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outcome
 from coordination.log.raft import Member
@@ -153,8 +153,8 @@ class NodeInterface:
             return _refused(413, f"more than {protocol.COMMANDS_MAX} commands")
         self._gate.check()
         outcomes = await self._outcomes(submission)
-        if reason := self._gate.why_closed():  # it may have closed during a long poll
-            raise OutcomeUnknown(reason)
+        with after_a_change():
+            self._gate.check()  # it may have closed during a long poll
         return _packed(protocol.Submitted(outcomes))
 
     async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
