@@ -341,26 +341,6 @@ def test_bridge_answers_even_malformed_requests():
     assert told.keys() == {1, 2}
 
 
-def test_bridge_exits_at_once_when_its_assistant_is_killed(server, agent):
-    """Otherwise its pending long poll could claim a task that nobody works on."""
-    is_over = threading.Event()
-    server.on("POST /mcp", lambda _: (200, {}, {"waited": is_over.wait(TIMEOUT_S)}))
-    command = [sys.executable, str(CLIENT), "mcp"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(command, env=agent.environment, **pipes) as bridge:
-        try:
-            bridge.stdin.write(b'{"jsonrpc": "2.0", "id": 1, "method": "tools/call"}\n')
-            bridge.stdin.flush()
-            eventually(lambda: server.received("POST /mcp"))
-
-            bridge.stdin.close()
-            bridge.stdout.close()
-
-            assert bridge.wait(5) == 0
-        finally:
-            is_over.set()
-
-
 @pytest.fixture
 def bridge(agent):
     command = [sys.executable, str(CLIENT), "mcp"]
@@ -377,6 +357,22 @@ def tell(bridge, method, **fields):
 
 def relayed_ids(server):
     return [request.body["id"] for request in server.received("POST /mcp") if "id" in request.body]
+
+
+def test_bridge_exits_at_once_when_its_assistant_is_killed(server, bridge):
+    """Otherwise its pending long poll could claim a task that nobody works on."""
+    is_over = threading.Event()
+    server.on("POST /mcp", lambda _: (200, {}, {"waited": is_over.wait(TIMEOUT_S)}))
+    try:
+        tell(bridge, "tools/call", id=1)
+        eventually(lambda: server.received("POST /mcp"))
+
+        bridge.stdin.close()
+        bridge.stdout.close()
+
+        assert bridge.wait(5) == 0
+    finally:
+        is_over.set()
 
 
 @pytest.mark.parametrize(("cancelled", "sent"), [(1, [1]), (2, [1, 1])])
