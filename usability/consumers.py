@@ -233,19 +233,19 @@ class ClassroomConsumer(Socket):
     async def _still_has_access(self, result: PollResult) -> bool:
         """Return whether the key or login is still valid and may still see the classroom.
 
-        The last check counts for longer if `result` has nothing to send.
+        A key is verified every time, since its cache already takes up the second that a revocation may need. The
+        last check of the classroom counts for a while, and for longer if `result` has nothing to send.
         """
         every_s = CHECK_QUIET_EVERY_S if result.is_empty else CHECK_EVERY_S
-        if time.monotonic() - self._checked_s < every_s:
-            return True
-        self._checked_s = time.monotonic()
         try:
-            # A key is usually cached. A login is read together with the classroom, on one connection.
             of_key = None if self.secret() is None else await self.current_principal()
-            await _in_thread_for(
-                (change.signal for change in result.changes),
-                lambda: self._check_access(of_key or principal_of_login(self.session_key())),
-            )
+            if time.monotonic() - self._checked_s >= every_s:
+                self._checked_s = time.monotonic()
+                # A login is read together with the classroom, on one connection.
+                await _in_thread_for(
+                    (change.signal for change in result.changes),
+                    lambda: self._check_access(of_key or principal_of_login(self.session_key())),
+                )
         except Problem as problem:
             return problem.status == 503  # access cannot be checked now, so keep the socket
         return True

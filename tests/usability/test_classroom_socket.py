@@ -487,10 +487,12 @@ async def test_teacher_removed_from_a_quiet_class_is_disconnected_too(room, alic
         assert await socket.closed_with() == 4403
 
 
-async def test_revoked_key_is_disconnected_at_the_next_alert(room, alice, raised, monkeypatch):
+async def test_revoked_key_gets_no_alert_however_recently_access_was_checked(
+    room, alice, raised, monkeypatch
+):
     from gaia_site.keys import issue_key, revoke_key
 
-    monkeypatch.setattr("usability.consumers.CHECK_EVERY_S", 0.0)
+    monkeypatch.setattr("usability.consumers.CHECK_EVERY_S", 3600.0)
     key, secret = await in_thread(issue_key, name="a key", owner=alice, scopes=["teacher"])
     async with Socket(room.pk, secret) as socket:
         await socket.next("hello")
