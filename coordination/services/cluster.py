@@ -9,6 +9,7 @@ from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
+from psycopg.errors import LockNotAvailable
 
 from coordination.errors import (
     InvalidError,
@@ -89,8 +90,10 @@ SILENCE_MAX_S = 5.0
 CHANGE_VISIBLE_WAIT_S = 3.0
 OTHER_ROWS = (
     "this database is not the one that these nodes write to: "
-    "check DATABASE_URL and CLUSTER_NODE_URLS, and whether a second cluster is running"
+    "check DATABASE_URL and CLUSTER_NODE_URLS, and whether a second cluster is running or has replaced this one"
+    " (see `manage.py cluster take-over --help`)"
 )
+WRITE_UNDER_WAY = "a leader is writing to this database, or hung while it was: stop the other cluster, and try again in a minute"
 
 
 def cluster_status() -> ClusterStatus:
@@ -241,7 +244,13 @@ def take_over_database() -> str:
         raise NotAvailable("the nodes have not formed a cluster yet")
     if not read_watermark().is_foreign_to(cluster_id):
         raise RejectedError("conflict", "no other cluster has this database")
-    if not reserve_database(cluster_id):
+    try:
+        is_reserved = reserve_database(cluster_id)
+    except DatabaseError as error:
+        if not isinstance(error.__cause__, LockNotAvailable):
+            raise
+        raise RejectedError("conflict", WRITE_UNDER_WAY) from error
+    if not is_reserved:
         why = (
             f"another cluster used this database in the last {WATERMARK_LIVE_S:.0f} s: stop it, and try again"
         )

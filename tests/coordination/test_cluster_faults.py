@@ -345,6 +345,9 @@ def test_replaced_cluster_grants_nothing_until_it_has_its_database_back(servers,
         assert "stop it" in take_over(cluster)
     assert cluster.client().status()["clock_ms"] == clock_ms, "nothing expires while it cannot be renewed"
     query(servers, LAPSE)
+    with psycopg.connect(servers.postgres.url) as hung_leader:
+        hung_leader.execute("SELECT FROM coordination_projectionstate FOR UPDATE")
+        assert "hung" in take_over(cluster)
 
     assert not take_over(cluster)
 
