@@ -19,7 +19,7 @@ from coordination.projection.watermark import (
 from coordination.projection.writer import (
     CLOCK_REVISION_MIN,
     REVISION_MARGIN,
-    Behind,
+    ForeignRows,
     Gap,
     cancel_unqueued_dependants,
     project,
@@ -30,7 +30,7 @@ __all__ = [
     "CLOCK_REVISION_MIN",
     "REVISION_MARGIN",
     "WATERMARK_LIVE_S",
-    "Behind",
+    "ForeignRows",
     "Gap",
     "Watermark",
     "WriterIdentity",

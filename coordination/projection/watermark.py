@@ -42,6 +42,15 @@ class Watermark:
         """Return whether a cluster other than `cluster_id` wrote the projection."""
         return self.revision > 0 and self.cluster_id != cluster_id
 
+    def admits(self, cluster_id: str, revision: int) -> bool:
+        """Return whether a cluster may rewrite the projection from its state at `revision`.
+
+        To replace another cluster's rows, it needs the reservation, and a revision above that cluster's tokens.
+        """
+        return not self.is_foreign_to(cluster_id) or (
+            self.reserved_by == cluster_id and revision > self.revision
+        )
+
 
 def read_watermark() -> Watermark:
     """Return the watermark without locking it."""

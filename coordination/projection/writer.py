@@ -43,8 +43,12 @@ class Gap(Exception):
         self.watermark = watermark
 
 
-class Behind(Exception):
-    """The state is not ahead of the projection, so it must catch up before it can be reconciled."""
+class ForeignRows(Exception):
+    """The projection is another cluster's, and the writer may not replace it (`Watermark.admits`)."""
+
+    def __init__(self, watermark: Watermark) -> None:
+        super().__init__(f"the rows show revision {watermark.revision} of another cluster")
+        self.watermark = watermark
 
 
 def project(events: Sequence[Recorded], writer: WriterIdentity) -> int:
@@ -273,17 +277,15 @@ def _delete_lessons(cursor: CursorWrapper, lesson_ids: Iterable[str]) -> None:
 def reconcile(state: State, writer: WriterIdentity) -> int:
     """Rewrite the rows from `state`, record the gap in the history, and return the new watermark.
 
-    A state that is not ahead of its own cluster's projection changes nothing. Raises Behind if the projection
-    is from another cluster and the state is not ahead of it: this cluster must first raise its revision above
-    that of the lost one.
+    A state that is not ahead of its own cluster's projection changes nothing. Raises ForeignRows.
     """
     with transaction.atomic(), connection.cursor() as cursor:
         watermark = lock_watermark(cursor)
-        is_foreign = watermark.is_foreign_to(writer.cluster_id)
-        if is_foreign and state.revision <= watermark.revision:
-            raise Behind(f"the rows show revision {watermark.revision} of another cluster")
-        if not is_foreign and state.revision <= watermark.revision:
+        if not watermark.admits(writer.cluster_id, state.revision):
+            raise ForeignRows(watermark)
+        if state.revision <= watermark.revision:
             return watermark.revision
+        is_foreign = watermark.is_foreign_to(writer.cluster_id)
         _rewrite(cursor, state, watermark, is_lost=is_foreign)
         _note_gap(cursor, state, watermark, is_lost=is_foreign)
         advance_watermark(cursor, state.revision, state.clock_ms, writer, reconciled=1)

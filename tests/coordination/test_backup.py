@@ -89,9 +89,7 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
 def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:
     """Begin the cluster `new` at the time `unix_s`, on a dump of another cluster, and return its revision."""
     rows_of_another(revision=dumped_revision, age_s=60)
-    monkeypatch.setattr(
-        "coordination.node.duties.begin.time", SimpleNamespace(time=lambda: unix_s, monotonic=float)
-    )
+    monkeypatch.setattr("coordination.node.duties.begin.time", SimpleNamespace(time=lambda: unix_s))
     BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
     return new.replica.read(lambda state: state.revision)
 

@@ -1,6 +1,5 @@
 """The start of a leader's term: the policy, the time without a leader, and another cluster's database."""
 
-import time
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -175,9 +174,7 @@ def test_deposed_leader_does_not_mistake_a_newer_projection_for_data_loss():
 def now(monkeypatch) -> SimpleNamespace:
     """Give the duty a monotonic clock that the test sets."""
     now = SimpleNamespace(s=100.0)
-    monkeypatch.setattr(
-        "coordination.node.duties.begin.time", SimpleNamespace(monotonic=lambda: now.s, time=time.time)
-    )
+    monkeypatch.setattr("coordination.node.duties.reservation.time", SimpleNamespace(monotonic=lambda: now.s))
     return now
 
 
@@ -201,13 +198,15 @@ def test_new_cluster_begins_only_after_the_previous_one_has_stopped(now, waited_
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("failing", ["read_watermark", "reserve_database"], ids=["down", "read-only"])
+@pytest.mark.parametrize(
+    "failing", ["begin.read_watermark", "reservation.reserve_database"], ids=["down", "read-only"]
+)
 def test_new_cluster_does_not_mistake_a_database_outage_for_the_end_of_the_other(monkeypatch, now, failing):
     log = Log()
     duty = BeginDuty(log.replica, status, log.submit, lambda: None, Policy(), has_database=True)
     rows_of_another(revision=7, age_s=20)
     with monkeypatch.context() as outage, suppress(OperationalError):
-        outage.setattr(f"coordination.node.duties.begin.{failing}", Mock(side_effect=OperationalError))
+        outage.setattr(f"coordination.node.duties.{failing}", Mock(side_effect=OperationalError))
         duty.step()
 
     with pytest.raises(NotAvailable, match="another cluster"):

@@ -23,7 +23,7 @@ from coordination.machine.policy import Policy
 from coordination.models import ProjectionState
 from coordination.node.backlog import Backlog
 from coordination.node.duties.project import FIRST_READ_S, ProjectDuty
-from coordination.projection import read_watermark, uncounted_ms
+from coordination.projection import read_watermark, reserve_database, touch_watermark, uncounted_ms
 from tests.coordination.duties import (
     Log,
     begun,
@@ -123,6 +123,30 @@ def test_watermark_of_another_cluster_does_not_count_as_projected(revision, age_
     assert [(duty.revision, duty.has_rows) for duty in (leader, follower)] == [(0, False)] * 2
     assert all("another cluster" in duty.fence() for duty in (leader, follower))
     assert read_watermark().cluster_id == "other"
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(("other_returns", "owner"), [(False, "c1"), (True, "other")])
+def test_takeover_is_abandoned_if_the_other_cluster_returns_before_the_rewrite(
+    monkeypatch, other_returns, owner
+):
+    """Copying a large state takes seconds. The other cluster is serving again by then, and both would grant locks."""
+    log = Log()
+    begun(log)
+    rows_of_another(revision=1, age_s=20)
+    assert reserve_database("c1")
+    leader, snapshot = ProjectDuty(log.replica, status, Backlog(), lambda term: None), log.replica.encoded()
+
+    def copy_slowly() -> bytes:
+        if other_returns:
+            touch_watermark("other")
+        return snapshot
+
+    monkeypatch.setattr(log.replica, "encoded", copy_slowly)
+    with suppress(NotAvailable):
+        leader.step()
+
+    assert (read_watermark().cluster_id, bool(leader.fence())) == (owner, other_returns)
 
 
 @pytest.mark.django_db

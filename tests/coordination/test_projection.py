@@ -51,7 +51,7 @@ from coordination.models import (
     TaskResult,
 )
 from coordination.projection import (
-    Behind,
+    ForeignRows,
     Gap,
     WriterIdentity,
     changes,
@@ -474,10 +474,11 @@ def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
     assert live.enqueued_revision is not None
     new = History()
     new.tick(0)
+    ProjectionState.objects.update(reserved_by=OTHERS.cluster_id)
 
     with pytest.raises(Gap):
         project(new.events, OTHERS)
-    with pytest.raises(Behind):
+    with pytest.raises(ForeignRows):
         reconcile(copy_of(new.state, new), OTHERS)
     new.submit(RevisionRaise(revision=old.state.revision + 1000), LessonArchive(lesson_id=LESSONS[0]))
     reconcile(copy_of(new.state, new), OTHERS)

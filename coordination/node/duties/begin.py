@@ -3,28 +3,21 @@
 import logging
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
 from dataclasses import dataclass
 
-from django.db import Error as DatabaseError
-
-from coordination.errors import NotAvailable
 from coordination.log.contract import SoftState
 from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, TaskUpdate, Tick
 from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
 from coordination.machine.policy import Policy
 from coordination.machine.state import State
 from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
-from coordination.node.duties.project import ROWS_TAKEN
+from coordination.node.duties.reservation import Reservation
 from coordination.node.replica import Replica
 from coordination.projection import (
     CLOCK_REVISION_MIN,
     REVISION_MARGIN,
-    WATERMARK_LIVE_S,
     Watermark,
     read_watermark,
-    reserve_database,
     uncounted_ms,
 )
 
@@ -34,11 +27,6 @@ UNCOUNTED_MS_MIN = 5_000
 """Delayed tasks are adjusted only after an outage this long. A normal election is not worth a command for each."""
 UPDATES_MAX = 1_000
 """How many delayed tasks one proposal adjusts."""
-REFUSED_AFTER_S = 30.0
-"""After waiting this long for another cluster to stop, a leader gives up for the rest of its term.
-
-Otherwise it would take over the database during that cluster's next outage.
-"""
 REVISION_FLOOR_MAX = 2**52
 """The year 2112 in microseconds. However wrong a clock is, tokens stay below 2^53, exact for JSON clients."""
 
@@ -82,9 +70,7 @@ class BeginDuty:
         self._done_in_term = -1
         self._rows_before = RowsBefore(term=-1, revision=0, clock_ms=0)
         self._rows_lock = threading.Lock()
-        self._foreign_since_s: float | None = None
-        self._refused_in_term = -1
-        self._takeover_after_s = 0.0
+        self._reservation = Reservation(replica, status, barrier)
 
     def rows_before(self, term: int) -> RowsBefore:
         """Return the projection's state before the first write of `term`.
@@ -95,50 +81,13 @@ class BeginDuty:
         """
         with self._rows_lock:
             if self._has_database and self._rows_before.term < term:
-                with self._noting_outages():
+                with self._reservation.noting_outages():
                     watermark = read_watermark()
-                    self._reserve(watermark, term)
+                    self._reservation.acquire(watermark, term)
                 # Unless we were restored from its backup, another cluster's clock is unrelated to ours.
-                clock_ms = 0 if self._is_replaced(watermark) else uncounted_ms(0)
+                clock_ms = 0 if self._reservation.is_replaced(watermark) else uncounted_ms(0)
                 self._rows_before = RowsBefore(term, watermark.revision, clock_ms)
             return self._rows_before
-
-    @contextmanager
-    def _noting_outages(self) -> Iterator[None]:
-        """After a database error, let the database's own cluster go first: it could not renew its reservation."""
-        try:
-            yield
-        except DatabaseError:
-            self._takeover_after_s = time.monotonic() + WATERMARK_LIVE_S
-            raise
-
-    def _reserve(self, watermark: Watermark, term: int) -> None:
-        cluster_id = self._status().cluster_id
-        # A normal failover needs no reservation, and must not wait for a row that a hung predecessor has locked.
-        if watermark.cluster_id == cluster_id or (
-            self._may_reserve(watermark, cluster_id, term) and reserve_database(cluster_id)
-        ):
-            self._foreign_since_s = None
-            return
-        self._foreign_since_s = self._foreign_since_s or time.monotonic()
-        if time.monotonic() - self._foreign_since_s >= REFUSED_AFTER_S:
-            self._refused_in_term = term
-        raise NotAvailable(ROWS_TAKEN)
-
-    def _may_reserve(self, watermark: Watermark, cluster_id: str, term: int) -> bool:
-        """Return whether to try. A replaced cluster needs an operator, as its state would overwrite newer results."""
-        if watermark.reserved_by == cluster_id:
-            return True
-        if self._refused_in_term == term or self._is_replaced(watermark):
-            return False
-        return not watermark.is_foreign_to(cluster_id) or time.monotonic() >= self._takeover_after_s
-
-    def _is_replaced(self, watermark: Watermark) -> bool:
-        """Return whether the rows are another cluster's, although this one is neither new nor just restored."""
-        if not watermark.is_foreign_to(self._status().cluster_id):
-            return False
-        self._barrier()  # until its log is applied, a restarted cluster looks like a new one
-        return self._replica.read(lambda state: state.has_begun)
 
     def _is_overtaken(self, cluster_id: str) -> bool:
         return _is_above(read_watermark(), cluster_id, self._replica.read(lambda state: state.revision))
@@ -153,7 +102,7 @@ class BeginDuty:
             return False
         if status.term == self._done_in_term and not (is_fenced and self._is_overtaken(status.cluster_id)):
             return False
-        with self._noting_outages():
+        with self._reservation.noting_outages():
             self._begin(status)
         return True
 
@@ -167,7 +116,7 @@ class BeginDuty:
             waits_ms = _waits_ms(state)
         waits_ms = _waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
         if watermark is not None and (not has_begun or watermark.is_foreign_to(status.cluster_id)):
-            self._reserve(watermark, status.term)  # it may have lapsed since an earlier attempt in this term
+            self._reservation.acquire(watermark, status.term)  # it may have lapsed since an earlier attempt
         projected_revision = watermark.revision if watermark is not None else 0
         is_restored = revision > 0 and not has_begun  # tokens granted after the backup are unknown
         commands: list[AnyCommand] = []

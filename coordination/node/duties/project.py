@@ -14,26 +14,22 @@ from coordination.machine.state import state_of
 from coordination.node import meters
 from coordination.node.backlog import Backlog
 from coordination.node.duties.leading import Status, leads
+from coordination.node.duties.reservation import ROWS_TAKEN
 from coordination.node.replica import Replica
 from coordination.node.throttle import BEHIND_EVENTS
 from coordination.projection import (
-    Behind,
+    ForeignRows,
     Gap,
     Watermark,
     WriterIdentity,
     project,
     read_watermark,
     reconcile,
-    reserve_database,
     touch_watermark,
 )
 
 log = logging.getLogger("gaia.node")
 
-ROWS_TAKEN = (
-    "another cluster has written to this database: check DATABASE_URL, CLUSTER_ENABLED and CLUSTER_DATA_DIR;"
-    " to replace that cluster, stop it and then run `manage.py cluster take-over`"
-)
 FIRST_READ_S = 3.0
 """How long a starting node waits to learn whose database it has. After that, it assumes an outage and serves."""
 WATERMARK_TOUCH_S = 2.0
@@ -195,13 +191,12 @@ class ProjectDuty:
 
     def _close_gap(self, gap: Gap, writer: WriterIdentity) -> None:
         """Close a gap from the events that the state still holds, or else by reconciling from the whole state."""
-        if gap.watermark.is_foreign_to(writer.cluster_id):
-            self._seen = gap.watermark
-            is_below = self._replica.read(lambda state: state.revision) <= gap.watermark.revision
-            # Renew the reservation, but make none: the other cluster may have returned since this term began.
-            is_reserved = gap.watermark.reserved_by == writer.cluster_id
-            if is_below or not is_reserved or not reserve_database(writer.cluster_id):
-                raise NotAvailable(ROWS_TAKEN)
+        self._seen = gap.watermark
+        revision = self._replica.read(lambda state: state.revision)
+        if not gap.watermark.admits(
+            writer.cluster_id, revision
+        ):  # saves copying the state, only to be refused
+            raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
             try:
@@ -213,9 +208,9 @@ class ProjectDuty:
         state = state_of(decode_snapshot(self._replica.encoded()))
         try:
             self._record_progress(reconcile(state, writer), writer.cluster_id)
-        except Behind as behind:
-            log.warning("reconciliation_waits", extra={"reason": str(behind)})
-            return
+        except ForeignRows as refusal:
+            self._seen = refusal.watermark
+            raise NotAvailable(ROWS_TAKEN) from refusal
         meters.RECONCILIATIONS.inc()
         log.warning("projection_reconciled", extra={"from": gap.watermark.revision, "to": state.revision})
 
