@@ -553,6 +553,22 @@ def test_rejected_caliper_event_reports_the_reason(reason: str, event: Any) -> N
 
 
 @pytest.mark.django_db
+def test_caliper_event_is_stored_once_however_a_retry_regroups_it(key: Callable[..., str]) -> None:
+    """A wrong answer that counted twice would bring an alert closer."""
+    ada, ben, cay = (graded(object=attempt() | {"assignee": name}) for name in ("ada", "ben", "cay"))
+    invalid, rating, secret = graded(eventTime="2001-01-01T00:00:00Z"), ranked_ago(1), key()
+    sent = [(ada, rating), (invalid, ada, ranked_ago(5), ben, ben), (ben, rating, cay), (cay, invalid, ada)]
+
+    answers = [posted("caliper", envelope(*events), secret).json() for events in sent]
+
+    assert [one["accepted"] for one in answers] == [2, 4, 3, 2]
+    assert [one["duplicate"] for one in answers] == [False, False, False, True]
+    answered = UsabilityMetric.objects.filter(metric_type="answer").values_list("student_id", flat=True)
+    assert sorted(answered) == ["ada", "ben", "cay"]
+    assert SatisfactionRating.objects.get().rating == 5
+
+
+@pytest.mark.django_db
 def test_caliper_envelope_is_stored_once_and_lists_its_rejected_events(key: Callable[..., str]) -> None:
     sent = envelope(graded(), {"type": "Person"}, graded(eventTime="2020-01-01T00:00:00Z"))
     secret = key()

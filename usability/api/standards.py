@@ -48,7 +48,7 @@ class TakenEventsSerializer(serializers.Serializer):
         many=True, help_text="The events that were not stored, each with the reason."
     )
     duplicate = serializers.BooleanField(
-        help_text="True if the same events were already received, so nothing was stored again."
+        help_text="True if all accepted events were already received, so nothing was stored again."
     )
 
 
@@ -138,7 +138,7 @@ class CaliperEvents(UsabilityEndpoint):
         about=(
             "Converts the events in a Caliper 1.2 envelope. Those that detection can use become "
             "metrics, and a ranking becomes a rating. All others are listed in `rejected` and are not "
-            "stored. Sending the same events again stores nothing new."
+            "stored. An event that is sent again, in any envelope, is stored once."
         ),
         request=EnvelopeSerializer,
         answers={202: TakenEventsSerializer},

@@ -16,6 +16,7 @@ import json
 import re
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
+from itertools import compress
 from operator import attrgetter
 from typing import Annotated, Any, cast
 
@@ -188,6 +189,15 @@ class Decoded:
             whole.at_us += batch.at_us
             whole.rejected += batch.rejected
         return whole
+
+    def only(self, keep: list[bool]) -> Decoded:
+        """Return the rejections, and each metric whose place in `keep` is true."""
+        return Decoded(
+            list(compress(self.metrics, keep)),
+            list(compress(self.sittings, keep)),
+            list(compress(self.at_us, keep)),
+            self.rejected,
+        )
 
     def clear(self) -> None:
         """Drop the metrics to free their memory."""

@@ -121,7 +121,7 @@ class MetricHoursMark(models.Model):
 
 
 class IngestBatch(models.Model):
-    """The id of a stored batch, which makes retries idempotent. Inserted in the same transaction as the batch."""
+    """The id of a stored batch or Caliper event, which makes retries idempotent. Inserted in the same transaction."""
 
     # The namespace of the batch id: the app for an API key, or the app and student for a session token.
     scope = models.CharField(max_length=120)

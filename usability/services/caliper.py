@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections import Counter
 from dataclasses import asdict, dataclass
-from itertools import compress
+from itertools import chain, compress, islice
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -31,13 +31,12 @@ if TYPE_CHECKING:
 class _Envelope:
     """A parsed envelope.
 
-    `name` is the digest of its events, used to detect duplicates. `metrics` are not validated yet; each is
-    paired with the index of its event.
+    Each metric and rating is paired with the index of its event. `metrics` are not validated yet.
     """
 
-    name: str
+    digests: list[str]  # of the events, by index
     metrics: list[tuple[int, dict[str, Any]]]
-    ratings: list[Rating]
+    ratings: list[tuple[int, Rating]]
     left_out: list[Rejection]
 
 
@@ -49,16 +48,17 @@ def record_envelope(
     received_at: dt.datetime,
     committed: direct.Committed | None = None,
 ) -> Recorded:
-    """Store an envelope's events atomically. A duplicate is acknowledged but not stored again.
+    """Store an envelope's events atomically. An event that was stored before is accepted, but not stored again.
 
-    `owner` identifies the sender, and duplicates are detected per owner. Raises `values.InvalidValue` if `value` is
-    not an envelope.
+    `owner` identifies the sender, and duplicates are detected per owner. The envelope is a `duplicate` if all its
+    accepted events are. Raises `values.InvalidValue` if `value` is not an envelope.
     """
     envelope = adapter.envelope(value)
     parts = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
-    events = msgspec.json.encode(envelope.data, order="sorted")
-    read = _Envelope(hashlib.sha256(events).hexdigest(), *parts)
-    return _record(read, app_name, owner, committed, size_bytes=len(events))
+    # Whole events are compared, so that a sensor that omits or reuses ids loses nothing.
+    events = [msgspec.json.encode(event, order="sorted") for event in envelope.data]
+    read = _Envelope([hashlib.blake2b(event, digest_size=16).hexdigest() for event in events], *parts)
+    return _record(read, app_name, owner, committed, size_bytes=sum(map(len, events)))
 
 
 @GroupCommit
@@ -71,13 +71,18 @@ def _record(
             validate_values([metric for _, metric in one.metrics], received_at=received_at, rules=rules)
             for one in envelopes
         ]
-        names = [
-            one.name if validated.metrics or one.ratings else None
-            for one, validated in zip(envelopes, batches, strict=True)
-        ]
-        are_new = direct.claim(f"c:{owner}", names)
-        new, decoded = list(compress(envelopes, are_new)), Decoded.joined(compress(batches, are_new))
-        ratings = [SatisfactionRating(**asdict(rating)) for one in new for rating in one.ratings]
+        accepted = list(map(_accepted_digests, envelopes, batches))
+        claims = iter(direct.claim(f"c:{owner}", list(chain.from_iterable(accepted))))
+        results, new_batches, ratings, left_out = [], [], [], Counter[str]()
+        for one, validated, digests in zip(envelopes, batches, accepted, strict=True):
+            are_new = list(islice(claims, len(digests)))
+            is_duplicate = bool(are_new) and not any(are_new)
+            results.append(Recorded(len(digests), _rejections_of(one, validated), is_duplicate))
+            if not is_duplicate:
+                new_batches.append(validated.only(are_new[len(one.ratings) :]))
+                ratings += [SatisfactionRating(**asdict(new)) for _, new in compress(one.ratings, are_new)]
+                left_out.update(event.reason for event in one.left_out)
+        decoded = Decoded.joined(new_batches)
         if ratings:
             # Create all the students up front and in one order, to avoid a deadlock with another transaction
             # that creates the same ones.
@@ -86,13 +91,15 @@ def _record(
         direct.store(decoded, received_at=received_at, committed=committed)
         if ratings:
             record_ratings(ratings, now=received_at, committed=committed)
-    left_out = Counter(event.reason for one in new for event in one.left_out)
     health.count(decoded, left_out, app_name=app_name, received_at=received_at)
+    return results
+
+
+def _accepted_digests(envelope: _Envelope, validated: Decoded) -> list[str]:
+    """Return the digests of the ratings' events, followed by those of the valid metrics' events."""
+    invalid = {envelope.metrics[one.index][0] for one in validated.rejected}
     return [
-        Recorded(
-            len(validated.metrics) + len(one.ratings), _rejections_of(one, validated), duplicate=not is_new
-        )
-        for one, validated, is_new in zip(envelopes, batches, are_new, strict=True)
+        envelope.digests[index] for index, _ in (*envelope.ratings, *envelope.metrics) if index not in invalid
     ]
 
 
@@ -103,8 +110,8 @@ def _rejections_of(envelope: _Envelope, validated: Decoded) -> list[Rejection]:
 
 def _split_events(
     data: list[Any], app_name: str, skew: dt.timedelta, received_at: dt.datetime
-) -> tuple[list[tuple[int, dict[str, Any]]], list[Rating], list[Rejection]]:
-    """Split the events into metrics (each with its event's index), ratings and rejections."""
+) -> tuple[list[tuple[int, dict[str, Any]]], list[tuple[int, Rating]], list[Rejection]]:
+    """Split the events into metrics, ratings and rejections, each with its event's index."""
     metrics, ratings, rejected = [], [], []
     for index, event in enumerate(data):
         translated = adapter.translate_event(event, app_name=app_name, skew=skew)
@@ -114,7 +121,7 @@ def _split_events(
             case LeftOut():
                 rejected.append(Rejection(index, ("body", "data", index), translated.msg, translated.reason))
             case Rating():
-                ratings.append(translated)
+                ratings.append((index, translated))
             case _:
                 metrics.append((index, translated))
     return metrics, ratings, rejected
