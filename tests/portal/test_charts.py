@@ -166,6 +166,7 @@ def test_incomplete_week_is_excluded_from_the_trend():
     )
     assert [dot.words for dot in chart.dots] == ["75 %", "75 %", "70 %", "80 %", "0 % so far"]
     assert [line.count("L") for line in chart.lines] == [3]
+    assert chart.ends_incomplete
 
 
 @pytest.mark.parametrize(

@@ -215,6 +215,7 @@ def test_last_period_of_an_archived_class_is_shown_as_complete(as_alice, classro
 
     assert page.context["found"].spans[-1].share is not None
     assert "% so far" not in page.text
+    assert "not final" not in page.text
 
 
 def test_ratings_are_shown_only_when_there_are_enough(as_alice, classroom, history):

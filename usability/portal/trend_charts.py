@@ -83,6 +83,7 @@ class ShareChart:
     lines: tuple[str, ...]
     rows: tuple[Tick, ...]
     columns: tuple[Tick, ...]
+    ends_incomplete: bool
 
 
 def share_chart(trends: Trends) -> ShareChart:
@@ -122,6 +123,7 @@ def share_chart(trends: Trends) -> ShareChart:
             for index, (x, span) in enumerate(zip(places, trends.spans, strict=True))
             if (len(trends.spans) - 1 - index) % every == 0
         ),
+        ends_incomplete=running is not None and running.share is not None,
     )
 
 
