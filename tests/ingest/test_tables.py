@@ -25,6 +25,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
+from usability.services import erase_pupil
 from usability.storage import partitions
 
 pytestmark = pytest.mark.django_db
@@ -200,6 +201,17 @@ def test_compressed_chunk_supports_reads_late_inserts_and_erasure(hypertable: No
     found = UsabilityMetric.objects.for_student("ada", "maths", long_ago - dt.timedelta(hours=1))
     assert len(found) == 51
     assert not UsabilityMetric.objects.filter(student_id="ben").exists()
+
+
+def test_erasure_deletes_a_compressed_day_beyond_the_decompression_limit(hypertable: None) -> None:
+    for student_id in ("ada", "ada", "ada", "ben"):
+        stored(student_id=student_id, timestamp=NOW - dt.timedelta(days=20))
+    asked("SELECT compress_chunk(c) FROM show_chunks(%s) c", partitions.TABLE)
+    asked("SELECT set_config('timescaledb.max_tuples_decompressed_per_dml_transaction', '2', true)")
+
+    list(erase_pupil("ada", who=None))
+
+    assert UsabilityMetric.objects.get().student_id == "ben"
 
 
 def test_migration_0010_replaces_two_btrees_with_one_and_keeps_the_rows(native_days: None) -> None:

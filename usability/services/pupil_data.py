@@ -223,12 +223,15 @@ def _erase_metrics(student_id: str) -> Iterator[tuple[str, int]]:
     """Delete the student's metrics one day at a time: a few thousand rows, found by the table's key."""
     rows = UsabilityMetric.objects.filter(student_id=student_id)
     while (first := rows.aggregate(first=Min("timestamp"))["first"]) is not None:
-        with connection.cursor() as cursor:
+        with transaction.atomic(), connection.cursor() as cursor:
+            # TimescaleDB would refuse a compressed day with over 100,000 of them. Plain PostgreSQL ignores this.
+            cursor.execute("SET LOCAL timescaledb.max_tuples_decompressed_per_dml_transaction = 0")
             cursor.execute(
                 'DELETE FROM usability_metrics WHERE student_id = %s AND "timestamp" >= %s AND "timestamp" < %s',
                 [student_id, first, first + DAY],
             )
-            yield "metric", cursor.rowcount
+            deleted = cursor.rowcount
+        yield "metric", deleted
 
 
 def _cards_naming(student_id: str) -> QuerySet[TeacherDashboardAlert]:
