@@ -478,3 +478,20 @@ def test_partly_refreshed_continuous_aggregate_matches_raw_rows(monkeypatch):
     told = answers()
     with rows_alone(monkeypatch):
         assert told == answers()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("hours_emptied_afterwards")
+def test_last_hour_is_counted_after_the_aggregate_was_refreshed_under_a_clock_ahead():
+    if not hours.is_aggregate():
+        pytest.skip("a worker keeps the hours here")
+    now = timezone.now()
+    store(row(now + dt.timedelta(days=3)))
+    with connection.cursor() as cursor:
+        cursor.execute("CALL refresh_continuous_aggregate(%s, NULL, NULL)", [hours.TABLE])
+        store(*(row(now - minutes(60 * hour)) for hour in range(4)))
+        cursor.execute(
+            "CALL refresh_continuous_aggregate(%s, NULL, now() - INTERVAL '1 hour')", [hours.TABLE]
+        )
+
+    assert activity.totals_of(["ada"], since=now - dt.timedelta(days=1), until=now).attempts == 4

@@ -172,7 +172,11 @@ def whole_hours(since: dt.datetime, until: dt.datetime) -> tuple[dt.datetime, dt
     end = hour_of(until)
     if end <= begin:
         return None
-    if not _is_kept_by_timescale():
+    if _is_kept_by_timescale():
+        # The policy leaves out the last hour, and the view fills in only what is after its newest row. A clock
+        # that was once ahead leaves that row in the future.
+        end = min(end, hour_of(dt.datetime.now(tz=dt.UTC) - HOUR - SETTLED_AFTER))
+    else:
         mark = MetricHoursMark.objects.values_list("counted_until", flat=True).first()
         if mark is None:
             return None
