@@ -409,6 +409,23 @@ def registered(site, session_name):
     return {"session_name": session_name, "lease_token": lease["lease_token"]}
 
 
+def claimed_task(site, held, kind):
+    """Enqueue and claim a task, and return the arguments that identify the claim to the tools."""
+    site.task(kind, task_type=kind)
+    (task,) = site.agent("POST", "tasks/claim", held | {"task_types": [kind]}).json()["tasks"]
+    return {"task_id": task["id"], "claim_token": task["claim_token"]}
+
+
+@pytest.mark.parametrize("given", [{"result": '{"a": 1}'}, {"result": "null"}, {"result": [1]}, {}], ids=str)
+def test_result_is_stored_as_sent_even_if_it_is_text_that_looks_like_json(site, name, given):
+    proof = claimed_task(site, registered(site, name("mcp")), name("text"))
+
+    send(site, "complete_task", proof | given)
+
+    task = site.agent("GET", f"tasks/{proof['task_id']}?consistency=linearizable").json()
+    assert (task["status"], task["result"]) == ("completed", given.get("result"))
+
+
 def test_retried_claim_with_the_same_idempotency_key_takes_no_second_task(site, name):
     unique = uuid.uuid4().hex[:8]
     for number in range(2):
