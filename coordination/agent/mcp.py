@@ -292,9 +292,8 @@ async def report_progress(
     claim no more) or cancel_task (stop working on that task).
     """
     progress = {"task_id": str(task_id), "claim_token": claim_token, "percent": percent, "note": note}
-    heartbeat = await _call(
-        "POST", f"sessions/{session_name}/heartbeat", {"lease_token": lease_token, "progress": [progress]}
-    )
+    body = {"lease_token": lease_token, "progress": [progress]}
+    heartbeat = await _call("POST", f"sessions/{session_name}/heartbeat", body, is_repeatable=True)
     # If an earlier claim on this task expired while `claim_tasks` was waiting, its `cancel_task` arrives only
     # now, and would make the model drop a task that it holds.
     directives = [
@@ -450,15 +449,26 @@ def _select_fields(row: Answer, fields: tuple[str, ...]) -> Answer:
 
 
 async def _call(
-    method: str, path: str, body: Mapping[str, Any] | None = None, *, query: Mapping[str, Any] | None = None
+    method: str,
+    path: str,
+    body: Mapping[str, Any] | None = None,
+    *,
+    query: Mapping[str, Any] | None = None,
+    is_repeatable: bool = False,
 ) -> Answer:
-    """Call the API as the current caller and return its response. Raises ToolError on an error."""
+    """Call the API as the current caller and return its response. Raises ToolError on an error.
+
+    A repeatable call goes without the Idempotency-Key: keys are stored in the database, and a database outage
+    must not cost anyone a claim.
+    """
     request = _caller.get()
     headers = {
         name: value
         for name, value in request.headers.items()
         if not name.startswith(PROTOCOL_HEADER_PREFIXES)
     }
+    if is_repeatable:
+        headers.pop("idempotency-key", None)
     given = {name: value for name, value in (query or {}).items() if value is not None}
     status, _, response_body = await _exchange(
         request.site,

@@ -426,6 +426,17 @@ def test_result_is_stored_as_sent_even_if_it_is_text_that_looks_like_json(site, 
     assert (task["status"], task["result"]) == ("completed", given.get("result"))
 
 
+def test_progress_report_does_not_use_the_idempotency_key(site, name):
+    """The bridge sends one with every call, and storing it fails while PostgreSQL is down."""
+    held, key = registered(site, name("mcp")), {"Idempotency-Key": uuid.uuid4().hex}
+    report = held | claimed_task(site, held, name("long"))
+    send(site, "report_progress", report | {"percent": 10}, **key)
+
+    again = send(site, "report_progress", report | {"percent": 20}, **key)
+
+    assert not again["isError"], again
+
+
 def test_retried_claim_with_the_same_idempotency_key_takes_no_second_task(site, name):
     unique = uuid.uuid4().hex[:8]
     for number in range(2):
