@@ -41,6 +41,7 @@ from mcp_types import PARSE_ERROR, ToolAnnotations
 from pydantic import AfterValidator, Field
 
 from coordination import push
+from coordination.api.refusals import REPEAT_ADVICE
 from gaia_site.api.bodies import LIMIT_BYTES, check_values, decode_json
 from gaia_site.api.hot import HotRequest, HotResponse
 from gaia_site.problems import Problem
@@ -490,7 +491,8 @@ def _reason(problem: Mapping[str, Any]) -> str:
         f"{'.'.join(map(str, error['loc'][1:]))}: {error['msg']}".removeprefix(": ")
         for error in problem.get("errors", ())
     )
-    return f"{problem['type']}: {field_errors or problem['detail']}"
+    detail = problem["detail"].replace(REPEAT_ADVICE, "Call the tool again.")  # a model cannot set headers
+    return f"{problem['type']}: {field_errors or detail}"
 
 
 async def _exchange(

@@ -12,6 +12,7 @@ from gaia_site.problems import KINDS, FieldError, Problem, invalid
 INDEX_HEADER = "X-Raft-Index"
 STALE_HEADER = "X-Raft-Stale"
 """The same header that a node sets on its own responses."""
+REPEAT_ADVICE = "Repeat it with the same Idempotency-Key."
 
 _BODY_LOCATIONS = {
     RejectionCode.UNKNOWN_DEPENDENCY: ("body", "depends_on"),
@@ -44,8 +45,7 @@ def problem_of(error: Exception) -> Exception:
         case OutcomeUnknown():
             return Problem(
                 "overloaded",
-                f"The request may or may not have been applied: {error.detail}. "
-                "Repeat it with the same Idempotency-Key.",
+                f"The request may or may not have been applied: {error.detail}. {REPEAT_ADVICE}",
                 extra={"outcome": "unknown"},
             )
         case _:

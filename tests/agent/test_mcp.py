@@ -19,7 +19,9 @@ from mcp.client.stdio import stdio_client
 from mcp.client.streamable_http import streamable_http_client
 
 from coordination.agent.gaia_agent import MCP_CALLS_MAX
-from coordination.agent.mcp import claim_tasks
+from coordination.agent.mcp import _reason, claim_tasks
+from coordination.api.refusals import problem_of
+from coordination.errors import OutcomeUnknown
 from gaia_site.api.bodies import VALUES_LIMIT
 from tests.agent.server import CLIENT, problem
 from tests.api.live import Caller, Web, gauge, waiting
@@ -217,6 +219,12 @@ async def test_claim_without_task_data_advises_calling_get_task(monkeypatch):
     monkeypatch.setattr("coordination.agent.mcp._call", AsyncMock(side_effect=answers))
 
     assert "get_task" in (await claim_tasks("ann", 7))["advice"]
+
+
+def test_unknown_outcome_does_not_ask_the_model_for_a_header():
+    reason = _reason(problem_of(OutcomeUnknown("no answer")).as_json())
+
+    assert reason.endswith("may or may not have been applied: no answer. Call the tool again.")
 
 
 def test_lock_conflict_names_the_holder(site):
