@@ -65,6 +65,7 @@ LONG_POLL_S = 20.0
 LOCK_OVERLAP_S = 2.0  # how long before one wait for a lock ends the next one is sent
 LOCK_MARGIN_S = 0.25  # time needed to notice that a lock is expiring and to kill its command
 LOCK_GRANTS_MAX = 3  # how many grants may arrive already expired before `acquire` gives up
+RELEASE_HURRIED_S = 5.0  # how long a release is retried after a signal, or once the lock may have expired
 PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
 SHARED_SIGNAL_WAIT_S = 1.0  # how long after its command the worker may get a signal that was sent to both
@@ -1610,17 +1611,25 @@ class HeldLock:
         """Return whether the lock is about to expire, so that another owner could get it."""
         return self._left_s() < LOCK_MARGIN_S
 
-    def release(self) -> None:
-        """Release the lock, or leave it to expire if that fails. Set `is_lost` if it was already lost."""
+    def release(self, is_hurried: Callable[[], bool] = lambda: False) -> AgentError | None:
+        """Release the lock, or return the error that leaves it to expire. Set `is_lost` if it was already lost."""
         self._released.set()
         has_run_out = self._left_s() <= 0
+        since_release = Stopwatch()
+
+        def is_over() -> bool:
+            return since_release.elapsed_s() > RELEASE_HURRIED_S and (is_hurried() or self._left_s() <= 0)
+
         try:
-            self._client("POST", f"{self._path}/release", self._holder_fields(), retry_s=5.0)
+            self._client("POST", f"{self._path}/release", self._holder_fields(), stop=is_over)
         except AgentError as error:
             # A lock that expired only while the release was being retried was not lost: the command had
             # already ended.
             if has_run_out or (error.code == STALE and self._left_s() > 0):
                 self.is_lost.set()
+            if error.code != STALE:
+                return error
+        return None
 
     def _holder_fields(self) -> dict[str, Any]:
         return {"owner_id": self._owner, "fencing_token": self.fencing_token}
@@ -1667,10 +1676,15 @@ def run_locked(
     environment = {"GAIA_LOCK_KEY": arguments.lock_key, "GAIA_FENCING_TOKEN": str(lock.fencing_token)}
     signals: list[int] = []
     record_signals(signals)
+
+    def release() -> None:
+        if error := lock.release(lambda: bool(signals)):
+            emit("release_failed", lock=arguments.lock_key, reason=str(error))
+
     try:
         child = Child(arguments.command, environment, None, watchdog)
     except OSError as error:
-        lock.release()
+        release()
         raise AgentError(USAGE, f"cannot run {arguments.command[0]}: {error}") from error
     status = None
     while status is None:
@@ -1678,7 +1692,7 @@ def run_locked(
         if status is None and (lock.is_given_up() or signals):
             child.stop(arguments.grace_s, lock.is_running_out)
             break
-    lock.release()
+    release()
     if lock.is_lost.is_set():
         raise AgentError(STALE, f"lock {arguments.lock_key} was lost while the command ran")
     if status is None:

@@ -53,6 +53,32 @@ def running_pid(path):
     return int(eventually(lambda: path.exists() and path.read_text(), "a command that runs"))
 
 
+class Clock:
+    """A stand-in for the `time` module, in which only sleeping takes time."""
+
+    now_s = 0.0
+
+    def monotonic(self):
+        return self.now_s
+
+    time = monotonic
+
+    def sleep(self, seconds):
+        self.now_s += seconds
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Put the client in this process on a `Clock`, and make each of its random pauses the longest."""
+    monkeypatch.setattr(gaia_agent, "time", Clock())
+    monkeypatch.setattr(gaia_agent, "random", Mock(uniform=max))
+    return gaia_agent.time
+
+
+def patient_client(server):
+    return gaia_agent.Client(server.url, "secret", retry_s=60.0, log=Mock())
+
+
 def test_run_completes_max_tasks_and_signs_off(server, agent):
     server.with_tasks(task(1), task(2))
 
@@ -1436,6 +1462,30 @@ def test_stale_token_at_release_means_the_lock_was_lost(server, agent, answer, s
     server.on("POST locks/k/acquire", HELD).on("POST locks/k/release", answer)
 
     assert agent("lock", "k", "--", "true").returncode == status
+
+
+def test_lock_that_could_not_be_released_is_reported(server, agent):
+    server.on("POST locks/k/acquire", HELD)
+    server.on("POST locks/k/release", problem(503, "no-leader", Retry_After="600"))
+
+    events = agent.begin("lock", "--json", "k", "--", "true").events()
+
+    assert kinds(events) == ["acquired", "release_failed"]
+
+
+@pytest.mark.parametrize(
+    ("ttl_s", "is_hurried", "tried_s"), [(600, False, 60), (20, False, 20), (600, True, 5)]
+)
+def test_release_is_retried_until_retry_s_or_expiry_but_briefly_after_a_signal(
+    server, clock, ttl_s, is_hurried, tried_s
+):
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/release", AWAY)
+    lock = gaia_agent.HeldLock(patient_client(server), "k", "ann", ttl_s)
+    lock.acquire(0.0)
+
+    lock.release(lambda: is_hurried)
+
+    assert clock.now_s == pytest.approx(tried_s, abs=1)
 
 
 def begin_stubborn_under_lock(agent, folder):
