@@ -1432,33 +1432,37 @@ class Worker:
 
     # Heartbeats
 
-    def _sleep_until_due(self) -> bool:
+    def _heartbeat_every_s(self) -> float:
+        """Return the time between heartbeats. A short claim may need one sooner than the lease does."""
+        # During shutdown all work is cancelled, but its claims are ours until the goodbye.
+        is_ending = self._stop_all.is_set()
+        with self._lock:
+            ours = [work for work in self._running if is_ending or not work.cancelled.is_set()]
+        return min([self._interval_s, *(max(0.05, work.renewed_every_s) for work in ours)])
+
+    def _sleep_until_due(self, sent_at: float) -> bool:
         """Sleep until the next heartbeat is due; return False once the worker has stopped.
 
-        A short claim may need a heartbeat sooner than the lease does.
+        Count from when the last one was sent, or a timeout between two full pauses would use up the lease.
         """
-        begun = time.monotonic()
 
         def is_over() -> bool:
-            # During shutdown all work is cancelled, but its claims are ours until the goodbye.
-            is_ending = self._stop_all.is_set()
-            with self._lock:
-                ours = [work for work in self._running if is_ending or not work.cancelled.is_set()]
             # Recompute on every check, because a new lease may have a different interval.
-            pause_s = min([self._interval_s, *(max(0.05, work.renewed_every_s) for work in ours)])
-            return self._has_stopped.is_set() or time.monotonic() - begun > pause_s
+            return self._has_stopped.is_set() or time.monotonic() - sent_at > self._heartbeat_every_s()
 
         _sleep(self._interval_s, is_over)
         return not self._has_stopped.is_set()
 
     def _keep_alive(self) -> None:
-        while self._sleep_until_due():
+        sent_at = time.monotonic()
+        while self._sleep_until_due(sent_at):
+            sent_at, retry_s = time.monotonic(), self._heartbeat_every_s()
             with self._lock:
                 progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token
             timeout_s = max(self._interval_s, HEARTBEAT_TIMEOUT_MIN_S)
             try:
-                answer = self._session.heartbeat(progress, retry_s=self._interval_s / 2, timeout_s=timeout_s)
+                answer = self._session.heartbeat(progress, retry_s=retry_s, timeout_s=timeout_s)
             except AgentError as error:
                 self._handle_error(error, lease_token)
                 if error.code in (STALE, MISSING) and self._stop_claiming.is_set():
@@ -1712,14 +1716,15 @@ def heartbeat_while_running(session: Session, pid: int) -> None:
         beat_at = time.monotonic()
         while is_running(pid) and session.has_lease:
             if time.monotonic() >= beat_at:
-                try:
-                    session.heartbeat(
-                        [], retry_s=math.inf, timeout_s=timeout_s, stop=lambda: not is_running(pid)
-                    )
-                except AgentError:
-                    if is_running(pid):
-                        raise
                 beat_at = time.monotonic() + interval_s
+                try:
+                    # Retry only until the next one is due, or the growing pauses would outlast the lease.
+                    session.heartbeat(
+                        [], retry_s=interval_s, timeout_s=timeout_s, stop=lambda: not is_running(pid)
+                    )
+                except AgentError as error:
+                    if error.code != UNREACHED and is_running(pid):
+                        raise
             time.sleep(min(1.0, interval_s))
         if session.has_lease:
             session.goodbye(retry_s=GOODBYE_RETRY_S)

@@ -991,6 +991,35 @@ def test_heartbeat_response_slower_than_the_interval_is_still_received(server, a
     assert "draining" in kinds(agent.begin("run", "--json", "--", *ECHO).events())
 
 
+@pytest.mark.parametrize("keeper", ["run", "heartbeat --while"])
+@pytest.mark.parametrize(("failure_takes_s", "back_at_s"), [(10, 11), (0, 18), (0, 23)])
+def test_heartbeat_arrives_within_the_lease_after_a_short_outage(
+    server, clock, tmp_path, keeper, failure_takes_s, back_at_s
+):
+    """With the defaults, a heartbeat is due after 10 s and times out after 10 more. The lease ends at 30 s."""
+
+    def reply(_request):
+        if clock.now_s >= back_at_s:
+            return 200, {}, {}  # the missing status ends the loop
+        if clock.now_s < 10:
+            return 200, {}, ALIVE
+        clock.sleep(failure_takes_s)
+        return page(504)
+
+    server.on("POST sessions/ann/heartbeat", reply)
+    session = gaia_agent.Session(patient_client(server), gaia_agent.StateFile(tmp_path, "", "ann"), "ann")
+    session.state_file.change(lease_token=7)
+    loops = {
+        "run": gaia_agent.Worker(session, Mock(), Mock(), Mock())._keep_alive,
+        "heartbeat --while": lambda: gaia_agent.heartbeat_while_running(session, os.getpid()),
+    }
+
+    with pytest.raises(KeyError, match="status"):
+        loops[keeper]()
+
+    assert clock.now_s < 29
+
+
 def test_new_lease_uses_its_own_heartbeat_interval(server, agent):
     """If the operator has shortened the timeouts, the old interval would lose the new lease as well."""
     # The lease expires at the second claim, so that the wait under the old interval has already begun.
