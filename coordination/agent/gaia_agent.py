@@ -1914,6 +1914,7 @@ def _complete(session: Session, task_id: str, token: int) -> None:
         session.complete(task_id, token, {"completed_by": "hook"})
     except AgentError as error:
         if error.code not in (STALE, MISSING):
+            error.args = (f"task {task_id} may not be recorded as completed, and may run again: {error}",)
             raise
 
 

@@ -2037,6 +2037,18 @@ def test_stop_hook_forgets_a_stale_claim(server, agent):
     assert len(server.received("POST tasks/t1/complete")) == 1
 
 
+def test_stop_hook_names_the_task_that_it_could_not_complete_and_tries_again(server, agent):
+    away = problem(503, "no-leader", Retry_After="60")
+    server.with_tasks(task(1)).on("POST tasks/t1/complete", away, {"status": "completed"})
+    agent.register()
+    agent("claim")
+
+    first, second = (agent("hook", "Stop").stdout for _ in range(2))
+
+    assert "task t1 may not be recorded as completed" in json.loads(first)["systemMessage"]
+    assert (second, len(server.received("POST tasks/t1/complete"))) == ("", 2)
+
+
 def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
     server.with_tasks(task(1))
     agent.register()
