@@ -175,7 +175,7 @@ def test_hypertable_has_the_primary_key_daily_chunks_and_policies(hypertable: No
     )
     chunks = "SELECT range_end - range_start FROM timescaledb_information.chunks WHERE hypertable_name = %s"
     jobs = "SELECT proc_name, config ->> 'drop_after', config ->> 'compress_after' FROM"
-    jobs += " timescaledb_information.jobs WHERE hypertable_name = %s ORDER BY proc_name"
+    jobs += " timescaledb_information.jobs WHERE hypertable_name = %s OR config ? 'compress_after' ORDER BY 3"
     assert asked(key, partitions.TABLE) == [('PRIMARY KEY (student_id, "timestamp", id)',)]
     assert asked(chunks, partitions.TABLE) == [(dt.timedelta(days=1),)] * 2
     assert [(drop, compress) for _, drop, compress in asked(jobs, partitions.TABLE)] == [

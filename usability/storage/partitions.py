@@ -225,7 +225,8 @@ TIMESCALE_STATEMENTS = (
         " create_default_indexes => false)"
     ),
 )
-# These features need TimescaleDB's community licence, and other builds lack them.
+# These features need TimescaleDB's community licence, and other builds lack them. Migration 0031 then limits
+# how long the policies wait for a lock, for which it replaces the compression policy with a job.
 TIMESCALE_POLICIES = (
     (
         f"ALTER TABLE {TABLE} SET (timescaledb.compress, timescaledb.compress_segmentby = 'student_id',"
