@@ -69,6 +69,12 @@ def hypertable(days: None) -> None:
         pytest.skip("this server has no TimescaleDB; DATABASE_URL may name one that has")
 
 
+@pytest.fixture
+def compression(hypertable: None) -> None:
+    if asked("SHOW timescaledb.license") != [("timescale",)]:
+        pytest.skip("TimescaleDB's Apache edition has neither compression nor policies")
+
+
 def test_partitions_exist_for_every_accepted_timestamp(native_days: None) -> None:
     existing = partitions.existing_days()
 
@@ -166,7 +172,7 @@ def asked(sql: str, *parameters: Any) -> list[tuple[Any, ...]]:
         return cursor.fetchall()
 
 
-def test_hypertable_has_the_primary_key_daily_chunks_and_policies(hypertable: None) -> None:
+def test_hypertable_has_the_primary_key_daily_chunks_and_policies(compression: None) -> None:
     stored()
     stored(timestamp=NOW - dt.timedelta(days=3))
 
@@ -184,7 +190,7 @@ def test_hypertable_has_the_primary_key_daily_chunks_and_policies(hypertable: No
     ]
 
 
-def test_compressed_chunk_supports_reads_late_inserts_and_erasure(hypertable: None) -> None:
+def test_compressed_chunk_supports_reads_late_inserts_and_erasure(compression: None) -> None:
     long_ago = NOW - dt.timedelta(days=20)
     for student_id in ("ada", "ben"):
         for minute in range(50):
@@ -203,7 +209,7 @@ def test_compressed_chunk_supports_reads_late_inserts_and_erasure(hypertable: No
     assert not UsabilityMetric.objects.filter(student_id="ben").exists()
 
 
-def test_erasure_deletes_a_compressed_day_beyond_the_decompression_limit(hypertable: None) -> None:
+def test_erasure_deletes_a_compressed_day_beyond_the_decompression_limit(compression: None) -> None:
     for student_id in ("ada", "ada", "ada", "ben"):
         stored(student_id=student_id, timestamp=NOW - dt.timedelta(days=20))
     asked("SELECT compress_chunk(c) FROM show_chunks(%s) c", partitions.TABLE)
