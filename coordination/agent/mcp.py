@@ -38,7 +38,7 @@ from mcp.server.streamable_http import MCP_SESSION_ID_HEADER, REQUEST_CANCELLED
 from mcp.server.streamable_http_manager import StreamableHTTPSessionManager
 from mcp.server.transport_security import TransportSecuritySettings
 from mcp_types import PARSE_ERROR, ToolAnnotations
-from pydantic import AfterValidator, Field
+from pydantic import Field
 
 from coordination import push
 from coordination.api.refusals import REPEAT_ADVICE
@@ -95,11 +95,6 @@ ClaimToken = Annotated[
 Owner = Annotated[str, Field(description="The owner of the lock: your session_name.")]
 Wait = Annotated[
     float, Field(ge=0, le=30, description="How many seconds to wait if the request cannot be met at once.")
-]
-Result = Annotated[
-    Any,
-    Field(description="The task's result: any JSON value of at most 1 MiB."),
-    AfterValidator(lambda wrapped: wrapped[0]),  # see `_Server`
 ]
 Answer = dict[str, Any]
 
@@ -305,7 +300,11 @@ async def report_progress(
     return heartbeat | {"directives": directives}
 
 
-async def complete_task(task_id: TaskId, claim_token: ClaimToken, result: Result = None) -> Answer:
+async def complete_task(
+    task_id: TaskId,
+    claim_token: ClaimToken,
+    result: Annotated[Any, Field(description="The task's result: any JSON value of at most 1 MiB.")] = None,
+) -> Answer:
     """Report a task that you claimed as completed, with its result."""
     return await _call("POST", f"tasks/{task_id}/complete", {"claim_token": claim_token, "result": result})
 
@@ -577,18 +576,14 @@ async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, c
 
 
 class _Server(MCPServer):
-    """An MCP server that adjusts two arguments before the SDK validates them.
+    """An MCP server that ignores the argument `wait_for_previous`.
 
-    - `wait_for_previous` is dropped. Gemini CLI adds it to every tool that it shows its model, acts on it
-      itself, and still sends it on.
-    - `result` is wrapped in a list, which `Result` unwraps. The SDK would parse a bare string that looks like
-      JSON, and has no option to leave it alone.
+    Gemini CLI adds that argument to every tool that it shows its model, acts on it itself, and still sends it
+    on.
     """
 
     async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
         ours = {key: value for key, value in arguments.items() if key != "wait_for_previous"}
-        if "result" in ours:
-            ours["result"] = [ours["result"]]
         return await super().call_tool(name, ours, context)
 
 

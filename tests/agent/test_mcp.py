@@ -424,14 +424,15 @@ def claimed_task(site, held, kind):
     return {"task_id": task["id"], "claim_token": task["claim_token"]}
 
 
-@pytest.mark.parametrize("given", [{"result": '{"a": 1}'}, {"result": "null"}, {"result": [1]}, {}], ids=str)
-def test_result_is_stored_as_sent_even_if_it_is_text_that_looks_like_json(site, name, given):
+@pytest.mark.parametrize(("sent", "stored"), [('{"a": 1}', {"a": 1}), ({"text": "[1]"}, {"text": "[1]"})])
+def test_object_that_a_client_sends_as_a_string_is_stored_as_an_object(site, name, sent, stored):
+    """Claude Code does that with every argument whose schema has no type."""
     proof = claimed_task(site, registered(site, name("mcp")), name("text"))
 
-    send(site, "complete_task", proof | given)
+    send(site, "complete_task", proof | {"result": sent})
 
     task = site.agent("GET", f"tasks/{proof['task_id']}?consistency=linearizable").json()
-    assert (task["status"], task["result"]) == ("completed", given.get("result"))
+    assert (task["status"], task["result"]) == ("completed", stored)
 
 
 def test_progress_report_does_not_use_the_idempotency_key(site, name):
