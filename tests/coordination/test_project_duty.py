@@ -102,6 +102,18 @@ def test_idle_cluster_touches_the_watermark():
 
 
 @pytest.mark.django_db
+def test_idle_cluster_that_returns_cancels_a_rivals_reservation_at_once():
+    log = Log()
+    begun(log)
+    projected_days_ago(log)
+    assert reserve_database("rival")
+
+    ProjectDuty(log.replica, status, Backlog(), lambda term: None).step()
+
+    assert not read_watermark().reserved_by
+
+
+@pytest.mark.django_db
 @pytest.mark.parametrize(
     ("revision", "age_s"),
     [(1_000, 20), (1, 1), (1, 20)],

@@ -185,7 +185,7 @@ class ProjectDuty:
                 Gap(watermark, watermark.revision + 1),
                 WriterIdentity(status.node_id, status.cluster_id, status.term),
             )
-        elif watermark.age_s >= WATERMARK_TOUCH_S:
+        elif watermark.age_s >= WATERMARK_TOUCH_S or watermark.reserved_by:  # a rival has reset the age
             touch_watermark(status.cluster_id)
         return False
 
