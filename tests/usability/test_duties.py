@@ -398,6 +398,19 @@ def test_old_rows_are_deleted_in_limited_batches(room, monkeypatch):
     assert left == [3, 1, 0]
 
 
+def test_backlog_of_batch_ids_does_not_wait_for_the_usual_interval(room, monkeypatch):
+    monkeypatch.setattr("usability.worker.duties.BATCH_IDS_A_CALL", 2)
+    now = timezone.now()
+    for batch_id in "abcde":
+        IngestBatch.objects.create(scope="maths", batch_id=batch_id, received_at=now - dt.timedelta(days=3))
+    duties = Duties(now)
+
+    for seconds in range(3):
+        all_turns(duties, room, now + dt.timedelta(seconds=seconds), held=[0])
+
+    assert not IngestBatch.objects.exists()
+
+
 def test_logs_health_counts_and_sessions_are_deleted_after_their_retention(db):
     now = timezone.now()
     admin = get_user_model().objects.create_user("rosa")

@@ -83,6 +83,7 @@ BATCH_IDS_KEPT = dt.timedelta(hours=48)
 # Every page that a student has open sends a batch every two seconds, so deleting a whole hour's ids at once
 # would be a long transaction.
 BATCH_IDS_EVERY = dt.timedelta(seconds=5)
+BATCH_IDS_BEHIND_EVERY = dt.timedelta(seconds=0.5)  # after a full call: each Caliper event has an id
 BATCH_IDS_A_CALL = 20_000
 # How many old rows of each kind one call deletes, and how soon it runs again if more may remain. Each hour of
 # a city's lessons leaves 100,000 signals to delete a year later.
@@ -110,7 +111,7 @@ class Duties:
         # have had a failed step in this round.
         self._left: dict[str, list[uuid.UUID]] = {}
         self._failed: set[str] = set()
-        self._has_old_rows = False
+        self._has_old_rows = self._has_old_batch_ids = False
         # The partitions held, since when they have been served without a gap, and the classrooms whose
         # snapshots from before that time have been backfilled.
         self._held: set[int] = set()
@@ -135,7 +136,8 @@ class Duties:
             duties["upkeep"] = (UPKEEP_EVERY, lambda: upkeep(now))
             every = OLD_ROWS_EVERY if self._has_old_rows else UPKEEP_EVERY
             duties["old rows"] = (every, lambda: self._forget_old_rows(now))
-            duties["batch ids"] = (BATCH_IDS_EVERY, lambda: forget_batch_ids(now))
+            every = BATCH_IDS_BEHIND_EVERY if self._has_old_batch_ids else BATCH_IDS_EVERY
+            duties["batch ids"] = (every, lambda: self._forget_batch_ids(now))
             duties["hours"] = (HOURS_EVERY, lambda: count_hours(now))
             duties["pages"] = (PAGES_EVERY, partitions.summarise_new_pages)
             duties["back-tests"] = (
@@ -217,6 +219,11 @@ class Duties:
     def _forget_old_rows(self, now: dt.datetime) -> int:
         self._has_old_rows = forget_old_rows(now)
         return int(self._has_old_rows)
+
+    def _forget_batch_ids(self, now: dt.datetime) -> int:
+        deleted = forget_batch_ids(now)
+        self._has_old_batch_ids = deleted == BATCH_IDS_A_CALL
+        return deleted
 
     def _start_backtest_process(self, *, is_due: Callable[[dt.datetime], bool], now: dt.datetime) -> int:
         """Start the back-test process if it has work to do and is not already running."""
