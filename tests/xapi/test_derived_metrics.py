@@ -556,7 +556,7 @@ def test_rejected_caliper_event_reports_the_reason(reason: str, event: Any) -> N
 def test_caliper_event_is_stored_once_however_a_retry_regroups_it(key: Callable[..., str]) -> None:
     """A wrong answer that counted twice would bring an alert closer."""
     ada, ben, cay = (graded(object=attempt() | {"assignee": name}) for name in ("ada", "ben", "cay"))
-    invalid, rating, secret = graded(eventTime="2001-01-01T00:00:00Z"), ranked_ago(1), key()
+    invalid, rating, secret = graded(eventTime="2001-01-01T00:00:00Z"), ranked_ago(1, hours=1), key()
     sent = [(ada, rating), (invalid, ada, ranked_ago(5), ben, ben), (ben, rating, cay), (cay, invalid, ada)]
 
     answers = [posted("caliper", envelope(*events), secret).json() for events in sent]
