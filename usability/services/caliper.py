@@ -55,7 +55,7 @@ def record_envelope(
     """
     envelope = adapter.envelope(value)
     parts = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
-    # Whole events are compared, so that a sensor that omits or reuses ids loses nothing.
+    # Whole events are compared, because a careless sensor may omit or reuse ids.
     events = [msgspec.json.encode(event, order="sorted") for event in envelope.data]
     read = _Envelope([hashlib.blake2b(event, digest_size=16).hexdigest() for event in events], *parts)
     return _record(read, app_name, owner, committed, size_bytes=sum(map(len, events)))
