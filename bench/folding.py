@@ -12,7 +12,9 @@ to catch up.
 With --in-use, students belong to six classes, teachers have begun lessons, and detector profiles are stored
 (see `bench.school`).
 
-Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0] [--in-use]
+With --database-url, the system uses that empty database and leaves its rows there. Use it to measure TimescaleDB.
+
+Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0] [--in-use] [--database-url URL]
 """
 
 from __future__ import annotations
@@ -196,8 +198,10 @@ def main() -> None:
     )
     parser.add_argument("--stall", type=float, default=0.0)
     parser.add_argument("--in-use", action="store_true")
+    parser.add_argument("--database-url", default="")
     options = parser.parse_args()
-    with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
+    settings = {"FRUSTRATION_DETECTION_ENABLED": "false", "DATABASE_URL": options.database_url}
+    with running_system(**settings) as (system, demo):
         classes = new_classes(system.run_file()["database_url"], options.classes, is_in_use=options.in_use)
         os.environ.update(GAIA_DATA_DIR=str(system.data), DJANGO_SETTINGS_MODULE="gaia_site.settings")
         pupils = multiprocessing.Process(target=run_senders, args=(demo, list(chain(*classes.values()))))
