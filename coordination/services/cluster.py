@@ -93,7 +93,10 @@ OTHER_ROWS = (
     "check DATABASE_URL and CLUSTER_NODE_URLS, and whether a second cluster is running or has replaced this one"
     " (see `manage.py cluster take-over --help`)"
 )
-WRITE_UNDER_WAY = "a leader is writing to this database, or hung while it was: stop the other cluster, and try again in a minute"
+WRITE_UNDER_WAY = (
+    "a leader is writing to this database, or hung while it was: "
+    "stop the other cluster, and try again in a minute"
+)
 
 
 def cluster_status() -> ClusterStatus:

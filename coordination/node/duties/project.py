@@ -193,9 +193,8 @@ class ProjectDuty:
         """Close a gap from the events that the state still holds, or else by reconciling from the whole state."""
         self._seen = gap.watermark
         revision = self._replica.read(lambda state: state.revision)
-        if not gap.watermark.admits(
-            writer.cluster_id, revision
-        ):  # saves copying the state, only to be refused
+        # `reconcile` decides this under its lock. Asking first saves copying the state, only to be refused.
+        if not gap.watermark.admits(writer.cluster_id, revision):
             raise NotAvailable(ROWS_TAKEN)
         missed = self._replica.events_after(gap.watermark.revision)
         if missed and gap.watermark.cluster_id in ("", writer.cluster_id):
