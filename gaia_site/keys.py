@@ -268,12 +268,18 @@ def has_good_token(authorization: str) -> bool:
 
 
 async def _read_with_timeout(secret: str) -> _CacheEntry:
-    """Refresh the cache entry for the key in `secret`, treating a timeout like a database outage."""
+    """Refresh the cache entry for the key in `secret`, treating a timeout like a database outage.
+
+    For a cached key, the timeout counts from the start of the lookup that is ahead in the queue. An outage
+    therefore delays heartbeats and lock renewals once, instead of each of them until it has been diagnosed.
+    """
+    prefix = _prefix(secret)
+    stalled_s = _read_batched.running_for_s() if prefix in _cache else 0.0
     try:
-        async with asyncio.timeout(READ_TIMEOUT_S):
+        async with asyncio.timeout(READ_TIMEOUT_S - stalled_s):
             return await _read_batched(secret)
     except (DatabaseError, TimeoutError) as error:
-        return _stale_entry(_prefix(secret), error)
+        return _stale_entry(prefix, error)
 
 
 def _prefix(secret: str) -> str:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Hashable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -238,15 +239,22 @@ class Batcher(Generic[Item, Result]):
             batch_queue.running = loop.create_task(self._work(batch_queue))
         return future
 
+    def running_for_s(self) -> float:
+        """Return how long the current batch has been running, or 0 if there is none."""
+        batch_queue = self._loops.get(asyncio.get_running_loop())
+        began_s = batch_queue.began_s if batch_queue else None
+        return 0.0 if began_s is None else time.monotonic() - began_s
+
     async def _work(self, batch_queue: _BatchQueue[Item, Result]) -> None:
         try:
             while batch_queue.waiting:
                 group = [
                     batch_queue.waiting.popleft() for _ in range(min(self._limit, len(batch_queue.waiting)))
                 ]
+                batch_queue.began_s = time.monotonic()
                 await self._settle(group)
         finally:
-            batch_queue.running = None
+            batch_queue.running = batch_queue.began_s = None
 
     async def _settle(self, group: list[tuple[Item, asyncio.Future[Result]]]) -> None:
         parts = deque([group])
@@ -268,7 +276,8 @@ class Batcher(Generic[Item, Result]):
 
 @dataclass(slots=True)
 class _BatchQueue(Generic[Item, Result]):
-    """One event loop's queued items, and the task that processes them."""
+    """One event loop's queued items, the task that processes them, and when its current batch began."""
 
     waiting: deque[tuple[Item, asyncio.Future[Result]]] = field(default_factory=deque)
     running: asyncio.Task[None] | None = None
+    began_s: float | None = None

@@ -327,6 +327,22 @@ def test_revocation_reaches_the_fast_path_even_if_every_lookup_outlasts_its_time
     eventually(is_refused_after_a_slow_lookup, "the revoked key to be refused", 5)
 
 
+@pytest.mark.django_db(transaction=True)
+def test_stalled_lookup_delays_a_cached_key_only_once(owner, monkeypatch):
+    _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
+    principal_of(secret)
+    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    monkeypatch.setattr(keys, "READ_TIMEOUT_S", 0.2)
+
+    async def check_often():
+        async with asyncio.timeout(50 * keys.READ_TIMEOUT_S):
+            return [(await keys.principal_of_async(secret)).name for _ in range(100)]
+
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("LOCK TABLE gaia_site_apikey")
+        assert run_concurrently(asyncio.run, check_often()).result(20) == ["k"] * 100
+
+
 def test_key_lookup_loads_the_full_owner_without_building_a_queryset(owner, monkeypatch):
     first, further = (issue_key(name=name, owner=owner, scopes=["agent"])[1] for name in "ab")
     principal_of(first)
