@@ -189,7 +189,7 @@ def _no_database() -> Problem:
 
     It must not claim that nothing was changed: a stalled server executes what it was sent when it resumes.
     """
-    return Problem("overloaded", "The database is not available. Try again.")
+    return Problem("overloaded", "The database is not available. Try again.", extra={"missing": ["database"]})
 
 
 def validation(errors: Sequence[FieldError]) -> Problem:

@@ -52,6 +52,8 @@ HEARTBEAT_TIMEOUT_MIN_S = 1.0
 # keep-alive timeout of servers.
 CONNECTION_IDLE_MAX_S = 15.0
 REPEATABLE = ("/heartbeat", "/renew", "/start")  # idempotent writes, which need no Idempotency-Key
+# Writes that are safe without an Idempotency-Key, although a retry may then get a different response.
+KEY_OPTIONAL = ("/acquire", "/release")
 BACKOFF_FIRST_S = 0.2
 BACKOFF_MAX_S = 15.0
 # A 500 may be a bug and a 403 a firewall rule, so retrying them for a whole minute is pointless.
@@ -234,7 +236,7 @@ class Client:
 
         A write sends the same Idempotency-Key with every retry, so it takes effect once. The REPEATABLE
         requests are idempotent anyway and send none: the server stores the keys in its database, and a
-        database outage must not cost anyone a lease.
+        database outage must not cost anyone a lease. The KEY_OPTIONAL requests drop theirs in such an outage.
         """
         headers = {
             "Accept": "application/json",
@@ -262,6 +264,9 @@ class Client:
             else:
                 if status < 400:
                     return answer
+                may_drop_key = path.endswith(KEY_OPTIONAL) and answer.get("missing") == ["database"]
+                if may_drop_key and headers.pop("Idempotency-Key", None) and not stop():
+                    continue
                 problem = _error_of(status, answer)
                 unexpected += problem.code == UNEXPECTED
                 if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MAX:

@@ -249,7 +249,7 @@ async def claim_tasks(
     claim no more) or cancel_task (stop working on that task).
     """
     lease = {"lease_token": lease_token}
-    heartbeat = await _call("POST", f"sessions/{session_name}/heartbeat", lease)
+    heartbeat = await _call("POST", f"sessions/{session_name}/heartbeat", lease, is_repeatable=True)
     body = {"session_name": session_name, "max": max, "wait_s": wait_s, "task_types": task_types}
     try:
         claimed = await _call("POST", "tasks/claim", body | lease)
@@ -409,9 +409,8 @@ async def acquire_lock(
     wait_s: Wait = 0,
 ) -> Answer:
     """Acquire an exclusive lock and get its fencing_token. If another agent holds it, the error names the owner."""
-    return await _call(
-        "POST", f"locks/{lock_key}/acquire", {"owner_id": owner_id, "ttl_s": ttl_s, "wait_s": wait_s}
-    )
+    body = {"owner_id": owner_id, "ttl_s": ttl_s, "wait_s": wait_s}
+    return await _call("POST", f"locks/{lock_key}/acquire", body, is_repeatable=True)
 
 
 async def release_lock(
@@ -420,9 +419,8 @@ async def release_lock(
     fencing_token: Annotated[int, Field(description="The token returned by acquire_lock.")],
 ) -> Answer:
     """Release a lock that you hold, so that other agents can acquire it."""
-    return await _call(
-        "POST", f"locks/{lock_key}/release", {"owner_id": owner_id, "fencing_token": fencing_token}
-    )
+    body = {"owner_id": owner_id, "fencing_token": fencing_token}
+    return await _call("POST", f"locks/{lock_key}/release", body, is_repeatable=True)
 
 
 _Tool = Callable[..., Awaitable[dict[str, Any]]]
@@ -458,8 +456,8 @@ async def _call(
 ) -> Answer:
     """Call the API as the current caller and return its response. Raises ToolError on an error.
 
-    A repeatable call goes without the Idempotency-Key: keys are stored in the database, and a database outage
-    must not cost anyone a claim.
+    If the database is down, a repeatable call is sent again without its Idempotency-Key: keys are stored
+    there, and an outage must not cost anyone a session, a claim or a lock.
     """
     request = _caller.get()
     headers = {
@@ -467,18 +465,16 @@ async def _call(
         for name, value in request.headers.items()
         if not name.startswith(PROTOCOL_HEADER_PREFIXES)
     }
-    if is_repeatable:
-        headers.pop("idempotency-key", None)
-    given = {name: value for name, value in (query or {}).items() if value is not None}
-    status, _, response_body = await _exchange(
-        request.site,
-        method,
-        f"/api/v1/{path}",
-        headers,
-        b"" if body is None else json.dumps(body).encode(),
-        urlencode(given),
-    )
-    response = json.loads(response_body) if response_body else {}
+    data = b"" if body is None else json.dumps(body).encode()
+    given = urlencode({name: value for name, value in (query or {}).items() if value is not None})
+
+    async def send() -> tuple[int, Answer]:
+        status, _, raw = await _exchange(request.site, method, f"/api/v1/{path}", headers, data, given)
+        return status, json.loads(raw) if raw else {}
+
+    status, response = await send()
+    if is_repeatable and response.get("missing") == ["database"] and headers.pop("idempotency-key", None):
+        status, response = await send()
     if status >= 300:
         raise ToolError(_reason(response) if response else f"HTTP {status}")
     return response

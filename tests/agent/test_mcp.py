@@ -435,15 +435,16 @@ def test_object_that_a_client_sends_as_a_string_is_stored_as_an_object(site, nam
     assert (task["status"], task["result"]) == ("completed", stored)
 
 
-def test_progress_report_does_not_use_the_idempotency_key(site, name):
-    """The bridge sends one with every call, and storing it fails while PostgreSQL is down."""
+def test_retried_progress_report_repeats_the_cancellation_of_another_task(site, name):
     held, key = registered(site, name("mcp")), {"Idempotency-Key": uuid.uuid4().hex}
-    report = held | claimed_task(site, held, name("long"))
-    send(site, "report_progress", report | {"percent": 10}, **key)
+    kept, cancelled = (claimed_task(site, held, name(kind)) for kind in ("kept", "cancelled"))
+    assert site.admin("POST", f"tasks/{cancelled['task_id']}/cancel", {}).status == 200
+    report = held | kept | {"percent": 10}
+    send(site, "report_progress", report, **key)
 
-    again = send(site, "report_progress", report | {"percent": 20}, **key)
+    again = send(site, "report_progress", report, **key)
 
-    assert not again["isError"], again
+    assert [one["task_id"] for one in again["structuredContent"]["directives"]] == [cancelled["task_id"]]
 
 
 def test_retried_claim_with_the_same_idempotency_key_takes_no_second_task(site, name):

@@ -1,0 +1,51 @@
+"""What `gaia-agent` and its MCP bridge can do while web cannot reach PostgreSQL."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from tests.agent.server import Agent
+from tests.agent.test_mcp import claimed_task, converse, over_stdio, registered, send
+from tests.api.live import Caller, Web
+from tests.polling import eventually
+from tests.relay import Relay
+
+
+@pytest.fixture
+def cut_off(site):
+    """A web process that has checked the agents' key and then lost PostgreSQL."""
+    with closing(Relay()) as relay, closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web:
+        agent = Caller(web.url, site.secrets["agent"])
+        assert agent("GET", "tasks").status == 200
+        relay.close()
+        eventually(lambda: agent("GET", "tasks").status == 503)
+        yield web
+
+
+def test_commands_take_turns_under_a_lock(site, cut_off, name, tmp_path):
+    agent, lock = Agent(cut_off.url, tmp_path, key=site.secrets["agent"]), name("deploy")
+
+    turns = [agent("lock", "--retry-s", "0", lock, "--", "printenv", "GAIA_FENCING_TOKEN") for _ in range(2)]
+
+    assert [turn.returncode for turn in turns] == [0, 0], turns
+    assert int(turns[0].stdout) < int(turns[1].stdout)
+
+
+def test_assistant_keeps_its_claim_and_lock_but_cannot_claim_more(site, cut_off, name):
+    held = registered(site, name("mcp"))
+    proof = claimed_task(site, held, name("long"))
+    lock = {"lock_key": name("file"), "owner_id": held["session_name"]}
+    granted = send(site, "acquire_lock", lock)["structuredContent"]
+
+    async def conversation(call, _):
+        await call("report_progress", **held, **proof, percent=50)
+        renewed = await call("acquire_lock", **lock)
+        await call("release_lock", **lock, fencing_token=renewed["fencing_token"])
+        return renewed, await call.refusal("claim_tasks", **held)
+
+    renewed, refusal = converse(cut_off, conversation, over=over_stdio, key=site.secrets["agent"])
+
+    assert renewed["fencing_token"] == granted["fencing_token"]
+    assert "database is not available" in refusal
