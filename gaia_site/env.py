@@ -282,6 +282,12 @@ class Environment:
         "false",
         "Staff without a second factor reach nothing but the page that sets one up.",
     )
+    key_stale_limit_ms: int = _variable(
+        "KEY_STALE_LIMIT",
+        _duration("10s", "24h"),
+        "10m",
+        "While PostgreSQL is down, how long after its last check an API key is still accepted.",
+    )
     host: str = _variable(
         "HOST",
         Kind(_matching(r"[A-Za-z0-9.:_-]{1,253}"), "an address or a host name"),

@@ -3,7 +3,7 @@
 A key is looked up by its public prefix and verified by its SHA-256. The secret part is 256 random bits, so a
 slow hash would add nothing. Each process caches a key for less than a second, so a revocation takes effect
 everywhere within a second. While the database is down, the cached state stays valid for up to
-`STALE_LIMIT_S`, so that agents keep their leases. `keep_cache_swept` removes revoked keys from the cache
+`KEY_STALE_LIMIT`, so that agents keep their leases. `keep_cache_swept` removes revoked keys from the cache
 while nobody uses them, so that an outage does not bring them back.
 """
 
@@ -63,7 +63,6 @@ CACHE_SIZE = 10_000
 WATCH_EVERY_S = 0.5
 SWEEP_EVERY_S = 1.0
 TOKENS_REMEMBERED = 10_000
-STALE_LIMIT_S = 600.0
 READ_TIMEOUT_S = 2.0
 USED_RESOLUTION_S = 60
 TOKEN_TTL_LIMIT_S = 86_400
@@ -140,6 +139,10 @@ class _CacheEntry:
     expires_at: datetime | None
     principal: Principal | None
     read_at_s: float
+
+    def is_too_stale(self, now_s: float) -> bool:
+        """Return whether the entry is too old to be trusted even while the database is down."""
+        return (now_s - self.read_at_s) * 1000 > settings.GAIA.key_stale_limit_ms
 
 
 _cache: OrderedDict[str, _CacheEntry] = OrderedDict()
@@ -307,7 +310,7 @@ def _cached_entry(prefix: str) -> _CacheEntry | None:
 
 def _stale_entry(prefix: str, error: Exception) -> _CacheEntry:
     entry = _cached_entry(prefix)
-    if entry is None or time.monotonic() - entry.read_at_s > STALE_LIMIT_S:
+    if entry is None or entry.is_too_stale(time.monotonic()):
         raise Problem("overloaded", "Keys cannot be checked: the database is not available.") from error
     return entry
 
@@ -454,7 +457,7 @@ def sweep_cache() -> None:
     prefixes = {
         entry.principal.key_id: prefix
         for prefix, entry in _cache.copy().items()  # other threads change the cache
-        if entry.principal is not None and now_s - entry.read_at_s <= STALE_LIMIT_S
+        if entry.principal is not None and not entry.is_too_stale(now_s)
     }
     if not prefixes:
         return

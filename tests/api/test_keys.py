@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from unittest.mock import Mock
 
@@ -265,7 +266,7 @@ def test_session_token_of_a_key_without_write_scope_is_refused(owner):
     refused(issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)[0])
 
 
-def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, monkeypatch):
+def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, monkeypatch, settings):
     def away(_prefixes):
         raise OperationalError
 
@@ -275,7 +276,7 @@ def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, 
     monkeypatch.setattr(keys, "CACHE_S", 0.0)
     assert principal_of(secret).user == owner
 
-    monkeypatch.setattr(keys, "STALE_LIMIT_S", -1.0)
+    settings.GAIA = replace(settings.GAIA, key_stale_limit_ms=0)
     with pytest.raises(Problem, match="cannot be checked"):
         principal_of(secret)
 
@@ -301,10 +302,10 @@ def test_sweep_evicts_only_the_key_that_another_process_ended(owner, end, django
 
 
 def test_sweep_makes_no_query_once_every_key_is_past_the_stale_limit(
-    owner, monkeypatch, django_assert_num_queries
+    owner, settings, django_assert_num_queries
 ):
     principal_of(issue_key(name="k", owner=owner, scopes=["agent"])[1])
-    monkeypatch.setattr(keys, "STALE_LIMIT_S", -1.0)
+    settings.GAIA = replace(settings.GAIA, key_stale_limit_ms=0)
 
     with django_assert_num_queries(0):
         keys.sweep_cache()

@@ -71,6 +71,7 @@ INVALID_VALUES = {
     "HTTPS_ONLY": "2",
     "TRUSTED_PROXIES": "10.0.0.1/24",
     "STAFF_SECOND_FACTOR": "required",
+    "KEY_STALE_LIMIT": "2d",
     "HOST": "a host",
     "PORT": "80000",
     "LOG_LEVEL": "LOUD",
