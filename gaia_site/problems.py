@@ -233,9 +233,8 @@ def from_exception(error: Exception) -> Problem:
             # A pool timeout hits every waiting request alike, so its traceback is not worth logging.
             if isinstance(error.__cause__, PoolTimeout):
                 log.error("database_unavailable", extra={"reason": str(error)})
-            elif not isinstance(
-                error.__cause__, DatabaseUnresponsive
-            ):  # DatabaseUnresponsive is logged where it is detected
+            # DatabaseUnresponsive is logged where it is detected.
+            elif not isinstance(error.__cause__, DatabaseUnresponsive):
                 log.error("database_unavailable", exc_info=error)
             return _no_database()
         case _:

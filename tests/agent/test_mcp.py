@@ -608,9 +608,8 @@ def test_tool_arguments_cannot_redirect_to_other_api_paths(site):
         return (
             await call.refusal("get_task", task_id=""),  # would list all tasks
             await call.refusal("get_task", task_id=f"{uuid.uuid4()}/explain"),
-            await call.refusal(
-                "claim_tasks", session_name="x" * 100_000, lease_token=1
-            ),  # longer than any URL
+            # Longer than any URL.
+            await call.refusal("claim_tasks", session_name="x" * 100_000, lease_token=1),
         )
 
     everything, explanation, endless = converse(site, conversation)

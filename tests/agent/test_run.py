@@ -1780,9 +1780,8 @@ def test_hooks_register_heartbeat_complete_and_sign_off_a_conversation(server, a
 
 def test_session_start_hook_exports_the_session_name_to_commands(server, agent, tmp_path):
     agent.environment |= {"GAIA_SESSION": "", "CLAUDE_ENV_FILE": str(tmp_path / "variables")}
-    server.on(
-        "POST sessions", problem(403, "permission-denied")
-    )  # commands need the name even if the session only registers later
+    # Commands need the name even if the session only registers later.
+    server.on("POST sessions", problem(403, "permission-denied"))
 
     converse(agent, "hook SessionStart", given='{"session_id": "2345-abcdef01"}')
 

@@ -324,9 +324,8 @@ def test_student_query_uses_the_primary_key_and_skips_older_partitions(days: Non
     stored()
     plan = plan_of(UsabilityMetric.objects.for_student("ada", "maths", since))
 
-    assert (
-        "usability_metrics_pkey" in plan or "_pkey on usability_metrics_2" in plan
-    )  # the index of a chunk, or of a partition
+    # The index of a chunk, or of a partition.
+    assert "usability_metrics_pkey" in plan or "_pkey on usability_metrics_2" in plan
     asked_days = re.findall(rf"{partitions.TABLE}_(\d{{8}})", plan)
     assert all(day >= f"{since:%Y%m%d}" for day in asked_days)  # older partitions are pruned
 

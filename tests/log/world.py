@@ -493,9 +493,8 @@ class World:
         delay = 0.001 if self.quiet else self.rng.uniform(0.0005, 0.004)
         leaves = self.now + self.members[source].disk.busy_s
         due = max(leaves + delay + connection.slow[source], pipe[-1][0] if pipe else 0.0)
-        if (
-            connection.up[source] == connection.epoch
-        ):  # otherwise the connection is already dead and the frame is lost
+        # A frame sent on a connection that is already dead is lost.
+        if connection.up[source] == connection.epoch:
             pipe.append((due, connection.epoch, frame))
         return True
 

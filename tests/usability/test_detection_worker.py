@@ -235,9 +235,8 @@ def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover
     lesson.answers("p3", "--", every_s=10, item="8")
     clock, store = Clock(lesson.begin), arriving(lesson.rows)
     first = worker_at(clock, "first")
-    monkeypatch.setattr(
-        first, "_checkpoint_overdue", lambda: None
-    )  # as if it died right after writing the card
+    # As if it died right after writing the card.
+    monkeypatch.setattr(first, "_checkpoint_overdue", lambda: None)
     run_until(first, clock, lesson.at(52), step_s=2, before_step=store)
     lesson.does(50, "p3", "answer", 0, item="8").save(force_insert=True)
     run_until(first, clock, lesson.at(58), step_s=2)

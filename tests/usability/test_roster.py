@@ -179,9 +179,8 @@ def test_sql_parameter_count_does_not_grow_with_the_roster(run: Any) -> None:
 def test_import_does_not_deadlock_with_an_app_creating_the_same_students(run: Any) -> None:
     with transaction.atomic():
         Student.objects.ensure({"x12": "maths"})
-        importing = run_concurrently(
-            run, zipped(edited("users", "S-001", "x99"))
-        )  # This file lists x99 before x12.
+        # This file lists x99 before x12.
+        importing = run_concurrently(run, zipped(edited("users", "S-001", "x99")))
         until_waited_for()
 
         Student.objects.ensure({"x99": "maths"})
@@ -215,9 +214,8 @@ def test_import_locks_classes_in_the_same_order_as_detection(run: Any) -> None:
     first, second = Classroom.objects.order_by("pk")
     Classroom.objects.filter(pk=first.pk).update(alert_seq=5)
     with connection.cursor() as cursor:
-        cursor.execute(
-            "ANALYZE usability_classroom"
-        )  # The planner now uses no index, and a scan finds the updated first class last.
+        # The planner now uses no index, and a scan finds the updated first class last.
+        cursor.execute("ANALYZE usability_classroom")
     renamed = BULK["classes"].replace("7B", "8B").replace("8C", "9C")
     with transaction.atomic():
         take_seq(first.pk)

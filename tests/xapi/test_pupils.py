@@ -362,9 +362,8 @@ def test_exhausted_json_value_budget_blocks_lrs_writes_but_not_reads_or_metrics(
     assert ada("POST", "statements", statement()).status_code == 429
     assert ada("PUT", STATE, {}, **state(name="next")).status_code == 429
     assert ada("GET", STATE, **state()).status_code == 200
-    throttling.StudentBudget(
-        "metrics", app_name="maths", student_id="ada"
-    )  # This would raise if the budget for metrics, such as help requests, were spent too.
+    # This would raise if the budget for metrics, such as help requests, were spent too.
+    throttling.StudentBudget("metrics", app_name="maths", student_id="ada")
 
 
 def test_non_json_documents_do_not_spend_the_json_value_budget(ada: Store) -> None:

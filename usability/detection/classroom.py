@@ -39,9 +39,7 @@ from usability.detection.desk import Desk, Key
 from usability.detection.detector import is_activity
 from usability.detection.engine import Output, Plan
 from usability.detection.episodes import Episode
-from usability.detection.kinds import (
-    ANSWER,
-)
+from usability.detection.kinds import ANSWER
 from usability.detection.observations import Observation
 from usability.detection.ordering import AT_ONCE_IDS, PENDING_LIMIT, REORDER_MS
 from usability.detection.policy import DEFAULT, EpisodePolicy, Profile

@@ -5,9 +5,7 @@ import msgspec
 from usability.detection.budget import HeldBack
 from usability.detection.class_stuck import ClassCard
 from usability.detection.episodes import Episode
-from usability.detection.kinds import (
-    AlertSeverity,
-)
+from usability.detection.kinds import AlertSeverity
 from usability.detection.signals import Evidence, Reason, Signal
 
 

@@ -17,9 +17,7 @@ from operator import attrgetter
 
 from usability.detection import engine
 from usability.detection.desk import Desk
-from usability.detection.kinds import (
-    HELP_REQUEST,
-)
+from usability.detection.kinds import HELP_REQUEST
 from usability.detection.observations import Observation
 
 REORDER_MS = 1000

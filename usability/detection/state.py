@@ -11,9 +11,7 @@ from usability.detection.answer_times import ItemTimes
 from usability.detection.budget import Budget
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.desk import Desk, Key, PackedDesk
-from usability.detection.kinds import (
-    AlertSeverity,
-)
+from usability.detection.kinds import AlertSeverity
 from usability.detection.practice import Norms
 
 T = TypeVar("T")
@@ -66,9 +64,8 @@ class Draft:
         self.state = msgspec.structs.replace(state, desks=state.desks.copy(), agenda=state.agenda.copy())
         self.unpacked: dict[Key, Desk] = {}
         self.changed: dict[Key, Desk] = {}  # the unpacked desks that must be repacked
-        self.touched: set[str] = (
-            set()
-        )  # the students whose desks were edited since the caller last reset this
+        # The students whose desks were edited since the caller last reset this.
+        self.touched: set[str] = set()
 
     def finish(self) -> ClassroomState:
         """Repack the changed desks and return the new state."""

@@ -304,9 +304,8 @@ def _derive_metrics(
         if isinstance(found, adapter.LeftOut):
             left_out[found.reason] += 1
         elif settings.GAIA.usability_metrics_enabled:
-            if (
-                arrival.given
-            ):  # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
+            # Use the parsed time, because xAPI allows more timestamp formats than metrics do.
+            if arrival.given:
                 found = clock.dated(found, arrival.given) if clock else found | {"timestamp": arrival.given}
             items.append(found)
     return _DerivedMetrics(
