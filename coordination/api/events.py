@@ -196,7 +196,9 @@ class Events(CoordinationEndpoint):
         summary="List or stream events",
         about=(
             "Returns the coordination events after an index, in order. If some are no longer "
-            "retained, the first event has the kind `events_forgotten`.\n\n"
+            "retained, the first event has the kind `events_forgotten`. An event of the kind "
+            "`projection_reconciled` means that some before it may have been lost in an outage or a "
+            "restore.\n\n"
             "To follow events live, send `Accept: text/event-stream`. Each server-sent event has the "
             "kind as `event`, the event as `data`, and an `id`. Without `after_index`, the stream "
             "starts now and first sends an `id` on its own. A WebSocket at `/ws/coordination/` "
