@@ -29,6 +29,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import django
 import psycopg
@@ -379,11 +380,13 @@ def time_queries(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
             query(one.user, one.classroom_id, pupil)
             took.setdefault(name, []).append((time.perf_counter() - begun) * 1000)
 
-    for name, query in queries(now).items():
-        time_query(name, query)
-        if name in LONG_RANGE_QUERIES:
-            with without_hourly_aggregates():
-                time_query(f"{name}, from the rows alone", query)
+    # On TimescaleDB, the clock decides which hours are too new to be read from the aggregate.
+    with mock.patch("django.utils.timezone.now", return_value=now):
+        for name, query in queries(now).items():
+            time_query(name, query)
+            if name in LONG_RANGE_QUERIES:
+                with without_hourly_aggregates():
+                    time_query(f"{name}, from the rows alone", query)
     return took
 
 

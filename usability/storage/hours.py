@@ -22,6 +22,7 @@ from functools import cache
 from typing import TYPE_CHECKING
 
 from django.db import DatabaseError, connection, transaction
+from django.utils import timezone
 
 from usability.models import MetricHour, MetricHoursMark
 from usability.querysets import CLOCKS_APART, TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
@@ -175,7 +176,7 @@ def whole_hours(since: dt.datetime, until: dt.datetime) -> tuple[dt.datetime, dt
     if _is_kept_by_timescale():
         # The policy leaves out the last hour, and the view fills in only what is after its newest row. A clock
         # that was once ahead leaves that row in the future.
-        end = min(end, hour_of(dt.datetime.now(tz=dt.UTC) - HOUR - SETTLED_AFTER))
+        end = min(end, hour_of(timezone.now() - HOUR - SETTLED_AFTER))
     else:
         mark = MetricHoursMark.objects.values_list("counted_until", flat=True).first()
         if mark is None:
@@ -344,6 +345,6 @@ def drop_expired() -> int:
     if _is_kept_by_timescale():
         return 0
     # A hypertable without rows has no chunks, and so no days.
-    days = partitions.existing_days() or [partitions.oldest_kept(dt.datetime.now(tz=dt.UTC).date())]
+    days = partitions.existing_days() or [partitions.oldest_kept(timezone.now().date())]
     oldest = dt.datetime.combine(days[0], dt.time(), tzinfo=dt.UTC)
     return MetricHour.objects.filter(hour__lt=oldest).delete()[0]
