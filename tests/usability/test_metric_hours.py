@@ -456,6 +456,26 @@ def test_continuous_aggregate_has_refresh_and_retention_policies():
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.usefixtures("hours_emptied_afterwards")
+def test_refresh_policy_deletes_the_hours_of_a_dropped_day():
+    if not hours.is_aggregate():
+        pytest.skip("a worker keeps the hours here")
+    store(row(MORNING - dt.timedelta(days=1), who="ada"), row(MORNING, who="ben"))
+    pupils = MetricHour.objects.values_list("student_id", flat=True)
+    with connection.cursor() as cursor:
+        job = cursor.execute(
+            "SELECT job_id FROM timescaledb_information.jobs WHERE proc_name = 'policy_refresh_continuous_aggregate'"
+        ).fetchone()
+        cursor.execute("CALL run_job(%s)", job)
+        assert sorted(pupils.all()) == ["ada", "ben"]
+
+        partitions.drop_expired(MORNING.date(), keep_days=0)
+        cursor.execute("CALL run_job(%s)", job)
+
+    assert list(pupils.all()) == ["ben"]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.usefixtures("hours_emptied_afterwards")
 def test_partly_refreshed_continuous_aggregate_matches_raw_rows(monkeypatch):
     if not hours.is_aggregate():
         pytest.skip("a worker keeps the hours here")

@@ -340,7 +340,7 @@ def count_imported(ids: Sequence[uuid.UUID], *, first: dt.datetime, last: dt.dat
 def drop_expired() -> int:
     """Delete the hours before the oldest day of retained metrics, and return how many rows were deleted.
 
-    A continuous aggregate has a retention policy for this.
+    A continuous aggregate loses them at its next refresh, and its retention policy drops the emptied chunks.
     """
     if _is_kept_by_timescale():
         return 0
