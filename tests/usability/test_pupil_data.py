@@ -310,6 +310,19 @@ def test_checkpoint_saved_after_erasure_is_deleted_for_an_archived_class(room, d
     assert not RoomCheckpoint.objects.exists()
 
 
+def test_erasure_step_does_not_reach_into_the_next_day(days):
+    midnight = dt.datetime.combine(timezone.now().date() - dt.timedelta(days=2), dt.time(), tzinfo=dt.UTC)
+    for hour in (9, 10, 24, 32, 33):
+        at = midnight + dt.timedelta(hours=hour)
+        UsabilityMetric.objects.create(
+            timestamp=at, student_id="p0", app_name="maths", metric_type="click", metric_value=1
+        )
+
+    steps = list(services.erase_pupil("p0", who=None))
+
+    assert [rows for kind, rows in steps if kind == "metric"] == [2, 3]
+
+
 @pytest.mark.parametrize("steps", range(1, 15))
 def test_erasure_interrupted_at_any_step_can_be_resumed(kept, monkeypatch, steps):
     monkeypatch.setattr(pupil_data, "ROWS_A_STEP", 1)

@@ -220,15 +220,20 @@ def _classrooms_of(student_id: str) -> list[uuid.UUID]:
 
 
 def _erase_metrics(student_id: str) -> Iterator[tuple[str, int]]:
-    """Delete the student's metrics one day at a time: a few thousand rows, found by the table's key."""
+    """Delete the student's metrics one UTC day at a time: a few thousand rows, found by the table's key.
+
+    TimescaleDB may recompute everybody's hours from the first to the last row that a transaction deletes, so a
+    step must not reach into the next day's lesson.
+    """
     rows = UsabilityMetric.objects.filter(student_id=student_id)
     while (first := rows.aggregate(first=Min("timestamp"))["first"]) is not None:
+        midnight = hours.hour_of(first).replace(hour=0)
         with transaction.atomic(), connection.cursor() as cursor:
             # TimescaleDB would refuse a compressed day with over 100,000 of them. Plain PostgreSQL ignores this.
             cursor.execute("SET LOCAL timescaledb.max_tuples_decompressed_per_dml_transaction = 0")
             cursor.execute(
                 'DELETE FROM usability_metrics WHERE student_id = %s AND "timestamp" >= %s AND "timestamp" < %s',
-                [student_id, first, first + DAY],
+                [student_id, midnight, midnight + DAY],
             )
             deleted = cursor.rowcount
         yield "metric", deleted
