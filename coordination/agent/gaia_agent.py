@@ -265,7 +265,9 @@ class Client:
                 if status < 400:
                     return answer
                 may_drop_key = path.endswith(KEY_OPTIONAL) and answer.get("missing") == ["database"]
-                if may_drop_key and headers.pop("Idempotency-Key", None) and not stop():
+                # An outage's first 503 takes longer than RELEASE_HURRIED_S, and must not leave the lock held.
+                is_wanted = path.endswith("/release") or not stop()
+                if may_drop_key and is_wanted and headers.pop("Idempotency-Key", None):
                     continue
                 problem = _error_of(status, answer)
                 unexpected += problem.code == UNEXPECTED

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, suppress
 
 import pytest
 
+from coordination.agent.gaia_agent import AgentError, Client
 from tests.agent.server import Agent
 from tests.agent.test_mcp import claimed_task, converse, over_stdio, registered, send
 from tests.api.live import Caller, Web
@@ -31,6 +32,22 @@ def test_commands_take_turns_under_a_lock(site, cut_off, name, tmp_path):
 
     assert [turn.returncode for turn in turns] == [0, 0], turns
     assert int(turns[0].stdout) < int(turns[1].stdout)
+
+
+@pytest.mark.parametrize(("verb", "expected"), [("release", [True, False]), ("acquire", [True])])
+def test_only_a_release_is_resent_without_its_key_after_the_caller_has_given_up(verb, expected, monkeypatch):
+    client, had_key = Client("http://gaia.test", "key", retry_s=60, log=print), []
+
+    def send_once(_method, _path, _data, headers, _timeout_s):
+        had_key.append("Idempotency-Key" in headers)
+        return (503, 1.0, {"missing": ["database"]}) if had_key[-1] else (200, 0.0, {})
+
+    monkeypatch.setattr(client, "_send_once", send_once)
+
+    with suppress(AgentError):
+        client("POST", f"locks/deploy/{verb}", {}, stop=lambda: True)
+
+    assert had_key == expected
 
 
 def test_assistant_keeps_its_claim_and_lock_but_cannot_claim_more(site, cut_off, name):
