@@ -43,6 +43,7 @@ REDUCED_OPTIONS = {
     "pressure": ("--seconds", "20"),
     "projection": ("--runs", "1"),
     "senders": ("--lessons", "2"),
+    "slow_disk": ("--seconds", "10", "--runs", "1"),
     "snapshots": ("--replay", "200000"),
     "storage": ("--rows", "3000000"),
     "workers": ("--metrics", "300000"),

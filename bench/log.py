@@ -127,13 +127,28 @@ def load(member: Member, window: int) -> None:
         member.propose(bytes(PAYLOAD_BYTES), answered)
 
 
+def slow_down_disk(stall_s: float, every_s: float) -> None:
+    """Block syncs for the first `stall_s` of every `every_s`, in step with other processes as on a shared disk.
+
+    If `every_s` is 0, every sync takes `stall_s`.
+    """
+    fdatasync = os.fdatasync
+
+    def slow_sync(descriptor: int) -> None:
+        time.sleep(max(0.0, stall_s - (time.monotonic() % every_s if every_s else 0.0)))
+        fdatasync(descriptor)
+
+    os.fdatasync = slow_sync
+
+
 def serve(options: dict[str, Any]) -> None:
     """Run a member in this process, answering JSON requests from stdin on stdout, one per line."""
     peers = tuple(Peer(*peer) for peer in options.pop("peers"))
     settings = MemberSettings(
         data_dir=Path(options.pop("data_dir")), peers=peers, max_waiting=100_000, **options
     )
-    member = Member(settings, Counter(), on_stopped=lambda error: os._exit(3) if error else None)
+    machine = Counter()
+    member = Member(settings, machine, on_stopped=lambda error: os._exit(3) if error else None)
     member.start()
     for line in sys.stdin:
         request = json.loads(line)
@@ -144,6 +159,11 @@ def serve(options: dict[str, Any]) -> None:
         elif request["op"] == "load":
             threading.Thread(target=load, args=(member, request["window"]), daemon=True).start()
             answer = True
+        elif request["op"] == "slow_down_disk":
+            slow_down_disk(request["stall_s"], request["every_s"])
+            answer = True
+        elif request["op"] == "applied":
+            answer = machine.count
         elif request["op"] == "term":
             answer = member.status().term
         else:

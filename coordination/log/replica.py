@@ -36,6 +36,7 @@ from coordination.log.outbox import Links
 from coordination.log.reads import Reads
 from coordination.log.replication import Replication
 from coordination.log.room import DiskFullHandling
+from coordination.log.stalls import Stalls
 from coordination.log.standing import Admissions
 from coordination.log.state import LEADER, ROLES, PeerNode, RunInBackground, raft_conf, run_inline
 from coordination.log.waiting import PendingRequest
@@ -49,7 +50,7 @@ class _NoPoller:
     def poll(self, timeout: float) -> None: ...
 
 
-class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling):
+class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stalls):
     """One member's Raft state and handlers. Raises JournalDamaged or WrongIdentity if it is unsafe to start."""
 
     def __init__(
@@ -131,7 +132,7 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling):
 
     def _step(self) -> None:
         now = core.monotonicTime()
-        self._extend_timeouts_after_stall(now)
+        self._excuse_stall(since=self._due)
         self._start_pre_vote(now)
         was_sole_voter = not self._voters
         self._onTick(0)
@@ -144,10 +145,11 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling):
         # nor that entry is on disk yet, so nothing may be sent before the sync.
         if not was_sole_voter:
             self._outbox.flush_early()
-        self.journal.sync()
+        sync_s = self._sync_journal()
         self._outbox.flush()
         self._apply_committed()
         self._settle_reads()
+        self._excuse_stall(since=now, sync_s=sync_s)
 
     def next_wakeup(self) -> float:
         """Return the latest time for the next step, on the replica's clock."""
@@ -170,14 +172,6 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling):
         if self._state != LEADER:
             return min(self._deadline, compaction)
         return min(self._append_time, compaction) if self._nodes else max(now + 0.01, compaction)
-
-    def _extend_timeouts_after_stall(self, now: float) -> None:
-        """Extend the timeouts if this process stalled: the peers only seem silent because we were not reading."""
-        stalled = now - self._due
-        if stalled > self._settings.heartbeat_timeout_s / 2:
-            self._deadline = max(self._deadline, now + self._SyncObj__generateRaftTimeout())
-            for node in self._last_response:
-                self._last_response[node] += stalled
 
     # ---- links
 

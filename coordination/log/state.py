@@ -1,7 +1,7 @@
 """The Raft state of one member: aliases for pysyncobj's private attributes, and our own state beside them.
 
 `ReplicaState` holds state and makes no decisions. The handlers are subclasses of it (in `standing`, `elections`,
-`changes`, `replication`, `reads`, `compaction` and `room`), and `replica.Replica` combines them.
+`changes`, `replication`, `reads`, `compaction`, `room` and `stalls`), and `replica.Replica` combines them.
 """
 
 import math
@@ -235,6 +235,7 @@ class ReplicaState(SyncObj):
         self._has_forwarded = False
         self._awaited_elsewhere = 0  # a follower's caller waits for commits up to this index
         self._due = math.inf  # when the next step should run, for detecting stalls
+        self._stall_logged_at = -math.inf
         # pysyncobj reads these before it sets them.
         self._append_time, self._waiting_commit, self._waiting_reply = 0.0, defaultdict(list), {}
 

@@ -171,6 +171,7 @@ class PeerLinks:
             raise ValueError("peers must have distinct node ids, different from this member's")
         self._node_id, self._secret, self._clock = node_id, secret, clock
         self._ping_s, self._silence_s = ping_s, silence_s
+        self._polled_at = clock()
         self._listed = {peer.node_id: peer for peer in listed}
         self._dials: dict[str, _Dial] = {}
         self._links: set[_Link] = set()
@@ -275,9 +276,20 @@ class PeerLinks:
             elif not key.data.is_closed:
                 self._on_socket_event(key.data, events)
         now = self._clock()
+        self._excuse_own_stall(now)
         if self._quiet_until <= now:
             self._run_timers(now)
             self._quiet_until = 0.0
+
+    def _excuse_own_stall(self, now: float) -> None:
+        """Count the time since the last poll as at most `ping_s` of silence.
+
+        A longer gap means that we were stalled, and peers on the same machine or disk probably were too.
+        """
+        stalled_s, self._polled_at = now - self._polled_at - self._ping_s, now
+        if stalled_s > 0:
+            for link in self._links:
+                link.heard = min(now, link.heard + stalled_s)
 
     def _on_socket_event(self, link: _Link, events: int) -> None:
         # Socket errors are caught where they arise. An OSError from the listener must stop the member.

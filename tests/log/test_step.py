@@ -216,7 +216,7 @@ def test_election_timeout_that_expires_during_a_step_starts_with_a_pre_vote(monk
         following.replica.step()
 
     assert following.replica.raftCurrentTerm == 1
-    assert following.pass_time(0) == [wire.PreVote(2, LAST, 1)]
+    assert following.pass_time(following.settings.election_timeout_s) == [wire.PreVote(2, LAST, 1)]
 
 
 def test_member_waiting_to_join_does_not_busy_loop_after_the_snapshot_interval(monkeypatch) -> None:

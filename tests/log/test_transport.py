@@ -339,6 +339,17 @@ def test_idle_links_stay_open_and_a_silent_peer_is_disconnected() -> None:
         poll_until(lambda: first.heard.down == ["n2"], first)  # `second` is not polled, so it is silent
 
 
+def test_own_stall_is_not_taken_for_the_silence_of_a_peer() -> None:
+    with two(silence_s=5.0) as (first, second):
+        poll_until(lambda: first.heard.up and second.heard.up, first, second)
+        first.links.poll(0)
+
+        first.links._clock = lambda: time.monotonic() + 60
+        first.links.poll(0)
+
+        assert first.heard.down == []
+
+
 def test_peer_that_does_not_read_is_dropped_when_the_send_buffer_fills() -> None:
     with two() as (first, second):
         poll_until(lambda: first.heard.up and second.heard.up, first, second)
