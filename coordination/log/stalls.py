@@ -43,7 +43,8 @@ class Stalls(ReplicaState):
         if stalled_s <= timeout_s / 2:
             return
         excused_s = stalled_s - timeout_s / STALLS_PER_TIMEOUT
-        self._deadline = max(self._deadline, now + self._SyncObj__generateRaftTimeout())
+        if not self._may_campaign:  # a campaign starts only if the deadline has passed in this step
+            self._deadline = max(self._deadline, now + self._SyncObj__generateRaftTimeout())
         # Never go past now: what was read after the stall already has a current time.
         self._heard = min(now, self._heard + excused_s)
         for node, responded_at in self._last_response.items():

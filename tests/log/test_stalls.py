@@ -67,6 +67,13 @@ def test_follower_neither_asks_for_nor_grants_a_pre_vote_after_its_own_slow_sync
     assert [type(message) for message in following.pass_time(SYNC_S)] == [wire.PreVote]
 
 
+def test_pause_does_not_cancel_a_transfer_of_leadership(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    following.now = following.replica.next_wakeup() + following.settings.heartbeat_timeout_s
+
+    assert following.hear("n2", 1, wire.TimeoutNow(1)) == [wire.RequestVote(2, LAST, 1, transfer=True)]
+
+
 def test_slow_syncs_are_measured_and_counted_but_logged_once(slow_leader, caplog) -> None:
     before_s = REGISTRY.get_sample_value("gaia_raft_sync_seconds_sum")
 
