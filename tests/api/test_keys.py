@@ -343,6 +343,10 @@ def test_stalled_lookup_delays_a_cached_key_only_once(owner, monkeypatch):
         cursor.execute("LOCK TABLE gaia_site_apikey")
         assert run_concurrently(asyncio.run, check_often()).result(20) == ["k"] * 100
 
+    monkeypatch.setattr(keys, "READ_TIMEOUT_S", 20)
+    # Wait behind the stalled lookup, which could otherwise deadlock with the flush after this test.
+    run_concurrently(asyncio.run, keys.principal_of_async(secret)).result(20)
+
 
 def test_key_lookup_loads_the_full_owner_without_building_a_queryset(owner, monkeypatch):
     first, further = (issue_key(name=name, owner=owner, scopes=["agent"])[1] for name in "ab")
