@@ -55,7 +55,7 @@ def trial_ms(cluster: Cluster) -> float:
 def false_elections(cluster: Cluster, busy_s: float) -> int:
     """Keep all cores busy for `busy_s` and return the number of terms that began meanwhile."""
     settle(cluster)
-    before = max(process.ask(op="term") for process in cluster.running.values())
+    before = cluster.highest("term")
     burning = [
         subprocess.Popen([sys.executable, "-c", BURN, str(busy_s)]) for _ in range(os.cpu_count() or 1)
     ]
@@ -66,7 +66,7 @@ def false_elections(cluster: Cluster, busy_s: float) -> int:
         for process in burning:
             process.kill()
             process.wait()
-    return max(process.ask(op="term") for process in cluster.running.values()) - before
+    return cluster.highest("term") - before
 
 
 def main() -> None:

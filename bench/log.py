@@ -230,6 +230,10 @@ class Cluster:
             time.sleep(0.01)
         raise AssertionError("no leader was elected")
 
+    def highest(self, op: str) -> int:
+        """Return the highest answer of any running member to `op`, such as "term"."""
+        return max(process.ask(op=op) for process in self.running.values())
+
     def close(self) -> None:
         for process in self.running.values():
             process.end()

@@ -36,10 +36,6 @@ FAULTS = {
 }
 
 
-def highest(cluster: Cluster, op: str) -> int:
-    return max(process.ask(op=op) for process in cluster.running.values())
-
-
 def measure(fault: Fault, seconds: float) -> tuple[int, int]:
     """Return the terms begun and the commands committed in `seconds` of `fault`."""
     with (
@@ -47,13 +43,13 @@ def measure(fault: Fault, seconds: float) -> tuple[int, int]:
         closing(Cluster(Path(folder), 3)) as cluster,
     ):
         leader = settle(cluster)
-        term, applied = highest(cluster, "term"), highest(cluster, "applied")
+        term, applied = cluster.highest("term"), cluster.highest("applied")
         for name in [leader] if fault.is_leader_only else cluster.running:
             cluster.running[name].ask(op="slow_down_disk", stall_s=fault.stall_s, every_s=fault.every_s)
         for process in cluster.running.values():
             process.ask(op="load", window=1)
         time.sleep(seconds)
-        return highest(cluster, "term") - term, highest(cluster, "applied") - applied
+        return cluster.highest("term") - term, cluster.highest("applied") - applied
 
 
 def main() -> None:
