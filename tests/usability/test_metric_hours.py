@@ -458,7 +458,7 @@ def test_continuous_aggregate_has_refresh_and_retention_policies():
 @pytest.mark.usefixtures("hours_emptied_afterwards")
 def test_refresh_policy_deletes_the_hours_of_a_dropped_day():
     if not hours.is_aggregate():
-        pytest.skip("a worker keeps the hours here")
+        pytest.skip("this server has no continuous aggregates; DATABASE_URL may name one that has")
     store(row(MORNING - dt.timedelta(days=1), who="ada"), row(MORNING, who="ben"))
     pupils = MetricHour.objects.values_list("student_id", flat=True)
     with connection.cursor() as cursor:
@@ -478,7 +478,7 @@ def test_refresh_policy_deletes_the_hours_of_a_dropped_day():
 @pytest.mark.usefixtures("hours_emptied_afterwards")
 def test_partly_refreshed_continuous_aggregate_matches_raw_rows(monkeypatch):
     if not hours.is_aggregate():
-        pytest.skip("a worker keeps the hours here")
+        pytest.skip("this server has no continuous aggregates; DATABASE_URL may name one that has")
     with connection.cursor() as cursor:
         cursor.execute(f"DROP MATERIALIZED VIEW {hours.TABLE}")
         with transaction.atomic():
@@ -504,7 +504,7 @@ def test_partly_refreshed_continuous_aggregate_matches_raw_rows(monkeypatch):
 @pytest.mark.usefixtures("hours_emptied_afterwards")
 def test_last_hour_is_counted_after_the_aggregate_was_refreshed_under_a_clock_ahead():
     if not hours.is_aggregate():
-        pytest.skip("a worker keeps the hours here")
+        pytest.skip("this server has no continuous aggregates; DATABASE_URL may name one that has")
     now = timezone.now()
     store(row(now + dt.timedelta(days=3)))
     with connection.cursor() as cursor:
