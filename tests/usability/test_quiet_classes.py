@@ -115,6 +115,23 @@ def test_new_worker_sets_up_active_classes_first_when_policies_load_slowly(room,
     assert list(worker.rooms) == [room.pk]
 
 
+def test_new_worker_sets_up_active_classes_first_when_a_few_rooms_outlast_a_step(room, lesson, monkeypatch):
+    Classroom.objects.create(pk=0, school=room.school, name="the first by its id")
+    lesson.does(55, "p1", "help_request")
+    lesson.store()
+    clock, load = Clock(lesson.at(60)), workers.checkpoints.load
+
+    def slowly(*args):
+        clock.now += dt.timedelta(seconds=2 * workers.SET_UP_S)
+        return load(*args)
+
+    monkeypatch.setattr(workers.checkpoints, "load", slowly)
+    worker = worker_at(clock)
+    worker.step()
+
+    assert list(worker.rooms) == [room.pk]
+
+
 def test_class_that_becomes_active_loads_only_its_own_policy(room, other_room, lesson, monkeypatch):
     """When lessons begin across a city, some class becomes active in every step."""
     other = Lesson(other_room, lesson.begin)

@@ -284,13 +284,14 @@ class Worker:
     def _set_up_next(self, now: dt.datetime) -> None:
         """Load rooms of the owned partitions into memory, within the step's limits on time and waiting rows.
 
-        If there are too many for one step, classrooms that are in a lesson go first.
+        Classrooms that are in a lesson go first, even among a few: each room costs round trips, so with a
+        distant database a step runs out of time early.
         """
         at_s = self._monotonic_s()
         due = [classroom_id for classroom_id, after_s in self._to_set_up.items() if after_s <= at_s]
-        if not due:
+        if not due or waiting_count(self.rooms.values()) >= limits.WAITING_MAX:
             return
-        if len(due) > SET_UP_ROOMS:
+        if len(due) > 1:
             in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
             due = sorted(due, key=lambda classroom_id: classroom_id not in in_a_lesson)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
