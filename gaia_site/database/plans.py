@@ -2,8 +2,11 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from contextvars import ContextVar
 
 from django.db import connection, transaction
+
+_PREFERS_INDEX_SCANS = ContextVar("prefers_index_scans", default=False)
 
 
 @contextmanager
@@ -20,11 +23,21 @@ def without_prepared_statements() -> Iterator[None]:
 
 @contextmanager
 def prefer_index_scans() -> Iterator[None]:
-    """Open a transaction with sequential and bitmap scans disabled, so rows are read in index order if possible."""
+    """Open a transaction with sequential and bitmap scans disabled, so rows are read in index order if possible.
+
+    Inside another such block, it sends no statement.
+    """
+    if _PREFERS_INDEX_SCANS.get():
+        yield
+        return
     allow = "SELECT set_config('enable_seqscan', %(so)s, true), set_config('enable_bitmapscan', %(so)s, true)"
     is_nested = connection.in_atomic_block
     with transaction.atomic(savepoint=False), connection.cursor() as cursor:
         cursor.execute(allow, {"so": "off"})
-        yield
+        token = _PREFERS_INDEX_SCANS.set(True)
+        try:
+            yield
+        finally:
+            _PREFERS_INDEX_SCANS.reset(token)
         if is_nested:
             cursor.execute(allow, {"so": None})

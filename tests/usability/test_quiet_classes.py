@@ -132,6 +132,23 @@ def test_new_worker_sets_up_active_classes_first_when_a_few_rooms_outlast_a_step
     assert list(worker.rooms) == [room.pk]
 
 
+def test_setting_up_a_room_takes_two_statements(room, other_room, lesson):
+    def statements_of_first_step() -> int:
+        worker = worker_at(Clock(lesson.begin))
+        with CaptureQueriesContext(connection) as asked:
+            worker.step()
+        assert len(worker.rooms) == Classroom.objects.count()
+        worker.stop()
+        return len(asked)
+
+    statements_of_first_step()  # creates the partitions' rows
+    before = statements_of_first_step()
+
+    Classroom.objects.bulk_create(Classroom(school=room.school, name=f"quiet {n}") for n in range(10))
+
+    assert statements_of_first_step() - before == 2 * 10
+
+
 def test_class_that_becomes_active_loads_only_its_own_policy(room, other_room, lesson, monkeypatch):
     """When lessons begin across a city, some class becomes active in every step."""
     other = Lesson(other_room, lesson.begin)

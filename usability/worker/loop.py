@@ -40,6 +40,7 @@ from django.db import ProgrammingError
 from msgspec.structs import replace
 from prometheus_client import Counter, Gauge, Histogram
 
+from gaia_site.database.plans import prefer_index_scans
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
 from usability.ingest.stream import KEEP_MS, StreamRow
@@ -296,13 +297,14 @@ class Worker:
             due = sorted(due, key=lambda classroom_id: classroom_id not in in_a_lesson)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
-        for classroom_id in due:
-            if waiting_count(self.rooms.values()) >= limits.WAITING_MAX or self._monotonic_s() > ends_s:
-                return
-            del self._to_set_up[classroom_id]
-            lease = self.held.get(_partition(classroom_id))
-            if lease is not None and classroom_id in policies:
-                self._set_up_room(classroom_id, lease, policies[classroom_id], now)
+        with prefer_index_scans():  # once for all rooms, which saves each of them three round trips
+            for classroom_id in due:
+                if waiting_count(self.rooms.values()) >= limits.WAITING_MAX or self._monotonic_s() > ends_s:
+                    return
+                del self._to_set_up[classroom_id]
+                lease = self.held.get(_partition(classroom_id))
+                if lease is not None and classroom_id in policies:
+                    self._set_up_room(classroom_id, lease, policies[classroom_id], now)
 
     def _set_up_room(
         self,
