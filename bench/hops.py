@@ -142,6 +142,9 @@ class FrameCounter:
     def link_down(self, peer: str) -> None:
         self.peers.discard(peer)
 
+    def partial_frame(self, peer: str) -> None:
+        pass
+
     def frame(self, peer: str, data: bytes) -> None:
         self.frames += 1
 

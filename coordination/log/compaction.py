@@ -13,8 +13,6 @@ from coordination.log.state import LEADER, OutgoingSnapshot, ReplicaState
 
 log = logging.getLogger(__name__)
 
-RESEND_SHARE = 2.0
-"""An unacknowledged chunk is sent again after this many heartbeat timeouts."""
 RETRY_S = 5.0
 """How long to wait before retrying a snapshot that failed because the disk was full."""
 
@@ -86,8 +84,8 @@ class Compaction(ReplicaState):
         # disk may have filled up before the journal was reset to it.
         self.journal.drop_before(min(index, self._snapshots.positions()[0][0]))
 
-    def _send_chunk(self, node: Node) -> None:
-        """Send the next snapshot chunk, or an empty one as a heartbeat while the last is unacknowledged."""
+    def _offer_snapshot(self, node: Node) -> None:
+        """Send an empty chunk. It is the heartbeat of a peer that needs a snapshot, and asks how much it has."""
         outgoing = self._leader_state.outgoing.get(node)
         if outgoing is None:
             newest = self._snapshots.newest_bytes()
@@ -98,11 +96,9 @@ class Compaction(ReplicaState):
                 self.forceLogCompaction()
                 return
             outgoing = self._leader_state.outgoing[node] = OutgoingSnapshot(*newest)
-        now, data = core.monotonicTime(), b""
-        resend_after = self._settings.heartbeat_timeout_s * RESEND_SHARE
-        if outgoing.sent != outgoing.offset or now - outgoing.sent_at > resend_after:
-            data = outgoing.data[outgoing.offset : outgoing.offset + self._settings.chunk_bytes]
-            outgoing.sent, outgoing.sent_at = outgoing.offset, now
+        self._send_chunk(node, outgoing, 0)
+
+    def _send_chunk(self, node: Node, outgoing: OutgoingSnapshot, size_bytes: int) -> None:
         index, snapshot_term = outgoing.position
         chunk = wire.SnapshotChunk(
             self.raftCurrentTerm,
@@ -111,7 +107,7 @@ class Compaction(ReplicaState):
             len(outgoing.data),
             outgoing.offset,
             self._round,
-            data,
+            outgoing.data[outgoing.offset : outgoing.offset + size_bytes],
             members.encode(self._members_at(index)),
         )
         self._outbox.send(node, chunk)
@@ -128,10 +124,12 @@ class Compaction(ReplicaState):
         outgoing = self._leader_state.outgoing.get(node)
         if outgoing is None or outgoing.position != (message.index, message.snapshot_term):
             return
-        has_moved = outgoing.offset != message.offset
-        outgoing.offset = message.offset
-        if has_moved and self._next[node] <= self.journal.first_index:
-            self._send_chunk(node)
+        # Connections keep order, so a chunk is lost only if the peer still wants it after a later round. Resending
+        # on a timer instead would fill a slow link with copies, each of which delays the next chunk further.
+        is_in_flight = message.offset == outgoing.offset and message.round <= outgoing.sent_round
+        if not is_in_flight and self._next[node] <= self.journal.first_index:
+            outgoing.offset, outgoing.sent_round = message.offset, self._round
+            self._send_chunk(node, outgoing, self._settings.chunk_bytes)
 
     def counts(self, node: Node) -> bool:
         """Return whether the peer's responses count towards majorities, according to its greeting."""

@@ -193,6 +193,17 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stal
             soon = self._SyncObj__generateRaftTimeout() - self._settings.heartbeat_timeout_s
             self._deadline = min(self._deadline, core.monotonicTime() + soon)
 
+    def partial_frame(self, peer: str) -> None:
+        """Take the bytes of a large message as a sign of life, since heartbeats and responses wait behind it."""
+        node, now = self._node(peer), core.monotonicTime()
+        if self._state == LEADER:
+            if node in self._others and self.counts(node):
+                self._last_response[node] = now
+        elif node == self._leader and now - self._heard >= self._settings.append_period_s:
+            self._follow(node, self.raftCurrentTerm)
+            # This acknowledges no entry and no round. It only keeps the leader from stepping down.
+            self._answer(node, 1, success=True, in_round=0)
+
     def frame(self, peer: str, data: bytes) -> None:
         """Decode and handle one frame from an authenticated peer."""
         try:

@@ -149,7 +149,7 @@ class Replication(MembershipChanges):
         """Send `node` as many entries as its connection has room for, or at least a heartbeat."""
         next_index = self._next[node]
         if next_index <= self.journal.first_index:
-            self._send_chunk(node)
+            self._offer_snapshot(node)
             return
         # A member that is being removed still gets heartbeats, but not the entry that removes it (unless it
         # is added again).

@@ -78,13 +78,12 @@ class Read:
 
 @dataclass(slots=True)
 class OutgoingSnapshot:
-    """A snapshot being sent to a peer. `offset` is the one the peer wants next, `sent` the one last sent."""
+    """A snapshot being sent to a peer. The latest chunk began at `offset`, and left in round `sent_round`."""
 
     position: tuple[int, int]
     data: bytes
     offset: int = 0
-    sent: int = -1
-    sent_at: float = -math.inf
+    sent_round: int = -1
 
 
 @dataclass(slots=True)

@@ -52,6 +52,12 @@ MAX_STRANGERS = 32
 RESOLVERS = 16
 """Enough resolver threads for one per peer, because looking up a peer that is gone can block indefinitely."""
 HANDSHAKE_S = 2.0
+PARTIAL_S = 3.0
+"""How long partial frames are reported while frames arrive back to back.
+
+A backlog that lasts longer comes from a leader that cannot keep up, or has stepped down since. It must not keep
+the others from electing another before their callers time out.
+"""
 FIRST_RETRY_S, LAST_RETRY_S = 0.05, 0.5
 LATE_S = 1.0
 """How long the member with the greater id waits for the other to dial."""
@@ -77,6 +83,9 @@ class Listener(Protocol):
     def link_down(self, peer: str) -> None:
         """Handle the loss of the connection to `peer`."""
 
+    def partial_frame(self, peer: str) -> None:
+        """Note that more of a message from `peer` has arrived, but not all of it."""
+
     def frame(self, peer: str, data: bytes) -> None:
         """Handle one message from `peer`."""
 
@@ -98,6 +107,7 @@ class _Link:
     inbound: bytearray = field(default_factory=bytearray)
     outbound: bytearray = field(default_factory=bytearray)
     heard: float = 0.0
+    busy_since: float = 0.0  # when `inbound` was last empty
     spoke: float = 0.0
 
     @property
@@ -460,9 +470,11 @@ class PeerLinks:
             if not size:
                 self._close(link, "it closed the connection")
                 return
+            link.heard = self._clock()
+            if not link.inbound:
+                link.busy_since = link.heard
             link.inbound += self._incoming[:size]
             taken += size
-            link.heard = self._clock()
             self._take_frames(link)
             if size < READ_BYTES:
                 return
@@ -479,6 +491,9 @@ class PeerLinks:
             at += LENGTH.size + size
             self._handle_frame(link, frame)
         del link.inbound[:at]
+        is_partial = link.inbound and self._current.get(link.peer) is link
+        if is_partial and link.heard - link.busy_since < PARTIAL_S:
+            self.listener.partial_frame(link.peer)
 
     def _handle_frame(self, link: _Link, frame: bytes) -> None:
         if link.session is None:

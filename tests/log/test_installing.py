@@ -139,7 +139,8 @@ def test_idle_leader_replaces_a_damaged_snapshot_that_a_follower_needs(monkeypat
         messages = leading.pass_time(leading.settings.append_period_s * 1.1)
 
     assert [chunk.index for chunk in messages] == [last]
-    assert snapshot.decode(messages[0].data, replica._cluster_id()).state == leading.machine.snapshot()
+    (chunk,) = leading.hear("n3", 2, wire.ChunkWanted(last, 2, 0, messages[0].round))
+    assert snapshot.decode(chunk.data, replica._cluster_id()).state == leading.machine.snapshot()
 
 
 def test_journal_growth_past_snapshot_bytes_triggers_one_snapshot(monkeypatch) -> None:

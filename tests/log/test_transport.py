@@ -26,6 +26,7 @@ class Heard:
     def __init__(self) -> None:
         self.up: list[str] = []
         self.down: list[str] = []
+        self.partial: list[str] = []
         self.frames: list[bytes] = []
 
     def link_up(self, peer: str) -> None:
@@ -33,6 +34,9 @@ class Heard:
 
     def link_down(self, peer: str) -> None:
         self.down.append(peer)
+
+    def partial_frame(self, peer: str) -> None:
+        self.partial.append(peer)
 
     def frame(self, peer: str, data: bytes) -> None:
         self.frames.append(data)
@@ -99,6 +103,28 @@ def is_closed(connection: socket.socket) -> bool:
         return False
     except ConnectionResetError:
         return True
+
+
+def test_partial_frames_are_reported_only_for_members_and_not_through_a_long_backlog() -> None:
+    with two(silence_s=60) as (first, second), stranger(second) as unknown:
+        poll_until(lambda: first.heard.up and second.heard.up, first, second)
+        link = first.links._current["n2"]
+        sealed = [link.session.seal(MESSAGE) for _ in range(3)]
+        one, another, later = (transport.LENGTH.pack(len(frame)) + frame for frame in sealed)
+
+        def reported(connection: socket.socket, data: bytes, *, buffered: int) -> list[str]:
+            second.heard.partial.clear()
+            connection.sendall(data)
+            poll_until(lambda: sum(len(each.inbound) for each in second.links._links) == buffered, second)
+            return second.heard.partial
+
+        assert reported(link.socket, one[:5], buffered=5) == ["n1"]
+        assert reported(unknown, b"x", buffered=6) == []
+        unknown.close()
+        second.links._clock = lambda: time.monotonic() + transport.PARTIAL_S
+        assert reported(link.socket, one[5:] + another[:8], buffered=8) == []
+        assert reported(link.socket, another[8:], buffered=0) == []
+        assert reported(link.socket, later[:5], buffered=5) == ["n1"]
 
 
 def test_peers_connect_and_deliver_frames_in_order() -> None:

@@ -44,6 +44,8 @@ SPARES = 3
 """How many nodes can join in addition to the founders."""
 RECONNECT_S = 0.25
 COMMAND_TIMEOUT_S = 4.0
+PACKET_BYTES = 64
+"""In random histories, a longer frame arrives in two parts."""
 
 
 class Violation(AssertionError):
@@ -506,6 +508,8 @@ class World:
                 _, epoch, frame = pipe.pop(0)
                 if epoch == connection.up[name]:
                     has_read = True
+                    if len(frame) > PACKET_BYTES and not self.quiet:
+                        self.members[name].live.partial_frame(source)
                     self.members[name].live.frame(source, frame)
         return has_read
 
