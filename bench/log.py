@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import json
 import os
+import random
 import signal
 import socket
 import subprocess
@@ -38,28 +39,28 @@ LIMIT_S = 60.0
 
 
 class Counter:
-    """The cheapest possible state machine: it counts payloads."""
+    """The cheapest possible state machine: it counts payloads. `state_bytes` of noise pad its snapshots."""
 
-    def __init__(self) -> None:
-        self.count = 0
+    def __init__(self, state_bytes: int) -> None:
+        self.count, self.padding = 0, random.Random(0).randbytes(state_bytes)
 
     def apply(self, payload: bytes) -> object:
         self.count += 1
         return self.count
 
     def snapshot(self) -> bytes:
-        return b"%d" % self.count
+        return b"%d %b" % (self.count, self.padding)
 
     def restore(self, data: bytes) -> None:
-        self.count = int(data)
+        self.count = int(data.partition(b" ")[0])
 
 
-def drive(member: Member, count: int, window: int) -> dict[str, float] | None:
+def drive(member: Member, count: int, window: int, payload_bytes: int) -> dict[str, float] | None:
     """Commit `count` payloads with `window` in flight, and return the rate and latencies.
 
     Returns None if the member loses leadership meanwhile.
     """
-    room, latencies, payload = threading.Semaphore(window), [], bytes(PAYLOAD_BYTES)
+    room, latencies, payload = threading.Semaphore(window), [], bytes(payload_bytes)
     is_over, failed = threading.Event(), []
 
     def propose() -> None:
@@ -144,16 +145,18 @@ def slow_down_disk(stall_s: float, every_s: float) -> None:
 def serve(options: dict[str, Any]) -> None:
     """Run a member in this process, answering JSON requests from stdin on stdout, one per line."""
     peers = tuple(Peer(*peer) for peer in options.pop("peers"))
+    machine = Counter(options.pop("state_bytes", 0))
     settings = MemberSettings(
         data_dir=Path(options.pop("data_dir")), peers=peers, max_waiting=100_000, **options
     )
-    machine = Counter()
     member = Member(settings, machine, on_stopped=lambda error: os._exit(3) if error else None)
     member.start()
     for line in sys.stdin:
         request = json.loads(line)
         if request["op"] == "drive":
-            answer: object = drive(member, request["count"], request["window"])
+            answer: object = drive(
+                member, request["count"], request["window"], request.get("payload_bytes", PAYLOAD_BYTES)
+            )
         elif request["op"] == "commit":
             answer = commit_once(member)
         elif request["op"] == "load":
@@ -204,22 +207,29 @@ class Process:
 
 
 class Cluster:
+    bind_host = advertised_host = "127.0.0.1"
+
     def __init__(self, folder: Path, size: int, **settings: float) -> None:
         self.folder, self.settings = folder, settings
-        sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(size)]
-        self.addresses = {f"n{n}": f"127.0.0.1:{s.getsockname()[1]}" for n, s in enumerate(sockets, 1)}
+        sockets = [socket.create_server((self.bind_host, 0)) for _ in range(size)]
+        self.ports = {f"n{n}": s.getsockname()[1] for n, s in enumerate(sockets, 1)}
         for each in sockets:
             each.close()
         self.running: dict[str, Process] = {}
-        for name in self.addresses:
+        for name in self.ports:
             self.start(name)
 
     def start(self, name: str) -> None:
-        peers = [(other, address) for other, address in self.addresses.items() if other != name]
-        options = {"node_id": name, "data_dir": str(self.folder / name), "peers": peers}
-        self.running[name] = Process(
-            options | {"secret": SECRET, "bind": self.addresses[name]} | self.settings
-        )
+        addresses = {member: f"{self.advertised_host}:{port}" for member, port in self.ports.items()}
+        options = {
+            "node_id": name,
+            "data_dir": str(self.folder / name),
+            "secret": SECRET,
+            "bind": f"{self.bind_host}:{self.ports[name]}",
+            "advertise": addresses[name],
+            "peers": [peer for peer in addresses.items() if peer[0] != name],
+        }
+        self.running[name] = Process(options | self.settings)
 
     def leader(self) -> str:
         deadline = time.monotonic() + LIMIT_S
