@@ -467,6 +467,7 @@ class WebServer(server.Server):
     """daphne's server without its HTTP: `Http` serves `listener`, and daphne takes over after an upgrade.
 
     Once `ending` is set, no new connection is accepted and each open one closes after its next response.
+    WebSockets close at once with 1001, so that their clients move to another process while this one drains.
     """
 
     def __init__(
@@ -522,6 +523,9 @@ class WebServer(server.Server):
             listener.close()
         self._state.default_headers.append((b"connection", b"close"))
         loop.call_later(SPARE_FOR_S, self._close_spare)
+        for websocket in tuple(self.connections):
+            if websocket.state == websocket.STATE_OPEN:
+                websocket.serverClose(websocket.CLOSE_STATUS_CODE_GOING_AWAY)
 
     def _close_spare(self) -> None:
         timers = {

@@ -324,6 +324,17 @@ def test_event_stream_ends_cleanly_when_the_database_is_down(site):
         assert stream.read().startswith(b": connected")  # `read` would raise if the response were truncated
 
 
+async def test_shutdown_closes_sockets_with_1001(site):
+    headers = {"Authorization": f"Bearer {site.secrets['agent']}"}
+    with closing(Web(site.cluster).start()) as web:
+        address = web.url.replace("http", "ws", 1) + "/ws/coordination/"
+        async with websockets.connect(address, additional_headers=headers) as socket:
+            await socket.recv()
+            await asyncio.to_thread(web.end)
+
+    assert socket.close_code == 1001
+
+
 def test_shutdown_ends_open_event_streams_promptly_and_cleanly(site):
     clear(site.cluster.client())  # other tests' sessions would emit events as their leases expire
     ending = Web(site.cluster).start()
