@@ -41,6 +41,13 @@ class Relay:
         """Silently discard all traffic on the existing connections. New connections still work."""
         self._lost.update(self._sockets)
 
+    def fail_over(self, host: str, port: int | str = "") -> None:
+        """End the existing connections, and forward new ones to another server."""
+        self._to = {"HOST": host, "PORT": port}
+        for one in tuple(self._sockets):
+            with suppress(OSError):
+                one.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         self.flowing.set()
         for one in (self._listener, *self._sockets):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import math
+import re
 import socket
 import threading
 import time
@@ -32,12 +33,18 @@ _BUSY_BACKENDS = (
     " WHERE (state LIKE 'idle%' AND state_change < now() - interval '2 s') IS NOT TRUE)"
 )
 
+# The replies of a server in recovery. "Shutting down" is not among them: open connections may still work then.
+_RECOVERING = re.compile(
+    r"FATAL:  the database system is (starting up|in recovery mode|not (yet )?accepting connections)"
+    r"(\n(DETAIL|HINT):  .*)*"
+)
+
 
 @dataclass(frozen=True, slots=True)
 class ProbeResult:
     """The result of one probe. Times are monotonic.
 
-    `away_since_s` is None if the server responded. `at_work` holds the pids of the backends that are running
+    `away_since_s` is None if the server is up. `at_work` holds the pids of the backends that are running
     a statement, or None if that is unknown.
     """
 
@@ -114,9 +121,9 @@ def _is_refusal(error: Exception) -> bool:
     """Return whether the server itself sent the error, such as "too many clients", which proves that it is up.
 
     A failed connection has no SQLSTATE, but libpq puts two spaces after a server's severity in every
-    language.
+    language. A server in recovery serves nobody, so its reply does not count. That is recognized only in English.
     """
-    return ":  " in str(error)
+    return ":  " in _RECOVERING.sub("", str(error))
 
 
 def prober_of(parameters: Mapping[str, Any]) -> Prober:

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import errno
+import signal
 import socket
+import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 from unittest.mock import Mock
 
 import psycopg
 import pytest
+from django import db
 from psycopg.conninfo import conninfo_to_dict
 
 from gaia_site.database import probe, watched
 from gaia_site.database.watched import DatabaseUnresponsive, WatchedConnection
+from gaia_site.embedded import processes
+from gaia_site.embedded.servers import servers_in
 from gaia_site.keys import revoke_key
 from tests.api.live import Caller, Web
 from tests.polling import eventually
@@ -143,6 +149,40 @@ def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(
 
         relay.flowing.set()
         eventually(lambda: all(call().status < 500 for call in calls[:6]), what="answers again")
+
+
+@pytest.fixture
+def recovering_host():
+    """The socket folder of a PostgreSQL that stays in recovery: a standby that takes no queries."""
+    with tempfile.TemporaryDirectory(prefix="gaia-", dir="/tmp") as folder:
+        Path(folder).chmod(0o711)
+        server = servers_in(Path(folder), overrides={"hot_standby": "off", "shared_buffers": "16MB"}).postgres
+        server.prepare()
+        (server.data / "standby.signal").touch()
+        child = processes.spawn(server.command, identity=server.account.identity, death_signal=signal.SIGQUIT)
+        try:
+            eventually((server.sockets / ".s.PGSQL.5432").exists)
+            yield str(server.sockets)
+        finally:
+            child.send_signal(signal.SIGQUIT)
+            child.wait(30)
+
+
+def test_web_stops_waiting_for_a_database_in_recovery(site, relay, recovering_host):
+    with closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web:
+        admin = Caller(web.url, site.secrets["admin"])
+
+        def is_refused_at_once():
+            began_s = time.monotonic()
+            return admin("GET", "tasks").status == 503 and time.monotonic() - began_s < 2
+
+        assert admin("GET", "tasks").status == 200
+
+        relay.fail_over(recovering_host)
+        eventually(is_refused_at_once, timeout_s=BOUND_S)
+
+        relay.fail_over(db.connection.settings_dict["HOST"], db.connection.settings_dict["PORT"])
+        eventually(lambda: admin("GET", "tasks").status == 200)
 
 
 def test_key_revoked_while_unused_does_not_work_again_in_an_outage(site, relay, name):
