@@ -467,7 +467,7 @@ class WebServer(server.Server):
     """daphne's server without its HTTP: `Http` serves `listener`, and daphne takes over after an upgrade.
 
     Once `ending` is set, no new connection is accepted and each open one closes after its next response.
-    WebSockets close at once with 1001, so that their clients move to another process while this one drains.
+    WebSockets are served to the end, and then closed with 1001.
     """
 
     def __init__(
@@ -523,9 +523,6 @@ class WebServer(server.Server):
             listener.close()
         self._state.default_headers.append((b"connection", b"close"))
         loop.call_later(SPARE_FOR_S, self._close_spare)
-        for websocket in tuple(self.connections):
-            if websocket.state == websocket.STATE_OPEN:
-                websocket.serverClose(websocket.CLOSE_STATUS_CODE_GOING_AWAY)
 
     def _close_spare(self) -> None:
         timers = {
@@ -544,6 +541,10 @@ class WebServer(server.Server):
     def _close(self) -> None:
         for connection in tuple(self._state.connections):
             connection.transport.close()
+        for websocket in tuple(self.connections):
+            if websocket.state == websocket.STATE_OPEN:
+                websocket.serverClose(websocket.CLOSE_STATUS_CODE_GOING_AWAY)
+                websocket.transport.loseConnection()
 
 
 class _Request(http_protocol.WebRequest):
