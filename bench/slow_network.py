@@ -44,7 +44,7 @@ def elections_by_large_entry(cluster: Cluster) -> int:
 
 
 def catch_up_s(cluster: Cluster) -> float:
-    """Leave one follower behind, swap it for the other, and return how long it takes to catch up, up to LIMIT_S."""
+    """Leave one follower behind, swap it for the other, and return how long it takes to catch up."""
     behind = max(cluster.running.keys() - {cluster.leader()})
     cluster.running.pop(behind).end()
     one_run(cluster, 4 * SNAPSHOT_ENTRIES, window=64)
@@ -53,7 +53,8 @@ def catch_up_s(cluster: Cluster) -> float:
     cluster.running.pop(other).end()
     cluster.start(behind)
     began_s = time.monotonic()
-    while cluster.running[behind].ask(op="applied") < applied and time.monotonic() - began_s < LIMIT_S:
+    while cluster.running[behind].ask(op="applied") < applied:
+        assert time.monotonic() - began_s < LIMIT_S, "the member did not catch up"
         time.sleep(0.05)
     return time.monotonic() - began_s
 

@@ -121,7 +121,8 @@ def _is_refusal(error: Exception) -> bool:
     """Return whether the server itself sent the error, such as "too many clients", which proves that it is up.
 
     A failed connection has no SQLSTATE, but libpq puts two spaces after a server's severity in every
-    language. A server in recovery serves nobody, so its reply does not count. That is recognized only in English.
+    language. A server in recovery serves nobody, so its reply does not count. That is recognized only in
+    English, and not if a pooler rewords it.
     """
     return ":  " in _RECOVERING.sub("", str(error))
 
