@@ -129,7 +129,9 @@ class Replication(MembershipChanges):
             if message.counted:
                 self._match[node] = matched = max(matched, verified)
             next_index = max(next_index, verified + 1)
-        else:
+        elif message.round > leader_state.rewound.get(node, 0):
+            # The other messages in flight are rejected too, and each would cause another copy of the entries.
+            leader_state.rewound[node] = self._round
             next_index = min(next_index, message.next_index)
         self._next[node] = next_index = min(max(next_index, matched + 1, 2), last + 1)
         outgoing = leader_state.outgoing.get(node)

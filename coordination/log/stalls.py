@@ -19,7 +19,7 @@ SYNC_SECONDS = Histogram(
     buckets=(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.15, 0.3, 0.5, 1, 2.5, 10),
 )
 
-STALLS_PER_TIMEOUT = 8
+STALLS_PER_TIMEOUT = 4
 """This many stalls count as one heartbeat timeout, so that a leader that is slow and cut off still steps down."""
 LOG_EVERY_S = 10.0
 

@@ -124,6 +124,7 @@ class LeaderState:
 
     acked_round: dict[Node, int] = field(default_factory=dict)  # latest round acknowledged
     progress: dict[Node, int] = field(default_factory=dict)  # match index, even of peers that do not count
+    rewound: dict[Node, int] = field(default_factory=dict)  # our round when it last caused a resend
     outgoing: dict[Node, OutgoingSnapshot] = field(default_factory=dict)
     joiners: dict[Node, Joiner] = field(default_factory=dict)
     seen: dict[Node, float] = field(default_factory=dict)  # time of the last response
@@ -145,7 +146,9 @@ def raft_conf(
         appendEntriesPeriod=settings.append_period_s,
         raftMinTimeout=shortest,
         raftMaxTimeout=longest,
-        leaderFallbackTimeout=shortest,
+        # No guarantee rests on a leader stepping down, and doing so early turns a follower's pause into an
+        # election (Raft thesis, 6.2).
+        leaderFallbackTimeout=longest,
         # The transport detects dead peers. pysyncobj would close idle connections, and so lose the first
         # vote.
         connectionTimeout=3600.0,

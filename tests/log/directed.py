@@ -141,37 +141,32 @@ def stale_acknowledgement(world: World) -> None:
     world.restart("n4")
 
 
-def repeated_resend(world: World) -> None:
-    """Several rejected probes make the leader resend acknowledged entries. The follower must not truncate."""
+def new_leader_resends(world: World) -> None:
+    """A new leader resends entries that were committed without the follower knowing. It must not truncate them."""
     begin(world)
     elect(world, "n1")
+    suppress_elections(world, "n2", "n3")
     world.cut("n1", "n2", "n3")
     propose(world, "n1", 20)
     world.run(0.1)
-    world.kill("n1")
-    world.start("n1")
-    suppress_elections(world, *world.names)
-    world.run(0.4)
-    world.cut("n3", "n2")
-    world.heal("n1", "n2")
-    world.run(0.1)
-    elect(world, "n1", 0.0)
-    world.cut("n1", "n2")
-    propose(world, "n1", 20)
-    world.run(0.3)  # each heartbeat probes at the end of the leader's log, which the follower lacks
-    suppress_elections(world, "n2", "n3")
     world.release("n1", "n2")
     step(world, "n2")
-    world.release("n2", "n1", 1)  # the first rejection
-    world.run(0.05)
-    world.release("n1", "n2")  # all entries arrive and are acknowledged
-    step(world, "n2")
-    world.release("n2", "n1", 1)  # the second rejection
-    world.run(0.05)
+    world.release("n2", "n1")
+    suppress_elections(world, "n2")
+    propose(world, "n1", 1)  # n2 lacks this entry, so it will reject the next term's first message
+    world.run(0.1)
+    world.kill("n1")
+    world.start("n1")
+    world.cut("n3", "n2")
+    world.heal("n1", "n2")
+    suppress_elections(world, *world.names)
+    elect(world, "n1", 0.0, silent=("n2",))
+    world.release("n1", "n2")
+    world.run(0.1)
+    while not messages(world, "n1", "n2")[0].entries:
+        world.release("n1", "n2", 1)
     world.release("n1", "n2", 1)  # the first of the resent messages
     step(world, "n2")
-    world.release("n2", "n1")
-    world.run(0.1)
     world.kill("n1")
     world.heal("n3", "n2")
     expire_election_timers(world, "n2", "n3")
@@ -836,7 +831,7 @@ def promoted_unheard(world: World) -> None:
 DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "compaction_window": (compaction_window, 3),
     "stale_acknowledgement": (stale_acknowledgement, 5),
-    "repeated_resend": (repeated_resend, 3),
+    "new_leader_resends": (new_leader_resends, 3),
     "answer_rolls_back": (answer_rolls_back, 3),
     "chunk_commits": (chunk_commits, 3),
     "older_term_entry": (older_term_entry, 5),

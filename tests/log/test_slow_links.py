@@ -4,7 +4,7 @@ import pytest
 
 from coordination.log import identity, wire
 from coordination.log.contract import LEADER
-from tests.log.test_step import Following, Leading, propose
+from tests.log.test_step import LAST, Following, Leading, propose
 
 PARTS, PART_S = 100, 0.01
 
@@ -52,6 +52,52 @@ def test_large_message_keeps_a_leader_only_if_its_sender_counts(monkeypatch, sta
     trickle(leading, "n3")
 
     assert (leading.replica.role == LEADER) is stays
+
+
+def entries_sent(leading: Leading) -> list[int]:
+    """Let a round pass, and return the indexes of the entries that it sends to n3."""
+    sent = leading.pass_time(leading.settings.append_period_s * 1.1)
+    return [index for message in sent for _, index, _ in message.entries]
+
+
+def test_rejections_of_messages_in_flight_cause_one_resend_and_a_later_one_another(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    rejection = {"success": False, "next_index": LAST}
+    in_flight = leading.replica._round
+
+    leading.answered("n3", round=in_flight - 1, **rejection)
+    resent = entries_sent(leading)
+    assert resent[0] == LAST
+
+    leading.answered("n3", round=in_flight, **rejection)
+    assert entries_sent(leading) == []
+
+    leading.answered("n3", **rejection)
+    assert entries_sent(leading) == resent
+
+
+def test_entries_in_flight_are_resent_on_a_new_connection_but_not_for_another_greeting(monkeypatch) -> None:
+    """A follower greets again whenever its membership changes, as it does while it catches up."""
+    leading = Leading(monkeypatch)
+    leading.answered("n3")
+    propose(leading)
+
+    leading.greeted("n3")
+    assert entries_sent(leading) == []
+
+    leading.replica.link_down("n3")
+    leading.greeted("n3")
+    assert entries_sent(leading) == [leading.replica.journal.last_index]
+
+
+def test_peer_whose_log_is_unknown_gets_no_entries_before_it_has_responded(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    leading.replica.link_down("n3")
+    propose(leading)
+
+    leading.greeted("n3")
+
+    assert entries_sent(leading) == []
 
 
 class Offering(Leading):

@@ -39,7 +39,7 @@ def test_leader_commits_although_its_follower_syncs_as_slowly(slow_leader) -> No
 
 
 def test_slow_leader_that_is_cut_off_still_steps_down(slow_leader) -> None:
-    for _ in range(STALLS_PER_TIMEOUT + 1):
+    for _ in range(2 * STALLS_PER_TIMEOUT + 1):  # the election timeout is two heartbeat timeouts
         propose(slow_leader)
 
     assert slow_leader.replica.role != LEADER
@@ -51,7 +51,7 @@ def test_pause_gives_a_leader_no_credit_for_later_silence(monkeypatch) -> None:
     leading.now += 60
     leading.answered("n2")
 
-    for _ in range(5):
+    for _ in range(8):
         leading.replica.next_wakeup()
         leading.pass_time(leading.settings.append_period_s)
 

@@ -184,9 +184,19 @@ def test_leader_steps_down_when_it_hears_from_no_majority() -> None:
         leader = world.leader()
         world.cut(leader, *(name for name in world.names if name != leader))
 
-        world.run(1.2 * world.settings(leader).heartbeat_timeout_s)
+        world.run(1.2 * world.settings(leader).election_timeout_s)
 
         assert world.members[leader].live.role != LEADER
+
+
+def test_leader_waits_an_election_timeout_for_the_follower_that_it_needs(leading) -> None:
+    outcomes = propose(leading)
+    for _ in range(9):
+        leading.pass_time(leading.settings.election_timeout_s / 10)
+
+    leading.answered("n2")
+
+    assert [type(outcome) for outcome in outcomes] == [Committed]
 
 
 def test_stall_of_the_whole_cluster_triggers_no_election() -> None:

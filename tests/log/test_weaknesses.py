@@ -29,7 +29,7 @@ OF_PYSYNCOBJ: dict[str, tuple[str, ...]] = {
         f"{CAUGHT}[stale_answer]",
     ),
     "a follower cuts what it has acknowledged": (
-        f"{HISTORY}[repeated_resend]",
+        f"{HISTORY}[new_leader_resends]",
         f"{HISTORY}[answer_rolls_back]",
         f"{CAUGHT}[cut_always]",
         "log/test_refusals.py::test_duplicate_entries_are_neither_truncated_nor_rewritten",

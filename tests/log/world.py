@@ -192,6 +192,8 @@ class SimMachine:
         self.history: list[int] = []
 
     def apply(self, payload: bytes) -> object:
+        if not payload.isdigit():
+            raise Violation(f"a command that nobody proposed was applied: {payload!r}")
         self.history.append(int(payload))
         self._world.applied(self._name, self.history)
         return len(self.history)
