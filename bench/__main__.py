@@ -39,6 +39,7 @@ REDUCED_OPTIONS = {
     "fleet": ("--seconds", "20"),
     "ingest": ("--seconds", "6"),
     "inserts": ("--runs", "1"),
+    "pauses": ("--seconds", "10", "--runs", "1"),
     "peers": ("--seconds", "1"),
     "placebo": ("--lessons", "12", "--trials", "3"),
     "pressure": ("--seconds", "20"),

@@ -39,8 +39,8 @@ def settle(cluster: Cluster) -> str:
     return leader
 
 
-def trial_ms(cluster: Cluster) -> float:
-    """Kill the leader, restart it after the next commit, and return the downtime in ms."""
+def trial_ms(cluster: Cluster, window: int = WINDOW) -> float:
+    """Kill the leader, and return the downtime in ms. It is restarted with `window` commands in flight."""
     leader = settle(cluster)
     killed = cluster.running.pop(leader).end()
     for process in cluster.running.values():
@@ -48,7 +48,7 @@ def trial_ms(cluster: Cluster) -> float:
     taken_ms = (min(process.hear() for process in cluster.running.values()) - killed) * 1000
     cluster.start(leader)
     cluster.running[leader].ask(op="commit")
-    cluster.running[leader].ask(op="load", window=WINDOW)
+    cluster.running[leader].ask(op="load", window=window)
     return taken_ms
 
 

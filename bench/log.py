@@ -264,10 +264,13 @@ def sync_ms(folder: Path) -> float:
     return percentile(taken, 0.5)
 
 
-def one_run(cluster: Cluster, count: int, window: int) -> dict[str, float]:
+def one_run(
+    cluster: Cluster, count: int, window: int, payload_bytes: int = PAYLOAD_BYTES
+) -> dict[str, float]:
     """Return the leader's results for one run, retrying if a busy machine caused an election meanwhile."""
     for _ in range(RUNS_MAX):
-        if found := cluster.running[cluster.leader()].ask(op="drive", count=count, window=window):
+        leader = cluster.running[cluster.leader()]
+        if found := leader.ask(op="drive", count=count, window=window, payload_bytes=payload_bytes):
             return found
     raise AssertionError(f"the leader changed during each of {RUNS_MAX} runs")
 

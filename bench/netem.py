@@ -13,12 +13,11 @@ import os
 import random
 import select
 import struct
-import subprocess
 import threading
 import time
 from typing import NamedTuple
 
-from coordination.verify.network import enter_namespaces
+from coordination.verify.network import enter_namespaces, run_ip
 
 LOCAL, REMOTE = "10.214.0.1", "10.214.0.2"
 DEVICE = "netem0"
@@ -37,7 +36,10 @@ class Link(NamedTuple):
 
 
 class Network:
-    """The network of this process and its later children. Set `link` at any time. Raises OSError without root."""
+    """The network of this process and its later children. Raises OSError without root.
+
+    Set `link` before connecting: TCP is slow for a while after the round trip of an open connection has grown.
+    """
 
     def __init__(self) -> None:
         if not enter_namespaces():
@@ -48,8 +50,8 @@ class Network:
         self._busy_until: dict[bytes, float] = {}
         self._tun = os.open("/dev/net/tun", os.O_RDWR)
         fcntl.ioctl(self._tun, TUNSETIFF, struct.pack("16sH", DEVICE.encode(), IFF_TUN | IFF_NO_PI))
-        for command in (f"addr add {LOCAL}/24 dev {DEVICE}", f"link set {DEVICE} txqueuelen 10000 up"):
-            subprocess.run(["ip", *command.split()], check=True, timeout=10)
+        run_ip("addr", "add", f"{LOCAL}/24", "dev", DEVICE)
+        run_ip("link", "set", DEVICE, "txqueuelen", "10000", "up")
         threading.Thread(target=self._run, daemon=True).start()
 
     def _run(self) -> None:

@@ -1,7 +1,7 @@
-"""Three members on slow, distant or lossy links: commits, a large entry, failover and a snapshot transfer.
+"""Three members on slow, distant or lossy links: commits, a large entry, failover and catching up.
 
-The snapshot goes to a member that the majority needs, because the third is down. The links are emulated by
-`bench.netem`, which needs root; without it, nothing is measured.
+The member that catches up is needed for the majority, because the third is down. The links are
+emulated by `bench.netem`, which needs root; without it, nothing is measured.
 
 Run: python -m bench.slow_network [--profile default|steady] [--runs 3] [--link NAME ...]
 """
@@ -29,6 +29,9 @@ LINKS = {
 COMMITS = 50
 ENTRY_BYTES, STATE_BYTES = 1_000_000, 8_000_000
 SNAPSHOT_ENTRIES = 500
+BACKLOGS = {"8 MB of journal": (200, 40_000), "a snapshot of 8 MB": (4 * SNAPSHOT_ENTRIES, 100)}
+"""What a member has missed: the number of entries, and the bytes of each."""
+IN_FLIGHT_BYTES = 200_000
 
 
 class RemoteCluster(Cluster):
@@ -43,20 +46,23 @@ def elections_by_large_entry(cluster: Cluster) -> int:
     return cluster.highest("term") - term
 
 
-def catch_up_s(cluster: Cluster) -> float:
-    """Leave one follower behind, swap it for the other, and return how long it takes to catch up."""
+def catch_up(cluster: Cluster, network: Network, entries: int, entry_bytes: int) -> tuple[float, float]:
+    """Leave one follower `entries` behind, swap it for the other, and return the seconds and MB it needs."""
     behind = max(cluster.running.keys() - {cluster.leader()})
     cluster.running.pop(behind).end()
-    one_run(cluster, 4 * SNAPSHOT_ENTRIES, window=64)
+    one_run(cluster, entries, window=min(64, IN_FLIGHT_BYTES // entry_bytes), payload_bytes=entry_bytes)
     applied = cluster.highest("applied")
     (other,) = cluster.running.keys() - {cluster.leader()}
     cluster.running.pop(other).end()
     cluster.start(behind)
-    began_s = time.monotonic()
+    began_s, began_bytes = time.monotonic(), network.carried_bytes
     while cluster.running[behind].ask(op="applied") < applied:
         assert time.monotonic() - began_s < LIMIT_S, "the member did not catch up"
         time.sleep(0.05)
-    return time.monotonic() - began_s
+    taken = time.monotonic() - began_s, (network.carried_bytes - began_bytes) / 1e6
+    cluster.start(other)
+    settle(cluster)
+    return taken
 
 
 def measure(network: Network, profile: str) -> dict[tuple[str, str], float]:
@@ -70,11 +76,12 @@ def measure(network: Network, profile: str) -> dict[tuple[str, str], float]:
         figures = {
             ("commit p50", "ms"): one_run(cluster, COMMITS, window=1)["p50_ms"],
             ("elections caused by an entry of 1 MB", "terms"): elections_by_large_entry(cluster),
-            ("failover", "ms"): trial_ms(cluster),
+            ("failover", "ms"): trial_ms(cluster, window=0),
         }
-        before = network.carried_bytes
-        figures["catching up by a snapshot of 8 MB", "s"] = catch_up_s(cluster)
-        figures["traffic of falling behind and catching up", "MB"] = (network.carried_bytes - before) / 1e6
+        for name, backlog in BACKLOGS.items():
+            taken_s, traffic_mb = catch_up(cluster, network, *backlog)
+            figures[f"catching up by {name}", "s"] = taken_s
+            figures[f"traffic of catching up by {name}", "MB"] = traffic_mb
         return figures
 
 

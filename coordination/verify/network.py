@@ -83,16 +83,17 @@ def enter_namespaces() -> bool:
         return False
     _libc.mount(b"none", b"/", None, _MS_REC | _MS_PRIVATE, None)
     try:
-        _ip("link", "set", "lo", "up")
-        _ip("link", "add", "gaia0", "type", "bridge")
-        _ip("addr", "add", f"{SUBNET}.1/24", "dev", "gaia0")
-        _ip("link", "set", "gaia0", "up")
+        run_ip("link", "set", "lo", "up")
+        run_ip("link", "add", "gaia0", "type", "bridge")
+        run_ip("addr", "add", f"{SUBNET}.1/24", "dev", "gaia0")
+        run_ip("link", "set", "gaia0", "up")
     except NetworkFailed:
         return False
     return True
 
 
-def _ip(*arguments: str, prefix: Sequence[str] = ()) -> str:
+def run_ip(*arguments: str, prefix: Sequence[str] = ()) -> str:
+    """Run `ip`, under the command `prefix` if there is one, and return its output. Raises NetworkFailed."""
     done = subprocess.run(
         [*prefix, "ip", *arguments], capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False
     )
@@ -122,13 +123,13 @@ class Namespaces:
                 raise NetworkFailed("unshare --net made no namespace")
             time.sleep(0.01)
         inside, veth = self.prefix(number), f"gaia{number + 1}"
-        _ip("link", "add", veth, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
-        _ip("link", "set", veth, "master", "gaia0")
-        _ip("link", "set", veth, "up")
-        _ip("link", "set", "lo", "up", prefix=inside)
-        _ip("link", "set", "eth0", "address", _mac_address(number), prefix=inside)
-        _ip("addr", "add", f"{self._host(number)}/24", "dev", "eth0", prefix=inside)
-        _ip("link", "set", "eth0", "up", prefix=inside)
+        run_ip("link", "add", veth, "type", "veth", "peer", "name", "eth0", "netns", str(holder.pid))
+        run_ip("link", "set", veth, "master", "gaia0")
+        run_ip("link", "set", veth, "up")
+        run_ip("link", "set", "lo", "up", prefix=inside)
+        run_ip("link", "set", "eth0", "address", _mac_address(number), prefix=inside)
+        run_ip("addr", "add", f"{self._host(number)}/24", "dev", "eth0", prefix=inside)
+        run_ip("link", "set", "eth0", "up", prefix=inside)
 
     def prefix(self, number: int) -> tuple[str, ...]:
         """Return the `nsenter` command, which execs the node and so keeps its process id."""
@@ -162,7 +163,7 @@ class Namespaces:
 
     def _set_neighbour(self, sender: int, receiver: int, hardware: str) -> None:
         arguments = ("neigh", "replace", self._host(receiver), "lladdr", hardware, "nud", "permanent")
-        _ip(*arguments, "dev", "eth0", prefix=self.prefix(sender))
+        run_ip(*arguments, "dev", "eth0", prefix=self.prefix(sender))
 
     async def close(self) -> None:
         """Kill the holder processes, which removes their namespaces."""
