@@ -416,13 +416,13 @@ class Environment:
         "RAFT_HEARTBEAT_TIMEOUT",
         _duration("10ms", "10s"),
         "150ms",
-        "Silence after which a follower may stand for election.",
+        "Silence after which a follower may stand for election. A leader steps down after twice that.",
     )
     raft_election_timeout_ms: int = _variable(
         "RAFT_ELECTION_TIMEOUT",
         _duration("50ms", "60s"),
         "300ms",
-        "Silence after which a leader steps down, and a follower stands for election at the latest.",
+        "Silence after which a follower stands for election at the latest.",
     )
     raft_snapshot_interval_ms: int = _variable(
         "RAFT_SNAPSHOT_INTERVAL",

@@ -114,8 +114,8 @@ class Admissions(ReplicaState):
                 self._match[node] = 0  # the entries it acknowledged were lost with its old data directory
                 self._leader_state.progress.pop(node, None)
             if is_new:
-                # What was in flight is lost. If we do not know where the peer is, a heartbeat will find out.
-                self._next[node] = (self._match[node] or self.journal.last_index) + 1
+                # What was in flight is lost. Try the journal before a snapshot: the peer may have more than we know.
+                self._next[node] = min(self._next[node], max(self._match[node], self.journal.first_index) + 1)
 
     def _learn_addresses(self, node: Node, greeting: wire.Greeting) -> None:
         """Learn addresses from a greeting: the sender's own, and those of unknown members in a later membership."""

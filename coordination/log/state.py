@@ -146,9 +146,9 @@ def raft_conf(
         appendEntriesPeriod=settings.append_period_s,
         raftMinTimeout=shortest,
         raftMaxTimeout=longest,
-        # No guarantee rests on a leader stepping down, and doing so early turns a follower's pause into an
-        # election (Raft thesis, 6.2).
-        leaderFallbackTimeout=longest,
+        # Safety does not rest on a leader stepping down (Raft thesis, 6.2). Doing so early turns a follower's
+        # pause into an election; doing so late keeps a leader that can send but not receive.
+        leaderFallbackTimeout=2 * shortest,
         # The transport detects dead peers. pysyncobj would close idle connections, and so lose the first
         # vote.
         connectionTimeout=3600.0,

@@ -90,14 +90,21 @@ def test_entries_in_flight_are_resent_on_a_new_connection_but_not_for_another_gr
     assert entries_sent(leading) == [leading.replica.journal.last_index]
 
 
-def test_peer_whose_log_is_unknown_gets_no_entries_before_it_has_responded(monkeypatch) -> None:
+@pytest.mark.parametrize("has_acknowledged", [False, True])
+def test_returning_follower_is_offered_the_journal_before_a_snapshot(monkeypatch, has_acknowledged) -> None:
     leading = Leading(monkeypatch)
-    leading.replica.link_down("n3")
+    journal = leading.replica.journal
+    if has_acknowledged:
+        leading.answered("n3")
+    propose(leading)
+    leading.answered("n2")
+    journal.reset(journal.last_index, 2)
     propose(leading)
 
+    leading.replica.link_down("n3")
     leading.greeted("n3")
 
-    assert entries_sent(leading) == []
+    assert entries_sent(leading) == [journal.last_index]
 
 
 class Offering(Leading):

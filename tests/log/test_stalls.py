@@ -39,7 +39,7 @@ def test_leader_commits_although_its_follower_syncs_as_slowly(slow_leader) -> No
 
 
 def test_slow_leader_that_is_cut_off_still_steps_down(slow_leader) -> None:
-    for _ in range(2 * STALLS_PER_TIMEOUT + 1):  # the election timeout is two heartbeat timeouts
+    for _ in range(2 * STALLS_PER_TIMEOUT + 1):
         propose(slow_leader)
 
     assert slow_leader.replica.role != LEADER

@@ -184,15 +184,15 @@ def test_leader_steps_down_when_it_hears_from_no_majority() -> None:
         leader = world.leader()
         world.cut(leader, *(name for name in world.names if name != leader))
 
-        world.run(1.2 * world.settings(leader).election_timeout_s)
+        world.run(2.2 * world.settings(leader).heartbeat_timeout_s)
 
         assert world.members[leader].live.role != LEADER
 
 
-def test_leader_waits_an_election_timeout_for_the_follower_that_it_needs(leading) -> None:
+def test_leader_waits_out_a_pause_of_the_follower_that_it_needs(leading) -> None:
     outcomes = propose(leading)
     for _ in range(9):
-        leading.pass_time(leading.settings.election_timeout_s / 10)
+        leading.pass_time(leading.settings.heartbeat_timeout_s / 5)
 
     leading.answered("n2")
 
