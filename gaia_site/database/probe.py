@@ -38,6 +38,8 @@ _RECOVERING = re.compile(
     r"FATAL:  the database system is (starting up|in recovery mode|not (yet )?accepting connections)"
     r"(\n(DETAIL|HINT):  .*)*"
 )
+# PgBouncer's reply, to a login or a query, when it has no connection to the server and cannot open one.
+_POOLER_WITHOUT_SERVER = re.compile(r"(\w+:  )?server login has been failing.*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,15 +85,20 @@ class Prober:
         try:
             # Detects running out of file descriptors, which libpq would not report as such.
             socket.socket().close()
-            connection = _ProbeConnection.connect(autocommit=True, **parameters)
+            with closing(_ProbeConnection.connect(autocommit=True, **parameters)) as connection:
+                return ProbeResult(began_s, at_work=_busy_backends(connection))
+        except _PoolerWithoutServer:
+            return ProbeResult(began_s, self.last_result.away_since_s or began_s)
         except (psycopg.Error, OSError) as error:
             if _is_local_failure(error):
                 return ProbeResult(began_s, self.last_result.away_since_s)
             return ProbeResult(
                 began_s, None if _is_refusal(error) else self.last_result.away_since_s or began_s
             )
-        with closing(connection):
-            return ProbeResult(began_s, at_work=_busy_backends(connection))
+
+
+class _PoolerWithoutServer(Exception):
+    """A pooler accepted the connection, but cannot reach PostgreSQL."""
 
 
 class _ProbeConnection(psycopg.Connection):
@@ -102,7 +109,9 @@ class _ProbeConnection(psycopg.Connection):
 def _busy_backends(connection: _ProbeConnection) -> frozenset[int] | None:
     try:
         ((own_pid, pids),) = connection.execute(_BUSY_BACKENDS)
-    except psycopg.Error:
+    except psycopg.Error as error:
+        if _POOLER_WITHOUT_SERVER.search(str(error)):
+            raise _PoolerWithoutServer from error
         # Report "unknown", not "down": a full pooler makes this query wait. Abandoning statements for that
         # would leave a backend behind for each, still waiting for its lock.
         return None
@@ -121,10 +130,10 @@ def _is_refusal(error: Exception) -> bool:
     """Return whether the server itself sent the error, such as "too many clients", which proves that it is up.
 
     A failed connection has no SQLSTATE, but libpq puts two spaces after a server's severity in every
-    language. A server in recovery serves nobody, so its reply does not count. That is recognized only in
-    English, and not if a pooler rewords it.
+    language. A server in recovery and a PgBouncer without a server serve nobody, so their replies do not
+    count. Recovery is recognized only in English.
     """
-    return ":  " in _RECOVERING.sub("", str(error))
+    return ":  " in _RECOVERING.sub("", _POOLER_WITHOUT_SERVER.sub("", str(error)))
 
 
 def prober_of(parameters: Mapping[str, Any]) -> Prober:

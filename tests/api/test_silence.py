@@ -80,6 +80,28 @@ def test_server_that_delays_the_probe_like_a_full_pooler_is_not_considered_down(
     assert waiting.last_result.away_since_s is None
 
 
+@pytest.mark.parametrize("refused", ["connect", "execute"])
+@pytest.mark.parametrize(
+    ("reply", "is_down"),
+    [
+        ("server login has been failing, try again later (server_login_retry)", True),
+        ("server login has been failing, cached error: connect failed (server_login_retry)", True),
+        ("no more connections allowed (max_client_conn)", False),
+        ("query_wait_timeout", False),
+    ],
+)
+def test_pgbouncer_is_considered_down_only_if_it_has_no_server(relay, monkeypatch, refused, reply, is_down):
+    errors = {
+        "connect": psycopg.OperationalError(f"connection failed: FATAL:  {reply}", pgconn=Mock()),
+        "execute": psycopg.errors.ProtocolViolation(reply),
+    }
+    monkeypatch.setattr(probe._ProbeConnection, refused, Mock(side_effect=errors[refused]))
+
+    result = probe.Prober(conninfo_to_dict(relay.url))._probe()
+
+    assert (result.away_since_s is not None) is is_down
+
+
 @pytest.mark.parametrize(
     ("what", "failure"),
     [
