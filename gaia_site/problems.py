@@ -24,7 +24,7 @@ from django.views import csrf, defaults
 from psycopg_pool import PoolTimeout
 from rest_framework import exceptions as drf
 
-from gaia_site.database.watched import DatabaseUnresponsive
+from gaia_site.database.watched import LoggedOutage
 
 log = logging.getLogger("gaia.api")
 
@@ -233,8 +233,7 @@ def from_exception(error: Exception) -> Problem:
             # A pool timeout hits every waiting request alike, so its traceback is not worth logging.
             if isinstance(error.__cause__, PoolTimeout):
                 log.error("database_unavailable", extra={"reason": str(error)})
-            # DatabaseUnresponsive is logged where it is detected.
-            elif not isinstance(error.__cause__, DatabaseUnresponsive):
+            elif not isinstance(error.__cause__, LoggedOutage):
                 log.error("database_unavailable", exc_info=error)
             return _no_database()
         case _:

@@ -13,7 +13,7 @@ import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, Counter, Gauge, Histogram, generate_latest
 from redis import RedisError
 
-from gaia_site.database.watched import DatabaseUnresponsive
+from gaia_site.database.watched import LoggedOutage
 from gaia_site.env import LogFormat
 
 if TYPE_CHECKING:
@@ -90,9 +90,7 @@ class RedactRequestFilter(logging.Filter):
             match = getattr(getattr(record, "request", None), "resolver_match", None)
             message = responses.get(getattr(record, "status_code", 0), "request")
             record.msg, record.args = "%s: %s", (message, match.route if match else "no such address")
-            if record.levelno < logging.ERROR or (
-                error and isinstance(error.__cause__, DatabaseUnresponsive)
-            ):
+            if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, LoggedOutage)):
                 record.exc_info = None  # not a bug of ours, so the traceback would not help
         record.__dict__.pop("request", None)
         return True

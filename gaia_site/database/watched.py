@@ -29,7 +29,15 @@ LOST_S = 5.0
 """If the backend is not busy after this much silence, the statement or its reply is presumed lost."""
 
 
-class DatabaseUnresponsive(psycopg.OperationalError):
+class LoggedOutage(psycopg.OperationalError):
+    """An outage whose cause was logged where it was detected, so callers need not log a traceback."""
+
+
+class DatabaseReadOnly(LoggedOutage):
+    """PostgreSQL refused a write, as a standby does."""
+
+
+class DatabaseUnresponsive(LoggedOutage):
     """PostgreSQL is not responding. What was sent may have been executed, or may still be."""
 
 
@@ -72,9 +80,9 @@ class WatchedConnection(psycopg.Connection):
             DISK_FULL.inc()
             raise
         except psycopg.errors.ReadOnlySqlTransaction as error:
-            log.error("database_read_only")  # noqa: TRY400  the caller gets the traceback
+            log.error("database_read_only")  # noqa: TRY400  not a bug of ours
             self.pgconn.finish()
-            raise psycopg.OperationalError("PostgreSQL is read-only") from error
+            raise DatabaseReadOnly("PostgreSQL is read-only") from error
         except psycopg.errors.FeatureNotSupported as error:
             if error.diag.source_function != "RevalidateCachedQuery":  # the message is localized
                 raise

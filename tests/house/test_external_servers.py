@@ -21,7 +21,7 @@ from django.db import OperationalError, connection, transaction
 from django.db.utils import ConnectionHandler
 from prometheus_client import REGISTRY
 
-from gaia_site import env, health
+from gaia_site import env, health, problems
 from gaia_site.api import throttling
 from gaia_site.database.statements import Statement
 from gaia_site.env import SettingError
@@ -130,6 +130,20 @@ def test_write_to_a_standby_raises_operational_error_and_drops_the_connection() 
         own.close()
 
         assert query_value(own, "SHOW transaction_read_only") == "off"
+
+
+def test_write_to_a_standby_is_a_503_logged_once_without_a_traceback(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with database_with() as own:
+        query_value(own, "SELECT set_config('default_transaction_read_only', 'on', false)")
+
+        with pytest.raises(OperationalError) as refused:
+            query_value(own, "DELETE FROM auth_group RETURNING id")
+
+    assert problems.from_exception(refused.value).status == 503
+    errors = [(record.msg, record.exc_info) for record in caplog.records if record.levelname == "ERROR"]
+    assert errors == [("database_read_only", None)]
 
 
 async def test_async_write_to_a_standby_raises_operational_error() -> None:
