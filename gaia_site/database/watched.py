@@ -16,6 +16,8 @@ from typing import Any, ClassVar, Self
 import psycopg
 from prometheus_client import Counter
 from psycopg.abc import RV, PQGen
+from psycopg.conninfo import conninfo_to_dict
+from psycopg.pq.abc import PGconn
 
 from gaia_site.database.probe import Prober, prober_of
 
@@ -41,14 +43,53 @@ class DatabaseUnresponsive(LoggedOutage):
     """PostgreSQL is not responding. What was sent may have been executed, or may still be."""
 
 
-class WatchedConnection(psycopg.Connection):
-    """The connection class of Django's pool, which detects an unresponsive server."""
+class _Watching:
+    """The part that the blocking and the asynchronous connection share."""
 
     patience_s: ClassVar[float] = 25.0
     """How long the server may be down before a statement is abandoned. Equal to our TCP timeout for a vanished host.
     """
 
+    pgconn: PGconn
     _prober: Prober
+
+    def watched(self, exchange: PQGen[RV]) -> PQGen[RV]:
+        """Wrap `exchange` to raise DatabaseUnresponsive. The caller must resume it periodically, even when nothing is ready."""
+        try:
+            wanted = next(exchange)
+            received_at_s = time.monotonic()
+            while True:
+                ready = yield wanted
+                if ready:
+                    received_at_s = time.monotonic()
+                else:
+                    self._check_silence(received_at_s, time.monotonic())
+                wanted = exchange.send(ready)
+        except StopIteration as end:
+            return end.value
+
+    def _check_silence(self, received_at_s: float, now_s: float) -> None:
+        last_result = self._prober.last_result
+        if now_s - received_at_s < SILENT_S:
+            return
+        if (
+            last_result.away_since_s is not None
+            and now_s - max(received_at_s, last_result.away_since_s) >= self.patience_s
+        ):
+            raise DatabaseUnresponsive("PostgreSQL does not answer")
+        if (
+            last_result.at_work is not None
+            and last_result.began_s - received_at_s >= LOST_S
+            and self.pgconn.backend_pid not in last_result.at_work
+        ):
+            log.error("database_connection_lost")
+            raise DatabaseUnresponsive("PostgreSQL is up, but this connection to it was lost")
+        if now_s - last_result.began_s >= SILENT_S:
+            self._prober.start_probing()
+
+
+class WatchedConnection(_Watching, psycopg.Connection):
+    """The connection class of Django's pool, which detects an unresponsive server."""
 
     @classmethod
     def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
@@ -90,36 +131,21 @@ class WatchedConnection(psycopg.Connection):
             self.pgconn.finish()
             raise psycopg.OperationalError("the type of a column has changed") from error
 
-    def watched(self, exchange: PQGen[RV]) -> PQGen[RV]:
-        """Wrap `exchange` to raise DatabaseUnresponsive. The caller must resume it periodically, even when nothing is ready."""
-        try:
-            wanted = next(exchange)
-            received_at_s = time.monotonic()
-            while True:
-                ready = yield wanted
-                if ready:
-                    received_at_s = time.monotonic()
-                else:
-                    self._check_silence(received_at_s, time.monotonic())
-                wanted = exchange.send(ready)
-        except StopIteration as end:
-            return end.value
 
-    def _check_silence(self, received_at_s: float, now_s: float) -> None:
-        last_result = self._prober.last_result
-        if now_s - received_at_s < SILENT_S:
-            return
-        if (
-            last_result.away_since_s is not None
-            and now_s - max(received_at_s, last_result.away_since_s) >= self.patience_s
-        ):
-            raise DatabaseUnresponsive("PostgreSQL does not answer")
-        if (
-            last_result.at_work is not None
-            and last_result.began_s - received_at_s >= LOST_S
-            and self.pgconn.backend_pid not in last_result.at_work
-        ):
-            log.error("database_connection_lost")
-            raise DatabaseUnresponsive("PostgreSQL is up, but this connection to it was lost")
-        if now_s - last_result.began_s >= SILENT_S:
-            self._prober.start_probing()
+class AsyncWatchedConnection(_Watching, psycopg.AsyncConnection):
+    """The connection class of ingest's writers, which detects an unresponsive server."""
+
+    @classmethod
+    async def connect(cls, conninfo: str = "", **parameters: Any) -> Self:
+        """Connect, and attach the prober of the server that `conninfo` names."""
+        connection = await super().connect(conninfo, **parameters)
+        connection._prober = prober_of(conninfo_to_dict(conninfo))  # noqa: SLF001  our own class
+        return connection
+
+    async def wait(self, gen: PQGen[RV], *args: Any, **kwargs: Any) -> RV:
+        """Like `WatchedConnection.wait`, but the server's own errors pass unchanged."""
+        try:
+            return await super().wait(self.watched(gen), *args, **kwargs)
+        except DatabaseUnresponsive:
+            self.pgconn.finish()
+            raise

@@ -18,6 +18,7 @@ from django.db import connection
 from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
+from gaia_site.database import watched
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import until
@@ -364,6 +365,23 @@ async def test_buffer_reconnects_after_its_connections_are_terminated(ingest: In
 
     assert answers == [202] * 4
     assert await count() == 8
+
+
+@pytest.mark.parametrize("key", [None, "b1"])
+async def test_silently_lost_connection_is_abandoned_before_the_commit_timeout(
+    stored: None, monkeypatch: pytest.MonkeyPatch, key: str | None
+) -> None:
+    monkeypatch.setattr(watched, "SILENT_S", 0.1)
+    monkeypatch.setattr(watched, "LOST_S", 0.1)
+    with closing(Relay()) as relay:
+        commits = buffer.WriteBuffer(relay.url, lambda batches: None)
+        made, lost = await commits._connect(), batch(1, key=key)
+        relay.lose_connections()
+
+        assert await commits._store_group(made, [lost]) is None
+
+    assert time.monotonic() - lost.made_s < buffer.COMMIT_TIMEOUT_S
+    assert isinstance(lost.done.exception(), buffer.Unavailable)
 
 
 async def test_read_only_standby_fails_the_batch_as_unavailable_and_is_disconnected(

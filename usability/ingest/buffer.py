@@ -38,6 +38,7 @@ from psycopg.pq import TransactionStatus
 
 from gaia_site.database.background import in_database
 from gaia_site.database.session import SET_UP
+from gaia_site.database.watched import AsyncWatchedConnection
 from usability.ingest import exchange
 from usability.ingest.copy import COPY_STATEMENT, Encoded, copy_data
 from usability.ingest.health import ADD_COUNTS, CountKey, columns_of
@@ -390,7 +391,7 @@ class WriteBuffer:
     # ------------------------------------------------------------ one transaction
 
     async def _connect(self) -> psycopg.AsyncConnection:
-        connection = await psycopg.AsyncConnection.connect(
+        connection = await AsyncWatchedConnection.connect(
             self._conninfo,
             autocommit=True,
             connect_timeout=CONNECT_TIMEOUT_S,
