@@ -5,11 +5,9 @@ from __future__ import annotations
 import errno
 import signal
 import socket
-import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
-from pathlib import Path
 from unittest.mock import Mock
 
 import psycopg
@@ -23,6 +21,7 @@ from gaia_site.embedded import processes
 from gaia_site.embedded.servers import servers_in
 from gaia_site.keys import revoke_key
 from tests.api.live import Caller, Web
+from tests.folders import server_folder
 from tests.polling import eventually
 from tests.relay import Relay
 
@@ -176,9 +175,8 @@ def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(
 @pytest.fixture
 def recovering_host():
     """The socket folder of a PostgreSQL that stays in recovery: a standby that takes no queries."""
-    with tempfile.TemporaryDirectory(prefix="gaia-", dir="/tmp") as folder:
-        Path(folder).chmod(0o711)
-        server = servers_in(Path(folder), overrides={"hot_standby": "off", "shared_buffers": "16MB"}).postgres
+    with server_folder() as folder:
+        server = servers_in(folder, overrides={"hot_standby": "off", "shared_buffers": "16MB"}).postgres
         server.prepare()
         (server.data / "standby.signal").touch()
         child = processes.spawn(server.command, identity=server.account.identity, death_signal=signal.SIGQUIT)

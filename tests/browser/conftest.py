@@ -9,7 +9,6 @@ import copy
 import json
 import shutil
 import signal
-import tempfile
 import uuid
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -21,6 +20,7 @@ import pytest
 import urllib3
 from playwright.sync_api import Browser, BrowserContext, Page, expect, sync_playwright
 
+from tests.folders import server_folder
 from tests.polling import eventually
 from tests.running import UNMEASURED, Up
 
@@ -138,20 +138,18 @@ class Demo:
 
 @pytest.fixture(scope="package")
 def demo() -> Iterator[Demo]:
-    folder = Path(tempfile.mkdtemp(prefix="gaia-b-", dir="/tmp"))
-    folder.chmod(0o711)
-    system = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet")
-    try:
-        system.wait_until_ready()
-        # Until a worker runs, the live class page shows a notice whose removal would shift the layout.
-        eventually(lambda: any("partitions_taken" in line for line in system.lines), "a worker", 60)
-        facts = json.loads((folder / ".gaia" / "demo.json").read_text())
-        yield Demo(facts, folder / ".gaia", system.lines)
-    finally:
-        if system.process.poll() is None:
-            system.send(signal.SIGTERM)
-            system.wait_for_end()
-        shutil.rmtree(folder, ignore_errors=True)
+    with server_folder("gaia-b-") as folder:
+        system = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet")
+        try:
+            system.wait_until_ready()
+            # Until a worker runs, the live class page shows a notice whose removal would shift the layout.
+            eventually(lambda: any("partitions_taken" in line for line in system.lines), "a worker", 60)
+            facts = json.loads((folder / ".gaia" / "demo.json").read_text())
+            yield Demo(facts, folder / ".gaia", system.lines)
+        finally:
+            if system.process.poll() is None:
+                system.send(signal.SIGTERM)
+                system.wait_for_end()
 
 
 @pytest.fixture(scope="package")

@@ -5,13 +5,11 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from pathlib import Path
 
 import psycopg
 import pytest
@@ -25,6 +23,7 @@ from coordination.machine.commands import TaskSpec
 from coordination.machine.outcomes import Accepted, ClaimAnswer, SessionAnswer
 from gaia_site.embedded.servers import Servers, servers_in
 from tests.cluster import ROOT, Cluster
+from tests.folders import server_folder
 from tests.polling import eventually
 
 pytestmark = pytest.mark.timeout(240)
@@ -33,29 +32,27 @@ pytestmark = pytest.mark.timeout(240)
 @pytest.fixture(scope="module")
 def servers() -> Iterator[Servers]:
     """A private, migrated PostgreSQL that tests may stop."""
-    folder = Path(tempfile.mkdtemp(prefix="gaia-f-", dir="/tmp"))
-    folder.chmod(0o711)
-    found = servers_in(folder, overrides={"max_connections": "60"})
-    found.start()
-    environment = {**os.environ, "DATABASE_URL": found.postgres.url}
-    subprocess.run(
-        [
-            sys.executable,
-            str(ROOT / "manage.py"),
-            "migrate",
-            "coordination",
-            "--skip-checks",
-            "--verbosity",
-            "0",
-        ],
-        env=environment,
-        cwd=ROOT,
-        check=True,
-        timeout=120,
-    )
-    yield found
-    found.stop()
-    shutil.rmtree(folder, ignore_errors=True)
+    with server_folder("gaia-f-") as folder:
+        found = servers_in(folder, overrides={"max_connections": "60"})
+        found.start()
+        environment = {**os.environ, "DATABASE_URL": found.postgres.url}
+        subprocess.run(
+            [
+                sys.executable,
+                str(ROOT / "manage.py"),
+                "migrate",
+                "coordination",
+                "--skip-checks",
+                "--verbosity",
+                "0",
+            ],
+            env=environment,
+            cwd=ROOT,
+            check=True,
+            timeout=120,
+        )
+        yield found
+        found.stop()
 
 
 @pytest.fixture(scope="module")

@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import shutil
-import tempfile
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,18 +12,17 @@ from django.db.utils import ConnectionHandler
 
 from gaia_site.embedded.servers import Servers, servers_in
 from gaia_site.settings import _database
+from tests.folders import server_folder
 from tests.polling import eventually
 
 
 @pytest.fixture
 def servers() -> Iterator[Servers]:
-    folder = Path(tempfile.mkdtemp(prefix="gaia-d-", dir="/tmp"))
-    folder.chmod(0o711)  # the servers may run under another account
-    found = servers_in(folder, overrides={"shared_buffers": "16MB"})
-    found.start()
-    yield found
-    found.stop()
-    shutil.rmtree(folder, ignore_errors=True)
+    with server_folder("gaia-d-") as folder:
+        found = servers_in(folder, overrides={"shared_buffers": "16MB"})
+        found.start()
+        yield found
+        found.stop()
 
 
 @pytest.fixture

@@ -5,10 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
-import shutil
 import signal
 import subprocess
-import tempfile
 from collections.abc import Iterator
 from dataclasses import dataclass, fields
 from pathlib import Path
@@ -16,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from gaia_site.env import Environment
+from tests.folders import server_folder
 from tests.running import ROOT, UNMEASURED, Up, inherited
 
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -49,18 +48,16 @@ class Reader:
 
 @pytest.fixture(scope="module")
 def reader() -> Iterator[Reader]:
-    folder = Path(tempfile.mkdtemp(prefix="gaia-d-", dir="/tmp"))
-    folder.chmod(0o711)
-    system = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet")
-    try:
-        system.wait_until_ready()
-        yield Reader(folder / ".gaia", folder)
-    finally:
-        if system.process.poll() is None:
-            system.send(signal.SIGTERM)
-            system.wait_for_end()
-        shutil.rmtree(folder, ignore_errors=True)
-        (ROOT / "scores.csv").unlink(missing_ok=True)
+    with server_folder("gaia-d-") as folder:
+        system = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet")
+        try:
+            system.wait_until_ready()
+            yield Reader(folder / ".gaia", folder)
+        finally:
+            if system.process.poll() is None:
+                system.send(signal.SIGTERM)
+                system.wait_for_end()
+            (ROOT / "scores.csv").unlink(missing_ok=True)
 
 
 def blocks_of(page: Path) -> list[str]:

@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Iterator
@@ -23,6 +22,7 @@ from gaia_site.embedded.account import choose_account, socket_folder
 from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.servers import Servers, servers_in
+from tests.folders import server_folder
 from tests.polling import eventually
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -33,10 +33,8 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root has to beco
 @pytest.fixture
 def folder() -> Iterator[Path]:
     """A folder with a space and a quote in its name, which every user can traverse."""
-    made = Path(tempfile.mkdtemp(prefix="ga ia's-", dir="/tmp"))
-    made.chmod(0o711)
-    yield made
-    shutil.rmtree(made, ignore_errors=True)
+    with server_folder("ga ia's-") as made:
+        yield made
 
 
 @pytest.fixture

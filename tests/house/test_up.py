@@ -11,7 +11,6 @@ import signal
 import socket
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -28,6 +27,7 @@ from gaia_site.embedded.console import Console
 from gaia_site.embedded.data_folder import DataFolder
 from gaia_site.embedded.system import System
 from tests import monitoring
+from tests.folders import server_folder
 from tests.polling import eventually
 from tests.running import (
     GIVEN_BY_THE_TESTS,
@@ -46,10 +46,8 @@ pytestmark = pytest.mark.timeout(240)
 @pytest.fixture
 def data() -> Iterator[Path]:
     """A data folder with a space in its path, as a checkout may have."""
-    parent = Path(tempfile.mkdtemp(prefix="gaia up ", dir="/tmp"))
-    parent.chmod(0o711)
-    yield parent / ".gaia"
-    shutil.rmtree(parent, ignore_errors=True)
+    with server_folder("gaia up ") as parent:
+        yield parent / ".gaia"
 
 
 @pytest.fixture
@@ -151,15 +149,13 @@ def test_up_restarts_a_killed_process(running: Up, role: str) -> None:
 @pytest.fixture(scope="module")
 def running() -> Iterator[Up]:
     """One running system, shared by the tests that leave it as they found it."""
-    parent = Path(tempfile.mkdtemp(prefix="gaia-up-", dir="/tmp"))
-    parent.chmod(0o711)
-    system = Up(parent / ".gaia", DEMO="quiet")
-    try:
-        yield system.wait_until_ready()
-    finally:  # stop it even if it was not ready in time
-        system.send(signal.SIGTERM)
-    assert system.wait_for_end() == 0
-    shutil.rmtree(parent, ignore_errors=True)
+    with server_folder("gaia-up-") as parent:
+        system = Up(parent / ".gaia", DEMO="quiet")
+        try:
+            yield system.wait_until_ready()
+        finally:  # stop it even if it was not ready in time
+            system.send(signal.SIGTERM)
+        assert system.wait_for_end() == 0
 
 
 def test_copied_data_folder_does_not_affect_the_running_original(

@@ -10,19 +10,17 @@ import datetime as dt
 import json
 import os
 import random
-import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import pytest
 import urllib3
 
+from tests.folders import server_folder
 from tests.polling import eventually
 from tests.running import ROOT, UNMEASURED, Up, inherited
 
@@ -99,16 +97,14 @@ class Workers:
 
 @pytest.fixture
 def system() -> Iterator[Up]:
-    folder = Path(tempfile.mkdtemp(prefix="gaia-chaos-", dir="/tmp"))
-    folder.chmod(0o711)
-    up = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet", LOG_LEVEL="WARNING")
-    try:
-        yield up.wait_until_ready()
-    finally:
-        if up.process.poll() is None:
-            up.send(signal.SIGTERM)
-            up.wait_for_end()
-        shutil.rmtree(folder, ignore_errors=True)
+    with server_folder("gaia-chaos-") as folder:
+        up = Up(folder / ".gaia", without=UNMEASURED, DEMO="quiet", LOG_LEVEL="WARNING")
+        try:
+            yield up.wait_until_ready()
+        finally:
+            if up.process.poll() is None:
+                up.send(signal.SIGTERM)
+                up.wait_for_end()
 
 
 def what_pupils_do(students: list[str], at_s: float, chance: random.Random) -> list[dict[str, Any]]:
