@@ -102,7 +102,11 @@ WRITE_UNDER_WAY = (
 def cluster_status() -> ClusterStatus:
     """Return the leader's status, or else that of the most up-to-date node. Raises NotAvailable."""
     statuses = node_client().statuses().values()
-    best = max(statuses, key=lambda status: (status["role"] == "leader", status["applied_index"]))
+    # A leader that is cut off may not know yet that it has a successor.
+    best = max(
+        statuses,
+        key=lambda status: (status["term"] if status["role"] == "leader" else 0, status["applied_index"]),
+    )
     members = tuple(_member(member) for member in best["members"])
     try:
         projected, is_read_only = projected_revision(), not database_takes_writes()

@@ -58,6 +58,15 @@ def test_status_works_without_postgresql(monkeypatch, failure):
 
 
 @pytest.mark.usefixtures("live_node")
+def test_status_of_two_leaders_is_that_of_the_later_term(monkeypatch):
+    deposed = node_client().status()
+    elected = deposed | {"term": deposed["term"] + 1, "applied_index": deposed["applied_index"] - 1}
+    monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": deposed, "n1": elected})
+
+    assert services.cluster_status().term == elected["term"]
+
+
+@pytest.mark.usefixtures("live_node")
 def test_stalled_projection_is_unhealthy_however_small_its_lag(monkeypatch):
     seen = node_client().status()
     stuck = seen | {"stuck_s": seen["stuck_s"] + 3600}
