@@ -67,12 +67,14 @@ class Elections(ReplicaState):
         if message.term <= self.raftCurrentTerm:
             self._outbox.send(node, wire.PreVoteGranted(0))  # a refusal; the envelope carries our newer term
             return
-        is_up_to_date = (message.last_log_term, message.last_log_index) >= (
-            self.journal.last_term,
-            self.journal.last_index,
-        )
-        if is_up_to_date and self.identity.votes and not self._hears_leader():
-            self._outbox.send(node, wire.PreVoteGranted(message.term))
+        theirs = (message.last_log_term, message.last_log_index)
+        ours = (self.journal.last_term, self.journal.last_index)
+        if theirs < ours or not self.identity.votes or self._hears_leader():
+            return
+        self._outbox.send(node, wire.PreVoteGranted(message.term))
+        # If two pre-votes cross, both succeed and the vote is split. So one member withdraws until its next timeout.
+        if theirs > ours or node.id < self.identity.node_id:
+            self._pre_votes = (0, set())
 
     def _on_pre_vote_granted(self, node: Node, sender_term: int, message: wire.PreVoteGranted) -> None:
         term, voters = self._pre_votes
