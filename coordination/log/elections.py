@@ -72,9 +72,17 @@ class Elections(ReplicaState):
         if theirs < ours or not self.identity.votes or self._hears_leader():
             return
         self._outbox.send(node, wire.PreVoteGranted(message.term))
-        # If two pre-votes cross, both succeed and the vote is split. So one member withdraws until its next timeout.
         if theirs > ours or node.id < self.identity.node_id:
-            self._pre_votes = (0, set())
+            self._withdraw_pre_vote()
+
+    def _withdraw_pre_vote(self) -> None:
+        """Give way to a peer whose pre-vote has crossed ours. If both succeeded, the vote would be split.
+
+        Do so only once for each election, because that peer may be unable to win.
+        """
+        term, _ = self._pre_votes
+        if term > self._withdrawn_term:
+            self._withdrawn_term, self._pre_votes = term, (0, set())
 
     def _on_pre_vote_granted(self, node: Node, sender_term: int, message: wire.PreVoteGranted) -> None:
         term, voters = self._pre_votes

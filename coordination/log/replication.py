@@ -40,6 +40,7 @@ class Replication(MembershipChanges):
             self._reads_lost()
             self._transferring = False
             self._pre_votes = (0, set())  # a late grant must not start an election against this leader
+            self._withdrawn_term = 0
             self._verified = (term, self._commit)
         self._leader = node
         self._SyncObj__setState(FOLLOWER)

@@ -225,6 +225,7 @@ class ReplicaState(SyncObj):
         self._transfer: Transfer | None = None
         self._may_campaign = False
         self._pre_votes: tuple[int, set[str]] = (0, set())
+        self._withdrawn_term = 0
         self._votes: set[tuple[int, str]] = set()
         self._heard = -math.inf  # when we last heard from the leader
         self._verified = (0, 0)  # (term, index) up to which our log matches that term's leader

@@ -23,11 +23,15 @@ def test_crossing_pre_votes_elect_a_leader_in_one_term(size) -> None:
         assert world.members[world.leader()].live.raftCurrentTerm == term + 1
 
 
-def test_member_withdraws_for_a_longer_log_but_only_until_its_next_timeout(monkeypatch) -> None:
+def test_member_gives_way_to_a_longer_log_once_each_time_it_loses_its_leader(monkeypatch) -> None:
     following = Following(monkeypatch)
-    following.pass_time(1.0)
-    following.hear("n2", 1, wire.PreVote(2, LAST + 1, 1))
-    assert following.hear("n3", 1, wire.PreVoteGranted(2)) == []
 
-    following.pass_time(1.0)
-    assert following.hear("n3", 1, wire.PreVoteGranted(2)) == [wire.RequestVote(2, LAST, 1, transfer=False)]
+    def cross_pre_votes() -> list[wire.Message]:
+        following.pass_time(1.0)
+        following.hear("n2", 1, wire.PreVote(2, LAST + 1, 1))
+        return following.hear("n3", 1, wire.PreVoteGranted(2))
+
+    assert cross_pre_votes() == []
+    following.fill(LAST)  # the leader is back
+    assert cross_pre_votes() == []
+    assert cross_pre_votes() == [wire.RequestVote(2, LAST, 1, transfer=False)]
