@@ -8,6 +8,7 @@ server, and TCP keepalives are answered by its host or a proxy. So a connection 
 from __future__ import annotations
 
 import logging
+import select
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -62,11 +63,17 @@ class _Watching:
                 ready = yield wanted
                 if ready:
                     received_at_s = time.monotonic()
-                else:
+                elif not self._has_unread_reply():
                     self._check_silence(received_at_s, time.monotonic())
                 wanted = exchange.send(ready)
         except StopIteration as end:
             return end.value
+
+    def _has_unread_reply(self) -> bool:
+        """Ask the socket itself: after a stall, uvloop runs its timers before it reports what has arrived."""
+        poll = select.poll()
+        poll.register(self.pgconn.socket, select.POLLIN)
+        return bool(poll.poll(0))
 
     def _check_silence(self, received_at_s: float, now_s: float) -> None:
         last_result = self._prober.last_result
@@ -133,7 +140,10 @@ class WatchedConnection(_Watching, psycopg.Connection):
 
 
 class AsyncWatchedConnection(_Watching, psycopg.AsyncConnection):
-    """The connection class of ingest's writers, which detects an unresponsive server."""
+    """The connection class of ingest's writers, which detects a lost connection.
+
+    If the server is down, their commit timeout ends the wait before `patience_s` does.
+    """
 
     @classmethod
     async def connect(cls, conninfo: str = "", **parameters: Any) -> Self:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import select
 import signal
 import socket
 import time
@@ -14,6 +15,8 @@ import psycopg
 import pytest
 from django import db
 from psycopg.conninfo import conninfo_to_dict
+from psycopg.generators import execute
+from psycopg.waiting import Ready, Wait
 
 from gaia_site.database import probe, watched
 from gaia_site.database.watched import DatabaseUnresponsive, WatchedConnection
@@ -220,3 +223,18 @@ def test_key_revoked_while_unused_does_not_work_again_in_an_outage(site, relay, 
         relay.flowing.set()
 
     assert statuses == [503, 200]
+
+
+def test_reply_that_a_stalled_event_loop_has_not_read_is_not_taken_for_a_lost_connection(
+    connect, monkeypatch
+):
+    monkeypatch.setattr(watched, "SILENT_S", 0.0)
+    with connect() as connection:
+        connection.pgconn.send_query(b"SELECT pg_sleep(0.2)")
+        exchange = connection.watched(execute(connection.pgconn))
+        next(exchange)
+        assert select.select([connection], [], [], BOUND_S)[0]
+        idle = probe.ProbeResult(time.monotonic() + watched.LOST_S, at_work=frozenset())
+        monkeypatch.setattr(connection._prober, "last_result", idle)
+
+        assert exchange.send(Ready.NONE) == Wait.R
