@@ -19,6 +19,7 @@ from prometheus_client import Counter
 from psycopg.abc import RV, PQGen
 from psycopg.conninfo import conninfo_to_dict
 from psycopg.pq.abc import PGconn
+from psycopg.waiting import Wait
 
 from gaia_site.database.probe import Prober, prober_of
 
@@ -63,22 +64,26 @@ class _Watching:
                 ready = yield wanted
                 if ready:
                     received_at_s = time.monotonic()
-                elif not self._has_unread_reply():
+                elif self._is_silent(wanted, received_at_s):
                     self._check_silence(received_at_s, time.monotonic())
                 wanted = exchange.send(ready)
         except StopIteration as end:
             return end.value
 
-    def _has_unread_reply(self) -> bool:
-        """Ask the socket itself: after a stall, uvloop runs its timers before it reports what has arrived."""
+    def has_unread_input(self) -> bool:
+        """Return whether the server has sent anything that is still unread, or has closed the connection."""
         poll = select.poll()
         poll.register(self.pgconn.socket, select.POLLIN)
         return bool(poll.poll(0))
 
+    def _is_silent(self, wanted: Wait, received_at_s: float) -> bool:
+        if time.monotonic() - received_at_s < SILENT_S:
+            return False
+        # Ask the socket itself: after a stall, uvloop runs its timers before it reports what has arrived.
+        return not (wanted & Wait.R and self.has_unread_input())
+
     def _check_silence(self, received_at_s: float, now_s: float) -> None:
         last_result = self._prober.last_result
-        if now_s - received_at_s < SILENT_S:
-            return
         if (
             last_result.away_since_s is not None
             and now_s - max(received_at_s, last_result.away_since_s) >= self.patience_s

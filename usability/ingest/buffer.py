@@ -19,7 +19,6 @@ import asyncio
 import datetime as dt
 import logging
 import os
-import select
 import socket
 import time
 from collections import Counter, deque
@@ -217,7 +216,7 @@ class WriteBuffer:
             self._writers.append(asyncio.create_task(self._run_writer(), name="ingest-writer"))
 
     async def _run_writer(self) -> None:
-        connection: psycopg.AsyncConnection | None = None
+        connection: AsyncWatchedConnection | None = None
         writer = asyncio.current_task()
         try:
             while True:
@@ -246,7 +245,7 @@ class WriteBuffer:
             if connection is not None:
                 await connection.close()
 
-    async def _try_second_connection(self) -> psycopg.AsyncConnection | None:
+    async def _try_second_connection(self) -> AsyncWatchedConnection | None:
         """Connect while the other writer has a connection, or return None after a pause.
 
         This runs before any batch is dequeued. If the database has no connection to spare, no request fails
@@ -316,14 +315,15 @@ class WriteBuffer:
         WAITING.set(0)
 
     async def _store_group(
-        self, connection: psycopg.AsyncConnection | None, group: list[Batch]
-    ) -> psycopg.AsyncConnection | None:
+        self, connection: AsyncWatchedConnection | None, group: list[Batch]
+    ) -> AsyncWatchedConnection | None:
         """Store `group` and resolve its batches. Return the connection to reuse, or None if it was lost."""
         group = _without_overdue(group)
         counts = self._take_counts()
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
-                if connection is not None and _is_closed_by_server(connection):
+                # The only thing that a server sends unprompted is its notice of termination.
+                if connection is not None and connection.has_unread_input():
                     await connection.close()
                     connection = None
                 if connection is None:
@@ -352,7 +352,7 @@ class WriteBuffer:
         return connection
 
     async def _handle_outage(
-        self, connection: psycopg.AsyncConnection | None, group: list[Batch], error: Exception
+        self, connection: AsyncWatchedConnection | None, group: list[Batch], error: Exception
     ) -> None:
         """Handle a database that is down or too slow: fail `group`, disconnect and pause before retrying."""
         FAILURES.labels("unavailable").inc()
@@ -368,8 +368,8 @@ class WriteBuffer:
         await asyncio.sleep(RECONNECT_PAUSE_S)
 
     async def _store_singly(
-        self, connection: psycopg.AsyncConnection | None, group: list[Batch], error: Exception
-    ) -> psycopg.AsyncConnection | None:
+        self, connection: AsyncWatchedConnection | None, group: list[Batch], error: Exception
+    ) -> AsyncWatchedConnection | None:
         """Retry each batch of a refused group alone. A batch that is refused alone fails with `Refused`."""
         if len(group) <= 1:
             self._fail_group(group, Refused(type(error).__name__))
@@ -390,7 +390,7 @@ class WriteBuffer:
 
     # ------------------------------------------------------------ one transaction
 
-    async def _connect(self) -> psycopg.AsyncConnection:
+    async def _connect(self) -> AsyncWatchedConnection:
         connection = await AsyncWatchedConnection.connect(
             self._conninfo,
             autocommit=True,
@@ -427,7 +427,7 @@ class WriteBuffer:
         return connection
 
     async def _commit(
-        self, connection: psycopg.AsyncConnection, group: list[Batch], counts: Counter[CountKey]
+        self, connection: AsyncWatchedConnection, group: list[Batch], counts: Counter[CountKey]
     ) -> None:
         repeated, fresh = _split_off_repeats(group)
         with COMMITS.time():
@@ -450,7 +450,7 @@ class WriteBuffer:
             self._committed([batch.encoded for batch in stored])
 
     async def _write(
-        self, connection: psycopg.AsyncConnection, group: list[Batch], counts: Counter[CountKey]
+        self, connection: AsyncWatchedConnection, group: list[Batch], counts: Counter[CountKey]
     ) -> list[Batch]:
         """Store `group` and `counts`, and return the batches that were not duplicates."""
         if counts or any(batch.batch_key or batch.encoded.help_calls for batch in group):
@@ -460,7 +460,7 @@ class WriteBuffer:
         return group
 
     async def _transact(
-        self, connection: psycopg.AsyncConnection, group: list[Batch], counts: Counter[CountKey]
+        self, connection: AsyncWatchedConnection, group: list[Batch], counts: Counter[CountKey]
     ) -> list[Batch]:
         """Store `group` and `counts` in one transaction, and return the batches that were not duplicates."""
         has_more = bool(counts) or any(batch.encoded.help_calls for batch in group)
@@ -478,7 +478,7 @@ class WriteBuffer:
             raise
         return stored
 
-    async def _begin(self, connection: psycopg.AsyncConnection, group: list[Batch]) -> list[Batch]:
+    async def _begin(self, connection: AsyncWatchedConnection, group: list[Batch]) -> list[Batch]:
         """Begin a transaction, insert the batch ids and return the batches that are not duplicates.
 
         A batch whose id was used before with a different body fails with `Mismatch`.
@@ -505,7 +505,7 @@ class WriteBuffer:
         return [batch for batch in group if batch.batch_key is None or batch.batch_key in new]
 
     @staticmethod
-    async def _check_fingerprints(connection: psycopg.AsyncConnection, known: dict[BatchKey, Batch]) -> None:
+    async def _check_fingerprints(connection: AsyncWatchedConnection, known: dict[BatchKey, Batch]) -> None:
         rows = await connection.execute(
             "SELECT scope, batch_id, fingerprint FROM usability_ingestbatch"
             " JOIN unnest(%s::text[], %s::text[]) AS wanted (s, b) ON scope = s AND batch_id = b",
@@ -518,12 +518,12 @@ class WriteBuffer:
                 batch.fail(Mismatch("the batch id was used with another body"))
 
     @staticmethod
-    async def _copy(connection: psycopg.AsyncConnection, group: list[Batch], statements: str) -> None:
+    async def _copy(connection: AsyncWatchedConnection, group: list[Batch], statements: str) -> None:
         if any(batch.rows for batch in group):
             await exchange.copy(connection, statements, copy_data([batch.encoded for batch in group]))
 
     @staticmethod
-    async def _insert_help_calls(connection: psycopg.AsyncConnection, group: list[Batch]) -> None:
+    async def _insert_help_calls(connection: AsyncWatchedConnection, group: list[Batch]) -> None:
         calls = [call for batch in group for call in batch.encoded.help_calls]
         if not calls:
             return
@@ -579,19 +579,9 @@ class WriteBuffer:
             self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
 
     @staticmethod
-    async def _add_counts(connection: psycopg.AsyncConnection, counts: Counter[CountKey]) -> None:
+    async def _add_counts(connection: AsyncWatchedConnection, counts: Counter[CountKey]) -> None:
         if counts:
             await connection.execute(ADD_COUNTS, columns_of(counts))
-
-
-def _is_closed_by_server(idle: psycopg.AsyncConnection) -> bool:
-    """Return whether the server has closed an idle connection.
-
-    The only thing a server sends unprompted is its notice of termination, so a readable socket means closed.
-    """
-    poller = select.poll()
-    poller.register(idle.fileno(), select.POLLIN)
-    return bool(poller.poll(0))
 
 
 def _without_overdue(group: list[Batch]) -> list[Batch]:
