@@ -15,6 +15,7 @@ import signal
 import sys
 import tempfile
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,9 @@ from django.test import TransactionTestCase
 from psycopg.errors import DeadlockDetected
 
 from gaia_site import env
-from gaia_site.embedded.servers import Servers, servers_in
+from gaia_site.embedded.servers import servers_in
 from tests.broker import OwnRedis
+from tests.folders import server_folder
 
 _POSTGRES_OVERRIDES = {
     "wal_level": "minimal",
@@ -43,8 +45,8 @@ _SETTINGS = {
 }
 
 
-def _provide_servers() -> tuple[Servers, Path] | None:
-    """Start the servers unless the environment names both. Return them and their folder for cleanup, or None."""
+def _provide_servers(cleanup: ExitStack) -> None:
+    """Start the servers unless the environment names both. They run until `cleanup` is closed."""
     for name, value in _SETTINGS.items():
         os.environ.setdefault(name, value)
     env.clear_libpq_variables()
@@ -52,17 +54,16 @@ def _provide_servers() -> tuple[Servers, Path] | None:
         if worker := os.environ.get("PYTEST_XDIST_WORKER"):
             server, _, _ = os.environ["REDIS_URL"].partition("?")
             os.environ["REDIS_URL"] = f"{server}?db={1 + int(worker.removeprefix('gw'))}"
-        return None
-    folder = Path(tempfile.mkdtemp(prefix="gaia-", dir="/tmp"))
-    folder.chmod(0o711)  # the servers may run under another account
+        return
+    folder = cleanup.enter_context(server_folder())
     servers = servers_in(
         folder, postgres_version=int(os.environ.get("PG") or 18), overrides=_POSTGRES_OVERRIDES
     )
     servers.start()
+    cleanup.callback(servers.stop)
     os.environ.setdefault("DATABASE_URL", servers.postgres.url)
     os.environ.setdefault("REDIS_URL", servers.redis.url)
     os.environ["GAIA_DATA_DIR"] = str(folder / "data")
-    return servers, folder
 
 
 def _forget_proxies() -> None:
@@ -71,10 +72,11 @@ def _forget_proxies() -> None:
         del os.environ[name]
 
 
+_cleanup = ExitStack()
 _forget_proxies()
 # This must happen at import time. Before it calls pytest_configure, pytest loads the conftest.py of every
 # folder named on its command line, and those files import models.
-_provided = _provide_servers()
+_provide_servers(_cleanup)
 django.setup()
 # Real password hashing is deliberately slow. Systems that tests start as subprocesses still use it.
 settings.PASSWORD_HASHERS = ["django.contrib.auth.hashers.MD5PasswordHasher"]
@@ -224,10 +226,7 @@ def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> Any:
 
 def pytest_unconfigure() -> None:
     """Stop the servers and remove their folder."""
-    if _provided is not None:
-        servers, folder = _provided
-        servers.stop()
-        shutil.rmtree(folder, ignore_errors=True)
+    _cleanup.close()
 
 
 @pytest.fixture
