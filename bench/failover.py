@@ -17,6 +17,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 from bench.figures import percentile, report
@@ -48,8 +49,18 @@ def trial_ms(cluster: Cluster, window: int = WINDOW) -> float:
     taken_ms = (min(process.hear() for process in cluster.running.values()) - killed) * 1000
     cluster.start(leader)
     cluster.running[leader].ask(op="commit")
-    cluster.running[leader].ask(op="load", window=window)
+    if window:
+        cluster.running[leader].ask(op="load", window=window)
     return taken_ms
+
+
+def elections_and_commits(cluster: Cluster, during: Callable[[], object]) -> tuple[int, int]:
+    """Keep one command in flight at each member. Return the terms begun and the commits made while `during` runs."""
+    term, applied = cluster.highest("term"), cluster.highest("applied")
+    for member in cluster.running.values():
+        member.ask(op="load", window=1)
+    during()
+    return cluster.highest("term") - term, cluster.highest("applied") - applied
 
 
 def false_elections(cluster: Cluster, busy_s: float) -> int:

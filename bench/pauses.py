@@ -14,10 +14,11 @@ import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.failover import PROFILES, settle
+from bench.failover import PROFILES, elections_and_commits, settle
 from bench.figures import report
 from bench.log import Cluster, Process
 
@@ -56,11 +57,8 @@ def measure(fault: Pauses, profile: str, seconds: float) -> tuple[int, int]:
         leader = settle(cluster)
         if fault.is_one_down:
             cluster.running.pop(max(cluster.running.keys() - {leader})).end()
-        term, applied = cluster.highest("term"), cluster.highest("applied")
-        for member in cluster.running.values():
-            member.ask(op="load", window=1)
-        list(pool.map(lambda member: keep_pausing(member, fault, seconds), cluster.running.values()))
-        return cluster.highest("term") - term, cluster.highest("applied") - applied
+        pause = partial(keep_pausing, fault=fault, seconds=seconds)
+        return elections_and_commits(cluster, lambda: list(pool.map(pause, cluster.running.values())))
 
 
 def main() -> None:

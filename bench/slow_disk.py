@@ -15,7 +15,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
 
-from bench.failover import settle
+from bench.failover import elections_and_commits, settle
 from bench.figures import report
 from bench.log import Cluster
 
@@ -43,13 +43,9 @@ def measure(fault: Fault, seconds: float) -> tuple[int, int]:
         closing(Cluster(Path(folder), 3)) as cluster,
     ):
         leader = settle(cluster)
-        term, applied = cluster.highest("term"), cluster.highest("applied")
         for name in [leader] if fault.is_leader_only else cluster.running:
             cluster.running[name].ask(op="slow_down_disk", stall_s=fault.stall_s, every_s=fault.every_s)
-        for process in cluster.running.values():
-            process.ask(op="load", window=1)
-        time.sleep(seconds)
-        return cluster.highest("term") - term, cluster.highest("applied") - applied
+        return elections_and_commits(cluster, lambda: time.sleep(seconds))
 
 
 def main() -> None:
