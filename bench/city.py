@@ -5,6 +5,10 @@ Each app sends a batch every five seconds, one detection worker reads everything
 teacher's socket open. Once a second, a student who has not asked before requests help. Latency runs from just
 before that request is sent until the message about the student arrives. Goal: p99 under 2 s for ten minutes.
 
+Two more latencies show what that costs the rest: until any batch is accepted, and from the moment at which a
+detected struggle meets its rule until the message about it. The latter includes the app's batching and the second
+for which detection waits for reordered metrics.
+
 With --pages, everyone behaves like a browser. Each student has a session token and a connection and, like
 gaia.js, sends every two seconds and polls the status of a help request (here for a minute). Teachers are
 signed in and refresh the class view (the "picture") as static/portal/live.js does. The socket message then
@@ -27,6 +31,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import datetime as dt
 import json
 import os
 import random
@@ -149,6 +154,8 @@ class City:
         self._have_asked: set[str] = set()
         self.caught_up_s = 0.0
         self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
+        self.accepted_after_s: list[float] = []
+        self.detected_after_s: list[float] = []
         self.stored = self.pictures = self.put_off = 0
 
     async def sign_in(self, login: dict[str, str]) -> None:
@@ -196,12 +203,14 @@ class City:
         if self._has_pages:
             metrics[0]["metadata"] = metrics[0].get("metadata", {}) | {"sdk": SDK_VERSION}
         body = msgspec.json.encode({"batch_id": uuid.uuid4().hex, "metrics": metrics})
+        began_s = time.monotonic()
         status, answer = await connection.post(METRICS, body)
         while self.returning and status in (429, 503):
             self.put_off += 1
             await asyncio.sleep(random.uniform(*SDK_RETRY_S))
             status, answer = await connection.post(METRICS, body)
         assert status == 202, answer
+        self.accepted_after_s.append(time.monotonic() - began_s)
         idle.append(connection)
         self.stored += len(metrics)
         return answer
@@ -241,6 +250,10 @@ class City:
                 if alert and alert["kind"] == "help":
                     self.on_socket.stop(alert["student_id"])
                     page.hands.setdefault(alert["student_id"], heard["cursor"])
+                elif heard["type"] == "alert" and (opened_at := alert["details"].get("opened_at")):
+                    self.detected_after_s.append(
+                        time.time() - dt.datetime.fromisoformat(opened_at).timestamp()
+                    )
         raise AssertionError(f"a socket was closed with {socket.close_code}")
 
     async def look(self, page: Page) -> None:
@@ -361,9 +374,10 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
         (f"{first} in a class that returns", city.on_socket, returned),
     ):
         if took := [took_s for student_id, took_s in stopwatch.took.items() if student_id in who]:
-            about = {"asked": len(took), "worst": round(max(took), 2), "load1": round(os.getloadavg()[0], 1)}
-            report("city", f"receipt to {where} p50", [percentile(took, 0.5)], "s")
-            report("city", f"receipt to {where} p99", [percentile(took, 0.99)], "s", **about)
+            report_latency(f"receipt to {where}", took)
+    if city.detected_after_s:
+        report_latency(f"detected struggle to {first}", city.detected_after_s)
+    report_latency("batch accepted", city.accepted_after_s)
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
     if city.returning:
         report("city", "until all that was kept is stored", [city.caught_up_s], "s")
@@ -372,6 +386,12 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
         report("city", "pictures", [city.pictures / lasted_s], "1/s")
     for role, after_s in cpu_and_steal_s(system).items():
         report("city", f"processor, {role}", [100 * (after_s - before[role]) / lasted_s], "% of a core")
+
+
+def report_latency(figure: str, took_s: list[float]) -> None:
+    about = {"samples": len(took_s), "worst": round(max(took_s), 2), "load1": round(os.getloadavg()[0], 1)}
+    report("city", f"{figure} p50", [percentile(took_s, 0.5)], "s")
+    report("city", f"{figure} p99", [percentile(took_s, 0.99)], "s", **about)
 
 
 def cpu_and_steal_s(system: Up) -> dict[str, float]:
