@@ -20,7 +20,7 @@ from django.db import Error as DatabaseError
 from prometheus_client import Gauge
 
 from gaia_site.database.background import Batcher, in_database
-from usability import push, selectors
+from usability import priority, push, selectors
 from usability.selectors.watch import Baseline, PollResult, poll_alerts, poll_seats
 
 if TYPE_CHECKING:
@@ -36,6 +36,8 @@ POLL_GROUPS = 3
 READ_TIMEOUT_S = 10.0
 # The pause after each poll. Hints that arrive during it are coalesced into one poll.
 COALESCE_S = 0.1
+# How long a poll of the seats may wait for alerts that are on their way.
+GIVE_WAY_S = 0.25
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
 
@@ -70,7 +72,7 @@ class Watch:
         # The seat poll gets no cursor. It would never update it, and so would pass on a stale value after the
         # alert cursor has moved back.
         seats = _Poll(_read_seats, replace(baseline, cursor=0), self.viewers, failures_limit=math.inf)
-        self._alerts = _Poll(_read_alerts, baseline, self.viewers, then=seats)
+        self._alerts = _Poll(_read_alerts, baseline, self.viewers, is_urgent=True, then=seats)
         self.subscriber = _subscriber_of(asyncio.get_running_loop())
         self._tasks = [
             asyncio.create_task(poll.run_forever(), name=f"watch-{classroom_id}")
@@ -93,13 +95,14 @@ class _Poll:
     """The polling loop for one kind of update.
 
     `baseline` is the state that all viewers have been sent. A nudge is forwarded to the poll `then` once this
-    one has delivered.
+    one has delivered. If it `is_urgent`, a nudged poll has priority. If not, it gives way.
     """
 
     read: Callable[[Baseline], Awaitable[PollResult]]
     baseline: Baseline
     viewers: set[Viewer]
     failures_limit: float = FAILURES_LIMIT
+    is_urgent: bool = False
     then: _Poll | None = None
     nudged: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -109,10 +112,13 @@ class _Poll:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._until_next_poll_s()):
                     await self.nudged.wait()
+            if not self.is_urgent:
+                await priority.give_way(GIVE_WAY_S)
             was_nudged = self.nudged.is_set()
             self.nudged.clear()
             try:
-                await self._poll()
+                with priority.urgent() if was_nudged and self.is_urgent else contextlib.nullcontext():
+                    await self._poll()
                 failures = 0
             except Exception as error:
                 # Catch everything: if the loop ended, its sockets would stay open and never be updated.

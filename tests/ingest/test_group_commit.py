@@ -80,13 +80,36 @@ async def test_consecutive_student_requests_share_one_commit(
         waiting.append(asyncio.create_task(send_batch(ingest, metric(metric_value=7), principal=pupil)))
         await send_batch(ingest, metric())  # an app's server does not wait for the ticker
 
-    ingest._pupils._tick(ingest._pupils._coming)
+    ingest._pupils._release(ingest._pupils._coming)
     await asyncio.gather(*waiting)
     await ingest.close()
 
     with psycopg.connect(_conninfo()) as asking:
         by_commit = "SELECT count(*) FROM usability_metrics WHERE metric_value = 7 GROUP BY xmin::text"
         assert asking.execute(by_commit).fetchall() == [(3,)]
+
+
+async def test_routine_batches_wait_while_a_help_request_is_being_stored(
+    stored: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("usability.ingest.turns.GIVE_WAY_S", 3600)
+    ingest = Ingest(_conninfo(), None)
+    page = {"origin": "https://app.example"}
+    dry_run = {"query": {"validate_only": "1"}}  # which does not wait for the table
+
+    with locked_table():
+        asking = asyncio.create_task(
+            send_batch(ingest, metric(metric_type="help_request", metric_value=1), **page)
+        )
+        await until(lambda: ingest._buffer._committing)
+        routine = asyncio.create_task(send_batch(ingest, metric(), **page, **dry_run))
+        await asyncio.wait([routine], timeout=0.3)
+        assert not routine.done()
+        assert (await send_batch(ingest, metric(), **dry_run)).status == 200  # an app's server does not wait
+
+    async with asyncio.timeout(10):
+        assert [(await asking).status, (await routine).status] == [202, 200]
+    await ingest.close()
 
 
 async def test_buffer_connections_use_all_options_of_the_database_url(

@@ -16,6 +16,7 @@ from django.template import Context, Template
 from django.urls import reverse
 from django.utils import timezone
 
+from usability import priority
 from usability.models import Student
 from usability.portal import pacing
 from usability.selectors.signals import pupil_of
@@ -95,6 +96,22 @@ async def test_rendering_yields_to_a_busy_event_loop_for_a_bounded_time(rf, monk
     working.cancel()
 
     assert (done_before == backlog) is is_first
+
+
+@pytest.mark.parametrize(("turn_s", "alert_s", "is_first"), [(SOON_S, 0.3, False), (0.05, SOON_S, True)])
+async def test_rendering_gives_way_to_an_alert_for_one_turn(rf, monkeypatch, turn_s, alert_s, is_first):
+    monkeypatch.setattr(pacing, "TURN_S", turn_s)
+    request = rf.get("/")
+    request.user = User()
+
+    with priority.urgent():
+        rendering = asyncio.create_task(
+            sync_to_async(pacing.one_at_a_time(lambda _: HttpResponse()))(request)
+        )
+        await asyncio.wait([rendering], timeout=alert_s)
+        assert rendering.done() is is_first
+
+    assert (await rendering).status_code == 200
 
 
 def test_anonymous_requests_take_no_rendering_slot(pages):

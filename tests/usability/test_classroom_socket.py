@@ -21,6 +21,7 @@ from django.utils import timezone
 from gaia_site import broker
 from gaia_site.database.background import THREADS, Batcher, in_database
 from tests.cluster import test_database_url
+from tests.polling import until
 from tests.slow_reader import SlowReader
 from usability import consumers, push, services, snapshots, watching
 from usability.models import Classroom, ClassroomTeacher, TeacherDashboardAlert
@@ -541,6 +542,30 @@ async def test_help_card_is_sent_while_the_shared_threads_are_busy(room, raised,
         finally:
             released.set()
             await busy
+
+
+async def test_seats_are_not_read_while_a_hinted_alert_is_on_its_way(room, raised, alices_key, monkeypatch):
+    monkeypatch.setattr(push, "_backoff_until_s", float("-inf"))
+    monkeypatch.setattr(watching, "GIVE_WAY_S", 3600.0)
+    monkeypatch.setattr(watching._Poll, "_until_next_poll_s", lambda _: 3600.0)
+    has_begun, may_read, read_alerts = asyncio.Event(), asyncio.Event(), watching._read_alerts
+
+    async def read_slowly(baseline):
+        has_begun.set()
+        await may_read.wait()
+        return await read_alerts(baseline)
+
+    monkeypatch.setattr(watching, "_read_alerts", read_slowly)
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        await in_thread(raised)
+        await until(has_begun.is_set)
+        watching._watches[id(asyncio.get_running_loop()), room.pk]._alerts.then.nudged.set()
+        assert await socket.is_quiet("student")
+
+        may_read.set()
+
+        assert [(await socket.next())["type"] for _ in range(2)] == ["alert", "student"]
 
 
 async def test_alert_addressed_to_one_teacher_is_not_sent_to_another(room, bob, raised, alices_key):

@@ -16,6 +16,7 @@ import math
 import time
 import uuid
 from collections.abc import Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from weakref import WeakKeyDictionary
 
@@ -32,6 +33,7 @@ from gaia_site.api.throttling import ITEMS_A_REQUEST, StudentBudget
 from gaia_site.database.background import Batcher, RefreshAhead, in_database_urgent
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
+from usability import priority
 from usability.ingest import health, roster
 from usability.ingest.buffer import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable, WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from
@@ -201,10 +203,13 @@ class Ingest:
                     return True, first.outcome
             self._count(verdict)
             return False, outcome
-        await self._look_up_classrooms(decoded, dict(_help_requesters(decoded)))
-        batch = self._encode_batch(request, decoded, call)
-        decoded.clear()
-        if await self._store(batch):
+        asking = dict(_help_requesters(decoded))
+        with priority.urgent() if asking else nullcontext():
+            await self._look_up_classrooms(decoded, asking)
+            batch = self._encode_batch(request, decoded, call)
+            decoded.clear()
+            is_duplicate = await self._store(batch)
+        if is_duplicate:
             assert batch.batch_key is not None  # only a batch with a key can be a duplicate
             first = await in_database_urgent(first_delivery, batch.batch_key, outcome)
             return True, outcome if first is None else first.outcome

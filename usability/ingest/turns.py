@@ -9,6 +9,11 @@ from __future__ import annotations
 import asyncio
 import math
 
+from usability import priority
+
+# How long a release may wait for alerts that are on their way. The waiters carry the evidence for the next ones.
+GIVE_WAY_S = 0.25
+
 
 class TurnQueue:
     """A FIFO queue that lets the event loop poll its sockets between one waiter's turn and the next."""
@@ -23,21 +28,26 @@ class TurnQueue:
 
 
 class Ticker:
-    """A timer that releases all its waiters together, at most once per `every_s`."""
+    """A timer that releases all its waiters together, at most once per `every_s`. It gives way to alerts."""
 
     def __init__(self, every_s: float) -> None:
         self._every_s = every_s
         self._last_s = -math.inf
         self._coming: asyncio.Event | None = None
+        self._ticking: asyncio.Task[None] | None = None  # the loop keeps only a weak reference
 
     async def next(self) -> None:
         """Wait for the next release. After an idle period it comes at once."""
         if self._coming is None:
             self._coming = asyncio.Event()
-            loop = asyncio.get_running_loop()
-            loop.call_later(max(0.0, self._last_s + self._every_s - loop.time()), self._tick, self._coming)
+            self._ticking = asyncio.create_task(self._tick(self._coming))
         await self._coming.wait()
 
-    def _tick(self, coming: asyncio.Event) -> None:
+    async def _tick(self, coming: asyncio.Event) -> None:
+        await asyncio.sleep(self._last_s + self._every_s - asyncio.get_running_loop().time())
+        await priority.give_way(GIVE_WAY_S)
+        self._release(coming)
+
+    def _release(self, coming: asyncio.Event) -> None:
         self._last_s, self._coming = asyncio.get_running_loop().time(), None
         coming.set()

@@ -21,9 +21,10 @@ from django.http import HttpRequest, HttpResponse
 from prometheus_client import Counter
 
 from gaia_site.database.background import release_connection
+from usability import priority
 from usability.portal.decorators import View
 
-# After this long the next rendering starts anyway, so that one slow class does not hold up the others.
+# After this long the next rendering starts anyway, so that neither a slow class nor a stream of alerts holds it up.
 TURN_S = 0.3
 # The longest wait for a turn. The page's own timeout is eight seconds.
 WAIT_S = 6.0
@@ -37,7 +38,9 @@ FRAGMENTS = Counter(
 )
 
 
-async def _until_loop_is_idle() -> None:
+async def _give_way(to_alerts_until_s: float) -> None:
+    """Wait for the alerts that are on their way, and then for the event loop to be idle."""
+    await priority.give_way(to_alerts_until_s - time.monotonic())
     ends_s = time.monotonic() + GIVE_WAY_S
     while (began_s := time.monotonic()) < ends_s:
         await asyncio.sleep(0)
@@ -62,8 +65,9 @@ class _TurnQueue:
         if not self._next.acquire(timeout=WAIT_S):
             return None
         try:
+            due_s = time.monotonic() + TURN_S
             self._done.wait(max(0.0, self._ends_s - time.monotonic()))
-            async_to_sync(_until_loop_is_idle)()
+            async_to_sync(_give_way)(to_alerts_until_s=due_s)
             self._done, self._ends_s = threading.Event(), time.monotonic() + TURN_S
             return self._done
         finally:

@@ -1,0 +1,37 @@
+"""Routine work gives way to urgent work, for a bounded time and within one event loop."""
+
+import asyncio
+
+from usability import priority
+
+SOON_S = 10
+FOREVER_S = 3600
+
+
+async def stay_urgent() -> None:
+    with priority.urgent():
+        await asyncio.Event().wait()
+
+
+async def test_routine_work_waits_until_the_last_urgent_work_has_ended() -> None:
+    both = [asyncio.create_task(stay_urgent()) for _ in range(2)]
+    routine = asyncio.create_task(priority.give_way(FOREVER_S))
+
+    for urgent in both:
+        await asyncio.wait([routine], timeout=0.05)
+        assert not routine.done()
+        urgent.cancel()
+
+    async with asyncio.timeout(SOON_S):
+        await routine
+        await priority.give_way(FOREVER_S)
+
+
+async def test_urgent_work_that_is_stuck_delays_routine_work_for_a_bounded_time() -> None:
+    with priority.urgent():
+        await asyncio.wait_for(priority.give_way(0.01), SOON_S)
+
+
+async def test_urgent_work_does_not_delay_another_event_loop() -> None:
+    with priority.urgent():
+        await asyncio.to_thread(asyncio.run, asyncio.wait_for(priority.give_way(FOREVER_S), SOON_S))
