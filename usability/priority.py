@@ -5,15 +5,19 @@ dozens of the loop's iterations. In a busy process each iteration also handles a
 competes for the GIL with the threads that render pages, so those iterations add up to seconds.
 
 Routine work therefore calls `give_way` before it starts. The wait is bounded, so that a stream of alerts, or
-one that is stuck, slows that work down but cannot stop it.
+one that is stuck, delays that work but cannot starve it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+
+# This must stay well below detection's REORDER_MS, because a page sends a help request ahead of its last metrics.
+GIVE_WAY_S = 0.25
 
 
 @dataclass(slots=True)
@@ -42,9 +46,12 @@ def urgent() -> Iterator[None]:
             work.all_done.set()
 
 
-async def give_way(max_s: float) -> None:
-    """Wait until no `urgent` block is running in this event loop, for `max_s` seconds at most."""
+async def give_way(since_s: float) -> None:
+    """Wait until no `urgent` block is running in this event loop, or until `GIVE_WAY_S` after `since_s`.
+
+    `since_s` is the `time.monotonic()` at which the work arrived, so the waits of queued work do not add up.
+    """
     if work := _running.get(asyncio.get_running_loop()):
         with suppress(TimeoutError):
-            async with asyncio.timeout(max_s):
+            async with asyncio.timeout(since_s + GIVE_WAY_S - time.monotonic()):
                 await work.all_done.wait()

@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 import math
+import time
 from dataclasses import dataclass, field, replace
 from functools import cache
 from typing import TYPE_CHECKING, Protocol
@@ -36,8 +37,6 @@ POLL_GROUPS = 3
 READ_TIMEOUT_S = 10.0
 # The pause after each poll. Hints that arrive during it are coalesced into one poll.
 COALESCE_S = 0.1
-# How long a poll of the seats may wait for alerts that are on their way.
-GIVE_WAY_S = 0.25
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
 
@@ -113,7 +112,7 @@ class _Poll:
                 async with asyncio.timeout(self._until_next_poll_s()):
                     await self.nudged.wait()
             if not self.is_urgent:
-                await priority.give_way(GIVE_WAY_S)
+                await priority.give_way(time.monotonic())
             was_nudged = self.nudged.is_set()
             self.nudged.clear()
             try:

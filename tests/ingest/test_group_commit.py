@@ -80,7 +80,7 @@ async def test_consecutive_student_requests_share_one_commit(
         waiting.append(asyncio.create_task(send_batch(ingest, metric(metric_value=7), principal=pupil)))
         await send_batch(ingest, metric())  # an app's server does not wait for the ticker
 
-    ingest._pupils._release(ingest._pupils._coming)
+    ingest._pupils._ticking.cancel()  # which releases its waiters
     await asyncio.gather(*waiting)
     await ingest.close()
 
@@ -89,26 +89,27 @@ async def test_consecutive_student_requests_share_one_commit(
         assert asking.execute(by_commit).fetchall() == [(3,)]
 
 
-async def test_routine_batches_wait_while_a_help_request_is_being_stored(
-    stored: None, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(("metric_type", "is_held"), [("help_request", True), ("keypress", False)])
+async def test_routine_batches_wait_only_while_a_help_request_is_being_stored(
+    stored: None, monkeypatch: pytest.MonkeyPatch, metric_type: str, is_held: bool
 ) -> None:
-    monkeypatch.setattr("usability.ingest.turns.GIVE_WAY_S", 3600)
+    monkeypatch.setattr("usability.priority.GIVE_WAY_S", 3600)
     ingest = Ingest(_conninfo(), None)
     page = {"origin": "https://app.example"}
     dry_run = {"query": {"validate_only": "1"}}  # which does not wait for the table
 
     with locked_table():
-        asking = asyncio.create_task(
-            send_batch(ingest, metric(metric_type="help_request", metric_value=1), **page)
+        storing = asyncio.create_task(
+            send_batch(ingest, metric(metric_type=metric_type, metric_value=1), **page)
         )
         await until(lambda: ingest._buffer._committing)
         routine = asyncio.create_task(send_batch(ingest, metric(), **page, **dry_run))
-        await asyncio.wait([routine], timeout=0.3)
-        assert not routine.done()
+        await asyncio.wait([routine], timeout=0.3 if is_held else 5)
+        assert routine.done() is not is_held
         assert (await send_batch(ingest, metric(), **dry_run)).status == 200  # an app's server does not wait
 
     async with asyncio.timeout(10):
-        assert [(await asking).status, (await routine).status] == [202, 200]
+        assert [(await storing).status, (await routine).status] == [202, 200]
     await ingest.close()
 
 

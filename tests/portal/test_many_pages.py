@@ -79,7 +79,7 @@ def test_slow_fragment_does_not_block_other_classes(pages, monkeypatch):
 
 @pytest.mark.parametrize(("backlog", "is_first"), [(20, True), (math.inf, False)])
 async def test_rendering_yields_to_a_busy_event_loop_for_a_bounded_time(rf, monkeypatch, backlog, is_first):
-    monkeypatch.setattr(pacing, "GIVE_WAY_S", SOON_S if is_first else 0.05)
+    monkeypatch.setattr(pacing, "IDLE_WAIT_S", SOON_S if is_first else 0.05)
     request, done = rf.get("/"), []
     request.user = User()
 
@@ -98,20 +98,19 @@ async def test_rendering_yields_to_a_busy_event_loop_for_a_bounded_time(rf, monk
     assert (done_before == backlog) is is_first
 
 
-@pytest.mark.parametrize(("turn_s", "alert_s", "is_first"), [(SOON_S, 0.3, False), (0.05, SOON_S, True)])
-async def test_rendering_gives_way_to_an_alert_for_one_turn(rf, monkeypatch, turn_s, alert_s, is_first):
-    monkeypatch.setattr(pacing, "TURN_S", turn_s)
-    request = rf.get("/")
+async def test_queued_renderings_give_way_to_a_stuck_alert_together(rf):
+    """If each waited anew when its turn came, half of them would time out."""
+    count = 2 * math.ceil(pacing.WAIT_S / priority.GIVE_WAY_S)
+    view, request = pacing.one_at_a_time(lambda _: HttpResponse(time.monotonic())), rf.get("/")
     request.user = User()
+    began_s = time.monotonic()
 
-    with priority.urgent():
-        rendering = asyncio.create_task(
-            sync_to_async(pacing.one_at_a_time(lambda _: HttpResponse()))(request)
-        )
-        await asyncio.wait([rendering], timeout=alert_s)
-        assert rendering.done() is is_first
+    with priority.urgent(), ThreadPoolExecutor(count) as threads:
+        in_thread = sync_to_async(view, thread_sensitive=False, executor=threads)
+        responses = await asyncio.gather(*(in_thread(request) for _ in range(count)))
 
-    assert (await rendering).status_code == 200
+    assert {response.status_code for response in responses} == {200}
+    assert min(float(response.content) for response in responses) > began_s + 0.9 * priority.GIVE_WAY_S
 
 
 def test_anonymous_requests_take_no_rendering_slot(pages):

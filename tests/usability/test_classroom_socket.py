@@ -546,7 +546,7 @@ async def test_help_card_is_sent_while_the_shared_threads_are_busy(room, raised,
 
 async def test_seats_are_not_read_while_a_hinted_alert_is_on_its_way(room, raised, alices_key, monkeypatch):
     monkeypatch.setattr(push, "_backoff_until_s", float("-inf"))
-    monkeypatch.setattr(watching, "GIVE_WAY_S", 3600.0)
+    monkeypatch.setattr("usability.priority.GIVE_WAY_S", 3600.0)
     monkeypatch.setattr(watching._Poll, "_until_next_poll_s", lambda _: 3600.0)
     has_begun, may_read, read_alerts = asyncio.Event(), asyncio.Event(), watching._read_alerts
 

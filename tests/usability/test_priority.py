@@ -1,11 +1,19 @@
 """Routine work gives way to urgent work, for a bounded time and within one event loop."""
 
 import asyncio
+import time
+
+import pytest
 
 from usability import priority
+from usability.ingest.turns import Ticker
 
 SOON_S = 10
-FOREVER_S = 3600
+
+
+@pytest.fixture
+def unbounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(priority, "GIVE_WAY_S", 3600)
 
 
 async def stay_urgent() -> None:
@@ -13,9 +21,9 @@ async def stay_urgent() -> None:
         await asyncio.Event().wait()
 
 
-async def test_routine_work_waits_until_the_last_urgent_work_has_ended() -> None:
+async def test_routine_work_waits_until_the_last_urgent_work_has_ended(unbounded: None) -> None:
     both = [asyncio.create_task(stay_urgent()) for _ in range(2)]
-    routine = asyncio.create_task(priority.give_way(FOREVER_S))
+    routine = asyncio.create_task(priority.give_way(time.monotonic()))
 
     for urgent in both:
         await asyncio.wait([routine], timeout=0.05)
@@ -24,14 +32,14 @@ async def test_routine_work_waits_until_the_last_urgent_work_has_ended() -> None
 
     async with asyncio.timeout(SOON_S):
         await routine
-        await priority.give_way(FOREVER_S)
+        await priority.give_way(time.monotonic())
 
 
-async def test_urgent_work_that_is_stuck_delays_routine_work_for_a_bounded_time() -> None:
+async def test_urgent_work_that_is_stuck_delays_a_ticker_for_a_bounded_time() -> None:
     with priority.urgent():
-        await asyncio.wait_for(priority.give_way(0.01), SOON_S)
+        await asyncio.wait_for(Ticker(0.01).next(), SOON_S)
 
 
-async def test_urgent_work_does_not_delay_another_event_loop() -> None:
+async def test_urgent_work_does_not_delay_another_event_loop(unbounded: None) -> None:
     with priority.urgent():
-        await asyncio.to_thread(asyncio.run, asyncio.wait_for(priority.give_way(FOREVER_S), SOON_S))
+        await asyncio.to_thread(asyncio.run, asyncio.wait_for(priority.give_way(time.monotonic()), SOON_S))

@@ -322,7 +322,7 @@ class WriteBuffer:
         counts = self._take_counts()
         try:
             async with asyncio.timeout(COMMIT_TIMEOUT_S):
-                # The only thing that a server sends unprompted is its notice of termination.
+                # Input on an idle connection can only be the server's notice of termination.
                 if connection is not None and connection.has_unread_input():
                     await connection.close()
                     connection = None

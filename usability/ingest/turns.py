@@ -8,11 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 
 from usability import priority
-
-# How long a release may wait for alerts that are on their way. The waiters carry the evidence for the next ones.
-GIVE_WAY_S = 0.25
 
 
 class TurnQueue:
@@ -44,10 +42,10 @@ class Ticker:
         await self._coming.wait()
 
     async def _tick(self, coming: asyncio.Event) -> None:
-        await asyncio.sleep(self._last_s + self._every_s - asyncio.get_running_loop().time())
-        await priority.give_way(GIVE_WAY_S)
-        self._release(coming)
-
-    def _release(self, coming: asyncio.Event) -> None:
-        self._last_s, self._coming = asyncio.get_running_loop().time(), None
-        coming.set()
+        began_s = time.monotonic()
+        try:
+            await asyncio.sleep(self._last_s + self._every_s - began_s)
+            await priority.give_way(began_s)
+        finally:
+            self._last_s, self._coming = time.monotonic(), None
+            coming.set()

@@ -24,24 +24,24 @@ from gaia_site.database.background import release_connection
 from usability import priority
 from usability.portal.decorators import View
 
-# After this long the next rendering starts anyway, so that neither a slow class nor a stream of alerts holds it up.
+# After this long the next rendering starts anyway, so that one slow class does not hold up the others.
 TURN_S = 0.3
 # The longest wait for a turn. The page's own timeout is eight seconds.
 WAIT_S = 6.0
 # The event loop counts as idle if one iteration takes less than IDLE_TURN_S. Each rendering waits up to
-# GIVE_WAY_S for that.
+# IDLE_WAIT_S for that.
 IDLE_TURN_S = 0.0005
-GIVE_WAY_S = 0.05
+IDLE_WAIT_S = 0.05
 
 FRAGMENTS = Counter(
     "gaia_portal_pictures_total", "Pictures of a class that open pages asked for", ["outcome"]
 )
 
 
-async def _give_way(to_alerts_until_s: float) -> None:
+async def _until_loop_is_free(arrived_s: float) -> None:
     """Wait for the alerts that are on their way, and then for the event loop to be idle."""
-    await priority.give_way(to_alerts_until_s - time.monotonic())
-    ends_s = time.monotonic() + GIVE_WAY_S
+    await priority.give_way(arrived_s)
+    ends_s = time.monotonic() + IDLE_WAIT_S
     while (began_s := time.monotonic()) < ends_s:
         await asyncio.sleep(0)
         if time.monotonic() - began_s < IDLE_TURN_S:
@@ -62,12 +62,12 @@ class _TurnQueue:
 
     def acquire_turn(self) -> threading.Event | None:
         """Wait for a turn. Return the event to set when done, or None after `WAIT_S` without a turn."""
+        arrived_s = time.monotonic()
         if not self._next.acquire(timeout=WAIT_S):
             return None
         try:
-            due_s = time.monotonic() + TURN_S
             self._done.wait(max(0.0, self._ends_s - time.monotonic()))
-            async_to_sync(_give_way)(to_alerts_until_s=due_s)
+            async_to_sync(_until_loop_is_free)(arrived_s)
             self._done, self._ends_s = threading.Event(), time.monotonic() + TURN_S
             return self._done
         finally:
