@@ -37,6 +37,9 @@ POLL_GROUPS = 3
 READ_TIMEOUT_S = 10.0
 # The pause after each poll. Hints that arrive during it are coalesced into one poll.
 COALESCE_S = 0.1
+# After a poll of the seats, the pause is this many times as long as the poll took. In a busy process, a stream of
+# alerts would otherwise have the seats read back to back, at the expense of the next alerts.
+REST_FACTOR = 5
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5
 
@@ -115,6 +118,7 @@ class _Poll:
                 await priority.give_way(time.monotonic())
             was_nudged = self.nudged.is_set()
             self.nudged.clear()
+            began_s = time.monotonic()
             try:
                 with priority.urgent() if was_nudged and self.is_urgent else contextlib.nullcontext():
                     await self._poll()
@@ -132,7 +136,10 @@ class _Poll:
                     await self._broadcast(lambda viewer: viewer.give_up())
             if was_nudged and self.then is not None:
                 self.then.nudged.set()
-            await asyncio.sleep(COALESCE_S)
+            await asyncio.sleep(self._pause_after(time.monotonic() - began_s))
+
+    def _pause_after(self, took_s: float) -> float:
+        return COALESCE_S if self.is_urgent else max(COALESCE_S, min(REST_FACTOR * took_s, POLL_EVERY_S))
 
     def _until_next_poll_s(self) -> float:
         begins_s = self.baseline.classroom_id.int % POLL_GROUPS * POLL_EVERY_S / POLL_GROUPS

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
+from django.db.models import Func, JSONField
 from django.utils import timezone
 
 from usability.errors import NotFound
@@ -25,6 +26,10 @@ if TYPE_CHECKING:
 # A snapshot is taken within a minute of its window, so an older one is not news. Without this bound, every
 # poll would search for a long-idle class's last snapshot among all that other classes have had since.
 SNAPSHOT_AGE_MAX = dt.timedelta(minutes=15)
+# The evidence is most of an alert's details, and a seat shows none of it.
+_WITHOUT_EVIDENCE = Func(
+    "details", template="%(expressions)s - '{findings,observations,strip}'::text[]", output_field=JSONField()
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,9 +134,9 @@ def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dic
     """Return the condition of each student, seated or not, by classroom and pseudonym."""
     rosters = rosters_of(keys)
     signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
-    for alert in with_people(
-        TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open()
-    ):
+    alerts = with_people(TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open())
+    for alert in alerts.defer("details").annotate(brief=_WITHOUT_EVIDENCE):
+        alert.details = alert.brief
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
     return {
