@@ -109,7 +109,7 @@ class Page:
         # Students whose help request is not in a picture yet, each with the cursor of the alert.
         self.hands: dict[str, int] = {}
         self._has_alert = asyncio.Event()
-        self._due_s = self._asked_s = self.drawn_s = 0.0
+        self._due_s = self._asked_s = self._insisted_s = self.drawn_s = 0.0
 
     def hear(self, message: dict[str, Any]) -> None:
         self.is_open.set()
@@ -127,11 +127,15 @@ class Page:
             with suppress(TimeoutError):
                 await asyncio.wait_for(self._has_alert.wait(), 1.0)
         await asyncio.sleep(max(GATHER_S, self._asked_s + HINT_S - time.monotonic()))
-        is_routine = not self._has_alert.is_set() and time.monotonic() - self.drawn_s < DEFER_MAX_S
+        is_owed = self._has_alert.is_set() or self._insisted_s > self.drawn_s
+        is_routine = not is_owed and time.monotonic() - self.drawn_s < DEFER_MAX_S
         self._has_alert.clear()
         self._asked_s = time.monotonic()
         self._due_s = self._asked_s + QUIET_S
-        return {"Prefer": "wait=0"} if is_routine else {}
+        if is_routine:
+            return {"Prefer": "wait=0"}
+        self._insisted_s = self._asked_s
+        return {}
 
 
 class City:

@@ -49,6 +49,7 @@ let pictureAt = Date.now();
 // How far the device's clock is ahead of the server's, which the page's times come from.
 let clockOffset = clockOffsetOf(root);
 let isOffline = false;
+let isOwed = false; // the last fetch was not routine and brought no picture, so the next must not be put off
 let requestedAt = 0;
 let timer = null;
 let loading = false;
@@ -123,6 +124,7 @@ async function refresh(isRoutine = false) {
   loading = true;
   requestedAt = Date.now();
   isBehind = false;
+  isOwed = !isRoutine;
   const card = tapped; // only a picture requested after the tap reflects it
   tapped = null;
   try {
@@ -139,6 +141,7 @@ async function refresh(isRoutine = false) {
     if (response.status === 204) { isBehind = true; tapped ??= card; return; }
     apply(await response.text(), card);
     pictureAt = drawnAt = Date.now();
+    isOwed = false;
     if (isOffline) connect();
     isOffline = false;
   } catch {
@@ -515,7 +518,7 @@ setInterval(() => {
   if (isLagging || (socket !== null && since(lastMessageAt) > DEAD_MS)) connect();
   const isDue = since(requestedAt) >= (badge.dataset.state === "live" && !isBehind ? QUIET_MS : POLL_MS);
   // A socket may be silent because the server is busy, and more fetches would make that worse. So let it put them off.
-  if (isDue && !loading) refresh(seemsLive() && since(drawnAt) < DEFER_MAX_MS);
+  if (isDue && !loading) refresh(!isOwed && seemsLive() && since(drawnAt) < DEFER_MAX_MS);
 }, 1000);
 showMinutes();
 showFreshness();

@@ -1201,6 +1201,20 @@ def test_live_page_of_another_teachers_class_returns_404(tablet, demo: Demo) -> 
     assert answer.status == 404
 
 
+def test_alert_refresh_that_got_no_turn_is_repeated_without_going_offline(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script("const real = Date.now; Date.now = () => real() + (window.passed ?? 0);")
+    teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    page = opened(teacher, demo)
+    asking(page, demo, demo.student_ids[0])
+    page.wait_for_function("() => timer === null && !loading")
+
+    with page.expect_request("**/fragment/") as again:
+        page.evaluate("window.passed = POLL_MS")
+
+    assert "prefer" not in again.value.headers
+    expect(page.locator("#note-offline")).to_be_hidden()
+
+
 def test_routine_refreshes_may_be_deferred_but_alert_refreshes_may_not(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script("const real = Date.now; Date.now = () => real() + (window.passed ?? 0);")
     teacher.route(

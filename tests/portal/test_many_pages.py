@@ -72,9 +72,21 @@ def test_busy_server_queues_urgent_fragments_and_defers_routine_ones_with_204(pa
 
 def test_slow_fragment_does_not_block_other_classes(pages, monkeypatch):
     monkeypatch.setattr(pacing, "TURN_S", 0.05)
+    monkeypatch.setattr(pacing, "BUSY_TURN_S", 2 * SOON_S)
     pages.keep_busy()
 
     assert pages.ask().result(SOON_S).content == b"beside"
+
+
+@pytest.mark.parametrize(("busy_turn_s", "wait_s", "status"), [(2 * SOON_S, 0.3, 204), (0.3, SOON_S, 200)])
+def test_busy_process_extends_a_turn_for_a_bounded_time(pages, monkeypatch, busy_turn_s, wait_s, status):
+    monkeypatch.setattr(time, "process_time", time.monotonic)  # a whole core
+    monkeypatch.setattr(pacing, "TURN_S", 0.05)
+    monkeypatch.setattr(pacing, "BUSY_TURN_S", busy_turn_s)
+    monkeypatch.setattr(pacing, "WAIT_S", wait_s)
+    pages.keep_busy()
+
+    assert pages.ask().result(SOON_S).status_code == status
 
 
 @pytest.mark.parametrize(("backlog", "is_first"), [(20, True), (math.inf, False)])
@@ -119,13 +131,13 @@ def test_anonymous_requests_take_no_rendering_slot(pages):
     assert pages.ask(headers=ROUTINE).result(SOON_S).status_code == 200
 
 
-def test_fragment_that_waits_too_long_returns_503_with_retry_after(pages, monkeypatch):
+def test_fragment_that_waits_too_long_is_put_off_without_an_error(pages, monkeypatch):
     monkeypatch.setattr(pacing, "WAIT_S", 0.05)
     pages.keep_busy()
 
     refused = next(as_completed([pages.ask(), pages.ask()], SOON_S)).result()
 
-    assert (refused.status_code, refused["Retry-After"]) == (503, "5")
+    assert refused.status_code == 204
 
 
 @pytest.mark.django_db

@@ -11,7 +11,6 @@ answer almost nobody, and help requests would wait for seconds behind other metr
 from __future__ import annotations
 
 import asyncio
-import math
 import threading
 import time
 from functools import wraps
@@ -26,6 +25,10 @@ from usability.portal.decorators import View
 
 # After this long the next rendering starts anyway, so that one slow class does not hold up the others.
 TURN_S = 0.3
+# A turn is extended up to this while the process uses more than BUSY_CORES. Its rendering is then slow for lack
+# of the GIL, and starting more of them would take yet more from the event loop.
+BUSY_TURN_S = 2.0
+BUSY_CORES = 0.6
 # The longest wait for a turn. The page's own timeout is eight seconds.
 WAIT_S = 6.0
 # The event loop counts as idle if one iteration takes less than IDLE_TURN_S. Each rendering waits up to
@@ -48,17 +51,33 @@ async def _until_loop_is_free(arrived_s: float) -> None:
             return
 
 
+class _Turn:
+    """One rendering's turn. It lasts until `done` is set, or its time is up."""
+
+    def __init__(self) -> None:
+        self.done = threading.Event()
+        self._began_s, self._began_cpu_s = time.monotonic(), time.process_time()
+
+    def left_s(self) -> float:
+        """Return how long to wait before asking again, or 0 if the turn is over."""
+        if self.done.is_set():
+            return 0.0
+        lasted_s = time.monotonic() - self._began_s
+        is_busy = time.process_time() - self._began_cpu_s > BUSY_CORES * lasted_s
+        return min(TURN_S, max(0.0, TURN_S - lasted_s, BUSY_TURN_S - lasted_s if is_busy else 0.0))
+
+
 class _TurnQueue:
-    """A queue of threads that take turns. A turn lasts until its holder is done, or for `TURN_S` at most."""
+    """A queue of threads that take turns."""
 
     def __init__(self) -> None:
         self._next = threading.Lock()
-        self._done = threading.Event()
-        self._ends_s = -math.inf
+        self._turn = _Turn()
+        self._turn.done.set()
 
     @property
     def is_busy(self) -> bool:
-        return self._next.locked() or (not self._done.is_set() and time.monotonic() < self._ends_s)
+        return self._next.locked() or self._turn.left_s() > 0
 
     def acquire_turn(self) -> threading.Event | None:
         """Wait for a turn. Return the event to set when done, or None after `WAIT_S` without a turn."""
@@ -66,16 +85,25 @@ class _TurnQueue:
         if not self._next.acquire(timeout=WAIT_S):
             return None
         try:
-            self._done.wait(max(0.0, self._ends_s - time.monotonic()))
+            while left_s := self._turn.left_s():
+                if time.monotonic() - arrived_s > WAIT_S:
+                    return None
+                self._turn.done.wait(left_s)
             async_to_sync(_until_loop_is_free)(arrived_s)
-            self._done, self._ends_s = threading.Event(), time.monotonic() + TURN_S
-            return self._done
+            self._turn = _Turn()
+            return self._turn.done
         finally:
             self._next.release()
 
 
+def _not_now(outcome: str) -> HttpResponse:
+    """Tell the page to ask again. An error would make it report being offline, and replace its working socket."""
+    FRAGMENTS.labels(outcome).inc()
+    return HttpResponse(status=204, headers={"Cache-Control": "no-store"})
+
+
 def one_at_a_time(view: View) -> View:
-    """Make the view's requests take turns, and respond with 503 if a turn does not come in time.
+    """Make the view's requests take turns, and respond with 204 if a turn does not come in time.
 
     Apply this outside `teacher_page`. Anonymous requests skip the queue, and are rejected there.
 
@@ -87,15 +115,13 @@ def one_at_a_time(view: View) -> View:
     @wraps(view)
     def in_turn(request: HttpRequest, *args: object, **kwargs: object) -> HttpResponse:
         if request.headers.get("Prefer") == "wait=0" and queue.is_busy:
-            FRAGMENTS.labels("put_off").inc()
-            return HttpResponse(status=204, headers={"Cache-Control": "no-store"})
+            return _not_now("put_off")
         if not request.user.is_authenticated:
             return view(request, *args, **kwargs)
         release_connection()
         done = queue.acquire_turn()
         if done is None:
-            FRAGMENTS.labels("refused").inc()
-            return HttpResponse(status=503, headers={"Retry-After": "5"})
+            return _not_now("refused")
         FRAGMENTS.labels("drawn").inc()
         try:
             return view(request, *args, **kwargs)
