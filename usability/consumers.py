@@ -6,7 +6,7 @@ since the socket's cursor, in order of change, and then by live updates. A clien
 the database ensures that nothing is lost. Seat updates are not ordered relative to alerts.
 
 With `?html=1`, an alert that no teacher has responded to includes its rendered card, or `reworded` if only
-its wording has changed since the card was sent. A help request that interrupts also includes `call`.
+its wording has changed since the card was sent. A card that interrupts also includes `call`.
 
 The close codes are 4400 for a malformed cursor, 4401 if the client is not authenticated, 4403 for somebody
 else's classroom, and 1013 if the database cannot be read or the classroom has too many sockets.
@@ -341,8 +341,8 @@ def _is_unattended(signal: Signal) -> bool:
 
 
 def _chime_fields(signal: Signal) -> dict[str, Any]:
-    """Return the chime data for a help request, sent with its card because a page refresh can take many seconds."""
-    return {"call": call_of(signal)} if signal.kind == "help" and signal.interrupts else {}
+    """Return the chime data for an alert, sent with its card because a page refresh can take many seconds."""
+    return {"call": call_of(signal)} if signal.interrupts else {}
 
 
 def card_html(classroom: Classroom, signal: Signal) -> str:

@@ -37,8 +37,8 @@ POLL_GROUPS = 3
 READ_TIMEOUT_S = 10.0
 # The pause after each poll. Hints that arrive during it are coalesced into one poll.
 COALESCE_S = 0.1
-# After a poll of the seats, the pause is this many times as long as the poll took. In a busy process, a stream of
-# alerts would otherwise have the seats read back to back, at the expense of the next alerts.
+# After a poll of the seats, the pause is this many times as long as the poll took, up to POLL_EVERY_S. A stream of
+# alerts would otherwise have a busy process read them back to back, at the expense of the next alerts.
 REST_FACTOR = 5
 SOCKETS_LIMIT = 500
 FAILURES_LIMIT = 5

@@ -49,7 +49,7 @@ let pictureAt = Date.now();
 // How far the device's clock is ahead of the server's, which the page's times come from.
 let clockOffset = clockOffsetOf(root);
 let isOffline = false;
-let isOwed = false; // the last fetch was not routine and brought no picture, so the next must not be put off
+let isOwed = false; // the server had no turn for a fetch that was not routine, and no picture has come since
 let requestedAt = 0;
 let timer = null;
 let loading = false;
@@ -77,7 +77,7 @@ const seemsLive = () => !isOffline && socket?.readyState === WebSocket.OPEN && !
 
 function showFreshness() {
   const isStale = since(drawnAt) > STALE_MS;
-  const age = Math.round(since(isBehind || isStale ? drawnAt : pictureAt) / 1000);
+  const age = Math.round(since(isBehind || isOwed || isStale ? drawnAt : pictureAt) / 1000);
   // A socket can look open for minutes after it has died, so also go by its last message and by failed fetches.
   const state = isOffline ? "offline" : seemsLive() && !isStale && since(lastMessageAt) < SILENT_MS ? "live" : "polling";
   if (badge.dataset.state !== state) {
@@ -124,13 +124,12 @@ async function refresh(isRoutine = false) {
   loading = true;
   requestedAt = Date.now();
   isBehind = false;
-  isOwed = !isRoutine;
   const card = tapped; // only a picture requested after the tap reflects it
   tapped = null;
   try {
     const response = await fetch(root.dataset.fragment, {
       headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
-      signal: AbortSignal.timeout(8000), redirect: "manual",
+      signal: AbortSignal.timeout(10000), redirect: "manual",
     });
     // The user is signed out or no longer teaches this class. Reloading shows which.
     if (response.type === "opaqueredirect" || response.status === 403 || response.status === 404) {
@@ -138,7 +137,7 @@ async function refresh(isRoutine = false) {
       return;
     }
     if (!response.ok) throw new Error(String(response.status));
-    if (response.status === 204) { isBehind = true; tapped ??= card; return; }
+    if (response.status === 204) { isBehind = true; isOwed ||= !isRoutine; tapped ??= card; return; }
     apply(await response.text(), card);
     pictureAt = drawnAt = Date.now();
     isOwed = false;
@@ -337,12 +336,13 @@ function announce() {
   highlightCards();
 }
 
-// The calls of pushed help requests that the picture does not include yet. Like the picture, it has none in quiet
-// hours.
+// The calls of pushed alerts that the picture does not include yet. Like the picture, it has none in quiet hours, and
+// only help requests in a pause.
 function pushedCalls() {
-  if (document.getElementById("pause").dataset.why === "quiet_hours") return [];
+  const { why } = document.getElementById("pause").dataset;
+  const mayInterrupt = (call) => !why || (why === "paused" && call.isHelp);
   const isNew = (call) => calls.every((other) => other.id !== call.id);
-  return [...pushedAlerts.values()].flatMap((message) => message.call ?? []).filter(isNew);
+  return [...pushedAlerts.values()].flatMap((message) => message.call ?? []).filter(isNew).filter(mayInterrupt);
 }
 
 // Chime at most once a minute per student, so that repeatedly asking and withdrawing cannot be used as a toy.

@@ -946,6 +946,22 @@ def test_help_request_chimes_once_across_its_pushed_card_and_the_refresh(
     assert page.evaluate("[tones, lit]") == [5, 1]
 
 
+def test_pushed_struggle_is_announced_without_a_refresh_but_not_in_a_pause(teacher: Page, demo: Demo) -> None:
+    teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    now = datetime.now(UTC)
+    wrong = {"student_id": pupil, "app_name": "fractions-lab", "metric_type": "answer", "metric_value": 0}
+    about = {"metadata": {"item": "item-8", "skill": "adding"}}
+    times = [{"timestamp": (now - timedelta(seconds=age_s)).isoformat()} for age_s in range(100, 0, -8)]
+
+    demo.post("usability/metrics", {"metrics": [wrong | about | at for at in times]})
+
+    expect(page.locator("#announcer")).to_contain_text(name_of(page, demo, pupil), timeout=20 * SECONDS)
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
+    page.locator("#pause").evaluate("(note) => { note.dataset.why = 'paused'; }")
+    expect(page).not_to_have_title(re.compile(r"^\("))
+
+
 def test_stale_fragment_does_not_announce_a_withdrawn_help_request_again(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
     teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
@@ -1201,18 +1217,19 @@ def test_live_page_of_another_teachers_class_returns_404(tablet, demo: Demo) -> 
     assert answer.status == 404
 
 
-def test_alert_refresh_that_got_no_turn_is_repeated_without_going_offline(teacher: Page, demo: Demo) -> None:
+def test_page_whose_refresh_got_no_turn_insists_and_shows_its_age(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script("const real = Date.now; Date.now = () => real() + (window.passed ?? 0);")
     teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
     page = opened(teacher, demo)
-    asking(page, demo, demo.student_ids[0])
-    page.wait_for_function("() => timer === null && !loading")
+    page.wait_for_function("() => isOwed")
+    page.route("**/fragment/", lambda _: None)  # The next refresh waits in the queue.
 
     with page.expect_request("**/fragment/") as again:
-        page.evaluate("window.passed = POLL_MS")
+        page.evaluate("window.passed = POLL_MS + 1000")
 
     assert "prefer" not in again.value.headers
-    expect(page.locator("#note-offline")).to_be_hidden()
+    after_a_heartbeat = "lastMessageAt = pictureAt = Date.now(); showFreshness(); badge.textContent"
+    assert re.search(r"live · \d+ s", page.evaluate(after_a_heartbeat))
 
 
 def test_routine_refreshes_may_be_deferred_but_alert_refreshes_may_not(teacher: Page, demo: Demo) -> None:

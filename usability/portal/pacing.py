@@ -23,13 +23,13 @@ from gaia_site.database.background import release_connection
 from usability import priority
 from usability.portal.decorators import View
 
-# After this long the next rendering starts anyway, so that one slow class does not hold up the others.
+# How long a rendering holds up the next. One that waits for the database must not stall the other classes.
 TURN_S = 0.3
-# A turn is extended up to this while the process uses more than BUSY_CORES. Its rendering is then slow for lack
-# of the GIL, and starting more of them would take yet more from the event loop.
+# A turn is extended up to this while the process uses more than BUSY_CORES. There is then little time to spare on
+# the GIL, and each further rendering would take its share from the event loop.
 BUSY_TURN_S = 2.0
 BUSY_CORES = 0.6
-# The longest wait for a turn. The page's own timeout is eight seconds.
+# The longest wait for a turn. The page's own timeout is ten seconds, which must cover the rendering too.
 WAIT_S = 6.0
 # The event loop counts as idle if one iteration takes less than IDLE_TURN_S. Each rendering waits up to
 # IDLE_WAIT_S for that.

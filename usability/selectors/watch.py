@@ -26,8 +26,8 @@ if TYPE_CHECKING:
 # A snapshot is taken within a minute of its window, so an older one is not news. Without this bound, every
 # poll would search for a long-idle class's last snapshot among all that other classes have had since.
 SNAPSHOT_AGE_MAX = dt.timedelta(minutes=15)
-# The evidence is most of an alert's details, and a seat shows none of it.
-_WITHOUT_EVIDENCE = Func(
+# These keys hold most of an alert's details, and a seat shows none of them.
+_BRIEF_DETAILS = Func(
     "details", template="%(expressions)s - '{findings,observations,strip}'::text[]", output_field=JSONField()
 )
 
@@ -135,7 +135,7 @@ def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dic
     rosters = rosters_of(keys)
     signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
     alerts = with_people(TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open())
-    for alert in alerts.defer("details").annotate(brief=_WITHOUT_EVIDENCE):
+    for alert in alerts.defer("details").annotate(brief=_BRIEF_DETAILS):
         alert.details = alert.brief
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
