@@ -5,7 +5,7 @@ Each app sends a batch every five seconds, one detection worker reads everything
 teacher's socket open. Once a second, a student who has not asked before requests help. Latency runs from just
 before that request is sent until the message about the student arrives. Goal: p99 under 2 s for ten minutes.
 
-Two more latencies show what that costs the rest: until any batch is accepted, and from the moment at which a
+Two more latencies show how everything else fares: until any batch is accepted, and from the moment at which a
 detected struggle meets its rule until the message about it. The latter includes the app's batching and the second
 for which detection waits for reordered metrics.
 
