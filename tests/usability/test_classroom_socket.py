@@ -610,10 +610,10 @@ def change(alert: TeacherDashboardAlert, *, is_interrupting: bool = False, **det
 @pytest.mark.parametrize(
     ("changed", "besides"),
     [
-        ({}, "reworded"),
-        ({"severity": "critical"}, "html"),
-        ({"is_interrupting": True}, "html"),
-        ({"asked_again_at": "2026-03-02T09:00:00Z"}, "html"),
+        ({}, {"reworded"}),
+        ({"severity": "critical"}, {"html"}),
+        ({"is_interrupting": True}, {"html", "call"}),
+        ({"asked_again_at": "2026-03-02T09:00:00Z"}, {"html"}),
     ],
 )
 async def test_card_is_rendered_again_only_if_more_than_its_wording_changed(
@@ -626,7 +626,7 @@ async def test_card_is_rendered_again_only_if_more_than_its_wording_changed(
         await in_thread(change, alert, reason="6 wrong answers in a row", **changed)
         message = await socket.next("alert.updated")
 
-    assert message.keys() == {"type", "cursor", "alert", besides}
+    assert message.keys() == {"type", "cursor", "alert", *besides}
     assert message["alert"]["reason"] == "6 wrong answers in a row"
 
 
