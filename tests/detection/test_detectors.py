@@ -298,6 +298,12 @@ def test_hesitation_ignores_the_pause_before_a_right_answer():
     assert signals_of(HESITATION, pupil) == []
 
 
+def test_hesitation_ignores_the_pause_before_a_help_request():
+    pupil = Pupil().does(10, "keypress").does(60, "help_request")
+
+    assert signals_of(HESITATION, pupil) == []
+
+
 def test_hesitation_ignores_the_pause_before_a_navigation():
     pupil = Pupil().does(10, "navigation").does(60, "navigation").does(110, "navigation")
 

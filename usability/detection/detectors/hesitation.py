@@ -10,6 +10,7 @@ failed, or `settle_s` (60 s) after the last pause.
   writers stop to think. This clears the signal, and no pause counts until the next answer. The idle detector
   still reports a long silence.
 - A gap that ends with a navigation is reading and does not count. A slide course reports nothing else.
+- A gap that ends with a help request does not count. The student has not resumed, and has a card already.
 - A pause of over an hour means that the student had left, and does not count.
 - A pause that has not ended is left to idle, and one with the app in the background to away.
 - The onset is the start of the pause that raised the signal. Pauses from before it was last cleared still
@@ -39,7 +40,7 @@ from usability.detection.words import duration, on_item, say
 KEPT_PAUSES = 8
 STROKES = frozenset({MetricType.KEYPRESS, MetricType.BACKSPACE})
 SUBMISSIONS = frozenset({MetricType.ANSWER, MetricType.COMPLETION})
-LEAVING = frozenset({MetricType.BLUR, MetricType.NAVIGATION})
+NOT_RESUMING = frozenset({MetricType.BLUR, MetricType.NAVIGATION, MetricType.HELP_REQUEST})
 REPORTED = frozenset({MetricType.HESITATION, MetricType.PAUSE})
 LONGEST_PAUSE_S = 3600.0  # anything longer means that the student left
 
@@ -77,7 +78,7 @@ class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 5
+    version = 6
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
@@ -108,7 +109,8 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
             return self._reset(state, observation.at_ms) if has_succeeded else (state, NOTHING)
         gap_ms = observation.at_ms - state.last_ms if state.is_open and not state.has_reports else 0
         signals: tuple[Signal, ...] = NOTHING
-        if params.pause_s * 1000 <= gap_ms <= LONGEST_PAUSE_S * 1000 and kind not in LEAVING and not is_done:
+        is_pause = params.pause_s * 1000 <= gap_ms <= LONGEST_PAUSE_S * 1000
+        if is_pause and kind not in NOT_RESUMING and not is_done:
             state, signals = self._add_pause(state, observation, gap_ms, params)
         typed = state.typed
         if kind in STROKES:
