@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import datetime as dt
+import re
 
 import pytest
+from django.db import connection
 from django.utils import timezone
 
 from tests.plans import execute, most_read
 from usability import services, snapshots
+from usability.ingest.rows import ids_received
 from usability.models import AlertStep, Classroom, DetectorProfile, TeacherDashboardAlert
 from usability.policies import room_policies
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
@@ -42,7 +45,7 @@ def test_presence_reads_only_the_newest_rows_of_each_student(noon):
     def ask() -> None:
         assert len(presence_of(pupils[:30], since=noon - dt.timedelta(hours=1), until=noon)) == 30
 
-    assert most_read("usability_metrics", ask) < 30 * 5
+    assert most_read("usability_metrics", ask) < 30 * 2
 
 
 @pytest.mark.parametrize("metric_type", ["keypress", "pause", "blur"])
@@ -67,6 +70,23 @@ def test_presence_reads_a_bounded_part_of_a_students_own_flood(noon, metric_type
         assert (found.away_since is not None) == (metric_type == "blur")
 
     assert most_read("usability_metrics", ask) < 3 * ROWS_A_PUPIL
+
+
+def test_sweep_does_not_compare_each_row_with_every_class(room, noon):
+    plan = []
+
+    def explain(run, sql, *more):
+        run(f"EXPLAIN {sql}", *more)
+        plan.extend(line for (line,) in more[-1]["cursor"].fetchall())
+        return run(sql, *more)
+
+    send(["p0"], 100, until=noon)
+    since = noon - dt.timedelta(seconds=20)
+    with connection.execute_wrapper(explain):
+        ids_received([room.pk], since=since, until=noon, at_oldest=since, without=())
+
+    # One hashed subplan is for the classes, and one for the series that are left out.
+    assert max(len(set(re.findall(r"hashed SubPlan \w+", line))) for line in plan) == 2
 
 
 def test_strip_caps_a_flooding_student_without_cutting_off_a_classmate(noon):

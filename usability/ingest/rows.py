@@ -157,8 +157,8 @@ def ids_received(
     """
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT string_agg(uuid_send(id), '') FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"
-            ' AND "timestamp" >= %s AND "timestamp" <= %s AND classroom_id = ANY(%s::uuid[]) AND id < %s'
+            "SELECT string_agg(uuid_send(id), '') FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"  # noqa: S608 - constants alone
+            f' AND "timestamp" >= %s AND "timestamp" <= %s AND {_is_among("classroom_id")} AND id < %s'
             " AND (student_id, metric_type) NOT IN (SELECT * FROM unnest(%s::text[], %s::text[]))"
             " GROUP BY student_id, metric_type",
             [
@@ -185,13 +185,19 @@ def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list
             received = moment_of(page[0]), moment_of(page[-1])
             cursor.execute(
                 f"SELECT {_COLUMNS} FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"  # noqa: S608 - constants alone
-                # This form makes PostgreSQL hash the ids. In a cached plan, `= ANY` scans them all for each
-                # row.
-                ' AND "timestamp" >= %s AND (id IN (SELECT unnest(%s::uuid[]))) IS TRUE ORDER BY received_at, id',
+                f' AND "timestamp" >= %s AND {_is_among("id")} ORDER BY received_at, id',
                 [received[0] - CLOCKS_APART, received[1] + CLOCKS_APART, at_oldest, page],
             )
             rows += map(_stream_row, cursor.fetchall())
     return rows
+
+
+def _is_among(column: str) -> str:
+    """Return the SQL condition that `column` is in a parameter's long array of UUIDs.
+
+    This form makes PostgreSQL hash the array. In a cached plan, `= ANY` would scan it for each row.
+    """
+    return f"({column} IN (SELECT unnest(%s::uuid[]))) IS TRUE"
 
 
 def _stream_row(row: tuple[Any, ...]) -> StreamRow:

@@ -15,6 +15,7 @@ from itertools import compress, groupby
 
 from django.db import connection, transaction
 
+from gaia_site.database.plans import without_prepared_statements
 from usability import snapshots
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Rejection, Rules, decode
@@ -112,7 +113,8 @@ def _count_stored(batches: list[_Batch], since: datetime, until: datetime) -> Co
     """
     student_ids = {metric.student_id for _, decoded in batches for metric in decoded.metrics}
     moments = {at_us for _, decoded in batches for at_us in decoded.at_us}
-    with connection.cursor() as cursor:
+    # A cached plan would compare each row with every one of the moments, instead of hashing them.
+    with without_prepared_statements(), connection.cursor() as cursor:
         cursor.execute(
             _STORED, [sorted(student_ids), since - timedelta(milliseconds=1), until, list(moments)]
         )

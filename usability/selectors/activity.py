@@ -55,20 +55,21 @@ _OF_PUPIL = """
   WHERE student_id = pupil.student_id AND timestamp >= %(since)s AND timestamp <= %(until)s
 """
 _LATEST = f"ORDER BY timestamp DESC LIMIT {ROWS_A_PUPIL}"
-# The inner LIMIT also hides the filter on `metric_type` from the planner. Otherwise, if one student's pauses
-# made up most of the day's rows, it would scan the whole day once for every student.
+_INACTIVITY = "('blur', 'pause', 'hesitation')"
+# The newest row nearly always shows activity, and then no other is read. The inner LIMIT also hides the filter on
+# `metric_type` from the planner. Otherwise, if one student's pauses made up most of the day's rows, it would scan
+# the whole day once for every student.
 _PRESENCE = f"""
-SELECT pupil.student_id, newest.received_at, blurred.at, newest.classroom_id
+SELECT pupil.student_id, newest.received_at, CASE WHEN newest.metric_type IN {_INACTIVITY} THEN (
+  SELECT max(timestamp) FILTER (WHERE metric_type = 'blur') FROM (
+    SELECT timestamp, metric_type {_OF_PUPIL} AND timestamp > coalesce((
+      SELECT timestamp FROM (SELECT timestamp, metric_type {_OF_PUPIL} {_LATEST}) AS latest
+      WHERE metric_type NOT IN {_INACTIVITY} ORDER BY timestamp DESC LIMIT 1
+    ), '-infinity') {_LATEST}
+  ) AS since_active
+) END, newest.classroom_id
 FROM unnest(%(students)s::text[]) AS pupil (student_id)
-CROSS JOIN LATERAL (SELECT received_at, classroom_id {_OF_PUPIL} ORDER BY timestamp DESC LIMIT 1) AS newest
-LEFT JOIN LATERAL (
-  SELECT timestamp AS at FROM (SELECT timestamp, metric_type {_OF_PUPIL} {_LATEST}) AS latest
-  WHERE metric_type NOT IN ('blur', 'pause', 'hesitation') ORDER BY timestamp DESC LIMIT 1
-) AS active ON true
-CROSS JOIN LATERAL (
-  SELECT max(timestamp) FILTER (WHERE metric_type = 'blur') AS at
-  FROM (SELECT timestamp, metric_type {_OF_PUPIL} AND timestamp > coalesce(active.at, '-infinity') {_LATEST}) AS since
-) AS blurred
+CROSS JOIN LATERAL (SELECT received_at, classroom_id, metric_type {_OF_PUPIL} ORDER BY timestamp DESC LIMIT 1) AS newest
 """  # noqa: S608 - constants alone
 
 
