@@ -23,9 +23,11 @@ from django.contrib.auth.hashers import (
     make_password,
 )
 from django.contrib.auth.models import User
+from django.db.models import QuerySet
 from django.http import HttpRequest
 
 from gaia_site.database.background import release_connection
+from gaia_site.database.compiled import compiled_once
 
 _turns = threading.Semaphore(os.cpu_count() or 1)
 
@@ -72,6 +74,15 @@ class Backend(ModelBackend):
         return user if is_right and self.user_can_authenticate(user) else None
 
     aauthenticate = BaseBackend.aauthenticate  # this delegates to `authenticate`, unlike ModelBackend's
+
+    def get_user(self, user_id: int) -> User | None:
+        """Return the active user with this id, or None. Every request and open socket of a login calls this."""
+        return next(filter(self.user_can_authenticate, _user(user_id)), None)
+
+
+@compiled_once
+def _user(user_id: int) -> QuerySet[User]:
+    return User.objects.filter(pk=user_id)
 
 
 def _upgrade_hash(user: User, password: str) -> None:

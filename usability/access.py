@@ -1,6 +1,7 @@
 """Row-level access control. Every view, consumer and service starts from a queryset of this module.
 
-`who` is a signed-in user or a `Principal` (gaia_site.keys). Only these callers see anything:
+`who` is a signed-in user, a `Principal` (gaia_site.keys) or the `Visibility` of either. Only these callers see
+anything:
 
 - An operator (staff who may operate, or a key with the admin scope) sees everything.
 - A teacher (a login, or a key with the teacher scope) sees the classrooms they teach and the students
@@ -14,12 +15,14 @@ The getters raise the same `NotFound` whether an object does not exist or belong
 from __future__ import annotations
 
 import uuid
+from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
+from gaia_site.database.compiled import compiled_once
 from gaia_site.keys import Principal, principal_of_user
 from gaia_site.models import Scope
 from usability.errors import NotFound
@@ -47,6 +50,8 @@ class Visibility:
 
     With `is_teacher`, the caller sees not only the students' records but also alerts and interventions, which
     name people.
+
+    Use it as the caller in the key of a cache. A user is no such key, as it stays equal when its rights change.
     """
 
     everything: bool = False
@@ -57,6 +62,8 @@ class Visibility:
 
 def visibility_of(who: Any) -> Visibility:
     """Return what a user or principal may see. Anonymous callers and students' session tokens see nothing."""
+    if isinstance(who, Visibility):
+        return who
     principal = who if isinstance(who, Principal) else _principal_of(who)
     if principal is None or principal.kind == "student":
         return Visibility()
@@ -196,36 +203,45 @@ def _of_students(rows: QuerySet, who: Any) -> QuerySet:
 
 def get_classroom(who: Any, classroom_id: Any) -> Classroom:
     """Return the classroom, with its school loaded. Raises `NotFound` unless the caller may see it."""
-    return _get_or_not_found(visible_classrooms(who).select_related("school"), id=_parse_uuid(classroom_id))
+    return _first_or_not_found(_classroom(visibility_of(who), _parse_uuid(classroom_id)))
+
+
+@compiled_once
+def _classroom(who: Visibility, classroom_id: uuid.UUID) -> QuerySet[Classroom]:
+    return visible_classrooms(who).filter(id=classroom_id).select_related("school").order_by()
 
 
 def get_student(who: Any, student_id: str) -> Student:
     """Return the student with this pseudonym. Raises `NotFound` unless the caller may see the student."""
-    return _get_or_not_found(visible_students(who), student_id=student_id)
+    return _first_or_not_found(visible_students(who).filter(student_id=student_id).order_by())
 
 
 def get_alert(who: Any, alert_id: Any) -> TeacherDashboardAlert:
     """Return the alert. Raises `NotFound` unless the caller may see it."""
-    return _get_or_not_found(visible_alerts(who), id=_parse_uuid(alert_id))
+    return _first_or_not_found(visible_alerts(who).filter(id=_parse_uuid(alert_id)).order_by())
 
 
 def get_event(who: Any, event_id: Any) -> FrustrationEvent:
     """Return the frustration event. Raises `NotFound` unless the caller may see it."""
-    return _get_or_not_found(visible_events(who), id=_parse_uuid(event_id))
+    return _first_or_not_found(visible_events(who).filter(id=_parse_uuid(event_id)).order_by())
 
 
 def get_help_request(who: Any, request_id: Any) -> HelpRequest:
     """Return the help request. Raises `NotFound` unless the caller may see it."""
-    return _get_or_not_found(
-        visible_help_requests(who).select_related("alert").defer("alert__details"), id=_parse_uuid(request_id)
-    )
+    # Keys and session tokens see help requests that their `Visibility` does not cover.
+    caller = who if isinstance(who, Principal) else visibility_of(who)
+    return _first_or_not_found(_help_request(caller, _parse_uuid(request_id)))
 
 
-def _get_or_not_found(rows: QuerySet, **where: Any) -> Any:
-    try:
-        return rows.get(**where)
-    except rows.model.DoesNotExist:
-        raise NotFound from None
+@compiled_once
+def _help_request(who: Principal | Visibility, request_id: uuid.UUID) -> QuerySet[HelpRequest]:
+    return visible_help_requests(who).filter(id=request_id).select_related("alert").defer("alert__details")
+
+
+def _first_or_not_found(rows: Iterable[Any]) -> Any:
+    for row in rows:
+        return row
+    raise NotFound
 
 
 def _parse_uuid(value: Any) -> uuid.UUID:

@@ -21,7 +21,6 @@ from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any
 
 from django.db import Error as DatabaseError
-from django.template.loader import render_to_string
 from django.urls import URLPattern
 from django.utils import timezone
 
@@ -35,8 +34,8 @@ from usability import access, selectors, watching
 from usability.errors import NotFound
 from usability.kinds import AlertState
 from usability.policies import zone_of
+from usability.portal.card_markup import render_card
 from usability.portal.cards import Card, call_of
-from usability.portal.words import HELP_KINDS
 from usability.selectors.signals import CHANGES_LIMIT
 
 if TYPE_CHECKING:
@@ -347,17 +346,8 @@ def _chime_fields(signal: Signal) -> dict[str, Any]:
 
 def card_html(classroom: Classroom, signal: Signal) -> str:
     """Render an alert's card in the school's time zone. The page fills in its own CSRF token."""
-    context = {
-        "card": Card(signal),
-        "signal": signal,
-        "classroom": classroom,
-        "now": timezone.now(),
-        "intervention_kinds": HELP_KINDS.items(),
-        "csrf_token": "none",
-    }
-    # Adding "" turns Django's SafeString into a plain str, which the JSON encoder requires.
     with timezone.override(zone_of(classroom.school.time_zone)):
-        return render_to_string("portal/_signal.html", context) + ""
+        return render_card(Card(signal), classroom.pk, now=timezone.now())
 
 
 websocket_urlpatterns = [

@@ -18,6 +18,7 @@ from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
 from django.db.models import OuterRef, Q, Subquery
 
+from gaia_site.database.compiled import compiled_once
 from usability.detection.budget import Controls, Interval, is_quiet
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
 from usability.detection.student import NEVER
@@ -443,8 +444,13 @@ def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, Detect
     Classrooms with neither are omitted.
     """
     keys = [classroom.pk for classroom in classrooms]
-    by_place = {row.classroom_id: row for row in _active_for(keys).filter(app_name="")}
+    by_place = {row.classroom_id: row for row in _general_profiles(frozenset(keys))}
     return {key: found for key in keys if (found := by_place.get(key) or by_place.get(None)) is not None}
+
+
+@compiled_once
+def _general_profiles(classroom_ids: frozenset[uuid.UUID]) -> QuerySet[DetectorProfile]:
+    return _active_for(classroom_ids).filter(app_name="")
 
 
 def zone_of(name: str) -> dt.tzinfo:

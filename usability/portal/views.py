@@ -168,7 +168,6 @@ def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
         "is_halted": not settings.GAIA.frustration_detection_enabled or is_detection_halted(classroom_id),
         "calls": _calls(live_class),
         "login": _login_fingerprint(request),
-        "intervention_kinds": HELP_KINDS.items(),
         "section": "live",
     }
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from datetime import timedelta
+
 from django.utils.translation import gettext_lazy
 
 from usability.kinds import InterventionKind
@@ -89,3 +91,15 @@ def help_kind(name: str) -> str:
 def measure(name: str) -> str:
     """Return the display name of an effect's measure."""
     return str(MEASURES.get(name, name.replace("_", " ")))
+
+
+def minutes(span: timedelta | float | None) -> str:
+    """Format a duration as `40 s`, `9 min` or `2 h 5 min`, and None as a dash."""
+    if span is None:
+        return "–"
+    seconds = max(0, int(span.total_seconds() if isinstance(span, timedelta) else span))
+    if seconds < 60:
+        return f"{seconds} s"
+    if seconds < 3600:
+        return f"{seconds // 60} min"
+    return f"{seconds // 3600} h {seconds % 3600 // 60} min"

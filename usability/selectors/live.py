@@ -9,6 +9,7 @@ from django.db import connection, transaction
 from django.db.models import F, Max
 from django.utils import timezone
 
+from gaia_site.database.compiled import compiled_once
 from usability import access
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS
 from usability.kinds import AlertState
@@ -54,6 +55,7 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
     Raise `NotFound` if `who` may not see the classroom.
     """
     now = now or timezone.now()
+    who = access.visibility_of(who)
     is_outermost = not connection.in_atomic_block
     with transaction.atomic():
         if is_outermost:
@@ -61,14 +63,14 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         classroom = access.get_classroom(who, classroom_id)
         pupils = roster_of(classroom.pk)
-        alerts = [alert for alert in _open_alerts(classroom, who) if _is_about_roster(alert, pupils)]
+        alerts = [alert for alert in _open_alerts(classroom.pk, who) if _is_about_roster(alert, pupils)]
         presence = presence_of(pupils, since=now - LOOK_BACK, until=now)
         present = present_in(classroom.pk, pupils, presence)
         strips = strips_of(
             {alert.student_id for alert in alerts if alert.student_id}, until=now, within=[classroom.pk]
         )
         signals = in_order(signal_of(alert, pupils, strips) for alert in alerts)
-        helped_at = _last_helped(classroom.pk)
+        helped_at = dict(_times_helped(classroom.pk))
         return LiveClass(
             classroom_id=classroom.pk,
             name=classroom.name,
@@ -98,13 +100,14 @@ def is_detection_halted(classroom_id: uuid.UUID) -> bool:
     return not ownership.is_served(partition, max_lag=HALTED_AFTER)
 
 
-def _open_alerts(classroom: Classroom, who: Any) -> list[TeacherDashboardAlert]:
+@compiled_once
+def _open_alerts(classroom_id: uuid.UUID, who: access.Visibility) -> QuerySet[TeacherDashboardAlert]:
     """Return all open alerts of the class.
 
     There is no limit, because an omitted alert would make its student look fine. The page stays small, since
     each student has one card.
     """
-    return list(with_people(access.visible_alerts(who).filter(classroom=classroom).open()))
+    return with_people(access.visible_alerts(who).filter(classroom_id=classroom_id).open())
 
 
 def _is_about_roster(alert: TeacherDashboardAlert, pupils: Container[str]) -> bool:
@@ -253,14 +256,16 @@ def _working(
     return tuple(sorted(students, key=lambda student: student.last_helped or long_ago))
 
 
-def _last_helped(classroom_id: uuid.UUID) -> dict[str, dt.datetime]:
+@compiled_once
+def _times_helped(classroom_id: uuid.UUID) -> QuerySet[Intervention]:
+    """Return (student id, time) of each student's last help with a signal and without one, oldest first."""
     rows = (
         Intervention.objects.filter(alert__classroom_id=classroom_id, alert__student__isnull=False)
         .values_list("alert__student_id")
         .annotate(at=Max("at"))
     )
     without_signal = Enrollment.objects.filter(classroom_id=classroom_id, helped_at__isnull=False)
-    return dict(rows.union(without_signal.values_list("student_id", "helped_at")).order_by("at"))
+    return rows.union(without_signal.values_list("student_id", "helped_at")).order_by("at")
 
 
 def _freshness(classroom: Classroom, presence: Iterable[Presence], now: dt.datetime) -> Freshness:

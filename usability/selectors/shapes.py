@@ -70,7 +70,7 @@ class Signal:
     pupil: Pupil | None
     reason: str
     evidence: str
-    details: dict[str, Any]
+    details: dict[str, Any] = field(hash=False)
     detected_at: datetime
     since: datetime
     updated_at: datetime

@@ -6,11 +6,13 @@ import datetime as dt
 import unicodedata
 from collections import Counter
 from dataclasses import replace
+from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
 from django.db.models.expressions import RawSQL
 from django.utils.dateparse import parse_datetime
 
+from gaia_site.database.compiled import compiled_once
 from gaia_site.database.plans import prefer_index_scans
 from usability import access
 from usability.errors import NotFound
@@ -30,6 +32,7 @@ KIND_RANK = {"help": 0, "class": 1, "student": 2}
 HELP_TYPES = frozenset({"help", "asked_for_help", "help_request"})
 UNDO_S = 10
 CHANGES_LIMIT = 200
+ROSTERS_KEPT = 256
 # Given a plain join, the planner estimates that a third of all alerts have changed and scans the table. So
 # the subquery looks at one class at a time (OFFSET 0 stops it from being flattened), and the result passes
 # through an array, which the planner estimates at ten rows.
@@ -81,17 +84,24 @@ def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
 
 def rosters_of(classroom_ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, dict[str, Pupil]]:
     """Return `roster_of` for each of the classes, in one query."""
-    enrolled: dict[uuid.UUID, list[Pupil]] = {one: [] for one in classroom_ids}
-    rows = Enrollment.objects.current().filter(classroom_id__in=enrolled).order_by()
-    for classroom_id, *pupil in rows.values_list(
-        "classroom_id", "student_id", "student__display_name", "seat"
-    ):
-        enrolled[classroom_id].append(pupil_of(*pupil))
-    return {classroom_id: _sort_and_disambiguate(pupils) for classroom_id, pupils in enrolled.items()}
+    enrolled: dict[uuid.UUID, set[tuple[str, str, str]]] = {one: set() for one in classroom_ids}
+    for classroom_id, student_id, display_name, seat in _enrollments(frozenset(enrolled)):
+        enrolled[classroom_id].add((student_id, display_name, seat))
+    return {classroom_id: dict(_roster_from(frozenset(rows))) for classroom_id, rows in enrolled.items()}
 
 
-def _sort_and_disambiguate(pupils: list[Pupil]) -> dict[str, Pupil]:
-    pupils = sorted(pupils, key=lambda one: (name_sort_key(one.name), one.student_id))
+@compiled_once
+def _enrollments(classroom_ids: frozenset[uuid.UUID]) -> QuerySet[Enrollment]:
+    rows = Enrollment.objects.current().filter(classroom_id__in=classroom_ids).order_by()
+    return rows.values_list("classroom_id", "student_id", "student__display_name", "seat")
+
+
+@lru_cache(ROSTERS_KEPT)
+def _roster_from(rows: frozenset[tuple[str, str, str]]) -> Mapping[str, Pupil]:
+    """Sort and disambiguate the names. The cache's key is the rows themselves, so it cannot be out of date."""
+    pupils = sorted(
+        (pupil_of(*row) for row in rows), key=lambda one: (name_sort_key(one.name), one.student_id)
+    )
     times = Counter(pupil.short_name for pupil in pupils)
     return {
         pupil.student_id: replace(pupil, short_name=pupil.name) if times[pupil.short_name] > 1 else pupil

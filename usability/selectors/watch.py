@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from django.db.models import Func, JSONField
 from django.utils import timezone
 
+from gaia_site.database.compiled import compiled_once
 from usability.errors import NotFound
 from usability.models import Classroom, ClassroomMetricsSnapshot, TeacherDashboardAlert
 from usability.selectors.activity import presence_of, present_in
@@ -18,7 +19,9 @@ from usability.selectors.signals import alerts_after_each, rosters_of, signal_of
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
+
+    from django.db.models import QuerySet
 
     from usability.selectors.shapes import AlertChange, Seat, Signal
 
@@ -65,10 +68,10 @@ def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
 
     This takes one query for any number of classes, plus a fixed number more if any of them has changes.
     """
-    keys = {baseline.classroom_id for baseline in classes}
+    keys = frozenset(baseline.classroom_id for baseline in classes)
     # Read the sequence numbers before the rows. Once a number is visible, so are all changes below it, and
     # the cursor therefore never gets ahead of the rows.
-    newest = dict(Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq"))
+    newest = dict(_alert_seqs(keys))
     if len(newest) < len(keys):
         raise NotFound
     # If a class is listed twice, read from its lower cursor.
@@ -93,7 +96,7 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
     The first poll of a class only sets the baseline and reports nothing.
     """
     now = now or timezone.now()
-    keys = {baseline.classroom_id for baseline in classes}
+    keys = frozenset(baseline.classroom_id for baseline in classes)
     seats = _seats(keys, now)
     recent = ClassroomMetricsSnapshot.objects.watched().filter(
         classroom_id__in=keys, window_end__gt=now - SNAPSHOT_AGE_MAX
@@ -108,6 +111,17 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
         _changed_seats(baseline, seats[baseline.classroom_id], snapshots[baseline.classroom_id])
         for baseline in classes
     ]
+
+
+@compiled_once
+def _alert_seqs(keys: frozenset[uuid.UUID]) -> QuerySet[Classroom]:
+    return Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq")
+
+
+@compiled_once
+def _brief_alerts(keys: frozenset[uuid.UUID]) -> QuerySet[TeacherDashboardAlert]:
+    alerts = with_people(TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open())
+    return alerts.defer("details").annotate(brief=_BRIEF_DETAILS)
 
 
 def _changed_alerts(baseline: Baseline, newest: int, all_changes: Sequence[AlertChange]) -> PollResult:
@@ -130,12 +144,11 @@ def _changed_seats(
     )
 
 
-def _seats(keys: Collection[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict[str, Seat]]:
+def _seats(keys: frozenset[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict[str, Seat]]:
     """Return the condition of each student, seated or not, by classroom and pseudonym."""
     rosters = rosters_of(keys)
     signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
-    alerts = with_people(TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open())
-    for alert in alerts.defer("details").annotate(brief=_BRIEF_DETAILS):
+    for alert in _brief_alerts(keys):
         alert.details = alert.brief
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)

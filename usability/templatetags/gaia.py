@@ -16,10 +16,13 @@ from django.utils.translation import gettext_lazy
 
 from gaia_site.icons import icon
 from usability.portal import charts, words
+from usability.portal.card_markup import render_card
+from usability.portal.cards import Card
 from usability.selectors.shapes import Effect, Strip
 
 register = template.Library()
 register.simple_tag(icon)
+register.filter(words.minutes)
 
 SEVERITY_WORDS = {"low": "Low", "medium": "Medium", "high": "High", "critical": "Critical"}
 # The size of the cache behind `part`. A student needs two entries of about a kilobyte each.
@@ -43,6 +46,21 @@ def _render_cached(name: str, _locale: Hashable, **given: Hashable) -> SafeStrin
     return render_to_string(name, given)
 
 
+@register.simple_tag(takes_context=True)
+def live_card(context: template.Context, card: Card, *, is_first: bool) -> SafeString:
+    """Render a card of the live list for the signed-in user. The context must have `classroom` and `now`."""
+    return SafeString(
+        render_card(
+            card,
+            context["classroom"].pk,
+            now=context["now"],
+            is_first=is_first,
+            viewer_id=context["request"].user.pk,
+            csrf_token=context["csrf_token"],
+        )
+    )
+
+
 @register.simple_tag
 def severity(level: str) -> SafeString:
     """Render a severity as an icon and a word, in its colour."""
@@ -52,19 +70,6 @@ def severity(level: str) -> SafeString:
         icon(level),
         _(SEVERITY_WORDS.get(level, level.title())),
     )
-
-
-@register.filter
-def minutes(span: timedelta | float | None) -> str:
-    """Format a duration as `40 s`, `9 min` or `2 h 5 min`, and None as a dash."""
-    if span is None:
-        return "–"
-    seconds = max(0, int(span.total_seconds() if isinstance(span, timedelta) else span))
-    if seconds < 60:
-        return f"{seconds} s"
-    if seconds < 3600:
-        return f"{seconds // 60} min"
-    return f"{seconds // 3600} h {seconds % 3600 // 60} min"
 
 
 @register.filter

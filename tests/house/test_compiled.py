@@ -1,0 +1,64 @@
+"""`compiled_once` caches a queryset's SQL and nothing else. These tests also guard its use of Django's internals."""
+
+import gc
+import weakref
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from django.contrib.auth.models import User
+from django.db.models.sql.compiler import SQLCompiler
+
+from gaia_site.database.background import run_and_release_connection
+from gaia_site.database.compiled import QUERIES_KEPT, compiled_once
+from usability.models import Classroom, School
+
+pytestmark = pytest.mark.django_db
+
+
+@compiled_once
+def users(*names):
+    return User.objects.filter(username__in=names)
+
+
+def test_later_calls_read_fresh_rows_without_compiling(monkeypatch):
+    Classroom.objects.create(school=School.objects.create(name="Oak Road"), name="7B")
+    classes = compiled_once(lambda: Classroom.objects.select_related("school"))
+    (before,) = classes()
+    Classroom.objects.update(app_names=["fractions-lab"])
+    monkeypatch.delattr(SQLCompiler, "as_sql")
+
+    (after,) = classes()
+
+    assert (before.app_names, after.app_names, after.school.name) == ([], ["fractions-lab"], "Oak Road")
+
+
+def test_each_set_of_arguments_has_its_own_query():
+    alice, bob = (User.objects.create(username=name) for name in ("alice", "bob"))
+
+    assert [users("alice"), users("bob"), users(), users("alice")] == [[alice], [bob], [], [alice]]
+
+
+def test_each_thread_reads_in_its_own_transaction():
+    uncommitted = User.objects.create(username="alice")
+
+    assert users("alice") == [uncommitted]
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(run_and_release_connection, lambda: users("alice")).result() == []
+
+
+def test_evicted_query_is_freed_without_the_garbage_collector():
+    class Name(str):
+        __slots__ = ("__weakref__",)
+
+    name = Name("evicted")
+    kept = weakref.ref(name)
+    gc.disable()
+    try:
+        users(name)
+        del name
+        for number in range(QUERIES_KEPT):
+            users(str(number))
+
+        assert kept() is None
+    finally:
+        gc.enable()
