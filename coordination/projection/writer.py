@@ -1,7 +1,6 @@
 """The projection's transactions: lock the watermark's row, write the changes in bulk, and advance the watermark."""
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from contextlib import contextmanager
 
 from django.db import connection, transaction
 from django.db.backends.utils import CursorWrapper
@@ -145,6 +144,7 @@ def _cap_lock_acquired_at(cursor: CursorWrapper, stamp_ms: int) -> None:
 
 def _write(cursor: CursorWrapper, changes: Changes) -> None:
     """Write all patches. Sessions and attempts go first, because later statements look them up. Deletions go last."""
+    _avoid_table_scans(cursor)
     registered = [patch for name, patch in changes.sessions.items() if name in changes.registered]
     tables.upsert(cursor, tables.SESSIONS, registered)
     tables.update(
@@ -155,8 +155,8 @@ def _write(cursor: CursorWrapper, changes: Changes) -> None:
     tables.update(cursor, tables.LESSONS, changes.lessons.values())
     tables.upsert(cursor, tables.ATTEMPTS, changes.attempts.values(), only_if=_TASK_EXISTS, keep=True)
     tables.update(cursor, tables.ATTEMPTS, changes.ended.values())
-    with _taking_results(cursor, changes.completed):
-        tables.update(cursor, tables.TASKS, changes.tasks.values())
+    tables.update(cursor, tables.TASKS, changes.tasks.values())
+    _delete_submitted_results(cursor, changes.completed)
     _write_locks(cursor, changes)
     _write_affinities(cursor, changes)
     cancel_unqueued_dependants(cursor, changes.deleted_tasks)
@@ -172,21 +172,22 @@ _BOTH_EXIST = (
 )
 
 
-@contextmanager
-def _taking_results(cursor: CursorWrapper, task_ids: Collection[str]) -> Iterator[None]:
-    """Wrap the statements that copy these tasks' results, and afterwards delete all their submitted results."""
-    if not task_ids:
-        yield
-        return
-    # The results table is usually empty after a vacuum, and a plan cached at that time would scan the whole
-    # table for each task.
+def _avoid_table_scans(cursor: CursorWrapper) -> None:
+    """Disable sequential scans for the rest of the transaction, including the foreign key checks at its commit.
+
+    A plan cached while there were few sessions, or no submitted results, would scan their whole table for each
+    task, however large it has grown since.
+    """
     cursor.execute("SET LOCAL enable_seqscan = off")
-    yield
-    cursor.execute(
-        "DELETE FROM coordination_taskresult WHERE task_id = ANY(%s::uuid[])",
-        [tables.array_of("uuid", sorted(task_ids))],
-    )
-    cursor.execute("SET LOCAL enable_seqscan = DEFAULT")
+
+
+def _delete_submitted_results(cursor: CursorWrapper, task_ids: Collection[str]) -> None:
+    """Delete all results submitted for these tasks. Call this once the accepted ones are copied to the tasks."""
+    if task_ids:
+        cursor.execute(
+            "DELETE FROM coordination_taskresult WHERE task_id = ANY(%s::uuid[])",
+            [tables.array_of("uuid", sorted(task_ids))],
+        )
 
 
 def _write_locks(cursor: CursorWrapper, changes: Changes) -> None:
@@ -387,18 +388,19 @@ def _settle_finals(cursor: CursorWrapper, state: State) -> None:
     completed = [
         task_id for task_id, final in state.finals.items() if final.status == "completed" and is_uuid(task_id)
     ]
-    with _taking_results(cursor, completed):
-        cursor.execute(
-            "UPDATE coordination_distributedtask AS t SET status = f.status, claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
-            " claim_expires_at = NULL, run_after = NULL, claim_token = GREATEST(t.claim_token, f.token),"
-            " retry_count = LEAST(t.max_retries, f.retry_count),"
-            " progress = CASE WHEN f.status = 'completed' THEN 100 ELSE 0 END, progress_note = '',"
-            f" result = CASE WHEN f.status = 'completed' THEN {tables.result_under('f.token')} ELSE t.result END,"
-            " completed_at = to_timestamp(%s / 1000.0), enqueued_revision = %s, updated_at = now()"
-            " FROM unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[]) AS f (task_id, token, status, retry_count)"
-            " WHERE t.id = f.task_id AND t.status NOT IN (f.status, 'completed')",
-            [state.stamp_ms, state.revision, *_finals(state)],
-        )
+    _avoid_table_scans(cursor)
+    cursor.execute(
+        "UPDATE coordination_distributedtask AS t SET status = f.status, claimed_by_id = NULL, claimed_at = NULL,"  # noqa: S608
+        " claim_expires_at = NULL, run_after = NULL, claim_token = GREATEST(t.claim_token, f.token),"
+        " retry_count = LEAST(t.max_retries, f.retry_count),"
+        " progress = CASE WHEN f.status = 'completed' THEN 100 ELSE 0 END, progress_note = '',"
+        f" result = CASE WHEN f.status = 'completed' THEN {tables.result_under('f.token')} ELSE t.result END,"
+        " completed_at = to_timestamp(%s / 1000.0), enqueued_revision = %s, updated_at = now()"
+        " FROM unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[]) AS f (task_id, token, status, retry_count)"
+        " WHERE t.id = f.task_id AND t.status NOT IN (f.status, 'completed')",
+        [state.stamp_ms, state.revision, *_finals(state)],
+    )
+    _delete_submitted_results(cursor, completed)
 
 
 def _clear_results_of_live_tasks(cursor: CursorWrapper, state: State) -> None:

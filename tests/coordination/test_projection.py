@@ -656,7 +656,7 @@ def test_projection_writes_a_batch_in_a_bounded_number_of_queries(django_assert_
     history = History()
     history.submit(*(SessionRegister(session_id=str(uuid.uuid4()), session_name=f"s{n}") for n in range(200)))
 
-    with django_assert_max_num_queries(8):
+    with django_assert_max_num_queries(9):
         project(history.events, US)
 
     assert ClaudeSession.objects.count() == 200

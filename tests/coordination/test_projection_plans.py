@@ -5,7 +5,7 @@ import uuid
 import pytest
 from django.db import connection
 
-from coordination.machine.events import Recorded, TaskCompleted
+from coordination.machine.events import Recorded, TaskClaimed, TaskCompleted
 from coordination.models import DistributedTask, TaskResult
 from coordination.projection import delete_old_tasks
 from coordination.projection.writer import _write_in_parts
@@ -24,6 +24,15 @@ def tasks(count: int, status: str) -> None:
         status,
         rows.NOW,
         None if status == "pending" else rows.NOW,
+        count,
+    )
+
+
+def sessions(count: int) -> None:
+    execute(
+        "INSERT INTO coordination_claudesession (id, session_name, tier, provider, capabilities, time_windows, metadata)"
+        " SELECT ('f' || lpad(n::text, 31, '0'))::uuid, 'left-' || n, 'worker', 'claude', '[]', '[]', '{}'"
+        " FROM generate_series(1, %s) n",
         count,
     )
 
@@ -48,6 +57,36 @@ def take_results(task_id: uuid.UUID) -> None:
     )
     with connection.cursor() as cursor:
         _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=done)])
+
+
+def claim(task_id: uuid.UUID, session_name: str) -> None:
+    claimed = TaskClaimed(
+        task_id=str(task_id),
+        session_id="s",
+        session_name=session_name,
+        claim_token=1,
+        attempt=1,
+        expires_ms=1,
+        deadline_ms=0,
+        lesson_id="",
+        pushed=False,
+    )
+    with connection.cursor() as cursor:
+        _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=claimed)])
+    connection.check_constraints()  # as the commit would
+
+
+def test_claim_does_not_scan_sessions_with_a_plan_cached_while_they_were_few():
+    first = rows.session()
+    tasks(100, "pending")
+    execute("ANALYZE coordination_claudesession")
+    execute("SET LOCAL plan_cache_mode = force_generic_plan")
+    task_ids = iter(DistributedTask.objects.values_list("pk", flat=True))
+    for _ in range(UNTIL_A_PLAN_IS_KEPT):
+        claim(next(task_ids), first.session_name)
+    sessions(1_000)
+
+    assert most_read("coordination_claudesession", lambda: claim(next(task_ids), "left-1000")) < 10
 
 
 def test_result_lookup_avoids_a_scan_with_a_plan_cached_on_an_empty_table():
@@ -90,11 +129,7 @@ def test_result_lookup_avoids_a_scan_when_statistics_say_the_table_is_empty():
 
 def test_owner_lookup_for_a_new_session_does_not_scan_old_sessions():
     busy = rows.session()
-    execute(
-        "INSERT INTO coordination_claudesession (id, session_name, tier, provider, capabilities, time_windows, metadata)"
-        " SELECT ('f' || lpad(n::text, 31, '0'))::uuid, 'left-' || n, 'worker', 'claude', '[]', '[]', '{}'"
-        " FROM generate_series(1, 1000) n"
-    )
+    sessions(1_000)
     tasks(1_000, "completed")
     execute(
         "INSERT INTO coordination_taskattempt (id, task_id, session_id, attempt_number, claim_token, started_at)"
