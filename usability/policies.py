@@ -19,6 +19,7 @@ from django.db import connection
 from django.db.models import OuterRef, Q, Subquery
 
 from gaia_site.database.compiled import compiled_once
+from gaia_site.database.plans import without_prepared_statements
 from usability.detection.budget import Controls, Interval, is_quiet
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
 from usability.detection.student import NEVER
@@ -259,7 +260,8 @@ def _muted_periods(
         "rest": REOPEN_AFTER,
         "never": NEVER,
     }
-    with connection.cursor() as cursor:
+    # A cached plan would expect few classrooms and many recent steps, and read every alert that they ever had.
+    with without_prepared_statements(), connection.cursor() as cursor:
         cursor.execute(_MUTED_PERIODS, params)
         return {
             classroom_id: {name: Interval(*moments_ms) for name, moments_ms in cards.items()}

@@ -148,6 +148,20 @@ def test_policy_lookup_reads_only_recently_dismissed_alerts(room, alice, raised,
     assert most_read("teacher_dashboard_alerts", lambda: room_policies([room.pk], noon)) < 100
 
 
+def test_repeated_policy_lookup_for_many_classes_skips_the_steps_of_old_alerts(room, noon):
+    rooms = Classroom.objects.bulk_create(Classroom(school=room.school, name=str(n)) for n in range(1_000))
+    alerts = TeacherDashboardAlert.objects.bulk_create(
+        TeacherDashboardAlert(classroom=one, severity="info", seq=n + 1) for n in range(3) for one in rooms
+    )
+    AlertStep.objects.bulk_create(
+        AlertStep(alert=one, verb="dismiss", at=noon - dt.timedelta(minutes=n))
+        for n, one in enumerate(alerts)
+    )
+    execute("ANALYZE teacher_dashboard_alerts, usability_alertstep")
+
+    assert most_read("usability_alertstep", lambda: room_policies([one.pk for one in rooms], noon)) < 500
+
+
 @pytest.mark.parametrize("classes", [1, 50])
 def test_alert_poll_reads_only_changed_alerts(room, classes):
     each = 5_000 // classes
