@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from dataclasses import replace
 
 import pytest
@@ -36,6 +37,29 @@ def test_repeated_query_by_a_common_verb_reads_only_about_one_page_of_rows() -> 
     asked = query.Filter(keys=(key(Role.VERB, VERB + "answered"),))
 
     assert most_read(TABLE, lambda: query.page("maths", asked)) < 2 * query.PAGE_MAX
+
+
+@pytest.fixture
+def id_in_new_app() -> uuid.UUID:
+    """Move some statements to the app "piano", which the statistics do not know, and return the id of one."""
+    execute(f"UPDATE {TABLE} SET app_name = 'piano' WHERE id % 10 = 0")
+    return XapiStatement.objects.filter(app_name="piano").latest("id").statement_id
+
+
+def test_storing_does_not_scan_the_statements_of_a_new_app(other: Store, id_in_new_app: uuid.UUID) -> None:
+    target = {"objectType": "StatementRef", "id": str(id_in_new_app)}
+
+    def send() -> None:
+        other.put([statement(id=str(uuid.uuid4()), object=target) for _ in range(2)])
+
+    assert most_read(TABLE, send) < 100
+
+
+def test_lookup_by_id_does_not_scan_the_statements_of_a_new_app(id_in_new_app: uuid.UUID) -> None:
+    def find() -> None:
+        assert query.find_statement("piano", id_in_new_app, is_voided=False)
+
+    assert most_read(TABLE, find) < 10
 
 
 def entries_read() -> int:

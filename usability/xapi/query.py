@@ -72,7 +72,8 @@ def find_statement(app_name: str, statement_id: uuid.UUID, *, is_voided: bool) -
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT s.id, s.stored, s.body::text, s.attachments FROM xapi_statement s"  # noqa: S608 - constants
-            f" WHERE s.app_name = %s AND s.statement_id = %s AND {_VOIDED} = %s",
+            # Hide the app from the planner, or it would scan all statements of one that is newer than its statistics.
+            f" WHERE s.app_name = (SELECT %s) AND s.statement_id = %s AND {_VOIDED} = %s",
             [app_name, statement_id, is_voided],
         )
         row = cursor.fetchone()

@@ -6,6 +6,9 @@ same time.
 
 `stored` is read from the database clock while the lock is held. Every statement stored before the oldest
 current writer began is therefore visible, and that time is `consistent_through`.
+
+Lookups by statement id give the app as `(SELECT %s)`, which hides it from the planner. For an app that is newer
+than the statistics, it would expect no rows, and scan all of the app's statements in `statement_by_time`.
 """
 
 from __future__ import annotations
@@ -258,7 +261,7 @@ def _check_stored_ids(arrivals: Sequence[Arrival], ids: set[uuid.UUID], app_name
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT statement_id, digest, timestamp_given FROM xapi_statement"
-            " WHERE app_name = %s AND statement_id = ANY(%s)",
+            " WHERE app_name = (SELECT %s) AND statement_id = ANY(%s)",
             [app_name, list(ids)],
         )
         rows = cursor.fetchall()
@@ -287,7 +290,7 @@ def _propagate_keys(new: Sequence[Arrival], app_name: str) -> None:
     with connection.cursor() as cursor:
         if not any(one.target for one in new):
             cursor.execute(
-                "SELECT EXISTS (SELECT FROM xapi_statement WHERE app_name = %s AND target_id = ANY(%s))",
+                "SELECT EXISTS (SELECT FROM xapi_statement WHERE app_name = (SELECT %s) AND target_id = ANY(%s))",
                 [app_name, ids],
             )
             if not cursor.fetchone()[0]:
@@ -296,10 +299,10 @@ def _propagate_keys(new: Sequence[Arrival], app_name: str) -> None:
             "WITH RECURSIVE pointing AS ("
             " SELECT s.id, s.statement_id, t.keys, 1 AS depth FROM xapi_statement s JOIN xapi_statement t"
             " ON t.app_name = s.app_name AND t.statement_id = s.target_id"
-            " WHERE s.app_name = %s AND (s.statement_id = ANY(%s) OR s.target_id = ANY(%s))"
+            " WHERE s.app_name = (SELECT %s) AND (s.statement_id = ANY(%s) OR s.target_id = ANY(%s))"
             " AND cardinality(t.keys) <= %s"
             " UNION SELECT s.id, s.statement_id, p.keys, p.depth + 1 FROM pointing p JOIN xapi_statement s"
-            " ON s.app_name = %s AND s.target_id = p.statement_id WHERE p.depth < %s),"
+            " ON s.app_name = (SELECT %s) AND s.target_id = p.statement_id WHERE p.depth < %s),"
             " gathered AS (SELECT p.id, array_agg(k) AS keys FROM pointing p, unnest(p.keys) k GROUP BY p.id)"
             " UPDATE xapi_statement s SET keys = ARRAY(SELECT DISTINCT unnest(s.keys || g.keys))"
             " FROM gathered g WHERE s.id = g.id",
@@ -466,7 +469,7 @@ def _keep_voided(ids: Sequence[int], app_name: str) -> None:
         if targets := [target for (target,) in cursor.fetchall()]:
             cursor.execute(
                 "UPDATE xapi_statement SET stays_voided = true"
-                " WHERE app_name = %s AND statement_id = ANY(%s) AND NOT is_voiding",
+                " WHERE app_name = (SELECT %s) AND statement_id = ANY(%s) AND NOT is_voiding",
                 [app_name, targets],
             )
 
