@@ -26,6 +26,7 @@ from django.utils import timezone
 
 from tests.detection.test_evaluation import SHARED, plain_groups
 from tests.ingest.senders import app_key, send_batch, stored_rows_of
+from tests.plans import UNTIL_A_PLAN_IS_KEPT
 from usability import snapshots
 from usability.detection import classroom
 from usability.detection.classroom import EpisodeOpened
@@ -37,7 +38,7 @@ from usability.ingest.stream import observation_of
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student, UsabilityMetric
 from usability.policies import to_ms
 from usability.recordings.formats import RecordingError
-from usability.recordings.importing import import_metrics
+from usability.recordings.importing import _STORED, import_metrics
 from usability.recordings.replay import (
     ATTEMPTS_MAX,
     Answer,
@@ -420,6 +421,20 @@ def test_import_fetches_only_stored_rows_at_the_imported_timestamps():
 
     assert imported.known == 2
     assert fetched == [2]
+
+
+@pytest.mark.usefixtures("stored")
+def test_import_never_prepares_its_search_for_stored_rows():
+    """A cached plan would compare each stored row with every imported timestamp, instead of hashing them."""
+    click = {"student_id": "a", "app_name": "maths", "metric_type": "click", "metric_value": 1}
+
+    for _ in range(UNTIL_A_PLAN_IS_KEPT):
+        list(import_metrics([(T0, click)]))
+
+    with connection.cursor() as cursor:
+        prepared = [sql for (sql,) in cursor.execute("SELECT statement FROM pg_prepared_statements")]
+    assert prepared
+    assert not [sql for sql in prepared if sql.startswith(_STORED.partition("%s")[0])]
 
 
 # The command
