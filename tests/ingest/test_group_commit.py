@@ -15,6 +15,7 @@ import psycopg
 import pytest
 from asgiref.sync import sync_to_async
 from django.db import connection
+from prometheus_client import REGISTRY
 from psycopg.conninfo import make_conninfo
 from uuid_utils.compat import uuid7
 
@@ -111,6 +112,35 @@ async def test_routine_batches_wait_only_while_a_help_request_is_being_stored(
     async with asyncio.timeout(10):
         assert [(await storing).status, (await routine).status] == [202, 200]
     await ingest.close()
+
+
+async def test_request_times_out_while_its_batch_waits_for_the_commit(
+    stored: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ingest = Ingest(_conninfo(), None)
+    await send_batch(ingest, metric())
+    monkeypatch.setattr("usability.ingest.endpoint.TAKE_TIMEOUT_S", 0.2)
+
+    with locked_table(), pytest.raises(Problem, match="could not be stored in time"):
+        await asyncio.wait_for(send_batch(ingest, metric()), buffer.COMMIT_TIMEOUT_S / 2)
+    await ingest.close()
+
+
+async def test_writer_that_gathered_in_vain_counts_no_commit(
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buffer, "GATHER_S", 3600)
+    before = REGISTRY.get_sample_value("gaia_ingest_commit_rows_count")
+
+    with locked_table():
+        first = asyncio.create_task(commits.store(batch(1)))
+        await until(lambda: commits._committing)
+        second = asyncio.create_task(commits.store(batch(2)))
+        await until(lambda: commits._gathered._waiters)
+    await asyncio.gather(first, second)
+    await commits.close()
+
+    assert REGISTRY.get_sample_value("gaia_ingest_commit_rows_count") - before == 2
 
 
 async def test_buffer_connections_use_all_options_of_the_database_url(

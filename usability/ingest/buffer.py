@@ -2,7 +2,7 @@
 
 A request is answered only after its batch has been committed. Two writers, each with its own connection, take
 turns, so that one sends rows while the other waits for the fsync. A writer reconnects after an error. The
-queue is bounded in bytes, and every wait has a timeout.
+queue is bounded in bytes, and every commit has a timeout.
 
 How failures reach the waiting requests:
 - If the database refuses a group, each batch is retried alone, so that only the bad request fails.
@@ -61,7 +61,6 @@ COMMIT_TIMEOUT_S = 8.0
 # No commit begins for a batch older than this. A commit goes on after its request has timed out, and it must
 # end before readers of the table take its receipt time for settled (usability.ingest.rows, SETTLE).
 QUEUED_MAX_S = 6.0
-WAIT_TIMEOUT_S = 12.0
 RECONNECT_PAUSE_S = 0.5
 COUNTS_EVERY_S = 5.0
 # The most health counts that wait for their commit. Senders choose the labels, and can invent them faster than
@@ -178,7 +177,7 @@ class WriteBuffer:
     async def store(self, batch: Batch) -> bool:
         """Wait until `batch` is durable, and return whether it was a duplicate.
 
-        Raises `Overloaded`, `Unavailable`, `Refused` or `Mismatch`.
+        The caller sets the timeout. Raises `Overloaded`, `Unavailable`, `Refused` or `Mismatch`.
         """
         if self._waiting_bytes + batch.size_bytes > WAITING_BYTES_LIMIT or self._closing:
             raise Overloaded("the write buffer is full or closing")
@@ -190,11 +189,7 @@ class WriteBuffer:
         self._arrived.set()
         if self._waiting_rows >= GATHER_ROWS:
             self._gathered.set()
-        try:
-            async with asyncio.timeout(WAIT_TIMEOUT_S):
-                return await batch.done
-        except TimeoutError as error:
-            raise Unavailable("not stored in time") from error
+        return await batch.done
 
     async def close(self) -> None:
         """Stop accepting batches, flush the queue and close the connections."""
@@ -234,6 +229,8 @@ class WriteBuffer:
                 if self._committing:
                     await self._gather()
                 group = self._take()
+                if not group and not self._has_counts_due():
+                    continue  # the other writer has taken the batches
                 self._committing += 1
                 try:
                     connection = await self._store_group(connection, group)
@@ -441,13 +438,14 @@ class WriteBuffer:
         rows = sum(len(batch.rows) for batch in stored)
         STORED.inc(rows)
         COMMIT_ROWS.observe(rows)
+        if stored:
+            # This comes first, or detection would wait for hundreds of responses to be written.
+            self._committed([batch.encoded for batch in stored])
         was_stored = set(map(id, stored))
         for batch in fresh:
             batch.settle(is_duplicate=id(batch) not in was_stored)
         for batch, first in repeated:
             _settle_repeat(batch, first)
-        if stored:
-            self._committed([batch.encoded for batch in stored])
 
     async def _write(
         self, connection: AsyncWatchedConnection, group: list[Batch], counts: Counter[CountKey]

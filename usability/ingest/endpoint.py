@@ -45,7 +45,7 @@ from usability.models import Student
 
 JSON_TYPES = frozenset({"", "application/json", "text/plain"})
 LINES_TYPES = frozenset({"application/x-ndjson", "application/ndjson", "application/jsonl"})
-# Longer than a batch may wait for its commit, because a roster lookup may come first.
+# This covers a roster lookup, the wait in the write buffer and the commit.
 TAKE_TIMEOUT_S = 15.0
 # Bodies up to this size, such as one student's, are decoded without waiting for a turn. While threads render
 # pages, the event loop runs fewer iterations per second than a school sends requests.
