@@ -27,7 +27,7 @@ from django.db.models import QuerySet
 from django.http import HttpRequest
 
 from gaia_site.database.background import release_connection
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 
 _turns = threading.Semaphore(os.cpu_count() or 1)
 
@@ -77,11 +77,11 @@ class Backend(ModelBackend):
 
     def get_user(self, user_id: int) -> User | None:
         """Return the active user with this id, or None. Every request and open socket of a login calls this."""
-        return next(filter(self.user_can_authenticate, _user(user_id)), None)
+        return next(filter(self.user_can_authenticate, _user(user_id=user_id)), None)
 
 
 @compiled_once
-def _user(user_id: int) -> QuerySet[User]:
+def _user(*, user_id: Parameter) -> QuerySet[User]:
     return User.objects.filter(pk=user_id)
 
 

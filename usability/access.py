@@ -22,7 +22,7 @@ from typing import Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 from gaia_site.keys import Principal, principal_of_user
 from gaia_site.models import Scope
 from usability.errors import NotFound
@@ -203,11 +203,11 @@ def _of_students(rows: QuerySet, who: Any) -> QuerySet:
 
 def get_classroom(who: Any, classroom_id: Any) -> Classroom:
     """Return the classroom, with its school loaded. Raises `NotFound` unless the caller may see it."""
-    return _first_or_not_found(_classroom(visibility_of(who), _parse_uuid(classroom_id)))
+    return _first_or_not_found(_classroom(visibility_of(who), classroom_id=_parse_uuid(classroom_id)))
 
 
 @compiled_once
-def _classroom(who: Visibility, classroom_id: uuid.UUID) -> QuerySet[Classroom]:
+def _classroom(who: Visibility, *, classroom_id: Parameter) -> QuerySet[Classroom]:
     return visible_classrooms(who).filter(id=classroom_id).select_related("school").order_by()
 
 
@@ -230,11 +230,11 @@ def get_help_request(who: Any, request_id: Any) -> HelpRequest:
     """Return the help request. Raises `NotFound` unless the caller may see it."""
     # Keys and session tokens see help requests that their `Visibility` does not cover.
     caller = who if isinstance(who, Principal) else visibility_of(who)
-    return _first_or_not_found(_help_request(caller, _parse_uuid(request_id)))
+    return _first_or_not_found(_help_request(caller, request_id=_parse_uuid(request_id)))
 
 
 @compiled_once
-def _help_request(who: Principal | Visibility, request_id: uuid.UUID) -> QuerySet[HelpRequest]:
+def _help_request(who: Principal | Visibility, *, request_id: Parameter) -> QuerySet[HelpRequest]:
     return visible_help_requests(who).filter(id=request_id).select_related("alert").defer("alert__details")
 
 

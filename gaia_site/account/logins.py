@@ -13,7 +13,7 @@ from django.db import InterfaceError, OperationalError
 from django.db.models import QuerySet
 from django.utils import timezone
 
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 
 LOGINS_REMEMBERED = 10_000
 KEY_LENGTH_MAX = 40  # that of the column
@@ -28,7 +28,7 @@ def is_known_login(session_key: str) -> bool:
 
 
 @compiled_once
-def _session(session_key: str) -> QuerySet:
+def _session(*, session_key: Parameter) -> QuerySet:
     return db.SessionStore.get_model_class().objects.filter(session_key=session_key)
 
 
@@ -45,7 +45,7 @@ class SessionStore(db.SessionStore):
 
     def _get_session_from_db(self) -> Any:
         """Return the session's row. If it is missing or has expired, forget the key and return None, as Django does."""
-        for row in _session(self.session_key):
+        for row in _session(session_key=self.session_key):
             if row.expire_date > timezone.now():
                 return row
         self._session_key = None

@@ -8,36 +8,63 @@ queries". Django has no public interface for it, so this relies on `Query.get_co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable, Mapping
+from contextvars import ContextVar
 from functools import lru_cache, wraps
-from typing import Any, ParamSpec
+from typing import Any
 
 from django.core.exceptions import EmptyResultSet
 from django.db import connection
-from django.db.models import QuerySet
+from django.db.models import Expression, Field, QuerySet
+from django.db.models.expressions import RawSQL
 
 QUERIES_KEPT = 256
-"""How many sets of arguments are kept for each function. Each takes some tens of kilobytes."""
+"""How many sets of positional arguments are kept for each function. Each takes some tens of kilobytes."""
 
-P = ParamSpec("P")
+_VALUES: ContextVar[Mapping[str, Any]] = ContextVar("parameter_values")
 
 
-def compiled_once(build: Callable[P, QuerySet]) -> Callable[P, list[Any]]:
+class Parameter(Expression):
+    """A placeholder for a value that each call supplies. Use it in a comparison, or as a parameter of `RawSQL`."""
+
+    def __init__(self, name: str) -> None:
+        super().__init__(output_field=Field())
+        self.name = name
+
+    def as_sql(self, *_: object) -> tuple[str, list[Parameter]]:
+        """Stand in for the value among the statement's parameters."""
+        return "%s", [self]
+
+    def as_uuids(self) -> RawSQL:
+        """Return the right-hand side of an `__in` lookup, for a value that is a list of UUIDs."""
+        return RawSQL("SELECT unnest(%s::uuid[])", [self])
+
+
+def compiled_once(build: Callable[..., QuerySet]) -> Callable[..., list[Any]]:
     """Turn a function that builds a queryset into one that returns its rows. Every call reads them afresh.
 
-    `build` runs once for each set of arguments, which must be hashable. The queryset must therefore depend on nothing
-    else, such as the time. `prefetch_related` has no effect. The result is thread-safe.
+    `build` runs once for each set of positional arguments, which must be hashable. For each keyword argument it gets
+    a `Parameter`, and the call's value goes straight to psycopg, without a field's conversion. The queryset must depend
+    on nothing else, such as the time. `prefetch_related` has no effect. The result is thread-safe.
     """
 
     @lru_cache(QUERIES_KEPT)
-    def compiled(*args: Any, **kwargs: Any) -> Iterable[Any]:
-        return _compile(build(*args, **kwargs))
+    def compiled(args: tuple[Hashable, ...], names: tuple[str, ...]) -> Iterable[Any]:
+        return _compile(build(*args, **{name: Parameter(name) for name in names}))
 
     @wraps(build)
-    def rows(*args: Any, **kwargs: Any) -> list[Any]:
-        return list(compiled(*args, **kwargs))
+    def rows(*args: Hashable, **values: Any) -> list[Any]:
+        token = _VALUES.set(values)
+        try:
+            return list(compiled(args, tuple(values)))
+        finally:
+            _VALUES.reset(token)
 
     return rows
+
+
+def _value_of(param: object) -> object:
+    return _VALUES.get()[param.name] if isinstance(param, Parameter) else param
 
 
 def _compile(queryset: QuerySet) -> Iterable[Any]:
@@ -45,11 +72,11 @@ def _compile(queryset: QuerySet) -> Iterable[Any]:
     # `connection` is a proxy, so each run uses the connection and transaction of its own thread.
     compiler = queryset.all().query.get_compiler(connection=connection)
     try:
-        statement = compiler.as_sql()
+        sql, params = compiler.as_sql()
     except EmptyResultSet:
         return ()
     converters = compiler.get_converters([column for column, *_ in compiler.select])
-    compiler.as_sql = lambda: statement
+    compiler.as_sql = lambda: (sql, tuple(map(_value_of, params)))
     compiler.get_converters = lambda _columns: converters
     # Another copy, because a cycle with the compiler would keep evicted entries alive until a full collection.
     own = queryset.all()

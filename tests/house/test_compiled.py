@@ -1,11 +1,14 @@
 """`compiled_once` caches a queryset's SQL and nothing else. These tests also guard its use of Django's internals."""
 
 import gc
+import threading
 import weakref
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 from django.contrib.auth.models import User
+from django.contrib.contenttypes.models import ContentType
 from django.db.models.sql.compiler import SQLCompiler
 
 from gaia_site.database.background import run_and_release_connection
@@ -36,6 +39,35 @@ def test_each_set_of_arguments_has_its_own_query():
     alice, bob = (User.objects.create(username=name) for name in ("alice", "bob"))
 
     assert [users("alice"), users("bob"), users(), users("alice")] == [[alice], [bob], [], [alice]]
+
+
+def test_keyword_arguments_are_parameters_of_one_query(monkeypatch):
+    oak, elm = (School.objects.create(name=name) for name in ("Oak Road", "Elm Lane"))
+    schools = compiled_once(lambda *, keys, name: School.objects.filter(pk__in=keys.as_uuids(), name=name))
+    assert schools(keys=[], name="Oak Road") == []
+    monkeypatch.delattr(SQLCompiler, "as_sql")
+
+    assert schools(keys=[oak.pk, oak.pk, elm.pk], name="Oak Road") == [oak]
+    assert schools(keys=[oak.pk, elm.pk], name="Elm Lane") == [elm]
+    assert schools(keys=[oak.pk], name="Elm Lane") == []
+    assert schools(keys=[oak.pk], name="' OR true --") == []
+
+
+def test_concurrent_calls_do_not_see_each_others_values(monkeypatch):
+    echo = compiled_once(
+        lambda *, word: ContentType.objects.annotate(word=word).values_list("word", flat=True)[:1]
+    )
+    echo(word="compiles it")
+    both_have_begun, execute = threading.Barrier(2, timeout=10), SQLCompiler.execute_sql
+
+    def execute_together(*args, **kwargs):
+        both_have_begun.wait()
+        return execute(*args, **kwargs)
+
+    monkeypatch.setattr(SQLCompiler, "execute_sql", execute_together)
+    with ThreadPoolExecutor(2) as threads:
+        heard = threads.map(run_and_release_connection, [partial(echo, word=word) for word in ("one", "two")])
+        assert list(heard) == [["one"], ["two"]]
 
 
 def test_each_thread_reads_in_its_own_transaction():

@@ -9,7 +9,7 @@ from django.db import connection, transaction
 from django.db.models import F, Max
 from django.utils import timezone
 
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 from usability import access
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS
 from usability.kinds import AlertState
@@ -63,14 +63,15 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
                 cursor.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ, READ ONLY")
         classroom = access.get_classroom(who, classroom_id)
         pupils = roster_of(classroom.pk)
-        alerts = [alert for alert in _open_alerts(classroom.pk, who) if _is_about_roster(alert, pupils)]
+        open_alerts = _open_alerts(who, classroom_id=classroom.pk)
+        alerts = [alert for alert in open_alerts if _is_about_roster(alert, pupils)]
         presence = presence_of(pupils, since=now - LOOK_BACK, until=now)
         present = present_in(classroom.pk, pupils, presence)
         strips = strips_of(
             {alert.student_id for alert in alerts if alert.student_id}, until=now, within=[classroom.pk]
         )
         signals = in_order(signal_of(alert, pupils, strips) for alert in alerts)
-        helped_at = dict(_times_helped(classroom.pk))
+        helped_at = dict(_times_helped(classroom_id=classroom.pk))
         return LiveClass(
             classroom_id=classroom.pk,
             name=classroom.name,
@@ -101,7 +102,7 @@ def is_detection_halted(classroom_id: uuid.UUID) -> bool:
 
 
 @compiled_once
-def _open_alerts(classroom_id: uuid.UUID, who: access.Visibility) -> QuerySet[TeacherDashboardAlert]:
+def _open_alerts(who: access.Visibility, *, classroom_id: Parameter) -> QuerySet[TeacherDashboardAlert]:
     """Return all open alerts of the class.
 
     There is no limit, because an omitted alert would make its student look fine. The page stays small, since
@@ -257,7 +258,7 @@ def _working(
 
 
 @compiled_once
-def _times_helped(classroom_id: uuid.UUID) -> QuerySet[Intervention]:
+def _times_helped(*, classroom_id: Parameter) -> QuerySet[Intervention]:
     """Return (student id, time) of each student's last help with a signal and without one, oldest first."""
     rows = (
         Intervention.objects.filter(alert__classroom_id=classroom_id, alert__student__isnull=False)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from django.db.models.expressions import RawSQL
 from django.utils.dateparse import parse_datetime
 
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 from gaia_site.database.plans import prefer_index_scans
 from usability import access
 from usability.errors import NotFound
@@ -22,7 +22,7 @@ from usability.selectors.shapes import AlertChange, Pupil, Signal, Strip
 
 if TYPE_CHECKING:
     import uuid
-    from collections.abc import Iterable, Mapping
+    from collections.abc import Collection, Iterable, Mapping
 
     from django.db.models import QuerySet
 
@@ -85,14 +85,14 @@ def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
 def rosters_of(classroom_ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, dict[str, Pupil]]:
     """Return `roster_of` for each of the classes, in one query."""
     enrolled: dict[uuid.UUID, set[tuple[str, str, str]]] = {one: set() for one in classroom_ids}
-    for classroom_id, student_id, display_name, seat in _enrollments(frozenset(enrolled)):
+    for classroom_id, student_id, display_name, seat in _enrollments(classroom_ids=list(enrolled)):
         enrolled[classroom_id].add((student_id, display_name, seat))
     return {classroom_id: dict(_roster_from(frozenset(rows))) for classroom_id, rows in enrolled.items()}
 
 
 @compiled_once
-def _enrollments(classroom_ids: frozenset[uuid.UUID]) -> QuerySet[Enrollment]:
-    rows = Enrollment.objects.current().filter(classroom_id__in=classroom_ids).order_by()
+def _enrollments(*, classroom_ids: Parameter) -> QuerySet[Enrollment]:
+    rows = Enrollment.objects.current().filter(classroom_id__in=classroom_ids.as_uuids()).order_by()
     return rows.values_list("classroom_id", "student_id", "student__display_name", "seat")
 
 
@@ -231,12 +231,17 @@ def alerts_after_each(cursors: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, list[
     """
     if not cursors:
         return {}
-    changed = RawSQL(_CHANGED, [list(cursors), list(cursors.values())])  # noqa: S611  a constant
     with prefer_index_scans():
-        return _changes_of(with_people(TeacherDashboardAlert.objects.filter(pk__in=changed).order_by("seq")))
+        return _changes_of(_changed_alerts(classroom_ids=list(cursors), seqs=list(cursors.values())))
 
 
-def _changes_of(alerts: QuerySet[TeacherDashboardAlert]) -> dict[uuid.UUID, list[AlertChange]]:
+@compiled_once
+def _changed_alerts(*, classroom_ids: Parameter, seqs: Parameter) -> QuerySet[TeacherDashboardAlert]:
+    changed = RawSQL(_CHANGED, [classroom_ids, seqs])  # noqa: S611  a constant
+    return with_people(TeacherDashboardAlert.objects.filter(pk__in=changed).order_by("seq"))
+
+
+def _changes_of(alerts: Collection[TeacherDashboardAlert]) -> dict[uuid.UUID, list[AlertChange]]:
     changes: dict[uuid.UUID, list[AlertChange]] = {row.classroom_id: [] for row in alerts}
     rosters = rosters_of(changes)
     for row in alerts:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 from django.db.models import Func, JSONField
 from django.utils import timezone
 
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 from usability.errors import NotFound
 from usability.models import Classroom, ClassroomMetricsSnapshot, TeacherDashboardAlert
 from usability.selectors.activity import presence_of, present_in
@@ -71,7 +71,7 @@ def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
     keys = frozenset(baseline.classroom_id for baseline in classes)
     # Read the sequence numbers before the rows. Once a number is visible, so are all changes below it, and
     # the cursor therefore never gets ahead of the rows.
-    newest = dict(_alert_seqs(keys))
+    newest = dict(_alert_seqs(keys=list(keys)))
     if len(newest) < len(keys):
         raise NotFound
     # If a class is listed twice, read from its lower cursor.
@@ -98,14 +98,8 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
     now = now or timezone.now()
     keys = frozenset(baseline.classroom_id for baseline in classes)
     seats = _seats(keys, now)
-    recent = ClassroomMetricsSnapshot.objects.watched().filter(
-        classroom_id__in=keys, window_end__gt=now - SNAPSHOT_AGE_MAX
-    )
     snapshots: dict[uuid.UUID, list[ClassroomMetricsSnapshot]] = {key: [] for key in keys}
-    # Order by the window first. A generic plan for the highest id would walk through all ids when there is no
-    # recent snapshot.
-    newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
-    for row in newest_first.distinct("classroom_id", "app_name"):
+    for row in _latest_snapshots(keys=list(keys), since=now - SNAPSHOT_AGE_MAX):
         snapshots[row.classroom_id].append(row)
     return [
         _changed_seats(baseline, seats[baseline.classroom_id], snapshots[baseline.classroom_id])
@@ -114,14 +108,25 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
 
 
 @compiled_once
-def _alert_seqs(keys: frozenset[uuid.UUID]) -> QuerySet[Classroom]:
-    return Classroom.objects.filter(pk__in=keys).order_by().values_list("pk", "alert_seq")
+def _alert_seqs(*, keys: Parameter) -> QuerySet[Classroom]:
+    return Classroom.objects.filter(pk__in=keys.as_uuids()).order_by().values_list("pk", "alert_seq")
 
 
 @compiled_once
-def _brief_alerts(keys: frozenset[uuid.UUID]) -> QuerySet[TeacherDashboardAlert]:
-    alerts = with_people(TeacherDashboardAlert.objects.filter(classroom_id__in=keys, teacher=None).open())
-    return alerts.defer("details").annotate(brief=_BRIEF_DETAILS)
+def _brief_alerts(*, keys: Parameter) -> QuerySet[TeacherDashboardAlert]:
+    alerts = TeacherDashboardAlert.objects.filter(classroom_id__in=keys.as_uuids(), teacher=None).open()
+    return with_people(alerts).defer("details").annotate(brief=_BRIEF_DETAILS)
+
+
+@compiled_once
+def _latest_snapshots(*, keys: Parameter, since: Parameter) -> QuerySet[ClassroomMetricsSnapshot]:
+    recent = ClassroomMetricsSnapshot.objects.watched().filter(
+        classroom_id__in=keys.as_uuids(), window_end__gt=since
+    )
+    # Order by the window first. A generic plan for the highest id would walk through all ids when there is no
+    # recent snapshot.
+    newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
+    return newest_first.distinct("classroom_id", "app_name")
 
 
 def _changed_alerts(baseline: Baseline, newest: int, all_changes: Sequence[AlertChange]) -> PollResult:
@@ -148,7 +153,7 @@ def _seats(keys: frozenset[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict
     """Return the condition of each student, seated or not, by classroom and pseudonym."""
     rosters = rosters_of(keys)
     signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
-    for alert in _brief_alerts(keys):
+    for alert in _brief_alerts(keys=list(keys)):
         alert.details = alert.brief
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)
