@@ -386,10 +386,10 @@ def two_lessons(room, science, charlie):
 def count_the_hours():
     """Roll up metrics until the current hour is served from its counts.
 
-    A step that finds no rows is not necessarily the last.
+    A step that finds no rows is not necessarily the last. TimescaleDB's aggregate never serves the current hour.
     """
     now = timezone.now()
-    while hours.whole_hours(now, now + 2 * hours.HOUR) is None:
+    while not hours.is_aggregate() and hours.whole_hours(now, now + 2 * hours.HOUR) is None:
         hours.count_step(now=now + 3 * hours.HOUR)
 
 
