@@ -401,6 +401,7 @@ def _settle_finals(cursor: CursorWrapper, state: State) -> None:
         [state.stamp_ms, state.revision, *_finals(state)],
     )
     _delete_submitted_results(cursor, completed)
+    cursor.execute("SET LOCAL enable_seqscan = DEFAULT")  # the next statements do read most of their tables
 
 
 def _clear_results_of_live_tasks(cursor: CursorWrapper, state: State) -> None:
