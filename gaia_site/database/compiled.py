@@ -37,7 +37,8 @@ class Parameter(Expression):
 
     def as_uuids(self) -> RawSQL:
         """Return the right-hand side of an `__in` lookup, for a value that is a list of UUIDs."""
-        return RawSQL("SELECT unnest(%s::uuid[])", [self])
+        # The inner SELECT hides the list's length. PostgreSQL would otherwise plan each call with a short list anew.
+        return RawSQL("SELECT unnest((SELECT %s::uuid[]))", [self])
 
 
 def compiled_once(build: Callable[..., QuerySet]) -> Callable[..., list[Any]]:

@@ -9,10 +9,13 @@ from functools import partial
 import pytest
 from django.contrib.auth.models import User
 from django.contrib.contenttypes.models import ContentType
+from django.db import connection
+from django.db.models import F
 from django.db.models.sql.compiler import SQLCompiler
 
 from gaia_site.database.background import run_and_release_connection
 from gaia_site.database.compiled import QUERIES_KEPT, compiled_once
+from tests.plans import execute, most_read
 from usability.models import Classroom, School
 
 pytestmark = pytest.mark.django_db
@@ -53,16 +56,29 @@ def test_keyword_arguments_are_parameters_of_one_query(monkeypatch):
     assert schools(keys=[oak.pk], name="' OR true --") == []
 
 
+def test_query_with_a_short_list_keeps_its_plan():
+    first, *_ = School.objects.bulk_create(School(name=str(number)) for number in range(10_000))
+    execute("ANALYZE usability_school")
+    names = compiled_once(
+        lambda *, keys: School.objects.filter(pk__in=keys.as_uuids()).values(short_list=F("name"))
+    )
+
+    assert most_read("usability_school", lambda: names(keys=[first.pk])) < 10
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT generic_plans FROM pg_prepared_statements WHERE statement ~ 'short_list'")
+        assert cursor.fetchone()[0] > 0
+
+
 def test_concurrent_calls_do_not_see_each_others_values(monkeypatch):
     echo = compiled_once(
         lambda *, word: ContentType.objects.annotate(word=word).values_list("word", flat=True)[:1]
     )
     echo(word="compiles it")
-    both_have_begun, execute = threading.Barrier(2, timeout=10), SQLCompiler.execute_sql
+    both_have_begun, execute_sql = threading.Barrier(2, timeout=10), SQLCompiler.execute_sql
 
     def execute_together(*args, **kwargs):
         both_have_begun.wait()
-        return execute(*args, **kwargs)
+        return execute_sql(*args, **kwargs)
 
     monkeypatch.setattr(SQLCompiler, "execute_sql", execute_together)
     with ThreadPoolExecutor(2) as threads:

@@ -26,23 +26,27 @@ def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> li
     that works ends its signal before the teacher is back at the tablet, so without this prompt only
     unsuccessful help would be recorded.
     """
-    alerts = _unnoted_visits(
-        access.visibility_of(who), classroom_id=classroom_id, helper_id=who.pk, since=now - WINDOW
+    # There is almost never such an alert, and building the full query takes a fifth of the time needed to
+    # render the live class.
+    ended_ids = _ended_during_visits(classroom_id=classroom_id, helper_id=who.pk, since=now - WINDOW)
+    if not ended_ids:
+        return []
+    pupil = OuterRef("student_id")
+    noted = Intervention.objects.filter(
+        Q(alert=OuterRef("pk")) | Q(alert__student=pupil), at__gte=OuterRef("helping_at")
     )
+    still_there = TeacherDashboardAlert.objects.open().filter(
+        classroom_id=classroom_id, student=pupil, helping_by=who
+    )
+    ended = access.visible_alerts(who).filter(~Exists(noted), ~Exists(still_there), pk__in=ended_ids)
+    alerts = list(with_people(ended).order_by("helping_at", "id"))
     pupils = roster_of(classroom_id) if alerts else {}
     return [signal_of(alert, pupils) for alert in alerts]
 
 
 @compiled_once
-def _unnoted_visits(
-    who: access.Visibility, *, classroom_id: Parameter, helper_id: Parameter, since: Parameter
-) -> QuerySet[TeacherDashboardAlert]:
-    visited = Q(classroom_id=classroom_id, helping_by_id=helper_id)
-    has_ended_lately = Q(helping_at__gte=since, closed_at__gte=since, closed_by=None)
-    pupil = OuterRef("student_id")
-    noted = Intervention.objects.filter(
-        Q(alert=OuterRef("pk")) | Q(alert__student=pupil), at__gte=OuterRef("helping_at")
+def _ended_during_visits(*, classroom_id: Parameter, helper_id: Parameter, since: Parameter) -> QuerySet:
+    visited = TeacherDashboardAlert.objects.filter(
+        classroom_id=classroom_id, helping_by_id=helper_id, helping_at__gte=since
     )
-    still_there = TeacherDashboardAlert.objects.open().filter(visited, student=pupil)
-    ended = access.visible_alerts(who).filter(visited, has_ended_lately, ~Exists(noted), ~Exists(still_there))
-    return with_people(ended).order_by("helping_at", "id")
+    return visited.filter(closed_at__gte=since, closed_by=None).order_by().values_list("pk", flat=True)

@@ -98,8 +98,15 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
     now = now or timezone.now()
     keys = frozenset(baseline.classroom_id for baseline in classes)
     seats = _seats(keys, now)
+    # This is not compiled once, because a join with `as_uuids` would read the recent snapshots of all classes.
+    recent = ClassroomMetricsSnapshot.objects.watched().filter(
+        classroom_id__in=keys, window_end__gt=now - SNAPSHOT_AGE_MAX
+    )
     snapshots: dict[uuid.UUID, list[ClassroomMetricsSnapshot]] = {key: [] for key in keys}
-    for row in _latest_snapshots(keys=list(keys), since=now - SNAPSHOT_AGE_MAX):
+    # Order by the window first. A generic plan for the highest id would walk through all ids when there is no
+    # recent snapshot.
+    newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
+    for row in newest_first.distinct("classroom_id", "app_name"):
         snapshots[row.classroom_id].append(row)
     return [
         _changed_seats(baseline, seats[baseline.classroom_id], snapshots[baseline.classroom_id])
@@ -116,17 +123,6 @@ def _alert_seqs(*, keys: Parameter) -> QuerySet[Classroom]:
 def _brief_alerts(*, keys: Parameter) -> QuerySet[TeacherDashboardAlert]:
     alerts = TeacherDashboardAlert.objects.filter(classroom_id__in=keys.as_uuids(), teacher=None).open()
     return with_people(alerts).defer("details").annotate(brief=_BRIEF_DETAILS)
-
-
-@compiled_once
-def _latest_snapshots(*, keys: Parameter, since: Parameter) -> QuerySet[ClassroomMetricsSnapshot]:
-    recent = ClassroomMetricsSnapshot.objects.watched().filter(
-        classroom_id__in=keys.as_uuids(), window_end__gt=since
-    )
-    # Order by the window first. A generic plan for the highest id would walk through all ids when there is no
-    # recent snapshot.
-    newest_first = recent.order_by("classroom_id", "app_name", "-window_end", "-id")
-    return newest_first.distinct("classroom_id", "app_name")
 
 
 def _changed_alerts(baseline: Baseline, newest: int, all_changes: Sequence[AlertChange]) -> PollResult:
