@@ -38,7 +38,12 @@ def visits_to_note(classroom_id: uuid.UUID, *, who: Any, now: dt.datetime) -> li
     still_there = TeacherDashboardAlert.objects.open().filter(
         classroom_id=classroom_id, student=pupil, helping_by=who
     )
-    ended = access.visible_alerts(who).filter(~Exists(noted), ~Exists(still_there), pk__in=ended_ids)
+    ended = access.visible_alerts(who).filter(
+        ~Exists(noted),
+        ~Exists(still_there),
+        pk__in=ended_ids,
+        closed_at__isnull=False,  # one may have reopened since the first query
+    )
     alerts = list(with_people(ended).order_by("helping_at", "id"))
     pupils = roster_of(classroom_id) if alerts else {}
     return [signal_of(alert, pupils) for alert in alerts]
