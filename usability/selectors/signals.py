@@ -232,11 +232,11 @@ def alerts_after_each(cursors: Mapping[uuid.UUID, int]) -> dict[uuid.UUID, list[
     if not cursors:
         return {}
     with prefer_index_scans():
-        return _changes_of(_changed_alerts(classroom_ids=list(cursors), seqs=list(cursors.values())))
+        return _changes_of(_rows_after_each(classroom_ids=list(cursors), seqs=list(cursors.values())))
 
 
 @compiled_once
-def _changed_alerts(*, classroom_ids: Parameter, seqs: Parameter) -> QuerySet[TeacherDashboardAlert]:
+def _rows_after_each(*, classroom_ids: Parameter, seqs: Parameter) -> QuerySet[TeacherDashboardAlert]:
     changed = RawSQL(_CHANGED, [classroom_ids, seqs])  # noqa: S611  a constant
     return with_people(TeacherDashboardAlert.objects.filter(pk__in=changed).order_by("seq"))
 

@@ -68,10 +68,10 @@ def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
 
     This takes one query for any number of classes, plus a fixed number more if any of them has changes.
     """
-    keys = frozenset(baseline.classroom_id for baseline in classes)
+    keys = list({baseline.classroom_id for baseline in classes})
     # Read the sequence numbers before the rows. Once a number is visible, so are all changes below it, and
     # the cursor therefore never gets ahead of the rows.
-    newest = dict(_alert_seqs(keys=list(keys)))
+    newest = dict(_alert_seqs(keys=keys))
     if len(newest) < len(keys):
         raise NotFound
     # If a class is listed twice, read from its lower cursor.
@@ -96,7 +96,7 @@ def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -
     The first poll of a class only sets the baseline and reports nothing.
     """
     now = now or timezone.now()
-    keys = frozenset(baseline.classroom_id for baseline in classes)
+    keys = list({baseline.classroom_id for baseline in classes})
     seats = _seats(keys, now)
     # This is not compiled once, because a join with `as_uuids` would read the recent snapshots of all classes.
     recent = ClassroomMetricsSnapshot.objects.watched().filter(
@@ -145,11 +145,11 @@ def _changed_seats(
     )
 
 
-def _seats(keys: frozenset[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict[str, Seat]]:
+def _seats(keys: list[uuid.UUID], now: dt.datetime) -> dict[uuid.UUID, dict[str, Seat]]:
     """Return the condition of each student, seated or not, by classroom and pseudonym."""
     rosters = rosters_of(keys)
     signals: dict[uuid.UUID, list[Signal]] = {key: [] for key in keys}
-    for alert in _brief_alerts(keys=list(keys)):
+    for alert in _brief_alerts(keys=keys):
         alert.details = alert.brief
         signals[alert.classroom_id].append(signal_of(alert, rosters[alert.classroom_id]))
     presence = presence_of(set().union(*rosters.values()), since=now - LOOK_BACK, until=now)

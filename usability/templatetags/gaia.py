@@ -80,13 +80,13 @@ def since(moment: datetime | None, now: datetime | None = None) -> timedelta | N
 
 # A loop over these in the template would take a fifth of the time needed to render the live class. Right answers get
 # a row above the wrong ones, because in quick succession the dots would hide the crosses.
-STRIP_SYMBOLS = {
+STRIP_SYMBOL_SVG = {
     "right": '<circle class="c-right" cx="{0.x}" cy="7" r="5"/>',
     "wrong": '<path class="c-wrong" transform="translate({0.x} 22)" d="M-4-4l8 8m0-8l-8 8"/>',
     "hint": '<path class="c-hint" transform="translate({0.x} 15)" d="M0-6l6 6-6 6-6-6z"/>',
     "pause": '<path class="c-pause" d="M{0.x} 10v10m0-5h{0.width}m0-5v10"/>',
 }
-STRIP_BAR = (
+STRIP_BAR_SVG = (
     '<rect class="c-{0.kind}" transform="translate({0.x} 0)" x="-4" y="{0.y}" width="8" height="{0.height}"/>'
 )
 
@@ -95,8 +95,8 @@ STRIP_BAR = (
 def strip_marks(strip: Strip) -> SafeString:
     """Render an activity strip's marks as SVG, with the bars behind the symbols. They hold no text to escape."""
     marks = charts.placed_on_strip(strip)
-    bars = [STRIP_BAR.format(mark) for mark in marks if mark.height]
-    symbols = [STRIP_SYMBOLS[mark.kind].format(mark) for mark in marks if mark.kind in STRIP_SYMBOLS]
+    bars = [STRIP_BAR_SVG.format(mark) for mark in marks if mark.height]
+    symbols = [STRIP_SYMBOL_SVG[mark.kind].format(mark) for mark in marks if mark.kind in STRIP_SYMBOL_SVG]
     return SafeString("".join(bars + symbols))
 
 
