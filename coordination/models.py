@@ -13,6 +13,7 @@ from enum import StrEnum
 
 import uuid_utils.compat
 from django.conf import settings
+from django.contrib.postgres.fields import ArrayField
 from django.core.validators import MaxValueValidator, MinValueValidator, RegexValidator
 from django.db import models
 from django.db.models import Count, Exists, ExpressionWrapper, F, Func, OuterRef, Q
@@ -941,7 +942,8 @@ class CoordinationEvent(models.Model):
 class ProjectionState(models.Model):
     """The watermark: the last revision written to these tables, and the node and cluster that wrote it.
 
-    `reserved_by` is a cluster that is taking the database over, until its first write.
+    `reserved_by` is a cluster that is taking the database over, until its first write. `voters` are the ids of
+    the cluster's voting members (see `node.founding`).
     """
 
     id = models.SmallIntegerField(primary_key=True, default=1)
@@ -951,6 +953,7 @@ class ProjectionState(models.Model):
     node_id = models.CharField(max_length=255, blank=True, default="", db_default="")
     clock_ms = models.BigIntegerField(default=0, db_default=0)
     reserved_by = models.CharField(max_length=64, blank=True, default="", db_default="")
+    voters = ArrayField(models.TextField(), blank=True, default=list, db_default=[])
     reconciled_count = models.PositiveIntegerField(default=0, db_default=0)
     updated_at = models.DateTimeField(auto_now=True, db_default=Now())
 

@@ -157,6 +157,7 @@ class SoftState:
     role: str
     term: int
     cluster_id: str
+    voters: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)

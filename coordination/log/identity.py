@@ -8,6 +8,7 @@ until it has caught up (see `standing`).
 import hashlib
 import secrets
 from collections.abc import Iterable
+from pathlib import Path
 
 import msgspec
 
@@ -59,6 +60,16 @@ def bootstrap_cluster_id(instances: Iterable[str]) -> str:
     return hashlib.sha256(b"gaia cluster\0" + "\0".join(sorted(instances)).encode()).hexdigest()[
         : 2 * ID_BYTES
     ]
+
+
+def is_new(data_dir: Path) -> bool:
+    """Return whether the directory belongs to no cluster yet, without opening or changing it."""
+    try:
+        return msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=Identity).standing == NEW
+    except FileNotFoundError:
+        return True
+    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+        return False  # the member refuses to start, and says why
 
 
 def load(disk: Disk, node_id: str) -> Identity:

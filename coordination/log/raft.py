@@ -180,7 +180,11 @@ class Member:
         """Return the member's role and term, at a fraction of the cost of `status`."""
         replica = self._replica
         return SoftState(
-            self._settings.node_id, replica.role, replica.raftCurrentTerm, replica.identity.cluster_id
+            self._settings.node_id,
+            replica.role,
+            replica.raftCurrentTerm,
+            replica.identity.cluster_id,
+            replica.members.voters,
         )
 
     @property

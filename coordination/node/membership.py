@@ -88,6 +88,14 @@ def require_member(members: Sequence[Peer], environment: Environment) -> None:
         )
 
 
+def left_out(listed: set[str], voters: frozenset[str]) -> list[str]:
+    """Return the `voters` of an existing cluster that the `listed` nodes would split off by founding a new one.
+
+    A list that has no voter in common with that cluster describes another cluster, and splits nothing.
+    """
+    return sorted(voters - listed) if voters & listed else []
+
+
 def _by_dns(names: Sequence[str], node_id: str, *, waits: bool) -> tuple[Peer, ...]:
     """Resolve the members from DNS.
 

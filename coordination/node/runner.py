@@ -10,7 +10,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 import uvloop
@@ -33,6 +33,7 @@ from coordination.node.duties.feed import FEED_PAUSE_S, FeedDuty
 from coordination.node.duties.forget import RetentionDuty
 from coordination.node.duties.project import ProjectDuty
 from coordination.node.duties.schedule import ScheduleDuty
+from coordination.node.founding import would_split_cluster
 from coordination.node.http import SHUTDOWN_S, NodeInterface, serve
 from coordination.node.membership import members_of
 from coordination.node.proposer import Proposer
@@ -327,5 +328,8 @@ class Node:
 
 def run_node(environment: Environment) -> int:
     """Run the node that `environment` describes until it stops, and return the exit code."""
+    settings = settings_of(environment)
+    if settings.has_database and would_split_cluster(settings.member):
+        settings = replace(settings, member=replace(settings.member, may_found=False))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
-        return runner.run(Node(settings_of(environment)).run())
+        return runner.run(Node(settings).run())

@@ -19,11 +19,12 @@ IDLE_TRANSACTION_TIMEOUT = "30s"
 
 @dataclass(frozen=True, slots=True)
 class WriterIdentity:
-    """The node that writes the projection, recorded with the watermark."""
+    """The node that writes the projection and its cluster's voters, recorded with the watermark."""
 
     node_id: str
     cluster_id: str
     term: int
+    voters: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +65,13 @@ def read_watermark() -> Watermark:
     return Watermark(*found) if found else Watermark(0, "")
 
 
+def read_voters() -> frozenset[str]:
+    """Return the voters of the cluster that last used the database, as its leader knew them."""
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT unnest(voters) FROM coordination_projectionstate")
+        return frozenset(node_id for (node_id,) in cursor.fetchall())
+
+
 def reserve_database(cluster_id: str) -> bool:
     """Reserve the database for a cluster that was not the last to write to it. Return False if another one uses it.
 
@@ -83,14 +91,14 @@ def reserve_database(cluster_id: str) -> bool:
         return bool(cursor.rowcount)
 
 
-def touch_watermark(cluster_id: str) -> None:
+def touch_watermark(writer: WriterIdentity) -> None:
     """Touch the watermark to show that an idle cluster is still running. `uncounted_ms` is unaffected."""
     with connection.cursor() as cursor:
         cursor.execute(
-            "UPDATE coordination_projectionstate SET updated_at = now(), reserved_by = '',"
+            "UPDATE coordination_projectionstate SET updated_at = now(), reserved_by = '', voters = %s,"
             " clock_ms = clock_ms + (extract(epoch FROM now() - updated_at) * 1000)::bigint WHERE id IN"
             " (SELECT id FROM coordination_projectionstate WHERE cluster_id = %s FOR UPDATE SKIP LOCKED)",
-            [cluster_id],
+            [sorted(writer.voters), writer.cluster_id],
         )
 
 
@@ -142,7 +150,15 @@ def advance_watermark(
     """Move the locked watermark to `revision`. Call this last, since the lease is renewed from this moment."""
     cursor.execute(
         "UPDATE coordination_projectionstate SET revision = %s, clock_ms = %s, term = %s, node_id = %s,"
-        " cluster_id = %s, reserved_by = '', reconciled_count = reconciled_count + %s,"
+        " cluster_id = %s, voters = %s, reserved_by = '', reconciled_count = reconciled_count + %s,"
         " updated_at = statement_timestamp() WHERE id = 1",
-        [revision, clock_ms, writer.term, writer.node_id, writer.cluster_id, reconciled],
+        [
+            revision,
+            clock_ms,
+            writer.term,
+            writer.node_id,
+            writer.cluster_id,
+            sorted(writer.voters),
+            reconciled,
+        ],
     )

@@ -8,7 +8,7 @@ import sys
 import threading
 import uuid
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 
 import psycopg
@@ -29,9 +29,9 @@ from tests.polling import eventually
 pytestmark = pytest.mark.timeout(240)
 
 
-@pytest.fixture(scope="module")
-def servers() -> Iterator[Servers]:
-    """A private, migrated PostgreSQL that tests may stop."""
+@contextmanager
+def migrated_servers() -> Iterator[Servers]:
+    """Run a private, migrated PostgreSQL that tests may stop."""
     with server_folder("gaia-f-") as folder:
         found = servers_in(folder, overrides={"max_connections": "60"})
         found.start()
@@ -53,6 +53,12 @@ def servers() -> Iterator[Servers]:
         )
         yield found
         found.stop()
+
+
+@pytest.fixture(scope="module")
+def servers() -> Iterator[Servers]:
+    with migrated_servers() as started:
+        yield started
 
 
 @pytest.fixture(scope="module")

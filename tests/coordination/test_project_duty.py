@@ -23,7 +23,13 @@ from coordination.machine.policy import Policy
 from coordination.models import ProjectionState
 from coordination.node.backlog import Backlog
 from coordination.node.duties.project import FIRST_READ_S, ProjectDuty
-from coordination.projection import read_watermark, reserve_database, touch_watermark, uncounted_ms
+from coordination.projection import (
+    WriterIdentity,
+    read_watermark,
+    reserve_database,
+    touch_watermark,
+    uncounted_ms,
+)
 from tests.coordination.duties import (
     Log,
     begun,
@@ -151,7 +157,7 @@ def test_takeover_is_abandoned_if_the_other_cluster_returns_before_the_rewrite(
 
     def copy_slowly() -> bytes:
         if other_returns:
-            touch_watermark("other")
+            touch_watermark(WriterIdentity("n1", "other", 1))
         return snapshot
 
     monkeypatch.setattr(log.replica, "encoded", copy_slowly)

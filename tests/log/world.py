@@ -38,6 +38,7 @@ from coordination.log.disk import DiskFull
 from coordination.log.members import Members
 from coordination.log.replica import Replica
 from coordination.log.waiting import PendingRequest
+from coordination.node.membership import left_out
 
 TICK_S = 0.01
 SPARES = 3
@@ -304,6 +305,7 @@ class World:
         self.acked: dict[int, str] = {}
         self.not_applied: set[int] = set()
         self.leaders: dict[int, str] = {}
+        self.recorded_voters: frozenset[str] = frozenset()  # what a leader last wrote to PostgreSQL
         self.waiting: list[PendingRequest] = []
         self.stale_reads: list[set[int]] = []
         self.writes: list[tuple[float, float, int, int]] = []
@@ -323,12 +325,13 @@ class World:
     # ---- members
 
     def settings(self, name: str) -> MemberSettings:
+        member = self.members[name]
         return MemberSettings(
             name,
             Path("/nowhere"),
             bind=name,
-            peers=tuple(Peer(other, other) for other in self.members[name].founders if other != name),
-            may_found=self.members[name].may_found,
+            peers=tuple(Peer(other, other) for other in member.founders if other != name),
+            may_found=member.may_found and not left_out({name, *member.founders}, self.recorded_voters),
             heartbeat_timeout_s=0.3,
             election_timeout_s=0.6,
             snapshot_entries=30,
@@ -478,7 +481,10 @@ class World:
 
     def _note_leader(self, name: str) -> None:
         replica = self.members[name].live
-        if replica._isLeader() and self.leaders.setdefault(replica.raftCurrentTerm, name) != name:
+        if not replica._isLeader():
+            return
+        self.recorded_voters = replica.members.voters
+        if self.leaders.setdefault(replica.raftCurrentTerm, name) != name:
             raise Violation(
                 f"two leaders in term {replica.raftCurrentTerm}: {self.leaders[replica.raftCurrentTerm]}, {name}"
             )

@@ -6,6 +6,7 @@ from typing import Any
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
+from coordination.errors import NotAvailable
 from coordination.log.disk import DirectoryInUse, DirectoryUnusable
 from coordination.log.identity import WrongIdentity
 from coordination.log.journal import JournalDamaged
@@ -38,7 +39,14 @@ class Command(BaseCommand):
         tune_gc()
         try:
             code = run_node(settings.GAIA)
-        except (NotAMember, WrongIdentity, JournalDamaged, DirectoryInUse, CannotListen) as error:
+        except (
+            NotAMember,
+            NotAvailable,
+            WrongIdentity,
+            JournalDamaged,
+            DirectoryInUse,
+            CannotListen,
+        ) as error:
             raise CommandError(str(error)) from error
         except DirectoryUnusable as error:
             raise CommandError(

@@ -129,7 +129,8 @@ class ProjectDuty:
         meters.PROJECTION_BACKLOG.set(len(self._backlog))
         try:
             if self._seen is None:
-                self._refresh_watermark(status)  # `fence` must not wait for a long first transaction
+                # `fence` must not wait for a long first transaction.
+                self._refresh_watermark(status.cluster_id)
             if leads(status) and self._may_write(status.term):
                 return self._project(status)
             self._trim(status)
@@ -151,9 +152,9 @@ class ProjectDuty:
     def _project(self, status: SoftState) -> bool:
         is_far_behind = len(self._backlog) >= CATCH_UP_EVENTS
         events = self._backlog.first(CATCH_UP_EVENTS if is_far_behind else PROJECT_HISTORY_MAX)
+        writer = WriterIdentity(status.node_id, status.cluster_id, status.term, status.voters)
         if not events:
-            return self._catch_up(status)
-        writer = WriterIdentity(status.node_id, status.cluster_id, status.term)
+            return self._catch_up(writer)
         self.pace.note(len(events), time.monotonic())
         began_s = time.perf_counter()
         try:
@@ -170,7 +171,7 @@ class ProjectDuty:
     def _is_next_full(self) -> bool:
         return self._backlog.count_history() >= PROJECT_HISTORY_MAX
 
-    def _catch_up(self, status: SoftState) -> bool:
+    def _catch_up(self, writer: WriterIdentity) -> bool:
         """With an empty backlog, close any gap between state and projection, or else refresh the watermark.
 
         After a restart from a snapshot, the state can be ahead of the projection with no event queued.
@@ -178,15 +179,12 @@ class ProjectDuty:
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S:
             return False
         self._trimmed_s = time.monotonic()
-        watermark = self._refresh_watermark(status)
+        watermark = self._refresh_watermark(writer.cluster_id)
         revision = self._replica.read(lambda state: state.revision)
         if revision > watermark.revision and len(self._backlog) == 0:
-            self._close_gap(
-                Gap(watermark, watermark.revision + 1),
-                WriterIdentity(status.node_id, status.cluster_id, status.term),
-            )
+            self._close_gap(Gap(watermark, watermark.revision + 1), writer)
         elif watermark.age_s >= WATERMARK_TOUCH_S or watermark.reserved_by:  # a rival has reset the age
-            touch_watermark(status.cluster_id)
+            touch_watermark(writer)
         return False
 
     def _close_gap(self, gap: Gap, writer: WriterIdentity) -> None:
@@ -222,12 +220,12 @@ class ProjectDuty:
         if time.monotonic() - self._trimmed_s < TRIM_PAUSE_S and not self._is_next_full():
             return
         self._trimmed_s = time.monotonic()
-        self._refresh_watermark(status)
+        self._refresh_watermark(status.cluster_id)
         self._backlog.drop_through(self.revision)
 
-    def _refresh_watermark(self, status: SoftState) -> Watermark:
+    def _refresh_watermark(self, cluster_id: str) -> Watermark:
         watermark = read_watermark()
-        if watermark.is_foreign_to(status.cluster_id):
+        if watermark.is_foreign_to(cluster_id):
             self._seen = watermark
         else:
             self._record_progress(watermark.revision, watermark.cluster_id)
