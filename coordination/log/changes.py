@@ -140,6 +140,7 @@ class MembershipChanges(Elections):
                 self._last_response[node] = core.monotonicTime()  # not updated while it was a learner
         for node_id in sorted(old_peers - self._nodes.keys()):
             self._links.forget(node_id)
+            self._leader_state.outgoing.pop(self._node(node_id), None)
         for node_id in self._nodes:
             self._links.meet(node_id, self._addresses.get(node_id) or peer_configs[node_id].address)
         if self._is_voter and not was_voter and self._state != LEADER:
@@ -202,9 +203,9 @@ class MembershipChanges(Elections):
         if greeting is None or self._accepts(node) or not self._is_settled or not self.identity.votes:
             return
         self._count("strangers_dismissed")
-        self._outbox.send(
-            node, wire.Dismissal(self.members.index, greeting.members.index > 0, self.members.term)
-        )
+        # A founder is a member even before it has received its first entry.
+        was_member = greeting.members.index > 0 or greeting.standing == identity.MEMBER
+        self._outbox.send(node, wire.Dismissal(self.members.index, was_member, self.members.term))
 
     def _on_dismissal(self, node: Node, sender_term: int, message: wire.Dismissal) -> None:
         if not message.removed:
@@ -219,7 +220,6 @@ class MembershipChanges(Elections):
                 )
         elif self.members.place <= (message.term, message.index) > self._dismissed_at:
             self._dismissed_at = message.term, message.index
-            self._leader = None
             self._SyncObj__setState(FOLLOWER)
             log.error(
                 "removed_from_the_cluster",
@@ -230,6 +230,8 @@ class MembershipChanges(Elections):
                     "consequence": "this node is now idle; stop it, or add it again",
                 },
             )
+        if self.is_removed:  # also if we knew: a leader that did not know yet may have taken requests since
+            self._fail_requests()
 
     @property
     def is_removed(self) -> bool:

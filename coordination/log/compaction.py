@@ -24,6 +24,8 @@ class Compaction(ReplicaState):
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
         now = core.monotonicTime()
+        if self._incoming.data and self._incoming.position[0] <= self._commit:
+            self._incoming = snapshot.IncomingSnapshot()  # another leader sent the entries instead
         if self._compacting is not None:
             if self._compacting.done():
                 self._finish_compaction(self._compacting.result())
@@ -187,4 +189,5 @@ class Compaction(ReplicaState):
         for covered in [at for at in self._waiting_commit if at <= index]:
             for _, callback in self._waiting_commit.pop(covered):
                 callback(None, FAIL_REASON.UNKNOWN_OUTCOME)
+        self._discard_proposals_before(term)
         self._answer(node, index + 1, success=True, in_round=message.round)

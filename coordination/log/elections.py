@@ -45,6 +45,14 @@ class Elections(ReplicaState):
         self._forwards_unknown()
         self._reads_lost()
 
+    def _fail_requests(self) -> None:
+        """Fail every pending request, because no more entries will be applied here. Callers then try another member."""
+        self._forget_leader()
+        self._commits_unknown()
+        confirmed, self._reads_ready = self._reads_ready, []
+        for _, waiting in confirmed:
+            waiting.give_up("this member no longer follows the log")
+
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         """Return whether pysyncobj's tick may start an election, which is the only thing it asks this for.
 
@@ -135,8 +143,10 @@ class Elections(ReplicaState):
             self._leader_state = LeaderState()
             self._last_broadcast = (0, 0)
             self._count("terms_led")
+            self._reads_lost()  # those that we had passed to our predecessor
         elif old == LEADER:
             self._count("terms_ended")
+            self._leader_state.outgoing.clear()
             self._forwards_unknown()
             self._reads_lost()
             self._commits_unknown()

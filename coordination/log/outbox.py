@@ -107,9 +107,10 @@ class Outbox(Transport):
     def discard(self) -> None:
         """Drop the queued messages, because the state they vouch for is not durable.
 
-        Greetings are kept, since they vouch for nothing and would not be repeated.
+        Greetings and dismissals are kept, since they would not be repeated.
         """
-        waiting, self._late = self._early + self._late, []
+        waiting = self._early + self._late
+        self._late = [late for late in self._late if isinstance(late[2], wire.Dismissal)]
         self._early = [early for early in self._early if isinstance(early[2], wire.Greeting)]
         for _, _, message in waiting:
             if isinstance(message, wire.Forward):

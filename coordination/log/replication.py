@@ -1,12 +1,14 @@
 """Log replication: AppendEntries on follower and leader, proposing commands, and applying committed entries."""
 
+from collections import defaultdict
+
 import pysyncobj.syncobj as core
 from pysyncobj import FAIL_REASON
 from pysyncobj.node import Node
 
 from coordination.log import members, wire
 from coordination.log.changes import MembershipChanges
-from coordination.log.journal import JournalDamaged
+from coordination.log.journal import NO_OP, JournalDamaged
 from coordination.log.state import FOLLOWER, LEADER
 from coordination.log.waiting import PendingRequest
 
@@ -249,6 +251,22 @@ class Replication(MembershipChanges):
                     callback(result, FAIL_REASON.SUCCESS)
                 else:
                     callback(None, FAIL_REASON.DISCARDED)
+            if command == NO_OP:  # the first entry of a term
+                self._discard_proposals_before(term)
+
+    def _discard_proposals_before(self, term: int) -> None:
+        """Fail the pending proposals of earlier terms, once an entry of `term` has been applied.
+
+        Terms never decrease along the log, so those entries can no longer commit. Their callers would otherwise
+        wait until the log has grown back to their indexes, which takes long if all callers are waiting.
+        """
+        pending, self._waiting_commit = self._waiting_commit, defaultdict(list)
+        for index, proposals in pending.items():
+            for proposed_term, callback in proposals:
+                if proposed_term < term:
+                    callback(None, FAIL_REASON.DISCARDED)
+                else:
+                    self._waiting_commit[index].append((proposed_term, callback))
 
     def _SyncObj__doApplyCommand(self, command: bytes) -> object:  # noqa: N802
         """Apply one entry. This replaces pysyncobj's method, which would unpickle the command."""

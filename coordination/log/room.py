@@ -36,10 +36,7 @@ class DiskFullHandling(ReplicaState):
         self._full_retry_at = core.monotonicTime() + RETRY_S
         successor = self._successor() if self._state == LEADER else None
         self._SyncObj__setState(FOLLOWER)
-        self._leader = None
-        self._forwards_unknown()
-        self._reads_lost()
-        self._commits_unknown()
+        self._fail_requests()
         self._outbox.discard()
         if successor is not None:
             self._outbox.send(successor, wire.TimeoutNow(self.raftCurrentTerm))

@@ -37,7 +37,7 @@ RunInBackground = Callable[[Callable[[], int]], "Future[int]"]
 
 
 def run_inline(work: Callable[[], int]) -> "Future[int]":
-    """Run background work synchronously, as the simulation does."""
+    """Run background work synchronously, as most tests do."""
     done: Future[int] = Future()
     done.set_result(work())
     return done

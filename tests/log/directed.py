@@ -9,6 +9,7 @@ from collections.abc import Callable
 from coordination.log import wire
 from coordination.log.contract import JOINING, REMOVED, Committed
 from coordination.log.replica import Replica
+from coordination.log.replication import FEED_BYTES
 from tests.log.world import TICK_S, PowerLost, World
 
 HELD_S = 1000.0
@@ -828,6 +829,48 @@ def promoted_unheard(world: World) -> None:
     assert "n2" not in second.live.members.voters
 
 
+def removed_on_a_full_disk(world: World) -> None:
+    """The leader's disk fills up in the step that commits a removal, and nobody else can tell the member."""
+    begin(world)
+    elect(world, "n1")
+    world.cut("n2", "n3")
+    world.block("n2", "n1")
+    world.change("remove", "n3")
+    world.run(0.1)
+    world.members["n1"].disk.full = 1.0
+    world.propose("n1")
+    world.unblock("n2", "n1")
+    world.until(lambda: bool(world.members["n1"].live.full))
+    world.members["n1"].disk.full = 0.0
+    world.until(lambda: world.members["n3"].live.role == REMOVED)
+
+
+def removed_with_callers(world: World) -> None:
+    """A follower has forwarded commands that come after its own removal, so it will never apply them."""
+    begin(world)
+    elect(world, "n1")
+    world.block("n2", "n1")
+    world.change("remove", "n3")
+    propose(world, "n3", 3)
+    world.run(0.1)
+    world.unblock("n2", "n1")
+    world.until(lambda: world.members["n3"].live.role == REMOVED)
+    assert all(waiting.is_settled for waiting in world.waiting)
+
+
+def proposed_beyond_the_new_log(world: World) -> None:
+    """A follower's commands got their indexes from a leader that failed, and the next leader's log is shorter."""
+    begin(world)
+    elect(world, "n1")
+    world.cut("n1", "n2")
+    world.members["n1"].links.backlogs["n3"] = FEED_BYTES
+    lost = {world.propose("n3") for _ in range(5)}
+    world.run(0.1)
+    world.kill("n1")
+    elect(world, "n2")
+    assert world.not_applied == lost
+
+
 DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "compaction_window": (compaction_window, 3),
     "stale_acknowledgement": (stale_acknowledgement, 5),
@@ -859,6 +902,9 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "added_in_vain": (added_in_vain, 4),
     "replaced_member": (replaced_member, 3),
     "promoted_unheard": (promoted_unheard, 1),
+    "removed_on_a_full_disk": (removed_on_a_full_disk, 3),
+    "removed_with_callers": (removed_with_callers, 3),
+    "proposed_beyond_the_new_log": (proposed_beyond_the_new_log, 3),
 }
 
 

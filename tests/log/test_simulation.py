@@ -5,7 +5,8 @@ GAIA_SIMULATION_SEEDS=0-9999 to choose a range instead. A failing seed is report
 to SEEDS_THAT_FAILED once the bug is fixed.
 
 Odd seeds include membership changes. Every tenth seed also runs a second history with the real coordination
-state machine, on disks that are full, slow or write to the wrong place.
+state machine, on disks that are full, slow or write to the wrong place. Every third seed also runs a swarm
+history (see `swarm`).
 """
 
 import datetime as dt
@@ -23,6 +24,7 @@ from tests.log.coordination import Coordinated
 from tests.log.directed import DIRECTED, play
 from tests.log.faults import changing_history, hurt_disks, random_history
 from tests.log.mutations import MUTATIONS
+from tests.log.swarm import play_swarm
 from tests.log.world import Call, World, out_of_order
 
 FRESH_SEEDS = 300
@@ -42,6 +44,7 @@ SEEDS_THAT_FAILED = (
     1914508897141,
     1732604923090,
 )
+SWARM_SEEDS_THAT_FAILED = (6, 19, 38, 153, 200, 414, 433, 558, 11430)
 SEEDS_TOLD = ("7", "15", "4271756897161")
 CHUNK = 20
 SEEDS_OF_MUTATIONS = 40
@@ -104,7 +107,7 @@ def play_each(seeds: list[int], play_one: Callable[[int], None]) -> None:
         try:
             play_one(seed)
         except BaseException as error:
-            raise AssertionError(f"seed {seed} with {size_of(seed)} members: {error!r}") from error
+            raise AssertionError(f"seed {seed}: {error!r}") from error
 
 
 def chosen_seeds() -> list[int]:
@@ -134,6 +137,14 @@ def test_random_faults_lose_no_acknowledged_write_and_members_agree(seeds: list[
 def test_real_machine_keeps_its_invariants_under_disk_faults(seeds: list[int]) -> None:
     """All members must also emit the same events in the same order."""
     play_each(seeds, play_coordination)
+
+
+@pytest.mark.no_cover
+@pytest.mark.parametrize(
+    "seeds", [list(SWARM_SEEDS_THAT_FAILED), *chunks(every=3)], ids=lambda seeds: f"{seeds[0]}-{seeds[-1]}"
+)
+def test_majority_outlasts_repeated_and_lasting_faults_and_comes_to_rest(seeds: list[int]) -> None:
+    play_each(seeds, play_swarm)
 
 
 @pytest.mark.parametrize("name", DIRECTED)

@@ -16,7 +16,9 @@ member and delays the messages sent after it.
 import heapq
 import random
 from collections.abc import Callable
+from concurrent.futures import Future
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Self
 
@@ -37,6 +39,7 @@ from coordination.log.contract import (
 from coordination.log.disk import DiskFull
 from coordination.log.members import Members
 from coordination.log.replica import Replica
+from coordination.log.state import run_inline
 from coordination.log.waiting import PendingRequest
 from coordination.node.membership import left_out
 
@@ -236,12 +239,13 @@ class SimLinks:
     def __init__(self, world: "World", name: str) -> None:
         self._world, self._name = world, name
         self.wanted: set[str] = set()
+        self.backlogs: dict[str, int] = {}
 
     def send(self, peer: str, frame: bytes) -> bool:
         return self._world.send(self._name, peer, frame)
 
     def backlog(self, peer: str) -> int:
-        return 0
+        return self.backlogs.get(peer, 0)
 
     def meet(self, peer: str, address: str) -> None:
         self.wanted.add(peer)
@@ -266,6 +270,7 @@ class Member:
         self.held = Members(0, ())  # its view of the membership when it was last killed
         self.may_found = True
         self.is_copy = False
+        self.snapshot_s = 0.0  # how long its background thread takes to write a snapshot
 
     @property
     def live(self) -> Replica:
@@ -342,17 +347,35 @@ class World:
             chunk_bytes=64,
         )
 
-    def start(self, name: str) -> None:
+    def start(self, name: str, *, crash_in: int | None = None) -> None:
         member = self.members[name]
-        member.is_paused, member.disk.crash_in, member.is_woken = False, None, True
+        member.is_paused, member.disk.crash_in, member.is_woken = False, crash_in, True
         member.busy_until = member.disk.busy_s = 0.0
         member.machine = self.machine_type(self, name)
         member.links = SimLinks(self, name)
         member.replica = Replica(
-            self.settings(name), member.disk, member.links, member.machine, lambda *_: None
+            self.settings(name),
+            member.disk,
+            member.links,
+            member.machine,
+            lambda *_: None,
+            partial(self._run_in_background, member),
         )
         for connection, _ in self.peers[name]:
             self._reconnect(connection)
+
+    def _run_in_background(self, member: Member, work: Callable[[], int]) -> "Future[int]":
+        if not member.snapshot_s:
+            return run_inline(work)
+        done: Future[int] = Future()
+        replica = member.replica
+
+        def finish() -> None:
+            if member.replica is replica:  # otherwise the thread has died with its process
+                self._guarded(member.name, lambda: done.set_result(work()), wakes=False)
+
+        self.at(self.now + member.snapshot_s, finish)
+        return done
 
     def join(self, name: str, *, contacts: list[str]) -> None:
         """Start a new or returning member, configured to join the peers `contacts` instead of founding a cluster."""
@@ -635,11 +658,11 @@ class World:
             self.kill(name, power=True)
             self.at(self.now + self.rng.uniform(0.1, 1.0), lambda: self.restart(name))
 
-    def restart(self, name: str) -> None:
+    def restart(self, name: str, *, crash_in: int | None = None) -> None:
         """Start the member if it is down. If its disk is too full for that, retry later."""
         if self.members[name].replica is None:
             try:
-                self.start(name)
+                self._guarded(name, partial(self.start, name, crash_in=crash_in))
             except DiskFull:
                 self.at(self.now + 0.3, lambda: self.restart(name))
 
