@@ -162,7 +162,7 @@ class Node:
         self._member = member
         self._proposer = Proposer(member, self._loop, backlog.count_history)
         claims = WaitingClaims(self._proposer, replica, self._loop)
-        locks = WaitingLocks(self._proposer, replica, self._loop)
+        locks = WaitingLocks(self._proposer, replica, self._loop, lambda: member.stale)
         schedule = ScheduleDuty(replica, member.soft_state, self._submit)
         begin = BeginDuty(
             replica,

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.errors import WAIT_WAS_OVER, CoordinationError, after_a_change
+from coordination.errors import WAIT_WAS_OVER, CoordinationError, OutcomeUnknown, after_a_change
 from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine import events as happened
 from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
@@ -40,6 +40,8 @@ AT_ONCE_MAX = 128
 """The most waiting claims examined in one loop iteration, and proposed in one entry."""
 GRACE_S = 5.0
 """How far the logical clock may lag before a lock request times out by this node's own clock."""
+STALE_CHECK_S = 1.0
+"""How often a waiting lock request checks that this node still follows the log."""
 RECHECK_S = 5.0
 """How often all waiting claims are proposed regardless, to catch changes that no event announces.
 
@@ -329,12 +331,22 @@ class _WaitingLock:
 
 
 class WaitingLocks:
-    """The callers that are waiting in a lock's queue, keyed by request id."""
+    """The callers that are waiting in a lock's queue, keyed by request id.
 
-    def __init__(self, proposer: Proposer, replica: Replica, loop: asyncio.AbstractEventLoop) -> None:
+    `why_stale` returns why this node may be missing events (`Member.stale`), or "".
+    """
+
+    def __init__(
+        self,
+        proposer: Proposer,
+        replica: Replica,
+        loop: asyncio.AbstractEventLoop,
+        why_stale: Callable[[], str] = str,
+    ) -> None:
         self._proposer = proposer
         self._replica = replica
         self._loop = loop
+        self._why_stale = why_stale
         self._waiting: dict[bytes, _WaitingLock] = {}
 
     async def acquire(self, command: LockAcquire) -> Accepted | Rejected:
@@ -352,7 +364,7 @@ class WaitingLocks:
                 return outcome
             waiting.was_queued = True
             async with asyncio.timeout(command.wait_ms / 1000 + GRACE_S):
-                return await waiting.turn
+                return await self._await_turn(waiting)
         except TimeoutError:
             await self._cancel_wait(waiting)
             # The lock may have been granted without our noticing: just now, or to a later request by the same
@@ -367,6 +379,18 @@ class WaitingLocks:
             if self._waiting.get(command.request_id) is waiting:
                 del self._waiting[command.request_id]
             meters.LOCKS_WAITING.set(len(self._waiting))
+
+    async def _await_turn(self, waiting: _WaitingLock) -> Accepted | Rejected:
+        """Return how the wait ended. Raises OutcomeUnknown if this node would not hear of it.
+
+        The request then stays queued, so that its retry at another node keeps its place.
+        """
+        while True:
+            await asyncio.wait([waiting.turn], timeout=STALE_CHECK_S)
+            if waiting.turn.done():
+                return waiting.turn.result()
+            if reason := self._why_stale():
+                raise OutcomeUnknown(reason)
 
     async def _cancel_wait(self, waiting: _WaitingLock) -> None:
         command = waiting.command

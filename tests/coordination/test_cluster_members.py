@@ -3,6 +3,7 @@
 import re
 import urllib.request
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from django.core.management import CommandError
@@ -11,6 +12,7 @@ from coordination import services
 from coordination.errors import NotFound, RejectedError
 from coordination.log.client import NodeClient
 from coordination.machine import commands
+from coordination.machine.codec import decode_snapshot
 from tests.cluster import Cluster, NodeProcess, pointed_at
 from tests.coordination.test_cluster_command import run_cluster_command
 from tests.log.net import free_ports
@@ -200,3 +202,23 @@ def _metrics(node: NodeProcess) -> str:
             return str(answer.read(), "utf-8")
     except OSError:  # the node is still starting
         return ""
+
+
+def test_lock_waiter_at_a_removed_member_gets_its_turn_from_another(cluster):
+    leader = cluster.leader()
+    removed = next(node for node in cluster.nodes if node is not leader)
+    client = cluster.client(leader)
+    write(cluster.client(removed), 1)
+    request = commands.LockAcquire(
+        request_id=b"w" * 16, lock_key="lock-1", owner_id="ann", ttl_ms=600_000, wait_ms=40_000
+    )
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(cluster.client(removed, leader).submit, [request], wait_s=40)
+        eventually(lambda: decode_snapshot(cluster.client(removed).state()).locks[0].waiters, "the wait")
+
+        run_cluster_command("remove", removed.node_id)
+        eventually(lambda: status_of(cluster, removed)["stale"], "the loss of its leader")
+        client.submit([commands.LockRelease(lock_key="lock-1", force=True, reason="its holder is done")])
+
+        (outcome,) = waiting.result(timeout=15)
+    assert (outcome.value.state, outcome.value.owner_id) == ("held", "ann")

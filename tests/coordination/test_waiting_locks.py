@@ -33,7 +33,8 @@ class Node:
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
         self.replica = Replica(Policy())
-        self.locks = waiters.WaitingLocks(self, self.replica, loop)
+        self.stale = ""
+        self.locks = waiters.WaitingLocks(self, self.replica, loop, lambda: self.stale)
         self.replica.listen(
             _LongPollListener(loop, waiters.WaitingClaims(self, self.replica, loop), self.locks)
         )
@@ -108,6 +109,18 @@ async def test_lock_wait_that_cannot_be_cancelled_without_a_leader_is_unknown(no
 
     assert node.queue == ["ann"]
     assert type(waiting.exception()) is OutcomeUnknown
+
+
+async def test_lock_waiter_is_sent_away_once_its_node_is_stale_and_keeps_its_place(node, monkeypatch):
+    waiting = await node.wait("ann")
+    await let_pass(waiters.STALE_CHECK_S, monkeypatch)
+    assert not waiting.done()
+
+    node.stale = "the disk is full"
+    await let_pass(waiters.STALE_CHECK_S, monkeypatch)
+
+    assert type(waiting.exception()) is OutcomeUnknown
+    assert node.queue == ["ann"]
 
 
 async def test_wait_that_ends_with_its_session_is_not_reported_as_a_timeout(node):
