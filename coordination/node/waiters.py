@@ -452,14 +452,15 @@ class WaitingLocks:
         return msgspec.structs.replace(refusal, detail=detail)
 
     def note_restored(self) -> None:
-        """Wake the requests that hold their lock after a snapshot restore.
+        """Wake the requests whose wait ended in a snapshot.
 
-        Their events were missed, and the TTL is running.
+        Their events were missed, and the TTL of a granted lock is running.
         """
         with self._replica.reading() as state:
             for waiting in self._waiting.values():
-                outcome = _held_by(state, waiting.command) if waiting.was_queued else None
-                if outcome is not None and not waiting.turn.done():
+                if waiting.turn.done() or not waiting.has_left_queue(state):
+                    continue
+                if outcome := _held_by(state, waiting.command) or _dropped(state, waiting.command):
                     waiting.turn.set_result(outcome)
 
 
@@ -487,6 +488,18 @@ def _held_by(state: State, command: LockAcquire) -> Accepted | None:
     if lock is None or lock.owner_id != command.owner_id:
         return None
     return Accepted(revision=state.revision, value=held_answer(state, lock))
+
+
+def _dropped(state: State, command: LockAcquire) -> Rejected | None:
+    """Return a rejection, or None if the requester is still queued under a later request."""
+    if command.lock_key in state.waited_locks_index.get(command.owner_id, ()):
+        return None
+    return Rejected(
+        revision=state.revision,
+        code=RejectionCode.CONFLICT,
+        detail=f"stopped waiting for lock {command.lock_key}: no longer in its queue",
+        data={"lock_key": command.lock_key, **_holder(state, command.lock_key)},
+    )
 
 
 def _holder(state: State, lock_key: str) -> dict[str, str | int]:

@@ -100,6 +100,34 @@ async def test_lock_granted_in_a_snapshot_wakes_only_the_new_holder(node):
     assert (first.result().value.state, first.result().value.owner_id) == ("held", "ann")
 
 
+async def test_wait_that_ended_in_a_snapshot_is_refused_at_once(node):
+    apply(node.replica, SessionRegister(session_id="a", session_name="ann"))
+    waiting, leader = await node.wait("ann"), Replica(Policy())
+    leader.restore(node.replica.encoded())
+    apply(leader, SessionDeregister(session_name="ann", lease_token=0))
+
+    node.replica.restore(leader.encoded())
+    await settled()
+
+    assert waiting.result().detail == "stopped waiting for lock k: no longer in its queue"
+
+
+async def test_lock_granted_in_a_snapshot_that_overtakes_the_queued_outcome_is_not_missed(node, monkeypatch):
+    async def submit(commands):
+        outcomes, leader = apply(node.replica, *commands), Replica(Policy())
+        leader.restore(node.replica.encoded())
+        apply(leader, RELEASE)
+        node.replica.restore(leader.encoded())
+        await asyncio.sleep(0)
+        return outcomes
+
+    monkeypatch.setattr(node, "submit", submit)
+
+    waiting = await node.wait("ann")
+
+    assert waiting.result().value.state == "held"
+
+
 async def test_lock_wait_that_cannot_be_cancelled_without_a_leader_is_unknown(node, monkeypatch):
     """The request stays in the queue, and the next leader may grant it the lock."""
     waiting = await node.wait("ann")
