@@ -230,7 +230,8 @@ class MembershipChanges(Elections):
                     "consequence": "this node is now idle; stop it, or add it again",
                 },
             )
-        if self.is_removed:  # also if we knew: a leader that did not know yet may have taken requests since
+        # Even if this is no news: we may have forwarded requests since, and the sender ignores them now.
+        if self.is_removed or node == self._leader:
             self._fail_requests()
 
     @property

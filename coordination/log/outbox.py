@@ -93,6 +93,11 @@ class Outbox(Transport):
         queue.append((node.id, self.sender.raftCurrentTerm, message))
         return True
 
+    def send_now(self, node: Node, message: wire.Message) -> None:
+        """Send a message that vouches for nothing, without releasing those that wait for the journal's sync."""
+        self._early.append((node.id, self.sender.raftCurrentTerm, message))
+        self.flush_early()
+
     def flush_early(self) -> None:
         """Send the messages that need not wait for the journal's sync: greetings and AppendEntries."""
         waiting, self._early = self._early, []

@@ -39,8 +39,7 @@ class DiskFullHandling(ReplicaState):
         self._fail_requests()
         self._outbox.discard()
         if successor is not None:
-            self._outbox.send(successor, wire.TimeoutNow(self.raftCurrentTerm))
-            self._outbox.flush()
+            self._outbox.send_now(successor, wire.TimeoutNow(self.raftCurrentTerm))
 
     def _successor(self) -> Node | None:
         """Return the connected follower with the highest match index, if any."""

@@ -858,6 +858,39 @@ def removed_with_callers(world: World) -> None:
     assert all(waiting.is_settled for waiting in world.waiting)
 
 
+def removed_with_a_confirmed_read(world: World) -> None:
+    """A lagging follower is removed while a read waits for entries that it will never receive."""
+    begin(world)
+    elect(world, "n1")
+    world.members["n1"].links.backlogs["n3"] = FEED_BYTES
+    propose(world, "n1", 3)
+    world.run(0.1)
+    outcomes = world.read("n3")
+    world.run(0.1)
+    assert not outcomes
+    world.change("remove", "n3")
+    world.until(lambda: world.members["n3"].live.role == REMOVED)
+    assert outcomes
+
+
+def removal_never_written(world: World) -> None:
+    """In one step, a leader commits a removal on its own, promotes a successor, and finds its disk full."""
+    begin(world)
+    elect(world, "n1")
+    change(world, "remove", "n2")
+    world.run(0.5)
+    world.block("n2", "n1")
+    world.change("add", "n2")
+    world.run(0.15)
+    world.release("n2", "n1")
+    world.change("remove", "n3")
+    world.members["n1"].disk.full = 1.0
+    world.run(0.1)
+    assert world.members["n1"].live.members.voters == {"n1", "n2"}
+    world.kill("n1")
+    assert world.members["n3"].live.role != REMOVED
+
+
 def proposed_beyond_the_new_log(world: World) -> None:
     """A follower's commands got their indexes from a leader that failed, and the next leader's log is shorter."""
     begin(world)
@@ -904,6 +937,8 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "promoted_unheard": (promoted_unheard, 1),
     "removed_on_a_full_disk": (removed_on_a_full_disk, 3),
     "removed_with_callers": (removed_with_callers, 3),
+    "removed_with_a_confirmed_read": (removed_with_a_confirmed_read, 3),
+    "removal_never_written": (removal_never_written, 3),
     "proposed_beyond_the_new_log": (proposed_beyond_the_new_log, 3),
 }
 
