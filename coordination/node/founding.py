@@ -8,7 +8,8 @@ because the leader records the voters with the watermark.
 import logging
 import time
 
-from django.db import OperationalError, ProgrammingError, connection
+from django.db import DatabaseError, connection
+from psycopg.errors import UndefinedColumn, UndefinedTable
 
 from coordination.errors import NotAvailable
 from coordination.log import identity
@@ -25,7 +26,7 @@ DATABASE_PAUSE_S = 1.0
 def would_split_cluster(member: MemberSettings) -> bool:
     """Return whether this node is about to found a cluster without some voters of the one it belongs to.
 
-    Only a node that could found a cluster asks PostgreSQL. Raises NotAvailable if that stays unreachable.
+    Only a node that could found a cluster asks PostgreSQL. Raises NotAvailable if it cannot be read in time.
     """
     if not (member.bind and member.may_found and identity.is_new(member.data_dir)):
         return False
@@ -48,9 +49,9 @@ def _await_voters() -> frozenset[str]:
     while True:
         try:
             return read_voters()
-        except ProgrammingError:  # not migrated yet, so no leader has recorded any
-            return frozenset()
-        except OperationalError as error:
+        except DatabaseError as error:
+            if isinstance(error.__cause__, UndefinedTable | UndefinedColumn):
+                return frozenset()  # not migrated yet, so no leader has recorded any
             reason = (
                 "a node with an empty data directory needs PostgreSQL to tell whether its cluster exists already."
                 f" To join a running cluster without it, set CLUSTER_BOOTSTRAP=false ({error})"

@@ -3,9 +3,14 @@
 import shutil
 from collections.abc import Iterator
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
+from django.db import connection
 
+from coordination.errors import NotAvailable
+from coordination.log.contract import MemberSettings
+from coordination.node import founding
 from coordination.node.membership import left_out
 from gaia_site.embedded.servers import Servers
 from tests.cluster import Cluster, NodeProcess
@@ -92,6 +97,27 @@ def test_operator_can_give_up_the_other_voters(servers, grown):
     founder.start()
 
     eventually(lambda: status_of(grown, founder).get("role") == "leader", "a new cluster", 60)
+
+
+@pytest.fixture
+def empty_node(db, tmp_path, monkeypatch) -> MemberSettings:
+    """A node that asks the database only once, within the test's transaction."""
+    monkeypatch.setattr(founding, "DATABASE_WAIT_S", 0.0)
+    monkeypatch.setattr(founding, "connection", SimpleNamespace(close=lambda: None))
+    return MemberSettings("n0", tmp_path, bind="127.0.0.1:1")
+
+
+def test_node_may_found_a_cluster_before_the_database_is_migrated(empty_node):
+    connection.cursor().execute("SET LOCAL search_path = pg_catalog")
+
+    assert not founding.would_split_cluster(empty_node)
+
+
+def test_node_that_may_not_read_the_voters_does_not_assume_that_there_are_none(empty_node):
+    connection.cursor().execute("SET LOCAL ROLE pg_monitor")
+
+    with pytest.raises(NotAvailable, match="permission denied"):
+        founding.would_split_cluster(empty_node)
 
 
 @pytest.mark.parametrize(
