@@ -22,7 +22,7 @@ from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outco
 from coordination.log.raft import Member
 from coordination.machine.commands import AnyCommand, LockAcquire, TaskClaim
 from coordination.machine.kinds import SessionStatus
-from coordination.machine.outcomes import Accepted, Rejected
+from coordination.machine.outcomes import Accepted, LockAnswer, Rejected
 from coordination.machine.scoring import explain
 from coordination.machine.state import State
 from coordination.node import meters
@@ -155,6 +155,11 @@ class NodeInterface:
         outcomes = await self._outcomes(submission)
         with after_a_change():
             self._gate.check()  # it may have closed during a long poll
+        for place, outcome in enumerate(outcomes):
+            if type(outcome) is Accepted and type(outcome.value) is LockAnswer and outcome.value.ttl_ms:
+                with self._replica.reading() as state:
+                    value = _with_time_left(state, outcome.value)
+                outcomes[place] = Accepted(revision=outcome.revision, value=value)
         return _packed(protocol.Submitted(outcomes))
 
     async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
@@ -287,6 +292,17 @@ async def _with_refusals(answer: Awaitable[Response]) -> Response:
     except TimeoutError:
         meters.REQUESTS_REFUSED.labels("unknown").inc()
         return _packed(protocol.Refusal(unknown=True, reason="no answer in time"), status=503)
+
+
+def _with_time_left(state: State, held: LockAnswer) -> LockAnswer:
+    """Shorten the TTL of a grant that has used up its slack, such as the remembered outcome that a retry gets.
+
+    The caller counts the TTL from now, and would otherwise still be working when the lock is given away.
+    """
+    until_expiry_ms = held.expires_ms - state.clock_ms
+    if held.ttl_ms <= until_expiry_ms:
+        return held
+    return msgspec.structs.replace(held, ttl_ms=max(0, until_expiry_ms - state.policy.tick_slack_ms))
 
 
 def _changed(outcome: Outcome) -> protocol.Changed:

@@ -5,6 +5,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from django.db import connection, transaction
+from msgspec.structs import replace
 
 from coordination import selectors, services
 from coordination.access import Caller
@@ -429,3 +430,17 @@ def test_fleet_summary_counts_sessions_and_tasks():
     assert fleet.tasks_by_status["assigned"] >= 1
     assert fleet.tasks_by_status["pending"] >= 1
     assert fleet.oldest_pending_s >= 0
+
+
+@pytest.mark.parametrize("wait_s", [0, 5])
+def test_retry_is_told_the_time_that_is_left_of_its_lock(wait_s):
+    """With the whole TTL again, its caller would still be working when the lock is given away."""
+    key, by = fresh("lock"), replace(CALLER, request_id=uuid.uuid4().bytes)
+    first = services.acquire_lock(key, "a", ttl_s=60, wait_s=wait_s, by=by)
+    granted_ms = node_client().status()["clock_ms"]
+    eventually(lambda: node_client().status()["clock_ms"] > granted_ms + 1500, "that time has passed")
+
+    retried = services.acquire_lock(key, "a", ttl_s=60, wait_s=wait_s, by=by)
+
+    assert (retried.fencing_token, retried.revision) == (first.fencing_token, first.revision)
+    assert 30 < (retried.expires_at - datetime.now(UTC)).total_seconds() < 58.5
