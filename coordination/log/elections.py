@@ -27,7 +27,7 @@ class Elections(ReplicaState):
             return
         if not self.is_promotable:
             self._deadline = math.inf
-            self._forget_leader()
+            self._fail_requests()  # the next leader may not know of us
             return
         if self._may_campaign or not self._voters:
             return
@@ -46,7 +46,7 @@ class Elections(ReplicaState):
         self._reads_lost()
 
     def _fail_requests(self) -> None:
-        """Fail every pending request, because no more entries will be applied here. Callers then try another member."""
+        """Fail every pending request, because this member may not apply any more entries."""
         self._forget_leader()
         self._commits_unknown()
         confirmed, self._reads_ready = self._reads_ready, []

@@ -41,7 +41,7 @@ def play_swarm(seed: int) -> None:
 
 
 def outlast_faults(world: World) -> None:
-    """Heal only a bare majority of the voters, and break the others for good. The cluster must make progress.
+    """Give lasting faults to all but a bare majority of the voters. The cluster must still make progress.
 
     Random faults end by themselves, which would hide a minority's ability to block the majority.
     """
