@@ -158,6 +158,8 @@ def may_wipe(world: World, name: str) -> bool:
     if leader is None:
         return False
     replica, voters = world.members[leader].live, world.membership().voters
+    if name in replica.members.learners:  # an acknowledgement that is still in flight may get it promoted
+        voters |= {name}
     gone = {voter for voter in voters if not world.is_admitted(voter)} | ({name} & voters)
     is_held_back = any(world.membership_of(other).place > replica.members.place for other in world.names)
     is_settled = replica.members.index <= replica.raftCommitIndex and not is_held_back
