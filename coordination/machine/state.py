@@ -344,6 +344,10 @@ class State:
         """Return the deadline of a grant made now for `ttl_ms` (see `Policy.tick_slack_ms`)."""
         return self.clock_ms + ttl_ms + self.policy.tick_slack_ms
 
+    def time_left_ms(self, expires_ms: int) -> int:
+        """Return how long the holder of a grant with this deadline can still rely on it."""
+        return max(0, expires_ms - self.clock_ms - self.policy.tick_slack_ms)
+
     def remembered_outcome(self, request_id: bytes) -> Outcome | None:
         """Return the outcome of an earlier request with this id, if it is still remembered."""
         return self.remembered.get(request_id) or self.remembered_idle.get(request_id)

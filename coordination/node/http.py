@@ -299,10 +299,9 @@ def _with_time_left(state: State, held: LockAnswer) -> LockAnswer:
 
     The caller counts the TTL from now, and would otherwise still be working when the lock is given away.
     """
-    until_expiry_ms = held.expires_ms - state.clock_ms
-    if held.ttl_ms <= until_expiry_ms:
+    if state.clock_ms + held.ttl_ms <= held.expires_ms:
         return held
-    return msgspec.structs.replace(held, ttl_ms=max(0, until_expiry_ms - state.policy.tick_slack_ms))
+    return msgspec.structs.replace(held, ttl_ms=state.time_left_ms(held.expires_ms))
 
 
 def _changed(outcome: Outcome) -> protocol.Changed:

@@ -409,13 +409,8 @@ class WaitingLocks:
             cancellation.result()
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
-        holder = self._replica.read(lambda state: _holder(state, command.lock_key))
-        return Rejected(
-            revision=revision,
-            code=RejectionCode.CONFLICT,
-            detail=f"timed out waiting for lock {command.lock_key}",
-            data={"lock_key": command.lock_key, **holder},
-        )
+        detail = f"timed out waiting for lock {command.lock_key}"
+        return self._replica.read(lambda state: _conflict(state, command.lock_key, revision, detail))
 
     def _wait_already_ended(self, command: LockAcquire, revision: int) -> Rejected:
         """Reject a retried request whose wait has already ended.
@@ -494,12 +489,13 @@ def _dropped(state: State, command: LockAcquire) -> Rejected | None:
     """Return a rejection, or None if the requester is still queued under a later request."""
     if command.lock_key in state.waited_locks_index.get(command.owner_id, ()):
         return None
-    return Rejected(
-        revision=state.revision,
-        code=RejectionCode.CONFLICT,
-        detail=f"stopped waiting for lock {command.lock_key}: no longer in its queue",
-        data={"lock_key": command.lock_key, **_holder(state, command.lock_key)},
-    )
+    detail = f"stopped waiting for lock {command.lock_key}: no longer in its queue"
+    return _conflict(state, command.lock_key, state.revision, detail)
+
+
+def _conflict(state: State, lock_key: str, revision: int, detail: str) -> Rejected:
+    data = {"lock_key": lock_key, **_holder(state, lock_key)}
+    return Rejected(revision=revision, code=RejectionCode.CONFLICT, detail=detail, data=data)
 
 
 def _holder(state: State, lock_key: str) -> dict[str, str | int]:

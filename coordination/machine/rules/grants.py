@@ -40,7 +40,7 @@ def grant_of(state: State, task: Task) -> Grant:
         attempt=task.attempt,
         claim_token=claim.token,
         expires_ms=claim.expires_ms,
-        ttl_ms=max(0, claim.expires_ms - state.clock_ms - state.policy.tick_slack_ms),
+        ttl_ms=state.time_left_ms(claim.expires_ms),
         lesson_id=spec.lesson_id,
         timeout_ms=spec.timeout_ms,
         retry_count=task.retry_count,

@@ -141,7 +141,7 @@ def held_answer(state: State, lock: Lock) -> LockAnswer:
         owner_id=lock.owner_id,
         fencing_token=lock.fencing_token,
         expires_ms=lock.expires_ms,
-        ttl_ms=max(0, lock.expires_ms - state.clock_ms - state.policy.tick_slack_ms),
+        ttl_ms=state.time_left_ms(lock.expires_ms),
         renewed_count=lock.renewed_count,
     )
 

@@ -400,7 +400,7 @@ def lease_left_ms(state: State, session: Session) -> int:
     """Return the guaranteed remaining lease time, which excludes the tick slack; 0 while offline."""
     if not session.is_online:
         return 0
-    return max(0, session.lease_expires_ms - state.clock_ms - state.policy.tick_slack_ms)
+    return state.time_left_ms(session.lease_expires_ms)
 
 
 def _why_invalid(state: State, command: SessionRegister | SessionUpdate) -> str:
