@@ -41,6 +41,13 @@ def grown(servers: Servers) -> Iterator[Cluster]:
             node.start()
             cluster.client().add_member(node.node_id, node.raft)
             eventually(lambda count=count: len(recorded_voters(servers)) == count, "another voter", 60)
+        # Voters are recorded as soon as the leader has the entry, which the others may not have yet.
+        revision = eventually(lambda: lock_token(cluster, "grown"), "a later commit", 60)
+        eventually(
+            lambda: all(status_of(cluster, node).get("revision", 0) >= revision for node in added),
+            "its replication",
+            60,
+        )
         yield cluster
 
 
