@@ -47,9 +47,18 @@ RECHECK_S = 5.0
 
 Examples are a time window that opens, and this node being cut off from the cluster.
 """
+ATTEMPTS_SEARCHED = 20
+"""How many attempts of a long poll are searched for a grant: the rechecks of the longest wait, and some lost races."""
 
 _Demands = set[tuple[str, frozenset[str]]]
 """The (tier, capabilities) pairs that a group of tasks require of a session."""
+
+
+def _attempt_id(request_id: bytes, turn: int) -> bytes:
+    """Return the request id of a long poll's attempt number `turn`, counted from 1."""
+    if turn == 1 or not request_id:
+        return request_id
+    return hashlib.blake2b(request_id + turn.to_bytes(4, "big"), digest_size=16).digest()
 
 
 @dataclass(slots=True, eq=False)
@@ -73,9 +82,7 @@ class _WaitingClaim:
 
     def _advance(self) -> None:
         self.turn += 1
-        if self.command.request_id:
-            seed = self.command.request_id + self.turn.to_bytes(4, "big")
-            self.next_id = hashlib.blake2b(seed, digest_size=16).digest()
+        self.next_id = _attempt_id(self.command.request_id, self.turn)
 
     def next_attempt(self) -> TaskClaim:
         self.proposed_id = self.next_id
@@ -120,12 +127,15 @@ class WaitingClaims:
     async def claim(self, command: TaskClaim, wait_ms: int) -> Accepted | Rejected:
         """Claim tasks, waiting up to `wait_ms` for some to become available."""
         ends_s = self._loop.time() + wait_ms / 1000
+        attempt_ids = [_attempt_id(command.request_id, turn) for turn in range(1, ATTEMPTS_SEARCHED + 1)]
+        if known := self._granted_to_any(attempt_ids):
+            return known
         (outcome,) = await self._proposer.submit([command], wait_ms / 1000)
         if wait_ms <= 0 or not _is_worth_waiting(outcome):
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future())
-        # Check now, since another attempt could time out at the throttle.
-        known = self._replica.read(waiting.remembered_outcome)
+        # The local state has caught up. Check now, since another attempt could time out at the throttle.
+        known = self._granted_to_any(attempt_ids) or self._replica.read(waiting.remembered_outcome)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
             return known or outcome
         self._waiting[waiting] = None
@@ -154,6 +164,15 @@ class WaitingClaims:
             if not of_session:
                 del self._of_session[command.session_name]
             meters.CLAIMS_WAITING.set(len(self._waiting))
+
+    def _granted_to_any(self, attempt_ids: list[bytes]) -> Accepted | Rejected | None:
+        """Return the remembered outcome of the first of these attempts that changed something, if any.
+
+        An idle fleet soon evicts the outcomes of the empty attempts before it. A retry that proposed those
+        again could be granted a second task, and would never hear of the first.
+        """
+        with self._replica.reading() as state:
+            return next(filter(None, map(state.remembered.get, attempt_ids)), None)
 
     @property
     def is_anybody_waiting(self) -> bool:

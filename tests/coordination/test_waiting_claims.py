@@ -9,8 +9,10 @@ import os
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from coordination.errors import NotAvailable
+from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
     Batch,
@@ -29,6 +31,8 @@ from coordination.machine.policy import Policy
 from coordination.node import throttle, waiters
 from coordination.node.replica import Replica
 from coordination.node.runner import _LongPollListener
+
+RECHECKS_MAX = round(WAIT_MS_MAX / 1000 / waiters.RECHECK_S)
 
 
 class Node:
@@ -66,12 +70,9 @@ class Node:
         return outcomes
 
     def claim_of(self, name: str, *task_types: str, **traits) -> TaskClaim:
-        """Register a session with capacity for one task, and return a claim for it."""
-        (outcome,) = self.apply(
-            SessionRegister(
-                session_id=name, session_name=name, max_concurrent_tasks=1, accepts_push=True, **traits
-            )
-        )
+        """Register a session, by default with capacity for one task, and return a claim for it."""
+        traits.setdefault("max_concurrent_tasks", 1)
+        (outcome,) = self.apply(SessionRegister(session_id=name, session_name=name, accepts_push=True, **traits))
         lease = outcome.value.lease_token
         return TaskClaim(
             request_id=os.urandom(16), session_name=name, lease_token=lease, task_types=task_types
@@ -337,6 +338,26 @@ async def test_long_poll_retried_after_many_rechecks_gets_its_grant_at_once(node
     assert await granted(lost) == ["t"]
 
     assert await granted(await node.wait(command)) == ["t"]
+
+
+@pytest.mark.parametrize("rechecks", [0, RECHECKS_MAX])
+@pytest.mark.parametrize("has_other_work", [False, True])
+async def test_retried_long_poll_gets_its_grant_after_its_empty_attempts_are_forgotten(
+    node, rechecks, has_other_work
+):
+    command = node.claim_of("a", max_concurrent_tasks=2)
+    lost = await node.wait(command)
+    for _ in range(rechecks):
+        await node.claims._propose(list(node.claims._waiting))
+    node.apply(task("t"))
+    assert await granted(lost) == ["t"]
+    idle = node.claim_of("idle")
+    node.apply(*(replace(idle, request_id=os.urandom(16)) for _ in range(Policy().remembered_idle)))
+    if has_other_work:
+        node.apply(task("other"))
+
+    assert await granted(node.claims.claim(command, 1)) == ["t"]
+    assert node.replica.read(lambda state: state.sessions["a"].current_task_count) == 1
 
 
 @pytest.mark.parametrize("node", [0.001], indirect=True)
