@@ -11,6 +11,9 @@ from gaia_site.env import SettingError
 
 if __name__ == "__main__":
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
+    if os.getpid() == 1:
+        # A container's first process ignores signals that have no handler. Servers replace this one once they run.
+        signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     try:
         execute_from_command_line(sys.argv)
     except SettingError as error:
