@@ -203,9 +203,11 @@ class Node:
         log.info("node_started", extra={"node": self._settings.member.node_id})
         await self._ended.wait()
         log.info("node_stopping", extra={"node": self._settings.member.node_id})
-        self._stopping.set()
-        backlog.wake()
+        claims.close()
+        locks.close()
         await server.close(SHUTDOWN_S)
+        self._stopping.set()  # only now, because the cluster depends on its leader's duties
+        backlog.wake()
         offering.cancel()
         await asyncio.to_thread(self._stop_threads, member)
         return 0 if self._failure is None else 1
@@ -320,10 +322,10 @@ class Node:
             raise NotAvailable("a majority has not confirmed the leader")
 
     def _stop_threads(self, member: Member) -> None:
+        member.stop()  # first, so that a duty that is stuck in PostgreSQL does not delay the hand-over
         ends_s = time.monotonic() + STOP_S
         for thread in self._threads:
             thread.join(max(0.0, ends_s - time.monotonic()))
-        member.stop()
 
 
 def run_node(environment: Environment) -> int:

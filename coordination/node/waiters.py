@@ -49,6 +49,7 @@ Examples are a time window that opens, and this node being cut off from the clus
 """
 ATTEMPTS_SEARCHED = 20
 """How many attempts of a long poll are searched for a grant: the rechecks of the longest wait, and some lost races."""
+STOPPING = "the node is stopping"
 
 _Demands = set[tuple[str, frozenset[str]]]
 """The (tier, capabilities) pairs that a group of tasks require of a session."""
@@ -123,6 +124,7 @@ class WaitingClaims:
         self._freed_tasks: list[str] = []
         self._freed_sessions: set[str] = set()
         self._wake = asyncio.Event()
+        self._is_closed = False
 
     async def claim(self, command: TaskClaim, wait_ms: int) -> Accepted | Rejected:
         """Claim tasks, waiting up to `wait_ms` for some to become available."""
@@ -138,6 +140,8 @@ class WaitingClaims:
         known = self._granted_to_any(attempt_ids) or self._replica.read(waiting.remembered_outcome)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
             return known or outcome
+        if self._is_closed:
+            raise OutcomeUnknown(STOPPING)
         self._waiting[waiting] = None
         of_session = self._of_session.setdefault(command.session_name, set())
         of_session.add(waiting)
@@ -164,6 +168,14 @@ class WaitingClaims:
             if not of_session:
                 del self._of_session[command.session_name]
             meters.CLAIMS_WAITING.set(len(self._waiting))
+
+    def close(self) -> None:
+        """End all waits with OutcomeUnknown, now and from now on, so that they are retried at another node."""
+        self._is_closed = True
+        for waiting in self._waiting:
+            if not waiting.answer.done():
+                self._proposer.withdraw(waiting.proposed_id)
+                waiting.answer.set_exception(OutcomeUnknown(STOPPING))
 
     def _granted_to_any(self, attempt_ids: list[bytes]) -> Accepted | Rejected | None:
         """Return the remembered outcome of the first of these attempts that changed something, if any.
@@ -367,6 +379,7 @@ class WaitingLocks:
         self._loop = loop
         self._why_stale = why_stale
         self._waiting: dict[bytes, _WaitingLock] = {}
+        self._is_closed = False
 
     async def acquire(self, command: LockAcquire) -> Accepted | Rejected:
         """Wait for a lock. Return the grant, or a rejection once the wait has expired."""
@@ -399,11 +412,20 @@ class WaitingLocks:
                 del self._waiting[command.request_id]
             meters.LOCKS_WAITING.set(len(self._waiting))
 
+    def close(self) -> None:
+        """Like `WaitingClaims.close`. The requests stay queued, whereas a lost connection would cancel them."""
+        self._is_closed = True
+        for waiting in self._waiting.values():
+            if waiting.was_queued and not waiting.turn.done():
+                waiting.turn.set_exception(OutcomeUnknown(STOPPING))
+
     async def _await_turn(self, waiting: _WaitingLock) -> Accepted | Rejected:
         """Return how the wait ended. Raises OutcomeUnknown if this node would not hear of it.
 
         The request then stays queued, so that its retry at another node keeps its place.
         """
+        if self._is_closed:
+            raise OutcomeUnknown(STOPPING)
         while True:
             await asyncio.wait([waiting.turn], timeout=STALE_CHECK_S)
             if waiting.turn.done():

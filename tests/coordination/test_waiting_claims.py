@@ -72,7 +72,9 @@ class Node:
     def claim_of(self, name: str, *task_types: str, **traits) -> TaskClaim:
         """Register a session, by default with capacity for one task, and return a claim for it."""
         traits.setdefault("max_concurrent_tasks", 1)
-        (outcome,) = self.apply(SessionRegister(session_id=name, session_name=name, accepts_push=True, **traits))
+        (outcome,) = self.apply(
+            SessionRegister(session_id=name, session_name=name, accepts_push=True, **traits)
+        )
         lease = outcome.value.lease_token
         return TaskClaim(
             request_id=os.urandom(16), session_name=name, lease_token=lease, task_types=task_types
