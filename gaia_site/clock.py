@@ -22,7 +22,9 @@ def is_clock_trusted(now: dt.datetime) -> bool:
     A system that runs once a week only ever sees jumps, so the day need not have passed while it was running.
     But a step of more than twice the untrusted jump is a new jump, and the wait starts again.
     """
-    known, _ = BelievedTime.objects.get_or_create(defaults={"at": now})
+    # A node and a worker race to create the row. With `get_or_create`, PostgreSQL would log an error for the loser.
+    BelievedTime.objects.bulk_create([BelievedTime(at=now)], ignore_conflicts=True)
+    known = BelievedTime.objects.get()
     apart = abs(now - known.at)
     if apart > LEAP:
         if (

@@ -95,7 +95,8 @@ class Drain:
             method = scope["method"] if scope["method"] in _METHODS else "other"
             _requests(method, status).inc()
             _seconds(method).observe(took_s)
-            if status >= 500 and scope["path"] != PROBE:
+            is_sent_away = status == 503 and self._ending.is_set()  # as is every long poll of a fleet
+            if status >= 500 and scope["path"] != PROBE and not is_sent_away:
                 # Log only the start of the path. The rest may name a student, a session or a lock.
                 path_prefix = "/".join(scope["path"].split("/")[:4])
                 log.warning("request_failed", method=scope["method"], path=path_prefix, status=status)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import http.client
 import os
 import signal
@@ -18,6 +19,7 @@ from pathlib import Path
 import pytest
 import urllib3
 
+from gaia_site.web.drain import Drain
 from tests.polling import eventually
 from tests.running import status_of
 
@@ -199,3 +201,21 @@ def test_second_sigterm_exits_without_waiting_for_open_requests(
             time.sleep(0.2)
 
     assert process.poll() is not None
+
+
+@pytest.mark.parametrize(
+    ("status", "is_draining", "is_logged"), [(503, False, True), (503, True, False), (500, True, True)]
+)
+async def test_requests_sent_away_during_shutdown_are_not_logged_as_failures(
+    caplog: pytest.LogCaptureFixture, status: int, is_draining: bool, is_logged: bool
+) -> None:
+    async def failing(scope, receive, send) -> None:
+        await send({"type": "http.response.start", "status": status})
+
+    ending, messages = asyncio.Event(), asyncio.Queue()
+    if is_draining:
+        ending.set()
+
+    await Drain(failing, ending)({"type": "http", "method": "POST", "path": "/"}, messages.get, messages.put)
+
+    assert ("request_failed" in caplog.text) is is_logged
