@@ -904,6 +904,26 @@ def proposed_beyond_the_new_log(world: World) -> None:
     assert world.not_applied == lost
 
 
+def proposed_beyond_the_snapshot(world: World) -> None:
+    """As above, but the follower never applies the new term's first entry, because a snapshot covers it."""
+    begin(world)
+    elect(world, "n1")
+    world.cut("n1", "n2", "n4", "n5")
+    world.cut("n3", "n2", "n4", "n5")
+    world.members["n1"].links.backlogs["n3"] = FEED_BYTES
+    *_, last = (world.propose("n3") for _ in range(200))
+    world.run(0.1)
+    world.kill("n1")
+    elect(world, "n2")
+    for _ in range(4):
+        propose(world, "n2", 35)
+        world.run(0.3)
+    world.reset(world.connection("n2", "n3"))
+    world.heal("n3", "n2", "n4", "n5")
+    world.until(lambda: world.members["n3"].live.counters.get("snapshots_installed", 0) > 0)
+    assert last in world.not_applied
+
+
 DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "compaction_window": (compaction_window, 3),
     "stale_acknowledgement": (stale_acknowledgement, 5),
@@ -940,6 +960,7 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "removed_with_a_confirmed_read": (removed_with_a_confirmed_read, 3),
     "removal_never_written": (removal_never_written, 3),
     "proposed_beyond_the_new_log": (proposed_beyond_the_new_log, 3),
+    "proposed_beyond_the_snapshot": (proposed_beyond_the_snapshot, 5),
 }
 
 
