@@ -6,9 +6,10 @@ The client shares the machine with the system under test, so `load1` (the one-mi
 to reveal a busy machine. `cpu_ms` is the CPU time per call of each kind of process, including the client, as
 the median over the runs.
 
-With --keyed, each call carries an Idempotency-Key, as the agent client's calls do.
+With --keyed, each call carries an Idempotency-Key, as the agent client's calls do. With --wait-s, claims are
+long polls like that client's, although they never have to wait.
 
-Run: python -m bench.claims [--keyed]
+Run: python -m bench.claims [--keyed] [--wait-s 0]
 """
 
 from __future__ import annotations
@@ -40,8 +41,8 @@ PACED_S = 6
 class Agent:
     """A simulated agent: one session on one connection."""
 
-    def __init__(self, http: Connection, name: str) -> None:
-        self.http, self.name = http, name
+    def __init__(self, http: Connection, name: str, wait_s: float = 0.0) -> None:
+        self.http, self.name, self._wait_s = http, name, wait_s
         self.lease_token = 0
         self.held: list[dict[str, Any]] = []
         self.latencies_ms: list[float] = []
@@ -63,7 +64,7 @@ class Agent:
         self.lease_token = (await self.post("sessions", body))["lease_token"]
 
     async def claim(self) -> None:
-        body = {"session_name": self.name, "lease_token": self.lease_token, "max": 1}
+        body = {"session_name": self.name, "lease_token": self.lease_token, "max": 1, "wait_s": self._wait_s}
         self.held += (await self.post("tasks/claim", body))["tasks"]
 
     async def complete(self) -> None:
@@ -137,9 +138,9 @@ class CpuMeter:
         }
 
 
-async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:
+async def measure(system: Up, url: str, key: str, *, is_keyed: bool, wait_s: float) -> None:
     connections = [await Connection(url, key, is_keyed=is_keyed).open() for _ in range(max(CONNECTIONS) + 1)]
-    agents = [Agent(http, f"bench-{number}") for number, http in enumerate(connections[:-1])]
+    agents = [Agent(http, f"bench-{number}", wait_s) for number, http in enumerate(connections[:-1])]
     await asyncio.gather(*(agent.register() for agent in agents))
     alive = asyncio.create_task(keep_alive(connections[-1], agents))
     meter = CpuMeter(system)
@@ -174,6 +175,7 @@ async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:
             "1/s",
             connections=callers,
             keyed=is_keyed,
+            wait_s=wait_s,
             cpu_ms=cpu_ms,
         )
     for verb, values in latencies_ms.items():
@@ -183,9 +185,12 @@ async def measure(system: Up, url: str, key: str, *, is_keyed: bool) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keyed", action="store_true")
+    parser.add_argument("--wait-s", type=float, default=0.0)
     options = parser.parse_args()
     with running_system() as (system, demo):
-        uvloop.run(measure(system, demo["url"], demo["keys"]["agent"], is_keyed=options.keyed))
+        uvloop.run(
+            measure(system, demo["url"], demo["keys"]["agent"], is_keyed=options.keyed, wait_s=options.wait_s)
+        )
 
 
 if __name__ == "__main__":

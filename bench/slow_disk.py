@@ -43,9 +43,11 @@ def measure(fault: Fault, seconds: float) -> tuple[int, int]:
         closing(Cluster(Path(folder), 3)) as cluster,
     ):
         leader = settle(cluster)
+        term = cluster.highest("term")  # before the fault, which may cause an election at once
         for name in [leader] if fault.is_leader_only else cluster.running:
             cluster.running[name].ask(op="slow_down_disk", stall_s=fault.stall_s, every_s=fault.every_s)
-        return elections_and_commits(cluster, lambda: time.sleep(seconds))
+        _, commits = elections_and_commits(cluster, lambda: time.sleep(seconds))
+        return cluster.highest("term") - term, commits
 
 
 def main() -> None:
