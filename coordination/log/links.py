@@ -64,6 +64,7 @@ class Links:
         try:
             answer = await link.ask(method, path, authorization, body)
         except OSError as error:
+            self._forget_idle(url)
             raise OutcomeUnknown(f"no answer ({type(error).__name__})") from error
         finally:
             deadline.cancel()
@@ -136,6 +137,11 @@ class Links:
             link.used_s = time.monotonic()
             idle.append(link)
         else:
+            self._forget(link)
+
+    def _forget_idle(self, url: str) -> None:
+        """Close the idle connections to a node. If its host has vanished, each would cost another failed attempt."""
+        for link in self._idle.pop(url, ()):
             self._forget(link)
 
     def _forget(self, link: "_Link") -> None:

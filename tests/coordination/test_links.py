@@ -31,7 +31,7 @@ class Node:
         try:
             while True:
                 head = await reader.readuntil(b"\r\n\r\n")
-                length = int(head.split(b"Content-Length: ")[1].split(b"\r\n")[0])
+                length = int(head.partition(b"Content-Length: ")[2].split(b"\r\n")[0] or 0)
                 self.requests.append(head + await reader.readexactly(length))
                 self.asked.set()
                 await self._say(writer)
