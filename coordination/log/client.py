@@ -377,6 +377,9 @@ class NodeClient:
             raise _Silent("no answer (ReadTimeoutError)") from error
         except urllib3.exceptions.HTTPError as error:
             raise OutcomeUnknown(f"no answer ({type(error).__name__})") from error
+        if not response.data and not response.headers.get("Content-Length"):
+            # http.client takes the end of the connection for the end of the headers.
+            raise OutcomeUnknown("no answer (it ended within its headers)")
         if self._signer.learn_clock_offset(url, signature, response.status, response.data):
             return self._ask_one(url, method, path, body, timeout_s, none_at_404=none_at_404)
         if none_at_404 and response.status == 404:

@@ -16,7 +16,7 @@ SECRET = "a secret of at least thirty-two characters"
 class Scripted:
     """A fake node that gives the next scripted response to each request, and repeats the last one.
 
-    A response is a (status, body) pair, "hang up" or "silence".
+    A response is a (status, body) pair, raw bytes, "hang up" or "silence".
     """
 
     def __init__(self, *answers: Any, takes_s: float = 0.0) -> None:
@@ -30,6 +30,9 @@ class Scripted:
                 answer = outer.answers.pop(0) if len(outer.answers) > 1 else outer.answers[0]
                 if answer == "hang up":
                     self.connection.close()
+                    return
+                if isinstance(answer, bytes):
+                    self.wfile.write(answer)
                     return
                 if answer == "silence":
                     self.rfile.read()  # until the client hangs up

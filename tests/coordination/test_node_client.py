@@ -68,6 +68,15 @@ def test_client_retries_an_unknown_outcome_with_the_same_request_id(scripted, re
     assert first.bodies == second.bodies
 
 
+@pytest.mark.parametrize("rest", [b"", b"Content-Le", b"Content-Length: ", b"Content-Length: 9\r\n\r\n"])
+def test_client_retries_after_a_response_that_ends_before_its_body(scripted, refusals_are_heard, rest):
+    first, second = scripted(b"HTTP/1.1 200 OK\r\n" + rest), scripted(DONE)
+
+    (outcome,) = NodeClient([first.url, second.url], SECRET).submit([NAMED])
+
+    assert outcome.revision == 1
+
+
 def test_client_retries_the_start_of_a_task_even_without_a_request_id(scripted, refusals_are_heard):
     first, second = scripted(MAYBE), scripted(DONE)
 
