@@ -164,8 +164,8 @@
 
   // ---- sending
 
-  function bodyOf(batch) {
-    const who = { student_id: run.student, app_name: run.app, session_id: batch.session };
+  function bodyOf(batch, mine) {
+    const who = { student_id: mine.student, app_name: mine.app, session_id: batch.session };
     if (batch.rating) return JSON.stringify({ ...who, rating: batch.rating });
     const metrics = batch.rows.map(([metric_type, metric_value, at, kept], index) => {
       const metadata = { ...kept, age_ms: Math.max(0, Math.round(now() - at)) };
@@ -186,9 +186,10 @@
   }
 
   // Call the API. After a 401, get a new token and try a second time, if the app gave a token function.
-  async function call(path, body, isSecond) {
+  async function call(path, batch, isSecond) {
     const mine = run;
     if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await newToken(mine.token);
+    const body = batch && bodyOf(batch, mine); // only now, so that the ages include the wait for a token
     const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
     setTimeout(() => patience.abort(), TIMEOUT_MS);
     // The `cache` option would make Chromium send a preflight every time. The responses forbid caching anyway.
@@ -200,7 +201,7 @@
       signal: patience.signal,
     });
     const isOver = answer.status === 401 && typeof mine.token === "function" && !isSecond && mine === run;
-    return isOver ? call(path, body, true) : answer;
+    return isOver ? call(path, batch, true) : answer;
   }
 
   /** Send the queued batches in order, one at a time. After a failure, back off exponentially with full jitter. */
@@ -218,7 +219,7 @@
       let said = null;
       let atLeastMs = 0;
       try {
-        const answer = await call(batch.rating ? "ratings" : "metrics", bodyOf(batch));
+        const answer = await call(batch.rating ? "ratings" : "metrics", batch);
         code = answer.status;
         atLeastMs = Number(answer.headers.get("Retry-After")) * 1000 || 0;
         said = await answer.json();
@@ -255,7 +256,7 @@
     const to = `${address("metrics")}?key=${encodeURIComponent(run.secret)}`;
     let chars = 0;
     for (const batch of queue) {
-      const body = bodyOf(batch);
+      const body = bodyOf(batch, run);
       chars += body.length;
       if (chars > BEACON_CHARS) break;
       const parting = { ...DISCREET, method: "POST", body, keepalive: true };
@@ -292,7 +293,7 @@
   async function overtake(batch) {
     if (queue.some((one) => one.rows?.some(([type, value]) => type === "help_request" && !value))) return;
     try {
-      const answer = await call("metrics", bodyOf(batch));
+      const answer = await call("metrics", batch);
       settle(batch, (await answer.json()).help_requests[0]);
     } catch { /* failed or rejected: it is still sent from the queue */ }
   }

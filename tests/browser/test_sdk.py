@@ -900,6 +900,23 @@ def test_expired_token_is_replaced_through_the_callback(app: AppSite, context: B
     assert page.evaluate("GAIA.status().rejected") == 0
 
 
+def test_waiting_for_a_token_does_not_make_metrics_younger(app: AppSite, context: BrowserContext) -> None:
+    student = pupil()
+    page = app.open(context, student, auto=False)
+    settled(page)
+    page.evaluate(
+        """(options) => {
+          GAIA.init({ ...options, token: () => new Promise((give) => setTimeout(give, 3000, options.token)) });
+          GAIA.attempt({ correct: true });
+        }""",
+        app.options(student, token=app.token(student), auto=False),
+    )
+
+    settled(page)
+
+    assert app.times(student, "answer")[0] > 2.9
+
+
 def test_stop_sends_pending_metrics_and_ends_tracking(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student)
