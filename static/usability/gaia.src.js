@@ -225,7 +225,8 @@
         said = await answer.json();
       } catch { /* a network error (`code` is still 0), or a body that is not JSON */ }
       if (mine !== run) break;
-      if (!code || code === 408 || code === 429 || code >= 500) {
+      // A success without its body is retried too, because the body has the id of a help request.
+      if ((code < 300 && !said) || code === 408 || code === 429 || code >= 500) {
         mine.tries += 1;
         mine.notBefore = now() + atLeastMs;
         mine.waitUntil = mine.notBefore + Math.random() * Math.min(BACKOFF_MS, 1000 * 2 ** mine.tries);

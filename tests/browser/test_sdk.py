@@ -1013,6 +1013,26 @@ def test_help_request_waits_for_a_pending_withdrawal_of_an_earlier_one(
     assert page.evaluate("calls") == 0
 
 
+def test_help_request_whose_response_is_cut_short_is_still_followed(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    page = app.open(context, student, auto=False)
+    settled(page)
+    page.evaluate(
+        """() => {
+          const real = fetch;
+          window.fetch = async (...request) => {
+            window.fetch = real;
+            return new Response('{"accep', await real(...request));
+          };
+        }"""
+    )
+
+    assert page.evaluate("new Promise((tell) => GAIA.helpPlease(tell))") == "sent"
+    comes_to(app, student, {"help_request": 1})
+
+
 def test_help_request_resolves_to_null_when_its_status_returns_404(
     app: AppSite, context: BrowserContext
 ) -> None:
