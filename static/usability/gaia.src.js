@@ -115,15 +115,15 @@
     rowChars = 0;
   }
 
-  function enqueue(what, isUrgent) {
+  function enqueue(what) {
     const batch = { id: newId(), at: now(), lag: lag(), session: run.session, ...what };
     const text = JSON.stringify(batch);
     batch.chars = text.length;
-    queue[isUrgent ? "unshift" : "push"](batch);
+    queue[batch.help ? "unshift" : "push"](batch);
     try { localStorage.setItem(run.prefix + batch.id, text); } catch { /* storage is full or blocked: memory only */ }
     let chars = queue.reduce((sum, one) => sum + one.chars, 0);
     while (chars > QUEUE_CHARS) {
-      const oldest = queue.find((one) => !run.asking.has(one.id)) || batch;
+      const oldest = queue.find((one) => !one.help) || batch;
       chars -= oldest.chars;
       lose(oldest);
     }
@@ -159,7 +159,7 @@
         else if (key.startsWith(run.prefix)) queue.push({ ...batch, chars: text.length });
       }
     } catch { /* storage is unavailable */ }
-    queue.sort((one, other) => one.at - other.at);
+    queue.sort((one, other) => !one.help - !other.help || one.at - other.at);
   }
 
   // ---- sending
@@ -570,7 +570,7 @@
       fold();
       seal();
       add("help_request", 1, given);
-      const batch = enqueue({ rows }, true);
+      const batch = enqueue({ rows, help: true });
       rows = [];
       rowChars = 0;
       run.asking.set(batch.id, (state) => {

@@ -1001,6 +1001,33 @@ def test_help_request_does_not_wait_for_a_hanging_batch(app: AppSite, context: B
     comes_to(app, student, {"help_request": 1, "answer": 1})
 
 
+@pytest.mark.parametrize("later_metrics", [0, 20_000], ids=["backlog", "overflow"])
+def test_help_request_left_by_an_earlier_page_stays_first_in_the_queue(
+    app: AppSite, context: BrowserContext, later_metrics: int
+) -> None:
+    student = pupil()
+    page = app.open(context, student, auto=False)
+    settled(page)
+
+    first = page.evaluate(
+        """async ([options, later]) => {
+          const pause = () => new Promise((resume) => setTimeout(resume, 20));
+          window.fetch = () => Promise.reject();
+          GAIA.attempt({ correct: false });
+          GAIA.flush();
+          await pause();
+          GAIA.helpPlease();
+          GAIA.init(options);
+          for (let count = 0; count < later; count += 1) GAIA.track("navigation");
+          await pause();
+          return new Promise((sent) => { window.fetch = (_, { body }) => sent(body); GAIA.flush(); });
+        }""",
+        [app.options(student, token=app.token(student), auto=False), later_metrics],
+    )
+
+    assert json.loads(first)["metrics"][0]["metric_type"] == "help_request"
+
+
 def test_help_request_waits_for_a_pending_withdrawal_of_an_earlier_one(
     app: AppSite, context: BrowserContext
 ) -> None:
