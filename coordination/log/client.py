@@ -73,7 +73,7 @@ class _Silent(OutcomeUnknown):
 
 
 class _Nodes:
-    """The nodes' URLs, tried in rotation starting with the one that last responded."""
+    """The nodes' URLs, tried in rotation starting with the one that last responded, until it fails."""
 
     def __init__(self, urls: Sequence[str]) -> None:
         if not urls:
@@ -87,6 +87,12 @@ class _Nodes:
 
     def prefer(self, url: str) -> None:
         self._preferred = self.urls.index(url)
+
+    def pass_over(self, url: str) -> None:
+        """Stop starting with a node that failed. Two that fail slowly would use up the deadline of every call."""
+        first = self._preferred
+        if self.urls[first] == url:
+            self._preferred = (first + 1) % len(self.urls)
 
 
 class _Signer:
@@ -318,11 +324,12 @@ class NodeClient:
             except OutcomeUnknown as failure:
                 was_unknown = True
                 reasons.append(f"{url}: {failure.detail}")
-                if not may_repeat:
-                    break
             else:
                 self._nodes.prefer(url)
                 return answer
+            self._nodes.pass_over(url)
+            if was_unknown and not may_repeat:
+                break
             time.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
         failure_kind = OutcomeUnknown if was_unknown and method != "GET" else NotAvailable
         raise failure_kind("; ".join(reasons) or "no answer in time")
@@ -676,11 +683,12 @@ class AsyncNodeClient:
             except OutcomeUnknown as failure:
                 failure_kind = NotAvailable if method == "GET" else OutcomeUnknown
                 reasons.append(f"{url}: {failure.detail}")
-                if not may_repeat:
-                    break
             else:
                 self._nodes.prefer(url)
                 return answer
+            self._nodes.pass_over(url)
+            if failure_kind is OutcomeUnknown and not may_repeat:
+                break
             await asyncio.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
             if is_abandoned(failure_kind("; ".join(reasons))):
                 break

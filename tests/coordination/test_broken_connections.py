@@ -1,9 +1,10 @@
-"""The clients of the nodes recover from connections that break without notice."""
+"""The clients of the nodes recover from connections and nodes that break without notice."""
 
 import asyncio
 
 import pytest
 
+from coordination.errors import NotAvailable
 from coordination.log import protocol
 from coordination.log.client import AsyncNodeClient, NodeClient
 from tests.coordination.scripted_node import SECRET
@@ -12,6 +13,12 @@ from tests.coordination.test_links import Writer, node
 BODY = protocol.encode(protocol.ReadIndex(7))
 ANSWER = b"HTTP/1.1 200 OK\r\nContent-Length: %d\r\n\r\n%s" % (len(BODY), BODY)
 KEPT = 5
+
+
+async def read(client: NodeClient | AsyncNodeClient, **options: float) -> int:
+    if isinstance(client, NodeClient):
+        return await asyncio.to_thread(client.read_index, **options)
+    return await client.read_index(**options)
 
 
 @pytest.mark.parametrize("kind", [NodeClient, AsyncNodeClient])
@@ -28,16 +35,27 @@ async def test_client_tries_only_one_of_its_connections_to_a_host_that_was_repla
             await all_open.wait()
         writer.write(ANSWER)
 
-    async def read() -> int:
-        return await (asyncio.to_thread(client.read_index) if kind is NodeClient else client.read_index())
-
     async with node(say) as (one, url, _):
         client = kind([url], SECRET)
-        await asyncio.gather(*(read() for _ in range(KEPT)))
+        await asyncio.gather(*(read(client) for _ in range(KEPT)))
         one.requests.clear()
 
-        revision = await read()
+        revision = await read(client)
         if kind is AsyncNodeClient:
             await client.close()
 
     assert (revision, len(one.requests)) == (7, 2)
+
+
+@pytest.mark.parametrize("kind", [NodeClient, AsyncNodeClient])
+async def test_next_call_starts_after_the_node_that_used_up_a_deadline(scripted, refusals_are_heard, kind):
+    stuck = scripted((503, protocol.Refusal(unknown=False, reason="timed out")), takes_s=0.4)
+    client = kind([stuck.url, scripted(ANSWER).url], SECRET)
+    with pytest.raises(NotAvailable):
+        await read(client, deadline_s=0.3)
+
+    revision = await read(client)
+    if kind is AsyncNodeClient:
+        await client.close()
+
+    assert (revision, len(stuck.bodies)) == (7, 1)
