@@ -250,6 +250,22 @@ def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover
     assert list(cards.values_list("pk", "state")) == [(card.pk, "dismissed")]
 
 
+def test_successor_finds_a_help_request_that_committed_slowly_and_was_never_streamed(room):
+    lesson = Lesson(room, begin_of_lesson()).answers("p0", "+")
+    clock = Clock(lesson.begin)
+    first = worker_at(clock, "first")
+    run_until(first, clock, lesson.at(16), step_s=1, before_step=arriving(lesson.rows))
+    # It commits after 13 s, just after a sweep. The worker stops before the next one.
+    lesson.does(3, "p1", "help_request").save(force_insert=True)
+    run_until(first, clock, lesson.at(20), step_s=1)
+    first.stop()
+    assert not room.alerts.exists()
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(22), step_s=1)
+
+    assert room.alerts.get().alert_type == "help"
+
+
 def test_burst_of_help_requests_is_not_raised_again_after_a_takeover(room):
     lesson = Lesson(room, begin_of_lesson())
     for n in range(17):

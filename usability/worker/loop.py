@@ -51,7 +51,7 @@ from usability.worker import checkpoints, decisions, limits, ownership
 from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
 from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped_back
-from usability.worker.stored_stream import StoredStream
+from usability.worker.stored_stream import DELIVERED_WITHIN, StoredStream
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Mapping
@@ -320,7 +320,7 @@ class Worker:
             state, since = room_fold.start(str(classroom_id)), now - REBUILD
         else:
             REBUILDS.labels("checkpoint").inc()
-            since = from_ms(state.clock_ms) - SETTLE
+            since = from_ms(state.clock_ms) - DELIVERED_WITHIN
         at_s = self._monotonic_s()
         is_watermark_ahead = lease.watermark is not None and lease.watermark > now + CLOCK_AHEAD
         room = self.rooms[classroom_id] = Room(

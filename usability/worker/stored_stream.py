@@ -58,6 +58,9 @@ REDIS_RETRY_S = 2.0
 POLL_EVERY_S = 0.25
 POLL_BACK = dt.timedelta(seconds=2)
 SWEEP_EVERY_S = 5.0
+# The longest time from a row's receipt to its delivery: it commits, the next sweep begins, and that sweep is
+# collected. A room's clock can be this far past a row that it has not seen.
+DELIVERED_WITHIN = SETTLE + 2 * dt.timedelta(seconds=SWEEP_EVERY_S)
 REMEMBER = SETTLE + dt.timedelta(seconds=30)
 # An id further in the future than this was issued before the clock was set back, and is forgotten.
 REMEMBER_AHEAD = dt.timedelta(hours=1)
