@@ -266,6 +266,32 @@ def test_successor_finds_a_help_request_that_committed_slowly_and_was_never_stre
     assert room.alerts.get().alert_type == "help"
 
 
+def test_help_requests_that_commit_out_of_order_keep_one_card_after_a_takeover(room):
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.does(5, "p1", "help_request")
+    clock = Clock(lesson.begin)
+    run_until(worker_at(clock, "first"), clock, lesson.at(6), step_s=2, before_step=arriving(lesson.rows))
+    lesson.does(4, "p1", "help_request").save(force_insert=True)
+    let_leases_pass()
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(10), step_s=2)
+
+    assert [card.details["reason"] for card in room.alerts.all()] == ["Asked for help 2 times"]
+
+
+def test_help_card_runs_out_although_its_student_left_the_class_before_a_takeover(room):
+    lesson = Lesson(room, begin_of_lesson(20))
+    lesson.does(5, "p1", "help_request")
+    clock = Clock(lesson.begin)
+    run_until(worker_at(clock, "first"), clock, lesson.at(6), step_s=2, before_step=arriving(lesson.rows))
+    room.enrollments.filter(student="p1").update(ended_on=lesson.begin.date())
+    let_leases_pass()
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(960), step_s=240)
+
+    assert not room.alerts.get().is_open
+
+
 def test_burst_of_help_requests_is_not_raised_again_after_a_takeover(room):
     lesson = Lesson(room, begin_of_lesson())
     for n in range(17):

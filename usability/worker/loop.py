@@ -440,9 +440,7 @@ class Worker:
     def _write(self, folded: list[FoldResult], partitions: set[int], now: dt.datetime) -> list[FoldResult]:
         """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""
         decided = {result.room.classroom_id: result.decisions for result in folded if result.decisions}
-        # A class card's id comes from the room's clock, which a row that commits slowly finds further on than
-        # it does in a replay. So the card is committed with a checkpoint, or a successor would raise it again.
-        with_cards = [checkpoints.row_of(result.state, now) for result in folded if result.opens_class_card]
+        with_cards = [checkpoints.row_of(result.state, now) for result in folded if result.needs_checkpoint]
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
             checkpoints.store([row for row in with_cards if row.classroom_id in written])

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from usability.detection import classroom as room_fold
+from usability.detection.kinds import SignalFamily
 from usability.ingest.rows import SETTLE
 from usability.ingest.stream import StreamRow, observation_of
 from usability.policies import RoomPolicy, to_ms
@@ -117,9 +118,19 @@ class FoldResult(msgspec.Struct, frozen=True):
         return not self.waiting and self.room.unread_after is None
 
     @property
-    def opens_class_card(self) -> bool:
-        """Whether one of the decisions opens a card about the whole class."""
-        return any(isinstance(decision, room_fold.ClassStuckOpened) for decision in self.decisions)
+    def needs_checkpoint(self) -> bool:
+        """Whether a decision opens a card that a successor's replay could raise again under another id.
+
+        A class card's id comes from the room's clock, and a help card's from the first request to arrive. If a
+        row commits slowly, either can differ in a replay.
+        """
+        return any(
+            isinstance(decision, room_fold.ClassStuckOpened)
+            or (
+                isinstance(decision, room_fold.EpisodeOpened) and decision.episode.family == SignalFamily.HELP
+            )
+            for decision in self.decisions
+        )
 
 
 def fold_slice(room: Room, now_ms: int, max_rows: int) -> FoldResult:
