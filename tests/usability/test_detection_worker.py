@@ -292,6 +292,22 @@ def test_help_card_runs_out_although_its_student_left_the_class_before_a_takeove
     assert not room.alerts.get().is_open
 
 
+def test_help_request_gets_through_although_only_the_previous_worker_ended_the_last_one(room):
+    """The wrong answer commits late, so the first worker sees three right in a row and its successor does not."""
+    lesson = Lesson(room, begin_of_lesson()).answers("p1", "+++", begin_s=6, every_s=2)
+    lesson.does(3, "p1", "help_request")
+    lesson.does(25, "p1", "help_request")
+    clock, store = Clock(lesson.begin), arriving(lesson.rows)
+    run_until(worker_at(clock, "first"), clock, lesson.at(14), step_s=2, before_step=store)
+    assert room.alerts.get().state == "resolved"
+    lesson.does(9, "p1", "answer", 0).save(force_insert=True)
+    let_leases_pass()
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(28), step_s=2, before_step=store)
+
+    assert room.alerts.get().state == "new"
+
+
 def test_burst_of_help_requests_is_not_raised_again_after_a_takeover(room):
     lesson = Lesson(room, begin_of_lesson())
     for n in range(17):

@@ -311,7 +311,7 @@ def _write_episode(
     # An event in the student's other classroom may have ended this one. A repeated help request must get
     # through even so.
     is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
-    if is_over or (event is not None and event.revision >= episode.revision):
+    if is_over or (event is not None and _is_written(episode, event)):
         return False
     details = details_of(decision)
     if event is None:
@@ -326,6 +326,15 @@ def _write_episode(
     if closed is not None:
         _close_like(rows.alerts[_alert_id(decision)], closed)
     return True
+
+
+def _is_written(episode: Episode, event: FrustrationEvent) -> bool:
+    """Return whether the event already has this revision of the episode, and its newest help request.
+
+    The revision is not enough: a previous worker may have counted further, and `reconcile` leaves help alone.
+    """
+    newest_stored = max(event.details.get("observations", ()), default="")  # ids sort by receipt time
+    return event.revision >= episode.revision and max(_request_ids(episode), default="") <= newest_stored
 
 
 def _resume_event(rows: DecidedRows, event: FrustrationEvent, decision: Held) -> TeacherDashboardAlert | None:
