@@ -241,6 +241,20 @@ def test_rebuild_does_not_reopen_an_event_that_is_now_open_in_another_class(
     assert "decision_refused" not in caplog.text
 
 
+def test_card_expired_by_a_longer_hold_yields_to_an_event_in_another_class(
+    room, other_room, alice, lesson, caplog
+):
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+    lesson.rows += Lesson(other_room, lesson.at(20)).answers("p1", "-----", item="8").rows
+    watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
+    save_class_settings(room.pk, alice, preset="later")
+
+    rebuilt(watch).until(90, step_s=5)
+
+    assert FrustrationEvent.objects.open().get().classroom == other_room
+    assert "decision_refused" not in caplog.text
+
+
 def test_card_reopened_after_a_rebuild_drops_a_helper_who_has_already_helped(room, alice, lesson):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))

@@ -13,6 +13,7 @@ from django.db import connection
 from usability.detection.episodes import Episode
 from usability.models import FrustrationEvent, TeacherDashboardAlert
 
+LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 ROWS_A_STATEMENT = 500
 
 # The fields that detection may update in an existing row.
@@ -62,9 +63,9 @@ class DecidedRows:
         self._moved_links: dict[tuple[uuid.UUID, str, str], uuid.UUID] = {}
 
     def displaced_by(self, event: FrustrationEvent) -> FrustrationEvent | None:
-        """Return the open event, if any, with the same student, app and family as the new `event`."""
+        """Return the other open event, if any, with the same student, app and family as `event`."""
         other = self._open.get(_kind_of(event))
-        return other if other is not None and other.is_open else None
+        return other if other is not None and other is not event and other.is_open else None
 
     def open_event(self, event: FrustrationEvent) -> None:
         """Add an open event, and end any other of its kind (one recorded by hand, say), as only one may be open."""
@@ -138,7 +139,9 @@ def _event_ids_to_lock(episodes: Collection[Episode]) -> list[uuid.UUID]:
     open_events = FrustrationEvent.objects.open().filter(
         student_id__in={episode.student_id for episode in episodes}
     )
-    rows = FrustrationEvent.objects.filter(pk__in=named) | open_events
+    # A lost event may open again, so it counts as new.
+    rows = FrustrationEvent.objects.filter(pk__in=named).exclude(details__contains={"closed_by": LOST})
+    rows |= open_events
     stored = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
     new_kinds = {kind for key, kind in named.items() if key not in stored}
     return [*named, *(key for key, kind in stored.items() if kind in new_kinds)]

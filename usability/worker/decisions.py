@@ -47,7 +47,7 @@ from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherD
 from usability.policies import REOPEN_AFTER, from_ms, to_ms
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seqs_of_free
-from usability.worker.decided_rows import DecidedRows
+from usability.worker.decided_rows import LOST, DecidedRows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -59,7 +59,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("gaia.detection")
 
 RETRACTED = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
-LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # The version of name-based UUIDs. Only alerts raised by detection have one. Those created by apps or people
 # have version 7.
@@ -301,10 +300,11 @@ def _write_episode(
 ) -> bool:
     episode = decision.episode
     event = rows.events.get(uuid.UUID(episode.id))
-    if event is not None and event.details.get("closed_by") == LOST:
+    if event is not None and event.details.get("closed_by") == LOST and not rows.displaced_by(event):
         # The episode was not really lost: the new policy only held it back for longer. Its revisions count
-        # from the start again.
+        # from the start again. If another event has taken its place, only `_resume_event` may end that one.
         event.ended_at, event.revision = None, 0
+        rows.open_event(event)
     closed = (
         _resume_event(rows, event, decision) if event is not None and isinstance(decision, Held) else None
     )
