@@ -255,6 +255,23 @@ def test_card_expired_by_a_longer_hold_yields_to_an_event_in_another_class(
     assert "decision_refused" not in caplog.text
 
 
+@pytest.mark.parametrize("state", ["new", "helping", "dismissed"])
+def test_class_card_is_as_it_was_when_the_profile_is_reverted(room, alice, lesson, state):
+    for number in range(4):
+        lesson.answers(f"p{number}", "-----", item="8")
+    watch, cards = Watch(lesson).until(100), room.alerts.filter(alert_type="class_stuck")
+    card = cards.get()
+    if tap := {"helping": services.on_my_way, "dismissed": services.dismiss_alert}.get(state):
+        tap(card.pk, who=alice, now=lesson.at(100))
+    save_class_settings(room.pk, alice, preset="later")
+    rebuilt(watch).until(120)
+    save_class_settings(room.pk, alice, preset="balanced")
+
+    rebuilt(watch).until(140)
+
+    assert [(one, one.state) for one in cards.all() if one.how_it_ended is None] == [(card, state)]
+
+
 def test_card_reopened_after_a_rebuild_drops_a_helper_who_has_already_helped(room, alice, lesson):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))

@@ -8,7 +8,7 @@ Teachers' actions are respected. A dismissed alert stays dismissed for the rest 
 alert is reopened if the episode is still going on five minutes later, or if the student asks for help again.
 
 After a takeover, the past may be replayed under a changed policy and yield different episodes. `reconcile` then
-reconciles the stored rows with the new state, through `Lost` and `Held` decisions.
+reconciles the stored rows with the new state, through `Lost`, `Held` and `HeldCard` decisions.
 """
 
 from __future__ import annotations
@@ -92,6 +92,12 @@ class Held(EpisodeUpdated, frozen=True):
     clock_ms: int
 
 
+class HeldCard(ClassStuckOpened, frozen=True):
+    """A decision to show a class-wide card that is open in the state at `clock_ms`, but is not stored as open."""
+
+    clock_ms: int
+
+
 EpisodeDecision = EpisodeOpened | EpisodeUpdated | EpisodeEscalated
 ClassDecision = ClassStuckOpened | ClassStuckUpdated
 # What can be written: `Lost`, and every decision of the fold except `LeftOut`, which the worker only reports.
@@ -163,7 +169,10 @@ def _open_in_state(state: ClassroomState) -> dict[uuid.UUID, AlertDecision]:
         for episode in open_episodes(state)
         if episode.family not in (SignalFamily.HELP, SignalFamily.REFERENCE)
     ]
-    decisions += [ClassStuckOpened(card, interrupts=False, held_back="") for card in state.cards.values()]
+    decisions += [
+        HeldCard(card, interrupts=False, held_back="", clock_ms=state.clock_ms)
+        for card in state.cards.values()
+    ]
     return {_alert_id(decision): decision for decision in decisions}
 
 
@@ -279,6 +288,8 @@ def _write_one(
             return _close_episode(rows, episode, seq, now)
         case Recovered():
             return _write_recovery(rows, classroom_id, decision, seq, now)
+        case HeldCard() if _alert_id(decision) in rows.alerts:
+            return _resume_card(rows, decision, seq)
         case ClassStuckOpened(card, interrupts, held_back):
             return _open_card(rows, card, seq, now, interrupts=interrupts, held_back=held_back)
         case ClassStuckUpdated():
@@ -626,6 +637,24 @@ def _open_card(
         detected_at=from_ms(card.opened_ms),
         created_at=now,
     )
+    rows.put_alert(alert)
+    return True
+
+
+def _resume_card(rows: DecidedRows, decision: HeldCard, seq: int) -> bool:
+    """Take back the end of a card that a replay finds still open. One that a teacher has closed stays closed."""
+    alert, card = rows.alerts[_alert_id(decision)], decision.card
+    if alert.how_it_ended is None or alert.closed_at > from_ms(decision.clock_ms):
+        return False
+    if alert.state == alert.how_it_ended and alert.closed_by_id is None:
+        if alert.interventions.filter(at__gte=alert.closed_at).exists():
+            _reopen(alert)  # the teacher who has helped since is no longer on the way
+        else:
+            alert.state, alert.closed_at = _state_while_open(alert), None
+        former = {"former_students": _former_students(alert.details, card)}
+        alert.details |= _card_details(card, decision.held_back) | former
+    del alert.details["closed_by"]
+    alert.seq = seq
     rows.put_alert(alert)
     return True
 
