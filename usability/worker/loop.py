@@ -413,6 +413,10 @@ class Worker:
             folded = self._write(folded, partitions, now)
         for result in folded:
             result.room.adopt(result, self._monotonic_s())
+            if result.opens_help_card:
+                # A replay may not reproduce the card, whose id comes from the first request to arrive. The
+                # checkpoint comes after the commit, so that it does not delay the card.
+                result.room.checkpoint_due_s = min(result.room.checkpoint_due_s, self._monotonic_s())
             for left_out in result.left_out:
                 _report_left_out(result.room, left_out)
         if is_watermark_due:
@@ -440,7 +444,9 @@ class Worker:
     def _write(self, folded: list[FoldResult], partitions: set[int], now: dt.datetime) -> list[FoldResult]:
         """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""
         decided = {result.room.classroom_id: result.decisions for result in folded if result.decisions}
-        with_cards = [checkpoints.row_of(result.state, now) for result in folded if result.needs_checkpoint]
+        # A class card's id comes from the room's clock, which a row that commits slowly finds further on than
+        # it does in a replay. So the card is committed with a checkpoint, or a successor would raise it again.
+        with_cards = [checkpoints.row_of(result.state, now) for result in folded if result.opens_class_card]
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
             written = decisions.write(decided, now=now) if decided else ()
             checkpoints.store([row for row in with_cards if row.classroom_id in written])

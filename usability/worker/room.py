@@ -118,17 +118,15 @@ class FoldResult(msgspec.Struct, frozen=True):
         return not self.waiting and self.room.unread_after is None
 
     @property
-    def needs_checkpoint(self) -> bool:
-        """Whether a decision opens a card that a successor's replay could raise again under another id.
+    def opens_class_card(self) -> bool:
+        """Whether one of the decisions opens a card about the whole class."""
+        return any(isinstance(decision, room_fold.ClassStuckOpened) for decision in self.decisions)
 
-        A class card's id comes from the room's clock, and a help card's from the first request to arrive. If a
-        row commits slowly, either can differ in a replay.
-        """
+    @property
+    def opens_help_card(self) -> bool:
+        """Whether one of the decisions opens a card for a student who asked for help."""
         return any(
-            isinstance(decision, room_fold.ClassStuckOpened)
-            or (
-                isinstance(decision, room_fold.EpisodeOpened) and decision.episode.family == SignalFamily.HELP
-            )
+            isinstance(decision, room_fold.EpisodeOpened) and decision.episode.family == SignalFamily.HELP
             for decision in self.decisions
         )
 
