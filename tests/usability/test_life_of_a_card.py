@@ -272,6 +272,37 @@ def test_class_card_is_as_it_was_when_the_profile_is_reverted(room, alice, lesso
     assert [(one, one.state) for one in cards.all() if one.how_it_ended is None] == [(card, state)]
 
 
+def test_class_card_dismissed_under_another_profile_does_not_return_with_the_first(room, alice, lesson):
+    for number in range(4):
+        lesson.answers(f"p{number}", "-" * 12, item="8")
+    watch, cards = Watch(lesson).until(120), room.alerts.open().filter(alert_type="class_stuck")
+    save_class_settings(room.pk, alice, preset="later")
+    rebuilt(watch).until(140)
+    services.dismiss_alert(cards.get().pk, who=alice, now=lesson.at(140))
+    save_class_settings(room.pk, alice, preset="balanced")
+
+    rebuilt(watch).until(160)
+
+    assert not cards.exists()
+
+
+def test_answered_request_is_not_raised_again_by_a_rebuild_that_joins_it_to_an_earlier_one(
+    room, alice, lesson
+):
+    """The wrong answer commits late, so only the first worker sees three right in a row end the first request."""
+    lesson.answers("p1", "+++", begin_s=6, every_s=2)
+    asks(lesson, 3)
+    asks(lesson, 16)
+    watch = Watch(lesson).until(14, step_s=2)
+    lesson.does(9, "p1", "answer", 0).save(force_insert=True)
+    watch.until(24, step_s=2)
+    services.helped(room.alerts.open().get().pk, who=alice, category="explained", now=lesson.at(24))
+
+    rebuilt(watch).until(30, step_s=2)
+
+    assert not room.alerts.open().exists()
+
+
 def test_card_reopened_after_a_rebuild_drops_a_helper_who_has_already_helped(room, alice, lesson):
     watch = Watch(lesson.answers("p1", "-" * 12, item="8")).until(40)
     services.on_my_way(room.alerts.get().pk, who=alice, now=lesson.at(40))

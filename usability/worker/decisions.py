@@ -340,12 +340,21 @@ def _write_episode(
 
 
 def _is_written(episode: Episode, event: FrustrationEvent) -> bool:
-    """Return whether the event already has this revision of the episode, and its newest help request.
+    """Return whether the event already has this revision of the episode, and some event its newest help request.
 
     The revision is not enough: a previous worker may have counted further, and `reconcile` leaves help alone.
     """
-    newest_stored = max(event.details.get("observations", ()), default="")  # ids sort by receipt time
-    return event.revision >= episode.revision and max(_request_ids(episode), default="") <= newest_stored
+    if event.revision < episode.revision:
+        return False
+    newest = max(_request_ids(episode), default="")  # ids sort by receipt time
+    if newest <= max(event.details.get("observations", ()), default=""):
+        return True
+    return FrustrationEvent.objects.filter(
+        student_id=event.student_id,
+        classroom_id=event.classroom_id,
+        event_type=SignalFamily.HELP,
+        details__contains={"observations": [newest]},
+    ).exists()
 
 
 def _resume_event(rows: DecidedRows, event: FrustrationEvent, decision: Held) -> TeacherDashboardAlert | None:
@@ -647,7 +656,9 @@ def _resume_card(rows: DecidedRows, decision: HeldCard, seq: int) -> bool:
     if alert.how_it_ended is None or alert.closed_at > from_ms(decision.clock_ms):
         return False
     if alert.state == alert.how_it_ended and alert.closed_by_id is None:
-        if alert.interventions.filter(at__gte=alert.closed_at).exists():
+        if closed := _closed_successor_of(alert, card):
+            _close_like(alert, closed)
+        elif alert.interventions.filter(at__gte=alert.closed_at).exists():
             _reopen(alert)  # the teacher who has helped since is no longer on the way
         else:
             alert.state, alert.closed_at = _state_while_open(alert), None
@@ -657,6 +668,18 @@ def _resume_card(rows: DecidedRows, decision: HeldCard, seq: int) -> bool:
     alert.seq = seq
     rows.put_alert(alert)
     return True
+
+
+def _closed_successor_of(alert: TeacherDashboardAlert, card: ClassCard) -> TeacherDashboardAlert | None:
+    """Return a card about the same topic that a teacher has closed since `alert` ended, if any."""
+    return TeacherDashboardAlert.objects.filter(
+        classroom_id=alert.classroom_id,
+        app_name=alert.app_name,
+        alert_type=alert.alert_type,
+        details__contains={card.topic.kind: card.topic.name},
+        closed_by__isnull=False,
+        closed_at__gte=alert.closed_at,
+    ).first()
 
 
 def _update_card(rows: DecidedRows, decision: ClassStuckUpdated, seq: int, now: dt.datetime) -> bool:
