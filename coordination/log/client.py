@@ -44,6 +44,7 @@ ATTEMPT_MIN_S = 0.5
 An attempt with no time to receive a refusal would leave the outcome unknown.
 """
 PAUSE_S = 0.05
+SLOW_REFUSAL_S = 0.3
 CONNECTIONS_MAX = 64
 
 FOLD_COMMANDS_MAX = 2_000
@@ -88,10 +89,13 @@ class _Nodes:
     def prefer(self, url: str) -> None:
         self._preferred = self.urls.index(url)
 
-    def pass_over(self, url: str) -> None:
-        """Stop starting with a node that failed. Two that fail slowly would use up the deadline of every call."""
+    def note_failure(self, url: str, failure: NotAvailable | OutcomeUnknown, took_s: float) -> None:
+        """Stop starting with a node whose failure was costly. Two such would use up the deadline of every call.
+
+        A prompt refusal costs nothing, and the next node may be a hung one.
+        """
         first = self._preferred
-        if self.urls[first] == url:
+        if self.urls[first] == url and (isinstance(failure, OutcomeUnknown) or took_s >= SLOW_REFUSAL_S):
             self._preferred = (first + 1) % len(self.urls)
 
 
@@ -313,23 +317,22 @@ class NodeClient:
             left_s = ends_s - time.monotonic()
             if left_s <= 0:
                 break
-            body = body_for(url)
+            body, began_s = body_for(url), time.monotonic()
             try:
                 ask = self._ask_unless_hung if may_leave else self._ask_one
                 answer = ask(
                     url, method, path, body, _attempt_s(left_s, attempt_s + wait_s), none_at_404=none_at_404
                 )
-            except NotAvailable as failure:
+            except (NotAvailable, OutcomeUnknown) as failure:
                 reasons.append(f"{url}: {failure.detail}")
-            except OutcomeUnknown as failure:
-                was_unknown = True
-                reasons.append(f"{url}: {failure.detail}")
+                self._nodes.note_failure(url, failure, time.monotonic() - began_s)
+                if isinstance(failure, OutcomeUnknown):
+                    was_unknown = True
+                    if not may_repeat:
+                        break
             else:
                 self._nodes.prefer(url)
                 return answer
-            self._nodes.pass_over(url)
-            if was_unknown and not may_repeat:
-                break
             time.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
         failure_kind = OutcomeUnknown if was_unknown and method != "GET" else NotAvailable
         raise failure_kind("; ".join(reasons) or "no answer in time")
@@ -668,7 +671,7 @@ class AsyncNodeClient:
             left_s = ends_s - time.monotonic()
             if left_s <= 0:
                 break
-            body = body_for(url)
+            body, began_s = body_for(url), time.monotonic()
             try:
                 answer = await self._ask_one(
                     url,
@@ -678,17 +681,16 @@ class AsyncNodeClient:
                     _attempt_s(left_s, ATTEMPT_TIMEOUT_S + wait_s),
                     may_leave=may_repeat,
                 )
-            except NotAvailable as failure:
+            except (NotAvailable, OutcomeUnknown) as failure:
                 reasons.append(f"{url}: {failure.detail}")
-            except OutcomeUnknown as failure:
-                failure_kind = NotAvailable if method == "GET" else OutcomeUnknown
-                reasons.append(f"{url}: {failure.detail}")
+                self._nodes.note_failure(url, failure, time.monotonic() - began_s)
+                if isinstance(failure, OutcomeUnknown):
+                    failure_kind = NotAvailable if method == "GET" else OutcomeUnknown
+                    if not may_repeat:
+                        break
             else:
                 self._nodes.prefer(url)
                 return answer
-            self._nodes.pass_over(url)
-            if failure_kind is OutcomeUnknown and not may_repeat:
-                break
             await asyncio.sleep(min(PAUSE_S, max(0.0, ends_s - time.monotonic())))
             if is_abandoned(failure_kind("; ".join(reasons))):
                 break

@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from coordination.errors import NotAvailable
+from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.client import AsyncNodeClient, NodeClient
+from coordination.log.client import AsyncNodeClient, NodeClient, _Nodes
 from tests.coordination.scripted_node import SECRET
 from tests.coordination.test_links import Writer, node
 
@@ -59,3 +59,20 @@ async def test_next_call_starts_after_the_node_that_used_up_a_deadline(scripted,
         await client.close()
 
     assert (revision, len(stuck.bodies)) == (7, 1)
+
+
+@pytest.mark.parametrize(
+    ("url", "failure", "took_s", "first"),
+    [
+        ("a", NotAvailable, 0, "a"),
+        ("a", NotAvailable, 5, "b"),
+        ("a", OutcomeUnknown, 0, "b"),
+        ("c", OutcomeUnknown, 5, "a"),
+    ],
+)
+def test_only_a_costly_failure_of_the_first_node_changes_where_calls_start(url, failure, took_s, first):
+    nodes = _Nodes(["a", "b", "c"])
+
+    nodes.note_failure(url, failure("no"), took_s)
+
+    assert next(nodes.in_turn()) == first
