@@ -204,7 +204,7 @@ class Node:
         await self._ended.wait()
         log.info("node_stopping", extra={"node": self._settings.member.node_id})
         claims.close()
-        locks.close()
+        locks.close(keeps_places=len(member.soft_state().voters) > 2)  # the others are still a majority
         await server.close(SHUTDOWN_S)
         self._stopping.set()  # only now, because the cluster depends on its leader's duties
         backlog.wake()

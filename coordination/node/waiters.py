@@ -72,6 +72,7 @@ class _WaitingClaim:
 
     command: TaskClaim
     answer: "asyncio.Future[Accepted | Rejected]"
+    timeout: asyncio.Timeout
     since_s: float = field(default_factory=time.monotonic)
     proposal: "asyncio.Future[None] | None" = None
     turn: int = 1
@@ -135,7 +136,7 @@ class WaitingClaims:
         (outcome,) = await self._proposer.submit([command], wait_ms / 1000)
         if wait_ms <= 0 or not _is_worth_waiting(outcome):
             return outcome
-        waiting = _WaitingClaim(command, self._loop.create_future())
+        waiting = _WaitingClaim(command, self._loop.create_future(), asyncio.timeout_at(ends_s))
         # The local state has caught up. Check now, since another attempt could time out at the throttle.
         known = self._granted_to_any(attempt_ids) or self._replica.read(waiting.remembered_outcome)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
@@ -149,7 +150,7 @@ class WaitingClaims:
         # A task may have become claimable between the empty outcome and this line.
         self.note_freed([], [command.session_name])
         try:
-            async with asyncio.timeout_at(ends_s):
+            async with waiting.timeout:
                 return await asyncio.shield(waiting.answer)
         except TimeoutError:
             self._waiting.pop(waiting, None)
@@ -157,7 +158,11 @@ class WaitingClaims:
                 # An attempt is in flight. Wait for it, or it could grant a task that the caller never hears
                 # about.
                 await asyncio.shield(waiting.proposal)
-            return waiting.answer.result() if waiting.answer.done() else outcome
+            if waiting.answer.done():
+                return waiting.answer.result()
+            if self._is_closed:
+                raise OutcomeUnknown(STOPPING) from None
+            return outcome
         except asyncio.CancelledError:
             self._proposer.withdraw(waiting.proposed_id)
             raise
@@ -173,9 +178,8 @@ class WaitingClaims:
         """End all waits with OutcomeUnknown, now and from now on, so that they are retried at another node."""
         self._is_closed = True
         for waiting in self._waiting:
-            if not waiting.answer.done():
-                self._proposer.withdraw(waiting.proposed_id)
-                waiting.answer.set_exception(OutcomeUnknown(STOPPING))
+            if not waiting.timeout.expired():
+                waiting.timeout.reschedule(0)  # which still delivers a grant that is in flight
 
     def _granted_to_any(self, attempt_ids: list[bytes]) -> Accepted | Rejected | None:
         """Return the remembered outcome of the first of these attempts that changed something, if any.
@@ -380,6 +384,7 @@ class WaitingLocks:
         self._why_stale = why_stale
         self._waiting: dict[bytes, _WaitingLock] = {}
         self._is_closed = False
+        self._keeps_places = True
 
     async def acquire(self, command: LockAcquire) -> Accepted | Rejected:
         """Wait for a lock. Return the grant, or a rejection once the wait has expired."""
@@ -404,6 +409,10 @@ class WaitingLocks:
             return self._replica.read(lambda state: _held_by(state, command)) or self._refused(
                 command, outcome.revision
             )
+        except OutcomeUnknown:
+            if not self._keeps_places:
+                await self._cancel_wait(waiting)
+            raise
         except asyncio.CancelledError:
             await self._cancel_wait(waiting)
             raise
@@ -412,9 +421,12 @@ class WaitingLocks:
                 del self._waiting[command.request_id]
             meters.LOCKS_WAITING.set(len(self._waiting))
 
-    def close(self) -> None:
-        """Like `WaitingClaims.close`. The requests stay queued, whereas a lost connection would cancel them."""
-        self._is_closed = True
+    def close(self, *, keeps_places: bool) -> None:
+        """Like `WaitingClaims.close`. With `keeps_places`, the requests stay in their locks' queues.
+
+        That needs another node to take them over. Without one, nobody would notice that a caller has left.
+        """
+        self._is_closed, self._keeps_places = True, keeps_places
         for waiting in self._waiting.values():
             if waiting.was_queued and not waiting.turn.done():
                 waiting.turn.set_exception(OutcomeUnknown(STOPPING))
@@ -424,7 +436,7 @@ class WaitingLocks:
 
         The request then stays queued, so that its retry at another node keeps its place.
         """
-        if self._is_closed:
+        if self._is_closed and not waiting.turn.done():
             raise OutcomeUnknown(STOPPING)
         while True:
             await asyncio.wait([waiting.turn], timeout=STALE_CHECK_S)

@@ -39,6 +39,12 @@ def leader_and_follower(cluster: Cluster) -> tuple[NodeProcess, NodeProcess]:
     return leader, next(node for node in cluster.nodes if node is not leader)
 
 
+def stop_promptly(node: NodeProcess) -> None:
+    began_s = time.monotonic()
+    assert node.stop() == 0
+    assert time.monotonic() - began_s < SHUTDOWN_S
+
+
 def wait_for_lock(owner_id: str) -> list[commands.LockAcquire]:
     return [
         commands.LockAcquire(
@@ -65,7 +71,7 @@ def test_lock_waiter_keeps_its_place_when_its_node_stops(cluster):
         bob = pool.submit(client.submit, wait_for_lock("bob"), wait_s=WAIT_S)
         eventually(lambda: "bob" in queue(), "the second waiter")
 
-        assert stopping.stop() == 0
+        stop_promptly(stopping)
 
         assert queue() == ["ann", "bob"]
         for waiting in (ann, bob):
@@ -82,13 +88,10 @@ def test_waiting_claim_moves_to_another_node_and_does_not_delay_the_stop(cluster
         waiting = pool.submit(cluster.client(stopping, staying).submit, [claim], wait_s=WAIT_S)
         eventually(lambda: claim.request_id in client.state(), "its first attempt")
 
-        began_s = time.monotonic()
-        assert stopping.stop() == 0
-        took_s = time.monotonic() - began_s
+        stop_promptly(stopping)
         client.submit([commands.TaskEnqueue(task_id="t", spec=commands.TaskSpec(task_type="work"))])
 
         assert [grant.task_id for grant in waiting.result(timeout=15)[0].value.grants] == ["t"]
-    assert took_s < SHUTDOWN_S
 
 
 def test_leader_hands_over_without_waiting_for_a_blocked_projection():

@@ -11,7 +11,7 @@ from unittest.mock import Mock
 import pytest
 from msgspec.structs import replace
 
-from coordination.errors import NotAvailable
+from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
@@ -392,3 +392,18 @@ async def test_failed_proposal_for_a_cancelled_long_poll_logs_no_error(node, mon
     gc.collect()
 
     assert errors == []
+
+
+async def test_stopping_node_sends_long_polls_away_but_delivers_a_grant_in_flight(node):
+    served, idle = await node.wait(node.claim_of("a")), await node.wait(node.claim_of("b"))
+    node.answers.clear()
+    node.apply(task("t"))
+    await settled()
+
+    node.claims.close()
+    await settled()
+    node.answers.set()
+    later = await node.wait(node.claim_of("c"))
+
+    assert await granted(served) == ["t"]
+    assert [type(waiting.exception()) for waiting in (idle, later)] == [OutcomeUnknown] * 2

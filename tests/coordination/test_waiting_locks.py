@@ -158,3 +158,14 @@ async def test_wait_that_ends_with_its_session_is_not_reported_as_a_timeout(node
     apply(node.replica, SessionDeregister(session_name="ann", lease_token=registered.value.lease_token))
 
     assert (await waiting).detail == "stopped waiting for lock k: session left"
+
+
+@pytest.mark.parametrize(("keeps_places", "queue"), [(True, ["ann", "bob"]), (False, [])])
+async def test_stopping_node_sends_earlier_and_later_waiters_away(node, keeps_places, queue):
+    earlier = await node.wait("ann")
+
+    node.locks.close(keeps_places=keeps_places)
+    later = await node.wait("bob")
+
+    assert [type(waiting.exception()) for waiting in (earlier, later)] == [OutcomeUnknown] * 2
+    assert node.queue == queue
