@@ -16,6 +16,7 @@ from coordination.log.protocol import WAIT_MS_MAX
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
     Batch,
+    PolicySet,
     SessionDeregister,
     SessionRegister,
     TaskAssign,
@@ -360,6 +361,24 @@ async def test_retried_long_poll_gets_its_grant_after_its_empty_attempts_are_for
 
     assert await granted(node.claims.claim(command, 1)) == ["t"]
     assert node.replica.read(lambda state: state.sessions["a"].current_task_count) == 1
+
+
+async def test_long_poll_retried_at_a_lagging_node_gets_its_grant_once_that_has_caught_up(node):
+    node.apply(PolicySet(policy=Policy(remembered_idle=0)))
+    command = node.claim_of("a")
+    lagging, lost = node.replica.encoded(), await node.wait(command)
+    await node.claims._propose(list(node.claims._waiting))
+    node.apply(task("t"))
+    assert await granted(lost) == ["t"]
+    current = node.replica.encoded()
+
+    node.replica.restore(lagging)
+    node.answers.clear()
+    retry = await node.wait(command)
+    node.replica.restore(current)
+    node.answers.set()
+
+    assert await granted(retry) == ["t"]
 
 
 @pytest.mark.parametrize("node", [0.001], indirect=True)
