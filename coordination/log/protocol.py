@@ -5,6 +5,7 @@ timestamp and body, under a key derived from CLUSTER_SECRET. A body is decoded o
 verified.
 """
 
+import hashlib
 import hmac
 from collections.abc import Sequence
 from functools import lru_cache
@@ -95,6 +96,11 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     wait_ms: int = 0
     owners: list[str] = []
     adds_lease_tokens: bool = False
+
+
+def sub_id(request_id: bytes, part: int) -> bytes:
+    """Derive the id of command number `part` in a request that submits several commands."""
+    return hashlib.blake2b(request_id + part.to_bytes(4, "big"), digest_size=16).digest()
 
 
 def weight_of(commands: Sequence[AnyCommand]) -> int:

@@ -10,7 +10,6 @@ carries its request id.
 
 import asyncio
 import contextlib
-import hashlib
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
@@ -21,7 +20,7 @@ from typing import Any
 import msgspec
 
 from coordination.errors import WAIT_WAS_OVER, CoordinationError, OutcomeUnknown, after_a_change
-from coordination.log.protocol import WAIT_MS_MAX
+from coordination.log.protocol import WAIT_MS_MAX, sub_id
 from coordination.machine import events as happened
 from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
 from coordination.machine.events import Recorded
@@ -59,7 +58,7 @@ def _attempt_id(request_id: bytes, turn: int) -> bytes:
     """Return the request id of a long poll's attempt number `turn`, counted from 1."""
     if turn == 1 or not request_id:
         return request_id
-    return hashlib.blake2b(request_id + turn.to_bytes(4, "big"), digest_size=16).digest()
+    return sub_id(request_id, turn)
 
 
 @dataclass(slots=True, eq=False)

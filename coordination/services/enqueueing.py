@@ -34,6 +34,7 @@ from coordination.errors import (
     Stored,
 )
 from coordination.log.client import async_node_client, node_client
+from coordination.log.protocol import sub_id
 from coordination.machine.commands import TaskEnqueue
 from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
 from coordination.machine.outcomes import Accepted, Rejected, TaskAnswer
@@ -52,7 +53,6 @@ from coordination.services.submitting import (
     as_json_text,
     id_or_fresh,
     refusal,
-    sub_id,
     submit,
     submit_async,
 )

@@ -10,6 +10,7 @@ import msgspec
 
 from coordination.access import Caller
 from coordination.errors import WAIT_WAS_OVER
+from coordination.log.protocol import sub_id
 from coordination.machine import commands
 from coordination.machine.outcomes import LockAnswer, Rejected
 from coordination.services.sessions import metadata_text
@@ -18,7 +19,6 @@ from coordination.services.submitting import (
     accepted,
     id_or_fresh,
     in_ms,
-    sub_id,
     submit,
     submit_async,
     verb,

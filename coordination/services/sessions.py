@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 
 from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
+from coordination.log.protocol import sub_id
 from coordination.machine import commands
 from coordination.machine.commands import TimeWindow
 from coordination.machine.kinds import DirectiveKind, Health, Provider, SessionStatus, Tier
@@ -26,7 +27,6 @@ from coordination.services.submitting import (
     id_or_fresh,
     in_ms,
     read_each,
-    sub_id,
     submit,
     submit_async,
     submit_one,

@@ -4,7 +4,6 @@ They also derive request ids, and convert between wall-clock times and the log's
 """
 
 import functools
-import hashlib
 import json
 import re
 import secrets
@@ -74,11 +73,6 @@ def verb(
     `answers` converts the outcome to the service's return value.
     """
     return lambda command_of: Verb(command_of, answers)
-
-
-def sub_id(request_id: bytes, part: int) -> bytes:
-    """Derive the id of command number `part` in a request that submits several commands."""
-    return hashlib.blake2b(request_id + part.to_bytes(4, "big"), digest_size=16).digest()
 
 
 def id_or_fresh(request_id: bytes) -> bytes:

@@ -28,6 +28,7 @@ from coordination.errors import (
     after_a_change,
 )
 from coordination.log.client import node_client
+from coordination.log.protocol import sub_id
 from coordination.machine import commands
 from coordination.machine.kinds import FINAL, RejectionCode, TaskStatus
 from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, Rejected, TaskAnswer
@@ -46,7 +47,6 @@ from coordination.services.submitting import (
     ms_until,
     read_each,
     refusal,
-    sub_id,
     submit,
     submit_async,
     submit_one,
