@@ -662,8 +662,7 @@ def _resume_card(rows: DecidedRows, decision: HeldCard, seq: int) -> bool:
             _reopen(alert)  # the teacher who has helped since is no longer on the way
         else:
             alert.state, alert.closed_at = _state_while_open(alert), None
-        former = {"former_students": _former_students(alert.details, card)}
-        alert.details |= _card_details(card, decision.held_back) | former
+        alert.details = _updated_card_details(alert.details, decision)
     del alert.details["closed_by"]
     alert.seq = seq
     rows.put_alert(alert)
@@ -691,8 +690,7 @@ def _update_card(rows: DecidedRows, decision: ClassStuckUpdated, seq: int, now: 
     if _outlasts_help(alert, card.changed_ms):
         _reopen(alert)
     if alert.is_open:
-        former = {"former_students": _former_students(alert.details, card)}
-        alert.details = alert.details | _card_details(card, decision.held_back) | former
+        alert.details = _updated_card_details(alert.details, decision)
     if decision.interrupts:
         _interrupt(alert, now)
     if before == (alert.state, alert.is_interrupting, alert.details):
@@ -700,6 +698,11 @@ def _update_card(rows: DecidedRows, decision: ClassStuckUpdated, seq: int, now: 
     alert.seq = seq
     rows.put_alert(alert)
     return True
+
+
+def _updated_card_details(stored: dict[str, Any], decision: ClassDecision) -> dict[str, Any]:
+    former = {"former_students": _former_students(stored, decision.card)}
+    return stored | _card_details(decision.card, decision.held_back) | former
 
 
 def _former_students(stored: Mapping[str, Any], card: ClassCard) -> dict[str, str]:
