@@ -22,9 +22,11 @@ def is_clock_trusted(now: dt.datetime) -> bool:
     A system that runs once a week only ever sees jumps, so the day need not have passed while it was running.
     But a step of more than twice the untrusted jump is a new jump, and the wait starts again.
     """
-    # A node and a worker race to create the row. With `get_or_create`, PostgreSQL would log an error for the loser.
-    BelievedTime.objects.bulk_create([BelievedTime(at=now)], ignore_conflicts=True)
-    known = BelievedTime.objects.get()
+    known = BelievedTime.objects.first()
+    if known is None:
+        # A node and a worker race to create it. With `get_or_create`, PostgreSQL would log an error for the loser.
+        BelievedTime.objects.bulk_create([BelievedTime(at=now)], ignore_conflicts=True)
+        known = BelievedTime.objects.get()
     apart = abs(now - known.at)
     if apart > LEAP:
         if (
