@@ -30,6 +30,7 @@ from coordination.machine.commands import (
     AnyCommand,
     LockAcquire,
     SessionHeartbeat,
+    TaskClaim,
     TasksComplete,
     TaskStart,
     Tick,
@@ -56,6 +57,11 @@ At a node whose projection is stalled, this many delay the next POST by half a s
 POSTS_IN_FLIGHT_MAX = 2
 """Per lane. Commands accumulate while these are in flight, so a higher limit would only make the batches smaller."""
 COMMANDS_WAITING_MAX = 20_000
+NO_WORK_S = 0.1
+"""For this long after a batched first attempt found no task, long polls skip the batch.
+
+In an idle fleet, it would cost each of them one more request and log entry.
+"""
 
 _REPEATABLE_WITHOUT_ID = (SessionHeartbeat, TaskStart, TasksComplete)
 """Commands that are safe to retry without a request id.
@@ -120,9 +126,17 @@ class _Signer:
         return clock_ms is not None
 
 
-def _body_of(commands: Sequence[AnyCommand], owners: list[str], wait_s: float) -> bytes:
+def _body_of(
+    commands: Sequence[AnyCommand], owners: list[str], wait_s: float, *, are_first_attempts: bool = False
+) -> bytes:
     return protocol.encode(
-        protocol.Submit(list(commands), round(wait_s * 1000), owners, adds_lease_tokens=True)
+        protocol.Submit(
+            list(commands),
+            round(wait_s * 1000),
+            owners,
+            adds_lease_tokens=True,
+            are_first_attempts=are_first_attempts,
+        )
     )
 
 
@@ -448,7 +462,8 @@ class _Submission(msgspec.Struct):
 class _Post:
     """A batch of units that are sent to a node in one request."""
 
-    def __init__(self, units: list[_Submission]) -> None:
+    def __init__(self, units: list[_Submission], *, are_first_attempts: bool) -> None:
+        self._are_first_attempts = are_first_attempts
         self._build(units)
 
     def body_for(self, url: str) -> bytes:
@@ -474,7 +489,8 @@ class _Post:
     def _build(self, units: list[_Submission]) -> None:
         self.units = units
         commands = [command for unit in units for command in unit.commands]
-        self.body = _body_of(commands, [unit.owner for unit in units for _ in unit.commands], wait_s=0.0)
+        owners = [unit.owner for unit in units for _ in unit.commands]
+        self.body = _body_of(commands, owners, wait_s=0.0, are_first_attempts=self._are_first_attempts)
 
 
 class _Lane:
@@ -515,7 +531,8 @@ class AsyncNodeClient:
         self._signer = _Signer(secret)
         self._links = Links()
         self._heartbeats, self._others = _Lane(), _Lane()
-        self._claims = _Lane(FOLD_GRANTS_MAX)
+        self._claims, self._first_attempts = _Lane(FOLD_GRANTS_MAX), _Lane(FOLD_GRANTS_MAX)
+        self._no_work_until_s = 0.0
         self._posts: set[asyncio.Task[None]] = set()
 
     async def close(self) -> None:
@@ -540,12 +557,50 @@ class AsyncNodeClient:
         """
         if not commands:
             return []
-        if wait_s > 0:
-            body_for = _body_builder(commands, owner, wait_s)
-            return await self._post(
-                body_for, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
-            )
-        lane = self._lane_of(commands)
+        if wait_s <= 0:
+            return await self._submit_batched(self._lane_of(commands), commands, owner, deadline_s)
+        match commands:
+            case [TaskClaim() as claim] if claim.request_id and time.monotonic() >= self._no_work_until_s:
+                return await self._claim_or_wait(claim, owner, wait_s, deadline_s)
+        body_for = _body_builder(commands, owner, wait_s)
+        return await self._post(
+            body_for, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
+        )
+
+    async def status(self) -> dict[str, Any]:
+        """Like `NodeClient.status`."""
+        return protocol.decode_plain(await self._ask("GET", "/status", may_repeat=True))
+
+    async def read_index(self, deadline_s: float = DEADLINE_S) -> int:
+        """Like `NodeClient.read_index`."""
+        answer = await self._ask("GET", "/read-index", may_repeat=True, deadline_s=deadline_s)
+        return protocol.decode_read_index(answer).revision
+
+    async def _claim_or_wait(
+        self, claim: TaskClaim, owner: str, wait_s: float, deadline_s: float
+    ) -> Outcomes:
+        """Make a long poll's first attempt in a batch, and send it a second time, alone, only if it has to wait.
+
+        To the node, the second request is a retry, so the two together grant no more than one would.
+        """
+        began_s, body_for = time.monotonic(), _body_builder([claim], owner, wait_s)
+        try:
+            (outcome,) = await self._submit_batched(self._first_attempts, [claim], owner, deadline_s)
+        except (NotAvailable, OutcomeUnknown) as failure:
+            is_unknown = isinstance(failure, OutcomeUnknown)
+        else:
+            is_unknown = outcome == protocol.HELD_BACK  # possibly after a lost response from another node
+            if not is_unknown and not protocol.is_empty_claim(outcome):
+                self._no_work_until_s = 0.0
+                return [outcome]
+        self._no_work_until_s = time.monotonic() + NO_WORK_S
+        took_s = time.monotonic() - began_s
+        with after_a_change() if is_unknown else contextlib.nullcontext():
+            return await self._post(body_for, may_repeat=True, wait_s=wait_s, deadline_s=deadline_s - took_s)
+
+    async def _submit_batched(
+        self, lane: _Lane, commands: Sequence[AnyCommand], owner: str, deadline_s: float
+    ) -> Outcomes:
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{lane.unanswered} commands are already waiting")
         loop = asyncio.get_running_loop()
@@ -559,24 +614,15 @@ class AsyncNodeClient:
                 self._start(self._post_waiting(lane))
             return await unit.answer
         except asyncio.CancelledError:
-            unit.is_withdrawn = lane is self._claims
-            if unit.is_withdrawn and unit.sent_to:
+            unit.is_withdrawn = protocol.grants_of(commands) > 0
+            if lane is self._claims and unit.sent_to:  # first attempts never wait at a node
                 self._start(self._withdraw(unit))
             raise
         finally:
             expiry.cancel()
             lane.unanswered -= len(commands)
 
-    async def status(self) -> dict[str, Any]:
-        """Like `NodeClient.status`."""
-        return protocol.decode_plain(await self._ask("GET", "/status", may_repeat=True))
-
-    async def read_index(self, deadline_s: float = DEADLINE_S) -> int:
-        """Like `NodeClient.read_index`."""
-        answer = await self._ask("GET", "/read-index", may_repeat=True, deadline_s=deadline_s)
-        return protocol.decode_read_index(answer).revision
-
-    def _lane_of(self, commands: Sequence[AnyCommand]) -> "_Lane":
+    def _lane_of(self, commands: Sequence[AnyCommand]) -> _Lane:
         """Choose the lane. A node may delay heartbeats and claims, so other commands must not queue behind them."""
         if protocol.grants_of(commands):
             return self._claims
@@ -599,20 +645,20 @@ class AsyncNodeClient:
                     unit.sent_to, "POST", "/withdraw", command.request_id, ATTEMPT_TIMEOUT_S, may_leave=True
                 )
 
-    async def _post_waiting(self, lane: "_Lane") -> None:
+    async def _post_waiting(self, lane: _Lane) -> None:
         try:
             await asyncio.sleep(0)  # let everything that is ready in this loop iteration join the batch
             while units := lane.next_post():
-                await self._send_batch(units)
+                await self._send_batch(lane, units)
         finally:
             lane.posts -= 1
 
-    async def _send_batch(self, units: "list[_Submission]") -> None:
+    async def _send_batch(self, lane: _Lane, units: list[_Submission]) -> None:
         try:
-            post = _Post(units)
+            post = _Post(units, are_first_attempts=lane is self._first_attempts)
             if len(post.body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
-                await self._send_batch(units[:half])
-                await self._send_batch(units[half:])
+                await self._send_batch(lane, units[:half])
+                await self._send_batch(lane, units[half:])
                 return
             outcomes = iter(
                 await self._post(

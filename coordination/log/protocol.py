@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from coordination.machine.commands import AnyCommand, TaskAssign, TaskClaim, TasksComplete
 from coordination.machine.kinds import RejectionCode
-from coordination.machine.outcomes import Accepted, Rejected
+from coordination.machine.outcomes import Accepted, ClaimAnswer, Rejected
 
 AUTH_SCHEME = "GAIA"
 STALE_HEADER = "X-Raft-Stale"
@@ -90,12 +90,16 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     `adds_lease_tokens` lets the node add a token to commands that only name their session. Members below
     DATA_VERSION 6 would ignore that token and diverge. Web processes are upgraded last, so a request that
     sets the flag shows that no such member is left.
+
+    `are_first_attempts` marks a batch of claims that will be repeated as long polls if they get nothing (see
+    `WaitingClaims.claim_at_once`).
     """
 
     commands: list[AnyCommand]
     wait_ms: int = 0
     owners: list[str] = []
     adds_lease_tokens: bool = False
+    are_first_attempts: bool = False
 
 
 def sub_id(request_id: bytes, part: int) -> bytes:
@@ -118,6 +122,11 @@ def grants_of(commands: Sequence[AnyCommand]) -> int:
     """Return the most tasks that `commands` can hand out. Commands that hand out any are subject to `node.throttle`."""
     granting = [command for command in commands if type(command) in (TaskClaim, TaskAssign)]
     return weight_of(granting) if granting else 0
+
+
+def is_empty_claim(outcome: Accepted | Rejected) -> bool:
+    """Return whether `outcome` is that of a valid claim that found no task, so that a long poll goes on waiting."""
+    return type(outcome) is Accepted and type(outcome.value) is ClaimAnswer and not outcome.value.grants
 
 
 class Submitted(msgspec.Struct, frozen=True, array_like=True):

@@ -165,6 +165,8 @@ class NodeInterface:
     async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
         wait_ms = min(submission.wait_ms, protocol.WAIT_MS_MAX)
         match await self._admitted(submission):
+            case claims if submission.are_first_attempts:
+                return await self._claims.claim_at_once(claims)
             case [TaskClaim() as claim] if wait_ms > 0:
                 return [await self._claims.claim(claim, wait_ms)]
             case [LockAcquire() as acquire] if acquire.wait_ms > 0 and acquire.request_id:

@@ -78,6 +78,7 @@ class Proposer:
         self, member: Member, loop: asyncio.AbstractEventLoop, unwritten: Callable[[], int] = int
     ) -> None:
         self._throttle = Throttle(self._submit, unwritten)
+        self.submit_at_once = self._throttle.submit_at_once
         self.withdraw = self._throttle.withdraw
         self._member = member
         self._loop = loop

@@ -92,6 +92,12 @@ class Throttle:
         outcomes = iter(await self._admit(staying, grants_of(staying), queue) if staying else ())
         return [next(outcomes) if command.request_id in wanted else HELD_BACK for command in commands]
 
+    async def submit_at_once(self, commands: Sequence[AnyCommand]) -> list[Outcome]:
+        """Like `submit`, but the commands get HELD_BACK instead of waiting for a turn."""
+        if self._waiting or self._is_behind():
+            return [HELD_BACK] * len(commands)
+        return await self._admit(commands, grants_of(commands), self._large_claims)
+
     def withdraw(self, request_id: bytes) -> bool:
         """Remove one command from a waiting batch that other callers share. Return whether it was still waiting."""
         for wanted in self._waiting.values():

@@ -13,6 +13,7 @@ import contextlib
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from operator import attrgetter, length_hint
 from typing import Any
@@ -20,12 +21,12 @@ from typing import Any
 import msgspec
 
 from coordination.errors import WAIT_WAS_OVER, CoordinationError, OutcomeUnknown, after_a_change
-from coordination.log.protocol import WAIT_MS_MAX, sub_id
+from coordination.log.protocol import WAIT_MS_MAX, is_empty_claim, sub_id
 from coordination.machine import events as happened
-from coordination.machine.commands import LockAcquire, LockWaitCancel, TaskClaim
+from coordination.machine.commands import AnyCommand, LockAcquire, LockWaitCancel, TaskClaim
 from coordination.machine.events import Recorded
 from coordination.machine.kinds import RejectionCode
-from coordination.machine.outcomes import Accepted, ClaimAnswer, LockAnswer, Rejected
+from coordination.machine.outcomes import Accepted, LockAnswer, Rejected
 from coordination.machine.rules.lock_passing import TIMED_OUT
 from coordination.machine.rules.locks import CANCELLED, held_answer
 from coordination.machine.rules.tasks import finds_nothing
@@ -61,6 +62,19 @@ def _attempt_id(request_id: bytes, turn: int) -> bytes:
     return sub_id(request_id, turn)
 
 
+def _attempt_ids(command: AnyCommand) -> list[bytes]:
+    return [_attempt_id(command.request_id, turn) for turn in range(1, ATTEMPTS_SEARCHED + 1)]
+
+
+def _granted_to_any(state: State, attempt_ids: list[bytes]) -> Accepted | Rejected | None:
+    """Return the remembered outcome of the first of these attempts that changed something, if any.
+
+    An idle fleet soon evicts the outcomes of the empty attempts before it. A retry that proposed those again
+    could be granted a second task, and would never hear of the first.
+    """
+    return next(filter(None, map(state.remembered.get, attempt_ids)), None)
+
+
 @dataclass(slots=True, eq=False)
 class _WaitingClaim:
     """A long-polling claim. Each attempt's request id is derived from the original id and the attempt number.
@@ -92,7 +106,7 @@ class _WaitingClaim:
 
     def remembered_outcome(self, state: State) -> Accepted | Rejected | None:
         """Return the remembered outcome of this claim from before a retry, if any, skipping the empty attempts."""
-        while (known := state.remembered_outcome(self.next_id)) is not None and _is_worth_waiting(known):
+        while (known := state.remembered_outcome(self.next_id)) is not None and is_empty_claim(known):
             self._advance()
         return known
 
@@ -126,18 +140,30 @@ class WaitingClaims:
         self._wake = asyncio.Event()
         self._is_closed = False
 
+    async def claim_at_once(self, commands: list[AnyCommand]) -> list[Accepted | Rejected]:
+        """Make the first attempts of several long polls in one entry, without waiting for a task or the throttle.
+
+        Under backpressure they get HELD_BACK. Each then waits by itself, in the throttle's queue for its size.
+        """
+        attempt_ids = [_attempt_ids(command) for command in commands]
+        with self._replica.reading() as state:
+            known = [_granted_to_any(state, ids) for ids in attempt_ids]
+        fresh = [command for command, outcome in zip(commands, known, strict=True) if outcome is None]
+        outcomes = iter(await self._proposer.submit_at_once(fresh) if fresh else ())
+        return [outcome or next(outcomes) for outcome in known]
+
     async def claim(self, command: TaskClaim, wait_ms: int) -> Accepted | Rejected:
         """Claim tasks, waiting up to `wait_ms` for some to become available."""
         ends_s = self._loop.time() + wait_ms / 1000
-        attempt_ids = [_attempt_id(command.request_id, turn) for turn in range(1, ATTEMPTS_SEARCHED + 1)]
-        if known := self._granted_to_any(attempt_ids):
+        earlier_grant = partial(_granted_to_any, attempt_ids=_attempt_ids(command))
+        if known := self._replica.read(earlier_grant):
             return known
         (outcome,) = await self._proposer.submit([command], wait_ms / 1000)
-        if wait_ms <= 0 or not _is_worth_waiting(outcome):
+        if wait_ms <= 0 or not is_empty_claim(outcome):
             return outcome
         waiting = _WaitingClaim(command, self._loop.create_future(), asyncio.timeout_at(ends_s))
         # The local state has caught up. Check now, since another attempt could time out at the throttle.
-        known = self._granted_to_any(attempt_ids) or self._replica.read(waiting.remembered_outcome)
+        known = self._replica.read(earlier_grant) or self._replica.read(waiting.remembered_outcome)
         if known is not None or len(self._waiting) >= CLAIMS_WAITING_MAX:
             return known or outcome
         if self._is_closed:
@@ -179,15 +205,6 @@ class WaitingClaims:
         for waiting in self._waiting:
             if not waiting.timeout.expired():
                 waiting.timeout.reschedule(0)  # which still delivers a grant that is in flight
-
-    def _granted_to_any(self, attempt_ids: list[bytes]) -> Accepted | Rejected | None:
-        """Return the remembered outcome of the first of these attempts that changed something, if any.
-
-        An idle fleet soon evicts the outcomes of the empty attempts before it. A retry that proposed those
-        again could be granted a second task, and would never hear of the first.
-        """
-        with self._replica.reading() as state:
-            return next(filter(None, map(state.remembered.get, attempt_ids)), None)
 
     @property
     def is_anybody_waiting(self) -> bool:
@@ -301,14 +318,8 @@ class WaitingClaims:
                     claim.answer.set_exception(failure)
             return
         for claim, outcome in zip(live, outcomes, strict=True):
-            if not _is_worth_waiting(outcome) and not claim.answer.done():
+            if not is_empty_claim(outcome) and not claim.answer.done():
                 claim.answer.set_result(outcome)
-
-
-def _is_worth_waiting(outcome: Accepted | Rejected) -> bool:
-    return (
-        isinstance(outcome, Accepted) and isinstance(outcome.value, ClaimAnswer) and not outcome.value.grants
-    )
 
 
 # These are consulted for every event in the member's thread, so the checks must be cheap.

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordination.errors import NotAvailable, OutcomeUnknown
-from coordination.log.protocol import WAIT_MS_MAX
+from coordination.log.protocol import HELD_BACK, WAIT_MS_MAX
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
     Batch,
@@ -360,7 +360,18 @@ async def test_retried_long_poll_gets_its_grant_after_its_empty_attempts_are_for
         node.apply(task("other"))
 
     assert await granted(node.claims.claim(command, 1)) == ["t"]
+    retried, fresh = await node.claims.claim_at_once([command, idle])
+    assert (retried, len(fresh.value.grants)) == (lost.result(), has_other_work)
     assert node.replica.read(lambda state: state.sessions["a"].current_task_count) == 1
+
+
+async def test_batched_first_attempts_do_not_wait_at_the_throttle_or_pass_it(node):
+    claims = [node.claim_of(name) for name in "ab"]
+    node.apply(task("t"))
+    node.unwritten = throttle.BEHIND_EVENTS
+
+    assert await node.claims.claim_at_once(claims) == [HELD_BACK] * 2
+    assert node.asked == []
 
 
 async def test_long_poll_retried_at_a_lagging_node_gets_its_grant_once_that_has_caught_up(node):
