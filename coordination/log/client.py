@@ -25,17 +25,22 @@ import urllib3
 from coordination.errors import NotAvailable, NotFound, OutcomeUnknown, RejectedError, after_a_change
 from coordination.log import protocol
 from coordination.log.contract import CONFLICT, MISSING
+from coordination.log.lanes import (
+    FOLD_GRANTS_MAX,
+    Lane,
+    Outcomes,
+    Post,
+    Submission,
+    body_of,
+    is_safe_to_retry,
+)
 from coordination.log.links import CONNECT_TIMEOUT_S, LOOK_PATH, LOOK_TIMEOUT_S, SILENT_S, Links
 from coordination.machine.commands import (
     AnyCommand,
     LockAcquire,
     SessionHeartbeat,
     TaskClaim,
-    TasksComplete,
-    TaskStart,
-    Tick,
 )
-from coordination.machine.outcomes import Accepted, Rejected
 
 DEADLINE_S = 10.0
 ATTEMPT_TIMEOUT_S = 6.0
@@ -48,12 +53,6 @@ PAUSE_S = 0.05
 SLOW_REFUSAL_S = 0.3
 CONNECTIONS_MAX = 64
 
-FOLD_COMMANDS_MAX = 2_000
-FOLD_GRANTS_MAX = 500
-"""The most tasks claimed in one POST.
-
-At a node whose projection is stalled, this many delay the next POST by half a second.
-"""
 POSTS_IN_FLIGHT_MAX = 2
 """Per lane. Commands accumulate while these are in flight, so a higher limit would only make the batches smaller."""
 COMMANDS_WAITING_MAX = 20_000
@@ -63,14 +62,6 @@ NO_WORK_S = 0.1
 In an idle fleet, it would cost each of them one more request and log entry.
 """
 
-_REPEATABLE_WITHOUT_ID = (SessionHeartbeat, TaskStart, TasksComplete)
-"""Commands that are safe to retry without a request id.
-
-A heartbeat renews its lease from the moment it is applied, starting a task again changes nothing, and a task
-remembers the token that completed it.
-"""
-
-Outcomes = list[Accepted | Rejected]
 _IsAbandoned = Callable[[Exception], bool]
 """Called between attempts with the failure so far. It returns whether nobody is waiting for the response any more."""
 
@@ -126,20 +117,6 @@ class _Signer:
         return clock_ms is not None
 
 
-def _body_of(
-    commands: Sequence[AnyCommand], owners: list[str], wait_s: float, *, are_first_attempts: bool = False
-) -> bytes:
-    return protocol.encode(
-        protocol.Submit(
-            list(commands),
-            round(wait_s * 1000),
-            owners,
-            adds_lease_tokens=True,
-            are_first_attempts=are_first_attempts,
-        )
-    )
-
-
 def _body_builder(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> Callable[[str], bytes]:
     """Return a function that builds the request body for each attempt.
 
@@ -150,10 +127,10 @@ def _body_builder(commands: Sequence[AnyCommand], owner: str, wait_s: float) -> 
 
     def body_for(_: str) -> bytes:
         if wait_s <= 0:
-            return _body_of(commands, owners, 0.0)
+            return body_of(commands, owners, 0.0)
         # Never 0, because only for a long poll does a node check what an earlier attempt was granted.
         left_ms = max(1, round((ends_s - time.monotonic()) * 1000))
-        return _body_of([_waiting_at_most(left_ms, command) for command in commands], owners, left_ms / 1000)
+        return body_of([_waiting_at_most(left_ms, command) for command in commands], owners, left_ms / 1000)
 
     return body_for
 
@@ -162,13 +139,6 @@ def _waiting_at_most(wait_ms: int, command: AnyCommand) -> AnyCommand:
     if isinstance(command, LockAcquire) and command.wait_ms > wait_ms:
         return msgspec.structs.replace(command, wait_ms=wait_ms)
     return command
-
-
-def _may_repeat(commands: Sequence[AnyCommand]) -> bool:
-    return all(
-        (command.request_id or isinstance(command, _REPEATABLE_WITHOUT_ID)) and not isinstance(command, Tick)
-        for command in commands
-    )
 
 
 def _attempt_s(left_s: float, max_s: float) -> float:
@@ -202,7 +172,7 @@ class NodeClient:
         """
         if not commands:
             return []
-        may_repeat = _may_repeat(commands)
+        may_repeat = is_safe_to_retry(commands)
         answer = self._ask(
             "POST",
             "/commands",
@@ -429,100 +399,6 @@ def _never(_: Exception) -> bool:
     return False
 
 
-class _Submission(msgspec.Struct):
-    """One caller's commands, and the future for their outcomes."""
-
-    commands: Sequence[AnyCommand]
-    owner: str
-    answer: "asyncio.Future[Outcomes]"
-    arrived_s: float
-    deadline_s: float
-    sent_to: str = ""
-    is_withdrawn: bool = False
-
-    def resolve(self, outcomes: Outcomes) -> None:
-        if not self.answer.done():
-            self.answer.set_result(outcomes)
-
-    def fail(self, failure: Exception) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(failure)
-
-    def expire_if_unsent(self) -> None:
-        """Refuse this unit if it is still queued at its deadline. Claims get HELD_BACK, as at a node's throttle."""
-        if self.sent_to:
-            return
-        self.is_withdrawn = True
-        if protocol.grants_of(self.commands):
-            self.resolve([protocol.HELD_BACK] * len(self.commands))
-        else:
-            self.fail(NotAvailable("too many requests were waiting for a node ahead of this one"))
-
-
-class _Post:
-    """A batch of units that are sent to a node in one request."""
-
-    def __init__(self, units: list[_Submission], *, are_first_attempts: bool) -> None:
-        self._are_first_attempts = are_first_attempts
-        self._build(units)
-
-    def body_for(self, url: str) -> bytes:
-        """Return the body for an attempt at `url`, leaving out units withdrawn since the last attempt.
-
-        Retries can continue for seconds while there is no leader.
-        """
-        if any(unit.is_withdrawn for unit in self.units):
-            self._build([unit for unit in self.units if not unit.is_withdrawn])
-        for unit in self.units:
-            unit.sent_to = url
-        return self.body
-
-    def expire(self, failure: Exception) -> bool:
-        """Withdraw the units that are past their deadline, with `failure`. Return whether none is left."""
-        now_s = time.monotonic()
-        for unit in self.units:
-            if now_s - unit.arrived_s >= unit.deadline_s:
-                unit.is_withdrawn = True
-                unit.fail(failure)
-        return all(unit.is_withdrawn for unit in self.units)
-
-    def _build(self, units: list[_Submission]) -> None:
-        self.units = units
-        commands = [command for unit in units for command in unit.commands]
-        owners = [unit.owner for unit in units for _ in unit.commands]
-        self.body = _body_of(commands, owners, wait_s=0.0, are_first_attempts=self._are_first_attempts)
-
-
-class _Lane:
-    """A queue of units for one kind of command, with counts of its POSTs in flight and its unanswered commands."""
-
-    def __init__(self, weight_max: int = FOLD_COMMANDS_MAX) -> None:
-        self.units: deque[_Submission] = deque()
-        self.posts = self.unanswered = 0
-        self._weight_max = weight_max
-
-    def next_post(self) -> list[_Submission]:
-        """Take the next batch from the front of the queue.
-
-        A batch never mixes units that are safe to retry with units that are not, since one of the latter
-        would prevent the retry of all.
-        """
-        waiting = self.units
-        while waiting and waiting[0].is_withdrawn:
-            waiting.popleft()
-        if not waiting:
-            return []
-        units = [waiting.popleft()]
-        may_repeat = _may_repeat(units[0].commands)
-        weight = protocol.weight_of(units[0].commands)
-        while waiting:
-            weight += protocol.weight_of(waiting[0].commands)
-            if weight > self._weight_max or _may_repeat(waiting[0].commands) is not may_repeat:
-                break
-            units.append(waiting.popleft())
-        return units
-
-
 class AsyncNodeClient:
     """The client for one event loop. Commands that arrive while POSTs are in flight share the next one."""
 
@@ -530,8 +406,8 @@ class AsyncNodeClient:
         self._nodes = _Nodes(urls)
         self._signer = _Signer(secret)
         self._links = Links()
-        self._heartbeats, self._others = _Lane(), _Lane()
-        self._claims, self._first_attempts = _Lane(FOLD_GRANTS_MAX), _Lane(FOLD_GRANTS_MAX)
+        self._heartbeats, self._others = Lane(), Lane()
+        self._claims, self._first_attempts = Lane(FOLD_GRANTS_MAX), Lane(FOLD_GRANTS_MAX)
         self._no_work_until_s = 0.0
         self._posts: set[asyncio.Task[None]] = set()
 
@@ -564,7 +440,7 @@ class AsyncNodeClient:
                 return await self._claim_or_wait(claim, owner, wait_s, deadline_s)
         body_for = _body_builder(commands, owner, wait_s)
         return await self._post(
-            body_for, may_repeat=_may_repeat(commands), wait_s=wait_s, deadline_s=deadline_s
+            body_for, may_repeat=is_safe_to_retry(commands), wait_s=wait_s, deadline_s=deadline_s
         )
 
     async def status(self) -> dict[str, Any]:
@@ -599,12 +475,12 @@ class AsyncNodeClient:
             return await self._post(body_for, may_repeat=True, wait_s=wait_s, deadline_s=deadline_s - took_s)
 
     async def _submit_batched(
-        self, lane: _Lane, commands: Sequence[AnyCommand], owner: str, deadline_s: float
+        self, lane: Lane, commands: Sequence[AnyCommand], owner: str, deadline_s: float
     ) -> Outcomes:
         if lane.unanswered + len(commands) > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{lane.unanswered} commands are already waiting")
         loop = asyncio.get_running_loop()
-        unit = _Submission(commands, owner, loop.create_future(), time.monotonic(), deadline_s)
+        unit = Submission(commands, owner, loop.create_future(), time.monotonic(), deadline_s)
         expiry = loop.call_later(deadline_s, unit.expire_if_unsent)
         lane.units.append(unit)
         lane.unanswered += len(commands)
@@ -622,7 +498,7 @@ class AsyncNodeClient:
             expiry.cancel()
             lane.unanswered -= len(commands)
 
-    def _lane_of(self, commands: Sequence[AnyCommand]) -> _Lane:
+    def _lane_of(self, commands: Sequence[AnyCommand]) -> Lane:
         """Choose the lane. A node may delay heartbeats and claims, so other commands must not queue behind them."""
         if protocol.grants_of(commands):
             return self._claims
@@ -637,7 +513,7 @@ class AsyncNodeClient:
         self._posts.add(post)
         post.add_done_callback(self._posts.discard)
 
-    async def _withdraw(self, unit: _Submission) -> None:
+    async def _withdraw(self, unit: Submission) -> None:
         """Withdraw a cancelled claim from its node. If that fails or is too late, the grant expires like any other."""
         with contextlib.suppress(NotAvailable, OutcomeUnknown):
             for command in unit.commands:
@@ -645,7 +521,7 @@ class AsyncNodeClient:
                     unit.sent_to, "POST", "/withdraw", command.request_id, ATTEMPT_TIMEOUT_S, may_leave=True
                 )
 
-    async def _post_waiting(self, lane: _Lane) -> None:
+    async def _post_waiting(self, lane: Lane) -> None:
         try:
             await asyncio.sleep(0)  # let everything that is ready in this loop iteration join the batch
             while units := lane.next_post():
@@ -653,9 +529,9 @@ class AsyncNodeClient:
         finally:
             lane.posts -= 1
 
-    async def _send_batch(self, lane: _Lane, units: list[_Submission]) -> None:
+    async def _send_batch(self, lane: Lane, units: list[Submission]) -> None:
         try:
-            post = _Post(units, are_first_attempts=lane is self._first_attempts)
+            post = Post(units, are_first_attempts=lane is self._first_attempts)
             if len(post.body) > protocol.BODY_BYTES_MAX and (half := len(units) // 2):
                 await self._send_batch(lane, units[:half])
                 await self._send_batch(lane, units[half:])
@@ -663,7 +539,7 @@ class AsyncNodeClient:
             outcomes = iter(
                 await self._post(
                     post.body_for,
-                    may_repeat=_may_repeat(units[0].commands),
+                    may_repeat=is_safe_to_retry(units[0].commands),
                     deadline_s=max(unit.deadline_s for unit in units),
                     is_abandoned=post.expire,
                 )

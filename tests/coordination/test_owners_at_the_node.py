@@ -7,8 +7,8 @@ import pytest
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.client import _body_of
 from coordination.log.contract import Committed, NotApplied
+from coordination.log.lanes import body_of
 from coordination.machine import commands as c
 from coordination.machine.codec import encode_batch
 from coordination.machine.kinds import SessionStatus
@@ -60,7 +60,7 @@ class Node:
 
     async def submit(self, *asked: tuple[str, c.AnyCommand]) -> list[str]:
         """Submit (owner, command) pairs in one POST, and return `done` or the rejection code for each."""
-        post = _body_of([command for _, command in asked], [owner for owner, _ in asked], wait_s=0)
+        post = body_of([command for _, command in asked], [owner for owner, _ in asked], wait_s=0)
         outcomes = await self._interface._outcomes(protocol.decode_submit(post))
         return [getattr(outcome, "code", "done") for outcome in outcomes]
 
@@ -241,4 +241,4 @@ async def test_grant_is_withheld_if_the_node_was_fenced_while_the_request_waited
     asyncio.get_running_loop().call_soon(setattr, node, "fence", "replaced")
 
     with pytest.raises(OutcomeUnknown, match="replaced"):
-        await node._interface._commands("", _body_of([register(ALICE)], [ALICE], wait_s=0))
+        await node._interface._commands("", body_of([register(ALICE)], [ALICE], wait_s=0))
