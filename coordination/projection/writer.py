@@ -11,7 +11,9 @@ from coordination.machine.events import (
     RevisionRaised,
     SessionRegistered,
     StampCorrected,
+    TaskCancelled,
     TaskCompleted,
+    TaskFailed,
     TermStarted,
 )
 from coordination.machine.state import State
@@ -32,6 +34,7 @@ CLOCK_REVISION_MIN = 10**15
 """The year 2001 in microseconds. Only a cluster that took its first revision from the clock gets this high."""
 OFFERED_WITHIN_MS = 10_000
 """A task row younger than this may still be on its way to the machine, and cannot be finished and forgotten yet."""
+REASON_LOST = "the reason was lost during a gap in the projection"
 
 
 class Gap(Exception):
@@ -294,11 +297,11 @@ def reconcile(state: State, writer: WriterIdentity) -> int:
 
 
 def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lost: bool) -> None:
-    changes = changes_of(state)
-    _end_unknown_attempts(cursor, state)
+    changes, finals = changes_of(state), _finals(state)
+    _end_unknown_attempts(cursor, state, finals)
     changes.deleted_tasks.update(filter(is_uuid, state.deleted))
     _drop_strangers_results(cursor, state)
-    _settle_finals(cursor, state)
+    _settle_finals(cursor, state, finals, watermark)
     _clear_results_of_live_tasks(cursor, state)
     _settle_unknown_tasks(cursor, state, watermark, is_lost=is_lost)
     _drop_unknown_locks_and_affinities(cursor, state, is_lost=is_lost)
@@ -324,32 +327,53 @@ def _live_claims(state: State) -> tuple[list[str], list[int]]:
     return [task_id for task_id, _ in claims], [token for _, token in claims]
 
 
-def _end_unknown_attempts(cursor: CursorWrapper, state: State) -> None:
+def _end_unknown_attempts(cursor: CursorWrapper, state: State, finals: list[str]) -> None:
     """End the attempts that are running in the rows but not in the state, since they ended during the gap."""
     cursor.execute(
-        "UPDATE coordination_taskattempt AS a SET outcome = CASE WHEN f.status = 'completed' THEN 'completed'"
-        " WHEN f.status = 'cancelled' THEN 'cancelled' WHEN f.status = 'failed' THEN 'failed' ELSE 'expired' END,"
-        " ended_at = to_timestamp(%s / 1000.0), updated_at = now(),"
-        " error = CASE WHEN f.status IS NULL THEN 'ended during a gap in the projection' ELSE '' END"
+        "UPDATE coordination_taskattempt AS a SET outcome = coalesce(f.status, 'expired'),"  # noqa: S608
+        " ended_at = to_timestamp(coalesce(f.ended_ms, %s) / 1000.0), updated_at = now(),"
+        " error = coalesce(f.error, 'ended during a gap in the projection')"
         " FROM coordination_taskattempt AS running"
         " LEFT JOIN unnest(%s::text[], %s::bigint[]) AS live (task_id, token)"
         " ON live.task_id = running.task_id::text AND live.token = running.claim_token"
-        " LEFT JOIN unnest(%s::text[], %s::bigint[], %s::text[]) AS f (task_id, token, status)"
-        " ON f.task_id = running.task_id::text AND f.token = running.claim_token"
+        f" LEFT JOIN {_FINALS} ON f.task_id = running.task_id AND f.token = running.claim_token"
         " WHERE a.id = running.id AND running.outcome = 'running' AND live.task_id IS NULL",
-        [state.stamp_ms, *_live_claims(state), *_finals(state)[:3]],
+        [state.stamp_ms, *_live_claims(state), *finals],
     )
 
 
-def _finals(state: State) -> tuple[list[str], list[int], list[str], list[int]]:
-    """Return the ids, claim tokens, statuses and retry counts of the finished tasks that the machine remembers."""
+_FINALS = (
+    "unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[], %s::bigint[], %s::bigint[], %s::text[])"
+    " AS f (task_id, token, status, retry_count, revision, ended_ms, error)"
+)
+
+
+def _finals(state: State) -> list[str]:
+    """Return the arrays for _FINALS: the finished tasks that the machine remembers.
+
+    When and why a task ended is known only if that event is among the state's latest.
+    """
+    known: dict[str, tuple[int, str]] = {}
+    for recorded in state.ring:
+        match recorded.event:
+            case TaskFailed(task_id=task_id, error=why) | TaskCancelled(task_id=task_id, reason=why):
+                known[task_id] = recorded.stamp_ms, text(why)
+            case TaskCompleted(task_id=task_id):
+                known[task_id] = recorded.stamp_ms, ""
     finals = [final for final in state.finals.values() if is_uuid(final.task_id)]
-    return (
-        [final.task_id for final in finals],
-        [final.claim_token for final in finals],
-        [final.status.value for final in finals],
-        [final.retry_count for final in finals],
-    )
+    ends = [
+        known.get(final.task_id, (state.stamp_ms, "" if final.status == "completed" else REASON_LOST))
+        for final in finals
+    ]
+    return [
+        tables.array_of("uuid", [final.task_id for final in finals]),
+        tables.array_of("bigint", [final.claim_token for final in finals]),
+        tables.array_of("text", [final.status.value for final in finals]),
+        tables.array_of("int", [final.retry_count for final in finals]),
+        tables.array_of("bigint", [final.revision for final in finals]),
+        tables.array_of("bigint", [ended_ms for ended_ms, _ in ends]),
+        tables.array_of("text", [error for _, error in ends]),
+    ]
 
 
 def _drop_strangers_results(cursor: CursorWrapper, state: State) -> None:
@@ -380,7 +404,7 @@ def _owned_completions(state: State) -> Iterator[tuple[str, int, str]]:
             yield event.task_id, event.claim_token, owners[event.session_name]
 
 
-def _settle_finals(cursor: CursorWrapper, state: State) -> None:
+def _settle_finals(cursor: CursorWrapper, state: State, finals: list[str], watermark: Watermark) -> None:
     """Update the tasks that ended during the gap, as far as the machine remembers them.
 
     A completed row is never changed, because a restored backup may predate the completion.
@@ -395,10 +419,10 @@ def _settle_finals(cursor: CursorWrapper, state: State) -> None:
         " retry_count = LEAST(t.max_retries, f.retry_count),"
         " progress = CASE WHEN f.status = 'completed' THEN 100 ELSE 0 END, progress_note = '',"
         f" result = CASE WHEN f.status = 'completed' THEN {tables.result_under('f.token')} ELSE t.result END,"
-        " completed_at = to_timestamp(%s / 1000.0), enqueued_revision = %s, updated_at = now()"
-        " FROM unnest(%s::uuid[], %s::bigint[], %s::text[], %s::int[]) AS f (task_id, token, status, retry_count)"
-        " WHERE t.id = f.task_id AND t.status NOT IN (f.status, 'completed')",
-        [state.stamp_ms, state.revision, *_finals(state)],
+        " error_message = f.error, completed_at = to_timestamp(f.ended_ms / 1000.0),"
+        f" enqueued_revision = %s, updated_at = now() FROM {_FINALS}"
+        " WHERE t.id = f.task_id AND t.status <> 'completed' AND (t.status <> f.status OR f.revision > %s)",
+        [state.revision, *finals, watermark.revision],
     )
     _delete_submitted_results(cursor, completed)
     cursor.execute("SET LOCAL enable_seqscan = DEFAULT")  # the next statements do read most of their tables

@@ -33,6 +33,7 @@ from coordination.machine.commands import (
     TaskDelete,
     TaskEnqueue,
     TaskFail,
+    TaskRetry,
     TaskSpec,
 )
 from coordination.machine.events import LessonDeleted
@@ -155,7 +156,7 @@ def shown(state: State) -> dict[str, Any]:
         "finals": list(
             DistributedTask.objects.filter(pk__in=list(state.finals))
             .order_by("id")
-            .values_list("id", "status", "claim_expires_at", "claimed_by")
+            .values_list("id", "status", "claim_expires_at", "claimed_by", "error_message", "completed_at")
         ),
         "running": list(
             TaskAttempt.objects.filter(outcome="running")
@@ -360,6 +361,21 @@ def test_task_completed_during_a_gap_is_reconciled_with_its_result():
     row = DistributedTask.objects.get(pk=TASKS[0])
     assert (row.status, row.result, row.claim_expires_at) == ("completed", {"ok": True}, None)
     assert row.attempts.get().outcome == "completed"
+
+
+@pytest.mark.parametrize(("event_ring", "reason"), [(100, "second"), (1, writer.REASON_LOST)])
+def test_task_that_ended_again_during_a_gap_does_not_keep_its_first_reason(event_ring, reason):
+    base_rows()
+    history = busy_history(policy=Policy(event_ring=event_ring))
+    history.submit(TaskCancel(task_id=TASKS[1], reason="first"))
+    project(history.events, US)
+    history.submit(TaskRetry(task_id=TASKS[1], spec=TaskSpec(task_type="t")))
+    history.submit(TaskCancel(task_id=TASKS[1], reason="second"))
+    history.submit(LockAcquire(lock_key="later", owner_id="o", ttl_ms=1))
+
+    reconcile(history.state, US)
+
+    assert DistributedTask.objects.get(pk=TASKS[1]).error_message == reason
 
 
 def test_task_that_may_have_finished_during_a_gap_is_marked_failed():
