@@ -85,6 +85,8 @@ def roster_of(classroom_id: uuid.UUID) -> dict[str, Pupil]:
 def rosters_of(classroom_ids: Iterable[uuid.UUID]) -> dict[uuid.UUID, dict[str, Pupil]]:
     """Return `roster_of` for each of the classes, in one query."""
     enrolled: dict[uuid.UUID, set[tuple[str, str, str]]] = {one: set() for one in classroom_ids}
+    if not enrolled:
+        return {}
     for classroom_id, student_id, display_name, seat in _enrollments(classroom_ids=list(enrolled)):
         enrolled[classroom_id].add((student_id, display_name, seat))
     return {classroom_id: dict(_roster_from(frozenset(rows))) for classroom_id, rows in enrolled.items()}
