@@ -9,6 +9,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from django.http import HttpRequest, HttpResponse
+from django.template.defaultfilters import pluralize
 from django.template.response import TemplateResponse
 from django.urls import reverse
 from django.utils import timezone
@@ -32,9 +33,14 @@ class Need:
     """A counter that links to the rows it counts. `is_bad` means that someone should take a look."""
 
     number: int
-    word: str
+    wording: str
     address: str
     is_bad: bool
+
+    @property
+    def word(self) -> str:
+        """What is counted: `wording`, with `{s}` as the plural ending."""
+        return self.wording.format(s=pluralize(self.number))
 
 
 def summary_context(user: Any) -> dict[str, Any]:
@@ -62,22 +68,22 @@ def _coordination(user: Any) -> list[Need]:
     found = []
     if user.has_perm("coordination.view_claudesession"):
         found.append(
-            _need(sessions.get("failed", 0), "sessions failed", "coordination_claudesession", "failed")
+            _need(sessions.get("failed", 0), "session{s} failed", "coordination_claudesession", "failed")
         )
     if user.has_perm("coordination.view_distributedtask"):
         found.append(
             _need(
-                tasks.get("failed", 0), "tasks failed permanently", "coordination_distributedtask", "failed"
+                tasks.get("failed", 0), "task{s} failed permanently", "coordination_distributedtask", "failed"
             )
         )
         found.append(_waiting(fleet))
         # With no active session, the previous counter already shows the problem.
         if fleet.sessions_active and (unsuited := DistributedTask.objects.suiting_no_session().count()):
             address = _address("coordination_distributedtask", f"waiting=unsuited&{OLDEST_TASK_FIRST}")
-            found.append(Need(unsuited, "tasks match no session", address, is_bad=True))
+            found.append(Need(unsuited, "task{s} matching no session", address, is_bad=True))
     if user.has_perm("coordination.view_distributedlock"):
         found.append(
-            Need(fleet.locks_held, "locks held", _address("coordination_distributedlock"), is_bad=False)
+            Need(fleet.locks_held, "lock{s} held", _address("coordination_distributedlock"), is_bad=False)
         )
     return found
 
@@ -87,10 +93,10 @@ def _waiting(fleet: selectors.Fleet) -> Need:
     waiting = fleet.tasks_due
     address = _address("coordination_distributedtask", f"waiting=due&{OLDEST_TASK_FIRST}")
     if not waiting or fleet.sessions_available:
-        return Need(waiting, "tasks waiting", address, is_bad=False)
+        return Need(waiting, "task{s} waiting", address, is_bad=False)
     if any(map(fleet.tasks_by_status.get, LIVE_CLAIM)):
-        return Need(waiting, "tasks waiting, no session available", address, is_bad=False)
-    return Need(waiting, "tasks waiting, no session working", address, is_bad=True)
+        return Need(waiting, "task{s} waiting, no session available", address, is_bad=False)
+    return Need(waiting, "task{s} waiting, no session working", address, is_bad=True)
 
 
 def _usability(user: Any) -> list[Need]:
@@ -101,7 +107,7 @@ def _usability(user: Any) -> list[Need]:
         found.append(
             Need(
                 critical,
-                "critical alerts open",
+                "critical alert{s} open",
                 _address("usability_teacherdashboardalert", query),
                 critical > 0,
             )
@@ -109,7 +115,7 @@ def _usability(user: Any) -> list[Need]:
     if user.has_perm("usability.view_student"):
         unplaced = Student.objects.unknown().count()
         address = _address("usability_student", "roster=unknown")
-        found.append(Need(unplaced, "pupils on no roster", address, is_bad=unplaced > 0))
+        found.append(Need(unplaced, "pupil{s} on no roster", address, is_bad=unplaced > 0))
     return found
 
 
@@ -125,11 +131,11 @@ def _keys(user: Any) -> list[Need]:
     }
     ending = ApiKey.objects.filter(**which).count()
     address = _address("gaia_site_apikey", urlencode(which))
-    return [Need(ending, "keys expiring or recently expired", address, is_bad=True)] if ending else []
+    return [Need(ending, "key{s} expiring or recently expired", address, is_bad=True)] if ending else []
 
 
-def _need(number: int, word: str, page: str, status: str) -> Need:
-    return Need(number, word, _address(page, f"status__exact={status}"), is_bad=number > 0)
+def _need(number: int, wording: str, page: str, status: str) -> Need:
+    return Need(number, wording, _address(page, f"status__exact={status}"), is_bad=number > 0)
 
 
 def _address(page: str, query: str = "") -> str:

@@ -312,7 +312,7 @@ def test_index_links_to_waiting_tasks_oldest_first_each_with_its_explain_page(cl
 def test_index_flags_waiting_tasks_only_if_no_session_is_working(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="waits", task_type="bug_fix")
     ClaudeSession.objects.update(max_concurrent_tasks=1)
-    assert re.search(r'<a href="[^"]+"><b>1</b>tasks waiting, no session available', page(client, "index"))
+    assert re.search(r'<a href="[^"]+"><b>1</b>task waiting, no session available', page(client, "index"))
 
     ClaudeSession.objects.update(status="failed")
     DistributedTask.objects.update(status="pending", claimed_by=None, claim_expires_at=None)
@@ -356,14 +356,14 @@ def test_index_counts_and_links_the_tasks_that_suit_no_session(client, operator,
     ]
     for number, wish in enumerate(suited):
         DistributedTask.objects.create(idempotency_key=f"suited-{number}", **wish)
-    assert "match no session" not in page(client, "index")
+    assert "matching no session" not in page(client, "index")
 
     tasks = [
         DistributedTask.objects.create(idempotency_key=str(n), **wish) for n, wish in enumerate(unsuited)
     ]
 
     told = re.search(
-        r'<a href="([^"]+)" class="is-bad"><b>7</b>tasks match no session', page(client, "index")
+        r'<a href="([^"]+)" class="is-bad"><b>7</b>tasks matching no session', page(client, "index")
     )
     assert set(client.get(told[1].replace("&amp;", "&")).context["cl"].result_list) == set(tasks)
 

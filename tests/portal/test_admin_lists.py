@@ -186,9 +186,9 @@ def test_admin_index_counts_critical_alerts_and_waiting_tasks(operator, classroo
 
     page = operator.get("/admin/").content.decode()
 
-    assert "<b>1</b>critical alerts open" in page
-    assert "<b>1</b>tasks waiting" in page
-    assert "<b>1</b>critical alerts open" in operator.get("/admin/needs-now/").content.decode()
+    assert "<b>1</b>critical alert open" in page
+    assert "<b>1</b>task waiting" in page
+    assert "<b>1</b>critical alert open" in operator.get("/admin/needs-now/").content.decode()
 
 
 def test_students_who_left_are_not_counted_as_on_no_roster(operator, classroom):
@@ -202,7 +202,7 @@ def test_students_who_left_are_not_counted_as_on_no_roster(operator, classroom):
         return [pupil.student_id for pupil in shown.result_list]
 
     needs = operator.get("/admin/needs-now/").content.decode()
-    assert '?roster=unknown" class="is-bad"><b>1</b>pupils on no roster' in needs
+    assert '?roster=unknown" class="is-bad"><b>1</b>pupil on no roster' in needs
     assert listed("unknown") == ["stranger"]
     assert listed("unassigned") == ["s-0", "stranger", "without-maths"]
 
