@@ -355,12 +355,13 @@ def test_task_completed_during_a_gap_is_reconciled_with_its_result():
     claimed_at = next(one.revision for one in history.events if one.event.kind == "task_claimed")
     project([one for one in history.events if one.revision <= claimed_at], US)
     TaskResult.objects.create(task_id=uuid.UUID(TASKS[0]), claim_token=claimed_at, result={"ok": True})
+    history.tick(900)
 
     reconcile(copy_of(history.state, history), US)
 
     row = DistributedTask.objects.get(pk=TASKS[0])
     assert (row.status, row.result, row.claim_expires_at) == ("completed", {"ok": True}, None)
-    assert row.attempts.get().outcome == "completed"
+    assert row.attempts.values_list("outcome", "ended_at").get() == ("completed", row.completed_at)
 
 
 @pytest.mark.parametrize(("event_ring", "reason"), [(100, "second"), (1, writer.REASON_LOST)])
@@ -376,6 +377,18 @@ def test_task_that_ended_again_during_a_gap_does_not_keep_its_first_reason(event
     reconcile(history.state, US)
 
     assert DistributedTask.objects.get(pk=TASKS[1]).error_message == reason
+
+
+def test_task_that_ended_before_a_gap_keeps_its_reason():
+    base_rows()
+    history = busy_history(policy=Policy(event_ring=1))
+    history.submit(TaskCancel(task_id=TASKS[1], reason="not needed"))
+    project(history.events, US)
+    history.submit(LockAcquire(lock_key="later", owner_id="o", ttl_ms=1))
+
+    reconcile(history.state, US)
+
+    assert DistributedTask.objects.get(pk=TASKS[1]).error_message == "not needed"
 
 
 def test_task_that_may_have_finished_during_a_gap_is_marked_failed():
