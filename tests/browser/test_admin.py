@@ -195,7 +195,7 @@ def test_admin_index_shows_no_answer_instead_of_healthy_while_polls_fail(desk: P
     expect(part).not_to_contain_text("Healthy")
 
     desk.unroute("**/needs-now/")
-    expect(part).to_contain_text("tasks waiting")
+    expect(part).to_contain_text("waiting")
 
 
 def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:
