@@ -436,7 +436,7 @@ class AsyncNodeClient:
         if wait_s <= 0:
             return await self._submit_batched(self._lane_of(commands), commands, owner, deadline_s)
         match commands:
-            case [TaskClaim() as claim] if claim.request_id and time.monotonic() >= self._no_work_until_s:
+            case [TaskClaim() as claim] if self._may_batch_first_attempt(claim):
                 return await self._claim_or_wait(claim, owner, wait_s, deadline_s)
         body_for = _body_builder(commands, owner, wait_s)
         return await self._post(
@@ -452,6 +452,11 @@ class AsyncNodeClient:
         answer = await self._ask("GET", "/read-index", may_repeat=True, deadline_s=deadline_s)
         return protocol.decode_read_index(answer).revision
 
+    def _may_batch_first_attempt(self, claim: TaskClaim) -> bool:
+        # Keep the lane to about one POST, or an idle fleet that polls all at once would delay a ready task.
+        has_room = self._first_attempts.unanswered * claim.max_tasks < FOLD_GRANTS_MAX
+        return has_room and bool(claim.request_id) and time.monotonic() >= self._no_work_until_s
+
     async def _claim_or_wait(
         self, claim: TaskClaim, owner: str, wait_s: float, deadline_s: float
     ) -> Outcomes:
@@ -460,13 +465,14 @@ class AsyncNodeClient:
         To the node, the second request is a retry, so the two together grant no more than one would.
         """
         began_s, body_for = time.monotonic(), _body_builder([claim], owner, wait_s)
+        is_unknown = False
         try:
-            (outcome,) = await self._submit_batched(self._first_attempts, [claim], owner, deadline_s)
+            # Half, because an attempt that starts just before a batch's deadline may take as long again.
+            (outcome,) = await self._submit_batched(self._first_attempts, [claim], owner, deadline_s / 2)
         except (NotAvailable, OutcomeUnknown) as failure:
             is_unknown = isinstance(failure, OutcomeUnknown)
         else:
-            is_unknown = outcome == protocol.HELD_BACK  # possibly after a lost response from another node
-            if not is_unknown and not protocol.is_empty_claim(outcome):
+            if outcome != protocol.HELD_BACK and not protocol.is_empty_claim(outcome):
                 self._no_work_until_s = 0.0
                 return [outcome]
         self._no_work_until_s = time.monotonic() + NO_WORK_S
@@ -536,13 +542,11 @@ class AsyncNodeClient:
                 await self._send_batch(lane, units[:half])
                 await self._send_batch(lane, units[half:])
                 return
-            outcomes = iter(
-                await self._post(
-                    post.body_for,
-                    may_repeat=is_safe_to_retry(units[0].commands),
-                    deadline_s=max(unit.deadline_s for unit in units),
-                    is_abandoned=post.expire,
-                )
+            outcomes = await self._post(
+                post.body_for,
+                may_repeat=is_safe_to_retry(units[0].commands),
+                deadline_s=max(unit.deadline_s for unit in units),
+                is_abandoned=post.expire,
             )
         except Exception as failure:  # noqa: BLE001  pass on any failure, or the callers would wait forever
             for unit in units:
@@ -552,8 +556,7 @@ class AsyncNodeClient:
             for unit in units:
                 unit.fail(OutcomeUnknown("the client was closed"))
             raise
-        for unit in post.units:
-            unit.resolve([next(outcomes) for _ in unit.commands])
+        post.resolve(outcomes)
 
     async def _post(
         self,

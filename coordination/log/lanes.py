@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from coordination.errors import NotAvailable
+from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.machine.commands import (
     AnyCommand,
@@ -95,6 +95,7 @@ class Post:
 
     def __init__(self, units: list[Submission], *, are_first_attempts: bool) -> None:
         self._are_first_attempts = are_first_attempts
+        self._failure: Exception | None = None
         self._build(units)
 
     def body_for(self, url: str) -> bytes:
@@ -110,12 +111,25 @@ class Post:
 
     def expire(self, failure: Exception) -> bool:
         """Withdraw the units that are past their deadline, with `failure`. Return whether none is left."""
-        now_s = time.monotonic()
+        self._failure, now_s = failure, time.monotonic()
         for unit in self.units:
             if now_s - unit.arrived_s >= unit.deadline_s:
                 unit.is_withdrawn = True
                 unit.fail(failure)
         return all(unit.is_withdrawn for unit in self.units)
+
+    def resolve(self, outcomes: Outcomes) -> None:
+        """Give each unit its share of the response.
+
+        HELD_BACK says nothing about an earlier attempt whose response was lost, so that outcome stays unknown.
+        """
+        left = iter(outcomes)
+        for unit in self.units:
+            share = [next(left) for _ in unit.commands]
+            if isinstance(self._failure, OutcomeUnknown) and protocol.HELD_BACK in share:
+                unit.fail(self._failure)
+            else:
+                unit.resolve(share)
 
     def _build(self, units: list[Submission]) -> None:
         self.units = units

@@ -13,6 +13,7 @@ from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Accepted, ClaimAnswer, Rejected
 from tests.coordination.scripted_node import SECRET, Scripted
 from tests.coordination.test_node_client import MAYBE, NO_LEADER
+from tests.coordination.test_waiting_claims import settled
 
 EMPTY = Accepted(revision=1, value=ClaimAnswer(session_id="s", grants=()))
 FINAL = Rejected(revision=2, code=RejectionCode.NOT_FOUND, detail="no such session")
@@ -30,8 +31,8 @@ async def client(node):
     await client.close()
 
 
-def claim() -> TaskClaim:
-    return TaskClaim(request_id=os.urandom(16), session_name="s", lease_token=1)
+def claim(max_tasks: int = 1) -> TaskClaim:
+    return TaskClaim(request_id=os.urandom(16), session_name="s", lease_token=1, max_tasks=max_tasks)
 
 
 def response(*outcomes):
@@ -70,14 +71,31 @@ async def test_idle_fleet_skips_the_batch_for_a_while(node, client, monkeypatch,
     assert len(received(node)) == 3 + batches
 
 
+async def test_long_polls_do_not_queue_behind_a_full_batch(client, monkeypatch):
+    sent = []
+
+    async def stall(url, method, path, body, *_, **__):
+        sent.append(protocol.decode_submit(body))
+        await asyncio.Future()
+
+    monkeypatch.setattr(client, "_ask_one", stall)
+    polls = asyncio.gather(*(client.submit([claim(100)], wait_s=20) for _ in range(50)))
+    await settled()
+    polls.cancel()
+    await asyncio.gather(polls, return_exceptions=True)
+
+    assert sum(len(submit.commands) for submit in sent) == 50
+
+
+@pytest.mark.parametrize("second", [NO_LEADER, response(protocol.HELD_BACK)], ids=["refused", "held back"])
 @pytest.mark.parametrize(("first", "failure"), [(NO_LEADER, NotAvailable), (MAYBE, OutcomeUnknown)])
 async def test_long_poll_outlasts_its_failed_batch_and_remembers_an_unknown_outcome(
-    node, client, first, failure
+    node, client, first, second, failure
 ):
-    node.answers.insert(0, first)
+    node.answers[:0] = first, second
 
     with pytest.raises(failure):
-        await client.submit([claim()], wait_s=2, deadline_s=0.5)
+        await client.submit([claim()], wait_s=0.1, deadline_s=3)
 
     assert not received(node)[-1].are_first_attempts
 

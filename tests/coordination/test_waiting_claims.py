@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordination.errors import NotAvailable, OutcomeUnknown
-from coordination.log.protocol import HELD_BACK, WAIT_MS_MAX
+from coordination.log.protocol import HELD_BACK, WAIT_MS_MAX, Submit
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
     Batch,
@@ -30,6 +30,7 @@ from coordination.machine.commands import (
 from coordination.machine.kinds import RejectionCode, Tier
 from coordination.machine.policy import Policy
 from coordination.node import throttle, waiters
+from coordination.node.http import NodeInterface
 from coordination.node.replica import Replica
 from coordination.node.runner import _LongPollListener
 
@@ -80,6 +81,19 @@ class Node:
         return TaskClaim(
             request_id=os.urandom(16), session_name=name, lease_token=lease, task_types=task_types
         )
+
+    async def first_attempts(self, commands: list[TaskClaim]):
+        """Pass a batch of first attempts to the node's interface, as a web process sends it."""
+        interface = NodeInterface(
+            member=None,
+            replica=self.replica,
+            proposer=None,
+            claims=self.claims,
+            locks=None,
+            key=b"",
+            projected_revision=int,
+        )
+        return await interface._outcomes(Submit(commands, are_first_attempts=True))
 
     async def wait(self, command: TaskClaim) -> asyncio.Task:
         self.running.append(asyncio.create_task(self.claims.claim(command, 60_000)))
@@ -360,18 +374,23 @@ async def test_retried_long_poll_gets_its_grant_after_its_empty_attempts_are_for
         node.apply(task("other"))
 
     assert await granted(node.claims.claim(command, 1)) == ["t"]
-    retried, fresh = await node.claims.claim_at_once([command, idle])
+    retried, fresh = await node.first_attempts([command, idle])
     assert (retried, len(fresh.value.grants)) == (lost.result(), has_other_work)
     assert node.replica.read(lambda state: state.sessions["a"].current_task_count) == 1
 
 
-async def test_batched_first_attempts_do_not_wait_at_the_throttle_or_pass_it(node):
+async def test_batched_first_attempts_do_not_wait_at_the_throttle_or_pass_it(node, monkeypatch):
+    monkeypatch.setattr(throttle._WaitQueue, "may_trickle", lambda _: False)
     claims = [node.claim_of(name) for name in "ab"]
     node.apply(task("t"))
     node.unwritten = throttle.BEHIND_EVENTS
+    assert await node.first_attempts(claims) == [HELD_BACK] * 2
 
-    assert await node.claims.claim_at_once(claims) == [HELD_BACK] * 2
-    assert node.asked == []
+    ahead = await node.wait(node.claim_of("c"))
+    node.unwritten = 0
+
+    assert await node.first_attempts(claims) == [HELD_BACK] * 2
+    assert await granted(ahead) == ["t"]
 
 
 async def test_long_poll_retried_at_a_lagging_node_gets_its_grant_once_that_has_caught_up(node):
