@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import datetime as dt
+import math
 
 import psycopg
 import pytest
@@ -358,6 +359,19 @@ async def test_student_keeps_the_class_when_the_roster_is_refreshed_mid_request(
     await under_way
 
     assert {row.classroom_id for row in await rows() if row.student_id == "ada"} == {room.pk}
+
+
+async def test_concurrent_batches_with_more_students_than_the_roster_cache_holds_are_stored(
+    ingest: Ingest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("usability.ingest.roster.CACHE_LIMIT", 1)
+    ingest._roster_read_s = math.inf  # no refresh
+    ingest._roster.learn({f"cached-{n}": () for n in range(4)})
+    bodies = [[metric(student_id=f"cached-{n}"), metric(student_id=f"new-{n}")] for n in range(4)]
+
+    await asyncio.gather(*(send_batch(ingest, body) for body in bodies))
+
+    assert len(await rows()) == 8
 
 
 async def test_roster_refresh_evicts_students_who_have_stopped_sending(ingest: Ingest) -> None:

@@ -71,7 +71,8 @@ PUPILS_EVERY_S = 0.08
 
 def _look_up_together(lookups: list[dict[str, str]]) -> list[dict[str, tuple[roster.Place, ...]]]:
     apps = {student_id: app for lookup in lookups for student_id, app in lookup.items()}
-    return [roster.look_up(apps, make_rows=_make_rows_unless_locked)] * len(lookups)
+    found = roster.look_up(apps, make_rows=_make_rows_unless_locked)
+    return [{student_id: found[student_id] for student_id in lookup} for lookup in lookups]
 
 
 def _make_rows_unless_locked(apps: Mapping[str, str]) -> None:
@@ -243,8 +244,10 @@ class Ingest:
             self._roster.learn(found)
             self._encoder.forget_students(asking)
         # Check again after each lookup, because a refresh may have replaced the cache in the meantime.
+        # Keep the earlier results, or requests that overfill the cache would evict each other's forever.
+        found = {}
         while unknown := self._roster.unknown(self._encoder.unplaced(decoded.sittings)):
-            found = await _look_up(unknown)
+            found |= await _look_up(unknown)
             self._roster.learn(found)
 
     def _classroom_of(self, student_id: str, app_name: str) -> uuid.UUID | None:
