@@ -10,12 +10,14 @@ import uuid
 from collections import defaultdict
 from typing import Any
 
+import psycopg
 import pytest
 import redis.asyncio
 from asgiref.sync import sync_to_async
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, send_batch, stored_rows_of
 from usability.ingest import stream
 from usability.ingest.copy import ids_from
@@ -193,6 +195,29 @@ async def test_dropped_rows_leave_a_gap_in_the_entry_numbers(
 
     entries = reader.entries_of("holed")
     assert [entry.number for entry in entries] == [1, 3]
+
+
+async def test_commit_whose_confirmation_is_lost_leaves_a_gap_in_the_entry_numbers(
+    ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reader, write = Reader(settings.GAIA.redis_url), ingest._buffer._write
+
+    async def unconfirmed(*arguments: Any) -> None:
+        await write(*arguments)
+        raise psycopg.OperationalError("server closed the connection unexpectedly")
+
+    await send_batch(ingest, metric(student_id="unconfirmed"))
+    await reader.until(1, "unconfirmed")
+
+    monkeypatch.setattr(ingest._buffer, "_write", unconfirmed)
+    with pytest.raises(Problem):
+        await send_batch(ingest, metric(student_id="unconfirmed"))
+    monkeypatch.undo()
+    await send_batch(ingest, metric(student_id="unconfirmed"))
+
+    await reader.until(2, "unconfirmed")
+    assert len(await sync_to_async(stored_rows_of)(["unconfirmed"])) == 3
+    assert [entry.number for entry in reader.entries_of("unconfirmed")] == [1, 3]
 
 
 async def test_metrics_are_stored_and_acknowledged_while_redis_is_down(stored: None) -> None:

@@ -143,11 +143,19 @@ class WriteBuffer:
     """The write buffer of one event loop.
 
     `committed` is called after each commit, in commit order, with the batches that the commit stored.
+    `unconfirmed` is called with the batches of a commit that was cut off, and so may have stored them.
     """
 
-    def __init__(self, conninfo: str, committed: Callable[[Sequence[Encoded]], None]) -> None:
+    def __init__(
+        self,
+        conninfo: str,
+        committed: Callable[[Sequence[Encoded]], None],
+        *,
+        unconfirmed: Callable[[Sequence[Encoded]], None] = lambda _batches: None,
+    ) -> None:
         self._conninfo = conninfo
         self._committed = committed
+        self._unconfirmed = unconfirmed
         self._waiting: deque[Batch] = deque()
         self._waiting_bytes = 0
         self._waiting_rows = 0
@@ -360,6 +368,7 @@ class WriteBuffer:
         )
         self._fail_group(group, Unavailable("the database is not available"))
         if connection is not None:
+            self._unconfirmed([batch.encoded for batch in group])
             # Closing the socket aborts a running statement without waiting for the server to answer.
             await connection.close()
         await asyncio.sleep(RECONNECT_PAUSE_S)

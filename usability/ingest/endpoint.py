@@ -100,7 +100,7 @@ class Ingest:
         self._backlogs = TurnQueue()
         self._pupils = Ticker(PUPILS_EVERY_S)
         self._streamer = Streamer(redis_url)
-        self._buffer = WriteBuffer(conninfo, self._streamer.hand_over)
+        self._buffer = WriteBuffer(conninfo, self._streamer.hand_over, unconfirmed=self._streamer.leave_gap)
         self._refresh_ahead = RefreshAhead()
         self._own_types: dict[str, frozenset[str]] = {}
         self._own_types_read_s = -math.inf

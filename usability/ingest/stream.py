@@ -181,6 +181,10 @@ class Streamer:
         if self._task is None or self._task.done():
             self._task = asyncio.create_task(self._publish_until_idle(), name="ingest-stream")
 
+    def leave_gap(self, unconfirmed: Sequence[Encoded]) -> None:
+        """Make readers search the table for rows that may or may not have been committed."""
+        self._drop({partition for encoded in unconfirmed for partition in encoded.parts}, count=0)
+
     async def close(self) -> None:
         """Flush the queue, giving up if Redis does not accept it in time."""
         self._closing = True
