@@ -36,10 +36,11 @@ from gaia_site.database.watched import WatchedConnection
 from gaia_site.keys import keep_cache_swept
 from gaia_site.runtime import tune_gc
 from gaia_site.web.admission import Admission
-from gaia_site.web.drain import Drain
+from gaia_site.web.drain import Drain, flush_on_shutdown
 from gaia_site.web.handler import Handler
 from gaia_site.web.server import patch_daphne
 from usability import consumers as usability_consumers
+from usability.ingest.endpoint import close_ingest
 
 settings.GAIA.require("SECRET_KEY", "DATABASE_URL", "CLUSTER_SECRET")
 WatchedConnection.patience_s = 0.0  # fail fast in an outage: a client is waiting, and can retry
@@ -123,6 +124,7 @@ drain = Drain(
     ending,
 )
 drain.end_on_signals()
+flush_on_shutdown(close_ingest)
 reactor.callWhenRunning(Thread(target=keep_cache_swept, args=[ending], name="gaia-keys", daemon=True).start)
 application: Callable[..., Any] = drain
 if settings.GAIA.trusted_proxies:

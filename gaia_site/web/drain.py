@@ -8,6 +8,7 @@ request's scope, so that long polls and streams can finish early.
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import sys
@@ -20,12 +21,12 @@ from typing import TYPE_CHECKING, Any
 import structlog
 from daphne import server  # noqa: F401 - puts the reactor over asyncio in place, before anybody takes another
 from twisted.internet import reactor
+from twisted.internet.defer import Deferred
 from uuid_utils import uuid4
 
 from gaia_site.telemetry import OF_REQUEST, REQUEST_SECONDS, REQUESTS, REQUESTS_OPEN
 
 if TYPE_CHECKING:
-    import asyncio
     from collections.abc import Awaitable, Callable, MutableMapping
 
     Message = MutableMapping[str, Any]
@@ -37,6 +38,8 @@ if TYPE_CHECKING:
 DRAIN_MAX_S = 10.0
 EXIT_MAX_S = 3.0
 """Time allowed between stopping the server and exiting. Exporting the last spans takes up to a second of it."""
+FLUSH_MAX_S = 1.0
+"""The part of EXIT_MAX_S that `flush_on_shutdown` may take."""
 QUIET_S = 0.25
 """How long no request must be open before stopping. A proxy may be about to reuse the connection it just used."""
 POLL_S = 0.05
@@ -137,6 +140,17 @@ class Drain:
         exit_timer.daemon = True
         exit_timer.start()
         reactor.stop()  # type: ignore[misc]  # zope interfaces omit `self`
+
+
+def flush_on_shutdown(flush: Callable[[], Awaitable[None]]) -> None:
+    """Run `flush` after draining, and keep the event loop running for it for up to FLUSH_MAX_S."""
+
+    def begin() -> Deferred[Any]:
+        # Unlike `wait_for`, this does not wait for a cancellation, which a stalled database would delay.
+        waiting = asyncio.wait([asyncio.ensure_future(flush())], timeout=FLUSH_MAX_S)
+        return Deferred.fromFuture(asyncio.ensure_future(waiting))
+
+    reactor.addSystemEventTrigger("before", "shutdown", begin)  # type: ignore[arg-type]  # zope interfaces omit `self`
 
 
 def _force_exit() -> None:

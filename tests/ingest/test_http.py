@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 import json
 from collections.abc import Iterator
+from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -215,3 +217,16 @@ def test_app_health_reflects_accepted_and_rejected_metrics(site: Web, key: Any) 
 
     assert (found["metrics"], found["rejected"]) == (2, {"bad_id": 1, "unknown_type": 1})
     assert (found["dead_clicks"], found["sdk_versions"]) == ([["item-7", 3]], {"1.2.0": 1})
+
+
+def test_health_counts_are_stored_when_the_web_process_shuts_down(key: Any) -> None:
+    accepted = AppHealthCount.objects.filter(app_name="leaving", measure="accepted")
+    with closing(Web(SimpleNamespace(urls=["http://127.0.0.1:9"])).start()) as web:
+        app = Caller(web.url, key("metrics:write", app_name="leaving")[1])
+        app("POST", "usability/metrics", metric(app_name="leaving"))
+        eventually(accepted.exists, "the first count, which is stored at once")
+        app("POST", "usability/metrics", metric(app_name="leaving"))
+
+        web.end()
+
+    assert sum(accepted.values_list("count", flat=True)) == 2

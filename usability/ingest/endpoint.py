@@ -457,6 +457,11 @@ async def hand_over(encoded: Encoded) -> None:
     ingest_here().hand_over(encoded)
 
 
+async def close_ingest() -> None:
+    """Call `Ingest.close` on the running event loop's instance."""
+    await ingest_here().close()
+
+
 def _conninfo() -> str:
     """Return the libpq connection string of Django's database, whose name in tests is not the environment's."""
     parameters = connection.get_connection_params()
