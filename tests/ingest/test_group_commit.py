@@ -553,6 +553,18 @@ async def test_close_flushes_the_queue_and_refuses_new_batches(stored: None) -> 
     assert await count() == 5
 
 
+async def test_writer_cancelled_while_retrying_a_refused_group_fails_all_its_batches(
+    commits: buffer.WriteBuffer,
+) -> None:
+    group = [batch(1), batch(2)]
+    with locked_table():
+        retrying = asyncio.create_task(commits._store_singly(None, group, psycopg.DataError()))
+        asyncio.get_running_loop().call_soon(retrying.cancel)
+        await asyncio.wait([retrying])
+
+    assert [type(one.done.exception()) for one in group] == [buffer.Unavailable] * 2
+
+
 async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
     commits: buffer.WriteBuffer,
 ) -> None:

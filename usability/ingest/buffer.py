@@ -382,11 +382,13 @@ class WriteBuffer:
             return connection
         left = deque(group)
         current = connection
-        while left:
-            current = await self._store_group(current, [left.popleft()])
-            if current is None:
-                self._fail_group(list(left), Unavailable("the database is not available"))
-                return None
+        try:
+            while left:
+                current = await self._store_group(current, [left.popleft()])
+                if current is None:
+                    break
+        finally:
+            self._fail_group(list(left), Unavailable("the database is not available"))
         return current
 
     @staticmethod
