@@ -294,11 +294,14 @@ class Client:
             is_first_registration = path == "/api/v1/sessions" and not self._was_reached
             is_foreign = not (is_first_registration or _is_from_gaia(body))
         else:
-            is_json = answer.headers.get_content_type().endswith("json")
+            # `http.client` notices a cut only if it has seen the length, so the body must parse too.
+            is_json = answer.headers.get_content_type().endswith("json") and _is_json(raw)
             is_foreign = answer.status < 300 and not is_json and (answer.status, path) != (202, "/mcp")
         if is_foreign or 300 <= answer.status < 400:
             location = answer.headers.get("Location")
-            raise OSError(f"it redirects to {location}" if location else "the response is not from GAIA")
+            raise OSError(
+                f"it redirects to {location}" if location else "the response is not from GAIA, or is cut off"
+            )
         self._was_reached |= answer.status < 300
         return answer.status, _retry_after_s(answer.headers.get("Retry-After")), body
 
@@ -379,6 +382,14 @@ def _retry_after_s(header: str | None) -> float:
         return max(0.0, float(header or 0))
     except ValueError:  # an HTTP date; fall back on the backoff
         return 0.0
+
+
+def _is_json(raw: bytes) -> bool:
+    try:
+        json.loads(raw)
+    except ValueError:
+        return False
+    return True
 
 
 def _json_object(raw: bytes) -> dict[str, Any]:

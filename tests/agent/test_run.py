@@ -8,6 +8,7 @@ import re
 import shlex
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -1220,6 +1221,22 @@ def test_undeliverable_result_fails_the_task_with_a_retry(server, agent, refusal
             "retryable": True,
         }
     ]
+
+
+@pytest.mark.parametrize("rest", [b"Content-Le", b'\r\n{"tasks": [{"id'], ids=["headers", "body"])
+def test_response_cut_off_without_a_length_is_retried(server, agent, rest):
+    def cut_off(request):
+        request.connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\n" + rest)
+        request.connection.shutdown(socket.SHUT_RDWR)
+        raise ConnectionAbortedError
+
+    server.with_tasks().on("POST tasks/claim", cut_off, {"tasks": [task(1)]})
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+
+    first, second = server.received("POST tasks/claim")
+    assert kinds(events) == ["registered", "claimed", "completed", "goodbye"]
+    assert first.key == second.key
 
 
 def test_worker_continues_if_both_complete_and_fail_are_blocked(server, agent):
