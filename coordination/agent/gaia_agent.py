@@ -1741,7 +1741,8 @@ def heartbeat_while_running(session: Session, pid: int) -> None:
                         [], retry_s=interval_s, timeout_s=timeout_s, stop=lambda: not is_running(pid)
                     )
                 except AgentError as error:
-                    if error.code != UNREACHED and is_running(pid):
+                    # A 500 or a gateway's page says nothing about the lease.
+                    if error.code not in (UNREACHED, UNEXPECTED) and is_running(pid):
                         raise
             time.sleep(min(1.0, interval_s))
         if session.has_lease:

@@ -1851,6 +1851,16 @@ def test_keep_alive_repeats_an_unanswered_heartbeat_long_before_the_usual_timeou
         keeper.end()
 
 
+def test_keep_alive_outlasts_a_burst_of_500s_but_not_its_lease(server, clock, tmp_path):
+    burst = [page(500)] * (gaia_agent.UNEXPECTED_REPEATS_MAX + 1)
+    server.on("POST sessions/ann/heartbeat", *burst, ALIVE, problem(412, "lease-expired"))
+    session = gaia_agent.Session(patient_client(server), gaia_agent.StateFile(tmp_path, "", "ann"), "ann")
+    session.state_file.change(lease_token=7)
+
+    with pytest.raises(gaia_agent.AgentError, match="lease-expired"):
+        gaia_agent.heartbeat_while_running(session, os.getpid())
+
+
 def test_keep_alive_signs_off_if_the_assistant_exits_between_two_attempts(server, agent):
     server.with_tasks().on("POST sessions/ann/heartbeat", problem(503, "overloaded", Retry_After="5"))
     agent.register()
