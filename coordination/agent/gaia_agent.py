@@ -1676,6 +1676,10 @@ class HeldLock:
             except AgentError as error:
                 if error.code == UNEXPECTED:
                     continue  # a 500 or a gateway's page says nothing about the lock, which is still ours
+                spare_s = self._left_s() - self._lost_below_s
+                if error.code == UNREACHED and spare_s > BACKOFF_FIRST_S:
+                    _sleep(spare_s / 2, self._released.is_set)  # waiting for Retry-After would cost the lock
+                    continue
                 if not self._released.is_set():
                     self._is_gone = error.code == STALE
                     self.is_lost.set()

@@ -1478,6 +1478,21 @@ def test_command_keeps_its_lock_through_a_burst_of_500s_while_time_is_left(serve
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.parametrize(("renewals", "lost_at_s"), [((), 15), ((HELD,), 25.5)])
+def test_lock_is_kept_until_its_last_sixth_despite_a_longer_retry_after(server, clock, renewals, lost_at_s):
+    """The renewal is refused at 6 s and repeated at 10.5 s, halfway to the last sixth."""
+    overloaded = problem(503, "overloaded", Retry_After="10")
+    server.on("POST locks/k/acquire", HELD).on("POST locks/k/renew", overloaded, *renewals, overloaded)
+    held = gaia_agent.HeldLock(patient_client(server), "k", "ann", 18.0)
+    held.acquire(0.0)
+
+    held._renew_loop()
+
+    assert held.is_lost.is_set()
+    assert clock.now_s == pytest.approx(lost_at_s, abs=gaia_agent.BACKOFF_FIRST_S)
+    assert len(server.received("POST locks/k/renew")) < 10
+
+
 def test_heartbeats_and_lock_renewals_send_no_idempotency_key(server, agent):
     server.with_tasks().on("POST locks/k/renew", HELD)
     agent.register()
