@@ -67,6 +67,7 @@ let listPointerType = null; // the type of the pointer that is over the list, or
 let movedAt = 0; // when a finger, the mouse or a key was last used
 let tapped = null; // the card whose button was pressed last: the only one that updates while the list is frozen
 let helpedAt = -Infinity; // the event timeStamp of the last *I helped* tap under "Without a signal"
+let lastPress = { card: null, at: -Infinity }; // the last tap on a card's button, with its event timeStamp
 const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
 // ---- freshness: the age keeps counting up, so that a stalled page is noticed
@@ -427,6 +428,15 @@ document.getElementById("rest").addEventListener("click", (event) => {
   if (!event.target.closest("button")) return;
   if (event.timeStamp - helpedAt < DOUBLE_TAP_MS) { event.preventDefault(); event.stopPropagation(); }
   else helpedAt = event.timeStamp;
+}, { capture: true });
+
+// Likewise when the first tap closes a card or its menu, which leaves another student's button under the finger.
+root.addEventListener("click", (event) => {
+  if (event.detail === 0 || !event.target.closest("li button")) return; // keys follow the focus, not a position
+  const card = event.target.closest("[data-card]")?.dataset.card;
+  const isStray = card !== lastPress.card && event.timeStamp - lastPress.at < DOUBLE_TAP_MS;
+  if (isStray) { event.preventDefault(); event.stopPropagation(); }
+  else if (card) lastPress = { card, at: event.timeStamp };
 }, { capture: true });
 
 // ---- actions: htmx posts the form and shows the response as a toast; then the picture is fetched at once

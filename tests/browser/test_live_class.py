@@ -313,6 +313,29 @@ def test_double_tap_on_i_helped_does_not_also_mark_the_next_student(teacher: Pag
     assert sum("/helped/" in url for url in asked) == 2  # One request is the tap, and the other is its undo.
 
 
+@pytest.mark.parametrize(("apart_s", "taps"), [(0.3, 1), (0.6, 2)])
+def test_double_tap_that_closes_a_card_does_not_act_on_the_next(
+    teacher: Page, demo: Demo, apart_s: float, taps: int
+) -> None:
+    page = opened(teacher, demo)
+    ended = datetime.now(UTC) - timedelta(seconds=25)
+    pause = {"metric_type": "hesitation", "metric_value": 40, "timestamp": ended.isoformat()}
+    for pupil in demo.student_ids[:2]:
+        demo.post("usability/metrics", {"student_id": pupil, "app_name": "fractions-lab"} | pause)
+    buttons = page.locator("#signals [data-verb=dismiss]")
+    expect(buttons).to_have_count(2)
+    expect(page.locator("#rest li")).to_have_count(len(demo.student_ids) - 2)
+    page.evaluate("window.taps = 0; addEventListener('htmx:beforeSend', () => { taps += 1; })")
+    buttons.first.hover()
+    box, began_s = buttons.first.bounding_box(), time.time()
+
+    click_in_time(page, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s)
+    expect(buttons).to_have_count(1)
+    click_in_time(page, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s + apart_s)
+
+    assert page.evaluate("taps") == taps
+
+
 def test_focus_moves_to_the_did_you_help_card_when_the_signal_ends(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     card = card_of(page, asking(page, demo, pupil))
