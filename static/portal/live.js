@@ -404,7 +404,9 @@ document.addEventListener("visibilitychange", () => { if (!document.hidden) conn
 // ---- nothing moves under a finger
 
 document.addEventListener("pointerover", (event) => {
-  listPointerType = event.target.closest?.("#signals") ? event.pointerType : null;
+  // The list's height also moves what is below it, and a finger has already aimed by the time it is noticed.
+  const area = event.pointerType === "touch" ? "#signals, #map, #rest" : "#signals";
+  listPointerType = event.target.closest?.(area) ? event.pointerType : null;
   // This fires before `pointerdown`, and the list must already be frozen.
   if (event.pointerType === "touch") movedAt = Date.now();
   releaseIfUnfrozen();

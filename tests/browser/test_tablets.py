@@ -306,6 +306,22 @@ def test_toast_expires_even_after_being_touched(chromium: Browser, demo: Demo) -
         expect(page.locator(".toast")).to_have_count(0, timeout=1000)
 
 
+def test_touch_below_a_frozen_list_hits_the_student_it_was_aimed_at(live: Page, demo: Demo) -> None:
+    live.set_viewport_size({"width": 768, "height": 2400})
+    card_of(live, asking(live, demo, demo.student_ids[0])).hover()
+    demo.asks_for_help(demo.student_ids[1])
+    expect(live.locator("#rest li")).to_have_count(len(demo.student_ids) - 2)
+    expect(live.locator("#updates")).to_be_visible()
+    row = live.locator("#rest li").last
+    name, box = row.locator(".strong").inner_text(), row.get_by_role("button").bounding_box()
+    browser, finger = live.context.new_cdp_session(live), {"x": box["x"] + 20, "y": box["y"] + 20}
+
+    browser.send("Input.dispatchTouchEvent", {"type": "touchStart", "touchPoints": [finger]})
+    browser.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
+
+    expect(live.locator("#toasts")).to_contain_text(f"you helped {name}")
+
+
 def test_touch_freezes_the_list_only_briefly(chromium: Browser, demo: Demo) -> None:
     with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
         page = opened(signed_in(context, demo, "teacher"), demo)
