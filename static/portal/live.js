@@ -227,7 +227,7 @@ function show(fresh, parts, card) {
 
 function hold(fresh) {
   const count = countChanges(fresh);
-  heldPicture = count > 0 ? fresh : null;
+  heldPicture = fresh; // even if no card has changed: the notes and the empty list's message wait too
   pill.querySelector("[data-words]").textContent = `${count} ${count === 1 ? pill.dataset.one : pill.dataset.many}`;
   pill.hidden = count === 0;
 }

@@ -13,7 +13,7 @@ import pytest
 from playwright.sync_api import Browser, Locator, Page, Route, WebSocketRoute, expect
 
 from tests.browser.conftest import Demo, signed_in
-from tests.browser.pages import click_in_time
+from tests.browser.pages import click_in_time, until
 from tests.polling import eventually
 
 SECONDS = 1000
@@ -552,13 +552,13 @@ def test_note_above_the_list_is_held_back_while_the_list_is_frozen(teacher: Page
     card.hover()
     before = card.bounding_box()
     noted = page.request.get(f"{demo.live_path}fragment/").text().replace('"elsewhere" hidden', '"elsewhere"')
-    page.route("**/fragment/", lambda one: one.fulfill(body=noted))
+    page.route("**/fragment/", lambda one: one.fulfill(status=204))
+    until(page, "!loading")
 
     page.evaluate("(html) => apply(html, null)", noted)
 
     assert card.bounding_box() == before
     page.mouse.move(0, 0)
-    page.evaluate("refresh()")
     expect(page.locator("#elsewhere")).to_be_visible()
 
 
