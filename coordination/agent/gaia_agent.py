@@ -58,6 +58,8 @@ BACKOFF_FIRST_S = 0.2
 BACKOFF_MAX_S = 15.0
 # A 500 may be a bug and a 403 a firewall rule, so retrying them for a whole minute is pointless.
 UNEXPECTED_REPEATS_MAX = 3
+# A worker bears with 500s for this long, or one bad second would stop the fleet and discard finished work.
+WORKER_PATIENCE_S = 30.0
 # Statuses that mean "try again later". 520-530 are Cloudflare's for an origin that it cannot reach.
 RETRYABLE_STATUSES = (408, 429, 502, 503, 504, *range(520, 531))
 OUTPUT_BYTES_MAX = 4 * 2**20  # kept from both the start and the end of a command's standard output
@@ -192,7 +194,8 @@ class Connections:
 class Client:
     """A JSON client for the API that retries requests until a deadline, with idempotency keys for writes.
 
-    Proxies come from the environment: HTTPS_PROXY, HTTP_PROXY, NO_PROXY.
+    Proxies come from the environment: HTTPS_PROXY, HTTP_PROXY, NO_PROXY. For `patience_s` after a request's
+    first 500, further ones are retried however many there are.
     """
 
     def __init__(
@@ -203,6 +206,7 @@ class Client:
         retry_s: float,
         log: Callable[..., None],
         timeout_s: float = CALL_TIMEOUT_S,
+        patience_s: float = 0.0,
     ) -> None:
         if not _is_site(url):
             raise AgentError(USAGE, f"GAIA_URL must be http://… or https://…, not {url!r}")
@@ -215,6 +219,7 @@ class Client:
         self._key = key.strip()
         self._retry_s = retry_s
         self._timeout_s = timeout_s
+        self._patience_s = patience_s
         self._log = log
         self._was_reached = False
 
@@ -250,7 +255,7 @@ class Client:
         if data is not None:
             headers["Content-Type"] = "application/json"
         backoff = Backoff(self._retry_s if retry_s is None else retry_s)
-        unexpected = 0
+        unexpected_at: list[float] = []
         while True:
             try:
                 status, retry_after_s, answer = self._send_once(
@@ -270,8 +275,7 @@ class Client:
                 if may_drop_key and is_wanted and headers.pop("Idempotency-Key", None):
                     continue
                 problem = _error_of(status, answer)
-                unexpected += problem.code == UNEXPECTED
-                if problem.code not in (UNREACHED, UNEXPECTED) or unexpected > UNEXPECTED_REPEATS_MAX:
+                if not self._is_worth_retrying(problem, unexpected_at):
                     raise problem
             pause_s = backoff.next_pause_s(retry_after_s)
             if pause_s is not None and not stop():
@@ -281,6 +285,14 @@ class Client:
                 # Whatever the last error was, another attempt might have succeeded.
                 problem.code = UNREACHED
                 raise problem
+
+    def _is_worth_retrying(self, problem: AgentError, unexpected_at: list[float]) -> bool:
+        """Judge an error response. `unexpected_at` collects the times of the request's UNEXPECTED ones."""
+        if problem.code != UNEXPECTED:
+            return problem.code == UNREACHED
+        unexpected_at.append(time.monotonic())
+        is_brief = problem.status >= 500 and unexpected_at[-1] - unexpected_at[0] < self._patience_s
+        return is_brief or len(unexpected_at) <= UNEXPECTED_REPEATS_MAX
 
     def _send_once(
         self, method: str, path: str, data: bytes | None, headers: dict[str, str], timeout_s: float
@@ -1995,7 +2007,8 @@ retries:
   While the server is unreachable or asks the client to try later, a request
   is retried with the same Idempotency-Key for up to --retry-s seconds. After
   a 500, or a rejection by something other than GAIA (such as a firewall), it
-  is retried at most three times.
+  is retried at most three times. `run` keeps retrying a 500 for 30 seconds, or
+  for --retry-s if that is less.
 
 durations:
   Durations are in seconds. All but --ttl accept `inf` for no limit.
@@ -2499,7 +2512,10 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
         if getattr(arguments, option, None) == "":  # usually an unset shell variable
             raise AgentError(USAGE, f"--{option} is empty: give a value, or leave the option out")
     name = session_name_of(arguments.name or "")
-    client = Client(arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark)
+    patience_s = min(WORKER_PATIENCE_S, arguments.retry_s) if arguments.verb == "run" else 0.0
+    client = Client(
+        arguments.url, arguments.key, retry_s=arguments.retry_s, log=printer.remark, patience_s=patience_s
+    )
     if arguments.verb == "mcp":
         return perform_mcp(client, printer)
     session = Session(client, StateFile(state_folder(), client.url, name), name)

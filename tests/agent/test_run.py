@@ -1198,7 +1198,7 @@ def test_result_is_retried_beyond_retry_s_while_the_claim_lasts(server, agent):
     assert kinds(events)[-2:] == ["completed", "goodbye"]
 
 
-@pytest.mark.parametrize("statuses", [(502, 502, 502, 500), (408,) * 4, (403,), (412,)], ids=str)
+@pytest.mark.parametrize("statuses", [(502, 502, 502, 500), (408,) * 4, (500,) * 4, (403,), (412,)], ids=str)
 def test_result_is_retried_through_gateway_error_pages(server, agent, statuses):
     server.with_tasks(task(1)).on("POST tasks/t1/complete", *map(page, statuses), {"status": "completed"})
 
@@ -1211,7 +1211,7 @@ def test_result_is_retried_through_gateway_error_pages(server, agent, statuses):
 def test_undeliverable_result_fails_the_task_with_a_retry(server, agent, refusal):
     server.with_tasks(task(1)).on("POST tasks/t1/complete", refusal)
 
-    events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+    events = agent.begin("run", "--json", "--retry-s", "1", "--max-tasks", "1", "--", *ECHO).events()
 
     assert kinds(events)[2:] == ["report_refused", "failed", "goodbye"]
     assert [request.body for request in server.received("POST tasks/t1/fail")] == [
