@@ -576,6 +576,16 @@ async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
     assert (were_known, await count()) == ([False, False], 2)
 
 
+async def test_close_tries_refused_health_counts_only_once(
+    commits: buffer.WriteBuffer, caplog: pytest.LogCaptureFixture
+) -> None:
+    commits.count(("maths", dt.datetime(2026, 1, 12, 10, tzinfo=dt.UTC), "dead_click", "x"), 2**63)
+
+    await commits.close()
+
+    assert caplog.messages.count("ingest_commit_refused") == 1
+
+
 async def test_large_backlog_of_health_counts_is_stored_in_several_commits(
     commits: buffer.WriteBuffer,
 ) -> None:

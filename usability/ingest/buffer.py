@@ -583,7 +583,8 @@ class WriteBuffer:
 
     def _requeue_counts(self, counts: Counter[CountKey]) -> None:
         # Postpone all counts, even if more are pending, so that the metrics are retried without them.
-        if counts:
+        # While closing they are always due, and would be retried without a pause.
+        if counts and not self._closing:
             self._counts.update(counts)
             self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
 
