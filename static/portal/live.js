@@ -422,7 +422,7 @@ pill.addEventListener("click", (event) => {
 });
 
 function releaseIfUnfrozen() {
-  if (heldPicture && !frozen()) release(heldPicture);
+  if (heldPicture && !frozen()) show(heldPicture, [], null);
 }
 
 // Ignore the second tap of a double tap. The helped student moves to the end of the list, so it would hit the next one.

@@ -322,6 +322,27 @@ def test_touch_below_a_frozen_list_hits_the_student_it_was_aimed_at(live: Page, 
     expect(live.locator("#toasts")).to_contain_text(f"you helped {name}")
 
 
+def test_held_card_does_not_move_a_page_that_is_scrolled_past_the_list(chromium: Browser, demo: Demo) -> None:
+    with chromium.new_context(
+        base_url=demo.url, has_touch=True, reduced_motion="reduce", viewport={"width": 820, "height": 600}
+    ) as context:
+        page = opened(signed_in(context, demo, "teacher"), demo)
+        asking(page, demo, demo.student_ids[0])
+        # Safari has no scroll anchoring.
+        page.evaluate(
+            "document.documentElement.style.overflowAnchor = document.body.style.overflowAnchor = 'none'"
+        )
+        page.evaluate("scrollBy(0, topOf('rest') - 200); window.now = Date.now(); Date.now = () => now")
+        page.locator("#rest-h").tap()
+        demo.asks_for_help(demo.student_ids[1])
+        expect(page.locator("#updates")).to_be_visible()
+
+        page.evaluate("now += TAPPED_MS")
+
+        expect(page.locator("#signals [data-card]")).to_have_count(2)
+        assert page.evaluate("topOf('rest')") == pytest.approx(200, abs=3)
+
+
 def test_touch_freezes_the_list_only_briefly(chromium: Browser, demo: Demo) -> None:
     with chromium.new_context(base_url=demo.url, has_touch=True, reduced_motion="reduce") as context:
         page = opened(signed_in(context, demo, "teacher"), demo)
