@@ -299,7 +299,7 @@ class Client:
     ) -> tuple[int, float, dict[str, Any]]:
         path = path if path.startswith("/") else f"/api/v1/{path}"
         answer, raw = self._connections.exchange(method, path, data, headers, timeout_s)
-        body = _json_object(raw)
+        body, is_valid = _parse(raw)
         if answer.status == 404:
             # A 404 from something other than GAIA usually means that a gateway has no route while the server
             # is down, so it is retried. On the first registration it means a wrong URL.
@@ -307,7 +307,7 @@ class Client:
             is_foreign = not (is_first_registration or _is_from_gaia(body))
         else:
             # `http.client` notices a cut only if it has seen the length, so the body must parse too.
-            is_json = answer.headers.get_content_type().endswith("json") and _is_json(raw)
+            is_json = answer.headers.get_content_type().endswith("json") and is_valid
             is_foreign = answer.status < 300 and not is_json and (answer.status, path) != (202, "/mcp")
         if is_foreign or 300 <= answer.status < 400:
             location = answer.headers.get("Location")
@@ -396,21 +396,16 @@ def _retry_after_s(header: str | None) -> float:
         return 0.0
 
 
-def _is_json(raw: bytes) -> bool:
-    try:
-        json.loads(raw)
-    except ValueError:
-        return False
-    return True
+def _parse(raw: bytes) -> tuple[dict[str, Any], bool]:
+    """Return `raw` as a JSON object, and whether it is valid JSON.
 
-
-def _json_object(raw: bytes) -> dict[str, Any]:
-    """Parse `raw` as a JSON object. Wrap anything else, such as a proxy's error page, as `{"detail": …}`."""
+    Anything but an object, such as a proxy's error page, is wrapped as `{"detail": …}`.
+    """
     try:
-        found = json.loads(raw) if raw else {}
+        found = json.loads(raw)
     except ValueError:
-        found = raw.decode("utf-8", "replace")[:500]
-    return found if isinstance(found, dict) else {"detail": found}
+        return ({"detail": raw.decode("utf-8", "replace")[:500]} if raw else {}), False
+    return (found if isinstance(found, dict) else {"detail": found}), True
 
 
 def _quote_path(name: str) -> str:
@@ -434,7 +429,7 @@ class Bridge:
         """
         unanswered: WeakValueDictionary[str, threading.Event] = WeakValueDictionary()
         with ThreadPoolExecutor(MCP_CALLS_MAX) as calls, ThreadPoolExecutor(MCP_CALLS_MAX) as cancellations:
-            for message in map(_json_object, filter(bytes.strip, lines)):
+            for message, _ in map(_parse, filter(bytes.strip, lines)):
                 params, cancelled = message.get("params"), threading.Event()
                 if "id" in message:
                     unanswered[repr(message["id"])] = cancelled
@@ -2707,7 +2702,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         return DONE  # the missing URL was already reported at SessionStart
     answer: dict[str, Any] = {}
     try:
-        hook_input = {} if sys.stdin.isatty() else _json_object(sys.stdin.buffer.read())
+        hook_input, _ = _parse(b"" if sys.stdin.isatty() else sys.stdin.buffer.read())
         if arguments.event == "Stop" and will_resume(hook_input):
             return DONE
         conversation = conversation_of(str(hook_input.get("session_id", ""))) or "hook"
