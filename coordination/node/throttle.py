@@ -85,7 +85,7 @@ class Throttle:
             if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign
             else self._large_claims
         )
-        if not self._waiting and not self._is_behind():
+        if not self._must_wait():
             return await self._admit(commands, tasks, queue)
         wanted = await self._await_turn(commands, queue, WAIT_MAX_S + wait_s)
         staying = [command for command in commands if command.request_id in wanted]
@@ -94,7 +94,7 @@ class Throttle:
 
     async def submit_at_once(self, commands: Sequence[AnyCommand]) -> list[Outcome]:
         """Like `submit`, but the commands get HELD_BACK instead of waiting for a turn."""
-        if self._waiting or self._is_behind():
+        if self._must_wait():
             return [HELD_BACK] * len(commands)
         return await self._admit(commands, grants_of(commands), self._large_claims)
 
@@ -135,6 +135,9 @@ class Throttle:
             self._in_flight -= tasks
             if charged:  # refund what was not granted: most claims get fewer tasks than they ask for
                 queue.trickle += max(0, charged - sum(map(_granted, outcomes)))
+
+    def _must_wait(self) -> bool:
+        return bool(self._waiting) or self._is_behind()
 
     def _is_behind(self) -> bool:
         return self._unwritten() + self._in_flight >= BEHIND_EVENTS
