@@ -1210,8 +1210,9 @@ def test_result_is_retried_through_gateway_error_pages(server, agent, statuses):
 @pytest.mark.parametrize("refusal", [page(403), page(412), page(413), problem(500, "internal-error")])
 def test_undeliverable_result_fails_the_task_with_a_retry(server, agent, refusal):
     server.with_tasks(task(1)).on("POST tasks/t1/complete", refusal)
+    patience = ("--retry-s", "1") if refusal[0] == 500 else ()
 
-    events = agent.begin("run", "--json", "--retry-s", "1", "--max-tasks", "1", "--", *ECHO).events()
+    events = agent.begin("run", "--json", *patience, "--max-tasks", "1", "--", *ECHO).events()
 
     assert kinds(events)[2:] == ["report_refused", "failed", "goodbye"]
     assert [request.body for request in server.received("POST tasks/t1/fail")] == [

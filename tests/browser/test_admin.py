@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import uuid
 from collections.abc import Iterator
 from typing import Any
@@ -195,7 +196,7 @@ def test_admin_index_shows_no_answer_instead_of_healthy_while_polls_fail(desk: P
     expect(part).not_to_contain_text("Healthy")
 
     desk.unroute("**/needs-now/")
-    expect(part).to_contain_text("waiting")
+    expect(part).to_contain_text(re.compile("tasks? waiting"))
 
 
 def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:
