@@ -79,6 +79,7 @@ class Relay:
                     data = before + mark + b"\x7f" + after[1:]
                 if source not in self._lost:
                     target.sendall(data)
+        with suppress(OSError):  # also after a reset, which is how a server closes with input unread
             target.shutdown(socket.SHUT_WR)
 
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import datetime as dt
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -17,6 +17,7 @@ from asgiref.sync import sync_to_async
 from django.db import connection
 from prometheus_client import REGISTRY
 from psycopg.conninfo import make_conninfo
+from psycopg.generators import execute
 from uuid_utils.compat import uuid7
 
 from gaia_site.database import watched
@@ -24,8 +25,8 @@ from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import until
 from tests.relay import Relay
-from usability.ingest import buffer
-from usability.ingest.copy import Encoder, ids_from
+from usability.ingest import buffer, exchange
+from usability.ingest.copy import Encoder, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.rows import SETTLE
@@ -394,6 +395,52 @@ async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
         await hanging.close()
 
     assert await count() == 1
+
+
+@pytest.mark.parametrize("are_rows_late", [False, True])
+async def test_server_refuses_a_commit_that_reaches_it_after_the_timeout(
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch, are_rows_late: bool
+) -> None:
+    late = batch(1, key="b1")
+    is_on_time = "SELECT FROM pg_stat_activity WHERE pid = %s AND state_change > now() - interval '2.5 s'"
+    with closing(Relay()) as relay, psycopg.connect(_conninfo(), autocommit=True) as asking:
+        relay.is_pooler = True  # so that the session has no timeout
+        made = await buffer.WriteBuffer(relay.url, lambda batches: None)._connect()
+        pid = await (await made.execute("SELECT pg_backend_pid()")).fetchone()
+        with monkeypatch.context() as patch:
+            patch.setattr(buffer, "COMMIT_TIMEOUT_S", 2.0)
+            await commits._begin(made, [late])
+        commit: Awaitable[object]
+        if are_rows_late:
+            made.pgconn.send_query(f"{buffer.COPY_STATEMENT}; COMMIT".encode())
+            await made.wait(execute(made.pgconn))
+            commit = made.wait(exchange._send_all(made.pgconn, copy_data([late.encoded])))
+        else:
+            await commits._copy(made, [late], buffer.COPY_STATEMENT)
+            commit = made.commit()
+
+        await until(lambda: not asking.execute(is_on_time, pid).fetchall())
+        with contextlib.suppress(psycopg.Error):
+            await commit
+        await made.close()
+
+    assert await commits.store(batch(1, key="b1")) is False, "the retry counts as a duplicate"
+    assert await count() == 1
+
+
+async def test_batch_is_unavailable_if_the_server_ends_its_idle_transaction(
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stall(made: watched.AsyncWatchedConnection, *_: object) -> None:
+        await made.execute("SET LOCAL idle_in_transaction_session_timeout = 50")
+        await until(lambda: made.closed or made.has_unread_input())
+
+    with monkeypatch.context() as patch:
+        patch.setattr(commits, "_copy", stall)
+        with pytest.raises(buffer.Unavailable):
+            await commits.store(batch(1, key="b1"))
+
+    assert await commits.store(batch(1, key="b1")) is False
 
 
 @pytest.mark.parametrize("what", ["EXECUTE ON FUNCTION pg_terminate_backend", "SELECT ON pg_stat_activity"])

@@ -501,6 +501,14 @@ class WriteBuffer:
         ]
         async with connection.pipeline():
             await connection.execute("BEGIN")
+            # Our own timeout cannot recall a COMMIT that is held up in the network. If that took effect after
+            # detection had stopped looking for its rows, the client's retry would count as a duplicate, and a
+            # help request would reach nobody. Local settings also hold behind a pooler.
+            await connection.execute(
+                "SELECT set_config('statement_timeout', %(limit)s, true),"
+                " set_config('idle_in_transaction_session_timeout', %(limit)s, true)",
+                {"limit": f"{COMMIT_TIMEOUT_S}s"},
+            )
             inserted = await connection.execute(
                 "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint, first_help_id, rejections)"
                 " SELECT one->>0, one->>1, decode(one->>2, 'base64'), (one->>3)::uuid, decode(one->>4, 'base64')"
