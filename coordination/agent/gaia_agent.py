@@ -503,6 +503,14 @@ class StateFile:
         with self._writable(), self._locked():
             self._write({**self.read(), **values})
 
+    def store_lease(self, lease_token: int, **values: Any) -> None:
+        """Store a lease with `values`, and drop the claims if they were made under another."""
+        with self._writable(), self._locked():
+            state = self.read()
+            if state.get("lease_token") != lease_token:
+                state |= {"lease_token": lease_token, "claims": {}}
+            self._write(state | values)
+
     def add_claims(self, tasks: list[dict[str, Any]]) -> None:
         """Store the claim tokens of `tasks`."""
         with self._writable(), self._locked():
@@ -618,12 +626,10 @@ class Session:
                 error.args = (f"{error} If another agent is using this name, choose a different --name.",)
             raise
         self._granted_token = granted["lease_token"]
-        is_same = granted["lease_token"] == state.get("lease_token")
-        self.state_file.change(
+        self.state_file.store_lease(
+            granted["lease_token"],
             session_name=self.name,
-            lease_token=granted["lease_token"],
             heartbeat_interval_s=granted["heartbeat_interval_s"],
-            claims=state.get("claims", {}) if is_same else {},
             quiet_until=time.time() + granted["heartbeat_interval_s"] / 2,
         )
         suspension = state.get("suspension")

@@ -2056,6 +2056,20 @@ def test_register_without_options_reuses_the_options_of_the_hooks(server, agent,
     assert (again.body["tier"], again.body["capabilities"]) == profile
 
 
+def test_claims_that_change_while_a_lease_is_being_resumed_stay_changed(server, agent, cancelled):
+    """SessionStart also runs after a compaction, while subagents and background commands carry on."""
+
+    def resumed_late(_request):
+        converse(agent, "complete t1", "claim")
+        return 200, {}, GRANTED
+
+    server.with_tasks(task(2)).on("POST sessions", resumed_late)
+
+    converse(agent, "register", "hook Stop")
+
+    assert [len(server.received(f"POST tasks/{one}/complete")) for one in ("t1", "t2")] == [1, 1]
+
+
 def test_hooks_do_nothing_in_an_assistant_started_by_a_worker(server, agent):
     server.with_tasks(task(1))
     program = shlex.join([sys.executable, str(CLIENT)])
