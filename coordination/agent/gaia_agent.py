@@ -2534,6 +2534,7 @@ def perform_register(session: Session, arguments: argparse.Namespace, printer: P
     """Run `register`. Without session options, reuse those stored by the conversation's hooks."""
     hook_options = None if _session_option_words(arguments) else session.state_file.read().get("hook_options")
     granted = session.register(hook_options or session_options(arguments))
+    session.state_file.change(quiet_until=0)  # the very next tool hook must start the keep-alive
     printer.answer(granted, f"{session.name}: {granted['status']}, lease until {granted['lease_expires_at']}")
     return DONE
 

@@ -1897,6 +1897,15 @@ def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(serve
     eventually(lambda: server.received("DELETE sessions/ann"), "a goodbye of what the assistant left")
 
 
+def test_keep_alive_starts_right_after_the_tool_call_that_registered(server, agent):
+    """The next tool call may end only after the lease has."""
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))
+
+    converse(agent, "register", "hook PostToolUse")
+
+    eventually(lambda: server.received("DELETE sessions/ann"), "a goodbye of what the assistant left")
+
+
 def test_tool_hook_sends_no_heartbeat_before_one_is_due(server, agent):
     server.with_tasks(task(1)).on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 60}))
 
