@@ -508,7 +508,7 @@ class StateFile:
         with self._writable(), self._locked():
             state = self.read()
             if state.get("lease_token") != lease_token:
-                state |= {"lease_token": lease_token, "claims": {}}
+                state |= {"lease_token": lease_token, "claims": {}, "reports": {}}
             self._write(state | values)
 
     def add_claims(self, tasks: list[dict[str, Any]]) -> None:
@@ -518,6 +518,17 @@ class StateFile:
             tokens = {str(task["id"]): task["claim_token"] for task in tasks}
             self._write({**state, "claims": {**state.get("claims", {}), **tokens}})
 
+    def keep_report(self, task_id: str, verb: str, body: dict[str, Any]) -> None:
+        """Store a conversation's report until its claim ends, so that the Stop hook can repeat it.
+
+        Write errors are ignored, because the report itself may well arrive.
+        """
+        with contextlib.suppress(OSError), self._locked():
+            state = self.read()
+            if "hook_options" in state and state.get("claims", {}).get(task_id) == body["claim_token"]:
+                state.setdefault("reports", {})[task_id] = [verb, body]
+                self._write(state)
+
     def forget_claim(self, task_id: str) -> None:
         """Remove the token of a claim that has ended.
 
@@ -526,6 +537,7 @@ class StateFile:
         with contextlib.suppress(OSError), self._locked():
             state = self.read()
             if state.get("claims", {}).pop(task_id, None) is not None:
+                state.get("reports", {}).pop(task_id, None)
                 self._write(state)
 
     @contextlib.contextmanager
@@ -738,7 +750,16 @@ class Session:
         body = {"claim_token": token, "error_message": error[:ERROR_TEXT_MAX], "retryable": retryable}
         return self._finish(task_id, "fail", body, **kwargs)
 
+    def settle(self, task_id: str, token: int, result: Any) -> None:
+        """Repeat the undelivered report on a claim or, if there is none, complete the task with `result`."""
+        verb, body = self.state_file.read().get("reports", {}).get(task_id, ("", {}))
+        if body.get("claim_token") == token:
+            self._finish(task_id, verb, body)
+        else:
+            self.complete(task_id, token, result)
+
     def _finish(self, task_id: str, verb: str, body: dict[str, Any], **kwargs: Any) -> dict[str, Any]:
+        self.state_file.keep_report(task_id, verb, body)
         try:
             answer = self.client("POST", f"tasks/{_quote_path(task_id)}/{verb}", body, **kwargs)
         except AgentError as error:
@@ -1828,8 +1849,9 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     elif event == "SessionEnd":
         session.state_file.forget()
     elif event == "Stop":
-        for task_id, token in claims.items():
-            _complete(session, task_id, token)
+        # Reports that have failed before go last, because the first error ends the hook.
+        for task_id in sorted(claims, key=lambda task_id: task_id in state.get("reports", {})):
+            _settle(session, task_id, claims[task_id])
     elif event in POST_TOOL_EVENTS and time.time() >= state.get("quiet_until", 0):
         session.state_file.change(quiet_until=time.time() + HOOK_PAUSE_S)
         ended = _renew_claims(session, claims, arguments)
@@ -1944,13 +1966,15 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
     return [task_id for task_id in claims if task_id in cancelled]
 
 
-def _complete(session: Session, task_id: str, token: int) -> None:
-    """Complete a task, ignoring a claim that has already ended."""
+def _settle(session: Session, task_id: str, token: int) -> None:
+    """Report on a task at the end of a turn, ignoring a claim that has already ended."""
     try:
-        session.complete(task_id, token, {"completed_by": "hook"})
+        session.settle(task_id, token, {"completed_by": "hook"})
     except AgentError as error:
         if error.code not in (STALE, MISSING):
-            error.args = (f"task {task_id} may not be recorded as completed, and may run again: {error}",)
+            error.args = (
+                f"task {task_id} may not be recorded as completed or failed, and may run again: {error}",
+            )
             raise
 
 

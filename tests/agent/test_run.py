@@ -2114,6 +2114,36 @@ def test_stop_hook_names_the_task_that_it_could_not_complete_and_tries_again(ser
     assert (second, len(server.received("POST tasks/t1/complete"))) == ("", 2)
 
 
+@pytest.mark.parametrize("report", ["fail t1 --error broken --final", "complete t1 --result 42"])
+def test_stop_hook_repeats_the_assistants_undelivered_report_instead_of_its_own(
+    server, agent, cancelled, report
+):
+    call = f"POST tasks/t1/{report.split()[0]}"
+    server.on(call, page(502), {})
+
+    converse(agent, "hook SessionStart", f"{report} --retry-s 0", "hook Stop", "hook Stop")
+
+    first, second = (request for request in server.requests if request.verb.endswith(("/complete", "/fail")))
+    assert (second.verb, second.body) == (call, first.body)
+
+
+def test_undelivered_report_does_not_apply_to_a_new_claim_on_the_task(server, agent, cancelled):
+    server.with_tasks(task(1, claim_token=202)).on("POST tasks/t1/fail", page(502))
+
+    converse(agent, "hook SessionStart", "fail t1 --retry-s 0", "claim", "hook Stop")
+
+    assert [request.body["claim_token"] for request in server.received("POST tasks/t1/complete")] == [202]
+
+
+def test_undelivered_report_does_not_hold_up_the_other_tasks(server, agent, cancelled):
+    server.with_tasks(task(2)).on("POST tasks/t1/complete", problem(422, "validation-error"))
+
+    *_, told = converse(agent, "hook SessionStart", "claim", "complete t1", "hook Stop")
+
+    assert "task t1 may not be recorded" in told
+    assert server.received("POST tasks/t2/complete")
+
+
 def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
     server.with_tasks(task(1))
     agent.register()
