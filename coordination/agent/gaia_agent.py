@@ -641,6 +641,7 @@ class Session:
         self.state_file.store_lease(
             granted["lease_token"],
             session_name=self.name,
+            has_ended=False,
             heartbeat_interval_s=granted["heartbeat_interval_s"],
             quiet_until=time.time() + granted["heartbeat_interval_s"] / 2,
         )
@@ -1771,7 +1772,7 @@ def heartbeat_while_running(session: Session, pid: int) -> None:
         timeout_s = max(interval_s, HEARTBEAT_TIMEOUT_MIN_S)
         beat_at = time.monotonic()
         while is_running(pid) and session.has_lease:
-            if time.monotonic() >= beat_at:
+            if time.monotonic() >= beat_at and not session.state_file.read().get("has_ended"):
                 beat_at = time.monotonic() + interval_s
                 try:
                     # Retry only until the next one is due, or the growing pauses would outlast the lease.
@@ -1845,6 +1846,9 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         still_held = session.state_file.read().get("claims", {})
         return [task_id for task_id in claims if task_id not in still_held]
     if event == "SessionEnd" and session.has_lease:
+        # If the goodbye fails or is killed, the lease and claims must expire, though the assistant may live on.
+        with contextlib.suppress(AgentError):
+            session.state_file.change(has_ended=True, claims={})
         session.goodbye()
     elif event == "SessionEnd":
         session.state_file.forget()
@@ -1864,7 +1868,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
 def _register_conversation(session: Session, arguments: argparse.Namespace) -> None:
     """Register, and store the options for a later `register` by the assistant, which lacks them."""
     options = session_options(arguments)
-    session.state_file.change(hook_options=options)
+    session.state_file.change(hook_options=options, has_ended=False)
     session.register(options)
 
 

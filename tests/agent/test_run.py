@@ -1889,6 +1889,35 @@ def test_keep_alive_signs_off_if_the_assistant_exits_between_two_attempts(server
     assert server.received("DELETE sessions/ann")
 
 
+@pytest.mark.parametrize(
+    ("then", "is_renewed"), [([], False), (["hook SessionStart"], True), (["register"], True)], ids=str
+)
+def test_lease_is_left_to_expire_after_a_failed_session_end_unless_it_is_resumed(
+    server, agent, clock, monkeypatch, then, is_renewed
+):
+    """After /clear the assistant's process lives on, and so does the old conversation's keep-alive."""
+    server.with_tasks().on("DELETE sessions/ann", page(502), {})
+    state_file = gaia_agent.StateFile(agent.folder / "state", server.url, "ann")
+    with state_file.kept_alive():
+        converse(agent, "hook SessionStart", "hook SessionEnd --retry-s 0", *then)
+    monkeypatch.setattr(gaia_agent, "is_running", lambda _: clock.now_s < 1)
+
+    gaia_agent.heartbeat_while_running(gaia_agent.Session(patient_client(server), state_file, "ann"), 1)
+
+    assert bool(server.received("POST sessions/ann/heartbeat")) == is_renewed
+    assert len(server.received("DELETE sessions/ann")) == 2
+
+
+def test_next_conversation_of_that_name_completes_no_task_after_a_failed_session_end(
+    server, agent, cancelled
+):
+    server.on("DELETE sessions/ann", page(502))
+
+    converse(agent, "hook SessionEnd --retry-s 0", "hook SessionStart", "hook Stop")
+
+    assert not server.received("POST tasks/t1/complete")
+
+
 def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
     server.with_tasks()
 
