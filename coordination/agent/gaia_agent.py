@@ -1507,20 +1507,23 @@ class Worker:
         return not self._has_stopped.is_set()
 
     def _keep_alive(self) -> None:
-        sent_at = time.monotonic()
+        sent_at, was_answered = time.monotonic(), True
         while self._sleep_until_due(sent_at):
             sent_at, retry_s = time.monotonic(), self._heartbeat_every_s()
             with self._lock:
                 progress = [work.progress() for work in self._running]
             lease_token = self._session.lease_token
-            timeout_s = max(self._interval_s, HEARTBEAT_TIMEOUT_MIN_S)
+            # Give up in time to save a short claim, but not twice in a row: the server may only be slow.
+            timeout_s = max(retry_s if was_answered else self._interval_s, HEARTBEAT_TIMEOUT_MIN_S)
             try:
                 answer = self._session.heartbeat(progress, retry_s=retry_s, timeout_s=timeout_s)
             except AgentError as error:
+                was_answered = False
                 self._handle_error(error, lease_token)
                 if error.code in (STALE, MISSING) and self._stop_claiming.is_set():
                     return  # the lease has ended, and the worker is not taking a new one
             else:
+                was_answered = True
                 self._apply_heartbeat(answer["status"], answer["directives"])
 
     def _apply_heartbeat(self, status: str, directives: list[dict[str, Any]]) -> None:

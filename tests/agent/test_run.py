@@ -1021,6 +1021,30 @@ def test_heartbeat_arrives_within_the_lease_after_a_short_outage(
     assert clock.now_s < 29
 
 
+@pytest.mark.parametrize("claim_s", [3, 6, 15])
+def test_hung_heartbeat_is_repeated_within_a_short_claim_and_then_given_longer(clock, tmp_path, claim_s):
+    sent = []
+
+    def hangs(*_, timeout_s, **__):
+        sent.append((clock.now_s, timeout_s))
+        if len(sent) == 2:
+            return {}  # the missing status ends the loop
+        clock.sleep(timeout_s)
+        raise gaia_agent.AgentError(gaia_agent.UNREACHED, "timed out")
+
+    session = gaia_agent.Session(hangs, gaia_agent.StateFile(tmp_path, "", "ann"), "ann")
+    session.state_file.change(lease_token=7)
+    worker = gaia_agent.Worker(session, Mock(), Mock(), Mock())
+    worker._running.append(gaia_agent.Work(task(1, claim_expires_in_s=claim_s), tmp_path))
+
+    with pytest.raises(KeyError, match="status"):
+        worker._keep_alive()
+
+    repeated_at_s, timeout_s = sent[1]
+    assert repeated_at_s < 0.8 * claim_s
+    assert timeout_s == 10
+
+
 def test_new_lease_uses_its_own_heartbeat_interval(server, agent):
     """If the operator has shortened the timeouts, the old interval would lose the new lease as well."""
     # The lease expires at the second claim, so that the wait under the old interval has already begun.
