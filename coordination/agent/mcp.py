@@ -148,13 +148,13 @@ async def answer(request: HotRequest) -> HotResponse:
         await push.publish_cancellation(_call_name(request, conversation, message.params.request_id))
     call = _call_name(request, conversation, message.id)
     with anyio.CancelScope() as scope:
-        running.calls[call] = scope
+        running.calls[scope] = call
         try:
             status, headers, body = await _exchange(
                 running.manager.handle_request, "POST", request.path, request.headers, request.body
             )
         finally:
-            running.calls.pop(call, None)
+            del running.calls[scope]
     if scope.cancelled_caught:
         error = {"code": REQUEST_CANCELLED, "message": "The request was cancelled by the client."}
         return HotResponse(200, {"jsonrpc": "2.0", "id": message.id, "error": error})
@@ -535,7 +535,8 @@ async def _exchange(
 # ---------------------------------------------------------------- the SDK
 
 
-Calls = dict[str, anyio.CancelScope]
+Calls = dict[anyio.CancelScope, str]
+"""The name of each call in progress. A retry has the same name as an attempt that may still be running."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -567,8 +568,9 @@ async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, c
     async with manager.run():
         is_ready.set()
         async for call in push.cancellations():
-            if call in calls:
-                calls[call].cancel()
+            for scope, name in calls.items():
+                if name == call:
+                    scope.cancel()
 
 
 class _Server(MCPServer):

@@ -502,6 +502,25 @@ def test_cancelled_claim_takes_no_task(site, name, over, mode):
     assert [task["id"] for task in claimed["tasks"]] == [made["id"]]
 
 
+def test_cancellation_ends_every_attempt_at_a_call(site, name):
+    """A gateway may keep the first attempt open after the client has lost it and sent another."""
+    headers = {"Accept": "application/json, text/event-stream", "Mcp-Session-Id": uuid.uuid4().hex}
+    arguments = registered(site, name("mcp")) | {"task_types": [name("mcp")], "wait_s": 20}
+    claim = {"id": 1, "method": "tools/call", "params": {"name": "claim_tasks", "arguments": arguments}}
+
+    def post(message):
+        return site.agent("POST", "/mcp", {"jsonrpc": "2.0"} | message, **headers)
+
+    eventually(lambda: waiting(site, "claims") == 0, what="the end of other tests' claims", timeout_s=40)
+    with ThreadPoolExecutor() as beside:
+        attempts = [beside.submit(post, claim) for _ in range(2)]
+        eventually(lambda: waiting(site, "claims") == 2, what="two claims that wait")
+
+        post({"method": "notifications/cancelled", "params": {"requestId": 1}})
+
+    assert [attempt.result().json().get("error", {}).get("code") for attempt in attempts] == [-32800] * 2
+
+
 def test_cancellation_works_through_another_web_process(site, node_process, name):
     cancelled = {"method": "notifications/cancelled", "params": {"requestId": 1}}
     conversation = uuid.uuid4().hex
