@@ -132,8 +132,10 @@ async function refresh(isRoutine = false) {
       headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
       signal: AbortSignal.timeout(10000), redirect: "manual",
     });
+    // A refusal without our request id is a proxy's, as during a restart. Its error page would replace this one for good.
+    const isRefused = [403, 404].includes(response.status) && response.headers.has("X-Request-Id");
     // The user is signed out or no longer teaches this class. Reloading shows which.
-    if (response.type === "opaqueredirect" || response.status === 403 || response.status === 404) {
+    if (response.type === "opaqueredirect" || isRefused) {
       location.reload();
       return;
     }

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import time
+import uuid
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from urllib.parse import urlsplit
@@ -860,10 +861,24 @@ def test_live_page_without_javascript_shows_its_time_and_reloads_itself(
 
 def test_live_page_reloads_when_its_fragment_returns_404(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
-    page.route("**/fragment/", lambda picture: picture.fulfill(status=404), times=1)
+    of_no_class = f"{demo.url}/classes/{uuid.uuid4()}/fragment/"
+    page.route("**/fragment/", lambda picture: picture.continue_(url=of_no_class), times=1)
 
     with page.expect_event("load"):
         page.evaluate("void refresh()")
+
+
+@pytest.mark.parametrize("status", [403, 404])
+def test_live_page_waits_out_a_proxys_refusal_as_offline(teacher: Page, demo: Demo, status: int) -> None:
+    page = opened(teacher, demo)
+
+    page.route("**/classes/**", lambda asked: asked.fulfill(status=status, body="The proxy's own page"))
+    page.evaluate("void refresh()")
+    expect(page.locator("#note-offline")).to_be_visible()
+
+    page.unroute("**/classes/**")
+    page.evaluate("void refresh()")
+    expect(page.locator("#fresh")).to_have_attribute("data-state", "live")
 
 
 def test_w_key_sets_on_my_way_and_u_key_undoes_it(teacher: Page, demo: Demo) -> None:

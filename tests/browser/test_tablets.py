@@ -187,10 +187,22 @@ def test_page_reloads_when_a_script_or_style_sheet_fails_to_load(
         teacher.clock.fast_forward(5_000)
 
 
-def test_page_with_a_failed_script_does_not_reload_while_the_proxy_returns_502(
-    teacher: Page, demo: Demo
+def test_page_reloads_when_its_script_is_gone_after_an_upgrade(teacher: Page, demo: Demo) -> None:
+    gone = f"{demo.url}/static/portal/gone.js"
+    teacher.route("**/static/*/live.*.js", lambda asked: asked.continue_(url=gone))
+    teacher.clock.install(time=0)
+    teacher.clock.pause_at(3_600)
+    teacher.goto(demo.live_path)
+
+    with teacher.expect_response(lambda answer: answer.request.resource_type == "document"):
+        teacher.clock.fast_forward(5_000)
+
+
+@pytest.mark.parametrize("status", [404, 502])
+def test_page_with_a_failed_script_does_not_reload_while_only_the_proxy_answers(
+    teacher: Page, demo: Demo, status: int
 ) -> None:
-    teacher.route("**/static/*/live.*.js", lambda asked: asked.fulfill(status=502))
+    teacher.route("**/static/*/live.*.js", lambda asked: asked.fulfill(status=status))
     teacher.add_init_script(LEAVING_IS_NOTED)
     teacher.clock.install(time=0)
     teacher.clock.pause_at(3_600)
