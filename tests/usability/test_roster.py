@@ -227,6 +227,24 @@ def test_import_locks_classes_in_the_same_order_as_detection(run: Any) -> None:
     assert importing.result()["applied"]
 
 
+@pytest.mark.django_db(transaction=True)
+def test_returning_student_loses_the_seat_that_a_teacher_gives_away_during_the_import(
+    run: Any, operator: Any
+) -> None:
+    run(zipped(BULK))
+    room = Classroom.objects.get(sourced_id="c1")
+    services.set_seats(room.pk, who=operator, seats={"S-001": "A1"})
+    run(zipped(without("enrollments", "e1")))
+
+    with transaction.atomic():
+        services.set_seats(room.pk, who=operator, seats={"x12": "A1"})
+        importing = run_concurrently(run, zipped(BULK))
+        until_waited_for()
+
+    assert importing.result()["applied"]
+    assert dict(room.enrollments.current().values_list("student_id", "seat")) == {"S-001": "", "x12": "A1"}
+
+
 # ---------------------------------------------------------------- a first import
 
 

@@ -90,7 +90,10 @@ def _write_classes(plan: Plan, school_keys: dict[str, Any], now: dt.datetime) ->
 
     _create(Classroom, (room(row) for row in plan.classes.added))
     ended = [ending.key for ending in plan.classes.ended]
+    # A returning student takes back a free seat, which no teacher may give away in the meantime.
+    rejoined = [change.row.classroom for change in plan.places.changed if "ended_on" in change.fields]
     touched = [change.key for change in plan.classes.changed] + ended
+    touched += _primary_keys(Classroom, rejoined).values()
     # Lock the classrooms in the same order as detection does, to avoid a deadlock.
     list(Classroom.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk"))
     changed = [room(change.row, pk=change.key, updated_at=now) for change in plan.classes.changed]
