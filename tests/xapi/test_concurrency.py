@@ -94,6 +94,23 @@ def test_consistent_through_stays_before_a_write_that_begins_during_its_query() 
     assert looking.result() <= stored
 
 
+@pytest.mark.parametrize("ascending", ["true", "false"])
+def test_client_that_resumes_from_the_last_pages_consistent_through_misses_nothing(
+    store: Store, ascending: str
+) -> None:
+    with unfinished(statement()):
+        store.put([statement("ben") for _ in range(3)])
+        pages = [store("GET", "statements", limit="1", ascending=ascending)]
+    store.put(statement("cy"))
+
+    while more := pages[-1].json()["more"]:
+        pages.append(store("GET", more))
+    resumed = store.ids(since=pages[-1].headers["X-Experience-API-Consistent-Through"])
+
+    paged = [one["id"] for page in pages for one in page.json()["statements"]]
+    assert {*paged, *resumed} == set(store.ids())
+
+
 def test_write_in_another_app_does_not_hold_back_consistent_through(store: Store) -> None:
     before = dt.datetime.now(tz=dt.UTC)
     with unfinished(statement(), app_name="piano"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import datetime as dt
 from collections.abc import Sequence
 from itertools import chain
 from typing import Any
@@ -39,6 +40,7 @@ _QUERY_PARAMETERS = frozenset(
         "attachments",
         "ascending",
         "cursor",
+        "consistent_through",
     }
 )
 
@@ -86,9 +88,10 @@ class Statements(Resource):
 
     def do_get(self, call: Call) -> HttpResponse:
         """Return one statement by id, or a page of the statements that match the filters."""
-        through = store.consistent_through(call.app_name)
+        # Later pages repeat the first page's time. What has been committed since may lie behind the cursor.
+        through = query_params.moment(call, "consistent_through") or store.consistent_through(call.app_name)
         names = _ID_PARAMETERS & call.parameters.keys()
-        answer = _statement_response(call, names) if names else _page_response(call)
+        answer = _statement_response(call, names) if names else _page_response(call, through)
         answer.headers[CONSISTENT_THROUGH] = values.moment_text(through)
         return answer
 
@@ -126,13 +129,16 @@ def _statement_response(call: Call, names: frozenset[str] | set[str]) -> HttpRes
     return _response(body, [found], call, headers)
 
 
-def _page_response(call: Call) -> HttpResponse:
+def _page_response(call: Call, through: dt.datetime) -> HttpResponse:
     filters = _parse_filter(call)
     found = query.page(call.app_name, filters)
     more = ""
     if found.has_more:
         last = found.statements[-1]
-        next_parameters = call.parameters | {"cursor": query_params.encode_cursor(last.stored, last.id)}
+        next_parameters = call.parameters | {
+            "cursor": query_params.encode_cursor(last.stored, last.id),
+            "consistent_through": values.moment_text(through),
+        }
         more = f"{call.path}?{urlencode(next_parameters)}"
     bodies = b",".join(_encode_in_format(found.statements, call))
     body = b'{"statements":[' + bodies + b'],"more":' + query.encode(more) + b"}"
