@@ -168,6 +168,25 @@ def test_retention_keeps_an_old_document_that_is_updated_concurrently(store: Sto
     assert store("GET", "agents/profile", **profile).json() == {"n": 2}
 
 
+@pytest.mark.parametrize("is_erasure", [True, False])
+def test_merge_does_not_bring_back_a_state_that_is_deleted_concurrently(
+    store: Store, *, is_erasure: bool
+) -> None:
+    state = partial(store, resource="activities/state", activityId="a:b", agent=statement()["actor"])
+    state("POST", body={"essay": "old"}, stateId="s")
+
+    with transaction.atomic():
+        if is_erasure:
+            records.delete_student("ada")
+        else:
+            state("DELETE")
+        merging = run_concurrently(state, "POST", body={"page": 1}, stateId="s")
+        until_waited_for()
+
+    assert merging.result().status_code == 204
+    assert state("GET", stateId="s").json() == {"page": 1}
+
+
 def test_erasure_keeps_an_activity_that_a_concurrent_statement_names(store: Store) -> None:
     item = {"id": "a:item", "definition": {"name": {"en": "Halves"}}}
     store.put(statement("ada", object=item))

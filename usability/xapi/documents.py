@@ -102,13 +102,14 @@ def _owner_filter(owner: Owner) -> dict[str, object]:
     return {"app_name": owner.app_name, "kind": owner.kind, "owner_key": owner.key}
 
 
-def find(owner: Owner, document_id: str) -> XapiDocument | None:
-    """Return the owner's document with this id, or None."""
+def find(owner: Owner, document_id: str, *, for_update: bool = False) -> XapiDocument | None:
+    """Return the owner's document with this id, or None. With `for_update`, lock its row."""
     # This and `_write` use raw SQL. Content saves its state at every step, and the ORM takes longer to build
     # these queries than they take to run.
     found = XapiDocument.objects.raw(
-        "SELECT id, content_type, content, etag, updated_at FROM xapi_document"
-        " WHERE (app_name, kind, owner_key, registration, document_id) = (%s, %s, %s, %s, %s)",
+        "SELECT id, content_type, content, etag, updated_at FROM xapi_document"  # noqa: S608 - constants
+        " WHERE (app_name, kind, owner_key, registration, document_id) = (%s, %s, %s, %s, %s)"
+        f"{' FOR UPDATE' if for_update else ''}",
         _document_key(owner, document_id),
     )
     return next(iter(found), None)
@@ -185,12 +186,13 @@ def delete(owner: Owner, document_id: str | None, conditions: Conditions) -> Non
 def _lock_and_find(owner: Owner, document_id: str) -> XapiDocument | None:
     """Lock the document's name for this transaction and return the document, or None.
 
-    An advisory lock also blocks concurrent creation, which a row lock would not.
+    An advisory lock also blocks concurrent creation, which a row lock would not. The row is locked too,
+    because deletions of many documents take no advisory locks.
     """
     name = f"xapi {owner.app_name} {owner.kind} {owner.key} {owner.registration} {document_id}"
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock(hashtextextended(%s, 0))", [name])
-    return find(owner, document_id)
+    return find(owner, document_id, for_update=True)
 
 
 def _check_scope_limit(owner: Owner) -> None:
