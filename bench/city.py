@@ -206,7 +206,8 @@ class City:
         connection = idle.pop() if idle else await Connection(self._url, secret).open()
         if self._has_pages:
             metrics[0]["metadata"] = metrics[0].get("metadata", {}) | {"sdk": SDK_VERSION}
-        body = msgspec.json.encode({"batch_id": uuid.uuid4().hex, "metrics": metrics})
+        batch_id = f"{time.time_ns() // 1_000_000}{uuid.uuid4().hex}"
+        body = msgspec.json.encode({"batch_id": batch_id, "metrics": metrics})
         began_s = time.monotonic()
         status, answer = await connection.post(METRICS, body)
         while self.returning and status in (429, 503):

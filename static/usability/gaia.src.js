@@ -116,7 +116,8 @@
   }
 
   function enqueue(what) {
-    const batch = { id: newId(), at: now(), lag: lag(), session: run.session, ...what };
+    // Ids that begin with the time are neighbours in the server's index, which makes them cheaper to store.
+    const batch = { id: Date.now() + newId(), at: now(), lag: lag(), session: run.session, ...what };
     const text = JSON.stringify(batch);
     batch.chars = text.length;
     queue[batch.help ? "unshift" : "push"](batch);
