@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import time
 from urllib.parse import urlsplit
 
 import httptools
+from uuid_utils import uuid7
 
 TIMEOUT_S = 60.0
 """Twice the duration of the longest long poll."""
@@ -19,7 +19,7 @@ IDLE_MAX_S = 60.0
 class Connection:
     """A connection that posts JSON with one API key, one request at a time.
 
-    With `is_keyed`, every request gets a random Idempotency-Key.
+    With `is_keyed`, every request gets an Idempotency-Key like the agent client's.
     """
 
     def __init__(self, url: str, key: str, *, is_keyed: bool = False) -> None:
@@ -52,7 +52,7 @@ class Connection:
             self.close()
             await self.open()
         self._used_s = time.monotonic()
-        key = key or (os.urandom(16).hex() if self._is_keyed else None)
+        key = key or (str(uuid7()) if self._is_keyed else None)
         more = f"\r\nIdempotency-Key: {key}" if key else ""
         self._responses.next = answer = self._loop.create_future()
         deadline = self._loop.call_later(TIMEOUT_S, self._transport.abort)

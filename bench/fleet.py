@@ -11,9 +11,12 @@ through.
 With `--push`, sessions accept pushed tasks and claim no others. With `--planned`, each task has an 8 KB
 prompt and a 4 KB result, belongs to one of 50 lessons, and depends on the most recently completed task.
 `--sockets` and `--streams` add that many WebSocket and SSE subscribers to the events.
+`--kept` begins with that many stored responses from the last 24 hours, which expire during the run as they
+would on a fleet's second day. Each million takes about 1 GB of disk. `--random-keys` sends UUIDv4s as
+idempotency keys, instead of the agent client's UUIDv7s.
 
 Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds 60] [--nodes 1] [--kill
-web|node] [--push] [--planned] [--sockets 0] [--streams 0]
+web|node] [--push] [--planned] [--sockets 0] [--streams 0] [--kept 0] [--random-keys]
 """
 
 from __future__ import annotations
@@ -35,6 +38,7 @@ from typing import Any
 import aiohttp
 import psycopg
 import uvloop
+from uuid_utils import uuid4, uuid7
 
 from bench.claims import CpuMeter
 from bench.connection import Connection
@@ -49,12 +53,14 @@ ARRIVING_S = 10.0
 WORK_S = (1.0, 5.0)
 FINISH_S = 120.0
 LESSONS = 50
+RESPONSES = "gaia_site_idempotencyrecord"
 
 
 class Fleet:
     """The simulated sessions, the task producer, and their measurements."""
 
-    def __init__(self, url: str, key: str, *, is_pushed: bool) -> None:
+    def __init__(self, url: str, key: str, *, is_pushed: bool, has_random_keys: bool) -> None:
+        self._new_key = uuid4 if has_random_keys else uuid7
         self._url, self._key, self._is_pushed = url, key, is_pushed
         self._lessons: list[str] = []
         self._last_completed: list[str] = []
@@ -70,7 +76,7 @@ class Fleet:
         The call is retried every second while the connection fails or the server says to try later.
         """
         verb, began_s = path.rpartition("/")[2], time.perf_counter()
-        key = None if path.endswith(REPEATABLE) else self._rng.randbytes(16).hex()
+        key = None if path.endswith(REPEATABLE) else str(self._new_key())
         while True:
             with suppress(ConnectionError):
                 http = idle.pop() if idle else await Connection(self._url, self._key).open()
@@ -149,6 +155,38 @@ def completed_once(database_url: str) -> int:
         ).fetchone()[0]
 
 
+def keep_responses(database_url: str, count: int) -> None:
+    """Store `count` responses for the caller of the only stored one, spread over the last 24 hours."""
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        # Building this index afterwards is many times faster than inserting its random keys one by one.
+        (unique,) = connection.execute(
+            "SELECT pg_get_constraintdef(oid) FROM pg_constraint WHERE conname = 'idempotency_key_once'"
+        ).fetchone()
+        connection.execute(f"ALTER TABLE {RESPONSES} DROP CONSTRAINT idempotency_key_once")
+        connection.execute(
+            f"INSERT INTO {RESPONSES} (caller, method, path, key, body_digest, started_at, answered_at, status, headers, body)"
+            " SELECT caller, method, '/api/v1/tasks/claim', encode(sha256(int8send(n)), 'hex'), body_digest,"
+            "   now() - interval '24 h' * n / %(count)s, now(), 200, headers, repeat('x', 400)::bytea"
+            f" FROM (SELECT * FROM {RESPONSES} LIMIT 1) one, generate_series(%(count)s::bigint, 1, -1) n",
+            {"count": count},
+        )
+        connection.execute(f"ALTER TABLE {RESPONSES} ADD CONSTRAINT idempotency_key_once {unique}")
+        connection.execute(f"VACUUM ANALYZE {RESPONSES}")
+        connection.execute("CHECKPOINT")
+
+
+def wal_bytes(database_url: str) -> int:
+    with psycopg.connect(database_url) as connection:
+        return connection.execute("SELECT (pg_current_wal_lsn() - '0/0')::bigint").fetchone()[0]
+
+
+def bytes_a_response(database_url: str) -> float:
+    """Return the disk space of a stored response, with its share of the indexes and of dead rows."""
+    with psycopg.connect(database_url) as connection:
+        query = f"SELECT pg_total_relation_size('{RESPONSES}') / count(*) FROM {RESPONSES}"
+        return connection.execute(query).fetchone()[0]
+
+
 async def listen(url: str, key: str, ages_ms: list[float], *, is_socket: bool) -> None:
     """Read events forever. Once a second, add the age of the first event in a chunk to `ages_ms`."""
     await asyncio.sleep(random.uniform(0, ARRIVING_S))
@@ -172,7 +210,12 @@ def cores(meter: CpuMeter, seconds: float) -> dict[str, float]:
 
 
 async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
-    fleet, meter = Fleet(system.url, key, is_pushed=options.push), CpuMeter(system)
+    fleet = Fleet(system.url, key, is_pushed=options.push, has_random_keys=options.random_keys)
+    meter = CpuMeter(system)
+    database_url = system.run_file()["database_url"]
+    if options.kept:
+        await fleet.post([], "lessons", {"title": "Yesterday"})
+        keep_responses(database_url, options.kept)
     if options.planned:
         await fleet.plan()
     count = round(options.tasks_a_minute * options.seconds / 60)
@@ -193,7 +236,7 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
         fleet.took_ms.clear()
         ages_ms.clear()
         meter.start()
-        began_s = time.perf_counter()
+        began_s, logged_before = time.perf_counter(), wal_bytes(database_url)
         if options.kill:
             victim = system.pids(options.kill)[0]
             asyncio.get_running_loop().call_later(options.seconds / 2, os.kill, victim, signal.SIGKILL)
@@ -201,7 +244,7 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
         if not options.kill:
             spent["at work"] = cores(meter, time.perf_counter() - began_s)
         async with asyncio.timeout(FINISH_S):
-            while fleet.completed < count or completed_once(system.run_file()["database_url"]) < count:  # noqa: ASYNC110
+            while fleet.completed < count or completed_once(database_url) < count:  # noqa: ASYNC110
                 await asyncio.sleep(0.25)
         for one in (*sessions, *listeners):
             one.cancel()
@@ -220,6 +263,11 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
             **given,
         )
     report(BENCH, "calls put off", [fleet.put_off.total()], "calls", of=fleet.put_off, **given)
+    report(
+        BENCH, "write-ahead log a task", [(wal_bytes(database_url) - logged_before) / count], "bytes", **given
+    )
+    if not options.kept:
+        report(BENCH, "a stored response", [bytes_a_response(database_url)], "bytes", **given)
 
 
 def main() -> None:
@@ -233,6 +281,8 @@ def main() -> None:
     parser.add_argument("--planned", action="store_true")
     parser.add_argument("--sockets", type=int, default=0)
     parser.add_argument("--streams", type=int, default=0)
+    parser.add_argument("--kept", type=int, default=0)
+    parser.add_argument("--random-keys", action="store_true")
     options = parser.parse_args()
     with running_system(NODES=str(options.nodes)) as (system, demo):
         # Raise the open-file limit only now, so that the system does not inherit it and has to raise its own.

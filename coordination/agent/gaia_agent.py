@@ -250,7 +250,7 @@ class Client:
             **(more_headers or {}),
         }
         if method != "GET" and not path.endswith(REPEATABLE):
-            headers["Idempotency-Key"] = uuid.uuid4().hex
+            headers["Idempotency-Key"] = _new_idempotency_key()
         data = None if body is None else json.dumps(body).encode()
         if data is not None:
             headers["Content-Type"] = "application/json"
@@ -406,6 +406,14 @@ def _parse(raw: bytes) -> tuple[dict[str, Any], bool]:
     except ValueError:
         return ({"detail": raw.decode("utf-8", "replace")[:500]} if raw else {}), False
     return (found if isinstance(found, dict) else {"detail": found}), True
+
+
+def _new_idempotency_key() -> str:
+    """Return a UUIDv7 (RFC 9562), which costs the server less to store than a random key.
+
+    It is a UUIDv4 with the time and version replaced, because `uuid.uuid7` needs Python 3.14.
+    """
+    return str(uuid.UUID(f"{time.time_ns() // 1_000_000:012x}7{uuid.uuid4().hex[13:]}"))
 
 
 def _quote_path(name: str) -> str:

@@ -78,6 +78,8 @@ _FAILURE = render(Problem("overloaded", f"The last request with this {HEADER} fa
 """The response stored with FAILED, for an older version running alongside that replays whatever it finds."""
 UNKEPT_STATUSES = frozenset({401, 403, 408, 413, 415, 429})
 _KEY = re.compile(r"[\x21-\x7e]{1,255}")
+_UUID7 = re.compile(r"(?i)(?P<minute>[\da-f]{8})-[\da-f]{4}-7[\da-f]{3}-[89ab][\da-f]{3}-[\da-f]{12}")
+"""A time-ordered UUID (RFC 9562, section 5.7). Its first group counts steps of 65 s."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,8 +100,8 @@ class Attempt:
 
     @property
     def stored_key(self) -> str:
-        """The key as stored. It is hashed, because a client may put anything in it."""
-        return hashlib.sha256(self.key.encode()).hexdigest()
+        """The key as stored."""
+        return stored_form(self.key)
 
     @property
     def name(self) -> tuple[str, str, str, str]:
@@ -134,6 +136,17 @@ def read_key(headers: Mapping[str, str]) -> str | None:
             ("header", "idempotency-key"), "Must be 1 to 255 printable ASCII characters without spaces."
         )
     return key
+
+
+def stored_form(key: str) -> str:
+    """Return the 64 hex digits under which a key is stored. It is hashed, because a client may put anything in it.
+
+    A UUIDv7 keeps its minute in front, so that new keys share a few index pages. Among a day's keys, a random
+    one lands on a page of its own, which PostgreSQL has to read, and then write to its log in full.
+    """
+    digest = hashlib.sha256(key.encode()).hexdigest()
+    minute = ordered["minute"] if (ordered := _UUID7.fullmatch(key)) else ""
+    return minute + digest[len(minute) :]
 
 
 def begin(attempt: Attempt) -> Started | HttpResponse:

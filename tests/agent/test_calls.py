@@ -12,6 +12,7 @@ import stat
 import subprocess
 import sys
 import time
+import uuid
 from contextlib import ExitStack
 
 import pytest
@@ -79,6 +80,18 @@ def test_separate_calls_use_different_idempotency_keys(server, agent):
     agent("register")
 
     assert len({request.key for request in server.received("POST sessions")}) == 2
+
+
+def test_idempotency_key_is_a_uuid7_of_the_current_time(server, agent):
+    server.on("POST sessions", (201, {}, GRANTED))
+    before_ms = int(time.time() * 1000)
+
+    agent("register")
+
+    (request,) = server.received("POST sessions")
+    key = uuid.UUID(request.key)
+    assert (str(key), key.version) == (request.key, 7)
+    assert before_ms <= key.int >> 80 <= time.time() * 1000
 
 
 def test_client_retries_until_the_server_is_up(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import signal
 import threading
@@ -18,6 +19,7 @@ from django.db import OperationalError, connection, transaction
 from django.http import HttpResponse
 from django.utils import timezone
 from rest_framework.response import Response
+from uuid_utils import uuid7
 
 from coordination.models import Lesson
 from gaia_site.api import idempotency
@@ -481,6 +483,28 @@ def test_cleanup_spares_an_expired_record_that_is_taken_over_concurrently():
 
     assert deleting.result() == 0
     assert IdempotencyRecord.objects.exists()
+
+
+@pytest.mark.django_db
+def test_uuid7_keys_are_stored_in_order_of_time_and_stay_distinct_within_a_millisecond():
+    minutes = [minute for minute in range(0, 40, 2) for _ in range(2)]
+    keys = [str(uuid7(nanoseconds=(1_800_000_000 + 60 * minute) * 10**9)) for minute in minutes]
+
+    minute_of = {begin(attempt(key=key)).record_id: minute for key, minute in zip(keys, minutes, strict=True)}
+
+    assert [minute_of[record.pk] for record in IdempotencyRecord.objects.order_by("key")] == minutes
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "01a2d3c4-5e6f-4a8b-9c0d-1e2f3a4b5c6d",
+        "01a2d3c45e6f7a8b9c0d1e2f3a4b5c6d",
+        "01a2d3c4-5e6f-7a8b-9c0d-1e2f3a4b5c6d-retry",
+    ],
+)
+def test_key_that_only_resembles_a_uuid7_is_hashed_completely(key):
+    assert attempt(key=key).stored_key == hashlib.sha256(key.encode()).hexdigest()
 
 
 @pytest.mark.django_db

@@ -28,7 +28,7 @@ from psycopg.pq import Conninfo
 
 from gaia_site.api.bodies import values_in
 from gaia_site.api.hot import HotRequest, HotResponse
-from gaia_site.api.idempotency import read_key
+from gaia_site.api.idempotency import read_key, stored_form
 from gaia_site.api.throttling import ITEMS_A_REQUEST, StudentBudget
 from gaia_site.database.background import Batcher, RefreshAhead, in_database_urgent
 from gaia_site.keys import Principal
@@ -386,10 +386,8 @@ def _idempotent_call_of(request: HotRequest) -> IdempotentCall | None:
     key = read_key(request.headers)
     if key is None:
         return None
-    # Hash the key, because the header may be longer than the column and may contain anything.
-    name = hashlib.sha256(key.encode()).hexdigest()
     return IdempotentCall(
-        (f"i:{owner_of(request.principal)}", name), hashlib.sha256(request.body).digest()[:15]
+        (f"i:{owner_of(request.principal)}", stored_form(key)), hashlib.sha256(request.body).digest()[:15]
     )
 
 
