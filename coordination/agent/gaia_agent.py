@@ -1859,7 +1859,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     if event == "SessionEnd" and session.has_lease:
         # If the goodbye fails or is killed, the lease and claims must expire, though the assistant may live on.
         with contextlib.suppress(AgentError):
-            session.state_file.change(has_ended=True, claims={})
+            session.state_file.change(has_ended=True, claims={}, untold=[*state.get("untold", []), *claims])
         session.goodbye()
     elif event == "SessionEnd":
         session.state_file.forget()

@@ -1942,6 +1942,14 @@ def test_next_conversation_of_that_name_completes_no_task_after_a_failed_session
     assert not server.received("POST tasks/t1/complete")
 
 
+def test_conversation_resumed_after_a_failed_session_end_is_told_of_its_lost_claims(server, agent, cancelled):
+    server.on("DELETE sessions/ann", page(502)).on("POST sessions", (201, {}, GRANTED | {"lease_token": 99}))
+
+    told = converse(agent, "hook SessionEnd --retry-s 0", "hook SessionStart", *["hook PostToolUse"] * 2)
+
+    assert "".join(told).count("claim on task t1 has ended") == 1
+
+
 def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
     server.with_tasks()
 
