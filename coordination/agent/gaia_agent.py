@@ -520,11 +520,11 @@ class StateFile:
             self._write(state | values)
 
     def add_claims(self, tasks: list[dict[str, Any]]) -> None:
-        """Store the claim tokens of `tasks`."""
+        """Store the claim tokens of `tasks`. They need the lease, even if a conversation has given it up."""
         with self._writable(), self._locked():
             state = self.read()
             tokens = {str(task["id"]): task["claim_token"] for task in tasks}
-            self._write({**state, "claims": {**state.get("claims", {}), **tokens}})
+            self._write({**state, "claims": {**state.get("claims", {}), **tokens}, "has_ended": False})
 
     def keep_report(self, task_id: str, verb: str, body: dict[str, Any]) -> None:
         """Store a conversation's report until its claim ends, so that the Stop hook can repeat it.

@@ -1914,13 +1914,15 @@ def test_keep_alive_signs_off_if_the_assistant_exits_between_two_attempts(server
 
 
 @pytest.mark.parametrize(
-    ("then", "is_renewed"), [([], False), (["hook SessionStart"], True), (["register"], True)], ids=str
+    ("then", "is_renewed"),
+    [([], False), (["hook SessionStart"], True), (["register"], True), (["claim"], True)],
+    ids=str,
 )
 def test_lease_is_left_to_expire_after_a_failed_session_end_unless_it_is_resumed(
     server, agent, clock, monkeypatch, then, is_renewed
 ):
     """After /clear the assistant's process lives on, and so does the old conversation's keep-alive."""
-    server.with_tasks().on("DELETE sessions/ann", page(502), {})
+    server.with_tasks(task(1)).on("DELETE sessions/ann", page(502), {})
     state_file = gaia_agent.StateFile(agent.folder / "state", server.url, "ann")
     with state_file.kept_alive():
         converse(agent, "hook SessionStart", "hook SessionEnd --retry-s 0", *then)
