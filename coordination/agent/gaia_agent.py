@@ -1864,9 +1864,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     elif event == "SessionEnd":
         session.state_file.forget()
     elif event == "Stop":
-        # Reports that have failed before go last, because the first error ends the hook.
-        for task_id in sorted(claims, key=lambda task_id: task_id in state.get("reports", {})):
-            _settle(session, task_id, claims[task_id])
+        _settle(session, claims)
     elif event in POST_TOOL_EVENTS and time.time() >= state.get("quiet_until", 0):
         session.state_file.change(quiet_until=time.time() + HOOK_PAUSE_S)
         ended = _renew_claims(session, claims, arguments)
@@ -1981,16 +1979,22 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
     return [task_id for task_id in claims if task_id in cancelled]
 
 
-def _settle(session: Session, task_id: str, token: int) -> None:
-    """Report on a task at the end of a turn, ignoring a claim that has already ended."""
-    try:
-        session.settle(task_id, token, {"completed_by": "hook"})
-    except AgentError as error:
-        if error.code not in (STALE, MISSING):
-            error.args = (
-                f"task {task_id} may not be recorded as completed or failed, and may run again: {error}",
-            )
-            raise
+def _settle(session: Session, claims: dict[str, int]) -> None:
+    """Report on the tasks at the end of a turn, ignoring claims that have already ended."""
+    reports, failures = session.state_file.read().get("reports", {}), []
+    # Reports that have failed before go last, because the hook has time for only one that gets no answer.
+    for task_id in sorted(claims, key=lambda task_id: task_id in reports):
+        try:
+            session.settle(task_id, claims[task_id], {"completed_by": "hook"})
+        except AgentError as error:
+            if error.code not in (STALE, MISSING):
+                failures.append(
+                    f"task {task_id} may not be recorded as completed or failed, and may run again: {error}"
+                )
+            if error.code == UNREACHED:
+                break
+    if failures:
+        raise AgentError(UNEXPECTED, "\n".join(failures))
 
 
 # The command line ----------------------------------------------------------------------------------------

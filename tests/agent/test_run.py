@@ -2207,6 +2207,18 @@ def test_undelivered_report_does_not_hold_up_the_other_tasks(server, agent, canc
     assert server.received("POST tasks/t2/complete")
 
 
+def test_rejected_report_does_not_hold_up_an_undelivered_one(server, agent, cancelled):
+    server.with_tasks(task(2)).on("POST tasks/t2/complete", page(502), {})
+    rejected = problem(422, "validation-error")
+    server.on("POST tasks/t1/complete", lambda sent: rejected if sent.body["result"] == 42 else (200, {}, {}))
+
+    converse(
+        agent, "hook SessionStart", "claim", "complete t1 --result 42", "complete t2 --retry-s 0", "hook Stop"
+    )
+
+    assert len(server.received("POST tasks/t2/complete")) == 2
+
+
 def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
     server.with_tasks(task(1))
     agent.register()
