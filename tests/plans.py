@@ -32,3 +32,20 @@ def most_read(table: str, call: Callable[[], object], times: int = UNTIL_A_PLAN_
         call()
         counts.append(rows_read(table) - before)
     return max(counts)
+
+
+def use_scratch_table(table: str) -> None:
+    """Hide `table` behind an empty copy with the same indexes, in which only the primary key is required.
+
+    The copy and its statistics end with the transaction. A rollback does not undo all of an ANALYZE of the
+    real table.
+    """
+    execute(f"CREATE TEMP TABLE {table} (LIKE {table} INCLUDING INDEXES INCLUDING IDENTITY) ON COMMIT DROP")
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT attname FROM pg_attribute JOIN pg_index ON indrelid = attrelid AND indisprimary"
+            " WHERE attrelid = %s::regclass AND attnum > 0 AND attnum <> ALL(indkey)",
+            [table],
+        )
+        execute(f"ALTER TABLE {table} " + ", ".join(f'ALTER "{name}" DROP NOT NULL' for (name,) in cursor))
+    execute("DISCARD PLANS")

@@ -207,9 +207,16 @@ class FrustrationEventQuerySet(models.QuerySet):
 
     def over_before(self, moment: dt.datetime) -> Self:
         """Return the events that were resolved before `moment`, or that ended before it and were never resolved."""
+        return self.resolved_before(moment) | self.ended_unresolved_before(moment)
+
+    def resolved_before(self, moment: dt.datetime) -> Self:
+        """Return the events that were resolved before `moment`."""
+        return self.filter(resolved_at__lt=moment)
+
+    def ended_unresolved_before(self, moment: dt.datetime) -> Self:
+        """Return the events that ended before `moment` and were never resolved."""
         # The condition on `detected_at` is redundant, but lets the query use the index of unresolved events.
-        ended = Q(resolved_at__isnull=True, ended_at__lt=moment, detected_at__lt=moment)
-        return self.filter(Q(resolved_at__lt=moment) | ended)
+        return self.filter(resolved_at__isnull=True, ended_at__lt=moment, detected_at__lt=moment)
 
 
 class SatisfactionRatingQuerySet(models.QuerySet):

@@ -22,6 +22,7 @@ from prometheus_client import Gauge
 
 from gaia_site.api import idempotency
 from gaia_site.clock import is_clock_trusted
+from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 from gaia_site.models import IdempotencyRecord
 from usability import effects, snapshots
 from usability.backtest import queue, shadow
@@ -264,24 +265,26 @@ def forget_old_rows(now: dt.datetime) -> bool:
     if not is_clock_trusted(now):
         return False
     concluded, looked_at = now - CONCLUSIONS_KEPT, now - LOOKS_KEPT
+    # Each kind is ordered by the index on its age, if it has one.
     kinds: tuple[QuerySet[Any], ...] = (
-        TeacherDashboardAlert.objects.over_before(concluded),
-        FrustrationEvent.objects.over_before(concluded),
-        SatisfactionRating.objects.filter(created_at__lt=concluded),
-        HelpRequest.objects.filter(requested_at__lt=concluded),
-        ClassroomMetricsSnapshot.objects.filter(window_end__lt=concluded),
+        TeacherDashboardAlert.objects.over_before(concluded).order_by("closed_at"),
+        FrustrationEvent.objects.resolved_before(concluded).order_by("resolved_at"),
+        FrustrationEvent.objects.ended_unresolved_before(concluded).order_by("detected_at"),
+        SatisfactionRating.objects.filter(created_at__lt=concluded).order_by("created_at"),
+        HelpRequest.objects.filter(requested_at__lt=concluded).order_by("requested_at"),
+        ClassroomMetricsSnapshot.objects.filter(window_end__lt=concluded).order_by("window_end"),
         ShadowCount.objects.filter(window_end__lt=concluded),
-        AppHealthCount.objects.filter(hour__lt=now - APP_HEALTH_KEPT),
+        AppHealthCount.objects.filter(hour__lt=now - APP_HEALTH_KEPT).order_by("hour"),
         # Checkpoints this old are useless, and they contain student ids.
         RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),
-        Session.objects.filter(expire_date__lt=now),
+        Session.objects.filter(expire_date__lt=now).order_by("expire_date"),
         # Web deletes these only when another request has an Idempotency-Key, and they may name students.
-        IdempotencyRecord.objects.filter(started_at__lt=now - idempotency.KEPT),
+        IdempotencyRecord.objects.filter(started_at__lt=now - idempotency.KEPT).order_by("started_at"),
         # Login records contain a username and an IP address.
         AccessLog.objects.filter(attempt_time__lt=now - LOGINS_KEPT),
         AccessAttempt.objects.filter(attempt_time__lt=now - LOGINS_KEPT),
         LogEntry.objects.filter(action_time__lt=looked_at),
-        StudentAccess.objects.filter(at__lt=looked_at),
+        StudentAccess.objects.filter(at__lt=looked_at).order_by("at"),
     )
     counts = [_delete_batch(rows) for rows in kinds]
     statements_kept = dt.timedelta(milliseconds=settings.GAIA.xapi_kept_ms)
@@ -290,9 +293,11 @@ def forget_old_rows(now: dt.datetime) -> bool:
 
 
 def _delete_batch(rows: QuerySet[Any]) -> int:
-    keys = list(rows.values_list("pk", flat=True)[:OLD_ROWS_A_CALL])
-    if keys:
-        rows.filter(pk__in=keys).delete()
+    # Left alone, PostgreSQL expects to meet enough old rows early in a table scan, and reads the whole table.
+    with without_prepared_statements(), prefer_index_scans():
+        keys = list(rows.values_list("pk", flat=True)[:OLD_ROWS_A_CALL])
+        if keys:
+            rows.filter(pk__in=keys).delete()
     return len(keys)
 
 

@@ -1,0 +1,71 @@
+"""Query plans of retention: it reads little more than it deletes, whatever the statistics say."""
+
+import datetime as dt
+
+import pytest
+from django.utils import timezone
+
+from tests.plans import execute, most_read, use_scratch_table
+from usability import models
+from usability.worker import duties
+
+pytestmark = pytest.mark.django_db
+
+ROWS = 2_000
+BATCH = 10
+KINDS = [
+    (models.TeacherDashboardAlert, ["closed_at"]),
+    (models.FrustrationEvent, ["detected_at", "resolved_at"]),
+    (models.FrustrationEvent, ["detected_at", "ended_at"]),
+    (models.SatisfactionRating, ["created_at"]),
+    (models.HelpRequest, ["requested_at"]),
+    (models.ClassroomMetricsSnapshot, ["window_end"]),
+]
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch):
+    monkeypatch.setattr(duties, "OLD_ROWS_A_CALL", BATCH)
+
+
+def add(table: str, columns: list[str], *, days_ago: int) -> None:
+    execute(
+        f"INSERT INTO {table} (id, {', '.join(columns)}) SELECT gen_random_uuid(){', at' * len(columns)}"
+        " FROM generate_series(1, %s) n, LATERAL (SELECT %s + n * interval '1 s' AS at) moment",
+        ROWS,
+        timezone.now() - dt.timedelta(days=days_ago),
+    )
+
+
+def forget() -> None:
+    duties.forget_old_rows(timezone.now())
+
+
+@pytest.mark.parametrize("is_stale", [False, True])
+@pytest.mark.parametrize(("model", "columns"), KINDS)
+def test_batch_reads_neither_the_kept_rows_nor_the_backlog(model, columns, is_stale):
+    table = model._meta.db_table
+    use_scratch_table(table)
+    if is_stale:
+        add(table, columns, days_ago=500)
+        execute(f"ANALYZE {table}")
+        execute(f"DELETE FROM {table}")
+    add(table, columns, days_ago=1)  # New rows come first when they reuse the space of deleted ones.
+    add(table, columns, days_ago=400)
+    if not is_stale:
+        execute(f"ANALYZE {table}")
+
+    assert most_read(table, forget, times=12) < 10 * BATCH
+    assert model.objects.count() == 2 * ROWS - 12 * BATCH
+
+
+def test_deleting_events_does_not_scan_alerts_that_were_few_at_first():
+    events, alerts = "frustration_events", "teacher_dashboard_alerts"
+    use_scratch_table(events)
+    use_scratch_table(alerts)
+    add(events, ["resolved_at"], days_ago=400)
+    execute(f"ANALYZE {events}, {alerts}")
+    most_read(alerts, forget)
+    add(alerts, ["closed_at"], days_ago=1)
+
+    assert most_read(alerts, forget) < 10 * BATCH
