@@ -15,6 +15,7 @@ from django.db.models import OuterRef, QuerySet, Subquery
 from coordination.models import LIVE, ClaudeSession, CoordinationEvent, DistributedTask
 from coordination.projection.watermark import database_now, lock_watermark
 from coordination.projection.writer import delete_tasks
+from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 
 EVENTS_FORGOTTEN = "events_forgotten"
 READ_CHUNK = 50
@@ -95,7 +96,8 @@ def delete_old_events(before: datetime, limit: int) -> int:
         if not old:
             return 0
         through_index, occurred_at = old[-1]
-        CoordinationEvent.objects.filter(raft_index__lte=through_index).delete()
+        with prefer_index_scans():  # stale statistics count the events that are already deleted
+            CoordinationEvent.objects.filter(raft_index__lte=through_index).delete()
         CoordinationEvent.objects.create(
             raft_index=through_index,
             sequence=0,
@@ -115,6 +117,9 @@ def _is_older_than(before: datetime) -> Callable[[tuple[int, datetime]], bool]:
     future events, because the correction itself may have come from a clock that was behind.
     """
     corrections = CoordinationEvent.objects.filter(kind="stamp_corrected", occurred_at__lt=before)
-    corrected_index = corrections.order_by("-raft_index").values_list("raft_index", flat=True).first() or 0
+    with without_prepared_statements():  # a generic plan does not know how rare this kind is
+        corrected_index = (
+            corrections.order_by("-raft_index").values_list("raft_index", flat=True).first() or 0
+        )
     now = database_now()
     return lambda event: event[1] < before or (event[1] > now and event[0] < corrected_index)

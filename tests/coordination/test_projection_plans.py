@@ -7,10 +7,10 @@ from django.db import connection
 
 from coordination.machine.events import Recorded, TaskClaimed, TaskCompleted
 from coordination.models import DistributedTask, TaskResult
-from coordination.projection import delete_old_tasks
+from coordination.projection import database_now, delete_old_events, delete_old_tasks
 from coordination.projection.writer import _write_in_parts
 from tests.coordination import rows
-from tests.plans import UNTIL_A_PLAN_IS_KEPT, execute, most_read
+from tests.plans import UNTIL_A_PLAN_IS_KEPT, execute, most_read, use_scratch_table
 
 pytestmark = pytest.mark.django_db
 
@@ -162,3 +162,21 @@ def test_retention_does_not_scan_dependencies_with_stale_statistics():
 
     assert read < 100
     assert DistributedTask.objects.filter(status="completed").count() < 2_000
+
+
+def test_event_retention_avoids_a_scan_when_the_statistics_know_only_deleted_events():
+    table = "coordination_coordinationevent"
+    add = (
+        f"INSERT INTO {table} (raft_index, sequence, kind, occurred_at)"
+        " SELECT %s + n, 0, 'task_queued', now() - interval '1 day' FROM generate_series(1, 5000) n"
+    )
+    use_scratch_table(table)
+    execute(add, 0)
+    execute(f"ANALYZE {table}")
+    execute(f"DELETE FROM {table}")
+    execute(add, 5_000)
+
+    def forget() -> None:
+        assert delete_old_events(database_now(), 10) == 10
+
+    assert most_read(table, forget) < 100
