@@ -69,3 +69,20 @@ def test_deleting_events_does_not_scan_alerts_that_were_few_at_first():
     add(alerts, ["closed_at"], days_ago=1)
 
     assert most_read(alerts, forget) < 10 * BATCH
+
+
+def test_batch_ids_are_not_scanned_when_the_statistics_know_only_deleted_ones():
+    table = "usability_ingestbatch"
+    insert = (
+        f"INSERT INTO {table} (received_at) SELECT %s + n * interval '1 s' FROM generate_series(1, 5000) n"
+    )
+    start = timezone.now()
+    use_scratch_table(table)
+    execute(insert, start - dt.timedelta(days=1))
+    execute(f"ANALYZE {table}")
+    execute(f"DELETE FROM {table}")
+    execute(insert, start)
+    now = start + duties.BATCH_IDS_KEPT + dt.timedelta(seconds=BATCH + 1)
+
+    assert most_read(table, lambda: duties.forget_batch_ids(now)) < 10 * BATCH
+    assert models.IngestBatch.objects.count() == 5_000 - BATCH

@@ -303,10 +303,11 @@ def _delete_batch(rows: QuerySet[Any]) -> int:
 
 def forget_batch_ids(now: dt.datetime) -> int:
     """Delete the oldest of the expired batch ids, and return their number."""
-    with connection.cursor() as cursor:
+    with prefer_index_scans(), connection.cursor() as cursor:
         cursor.execute(
-            "DELETE FROM usability_ingestbatch WHERE id IN (SELECT id FROM usability_ingestbatch"
-            " WHERE received_at < %s ORDER BY received_at LIMIT %s)",
+            # With IN, stale statistics make PostgreSQL join these ids with the whole table.
+            "DELETE FROM usability_ingestbatch WHERE id = ANY(ARRAY(SELECT id FROM usability_ingestbatch"
+            " WHERE received_at < %s ORDER BY received_at LIMIT %s))",
             [now - BATCH_IDS_KEPT, BATCH_IDS_A_CALL],
         )
         return cursor.rowcount
