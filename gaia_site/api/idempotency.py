@@ -36,6 +36,7 @@ from django.utils import timezone
 from uuid_utils import uuid4
 
 from gaia_site.database.background import Batcher, in_database_slow, release_connection
+from gaia_site.database.plans import prefer_index_scans
 from gaia_site.database.statements import Row, Statement
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, invalid, render
@@ -458,10 +459,17 @@ _free_batched = Batcher(partial(_write_all, _FREE))
 
 def delete_old(now: datetime) -> int:
     """Delete up to PURGE_MAX expired records, and return how many were deleted."""
-    old = IdempotencyRecord.objects.filter(started_at__lt=now - KEPT)
-    oldest = old.order_by("started_at")[:PURGE_MAX].values("pk")
-    # Filtering on `old` again rechecks each row, so a record that was taken over meanwhile is spared.
-    return old.filter(pk__in=oldest).delete()[0]
+    with prefer_index_scans(), connection.cursor() as cursor:
+        cursor.execute(
+            # With IN, stale statistics make PostgreSQL join these ids with the whole table.
+            "DELETE FROM gaia_site_idempotencyrecord WHERE id = ANY(ARRAY("
+            " SELECT id FROM gaia_site_idempotencyrecord WHERE started_at < %s ORDER BY started_at LIMIT %s"
+            # Recheck each row, to spare a record that was taken over meanwhile. IS TRUE keeps this
+            # condition from choosing the index.
+            ")) AND (started_at < %s) IS TRUE",
+            [now - KEPT, PURGE_MAX, now - KEPT],
+        )
+        return cursor.rowcount
 
 
 _purge_at_s = float("-inf")

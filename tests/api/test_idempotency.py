@@ -30,6 +30,7 @@ from gaia_site.keys import issue_key
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, response
 from tests.locks import run_concurrently, until_waited_for
+from tests.plans import execute, most_read, use_scratch_table
 from tests.polling import eventually
 
 
@@ -505,6 +506,23 @@ def test_uuid7_keys_are_stored_in_order_of_time_and_stay_distinct_within_a_milli
 )
 def test_key_that_only_resembles_a_uuid7_is_hashed_completely(key):
     assert attempt(key=key).stored_key == hashlib.sha256(key.encode()).hexdigest()
+
+
+@pytest.mark.django_db
+def test_cleanup_does_not_scan_records_when_the_statistics_know_only_deleted_ones():
+    table, start = IdempotencyRecord._meta.db_table, timezone.now()
+    insert = (
+        f"INSERT INTO {table} (started_at) SELECT %s + n * interval '1 s' FROM generate_series(1, 5000) n"
+    )
+    use_scratch_table(table)
+    execute(insert, start - idempotency.KEPT)
+    execute(f"ANALYZE {table}")
+    execute(f"DELETE FROM {table}")
+    execute(insert, start)
+    now = start + idempotency.KEPT + timedelta(seconds=11)
+
+    assert most_read(table, lambda: idempotency.delete_old(now)) < 100
+    assert IdempotencyRecord.objects.count() == 4_990
 
 
 @pytest.mark.django_db
