@@ -8,12 +8,12 @@ limits but never blocks the API.
 
 from __future__ import annotations
 
-import asyncio
 import logging
+import math
 import threading
 import time
-from collections import OrderedDict
-from collections.abc import Iterator
+from collections import Counter, OrderedDict
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
@@ -26,7 +26,7 @@ import redis.asyncio
 from django.conf import settings
 
 from gaia_site import broker
-from gaia_site.database.background import release_connection
+from gaia_site.database.background import Batcher, release_connection
 from gaia_site.problems import Problem
 
 log = logging.getLogger("gaia.api")
@@ -37,8 +37,7 @@ LOCAL_SIZE = 50_000
 BLOCKS_PER_WINDOW = 1_000
 """A block is the quota divided by this, and at least one request.
 
-The request that reserves a block waits for Redis. On the fast path that is one in 1,200, too few to affect
-p99 latency.
+Requests wait for Redis while a block is being reserved. On the fast path that happens once in 1,200.
 """
 ITEMS_A_REQUEST = 50
 """The size of gaia.js's largest batch, so that pages which use it never exhaust a `StudentBudget`."""
@@ -136,10 +135,12 @@ class Block(msgspec.Struct, frozen=True):
     count: int
 
 
+_Request = tuple[str, Policy]
+"""A request to be counted: the name of its counter, and its policy."""
+
 _counters_lock = threading.Lock()  # views count in their threads, the fast path in the event loop
 _local = LocalCounters()
 _blocks: OrderedDict[str, Block] = OrderedDict()
-_reservation_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 _turns: WeakValueDictionary[str, threading.Lock] = WeakValueDictionary()
 _turns_lock = threading.Lock()
 _redis_paused_until_s = 0.0
@@ -154,8 +155,9 @@ def take(name: str, subject: str) -> Allowance:
         return allowance(rule, known, now_s)
     if _has_redis():
         try:
-            pipeline = _reserve_block_pipeline(_redis(), counter, rule)
-            return allowance(rule, _open_block(counter, rule, pipeline.execute()[0]), now_s)
+            total, _ = _reservation(_redis(), {(counter, rule): 1}).execute()
+            (count,) = _open_block(counter, rule, total, waiting=1)
+            return allowance(rule, count, now_s)
         except (redis.RedisError, OSError) as error:
             _pause_redis(error)
     return allowance(rule, rule.unasked + _local.add(counter), now_s)
@@ -168,17 +170,30 @@ async def take_async(name: str, subject: str) -> Allowance:
     known = _from_block(counter, rule)
     if known is not None:
         return allowance(rule, known, now_s)
-    async with _reservation_locks.setdefault(counter, asyncio.Lock()):
-        known = _from_block(counter, rule)  # the lock's previous holder may have reserved one
-        if known is not None:
-            return allowance(rule, known, now_s)
-        if _has_redis():
-            try:
-                pipeline = _reserve_block_pipeline(_redis_async(), counter, rule)
-                return allowance(rule, _open_block(counter, rule, (await pipeline.execute())[0]), now_s)
-            except (redis.RedisError, OSError) as error:
-                _pause_redis(error)
-    return allowance(rule, rule.unasked + _local.add(counter), now_s)
+    # Not a lock per counter: that lets one waiter go per loop iteration, which takes seconds in a busy loop.
+    count = await _count_batched((counter, rule)) if _has_redis() else None
+    return allowance(rule, count or rule.unasked + _local.add(counter), now_s)
+
+
+async def _count_all(requests: list[_Request]) -> list[int | None]:
+    """Return each request's number in its window, or None if Redis fails. Takes at most one round trip."""
+    counts = [_from_block(*request) for request in requests]  # the previous batch may have reserved blocks
+    missing = Counter(request for request, count in zip(requests, counts, strict=True) if count is None)
+    if not missing or not _has_redis():
+        return counts
+    try:
+        totals = (await _reservation(_redis_async(), missing).execute())[::2]
+    except (redis.RedisError, OSError) as error:
+        _pause_redis(error)
+        return counts
+    numbers = {
+        request: iter(_open_block(*request, total, waiting))
+        for (request, waiting), total in zip(missing.items(), totals, strict=True)
+    }
+    return [count or next(numbers[request]) for request, count in zip(requests, counts, strict=True)]
+
+
+_count_batched = Batcher(_count_all)
 
 
 class StudentBudget:
@@ -223,16 +238,22 @@ def turn_of(subject: str) -> Iterator[None]:
         turn.release()
 
 
-def _reserve_block_pipeline(client: redis.Redis | redis.asyncio.Redis, counter: str, rule: Policy) -> Any:
-    """Return an unexecuted pipeline that reserves a block. Its first result is the counter's new value."""
+def _reservation(client: redis.Redis | redis.asyncio.Redis, requests: Mapping[_Request, int]) -> Any:
+    """Return an unexecuted pipeline that reserves blocks for this many of each request.
+
+    Its results at even positions are the counters' new values.
+    """
     pipeline = client.pipeline(transaction=False)
-    pipeline.incrby(counter, _block_size(rule))
-    pipeline.expire(counter, rule.window_s + 1)
+    for (counter, rule), waiting in requests.items():
+        pipeline.incrby(counter, _reserved_for(rule, waiting))
+        pipeline.expire(counter, rule.window_s + 1)
     return pipeline
 
 
-def _block_size(rule: Policy) -> int:
-    return max(1, rule.quota // BLOCKS_PER_WINDOW)
+def _reserved_for(rule: Policy, waiting: int) -> int:
+    """Return `waiting` rounded up to whole blocks."""
+    size = max(1, rule.quota // BLOCKS_PER_WINDOW)
+    return math.ceil(waiting / size) * size
 
 
 def _from_block(counter: str, rule: Policy) -> int | None:
@@ -242,16 +263,17 @@ def _from_block(counter: str, rule: Policy) -> int | None:
         return _take_one(counter, block) if block.left else None
 
 
-def _open_block(counter: str, rule: Policy, count: int) -> int:
-    """Store the block just reserved, which ends at Redis's `count`, and take the first request from it.
+def _open_block(counter: str, rule: Policy, count: int, waiting: int) -> list[int]:
+    """Store the block just reserved, which ends at Redis's `count`, and take `waiting` numbers from it.
 
     The rest of a block that another thread reserved meanwhile is merged in, since Redis has counted that too.
     """
     with _counters_lock:
-        block, other = Block(_block_size(rule), rule.unasked + count), _blocks.get(counter)
+        block, other = Block(_reserved_for(rule, waiting), rule.unasked + count), _blocks.get(counter)
         if other is not None and other.left:
             block = Block(block.left + other.left, max(block.count, other.count))
-        return _take_one(counter, block)
+        _blocks[counter] = block
+        return [_take_one(counter, _blocks[counter]) for _ in range(waiting)]
 
 
 def _take_one(counter: str, block: Block) -> int:

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 
 import pytest
+import redis.asyncio
 
 from gaia_site.api import throttling
 from gaia_site.api.throttling import Policy, allowance, take, take_async
@@ -26,6 +27,14 @@ def _window(settings, frozen_rate_window):
 def other_process(monkeypatch):
     """Return a function that drops this process's reserved blocks, to simulate another process."""
     return throttling._blocks.clear
+
+
+@pytest.fixture
+async def async_redis(monkeypatch):
+    """Replace the process-wide asyncio client with one for this test's event loop."""
+    async with throttling._redis_async.__wrapped__() as client:
+        monkeypatch.setattr(throttling, "_redis_async", lambda: client)
+        yield client
 
 
 def test_rate_limit_allows_exactly_the_quota(name):
@@ -58,17 +67,47 @@ def test_large_quota_is_reserved_in_blocks_without_double_counting(name, other_p
     assert second == 2_993  # from the third block, as two requests of the second went unused
 
 
-async def test_concurrent_requests_reserve_no_more_quota_than_they_use(name, monkeypatch):
+async def test_concurrent_requests_reserve_no_more_quota_than_they_use(name, async_redis):
     """A whole fleet may share one key."""
     subject = name("key")
 
-    async with throttling._redis_async.__wrapped__() as of_this_loop:
-        monkeypatch.setattr(throttling, "_redis_async", lambda: of_this_loop)
-        taken = await asyncio.gather(*(take_async("hot", subject) for _ in range(30)))
-        counted = await of_this_loop.get(*await of_this_loop.keys(f"*{subject}*"))
+    taken = await asyncio.gather(*(take_async("hot", subject) for _ in range(30)))
+    counted = await async_redis.get(*await async_redis.keys(f"*{subject}*"))
 
     assert sorted(one.remaining for one in taken) == list(range(2_970, 3_000))
     assert int(counted) == 30
+
+
+async def test_requests_that_waited_for_redis_continue_in_the_same_loop_iteration(name, async_redis):
+    """Under load an iteration takes tens of milliseconds, and hundreds of heartbeats may be waiting."""
+    subject = name("key")
+    requests = [asyncio.create_task(take_async("hot", subject)) for _ in range(200)]
+
+    await requests[0]
+
+    assert all(request.done() for request in requests)
+
+
+async def test_concurrent_requests_of_different_callers_count_against_their_own_quotas(name, async_redis):
+    callers = [("default", name("a")), ("hot", name("b")), ("pupil", name("c"))]
+
+    taken = await asyncio.gather(*(take_async(*caller) for caller in callers * 20))
+    taken += [await take_async(*caller) for caller in callers * 5]
+
+    assert [one.is_over for one in taken[0::3]] == [False] * 5 + [True] * 20
+    assert [one.remaining for one in taken[1::3]] == list(range(2_999, 2_974, -1))
+    assert [one.remaining for one in taken[2::3]] == list(range(99, 74, -1))
+
+
+async def test_requests_that_wait_for_an_unreachable_redis_are_counted_locally(name, monkeypatch):
+    monkeypatch.setattr(throttling, "_redis_paused_until_s", 0.0)
+    monkeypatch.setattr(throttling, "_redis_async", lambda: redis.asyncio.from_url("redis://127.0.0.1:9"))
+    subject = name("key")
+
+    taken = await asyncio.gather(*(take_async("default", subject) for _ in range(6)))
+
+    assert [one.is_over for one in taken] == [False] * 5 + [True]
+    assert throttling._redis_paused_until_s > 0
 
 
 def test_blocks_reserved_by_two_threads_at_once_are_both_used(name, monkeypatch):
@@ -119,8 +158,6 @@ async def test_rate_limit_is_enforced_locally_without_redis(name, monkeypatch):
 
 
 def test_unreachable_redis_is_bypassed_for_a_while(name, monkeypatch):
-    import redis
-
     monkeypatch.setattr(throttling, "_redis_paused_until_s", 0.0)
     monkeypatch.setattr(throttling, "_redis", lambda: redis.Redis(port=9, socket_connect_timeout=0.1))
 
