@@ -206,7 +206,7 @@ class City:
         connection = idle.pop() if idle else await Connection(self._url, secret).open()
         if self._has_pages:
             metrics[0]["metadata"] = metrics[0].get("metadata", {}) | {"sdk": SDK_VERSION}
-        batch_id = f"{time.time_ns() // 1_000_000}{uuid.uuid4().hex}"
+        batch_id = f"{int(time.time() / 60)}{uuid.uuid4().hex}"
         body = msgspec.json.encode({"batch_id": batch_id, "metrics": metrics})
         began_s = time.monotonic()
         status, answer = await connection.post(METRICS, body)

@@ -116,8 +116,9 @@
   }
 
   function enqueue(what) {
-    // Ids that begin with the time are neighbours in the server's index, which makes them cheaper to store.
-    const batch = { id: Date.now() + newId(), at: now(), lag: lag(), session: run.session, ...what };
+    // Ids that begin with the minute are neighbours in the server's index, which makes them cheaper to store. A finer
+    // time would tell devices apart by their clocks.
+    const batch = { id: (Date.now() / 60_000 | 0) + newId(), at: now(), lag: lag(), session: run.session, ...what };
     const text = JSON.stringify(batch);
     batch.chars = text.length;
     queue[batch.help ? "unshift" : "push"](batch);

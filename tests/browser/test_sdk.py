@@ -571,15 +571,15 @@ def test_batch_with_a_lost_response_is_retried_and_stored_once(app: AppSite, con
     assert first[1] == second[1]
 
 
-def test_batch_id_begins_with_the_time(app: AppSite, context: BrowserContext) -> None:
-    before_ms = int(time.time() * 1000)
+def test_batch_id_begins_with_the_minute(app: AppSite, context: BrowserContext) -> None:
+    first_minute = time.time() // 60
     page = app.open(context, pupil())
 
     with page.expect_request(lambda request: "batch_id" in (request.post_data or "")) as sent:
         page.evaluate("GAIA.hint()")
 
     batch_id = (sent.value.post_data_json or {})["batch_id"]
-    assert str(before_ms) < batch_id < str(int(time.time() + 2) * 1000)
+    assert first_minute <= int(batch_id[:-32]) <= time.time() // 60
 
 
 def test_hidden_tab_sends_its_metrics_immediately(app: AppSite, context: BrowserContext) -> None:
