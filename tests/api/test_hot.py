@@ -238,17 +238,18 @@ def test_revoking_a_key_ends_its_long_polls_but_not_those_of_other_keys(site, na
 
 
 def test_shutdown_ends_long_polls_with_503_and_a_retry_elsewhere_succeeds(site, name):
-    session, kind, key = site.session(name("s")), name("t"), name("key")
-    body = {
-        "session_name": session["session_name"],
-        "lease_token": session["lease_token"],
-        "task_types": [kind],
-        "wait_s": 30,
-    }
     eventually(lambda: waiting(site, "claims") == 0, what="no other claims")
     ending = Web(site.cluster).start()
     caller = Caller(ending.url, site.secrets["agent"])
     try:
+        # Register only now: the session sends no heartbeats, and a process can be slow to start.
+        session, kind, key = site.session(name("s")), name("t"), name("key")
+        body = {
+            "session_name": session["session_name"],
+            "lease_token": session["lease_token"],
+            "task_types": [kind],
+            "wait_s": 30,
+        }
         with ThreadPoolExecutor(1) as pool:
             poll = pool.submit(caller, "POST", "tasks/claim", body, key=key)
             eventually(lambda: waiting(site, "claims") == 1, what="a wait")
@@ -262,7 +263,9 @@ def test_shutdown_ends_long_polls_with_503_and_a_retry_elsewhere_succeeds(site, 
     assert (told.status, told.headers["Retry-After"]) == (503, "1")
     assert took_s < 5
     made = site.task(kind)
-    (task,) = site.agent("POST", "tasks/claim", body, key=key).json()["tasks"]
+    retried = site.agent("POST", "tasks/claim", body, key=key)
+    assert retried.status == 200, retried.json()
+    (task,) = retried.json()["tasks"]
     assert task["id"] == made["id"]
 
 
