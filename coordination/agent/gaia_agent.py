@@ -413,7 +413,7 @@ def _new_idempotency_key() -> str:
 
     It is a UUIDv4 with the time and version replaced, because `uuid.uuid7` needs Python 3.14.
     """
-    return str(uuid.UUID(f"{time.time_ns() // 1_000_000:012x}7{uuid.uuid4().hex[13:]}"))
+    return str(uuid.UUID(f"{int(time.time() * 1000):012x}7{uuid.uuid4().hex[13:]}"))
 
 
 def _quote_path(name: str) -> str:
