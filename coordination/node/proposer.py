@@ -79,6 +79,7 @@ class Proposer:
     ) -> None:
         self._throttle = Throttle(self._submit, unwritten)
         self.submit_at_once = self._throttle.submit_at_once
+        self.must_wait = self._throttle.must_wait
         self.withdraw = self._throttle.withdraw
         self._member = member
         self._loop = loop

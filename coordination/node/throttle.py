@@ -85,7 +85,7 @@ class Throttle:
             if tasks <= FEW_TASKS or type(commands[0]) is TaskAssign
             else self._large_claims
         )
-        if not self._must_wait():
+        if not self.must_wait():
             return await self._admit(commands, tasks, queue)
         wanted = await self._await_turn(commands, queue, WAIT_MAX_S + wait_s)
         staying = [command for command in commands if command.request_id in wanted]
@@ -94,9 +94,13 @@ class Throttle:
 
     async def submit_at_once(self, commands: Sequence[AnyCommand]) -> list[Outcome]:
         """Like `submit`, but the commands get HELD_BACK instead of waiting for a turn."""
-        if self._must_wait():
+        if self.must_wait():
             return [HELD_BACK] * len(commands)
         return await self._admit(commands, grants_of(commands), self._large_claims)
+
+    def must_wait(self) -> bool:
+        """Return whether a claim that is submitted now has to queue."""
+        return bool(self._waiting) or self._is_behind()
 
     def withdraw(self, request_id: bytes) -> bool:
         """Remove one command from a waiting batch that other callers share. Return whether it was still waiting."""
@@ -135,9 +139,6 @@ class Throttle:
             self._in_flight -= tasks
             if charged:  # refund what was not granted: most claims get fewer tasks than they ask for
                 queue.trickle += max(0, charged - sum(map(_granted, outcomes)))
-
-    def _must_wait(self) -> bool:
-        return bool(self._waiting) or self._is_behind()
 
     def _is_behind(self) -> bool:
         return self._unwritten() + self._in_flight >= BEHIND_EVENTS

@@ -43,7 +43,7 @@ GRACE_S = 5.0
 STALE_CHECK_S = 1.0
 """How often a waiting lock request checks that this node still follows the log."""
 RECHECK_S = 5.0
-"""How often all waiting claims are proposed regardless, to catch changes that no event announces.
+"""How often all waiting claims are rechecked, to catch changes that no event announces.
 
 Examples are a time window that opens, and this node being cut off from the cluster.
 """
@@ -237,10 +237,18 @@ class WaitingClaims:
                 await self._offer(self._claims_matching(task_ids), task_ids)
             await self._offer(self._of_sessions(names))
             if self._loop.time() >= recheck_s:
-                claims = list(self._waiting)
-                for begin in range(0, len(claims), AT_ONCE_MAX):
-                    await self._propose(claims[begin : begin + AT_ONCE_MAX])
+                await self._recheck()
                 recheck_s = self._loop.time() + RECHECK_S
+
+    async def _recheck(self) -> None:
+        """Propose all waiting claims or, under backpressure, only those that the local state can satisfy.
+
+        The others would queue behind the largest claims, and no new task would be offered meanwhile.
+        """
+        claims = list(self._waiting)
+        for begin in range(0, len(claims), AT_ONCE_MAX):
+            propose = self._offer if self._proposer.must_wait() else self._propose
+            await propose(claims[begin : begin + AT_ONCE_MAX])
 
     def _claims_matching(self, task_ids: list[str]) -> list[_WaitingClaim]:
         """Return the claims that these tasks' types and target sessions do not rule out, oldest first."""

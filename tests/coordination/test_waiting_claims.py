@@ -47,10 +47,10 @@ class Node:
         loop = asyncio.get_running_loop()
         self.replica = Replica(Policy())
         self.unwritten = 0
-        before_log = throttle.Throttle(self._propose, lambda: self.unwritten)
-        self.claims = waiters.WaitingClaims(before_log, self.replica, loop)
+        self.throttle = throttle.Throttle(self._propose, lambda: self.unwritten)
+        self.claims = waiters.WaitingClaims(self.throttle, self.replica, loop)
         self.replica.listen(
-            _LongPollListener(loop, self.claims, waiters.WaitingLocks(before_log, self.replica, loop))
+            _LongPollListener(loop, self.claims, waiters.WaitingLocks(self.throttle, self.replica, loop))
         )
         self.asked: list[str] = []
         self.entries = 0
@@ -226,6 +226,23 @@ async def test_long_polls_wait_at_the_throttle_for_their_full_wait_time(node, mo
     node.unwritten = 0
 
     assert sorted(await granted(earlier) + await granted(later)) == ["t1", "t2"]
+
+
+@pytest.mark.parametrize("node", [0], indirect=True)
+@pytest.mark.parametrize("is_announced", [True, False])
+async def test_idle_fleet_gets_a_new_task_while_large_claims_wait_at_the_throttle(
+    node, monkeypatch, is_announced
+):
+    first, *_ = [await node.wait(node.claim_of(f"s{number}")) for number in range(throttle.FEW_TASKS + 1)]
+    monkeypatch.setattr(node.throttle._large_claims, "may_trickle", lambda: False)
+    node.unwritten = throttle.BEHIND_EVENTS
+    await settled()
+    if not is_announced:
+        monkeypatch.setattr(node.claims, "note_freed", lambda *_: None)
+
+    node.apply(TaskEnqueue(task_id="t", spec=TaskSpec(task_type="work", target_session="s0")))
+
+    assert await granted(first) == ["t"]
 
 
 async def test_new_tasks_are_proposed_only_for_the_oldest_matching_waiters(node):
