@@ -257,10 +257,13 @@ def _reserved_for(rule: Policy, waiting: int) -> int:
 
 
 def _from_block(counter: str, rule: Policy) -> int | None:
-    """Take a request from the reserved block and return its number, or None if the block is used up."""
+    """Take a request from the reserved block and return its number, or None if Redis must be asked."""
     with _counters_lock:
         block = _blocks.get(counter) or Block(rule.unasked, rule.unasked)
-        return _take_one(counter, block) if block.left else None
+        if block.left:
+            return _take_one(counter, block)
+        # A counter never falls within its window, so a flood need not queue for Redis with everyone else.
+        return block.count + 1 if block.count >= rule.quota else None
 
 
 def _open_block(counter: str, rule: Policy, count: int, waiting: int) -> list[int]:

@@ -99,6 +99,16 @@ async def test_concurrent_requests_of_different_callers_count_against_their_own_
     assert [one.remaining for one in taken[2::3]] == list(range(99, 74, -1))
 
 
+async def test_caller_over_its_quota_is_refused_without_asking_redis(name, async_redis):
+    subject = name("key")
+
+    taken = [await take_async("default", subject) for _ in range(20)]
+    counted = await async_redis.get(*await async_redis.keys(f"*{subject}*"))
+
+    assert [one.is_over for one in taken] == [False] * 5 + [True] * 15
+    assert int(counted) == 5
+
+
 async def test_requests_that_wait_for_an_unreachable_redis_are_counted_locally(name, monkeypatch):
     monkeypatch.setattr(throttling, "_redis_paused_until_s", 0.0)
     monkeypatch.setattr(throttling, "_redis_async", lambda: redis.asyncio.from_url("redis://127.0.0.1:9"))
