@@ -36,7 +36,7 @@ from django.utils import timezone
 from uuid_utils import uuid4
 
 from gaia_site.database.background import Batcher, in_database_slow, release_connection
-from gaia_site.database.plans import prefer_index_scans
+from gaia_site.database.retention import delete_oldest
 from gaia_site.database.statements import Row, Statement
 from gaia_site.models import IdempotencyRecord
 from gaia_site.problems import Problem, Rendered, invalid, render
@@ -459,17 +459,7 @@ _free_batched = Batcher(partial(_write_all, _FREE))
 
 def delete_old(now: datetime) -> int:
     """Delete up to PURGE_MAX expired records, and return how many were deleted."""
-    with prefer_index_scans(), connection.cursor() as cursor:
-        cursor.execute(
-            # With IN, stale statistics make PostgreSQL join these ids with the whole table.
-            "DELETE FROM gaia_site_idempotencyrecord WHERE id = ANY(ARRAY("
-            " SELECT id FROM gaia_site_idempotencyrecord WHERE started_at < %s ORDER BY started_at LIMIT %s"
-            # Recheck each row, to spare a record that was taken over meanwhile. IS TRUE keeps this
-            # condition from choosing the index.
-            ")) AND (started_at < %s) IS TRUE",
-            [now - KEPT, PURGE_MAX, now - KEPT],
-        )
-        return cursor.rowcount
+    return delete_oldest("gaia_site_idempotencyrecord", by="started_at", before=now - KEPT, limit=PURGE_MAX)
 
 
 _purge_at_s = float("-inf")

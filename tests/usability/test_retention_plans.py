@@ -8,6 +8,7 @@ from django.utils import timezone
 from tests.plans import execute, most_read, use_scratch_table
 from usability import models
 from usability.worker import duties
+from usability.xapi import store
 
 pytestmark = pytest.mark.django_db
 
@@ -86,3 +87,20 @@ def test_batch_ids_are_not_scanned_when_the_statistics_know_only_deleted_ones():
 
     assert most_read(table, lambda: duties.forget_batch_ids(now)) < 10 * BATCH
     assert models.IngestBatch.objects.count() == 5_000 - BATCH
+
+
+@pytest.mark.parametrize(
+    ("table", "column"), [("xapi_attachment", "used_at"), ("xapi_document", "updated_at")]
+)
+def test_xapi_batch_does_not_scan_a_table_that_was_empty_at_first(table, column):
+    def forget_xapi() -> None:
+        store.delete_older_than(timezone.now(), most=BATCH)
+
+    use_scratch_table(table)
+    execute(f"ANALYZE {table}")
+    most_read(table, forget_xapi)
+    execute(
+        f"INSERT INTO {table} ({column}) SELECT now() - n * interval '1 h' FROM generate_series(1, {ROWS}) n"
+    )
+
+    assert BATCH <= most_read(table, forget_xapi) < 10 * BATCH

@@ -17,12 +17,12 @@ from django.conf import settings
 from django.contrib.admin.models import LogEntry
 from django.contrib.sessions.models import Session
 from django.db import Error as DatabaseError
-from django.db import connection
 from prometheus_client import Gauge
 
 from gaia_site.api import idempotency
 from gaia_site.clock import is_clock_trusted
 from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
+from gaia_site.database.retention import delete_oldest
 from gaia_site.models import IdempotencyRecord
 from usability import effects, snapshots
 from usability.backtest import queue, shadow
@@ -303,11 +303,5 @@ def _delete_batch(rows: QuerySet[Any]) -> int:
 
 def forget_batch_ids(now: dt.datetime) -> int:
     """Delete the oldest of the expired batch ids, and return their number."""
-    with prefer_index_scans(), connection.cursor() as cursor:
-        cursor.execute(
-            # With IN, stale statistics make PostgreSQL join these ids with the whole table.
-            "DELETE FROM usability_ingestbatch WHERE id = ANY(ARRAY(SELECT id FROM usability_ingestbatch"
-            " WHERE received_at < %s ORDER BY received_at LIMIT %s))",
-            [now - BATCH_IDS_KEPT, BATCH_IDS_A_CALL],
-        )
-        return cursor.rowcount
+    before = now - BATCH_IDS_KEPT
+    return delete_oldest("usability_ingestbatch", by="received_at", before=before, limit=BATCH_IDS_A_CALL)

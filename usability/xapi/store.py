@@ -24,6 +24,7 @@ import msgspec
 from django.db import connection, transaction
 
 from gaia_site.api.bodies import LIMIT_BYTES, stored_bytes, too_large
+from gaia_site.database.retention import delete_oldest
 from usability.ingest.adapters.ids import erasure_id_of
 from usability.xapi import fingerprint, values
 from usability.xapi.activities import merge_definition
@@ -375,20 +376,9 @@ def delete_older_than(moment: dt.datetime, *, most: int = 10_000) -> int:
     return (
         _delete_statements("stored < %s", moment, most)
         # Attachments normally go with their last statement. This catches any that were left behind.
-        + _delete_old("xapi_attachment", "used_at", moment, most)
-        + _delete_old("xapi_document", "updated_at", moment, most)
+        + delete_oldest("xapi_attachment", by="used_at", before=moment, limit=most)
+        + delete_oldest("xapi_document", by="updated_at", before=moment, limit=most)
     )
-
-
-def _delete_old(table: str, column: str, moment: dt.datetime, most: int) -> int:
-    with connection.cursor() as cursor:
-        cursor.execute(
-            f"DELETE FROM {table} WHERE id IN (SELECT id FROM {table} WHERE {column} < %s"  # noqa: S608 - constants
-            # Repeat the condition, so that it is checked again after waiting for a row that is being updated.
-            f" ORDER BY {column} LIMIT %s) AND {column} < %s",
-            [moment, most, moment],
-        )
-        return cursor.rowcount
 
 
 def delete_student(student_id: str) -> int:
