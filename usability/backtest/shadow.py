@@ -54,14 +54,11 @@ def count_due(now: dt.datetime, *, limit_s: float = LIMIT_S) -> int:
 def _due(now: dt.datetime) -> Iterator[tuple[DetectorProfile, Classroom, dt.datetime, dt.datetime]]:
     until = _floor(now - GRACE)
     for profile in DetectorProfile.objects.filter(state=ProfileState.SHADOW).select_related("classroom"):
-        counted = dict(
-            ShadowCount.objects.filter(profile=profile)
-            .values_list("classroom")
-            .annotate(last=Max("window_end"))
-        )
         start = max(_floor(profile.state_at), until - BACK)
+        recent = ShadowCount.objects.filter(profile=profile, window_end__gt=start)
+        counted = dict(recent.values_list("classroom").annotate(last=Max("window_end")))
         for classroom in _classrooms(profile):
-            since = max(start, counted.get(classroom.pk, start))
+            since = counted.get(classroom.pk, start)
             if since < until:
                 yield profile, classroom, since, until
 

@@ -134,6 +134,7 @@ class ShadowCount(models.Model):
                 fields=["profile", "classroom", "window_start"], name="shadow_counted_once"
             ),
         ]
+        indexes = [models.Index(fields=["window_end"], name="shadow_count_by_age")]
 
     def __str__(self) -> str:
         return f"{self.raised} in shadow against {self.present_raised}, {self.window_start:%Y-%m-%d %H:%M}"

@@ -273,7 +273,7 @@ def forget_old_rows(now: dt.datetime) -> bool:
         SatisfactionRating.objects.filter(created_at__lt=concluded).order_by("created_at"),
         HelpRequest.objects.filter(requested_at__lt=concluded).order_by("requested_at"),
         ClassroomMetricsSnapshot.objects.filter(window_end__lt=concluded).order_by("window_end"),
-        ShadowCount.objects.filter(window_end__lt=concluded),
+        ShadowCount.objects.filter(window_end__lt=concluded).order_by("window_end"),
         AppHealthCount.objects.filter(hour__lt=now - APP_HEALTH_KEPT).order_by("hour"),
         # Checkpoints this old are useless, and they contain student ids.
         RoomCheckpoint.objects.filter(saved_at__lt=now - REBUILD),
