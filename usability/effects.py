@@ -16,7 +16,7 @@ from operator import attrgetter
 from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Case, Exists, OuterRef, Q, When
 
 from gaia_site.database.plans import without_prepared_statements
 from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
@@ -326,11 +326,11 @@ def _unhelped_events(now: dt.datetime) -> Any:
         Q(helping_at__isnull=False) | stepped, event=OuterRef("pk")
     )
     measured_before = UnhelpedMoment.objects.filter(event=OuterRef("pk"))
+    # CASE fixes the order, cheapest first. The last two read a year of alerts, and with statistics that predate
+    # these episodes PostgreSQL would run them even for those that are already measured.
+    ruled_out = (When(Exists(rows), then=False) for rows in (measured_before, visited, of_pupil, of_class))
     return FrustrationEvent.objects.filter(
-        ~Exists(measured_before),
-        ~Exists(of_pupil),
-        ~Exists(of_class),
-        ~Exists(visited),
+        Case(*ruled_out, default=True),
         ~Q(details__contains={"closed_by": "late"}),  # retracted: the student was working
         resolved_at__gte=now - MEASURED_BACK,
         resolved_at__lte=now - WINDOW - GRACE,

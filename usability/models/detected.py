@@ -198,6 +198,9 @@ class TeacherDashboardAlert(Stamped):
             models.Index(
                 fields=["classroom", "app_name"], condition=Q(closed_at__isnull=True), name="alert_open"
             ),
+            models.Index(
+                fields=["classroom"], condition=Q(student__isnull=True), name="alert_of_whole_class"
+            ),
             models.Index(fields=["closed_at"], condition=Q(closed_at__isnull=False), name="alert_closed"),
             models.Index(fields=["created_at", "id"], name="alert_listing"),
             models.Index(fields=["updated_at", "id"], name="alert_by_change"),
