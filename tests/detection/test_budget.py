@@ -157,6 +157,27 @@ def test_unspent_budget_stays_full_after_its_interval_is_lengthened():
     assert ask(full(POLICY), policy=BudgetPolicy(interval_s=3600))[1].interrupts
 
 
+@pytest.mark.parametrize(
+    ("before", "warnings", "after", "left"),
+    [
+        (BudgetPolicy(burst=0), 1, POLICY, 3),
+        (POLICY, 4, BudgetPolicy(burst=5), 2),
+        (BudgetPolicy(interval_s=60), 1, POLICY, 2),
+        (BudgetPolicy(burst=20), 5, POLICY, 0),
+    ],
+    ids=["turned on", "larger burst", "lower rate", "smaller burst"],
+)
+def test_changed_budget_lacks_only_the_interruptions_already_made(before, warnings, after, left):
+    budget, interrupted = full(before), []
+
+    for policy in [before] * warnings + [after] * 5:
+        budget, verdict = ask(budget, policy=policy)
+        interrupted.append(verdict.interrupts)
+
+    assert sum(interrupted[warnings:]) == left
+    assert ask(budget, MONDAY_NOON + 600_000, policy=after)[1].interrupts
+
+
 def test_zero_burst_holds_back_warnings_but_not_critical_alerts():
     none = BudgetPolicy(burst=0)
     budget, verdict = ask(full(none), policy=none)

@@ -62,6 +62,7 @@ class Budget(msgspec.Struct, frozen=True):
 
     credit_ms: int
     at_ms: int
+    policy: BudgetPolicy | None = None  # what the credit was counted under; None until it is first used
 
 
 class Verdict(msgspec.Struct, frozen=True):
@@ -138,7 +139,14 @@ def _minute_of_day(clock: str) -> int:
 def _spend(budget: Budget, now_ms: int, policy: BudgetPolicy) -> tuple[Budget, Verdict]:
     cost_ms = policy.interval_s * 1000
     gained_ms = max(0, now_ms - budget.at_ms)
-    credit_ms = min(policy.burst * cost_ms, budget.credit_ms + gained_ms)
+    credit_ms = min(policy.burst * cost_ms, _credit_under(policy, budget) + gained_ms)
     if credit_ms < cost_ms:
-        return Budget(credit_ms, now_ms), Verdict(False, "budget")
-    return Budget(credit_ms - cost_ms, now_ms), INTERRUPTS
+        return Budget(credit_ms, now_ms, policy), Verdict(False, "budget")
+    return Budget(credit_ms - cost_ms, now_ms, policy), INTERRUPTS
+
+
+def _credit_under(policy: BudgetPolicy, budget: Budget) -> int:
+    """Return the credit in terms of `policy`, which may be new. The number of interruptions used carries over."""
+    before = budget.policy or policy
+    used_ms = (full(before).credit_ms - budget.credit_ms) * policy.interval_s // before.interval_s
+    return max(0, full(policy).credit_ms - used_ms)
