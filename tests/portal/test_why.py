@@ -212,7 +212,7 @@ def explained(status: str, **changed) -> why.Answers:
         ("listed", "class_card", "one class card"),
         ("listed", "info", "too minor to interrupt"),
         ("listed", "already_told", "already been alerted"),
-        ("listed", "", "did not interrupt"),
+        ("listed", "", "would have been in the list"),
         ("held", "", "not lasted long enough yet. It would have appeared at 10:42:25"),
         ("cooldown", "", "held back until 10:42:25"),
         ("closing", "", "about to end, at 10:42:25"),
@@ -239,6 +239,7 @@ def test_explanation_mentions_the_stored_alert_and_its_dismissal():
 
     said = words_of(explained("listed", held_back="budget", recorded=recorded))
 
+    assert "was in the list, but did not interrupt" in said
     assert "Stored as an alert at 10:42:00." in said
     assert "not a problem" in said
 

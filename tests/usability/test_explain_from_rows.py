@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from django.test import Client
 from django.utils import timezone
-from usability_lessons import APP, Clock, Lesson, run_until, worker_at
+from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from gaia_site.keys import forget_keys
 from usability import selectors, services
@@ -174,6 +174,38 @@ def test_past_pause_is_explained_from_the_stored_alert(lesson, alice, room):
 
     assert (accuracy(found).status, accuracy(found).held_back) == ("listed", "paused")
     assert found.not_known == ("pauses",)
+
+
+def test_alert_is_explained_by_what_held_it_back_at_the_time(lesson, alice, room):
+    lesson.answers("p1", "-" * 12, every_s=10)
+    Classroom.objects.update(paused_until=lesson.at(60))
+    Enrollment.objects.update(snoozed_until=lesson.at(90))
+    clock = Clock(lesson.begin)
+    run_until(worker_at(clock), clock, lesson.at(120), step_s=10, before_step=arriving(lesson.rows))
+
+    found = [accuracy(in_class(lesson, seconds, who=alice)) for seconds in (50, 85, 120)]
+
+    assert [(one.status, one.held_back) for one in found] == [
+        ("listed", "paused"),
+        ("listed", "snoozed"),
+        ("interrupted", ""),
+    ]
+
+
+@pytest.mark.parametrize(
+    "parameters",
+    [{"error_streak": {"enabled": False}}, {"episodes": {"hold_s": 300}}],
+    ids=["another onset", "still held"],
+)
+def test_stored_alert_overrides_the_replay_under_a_changed_profile(lesson, alice, room, parameters):
+    Classroom.objects.update(paused_until=lesson.at(600))
+    streak(lesson, marks="-+--------")
+    worked(lesson, 100)
+    save_version(who=alice, classroom=room, changes={"parameters": parameters})
+
+    one = accuracy(in_class(lesson, 100, who=alice))
+
+    assert (one.status, one.held_back) == ("listed", "paused")
 
 
 def test_current_pause_is_not_applied_to_a_past_time(lesson, alice, room):

@@ -230,6 +230,11 @@ def _status_sentences(why: Why) -> tuple[str, ...]:
             return (_("Under the rules, it would have interrupted you. It began at %(since)s.") % times,)
         case "interrupted":
             return (_("It interrupted you. It began at %(since)s.") % times,)
+        case "listed" if why.recorded is None:
+            return (
+                _("Under the rules, it would have been in the list only. It began at %(since)s.") % times,
+                str(HELD_BACK.get(why.held_back, "")),
+            )
         case "listed":
             return (
                 _("It began at %(since)s and was in the list, but did not interrupt you.") % times,

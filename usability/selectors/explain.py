@@ -26,7 +26,6 @@ from usability.detection import classroom as fold
 from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
 from usability.detection.explain import Explanation, explain
-from usability.detection.kinds import AlertSeverity
 from usability.detection.observations import Observation
 from usability.errors import Invalid, UsabilityError
 from usability.ingest.rows import rows_of_class
@@ -60,6 +59,7 @@ SNOOZE_LONGEST = timedelta(days=1)
 _replay_slots = threading.BoundedSemaphore(AT_ONCE)
 
 _WITH_EPISODE = ("interrupted", "listed", "closing")
+_BEFORE_EPISODE = ("held", "cooldown")
 _CLOSED_BY_TEACHER = {AlertState.RESOLVED, AlertState.DISMISSED}
 
 
@@ -175,7 +175,7 @@ def _explain_in_class(
     policy = _policy_at(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
     alerts = _alerts_at(room.pk, student_id, who, at)
-    state = _apply_stored_alerts(_replay(room, observations, policy, to_ms(at)), alerts, at)
+    state = _replay(room, observations, policy, to_ms(at))
     found = explain(
         state,
         student_id,
@@ -184,7 +184,11 @@ def _explain_in_class(
         app_profiles=policy.app_profiles,
         controls=policy.controls,
     )
-    why = [_why(one, alerts, at) for one in found]
+    why = [
+        _why(one, alerts, at)
+        for one in found
+        if not (one.status in _BEFORE_EPISODE and (one.app_name, one.family) in alerts)
+    ]
     reproduced = {(one.app_name, one.family) for one in why if one.status in _WITH_EPISODE}
     lost = [_why_of_alert(alert, at) for key, alert in alerts.items() if key not in reproduced]
     if lost:
@@ -348,22 +352,6 @@ def _alerts_at(
     return {(one.app_name, one.alert_type): one for one in alerts.order_by("created_at", "id")}
 
 
-def _apply_stored_alerts(
-    state: ClassroomState, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime
-) -> ClassroomState:
-    """Correct the state's record of which episodes interrupted, using the stored alerts.
-
-    The replay can get this wrong, because it treats a snooze or a pause as if it had applied throughout.
-    """
-    told = dict(state.told)
-    for alert in alerts.values():
-        if _had_interrupted(alert, at):
-            told[str(alert.event_id)] = AlertSeverity(alert.severity)
-        else:
-            told.pop(str(alert.event_id), None)
-    return msgspec.structs.replace(state, told=told)
-
-
 def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
     """Return whether the alert had interrupted by `at`.
 
@@ -374,14 +362,23 @@ def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
     return alert.is_interrupting and (later is None or datetime.fromisoformat(later) <= at)
 
 
+def _held_back_at(alert: TeacherDashboardAlert, at: datetime) -> str:
+    """Return what kept the alert from interrupting at `at`, or "" if nothing did or it is not recorded."""
+    for earlier in alert.details.get("held_back_before", ()):
+        if at < datetime.fromisoformat(earlier["until"]):
+            return earlier["held_back"]
+    return "" if alert.is_interrupting else str(alert.details.get("held_back", ""))
+
+
 def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime) -> Why:
     alert = alerts.get((found.app_name, found.family)) if found.status in _WITH_EPISODE else None
     recorded = _recorded(alert, at) if alert is not None else None
-    held_back: str = found.held_back
-    if recorded is not None and found.status == "listed":
-        held_back = recorded.held_back or held_back
+    status, held_back = found.status, str(found.held_back)
+    # The replay can get these wrong: it has today's profile, and applies a snooze or a pause throughout.
+    if recorded is not None and status != "closing":
+        status, held_back = "interrupted" if recorded.interrupted else "listed", recorded.held_back
     return Why(
-        status=found.status,
+        status=status,
         app_name=found.app_name,
         family=str(found.family),
         detector=found.detector,
@@ -419,6 +416,6 @@ def _recorded(alert: TeacherDashboardAlert, at: datetime) -> Recorded:
         alert_id=alert.pk,
         raised_at=alert.created_at,
         interrupted=_had_interrupted(alert, at),
-        held_back="" if alert.is_interrupting else str(alert.details.get("held_back", "")),
+        held_back=_held_back_at(alert, at),
         closed_as=str(alert.state) if is_over else "",
     )

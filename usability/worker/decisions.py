@@ -64,7 +64,8 @@ NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # have version 7.
 NAMED_VERSION = 5
 # Keys of an alert's details that do not come from its episode, and must survive an update.
-_KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at")
+_KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at", "held_back_before")
+HELD_BACK_KEPT = 20  # how many of its earlier reasons for not interrupting an alert keeps
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
 REFUSED = Counter("gaia_detection_refused_total", "Decisions dropped because PostgreSQL rejected them")
@@ -479,6 +480,7 @@ def _write_alert(
             if episode.family == SignalFamily.HELP:
                 # It waits again from now, behind students who have not had a turn.
                 alert.details["asked_again_at"] = _format_time(episode.changed_ms)
+        _keep_held_back(alert, decision, now)
         details |= {key: alert.details[key] for key in _KEPT_DETAILS if key in alert.details}
         alert.details, alert.severity, alert.seq = details, str(decision.alert), seq
         if decision.interrupts:
@@ -486,6 +488,15 @@ def _write_alert(
     rows.put_alert(alert)
     if episode.family == SignalFamily.HELP:
         rows.put_requests(alert, details["observations"])
+
+
+def _keep_held_back(alert: TeacherDashboardAlert, decision: EpisodeDecision, now: dt.datetime) -> None:
+    """Record why the alert has not interrupted so far, if that changes now. Explanations of the past need it."""
+    reason = alert.details.get("held_back")
+    if reason and reason != decision.held_back and not alert.is_interrupting:
+        ended = {"held_back": reason, "until": _format_time(to_ms(now))}
+        earlier = alert.details.get("held_back_before", ())
+        alert.details["held_back_before"] = [*earlier, ended][-HELD_BACK_KEPT:]
 
 
 def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
