@@ -186,6 +186,16 @@ def test_search_for_requests_to_move_is_not_quadratic_in_repeated_requests(other
     assert read < 10 * presses
 
 
+def test_help_card_of_a_student_who_has_left_runs_out_without_a_worker(other_room, hand):
+    """A worker that rebuilds the class reads only its current students, so it would never close the card."""
+    soon, later = (timezone.now() + dt.timedelta(minutes=minutes) for minutes in (14, 16))
+    assert services.expire_alerts(now=later) == 0
+
+    move(to=other_room)
+
+    assert [services.expire_alerts(now=now) for now in (soon, later)] == [0, 1]
+
+
 def test_help_request_stays_when_the_student_only_joins_another_class(other_room, hand):
     Enrollment.objects.create(student_id="p1", classroom=other_room)
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import transaction
-from django.db.models import F, Q
+from django.db.models import Exists, F, OuterRef, Q
 from django.db.models.functions import Greatest
 from django.utils import timezone
 
@@ -24,6 +24,7 @@ from usability.access import get_alert, person
 from usability.errors import Conflict, Invalid, NotFound
 from usability.kinds import AlertSeverity, AlertState, AlertVerb
 from usability.models import (
+    HELP_RUNS_OUT,
     AlertStep,
     Classroom,
     Enrollment,
@@ -347,13 +348,18 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
     An alert is stale if its episode is over and it has not changed for an hour; a `recovered` alert is stale
     after ten minutes. A snoozed alert is never stale. An open episode that has not been updated for three
     hours, because detection lost its state, is first ended at the time of its last update.
+
+    The help request of a student who has left the class is stale once it has run out. Detection cannot close
+    it after a rebuild, which reads only the current students' metrics.
     """
     now = now or timezone.now()
     _end_lost_episodes(now)
     is_over = Q(event__isnull=True) | Q(event__ended_at__isnull=False) | Q(event__resolved_at__isnull=False)
     is_old_news = Q(alert_type="recovered") & _not_updated_for(RECOVERED_EXPIRES_AFTER, now)
+    places = Enrollment.objects.current().filter(classroom=OuterRef("classroom"), student=OuterRef("student"))
+    is_left_behind = Q(~Exists(places), alert_type="help") & _not_updated_for(HELP_RUNS_OUT, now)
     stale = TeacherDashboardAlert.objects.open().filter(
-        is_old_news | (is_over & _not_updated_for(EXPIRE_AFTER, now)),
+        is_old_news | is_left_behind | (is_over & _not_updated_for(EXPIRE_AFTER, now)),
         Q(snoozed_until__isnull=True) | Q(snoozed_until__lt=now),
     )
     found = stale.order_by("classroom_id", "id").values_list("classroom_id", "pk")[:limit]
