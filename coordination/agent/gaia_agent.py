@@ -74,6 +74,7 @@ PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
 SHARED_SIGNAL_WAIT_S = 1.0  # how long after its command the worker may get a signal that was sent to both
 HOOK_TIMEOUT_S = 3.0  # short, because the assistant blocks on its hooks
+REGISTRATION_REPEAT_S = 30.0  # a default lease; after that, a repeated response would hold an expired one
 MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
 HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
@@ -250,7 +251,7 @@ class Client:
             **(more_headers or {}),
         }
         if method != "GET" and not path.endswith(REPEATABLE):
-            headers["Idempotency-Key"] = _new_idempotency_key()
+            headers.setdefault("Idempotency-Key", _new_idempotency_key())
         data = None if body is None else json.dumps(body).encode()
         if data is not None:
             headers["Content-Type"] = "application/json"
@@ -639,7 +640,7 @@ class Session:
         if state.get("lease_token"):
             body["lease_token"] = state["lease_token"]
         try:
-            granted = self.client("POST", "sessions", body, **kwargs)
+            granted = self._send_registration(state, body, **kwargs)
         except AgentError as error:
             # A conflict with `current_task_count` is about our own session's task limit, not about its name.
             if error.code == REFUSED and "current_task_count" not in error.body:
@@ -661,6 +662,28 @@ class Session:
         else:
             self._store_suspension(granted["status"], granted["lease_token"])
         return granted
+
+    def _send_registration(
+        self, state: dict[str, Any], body: dict[str, Any], **kwargs: Any
+    ) -> dict[str, Any]:
+        """Send a registration. A conversation repeats an unanswered one under the same idempotency key.
+
+        A hook gives up early. If its request succeeds after all, a new one would find the name taken.
+        """
+        if "hook_options" not in state:
+            return self.client("POST", "sessions", body, **kwargs)
+        sent = state.get("unanswered")
+        if not sent or sent["body"] != body or time.time() >= sent["at"] + REGISTRATION_REPEAT_S:
+            sent = {"key": _new_idempotency_key(), "body": body, "at": time.time()}
+        self.state_file.change(unanswered=None)
+        try:
+            return self.client(
+                "POST", "sessions", body, more_headers={"Idempotency-Key": sent["key"]}, **kwargs
+            )
+        except AgentError as error:
+            if error.code == UNREACHED:
+                self.state_file.change(unanswered=sent)
+            raise
 
     def heartbeat(self, progress: list[dict[str, Any]], **kwargs: Any) -> dict[str, Any]:
         """Renew the lease and the claims in `progress`; return the session's status and directives."""
@@ -1796,7 +1819,18 @@ def heartbeat_while_running(session: Session, pid: int) -> None:
                         raise
             time.sleep(min(1.0, interval_s))
         if session.has_lease:
-            session.goodbye(retry_s=GOODBYE_RETRY_S)
+            hand_back(session, retry_s=GOODBYE_RETRY_S)
+
+
+def hand_back(session: Session, **kwargs: Any) -> None:
+    """End the session. For a conversation, keep the ids of its tasks, so that it is told if it is resumed."""
+    state = session.state_file.read()
+    untold = [*state.get("untold", []), *(state.get("claims", {}) if "hook_options" in state else ())]
+    try:
+        session.goodbye(**kwargs)
+    finally:
+        if untold and not session.has_lease:
+            session.state_file.change(untold=untold)
 
 
 def is_running(pid: int) -> bool:
@@ -1860,7 +1894,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         # If the goodbye fails or is killed, the lease and claims must expire, though the assistant may live on.
         with contextlib.suppress(AgentError):
             session.state_file.change(has_ended=True, claims={}, untold=[*state.get("untold", []), *claims])
-        session.goodbye()
+        hand_back(session)
     elif event == "SessionEnd":
         session.state_file.forget()
     elif event == "Stop":
@@ -1888,7 +1922,7 @@ def will_resume(hook_input: dict[str, Any]) -> bool:
 
 
 def ended_claims_to_report(state_file: StateFile, ended: list[str], *, is_subagent: bool) -> list[str]:
-    """Return the tasks to report as lost after a tool call, given the newly ended claims in `ended`.
+    """Return the tasks to report as lost, given the newly ended claims in `ended`.
 
     Only the caller of the tool sees the hook's output. So what a subagent is told is also saved for the main
     assistant's next tool call, unless the task has been claimed again by then.
@@ -2767,7 +2801,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         )
         session = Session(client, StateFile(state_folder(), client.url, name), name)
         ended = on_hook(session, arguments.event, arguments)
-        if arguments.event in POST_TOOL_EVENTS:
+        if arguments.event in ("SessionStart", *POST_TOOL_EVENTS):
             ended = ended_claims_to_report(session.state_file, ended, is_subagent="agent_id" in hook_input)
         if ended:
             notices = [

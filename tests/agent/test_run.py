@@ -1952,6 +1952,34 @@ def test_conversation_resumed_after_a_failed_session_end_is_told_of_its_lost_cla
     assert "".join(told).count("claim on task t1 has ended") == 1
 
 
+def test_conversation_resumed_after_a_clean_exit_is_told_at_once_of_its_lost_claims(agent, cancelled):
+    told = converse(agent, "hook SessionEnd", "hook SessionStart", "hook PostToolUse")
+
+    assert [one.count("claim on task t1 has ended") for one in told] == [0, 1, 0]
+
+
+def test_conversation_resumed_after_it_was_killed_is_told_of_its_lost_claims(server, agent):
+    server.with_tasks(task(1))
+    state_file = gaia_agent.StateFile(agent.folder / "state", server.url, "ann")
+    with state_file.kept_alive():
+        converse(agent, "hook SessionStart", "claim")
+    agent("heartbeat", "--while", str(gaia_agent.PROCESS_ID_MAX))
+
+    with state_file.kept_alive():
+        (told,) = converse(agent, "hook SessionStart")
+
+    assert "claim on task t1 has ended" in told
+
+
+def test_conversation_repeats_only_an_unanswered_registration_with_the_same_key(server, agent):
+    server.on("POST sessions", page(504), problem(409, "conflict"))
+
+    converse(agent, "hook SessionStart --retry-s 0", "hook PostToolUse", "register")
+
+    unanswered, refused, new = (one.headers["Idempotency-Key"] for one in server.received("POST sessions"))
+    assert unanswered == refused != new
+
+
 def test_tool_hook_starts_the_keep_alive_for_a_manually_registered_session(server, agent):
     server.with_tasks()
 
