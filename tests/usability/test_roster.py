@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.locks import run_concurrently, until_waited_for
+from tests.losing import lost_at
 from usability import services
 from usability.models import Classroom, ClassroomTeacher, Enrollment, School, Student
 from usability.roster import parse
@@ -1520,6 +1521,15 @@ def test_header_with_30000_columns_is_parsed_in_linear_time(written: Any) -> Non
 def test_missing_roster_file_is_reported(db: None, tmp_path: Path) -> None:
     with pytest.raises(CommandError, match="cannot be read"):
         call_command("import_roster", str(tmp_path / "none.zip"))
+
+
+def test_import_that_loses_the_database_gives_a_clear_error(transactional_db: None, run: Any) -> None:
+    before = everything()
+
+    with lost_at("INSERT", after=1), pytest.raises(CommandError, match="the database is not available"):
+        run(zipped(BULK))
+
+    assert everything() == before
 
 
 def test_text_output_lists_the_changes_next_steps_and_outcome(db: None, written: Any) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
-from django.db import IntegrityError
+from django.db import IntegrityError, InterfaceError, OperationalError
 from django.utils import timezone
 
 from usability.roster.apply import import_roster
@@ -41,6 +41,12 @@ class Command(BaseCommand):
         except IntegrityError as error:
             raise CommandError(
                 f"{path}: somebody else changed the roster during the import. Nothing was imported; try again."
+            ) from error
+        except (OperationalError, InterfaceError) as error:
+            # If the connection was lost during the commit, the outcome is unknown.
+            raise CommandError(
+                f"{path}: the database is not available ({str(error).strip()}). An import is applied completely or"
+                " not at all, so it is safe to run it again."
             ) from error
         if options["json"]:
             self.stdout.write(json.dumps(_as_json(plan, is_dry_run=is_dry_run)))
