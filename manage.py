@@ -6,6 +6,7 @@ import signal
 import sys
 
 from django.core.management import execute_from_command_line
+from django.db import InterfaceError, OperationalError
 
 from gaia_site.env import SettingError
 
@@ -18,5 +19,9 @@ if __name__ == "__main__":
         execute_from_command_line(sys.argv)
     except SettingError as error:
         sys.exit(str(error))
+    except (OperationalError, InterfaceError) as error:
+        if "--traceback" in sys.argv:
+            raise
+        sys.exit(f"Database error: {str(error).strip()}")
     except KeyboardInterrupt:  # the normal way to stop a replay or a back-test, so no traceback
         sys.exit(128 + signal.SIGINT)

@@ -325,6 +325,17 @@ def test_ctrl_c_exits_a_command_with_130_and_no_traceback() -> None:
     assert (done.returncode, "Traceback" in done.stderr) == (130, False)
 
 
+@pytest.mark.parametrize("options", [(), ("--traceback",)])
+def test_command_that_loses_its_database_shows_a_traceback_only_on_request(options: tuple[str, ...]) -> None:
+    code = "from django.db import connection as c; c.cursor().execute('SELECT pg_terminate_backend(pg_backend_pid())')"
+    command = [sys.executable, "manage.py", "shell", "-c", code, *options]
+
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
+
+    assert (done.returncode, "Traceback" in done.stderr) == (1, bool(options))
+    assert "terminating connection" in done.stderr
+
+
 def test_up_reports_a_port_in_use_and_suggests_another(up: Callable[..., Up]) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
