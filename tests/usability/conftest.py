@@ -122,7 +122,8 @@ def raised(room: Any) -> Callable[..., Any]:
             "details": {"reason": "5 wrong answers in a row on item 8", "severity": "high"},
             **changed,
         }
-        return services.raise_alert(classroom=room, student_id=student_id, app_name="fractions-lab", **fields)
+        fields.setdefault("classroom", room)
+        return services.raise_alert(student_id=student_id, app_name="fractions-lab", **fields)
 
     return make
 

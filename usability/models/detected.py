@@ -321,6 +321,10 @@ class Intervention(Stamped):
     Kind = InterventionKind
 
     alert = models.ForeignKey(TeacherDashboardAlert, on_delete=models.CASCADE, related_name="interventions")
+    # Copies of the alert's, which never change. They spare the live page a join with a year of alerts. An older
+    # version that runs during an upgrade leaves them empty, so access checks and erasure go through the alert.
+    classroom_id = models.UUIDField(null=True, editable=False)
+    student_id = models.CharField(max_length=50, null=True, editable=False)  # noqa: DJ001  as in the alert
     teacher = models.ForeignKey(
         USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="interventions"
     )
@@ -345,6 +349,7 @@ class Intervention(Stamped):
             models.Index(fields=["at"], condition=Q(effect__isnull=True), name="intervention_unmeasured"),
             models.Index(fields=["at"], name="intervention_by_time"),
             models.Index(fields=["kind", "at"], name="intervention_of_kind"),
+            models.Index(fields=["classroom_id", "student_id", "at"], name="intervention_in_classroom"),
         ]
 
     def __str__(self) -> str:

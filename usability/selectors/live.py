@@ -261,8 +261,8 @@ def _working(
 def _times_helped(*, classroom_id: Parameter) -> QuerySet[Intervention]:
     """Return (student id, time) of each student's last help with a signal and without one, oldest first."""
     rows = (
-        Intervention.objects.filter(alert__classroom_id=classroom_id, alert__student__isnull=False)
-        .values_list("alert__student_id")
+        Intervention.objects.filter(classroom_id=classroom_id, student_id__isnull=False)
+        .values_list("student_id")
         .annotate(at=Max("at"))
     )
     without_signal = Enrollment.objects.filter(classroom_id=classroom_id, helped_at__isnull=False)

@@ -222,9 +222,7 @@ def record_intervention(
         seq = take_seq(found.classroom_id)
         if not TeacherDashboardAlert.objects.filter(pk=found.pk).update(seq=seq, updated_at=now):
             raise NotFound
-        kept = Intervention.objects.create(
-            alert_id=found.pk, teacher=person(who), kind=kind, note=note, at=now
-        )
+        kept = _add_intervention(found, who, now, kind=kind, note=note)
         hint_after_commit(found.classroom_id, seq)
     return kept
 
@@ -428,11 +426,25 @@ def _apply_step(
         alert.seq = seq
         alert.save()
         if intervention is not None:
-            kept = Intervention.objects.create(alert=alert, teacher=person(who), at=now, **intervention)
+            kept = _add_intervention(alert, who, now, **intervention)
             before["intervention"] = str(kept.pk)
         AlertStep.objects.create(alert=alert, actor=person(who), verb=verb, at=now, before=before)
         hint_after_commit(alert.classroom_id, seq)
     return alert
+
+
+def _add_intervention(
+    alert: TeacherDashboardAlert, who: Any, at: dt.datetime, *, kind: str, note: str
+) -> Intervention:
+    return Intervention.objects.create(
+        alert_id=alert.pk,
+        classroom_id=alert.classroom_id,
+        student_id=alert.student_id,
+        teacher=person(who),
+        kind=kind,
+        note=note,
+        at=at,
+    )
 
 
 def _lock_alert(alert_id: uuid.UUID) -> TeacherDashboardAlert:
