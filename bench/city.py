@@ -18,13 +18,16 @@ arrives that is at least as recent as the card.
 With --in-use, students belong to six classes, teachers have begun lessons, and detector profiles are stored
 (see `bench.school`).
 
+With --history N, each class has N alerts from the past school year.
+
 With --all-wrong N, the app marks every answer wrong in N classes.
 
 With --returning N, N classes were offline until the run begins and first send a five-minute backlog.
 
 With --database-url, the system uses that empty database and leaves its rows there. Use it to measure TimescaleDB.
 
-Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--all-wrong 0] [--returning 0] [--database-url URL]
+Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--history 0] [--all-wrong 0] [--returning 0]
+[--database-url URL]
 """
 
 from __future__ import annotations
@@ -50,7 +53,7 @@ from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.idle import cpu_s_by_role, stolen_s
 from bench.ingest import METRICS
-from bench.school import PUPILS_A_CLASS, marked_wrong, new_classes
+from bench.school import PUPILS_A_CLASS, add_history, marked_wrong, new_classes
 from bench.system import running_system
 from gaia_site.runtime import raise_open_file_limit, tune_gc
 from tests.running import Up
@@ -359,6 +362,8 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
     jar = aiohttp.DummyCookieJar()
     async with aiohttp.ClientSession(timeout=TIMEOUT, connector=connector, cookie_jar=jar) as http:
         classes = new_classes(system.run_file()["database_url"], CLASSES, is_in_use=options.in_use)
+        if options.history:
+            add_history(system.run_file()["database_url"], options.history)
         city = City(http, demo, classes)
         city.all_wrong, city.returning = options.all_wrong, options.returning
         if has_pages:
@@ -408,6 +413,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=600.0)
     parser.add_argument("--pages", action="store_true")
     parser.add_argument("--in-use", action="store_true")
+    parser.add_argument("--history", type=int, default=0)
     parser.add_argument("--all-wrong", type=int, default=0)
     parser.add_argument("--returning", type=int, default=0)
     parser.add_argument("--database-url", default="")

@@ -58,6 +58,23 @@ SELECT gen_random_uuid(), wanted.*, 1, 'active', now(), 1, 3, '', now(), now() F
 """
 """Stores detector profiles: a site-wide one, one for each of five apps, and one for every other class."""
 
+HISTORY = """
+INSERT INTO teacher_dashboard_alerts (
+  id, classroom_id, student_id, app_name, alert_type, severity, details, state, seq, first_seq, is_interrupting, note,
+  detected_at, closed_at, created_at, updated_at
+)
+SELECT gen_random_uuid(), c.id, 'stu-' || (substr(c.name, 7)::int * %(size)s - mod(n, %(size)s)), 'simulated-maths',
+  'accuracy', 'warning', jsonb_build_object('reason', repeat('x', 300)), 'resolved', n, n, false, '', at, at, at, at
+FROM generate_series(1, %(alerts)s) n, usability_classroom c,
+  LATERAL (SELECT now() - interval '301 days' + interval '300 days' * n / %(alerts)s AS at) past
+WHERE c.name LIKE 'class-%%' ORDER BY n;
+UPDATE usability_classroom SET alert_seq = %(alerts)s WHERE name LIKE 'class-%%';
+INSERT INTO usability_intervention (id, alert_id, classroom_id, student_id, kind, note, effect, at, created_at, updated_at)
+SELECT gen_random_uuid(), id, classroom_id, student_id, 'talked', '', '{}', closed_at, closed_at, closed_at
+FROM teacher_dashboard_alerts WHERE event_id IS NULL AND state = 'resolved' AND mod(seq, 4) = 0;
+"""
+"""Gives each class `alerts` closed alerts from the past school year, a quarter of them with an intervention."""
+
 
 def marked_wrong(metric: dict[str, Any]) -> dict[str, Any]:
     """Return `metric` as sent by an app that marks every answer wrong, so that all students get alerts."""
@@ -81,3 +98,11 @@ def new_classes(database_url: str, count: int, *, is_in_use: bool = False) -> di
             " JOIN usability_enrollment e ON e.classroom_id = c.id WHERE c.name LIKE 'class-%' GROUP BY c.id"
         )
         return dict(cursor.fetchall())
+
+
+def add_history(database_url: str, alerts: int) -> None:
+    """Apply `HISTORY` to the classes of `new_classes`, and finish the upkeep that it causes."""
+    with psycopg.connect(database_url, autocommit=True) as connection:
+        psycopg.ClientCursor(connection).execute(HISTORY, {"alerts": alerts, "size": PUPILS_A_CLASS})
+        connection.execute("VACUUM ANALYZE teacher_dashboard_alerts, usability_intervention")
+        connection.execute("CHECKPOINT")
