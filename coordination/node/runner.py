@@ -161,7 +161,7 @@ class Node:
         member = Member(self._settings.member, replica, on_stopped=self._on_stopped)
         self._member = member
         self._proposer = Proposer(member, self._loop, backlog.count_history)
-        claims = WaitingClaims(self._proposer, replica, self._loop)
+        claims = WaitingClaims(self._proposer, replica, self._loop, lambda: member.stale)
         locks = WaitingLocks(self._proposer, replica, self._loop, lambda: member.stale)
         schedule = ScheduleDuty(replica, member.soft_state, self._submit)
         begin = BeginDuty(

@@ -127,12 +127,22 @@ class _WaitingClaim:
 
 
 class WaitingClaims:
-    """The claims that are waiting for a task, oldest first. Use it only from the event loop's thread."""
+    """The claims that are waiting for a task, oldest first. Use it only from the event loop's thread.
 
-    def __init__(self, proposer: Proposer, replica: Replica, loop: asyncio.AbstractEventLoop) -> None:
+    `why_stale` is as for `WaitingLocks`.
+    """
+
+    def __init__(
+        self,
+        proposer: Proposer,
+        replica: Replica,
+        loop: asyncio.AbstractEventLoop,
+        why_stale: Callable[[], str] = str,
+    ) -> None:
         self._proposer = proposer
         self._replica = replica
         self._loop = loop
+        self._why_stale = why_stale
         self._waiting: dict[_WaitingClaim, None] = {}
         self._of_session: dict[str, set[_WaitingClaim]] = {}
         self._freed_tasks: list[str] = []
@@ -243,11 +253,12 @@ class WaitingClaims:
     async def _recheck(self) -> None:
         """Propose all waiting claims or, under backpressure, only those that the local state can satisfy.
 
-        The others would queue behind the largest claims, and no new task would be offered meanwhile.
+        The others would queue behind the largest claims, and no new task would be offered meanwhile. A node that
+        is cut off proposes them all the same, so that they fail and are retried elsewhere.
         """
         claims = list(self._waiting)
         for begin in range(0, len(claims), AT_ONCE_MAX):
-            propose = self._offer if self._proposer.must_wait() else self._propose
+            propose = self._offer if self._proposer.must_wait() and not self._why_stale() else self._propose
             await propose(claims[begin : begin + AT_ONCE_MAX])
 
     def _claims_matching(self, task_ids: list[str]) -> list[_WaitingClaim]:

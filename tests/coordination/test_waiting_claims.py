@@ -48,7 +48,9 @@ class Node:
         self.replica = Replica(Policy())
         self.unwritten = 0
         self.throttle = throttle.Throttle(self._propose, lambda: self.unwritten)
-        self.claims = waiters.WaitingClaims(self.throttle, self.replica, loop)
+        self.claims = waiters.WaitingClaims(
+            self.throttle, self.replica, loop, lambda: "no leader" if self.is_cut_off else ""
+        )
         self.replica.listen(
             _LongPollListener(loop, self.claims, waiters.WaitingLocks(self.throttle, self.replica, loop))
         )
@@ -429,10 +431,11 @@ async def test_long_poll_retried_at_a_lagging_node_gets_its_grant_once_that_has_
 
 
 @pytest.mark.parametrize("node", [0.001], indirect=True)
-async def test_long_poll_at_an_isolated_node_fails_with_not_available(node):
+@pytest.mark.parametrize("unwritten", [0, throttle.BEHIND_EVENTS])
+async def test_long_poll_at_an_isolated_node_fails_with_not_available(node, unwritten):
     waiting = await node.wait(node.claim_of("a"))
 
-    node.is_cut_off = True
+    node.is_cut_off, node.unwritten = True, unwritten
 
     with pytest.raises(NotAvailable):
         await granted(waiting)
