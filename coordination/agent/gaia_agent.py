@@ -1827,7 +1827,10 @@ def hand_back(session: Session, **kwargs: Any) -> None:
     state = session.state_file.read()
     untold = [*state.get("untold", []), *(state.get("claims", {}) if "hook_options" in state else ())]
     try:
-        session.goodbye(**kwargs)
+        if session.has_lease:
+            session.goodbye(**kwargs)
+        else:
+            session.state_file.forget()
     finally:
         if untold and not session.has_lease:
             session.state_file.change(untold=untold)
@@ -1890,13 +1893,11 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         # A resumed conversation loses its claims if its lease has expired.
         still_held = session.state_file.read().get("claims", {})
         return [task_id for task_id in claims if task_id not in still_held]
-    if event == "SessionEnd" and session.has_lease:
+    if event == "SessionEnd":
         # If the goodbye fails or is killed, the lease and claims must expire, though the assistant may live on.
         with contextlib.suppress(AgentError):
             session.state_file.change(has_ended=True, claims={}, untold=[*state.get("untold", []), *claims])
         hand_back(session)
-    elif event == "SessionEnd":
-        session.state_file.forget()
     elif event == "Stop":
         _settle(session, claims)
     elif event in POST_TOOL_EVENTS and time.time() >= state.get("quiet_until", 0):
@@ -2803,7 +2804,8 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         ended = on_hook(session, arguments.event, arguments)
         if arguments.event in ("SessionStart", *POST_TOOL_EVENTS):
             ended = ended_claims_to_report(session.state_file, ended, is_subagent="agent_id" in hook_input)
-        if ended:
+        # A new conversation with a fixed session name knows nothing of its predecessor's tasks.
+        if ended and hook_input.get("source") not in ("startup", "clear"):
             notices = [
                 f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in ended
             ]

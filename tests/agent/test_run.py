@@ -1958,6 +1958,24 @@ def test_conversation_resumed_after_a_clean_exit_is_told_at_once_of_its_lost_cla
     assert [one.count("claim on task t1 has ended") for one in told] == [0, 1, 0]
 
 
+def test_notice_of_lost_claims_survives_a_resume_that_could_not_register(server, agent, cancelled):
+    server.on("POST sessions", page(504), (201, {}, GRANTED))
+
+    told = converse(agent, *["hook SessionEnd", "hook SessionStart --retry-s 0"] * 2)
+
+    assert [one.count("claim on task t1 has ended") for one in told] == [0, 0, 0, 1]
+
+
+def test_new_conversation_is_not_told_of_the_claims_of_an_earlier_one_with_its_name(agent, cancelled):
+    converse(agent, "hook SessionEnd")
+
+    told = converse(agent, "hook SessionStart", given='{"source": "startup"}') + converse(
+        agent, "hook PostToolUse"
+    )
+
+    assert told == ["", ""]
+
+
 def test_conversation_resumed_after_it_was_killed_is_told_of_its_lost_claims(server, agent):
     server.with_tasks(task(1))
     state_file = gaia_agent.StateFile(agent.folder / "state", server.url, "ann")
