@@ -355,7 +355,8 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
     is_over = Q(event__isnull=True) | Q(event__ended_at__isnull=False) | Q(event__resolved_at__isnull=False)
     is_old_news = Q(alert_type="recovered") & _not_updated_for(RECOVERED_EXPIRES_AFTER, now)
     places = Enrollment.objects.current().filter(classroom=OuterRef("classroom"), student=OuterRef("student"))
-    is_left_behind = Q(~Exists(places), alert_type="help") & _not_updated_for(HELP_RUNS_OUT, now)
+    has_left = Q(~Exists(places), student__isnull=False)
+    is_left_behind = has_left & Q(alert_type="help") & _not_updated_for(HELP_RUNS_OUT, now)
     stale = TeacherDashboardAlert.objects.open().filter(
         is_old_news | is_left_behind | (is_over & _not_updated_for(EXPIRE_AFTER, now)),
         Q(snoozed_until__isnull=True) | Q(snoozed_until__lt=now),
