@@ -10,6 +10,8 @@ class Migration(migrations.Migration):
     dependencies = [("usability", "0033_alerts_of_whole_class")]
 
     operations = [
+        # Limit the wait for a long-running reader, because every live page queues up behind this migration.
+        migrations.RunSQL("SET LOCAL lock_timeout = '10s'", migrations.RunSQL.noop),
         migrations.AddField(
             model_name="intervention", name="classroom_id", field=models.UUIDField(null=True, editable=False)
         ),
