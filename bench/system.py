@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.running import Up
+from tests.running import UNMEASURED, Up
 
 
 @contextmanager
@@ -19,7 +19,9 @@ def running_system(**settings: str) -> Iterator[tuple[Up, dict[str, Any]]]:
     """Start the system and yield it with its `demo.json` (empty if DEMO=0); then stop and delete it."""
     folder = Path(tempfile.mkdtemp(prefix="gaia-bench-", dir="/tmp"))
     folder.chmod(0o711)
-    system = Up(folder / ".gaia", **({"DEMO": "quiet", "LOG_LEVEL": "WARNING"} | settings))
+    system = Up(
+        folder / ".gaia", without=UNMEASURED, **({"DEMO": "quiet", "LOG_LEVEL": "WARNING"} | settings)
+    )
     try:
         system.wait_until_ready()
         facts = folder / ".gaia" / "demo.json"
