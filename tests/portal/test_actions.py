@@ -222,6 +222,10 @@ def live(client, classroom):
     return client.get(reverse("portal:live-fragment", args=[classroom.pk])).content.decode()
 
 
+def test_range_on_a_card_cannot_break_across_lines(as_alice, classroom, other):
+    assert "usual 9–\N{WORD JOINER}18\N{NO-BREAK SPACE}%" in live(as_alice, classroom)
+
+
 def test_student_with_two_signals_has_one_card_with_both_reasons(as_alice, classroom, alert, other):
     page = live(as_alice, classroom)
 

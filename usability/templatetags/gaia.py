@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Hashable
 from datetime import datetime, timedelta
 from functools import lru_cache
@@ -70,6 +71,12 @@ def severity(level: str) -> SafeString:
         icon(level),
         _(SEVERITY_WORDS.get(level, level.title())),
     )
+
+
+@register.filter
+def unbroken_ranges(text: str) -> str:
+    """Keep each range of percentages on one line. A browser would break it after the dash."""
+    return re.sub(r"(\d–)(\d+) %", "\\1\N{WORD JOINER}\\2\N{NO-BREAK SPACE}%", text)
 
 
 @register.filter
