@@ -261,6 +261,43 @@ def test_explanation_shows_a_dismissal_only_from_when_it_happened(lesson, alice)
     assert accuracy(in_class(lesson, 83, who=alice)).recorded.closed_as == ""
 
 
+@pytest.mark.parametrize(
+    ("close", "state"), [(services.dismiss_alert, "dismissed"), (services.resolve_alert, "resolved")]
+)
+def test_reopened_alert_is_explained_as_closed_while_it_was(lesson, alice, close, state):
+    for seconds in (5, 60, 80):
+        lesson.does(seconds, "p1", "help_request", 1)
+    clock, store = Clock(lesson.begin), arriving(lesson.rows)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(20), step_s=5, before_step=store)
+    close(TeacherDashboardAlert.objects.get().pk, who=alice, now=lesson.at(20))
+    run_until(worker, clock, lesson.at(100), step_s=5, before_step=store)
+
+    found = [in_class(lesson, seconds, who=alice).explanations[0] for seconds in (15, 40, 70)]
+
+    assert [one.recorded.closed_as for one in found] == ["", state, ""]
+
+
+@pytest.mark.parametrize("closed_as", ["", "dismissed"])
+def test_alert_is_explained_as_stored_until_its_episode_has_closed(lesson, alice, closed_as):
+    lesson.answers("p1", "-----+++++++", begin_s=5, every_s=8, item="8")
+    clock, store = Clock(lesson.begin), arriving(lesson.rows)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(44), step_s=4, before_step=store)
+    alert = TeacherDashboardAlert.objects.get(alert_type="accuracy")
+    if closed_as:
+        services.dismiss_alert(alert.pk, who=alice, now=clock.now)
+    run_until(worker, clock, lesson.at(140), step_s=4, before_step=store)
+    cleared_s = (alert.event.ended_at - lesson.begin).total_seconds()
+
+    closing = accuracy(in_class(lesson, cleared_s + 10, who=alice))
+    afterwards = in_class(lesson, 140, who=alice)
+
+    assert closing.status == "closing"
+    assert (closing.recorded.alert_id, closing.recorded.closed_as) == (alert.pk, closed_as)
+    assert not any(one.recorded for one in afterwards.explanations)
+
+
 def test_manually_recorded_event_is_explained_too(lesson, alice, raised):
     event = services.record_event(
         student_id="p1",

@@ -174,7 +174,6 @@ def _explain_in_class(
     is_present = now - at <= PRESENT
     policy = _policy_at(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
-    alerts = _alerts_at(room.pk, student_id, who, at)
     state = _replay(room, observations, policy, to_ms(at))
     found = explain(
         state,
@@ -184,6 +183,7 @@ def _explain_in_class(
         app_profiles=policy.app_profiles,
         controls=policy.controls,
     )
+    alerts = _alerts_at(room.pk, student_id, who, at, found)
     why = [
         _why(one, alerts, at)
         for one in found
@@ -338,11 +338,22 @@ def _replay(
 
 
 def _alerts_at(
-    classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime
+    classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime, replayed: list[Explanation]
 ) -> dict[tuple[str, str], TeacherDashboardAlert]:
-    """Return the visible alerts whose episodes were in progress at `at`, by app and family."""
+    """Return the visible alerts whose episodes were in progress at `at`, by app and family.
+
+    An episode closes some seconds after its last signal has cleared, but its stored end is dated back to the
+    clearing. In between, its alert is therefore found by its overlap with the `replayed` episode.
+    """
+    in_progress = Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at)
+    not_closed_by_detection = Q(closed_at__gt=at) | Q(closed_by__isnull=False)
+    for one in replayed:
+        if one.status in _WITH_EPISODE:
+            in_progress |= not_closed_by_detection & Q(
+                app_name=one.app_name, alert_type=one.family, event__ended_at__gt=from_ms(one.since_ms)
+            )
     alerts = access.visible_alerts(who).filter(
-        Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at),
+        in_progress,
         classroom=classroom_id,
         student=student_id,
         event__isnull=False,
@@ -368,6 +379,15 @@ def _held_back_at(alert: TeacherDashboardAlert, at: datetime) -> str:
         if at < datetime.fromisoformat(earlier["until"]):
             return earlier["held_back"]
     return "" if alert.is_interrupting else str(alert.details.get("held_back", ""))
+
+
+def _closed_as(alert: TeacherDashboardAlert, at: datetime) -> str:
+    """Return "resolved" or "dismissed" if that was the alert's state at `at`, and otherwise ""."""
+    state = alert.state if alert.closed_at is not None and alert.closed_at <= at else ""
+    for earlier in alert.details.get("closed_before", ()):
+        if datetime.fromisoformat(earlier["since"]) <= at < datetime.fromisoformat(earlier["until"]):
+            state = earlier["state"]
+    return str(state) if state in _CLOSED_BY_TEACHER else ""
 
 
 def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime) -> Why:
@@ -411,11 +431,10 @@ def _why_of_alert(alert: TeacherDashboardAlert, at: datetime) -> Why:
 
 
 def _recorded(alert: TeacherDashboardAlert, at: datetime) -> Recorded:
-    is_over = alert.closed_at is not None and alert.closed_at <= at and alert.state in _CLOSED_BY_TEACHER
     return Recorded(
         alert_id=alert.pk,
         raised_at=alert.created_at,
         interrupted=_had_interrupted(alert, at),
         held_back=_held_back_at(alert, at),
-        closed_as=str(alert.state) if is_over else "",
+        closed_as=_closed_as(alert, at),
     )

@@ -64,8 +64,8 @@ NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # have version 7.
 NAMED_VERSION = 5
 # Keys of an alert's details that do not come from its episode, and must survive an update.
-_KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at", "held_back_before")
-HELD_BACK_KEPT = 20  # how many of its earlier reasons for not interrupting an alert keeps
+_KEPT_DETAILS = ("delay_s", "asked_again_at", "interrupted_at", "held_back_before", "closed_before")
+HISTORY_KEPT = 20  # how many entries an alert keeps in `held_back_before`, and in `closed_before`
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])
 REFUSED = Counter("gaia_detection_refused_total", "Decisions dropped because PostgreSQL rejected them")
@@ -476,6 +476,8 @@ def _write_alert(
             # The earlier requests have been answered. Only the new one is open.
             rows.store_requests()
             HelpRequest.objects.filter(alert=alert, done_at=None).update(done_at=now)
+            if not was_closed_by_detection:
+                _keep_closing(alert, now)
             _reopen(alert)
             if episode.family == SignalFamily.HELP:
                 # It waits again from now, behind students who have not had a turn.
@@ -491,12 +493,24 @@ def _write_alert(
 
 
 def _keep_held_back(alert: TeacherDashboardAlert, decision: EpisodeDecision, now: dt.datetime) -> None:
-    """Record why the alert has not interrupted so far, if that changes now. Explanations of the past need it."""
+    """Record why the alert has not interrupted so far, if that changes now."""
     reason = alert.details.get("held_back")
     if reason and reason != decision.held_back and not alert.is_interrupting:
-        ended = {"held_back": reason, "until": _format_time(to_ms(now))}
-        earlier = alert.details.get("held_back_before", ())
-        alert.details["held_back_before"] = [*earlier, ended][-HELD_BACK_KEPT:]
+        _add_to_history(alert, "held_back_before", {"held_back": reason}, until=now)
+
+
+def _keep_closing(alert: TeacherDashboardAlert, now: dt.datetime) -> None:
+    """Record how and when the alert was closed, because it reopens now."""
+    closing = {"state": str(alert.state), "since": _format_time(to_ms(alert.closed_at))}
+    _add_to_history(alert, "closed_before", closing, until=now)
+
+
+def _add_to_history(
+    alert: TeacherDashboardAlert, key: str, entry: dict[str, str], *, until: dt.datetime
+) -> None:
+    """Append what was true of the alert to a list in its details. Explanations of the past read it."""
+    ended = entry | {"until": _format_time(to_ms(until))}
+    alert.details[key] = [*alert.details.get(key, ()), ended][-HISTORY_KEPT:]
 
 
 def _state_while_open(alert: TeacherDashboardAlert) -> AlertState:
