@@ -335,6 +335,25 @@ def test_shadow_version_shows_its_changes_and_counts_and_can_be_activated(operat
     assert "State: active." in history.content.decode()
 
 
+def test_profile_page_sums_the_last_two_weeks_of_its_time_in_shadow(operator, alice, classroom):
+    row = save_version(who=alice, classroom=classroom, state="shadow", changes={"alert_burst": 2})
+    for day, hour in ((1, 23), (2, 0), (2, 23), (15, 12)):
+        start = dt.datetime(2026, 6, day, hour, tzinfo=dt.UTC)
+        row.shadow_counts.create(
+            classroom=classroom,
+            window_start=start,
+            window_end=start + dt.timedelta(hours=2),
+            raised=1,
+            interrupting=0,
+            present_raised=0,
+            present_interrupting=0,
+        )
+
+    page = operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).content.decode()
+
+    assert re.findall(r"2026-06-(\d+): would have raised (\d)", page) == [("15", "1"), ("02", "2")]
+
+
 def link_on_the_page_of(operator, row, words):
     page = operator.get(reverse("admin:usability_detectorprofile_change", args=[row.pk])).content.decode()
     return operator.get(html.unescape(re.search(f'href="([^"]+)">{words}', page)[1]))

@@ -5,6 +5,7 @@ A profile version is immutable. Only its state changes, between draft, shadow, a
 
 from __future__ import annotations
 
+import datetime as dt
 import json
 import re
 from typing import Any
@@ -14,7 +15,7 @@ from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import ValidationError
 from django.db import transaction
-from django.db.models import Q, QuerySet, Sum
+from django.db.models import Max, Q, QuerySet, Sum
 from django.db.models.functions import TruncDate
 from django.http import HttpRequest, HttpResponse, QueryDict
 from django.urls import reverse
@@ -180,7 +181,7 @@ class DetectorProfileAdmin(Window):
             ("Created", {"fields": [("created_by", "created_at")]}),
             ("Alert budget and quiet hours", {"fields": ["budget", "quiet"]}),
             ("Differences from the defaults", {"fields": ["differences"]}),
-            (f"Shadow results (latest {SHADOW_DAYS} days with data)", {"fields": ["shadow"]}),
+            (f"Shadow results (latest {SHADOW_DAYS} days)", {"fields": ["shadow"]}),
             ("Technical details", {"fields": ["parameters"], "classes": ["collapse"]}),
         ]
 
@@ -313,18 +314,7 @@ class DetectorProfileAdmin(Window):
 
     @admin.display(description="daily counts")
     def shadow(self, row: DetectorProfile) -> SafeString | str:
-        days = list(
-            ShadowCount.objects.filter(profile=row)
-            .annotate(day=TruncDate("window_start"))
-            .values("day")
-            .annotate(
-                raised=Sum("raised"),
-                interrupting=Sum("interrupting"),
-                present=Sum("present_raised"),
-                present_interrupting=Sum("present_interrupting"),
-            )
-            .order_by("-day")[:SHADOW_DAYS]
-        )
+        days = _shadow_days(row)
         if not days and row.state != ProfileState.SHADOW:
             return "None. This version is not in shadow."
         if not days:
@@ -338,6 +328,27 @@ class DetectorProfileAdmin(Window):
             ),
         )
         return format_html("<ul>{}</ul>", lines)
+
+
+def _shadow_days(row: DetectorProfile) -> list[dict[str, Any]]:
+    """Return the daily sums of the profile's last `SHADOW_DAYS` days of counts, newest first."""
+    counts = ShadowCount.objects.filter(profile=row)
+    newest = counts.aggregate(at=Max("window_start"))["at"]
+    if newest is None:
+        return []
+    midnight = timezone.localtime(newest).replace(hour=0, minute=0, second=0, microsecond=0)
+    since = midnight - dt.timedelta(days=SHADOW_DAYS - 1)
+    return list(
+        counts.filter(window_start__gte=since, window_end__gt=since)  # only the end has an index
+        .values(day=TruncDate("window_start"))
+        .annotate(
+            raised=Sum("raised"),
+            interrupting=Sum("interrupting"),
+            present=Sum("present_raised"),
+            present_interrupting=Sum("present_interrupting"),
+        )
+        .order_by("-day")
+    )
 
 
 def _activation_link(row: DetectorProfile) -> SafeString:
