@@ -48,6 +48,8 @@ SHORTEST_INTERVAL_S = 30
 REBUILD = dt.timedelta(hours=2)
 # A resolved alert is reopened if its signal continues for this long.
 REOPEN_AFTER = dt.timedelta(minutes=5)
+# Quiet hours repeat every week, so those that last this long never end.
+QUIET_HORIZON = dt.timedelta(days=8)
 
 # The top-level keys of stored parameters. Parameters with none of these keys are all detector parameters.
 _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
@@ -150,7 +152,7 @@ def with_preset(stored: Mapping[str, Any], preset: str | None) -> dict[str, Any]
 def _convert_quiet_hours(entry: Mapping[str, Any]) -> dict[str, Any]:
     """Convert stored quiet hours, where Monday is 1 (ISO 8601), to detection's form, where Monday is 0."""
     days = entry.get("days") or range(1, 8)
-    return {"start": entry["from"], "end": entry["until"], "days": [day - 1 for day in days]}
+    return {"start": entry["from"], "end": entry["until"], "days": tuple(day - 1 for day in days)}
 
 
 def room_policies(
@@ -469,23 +471,30 @@ def utc_offset_minutes(time_zone: str, now: dt.datetime) -> int:
     return int(offset.total_seconds() // 60)
 
 
-def quiet_until(profile: DetectorProfile | None, time_zone: str, now: dt.datetime) -> dt.datetime | None:
-    """Return when the profile's current quiet hours end, or None if `now` is outside quiet hours."""
-    if profile is None:
-        return None
-    local, offset = now.astimezone(zone_of(time_zone)), utc_offset_minutes(time_zone, now)
-    ends = [
-        _next_at(entry["until"], local)
-        for entry in profile.quiet_hours
-        if is_quiet(to_ms(now), (QuietHours(**_convert_quiet_hours(entry)),), offset)
-    ]
-    return max(ends).astimezone(dt.UTC) if ends else None
+def quiet_until(profile: DetectorProfile, time_zone: str, now: dt.datetime) -> dt.datetime | None:
+    """Return the first moment from `now` on that is outside quiet hours, or None if they cover the whole week.
+
+    That is `now` itself outside quiet hours. Periods that overlap or adjoin count as one.
+    """
+    periods = tuple(QuietHours(**_convert_quiet_hours(entry)) for entry in profile.quiet_hours)
+    end = _end_of_quiet(periods, time_zone, now.astimezone(dt.UTC).replace(second=0, microsecond=0))
+    return end and max(now, end)
 
 
-def _next_at(clock: str, local: dt.datetime) -> dt.datetime:
-    """Return the first time after `local` at which the time of day is `clock`."""
-    found = dt.datetime.combine(local.date(), dt.time.fromisoformat(clock), local.tzinfo)
-    return found if found > local else found + dt.timedelta(days=1)
+@lru_cache(maxsize=256)
+def _end_of_quiet(periods: tuple[QuietHours, ...], time_zone: str, start: dt.datetime) -> dt.datetime | None:
+    """Ask detection's own rule about each minute at which a period may end or the clocks may change.
+
+    The time on the clock would not do: on two nights a year it does not occur, or occurs twice. Offsets from
+    UTC, and the times at which they change, are multiples of a quarter of an hour.
+    """
+    past_the_quarter = {0, *(dt.time.fromisoformat(period.end).minute % 15 for period in periods)}
+    moment = start
+    while is_quiet(to_ms(moment), periods, utc_offset_minutes(time_zone, moment)):
+        if moment - start > QUIET_HORIZON:
+            return None
+        moment += dt.timedelta(minutes=min((one - moment.minute) % 15 or 15 for one in past_the_quarter))
+    return moment
 
 
 def to_ms(moment: dt.datetime) -> int:

@@ -531,9 +531,23 @@ def test_all_day_quiet_hours_note_says_that_help_requests_wait_too(as_alice, cla
 
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
-    assert "Alerts paused until 00:00." in page
+    assert "Alerts paused all week." in page
     assert "everything waits in the list, even help requests" in page
     assert "help requests still alert you" not in page
+
+
+@pytest.mark.parametrize(("day", "until"), [(6, "Monday 07:45"), (7, "07:45")])
+def test_pages_name_the_day_if_quiet_hours_last_another_day(as_alice, classroom, monkeypatch, day, until):
+    nights = {"from": "15:30", "until": "07:45"}
+    weekend = {"days": [6, 7], "from": "00:00", "until": "00:00"}
+    DetectorProfile.objects.create(classroom=classroom, quiet_hours=[nights, weekend])
+    monkeypatch.setattr(timezone, "now", lambda: dt.datetime(2026, 6, day, 12, tzinfo=dt.UTC))
+
+    live = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+    classes = as_alice.get(reverse("portal:classes")).content.decode()
+
+    assert f"Alerts paused until {until}." in live
+    assert f"alerts paused until {until}" in classes
 
 
 def test_live_fragment_shows_a_note_once_the_class_is_archived(as_alice, classroom):

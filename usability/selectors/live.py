@@ -295,7 +295,7 @@ def _pause(classroom: Classroom, profile: DetectorProfile | None, now: dt.dateti
 
     Quiet hours take precedence, as in detection: they also silence help requests, which a pause does not.
     """
-    if until := quiet_until(profile, classroom.school.time_zone, now):
+    if profile and (until := quiet_until(profile, classroom.school.time_zone, now)) != now:
         return Pause(until, "quiet_hours")
     until = classroom.paused_until
     return Pause(until, "paused") if until is not None and until > now else None

@@ -138,9 +138,12 @@ class Freshness:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Until when interruptions are suppressed. `why` is paused or quiet_hours."""
+    """Until when interruptions are suppressed. `why` is paused or quiet_hours.
 
-    until: datetime
+    `until` is None for quiet hours that cover the whole week.
+    """
+
+    until: datetime | None
     why: str
 
 

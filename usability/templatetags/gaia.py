@@ -10,6 +10,7 @@ from functools import lru_cache
 from django import template
 from django.template.loader import render_to_string
 from django.utils import timezone, translation
+from django.utils.formats import date_format
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
@@ -19,7 +20,7 @@ from gaia_site.icons import icon
 from usability.portal import charts, words
 from usability.portal.card_markup import render_card
 from usability.portal.cards import Card
-from usability.selectors.shapes import Effect, Strip
+from usability.selectors.shapes import Effect, Pause, Strip
 
 register = template.Library()
 register.simple_tag(icon)
@@ -77,6 +78,18 @@ def severity(level: str) -> SafeString:
 def unbroken_ranges(text: str) -> str:
     """Keep each range of percentages on one line. A browser would break it after the dash."""
     return re.sub(r"(\d–)(\d+) %", "\\1\N{WORD JOINER}\\2\N{NO-BREAK SPACE}%", text)
+
+
+@register.filter
+def pause_in_words(pause: Pause | None, now: datetime) -> str:
+    """Say until when alerts are paused. The day is named if the time alone would suggest an earlier one."""
+    if pause is None:
+        return ""
+    if pause.until is None:
+        return _("alerts paused all week")
+    until = timezone.localtime(pause.until)
+    is_far = until - timezone.localtime(now) >= timedelta(days=1)
+    return _("alerts paused until %(until)s") % {"until": date_format(until, "l H:i" if is_far else "H:i")}
 
 
 @register.filter
