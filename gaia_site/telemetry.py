@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import structlog
 from prometheus_client import CONTENT_TYPE_LATEST, REGISTRY, Counter, Gauge, Histogram, generate_latest
+from psycopg_pool import PoolTimeout
 from redis import RedisError
 
 from gaia_site.database.watched import LoggedOutage
@@ -90,7 +91,10 @@ class RedactRequestFilter(logging.Filter):
             match = getattr(getattr(record, "request", None), "resolver_match", None)
             message = responses.get(getattr(record, "status_code", 0), "request")
             record.msg, record.args = "%s: %s", (message, match.route if match else "no such address")
-            if record.levelno < logging.ERROR or (error and isinstance(error.__cause__, LoggedOutage)):
+            cause = error.__cause__ if error else None
+            if isinstance(cause, PoolTimeout):
+                record.reason = str(cause)
+            if record.levelno < logging.ERROR or isinstance(cause, LoggedOutage | PoolTimeout):
                 record.exc_info = None  # not a bug of ours, so the traceback would not help
         record.__dict__.pop("request", None)
         return True

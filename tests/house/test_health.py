@@ -16,6 +16,7 @@ import redis
 from channels_redis import pubsub
 from django.db import OperationalError, connection
 from django.test import Client
+from psycopg_pool import PoolTimeout
 
 from gaia_site import health, telemetry
 from gaia_site.database.watched import DatabaseUnresponsive
@@ -192,15 +193,18 @@ def test_request_warning_has_no_traceback_and_request_error_has_one(level: int, 
     assert (record.exc_info is not None) == has_traceback
 
 
-def test_request_error_during_a_known_database_outage_has_no_traceback() -> None:
+@pytest.mark.parametrize(
+    ("cause", "reason"), [(DatabaseUnresponsive(), None), (PoolTimeout("none after 5 s"), "none after 5 s")]
+)
+def test_request_error_in_a_database_outage_has_no_traceback(cause: Exception, reason: str | None) -> None:
     error = OperationalError()
-    error.__cause__ = DatabaseUnresponsive()
+    error.__cause__ = cause
     found = (type(error), error, None)
     record = logging.LogRecord("django.request", logging.ERROR, __file__, 1, "%s", ("Unavailable",), found)
 
     assert telemetry.RedactRequestFilter().filter(record)
 
-    assert record.exc_info is None
+    assert (record.exc_info, getattr(record, "reason", None)) == (None, reason)
 
 
 @pytest.mark.parametrize(
