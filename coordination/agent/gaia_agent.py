@@ -517,6 +517,8 @@ class StateFile:
         with self._writable(), self._locked():
             state = self.read()
             if state.get("lease_token") != lease_token:
+                if "hook_options" in state:
+                    state["untold"] = [*state.get("untold", []), *state.get("claims", {})]
                 state |= {"lease_token": lease_token, "claims": {}, "reports": {}}
             self._write(state | values)
 
@@ -538,8 +540,8 @@ class StateFile:
                 state.setdefault("reports", {})[task_id] = [verb, body]
                 self._write(state)
 
-    def forget_claim(self, task_id: str) -> None:
-        """Remove the token of a claim that has ended.
+    def forget_claim(self, task_id: str, *, is_untold: bool = False) -> None:
+        """Remove the token of a claim that has ended. With `is_untold`, store that a hook must report it.
 
         Write errors are ignored, because the server rejects a stale token anyway.
         """
@@ -547,7 +549,16 @@ class StateFile:
             state = self.read()
             if state.get("claims", {}).pop(task_id, None) is not None:
                 state.get("reports", {}).pop(task_id, None)
+                if is_untold:
+                    state.setdefault("untold", []).append(task_id)
                 self._write(state)
+
+    def mark_told(self, task_ids: list[str]) -> None:
+        """Remove these tasks from the untold ones, keeping any that another hook has added meanwhile."""
+        with contextlib.suppress(OSError), self._locked():
+            state = self.read()
+            untold = [task_id for task_id in state.get("untold", []) if task_id not in task_ids]
+            self._write(state | {"untold": untold})
 
     @contextlib.contextmanager
     def kept_alive(self) -> Iterator[None]:
@@ -596,9 +607,13 @@ class StateFile:
         temporary.replace(self.path)
 
     def forget(self) -> None:
-        """Remove the file."""
+        """Remove the file, or all of it but the ended claims of which a conversation has yet to be told."""
         with contextlib.suppress(OSError):
-            self.path.unlink()
+            if untold := self.read().get("untold"):
+                with self._locked():
+                    self._write({"untold": untold})
+            else:
+                self.path.unlink()
 
 
 # One session ---------------------------------------------------------------------------------------------
@@ -1825,15 +1840,13 @@ def heartbeat_while_running(session: Session, pid: int) -> None:
 def hand_back(session: Session, **kwargs: Any) -> None:
     """End the session. For a conversation, keep the ids of its tasks, so that it is told if it is resumed."""
     state = session.state_file.read()
-    untold = [*state.get("untold", []), *(state.get("claims", {}) if "hook_options" in state else ())]
-    try:
-        if session.has_lease:
-            session.goodbye(**kwargs)
-        else:
-            session.state_file.forget()
-    finally:
-        if untold and not session.has_lease:
-            session.state_file.change(untold=untold)
+    if "hook_options" in state and state.get("claims"):
+        with contextlib.suppress(AgentError):  # a full disk must not prevent the goodbye
+            session.state_file.change(untold=[*state.get("untold", []), *state["claims"]])
+    if session.has_lease:
+        session.goodbye(**kwargs)
+    else:
+        session.state_file.forget()
 
 
 def is_running(pid: int) -> bool:
@@ -1922,21 +1935,25 @@ def will_resume(hook_input: dict[str, Any]) -> bool:
     return wakes_up or bool(hook_input.get("background_tasks"))
 
 
-def ended_claims_to_report(state_file: StateFile, ended: list[str], *, is_subagent: bool) -> list[str]:
-    """Return the tasks to report as lost, given the newly ended claims in `ended`.
+def report_ended_claims(
+    state_file: StateFile, ended: list[str], event: str, hook_input: dict[str, Any]
+) -> None:
+    """Tell the assistant of the newly `ended` claims, and of the untold ones that it has not claimed again.
 
-    Only the caller of the tool sees the hook's output. So what a subagent is told is also saved for the main
-    assistant's next tool call, unless the task has been claimed again by then.
+    They count as told only once they are printed, because a hook can be killed at any moment. Only the caller
+    of the tool sees the output, so what a subagent is told stays untold for the main assistant.
     """
     state = state_file.read()
-    untold = state.get("untold", [])
-    if is_subagent:
-        if ended:
-            state_file.change(untold=untold + ended)
-        return ended
+    untold = [] if "agent_id" in hook_input else state.get("untold", [])
+    lost = sorted(set(untold).difference(state.get("claims", {})).union(ended))
+    # A new conversation with a fixed session name knows nothing of its predecessor's tasks.
+    if lost and hook_input.get("source") not in ("startup", "clear"):
+        notices = [f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in lost]
+        output = {"hookEventName": event, "additionalContext": "\n".join(notices)}
+        sys.stdout.write(json.dumps({"hookSpecificOutput": output}) + "\n")  # `Printer` would hide a failure
+        sys.stdout.flush()
     if untold:
-        state_file.change(untold=[])
-    return [task_id for task_id in untold if task_id not in state.get("claims", {})] + ended
+        state_file.mark_told(untold)
 
 
 def conversation_of(session_id: str) -> str:
@@ -2002,7 +2019,7 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
                 raise
             # Stopping the work comes first. The next hook tries to register again.
             for task_id in claims:
-                session.state_file.forget_claim(task_id)
+                session.state_file.forget_claim(task_id, is_untold=True)
         return list(claims)
     cancelled = {
         directive["task_id"]
@@ -2010,7 +2027,7 @@ def _renew_claims(session: Session, claims: dict[str, int], arguments: argparse.
         if directive["kind"] == "cancel_task" and not session.is_superseded(directive)
     }
     for task_id in cancelled:
-        session.state_file.forget_claim(task_id)
+        session.state_file.forget_claim(task_id, is_untold=True)
     return [task_id for task_id in claims if task_id in cancelled]
 
 
@@ -2785,7 +2802,6 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         return DONE  # `run` started this assistant, and manages its session and task
     if not arguments.url and arguments.event != "SessionStart":
         return DONE  # the missing URL was already reported at SessionStart
-    answer: dict[str, Any] = {}
     try:
         hook_input, _ = _parse(b"" if sys.stdin.isatty() else sys.stdin.buffer.read())
         if arguments.event == "Stop" and will_resume(hook_input):
@@ -2803,22 +2819,13 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         session = Session(client, StateFile(state_folder(), client.url, name), name)
         ended = on_hook(session, arguments.event, arguments)
         if arguments.event in ("SessionStart", *POST_TOOL_EVENTS):
-            ended = ended_claims_to_report(session.state_file, ended, is_subagent="agent_id" in hook_input)
-        # A new conversation with a fixed session name knows nothing of its predecessor's tasks.
-        if ended and hook_input.get("source") not in ("startup", "clear"):
-            notices = [
-                f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in ended
-            ]
-            output = {"hookEventName": arguments.event, "additionalContext": "\n".join(notices)}
-            answer = {"hookSpecificOutput": output}
+            report_ended_claims(session.state_file, ended, arguments.event, hook_input)
     except (AgentError, OSError) as error:
         printer.remark("hook_failed", hook=arguments.event, reason=str(error))
         # Tool hooks run too often to show a failure that may pass by itself.
         needs_the_user = isinstance(error, AgentError) and error.code in (DENIED, REFUSED)
         if needs_the_user or arguments.event not in POST_TOOL_EVENTS:
-            answer = {"systemMessage": f"GAIA: {error}"}
-    if answer:
-        printer.answer(answer, json.dumps(answer))
+            printer.line(json.dumps({"systemMessage": f"GAIA: {error}"}))
     return DONE
 
 

@@ -2050,6 +2050,44 @@ def cancelled(server, agent):
         yield
 
 
+def kill_hook(agent, event, *, once):
+    """Run a hook, and kill it as soon as it has changed its state file so that `once`, about `state`, is true."""
+    program = f"""
+import os, runpy, sys
+client = runpy.run_path({str(CLIENT)!r})
+state_file = client["StateFile"](client["state_folder"](), os.environ["GAIA_URL"], "ann")
+def watch(_frame, event, called):
+    if event == "c_return" and called in (os.replace, os.unlink):
+        state = state_file.read()
+        if {once}:
+            os.kill(os.getpid(), 9)
+sys.setprofile(watch)
+client["main"](["hook", {event!r}])
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program], env=agent.environment, input=b"{}", capture_output=True, check=False
+    )
+    assert done.returncode == -signal.SIGKILL, done.stderr
+    return done.stdout.decode()
+
+
+@pytest.mark.parametrize(
+    ("event", "once"),
+    [
+        ("PostToolUse", "not state['claims']"),
+        ("PostToolUse", "not state['claims'] and not state.get('untold')"),
+        ("SessionStart", "not state['claims']"),
+        ("SessionEnd", "'lease_token' not in state"),
+    ],
+)
+def test_notice_of_an_ended_claim_survives_a_killed_hook(server, agent, cancelled, event, once):
+    server.on("POST sessions", (201, {}, GRANTED | {"lease_token": 50}))
+
+    told = [kill_hook(agent, event, once=once), *converse(agent, *["hook PostToolUse"] * 2)]
+
+    assert "".join(told).count("claim on task t1 has ended") == 1
+
+
 def test_failed_tool_hook_also_reports_an_ended_claim(agent, cancelled):
     (told,) = converse(agent, "hook PostToolUseFailure", given='{"error": "Exit code 1"}')
 
