@@ -10,6 +10,7 @@ from __future__ import annotations
 import argparse
 import base64
 import contextlib
+import copy
 import fcntl
 import hashlib
 import http.client
@@ -78,6 +79,7 @@ REGISTRATION_REPEAT_S = 30.0  # a default lease; after that, a repeated response
 MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
 HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
+CONVERSATION_KEPT_S = 30 * 86_400.0  # as long as Claude Code keeps one by default (`cleanupPeriodDays`)
 FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
@@ -614,6 +616,20 @@ class StateFile:
                     self._write({"untold": untold})
             else:
                 self.path.unlink()
+
+    def remove_old_conversations(self) -> None:
+        """Remove this folder's files of conversations that are not running, after CONVERSATION_KEPT_S unchanged.
+
+        Do not call this within `kept_alive`: closing a file releases all of a process's `lockf` locks on it.
+        """
+        for path in self.path.parent.glob("[0-9a-f]" * len(self.path.stem) + ".json"):
+            other = copy.copy(self)
+            other.path = path
+            with contextlib.suppress(AgentError, OSError), self._locked():
+                is_old = time.time() - path.stat().st_mtime > CONVERSATION_KEPT_S
+                if is_old and other.read().keys() & {"hook_options", "untold"}:
+                    with other.kept_alive():
+                        path.unlink()
 
 
 # One session ---------------------------------------------------------------------------------------------
@@ -1903,6 +1919,7 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
     if event == "SessionStart":
         _register_conversation(session, arguments)
         keep_alive(session, arguments)
+        session.state_file.remove_old_conversations()
         # A resumed conversation loses its claims if its lease has expired.
         still_held = session.state_file.read().get("claims", {})
         return [task_id for task_id in claims if task_id not in still_held]

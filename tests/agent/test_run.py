@@ -1989,6 +1989,26 @@ def test_conversation_resumed_after_it_was_killed_is_told_of_its_lost_claims(ser
     assert "claim on task t1 has ended" in told
 
 
+def test_session_start_removes_only_the_files_of_conversations_that_ended_long_ago(server, agent):
+    def left(name, age_days, **state):
+        file = gaia_agent.StateFile(agent.folder / "state", server.url, name)
+        file.change(**state)
+        os.utime(file.path, (time.time() - age_days * 86_400,) * 2)
+        return file
+
+    server.with_tasks()
+    gone = [left("ended", 31, untold=["t2"]), left("rebooted", 31, hook_options={}, lease_token=7)]
+    idle = left("idle", 31, hook_options={}, lease_token=7)
+    kept = [idle, left("recent", 29, untold=["t2"]), left("script", 31, lease_token=7)]
+    left("ann", 31, untold=["t1"])
+
+    with idle.kept_alive():
+        (told,) = converse(agent, "hook SessionStart")
+
+    assert [file for file in gone + kept if file.path.exists()] == kept
+    assert "claim on task t1 has ended" in told
+
+
 def test_conversation_repeats_only_an_unanswered_registration_with_the_same_key(server, agent):
     server.on("POST sessions", page(504), problem(409, "conflict"))
 
