@@ -34,6 +34,7 @@ from coordination.machine.state import State
 from coordination.node import meters
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
+from coordination.node.throttle import FEW_TASKS
 
 CLAIMS_WAITING_MAX = 20_000
 AT_ONCE_MAX = 128
@@ -303,10 +304,19 @@ class WaitingClaims:
                 )
                 batch = list(islice(eligible, at_once))
             if batch:
-                await self._propose(batch)
+                await self._propose_by_size(batch)
                 at_once = min(2 * at_once, AT_ONCE_MAX)
             else:
                 await asyncio.sleep(0)
+
+    async def _propose_by_size(self, claims: list[_WaitingClaim]) -> None:
+        """Propose `claims`. Under backpressure the small ones go singly, or they would count as one large claim."""
+        if not self._proposer.must_wait():
+            await self._propose(claims)
+            return
+        small = [[claim] for claim in claims if claim.command.max_tasks <= FEW_TASKS]
+        large = [claim for claim in claims if claim.command.max_tasks > FEW_TASKS]
+        await asyncio.gather(*map(self._propose, [*small, large]))
 
     async def _propose(self, claims: list[_WaitingClaim]) -> None:
         """Propose again, in one entry, those of `claims` that are still waiting."""
