@@ -297,11 +297,11 @@ def reconcile(state: State, writer: WriterIdentity) -> int:
 
 
 def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lost: bool) -> None:
-    changes, finals = changes_of(state), _finals(state)
-    _end_unknown_attempts(cursor, state, finals)
+    changes, ends = changes_of(state), _ends(state)
+    _end_unknown_attempts(cursor, state, ends, changes)
     changes.deleted_tasks.update(filter(is_uuid, state.deleted))
     _drop_strangers_results(cursor, state)
-    _settle_finals(cursor, state, finals, watermark)
+    _settle_finals(cursor, state, _finals(state, ends), watermark)
     _clear_results_of_live_tasks(cursor, state)
     _settle_unknown_tasks(cursor, state, watermark, is_lost=is_lost)
     _drop_unknown_locks_and_affinities(cursor, state, is_lost=is_lost)
@@ -322,24 +322,33 @@ def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lo
     _write(cursor, changes)
 
 
-def _live_claims(state: State) -> tuple[list[str], list[int]]:
-    claims = [(task.task_id, task.claim.token) for task in state.tasks.values() if task.claim is not None]
-    return [task_id for task_id, _ in claims], [token for _, token in claims]
+_Ends = dict[str, tuple[int, str]]
+"""When (in Unix milliseconds) and why each task ended, by task id."""
 
 
-def _end_unknown_attempts(cursor: CursorWrapper, state: State, finals: list[str]) -> None:
-    """End the attempts that are running in the rows but not in the state, since they ended during the gap."""
+def _end_unknown_attempts(cursor: CursorWrapper, state: State, ends: _Ends, changes: Changes) -> None:
+    """End the attempts that are running in the rows but not in the state, since they ended during the gap.
+
+    They are not matched in SQL: if its statistics know of no running attempt, PostgreSQL compares each one with
+    every task of the state.
+    """
+    for task_id, token in _running_attempts(cursor):
+        final = state.finals.get(task_id)
+        if final is not None and final.claim_token == token:
+            ended_ms, error = ends[task_id]
+            changes.attempt_ended(task_id, token, outcome=final.status.value, ended_at=ended_ms, error=error)
+        elif (task_id, token) not in changes.attempts:
+            error = "ended during a gap in the projection"
+            changes.attempt_ended(task_id, token, outcome="expired", ended_at=state.stamp_ms, error=error)
+
+
+def _running_attempts(cursor: CursorWrapper) -> list[tuple[str, int]]:
+    """Return their task ids and claim tokens. They are found through their tasks, because `outcome` has no index."""
     cursor.execute(
-        "UPDATE coordination_taskattempt AS a SET outcome = coalesce(f.status, 'expired'),"  # noqa: S608
-        " ended_at = to_timestamp(coalesce(f.ended_ms, %s) / 1000.0), updated_at = now(),"
-        " error = coalesce(f.error, 'ended during a gap in the projection')"
-        " FROM coordination_taskattempt AS running"
-        " LEFT JOIN unnest(%s::text[], %s::bigint[]) AS live (task_id, token)"
-        " ON live.task_id = running.task_id::text AND live.token = running.claim_token"
-        f" LEFT JOIN {_FINALS} ON f.task_id = running.task_id AND f.token = running.claim_token"
-        " WHERE a.id = running.id AND running.outcome = 'running' AND live.task_id IS NULL",
-        [state.stamp_ms, *_live_claims(state), *finals],
+        "SELECT task_id::text, claim_token FROM coordination_taskattempt WHERE outcome = 'running' AND task_id ="
+        " ANY(ARRAY(SELECT id FROM coordination_distributedtask WHERE status IN ('assigned', 'in_progress')))"
     )
+    return cursor.fetchall()
 
 
 _FINALS = (
@@ -348,31 +357,36 @@ _FINALS = (
 )
 
 
-def _finals(state: State) -> list[str]:
-    """Return the arrays for _FINALS: the finished tasks that the machine remembers.
+def _ends(state: State) -> _Ends:
+    """Return the ends of the finished tasks that the machine remembers.
 
     When and why a task ended is known only if that event is among the state's latest.
     """
-    known: dict[str, tuple[int, str]] = {}
+    known: _Ends = {}
     for recorded in state.ring:
         match recorded.event:
             case TaskFailed(task_id=task_id, error=why) | TaskCancelled(task_id=task_id, reason=why):
                 known[task_id] = recorded.stamp_ms, text(why)
             case TaskCompleted(task_id=task_id):
                 known[task_id] = recorded.stamp_ms, ""
-    finals = [final for final in state.finals.values() if is_uuid(final.task_id)]
-    ends = [
-        known.get(final.task_id, (state.stamp_ms, "" if final.status == "completed" else REASON_LOST))
-        for final in finals
-    ]
+    return {
+        task_id: known.get(task_id, (state.stamp_ms, "" if final.status == "completed" else REASON_LOST))
+        for task_id, final in state.finals.items()
+        if is_uuid(task_id)
+    }
+
+
+def _finals(state: State, ends: _Ends) -> list[str]:
+    """Return the arrays for _FINALS."""
+    finals = [state.finals[task_id] for task_id in ends]
     return [
         tables.array_of("uuid", [final.task_id for final in finals]),
         tables.array_of("bigint", [final.claim_token for final in finals]),
         tables.array_of("text", [final.status.value for final in finals]),
         tables.array_of("int", [final.retry_count for final in finals]),
         tables.array_of("bigint", [final.revision for final in finals]),
-        tables.array_of("bigint", [ended_ms for ended_ms, _ in ends]),
-        tables.array_of("text", [error for _, error in ends]),
+        tables.array_of("bigint", [ended_ms for ended_ms, _ in ends.values()]),
+        tables.array_of("text", [error for _, error in ends.values()]),
     ]
 
 

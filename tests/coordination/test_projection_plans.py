@@ -8,8 +8,10 @@ from django.db import connection
 from coordination.machine.events import Recorded, TaskClaimed, TaskCompleted
 from coordination.models import DistributedTask, TaskResult
 from coordination.projection import database_now, delete_old_events, delete_old_tasks
-from coordination.projection.writer import _write_in_parts
+from coordination.projection.watermark import WriterIdentity
+from coordination.projection.writer import _write_in_parts, reconcile
 from tests.coordination import rows
+from tests.coordination.histories import History
 from tests.plans import UNTIL_A_PLAN_IS_KEPT, execute, most_read, use_scratch_table
 
 pytestmark = pytest.mark.django_db
@@ -146,6 +148,25 @@ def test_owner_lookup_for_a_new_session_does_not_scan_old_sessions():
 
     assert most_read("coordination_claudesession", complete) < 10
     assert DistributedTask.objects.get(pk=task.pk).result == "done"
+
+
+def test_reconcile_ends_a_running_attempt_without_reading_the_finished_ones():
+    execute("DELETE FROM coordination_projectionstate")  # an earlier test's node may have committed one
+    tasks(5_000, "completed")
+    execute(
+        "INSERT INTO coordination_taskattempt (id, task_id, attempt_number, claim_token, started_at, outcome)"
+        " SELECT id, id, 1, 1, now(), 'completed' FROM coordination_distributedtask"
+    )
+    execute("ANALYZE coordination_distributedtask, coordination_taskattempt")
+    attempt, history = rows.attempt(rows.task(status="in_progress", claim_token=1), claim_token=1), History()
+    history.tick(1)
+    writer = WriterIdentity(node_id="n1", cluster_id="c1", term=1)
+
+    read = most_read("coordination_taskattempt", lambda: reconcile(history.state, writer), times=1)
+
+    attempt.refresh_from_db()
+    assert attempt.outcome == "expired"
+    assert read < 10
 
 
 def test_retention_does_not_scan_dependencies_with_stale_statistics():
