@@ -2121,7 +2121,7 @@ retries:
   is retried with the same Idempotency-Key for up to --retry-s seconds. After
   a 500, or a rejection by something other than GAIA (such as a firewall), it
   is retried at most three times. `run` keeps retrying a 500 for 30 seconds, or
-  for --retry-s if that is less.
+  for --retry-s if that is less. If it still cannot register or claim, it exits.
 
 durations:
   Durations are in seconds. All but --ttl accept `inf` for no limit.
