@@ -160,6 +160,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
     "Pause": (
         "A period in which a class's interruptions are held back.",
         {
+            "until": "When it ends, or null if quiet hours cover the whole week.",
             "why": "`paused` (by a teacher) or `quiet_hours`.",
         },
     ),
