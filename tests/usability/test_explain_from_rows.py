@@ -291,11 +291,12 @@ def test_alert_is_explained_as_stored_until_its_episode_has_closed(lesson, alice
     cleared_s = (alert.event.ended_at - lesson.begin).total_seconds()
 
     closing = accuracy(in_class(lesson, cleared_s + 10, who=alice))
-    afterwards = in_class(lesson, 140, who=alice)
+    save_version(who=alice, classroom=None, changes={"parameters": {"episodes": {"clear_s": 400}}})
+    only_in_the_replay = accuracy(in_class(lesson, 140, who=alice))
 
     assert closing.status == "closing"
     assert (closing.recorded.alert_id, closing.recorded.closed_as) == (alert.pk, closed_as)
-    assert not any(one.recorded for one in afterwards.explanations)
+    assert only_in_the_replay.recorded is None
 
 
 def test_manually_recorded_event_is_explained_too(lesson, alice, raised):

@@ -27,6 +27,7 @@ from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
 from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
+from usability.detection.ordering import REORDER_MS
 from usability.errors import Invalid, UsabilityError
 from usability.ingest.rows import rows_of_class
 from usability.ingest.stream import observation_of
@@ -174,6 +175,7 @@ def _explain_in_class(
     is_present = now - at <= PRESENT
     policy = _policy_at(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
+    alerts = _alerts_at(room.pk, student_id, who, at)
     state = _replay(room, observations, policy, to_ms(at))
     found = explain(
         state,
@@ -183,7 +185,6 @@ def _explain_in_class(
         app_profiles=policy.app_profiles,
         controls=policy.controls,
     )
-    alerts = _alerts_at(room.pk, student_id, who, at, found)
     why = [
         _why(one, alerts, at)
         for one in found
@@ -338,29 +339,31 @@ def _replay(
 
 
 def _alerts_at(
-    classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime, replayed: list[Explanation]
+    classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime
 ) -> dict[tuple[str, str], TeacherDashboardAlert]:
-    """Return the visible alerts whose episodes were in progress at `at`, by app and family.
-
-    An episode closes some seconds after its last signal has cleared, but its stored end is dated back to the
-    clearing. In between, its alert is therefore found by its overlap with the `replayed` episode.
-    """
-    in_progress = Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at)
-    not_closed_by_detection = Q(closed_at__gt=at) | Q(closed_by__isnull=False)
-    for one in replayed:
-        if one.status in _WITH_EPISODE:
-            in_progress |= not_closed_by_detection & Q(
-                app_name=one.app_name, alert_type=one.family, event__ended_at__gt=from_ms(one.since_ms)
-            )
+    """Return the visible alerts whose episodes were in progress at `at`, by app and family."""
     alerts = access.visible_alerts(who).filter(
-        in_progress,
+        Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at - LOOK_BACK),
         classroom=classroom_id,
         student=student_id,
         event__isnull=False,
         detected_at__lte=at,
         created_at__lte=at,
     )
-    return {(one.app_name, one.alert_type): one for one in alerts.order_by("created_at", "id")}
+    ordered = alerts.select_related("event").order_by("created_at", "id")
+    return {(one.app_name, one.alert_type): one for one in ordered if _was_in_progress(one, at)}
+
+
+def _was_in_progress(alert: TeacherDashboardAlert, at: datetime) -> bool:
+    """Return whether the alert's episode had not closed by `at`.
+
+    An episode closes some seconds after its last signal has cleared, but its end is dated back to the clearing.
+    Detection's timers run `REORDER_MS` behind the clock.
+    """
+    if alert.event.ended_at is None or at < alert.event.ended_at:
+        return True
+    closed_at = alert.details.get("episode_closed_at")
+    return closed_at is not None and to_ms(at) - REORDER_MS < to_ms(datetime.fromisoformat(closed_at))
 
 
 def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
