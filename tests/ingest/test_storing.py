@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import math
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -270,6 +271,38 @@ async def test_concurrent_requests_with_one_idempotency_key_get_the_same_respons
 
     assert all(answer.body == answers[0].body for answer in answers)
     assert [answer.headers for answer in answers].count({}) == 1
+    assert len(await rows()) == 1
+
+
+@pytest.mark.parametrize("other", [{"batch_id": "b-2"}, {}])
+async def test_batch_that_loses_the_race_for_an_idempotency_key_is_not_stored(
+    ingest: Ingest, other: dict[str, str]
+) -> None:
+    caller = app_key()
+    bodies = [{"batch_id": "b-1", "metrics": [metric()]}, {**other, "metrics": [metric()]}]
+
+    answers = await asyncio.gather(
+        *(send_batch(ingest, body, principal=caller, idempotency_key="k") for body in bodies),
+        return_exceptions=True,
+    )
+
+    assert [one.slug for one in answers if isinstance(one, Problem)] == ["idempotency-mismatch"]
+    assert len(await rows()) == 1
+
+
+async def test_retry_stores_a_batch_that_failed_after_reserving_its_idempotency_key(
+    ingest: Ingest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    caller = app_key()
+    body = {"batch_id": "b-1", "metrics": [metric()]}
+    with monkeypatch.context() as patch:
+        patch.setattr(ingest, "_store_metrics", AsyncMock(side_effect=TimeoutError))
+        with pytest.raises(Problem):
+            await send_batch(ingest, body, principal=caller, idempotency_key="k")
+
+    retry = await send_batch(ingest, body, principal=caller, idempotency_key="k")
+
+    assert (retry.headers, retry.body["duplicate"]) == ({}, False)
     assert len(await rows()) == 1
 
 

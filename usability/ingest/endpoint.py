@@ -30,7 +30,7 @@ from gaia_site.api.bodies import values_in
 from gaia_site.api.hot import HotRequest, HotResponse
 from gaia_site.api.idempotency import read_key, stored_form
 from gaia_site.api.throttling import ITEMS_A_REQUEST, StudentBudget
-from gaia_site.database.background import Batcher, RefreshAhead, in_database_urgent
+from gaia_site.database.background import Batcher, RefreshAhead, in_database, in_database_urgent
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
 from usability import priority
@@ -157,35 +157,32 @@ class Ingest:
     ) -> HotResponse:
         """Handle an Idempotency-Key that cannot be the batch's key: the batch has its own id, or no valid rows.
 
-        The key is recorded after the rows are durable. If the process dies in between, the key is still
-        unused and the batch id stops the retry from storing the rows again, so nothing is lost or duplicated.
+        The key is reserved for this body before any rows are stored, and gets its outcome once they are durable.
+        If the process dies in between, a retry carries on, and the batch id stops it from storing the rows again.
         """
-        first = await in_database_urgent(_first_response, call, verdict.outcome)
-        if first is not None:
-            return first
+        if decoded.batch_id is None or not await self._reserve(call):
+            first = await in_database_urgent(_first_response, call, verdict.outcome)
+            if first is not None:
+                return first
         is_duplicate, outcome = await self._store_metrics(request, decoded, verdict, None)
         ours = _response(202, outcome, is_duplicate=is_duplicate)
-        if await self._record_idempotency_key(call, outcome, is_duplicate=is_duplicate):
+        if await in_database(_record_outcome, call, outcome, is_duplicate=is_duplicate):
             return ours
         return await in_database_urgent(_first_response, call, verdict.outcome) or ours
 
-    async def _record_idempotency_key(
-        self, call: IdempotentCall, outcome: Outcome, *, is_duplicate: bool
-    ) -> bool:
-        """Record the Idempotency-Key with its outcome. Return False if a concurrent request did so first."""
+    async def _reserve(self, call: IdempotentCall) -> bool:
+        """Bind the Idempotency-Key to this body. Return False if it already has an outcome or another body.
+
+        The fingerprint of a reservation is the body's digest alone, which never equals that of an outcome.
+        """
         nothing = Encoded([], range(0), {}, [])
-        fingerprint = call.fingerprint(is_duplicate=is_duplicate)
-        first_help_id = outcome.help_ids[0] if outcome.help_ids else None
         try:
-            return not await self._store(
-                Batch(nothing, call.key, fingerprint, codes_of(outcome.rejected), first_help_id)
-            )
+            await self._store(Batch(nothing, call.key, call.body_digest))
         except Problem as problem:
-            # The other request had either the same body with a different outcome, or a different body. The
-            # caller reads the key again to tell which.
             if problem.slug != "idempotency-mismatch":
                 raise
             return False
+        return True
 
     async def _store_metrics(
         self, request: HotRequest, decoded: Decoded, verdict: Verdict, call: IdempotentCall | None
@@ -400,6 +397,21 @@ def owner_of(principal: Principal) -> str:
     if principal.student_id or not principal.app_name:
         return principal.subject
     return f"app:{principal.app_name}"
+
+
+def _record_outcome(call: IdempotentCall, outcome: Outcome, *, is_duplicate: bool) -> bool:
+    """Record the outcome of a new or reserved Idempotency-Key. Return False if another request came first."""
+    fingerprint = call.fingerprint(is_duplicate=is_duplicate)
+    first_help_id = outcome.help_ids[0] if outcome.help_ids else None
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "INSERT INTO usability_ingestbatch AS known (scope, batch_id, fingerprint, first_help_id, rejections)"
+            " VALUES (%s, %s, %s, %s, %s) ON CONFLICT (scope, batch_id) DO UPDATE"
+            " SET fingerprint = excluded.fingerprint, first_help_id = excluded.first_help_id,"
+            " rejections = excluded.rejections WHERE known.fingerprint = %s",
+            [*call.key, fingerprint, first_help_id, codes_of(outcome.rejected), call.body_digest],
+        )
+        return cursor.rowcount == 1
 
 
 def _first_response(call: IdempotentCall, now: Outcome) -> HotResponse | None:
