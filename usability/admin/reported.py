@@ -8,18 +8,25 @@ from typing import Any
 from uuid import UUID
 
 from django.contrib import admin
+from django.core.paginator import Page
 from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.utils import timezone
 
 from gaia_site.admin_site.window import StepFilter, as_text
+from gaia_site.database.plans import without_prepared_statements
 from usability.admin.access_log import AccessLoggedAdmin
-from usability.admin.large_tables import LargeTableAdmin
+from usability.admin.large_tables import EstimatingPaginator, LargeTableAdmin
 from usability.ingest.decode import METRIC_TYPES
 from usability.models import App, SatisfactionRating, UsabilityMetric
 
 SPANS = {"hour": timedelta(hours=1), "day": timedelta(days=1), "week": timedelta(days=7)}
 DEFAULT_SPAN = "hour"
+# The ages at which one stretch of the list ends and the next begins.
+STRETCH_AGES = (
+    *(timedelta(minutes=minutes) for minutes in (1, 10, 60, 360)),
+    *(timedelta(days=days) for days in range(1, 7)),
+)
 
 
 class TimeFilter(admin.SimpleListFilter):
@@ -57,9 +64,38 @@ def since(now: datetime, span: str | None) -> datetime:
     return now - SPANS.get(span or DEFAULT_SPAN, SPANS[DEFAULT_SPAN])
 
 
+class MetricPaginator(EstimatingPaginator):
+    """A paginator that reads back in time, a stretch at a time, until its page is full.
+
+    No index returns everybody's metrics in time order, so a single query would sort the whole span.
+    """
+
+    def page(self, number: int | str) -> Page:
+        """Return the page with this number."""
+        if self.object_list.query.order_by[0] != "-timestamp":
+            return super().page(number)
+        number = self.validate_number(number)
+        # A generic plan would not know that a stretch is short.
+        with without_prepared_statements():
+            newest = _newest(self.object_list, number * self.per_page, timezone.now())
+        return Page(newest[(number - 1) * self.per_page :], number, self)
+
+
+def _newest(metrics: QuerySet[UsabilityMetric], count: int, now: datetime) -> list[UsabilityMetric]:
+    found: list[UsabilityMetric] = []
+    older = metrics
+    for age in STRETCH_AGES:
+        found += older.filter(timestamp__gte=now - age)[: count - len(found)]
+        if len(found) == count:
+            return found
+        older = metrics.filter(timestamp__lt=now - age)
+    return [*found, *older[: count - len(found)]]
+
+
 @admin.register(UsabilityMetric)
 class UsabilityMetricAdmin(AccessLoggedAdmin, LargeTableAdmin):
     look = "view_metrics"
+    paginator = MetricPaginator
     list_display = [
         "timestamp",
         "student_id",
