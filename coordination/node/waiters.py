@@ -37,6 +37,7 @@ from coordination.node.replica import Replica
 from coordination.node.throttle import FEW_TASKS
 
 CLAIMS_WAITING_MAX = 20_000
+SINGLY_TASKS_MAX = 100  # this many occupy the throttle's queue for small claims for 0.4 s
 AT_ONCE_MAX = 128
 """The most waiting claims examined in one loop iteration, and proposed in one entry."""
 GRACE_S = 5.0
@@ -310,13 +311,15 @@ class WaitingClaims:
                 await asyncio.sleep(0)
 
     async def _propose_by_size(self, claims: list[_WaitingClaim]) -> None:
-        """Propose `claims`. Under backpressure the small ones go singly, or they would count as one large claim."""
-        if not self._proposer.must_wait():
+        """Propose `claims`. Under backpressure a few small ones go singly, or they would count as one large claim.
+
+        They stay together if any is large, so that none overtakes it.
+        """
+        sizes = [claim.command.max_tasks for claim in claims]
+        if self._proposer.must_wait() and max(sizes) <= FEW_TASKS < sum(sizes) <= SINGLY_TASKS_MAX:
+            await asyncio.gather(*(self._propose([claim]) for claim in claims))
+        else:
             await self._propose(claims)
-            return
-        small = [[claim] for claim in claims if claim.command.max_tasks <= FEW_TASKS]
-        large = [claim for claim in claims if claim.command.max_tasks > FEW_TASKS]
-        await asyncio.gather(*map(self._propose, [*small, large]))
 
     async def _propose(self, claims: list[_WaitingClaim]) -> None:
         """Propose again, in one entry, those of `claims` that are still waiting."""

@@ -249,17 +249,28 @@ async def test_idle_fleet_gets_a_new_task_while_large_claims_wait_at_the_throttl
 
 async def test_burst_of_tasks_reaches_small_long_polls_while_large_claims_wait(node, monkeypatch):
     names = [f"{number:02}" for number in range(throttle.FEW_TASKS + 1)]
-    large = await node.wait(replace(node.claim_of("large"), max_tasks=100))
     small = [await node.wait(node.claim_of(name)) for name in names]
     monkeypatch.setattr(node.throttle._large_claims, "may_trickle", lambda: False)
     node.unwritten = throttle.BEHIND_EVENTS
 
-    node.apply(*map(task, names), task("last"))
+    node.apply(*map(task, names))
 
     assert [await granted(waiting) for waiting in small] == [[name] for name in names]
-    assert not large.done()
-    node.unwritten = 0
-    assert await granted(large) == ["last"]
+
+
+@pytest.mark.parametrize("sizes", [[20, 4], [10] * 11], ids=["behind a large one", "too many"])
+async def test_other_bursts_leave_the_queue_for_small_claims_alone(node, monkeypatch, sizes):
+    polls = [
+        await node.wait(replace(node.claim_of(f"s{number}"), max_tasks=size))
+        for number, size in enumerate(sizes)
+    ]
+    monkeypatch.setattr(node.throttle._small_claims, "may_trickle", lambda: False)
+    node.unwritten = throttle.BEHIND_EVENTS
+
+    node.apply(*(task(f"{number:03}") for number in range(sum(sizes))))
+
+    firsts = [(await granted(waiting))[0] for waiting in polls]
+    assert firsts == sorted(firsts)
 
 
 async def test_new_tasks_are_proposed_only_for_the_oldest_matching_waiters(node):
