@@ -529,6 +529,8 @@ class StateFile:
         with self._writable(), self._locked():
             state = self.read()
             tokens = {str(task["id"]): task["claim_token"] for task in tasks}
+            if "untold" in state:
+                state["untold"] = [task_id for task_id in state["untold"] if task_id not in tokens]
             self._write({**state, "claims": {**state.get("claims", {}), **tokens}, "has_ended": False})
 
     def keep_report(self, task_id: str, verb: str, body: dict[str, Any]) -> None:
@@ -610,12 +612,12 @@ class StateFile:
 
     def forget(self) -> None:
         """Remove the file, or all of it but the ended claims of which a conversation has yet to be told."""
-        with contextlib.suppress(OSError):
+        with contextlib.suppress(OSError), self._locked():
             if untold := self.read().get("untold"):
-                with self._locked():
+                with contextlib.suppress(OSError):  # on a full disk, the lease must go even so
                     self._write({"untold": untold})
-            else:
-                self.path.unlink()
+                    return
+            self.path.unlink()
 
     def remove_old_conversations(self) -> None:
         """Remove this folder's files of conversations that are not running, after CONVERSATION_KEPT_S unchanged.

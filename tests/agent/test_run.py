@@ -2108,6 +2108,27 @@ def test_notice_of_an_ended_claim_survives_a_killed_hook(server, agent, cancelle
     assert "".join(told).count("claim on task t1 has ended") == 1
 
 
+def test_task_that_was_claimed_again_and_completed_is_not_reported_as_lost(server, agent):
+    server.with_tasks(task(1), task(1) | {"claim_token": 200})
+    with gaia_agent.StateFile(agent.folder / "state", server.url, "ann").kept_alive():
+        converse(agent, "hook SessionStart", "claim")
+        server.on("POST sessions", (201, {}, GRANTED | {"lease_token": 50}))
+
+        *_, told = converse(agent, "register", "claim", "complete t1", "hook PostToolUse")
+
+    assert told == ""
+
+
+def test_lease_is_forgotten_even_if_the_disk_has_no_room_for_the_untold_claims(tmp_path):
+    state_file = gaia_agent.StateFile(tmp_path, "http://gaia", "ann")
+    state_file.change(lease_token=7, untold=["t1"])
+    state_file.path.with_suffix(".new").symlink_to("/dev/full")
+
+    state_file.forget()
+
+    assert state_file.read() == {}
+
+
 def test_failed_tool_hook_also_reports_an_ended_claim(agent, cancelled):
     (told,) = converse(agent, "hook PostToolUseFailure", given='{"error": "Exit code 1"}')
 
