@@ -15,7 +15,7 @@ import uuid_utils.compat
 from django.conf import settings
 from django.contrib.postgres.fields import ArrayField
 from django.core.validators import MaxValueValidator, MinValueValidator, RegexValidator
-from django.db import models
+from django.db import models, transaction
 from django.db.models import Count, Exists, ExpressionWrapper, F, Func, OuterRef, Q
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Least, Now
@@ -559,14 +559,20 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         """Return the tasks whose claim has expired, but which no tick has released yet."""
         return self.filter(status__in=LIVE_CLAIM, claim_expires_at__lte=now or timezone.now())
 
+    @transaction.atomic
     def release_expired_claims(self, now: datetime | None = None, grace_s: float = 60.0) -> int:
         """Reset to pending the tasks whose claim expired more than `grace_s` ago. Return how many.
 
         This is a repair. The state machine releases expired claims on its ticks, so a row that still shows
-        one this late has drifted. The lost claim counts as a retry. Finished tasks are never touched.
+        one this late has drifted. The lost claim counts as a retry, and its attempt ends. Finished tasks are
+        never touched.
         """
         due = (now or timezone.now()) - timedelta(seconds=grace_s)
-        return self.expired_claims(due).update(
+        task_ids = list(self.expired_claims(due).select_for_update().values_list("pk", flat=True))
+        TaskAttempt.objects.filter(task__in=task_ids, outcome="running").update(
+            outcome="expired", ended_at=now or timezone.now(), updated_at=timezone.now()
+        )
+        return self.filter(pk__in=task_ids).update(
             status="pending",
             retry_count=Least(F("retry_count") + 1, F("max_retries")),
             claimed_by=None,

@@ -91,9 +91,10 @@ def test_release_expired_claims_counts_a_retry_and_skips_finished_tasks():
     spent = rows.claimed_task(session, claim_expires_at=minutes(-5), retry_count=3)
     live = rows.claimed_task(session)
     done = rows.task(status="completed")
+    attempts = [rows.attempt(lost), rows.attempt(live)]
 
     assert DistributedTask.objects.release_expired_claims(NOW) == 2
-    for row in (lost, spent, live, done):
+    for row in (lost, spent, live, done, *attempts):
         row.refresh_from_db()
     assert (lost.status, lost.retry_count, lost.claimed_by, lost.claim_expires_at) == (
         "pending",
@@ -103,6 +104,7 @@ def test_release_expired_claims_counts_a_retry_and_skips_finished_tasks():
     )
     assert spent.retry_count == 3
     assert (live.status, done.status) == ("assigned", "completed")
+    assert [attempt.outcome for attempt in attempts] == ["expired", "running"]
 
 
 def test_pending_queue_order_uses_its_index():
