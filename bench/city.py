@@ -5,9 +5,9 @@ Each app sends a batch every five seconds, one detection worker reads everything
 teacher's socket open. Once a second, a student who has not asked before requests help. Latency runs from just
 before that request is sent until the message about the student arrives. Goal: p99 under 2 s for ten minutes.
 
-Two more latencies show how everything else fares: until any batch is accepted, and from the moment at which a
-detected struggle meets its rule until the message about it. The latter includes the app's batching and the second
-for which detection waits for reordered metrics.
+Three more latencies show how everything else fares. One runs until any batch is accepted. Two run until the message
+about a struggle: from when it meets its rule ("detected"), which includes the app's batching, and from when its
+evidence has also arrived ("received"). Both include any time that detection waits for reordered metrics.
 
 With --pages, everyone behaves like a browser. Each student has a session token and a connection and, like
 gaia.js, sends every two seconds and polls the status of a help request (here for a minute). Teachers are
@@ -41,7 +41,7 @@ import random
 import re
 import time
 import uuid
-from collections.abc import AsyncIterator, Awaitable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import chain
 from typing import Any
@@ -163,6 +163,7 @@ class City:
         self.on_socket, self.in_picture = Stopwatch(), Stopwatch()
         self.accepted_after_s: list[float] = []
         self.detected_after_s: list[float] = []
+        self.detected_after_receipt_s: list[float] = []
         self.stored = self.pictures = self.put_off = 0
 
     async def sign_in(self, login: dict[str, str]) -> None:
@@ -231,20 +232,26 @@ class City:
     async def class_at_work(self, number: int, lesson: ClassSimulator, ends: float) -> None:
         """Send one class's metrics until `ends`, each student separately at a random point of the interval.
 
-        Classes start staggered, so that their intervals do not line up.
+        A batch holds everything up to the moment at which it is sent. Classes start staggered.
         """
         every_s = SDK_BATCH_EVERY_S if self._has_pages else BATCH_EVERY_S
         await asyncio.sleep(number * BATCH_EVERY_S / CLASSES)
         began = time.monotonic()
         await asyncio.gather(*map(self.send_in_turn, by_pupil(self._backlogs.pop(number, []))))
         self.caught_up_s = max(self.caught_up_s, time.monotonic() - began)
-        while (began := time.monotonic()) < ends:
-            metrics = lesson.until(round(time.time() * 1000))
-            batches = by_pupil(map(marked_wrong, metrics) if number < self.all_wrong else metrics)
-            await asyncio.gather(
-                *(send_after(random.uniform(0, 0.9 * every_s), self.send_in_turn(batch)) for batch in batches)
-            )
-            await asyncio.sleep(began + every_s - time.monotonic())
+        unsent: dict[str, list[Metric]] = {student_id: [] for student_id in lesson.student_ids}
+
+        async def pupil_at_work(student_id: str) -> None:
+            due_s = time.monotonic() + random.uniform(0, every_s)
+            while due_s < ends:
+                await asyncio.sleep(due_s - time.monotonic())
+                for one in lesson.until(round(time.time() * 1000)):
+                    unsent[one["student_id"]].append(marked_wrong(one) if number < self.all_wrong else one)
+                batch, unsent[student_id] = unsent[student_id], []
+                await self.send_in_turn(batch)
+                due_s = max(due_s + every_s, time.monotonic())
+
+        await asyncio.gather(*map(pupil_at_work, lesson.student_ids))
 
     async def watch(self, page: Page) -> None:
         """Read a teacher's socket until cancelled."""
@@ -258,11 +265,16 @@ class City:
                 if alert and alert["kind"] == "help":
                     self.on_socket.stop(alert["student_id"])
                     page.hands.setdefault(alert["student_id"], heard["cursor"])
-                elif heard["type"] == "alert" and (opened_at := alert["details"].get("opened_at")):
-                    self.detected_after_s.append(
-                        time.time() - dt.datetime.fromisoformat(opened_at).timestamp()
-                    )
+                elif heard["type"] == "alert" and "opened_at" in alert["details"]:
+                    self.time_struggle(alert["details"])
         raise AssertionError(f"a socket was closed with {socket.close_code}")
+
+    def time_struggle(self, details: dict[str, Any]) -> None:
+        """Record the latencies of a new alert. The id of a metric is a UUIDv7 of the time of its receipt."""
+        met_s = dt.datetime.fromisoformat(details["opened_at"]).timestamp()
+        receipts_s = ((uuid.UUID(one).int >> 80) / 1000 for one in details["observations"])
+        self.detected_after_s.append(time.time() - met_s)
+        self.detected_after_receipt_s.append(time.time() - max([met_s, *receipts_s]))
 
     async def look(self, page: Page) -> None:
         """Refresh a teacher's page until cancelled."""
@@ -351,11 +363,6 @@ def by_pupil(metrics: Iterable[Metric]) -> Iterable[list[Metric]]:
     return found.values()
 
 
-async def send_after(delay_s: float, sending: Awaitable[object]) -> None:
-    await asyncio.sleep(delay_s)
-    await sending
-
-
 async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace) -> None:
     seconds, has_pages = options.seconds, options.pages
     connector = aiohttp.TCPConnector(limit=0)
@@ -387,6 +394,7 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
             report_latency(f"receipt to {where}", took)
     if city.detected_after_s:
         report_latency(f"detected struggle to {first}", city.detected_after_s)
+        report_latency(f"received struggle to {first}", city.detected_after_receipt_s)
     report_latency("batch accepted", city.accepted_after_s)
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
     if city.returning:
