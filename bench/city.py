@@ -57,6 +57,7 @@ from bench.school import PUPILS_A_CLASS, add_history, marked_wrong, new_classes
 from bench.system import running_system
 from gaia_site.runtime import raise_open_file_limit, tune_gc
 from tests.running import Up
+from usability.querysets import moment_of
 from usability.simulator import ClassSimulator
 
 CLASSES = 40
@@ -270,9 +271,9 @@ class City:
         raise AssertionError(f"a socket was closed with {socket.close_code}")
 
     def time_struggle(self, details: dict[str, Any]) -> None:
-        """Record the latencies of a new alert. The id of a metric is a UUIDv7 of the time of its receipt."""
+        """Record the latencies of a new alert."""
         met_s = dt.datetime.fromisoformat(details["opened_at"]).timestamp()
-        receipts_s = ((uuid.UUID(one).int >> 80) / 1000 for one in details["observations"])
+        receipts_s = (moment_of(uuid.UUID(one)).timestamp() for one in details["observations"])
         self.detected_after_s.append(time.time() - met_s)
         self.detected_after_receipt_s.append(time.time() - max([met_s, *receipts_s]))
 

@@ -46,6 +46,7 @@ from usability.kinds import AlertState
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, TeacherDashboardAlert
 from usability.policies import REOPEN_AFTER, from_ms, to_ms
 from usability.push import hint_after_commit
+from usability.querysets import moment_of
 from usability.services.numbering import take_seqs_of_free
 from usability.worker.decided_rows import LOST, DecidedRows
 
@@ -534,7 +535,7 @@ def _is_answered(request: str, alert: TeacherDashboardAlert, now: dt.datetime) -
 
     If the clocks disagree (`closed_at` is in the future), the request counts as unanswered.
     """
-    return alert.closed_by_id is not None and from_ms(_received_ms(request)) < alert.closed_at <= now
+    return alert.closed_by_id is not None and moment_of(uuid.UUID(request)) < alert.closed_at <= now
 
 
 def _outlasts_help(alert: TeacherDashboardAlert, changed_ms: int) -> bool:
@@ -816,10 +817,6 @@ def _delay_s(decision: EpisodeDecision, now: dt.datetime) -> float:
 
     It is due once its newest evidence has been received and its hold time, if any, has passed.
     """
-    due_ms = max([decision.episode.opened_ms, *map(_received_ms, _observation_ids(decision.episode))])
-    return max(0.0, round(now.timestamp() - due_ms / 1000, 3))
-
-
-def _received_ms(observation_id: str) -> int:
-    """Return an observation's receipt time, which is embedded in its UUIDv7."""
-    return uuid.UUID(observation_id).int >> 80
+    receipts = (moment_of(uuid.UUID(one)) for one in _observation_ids(decision.episode))
+    due = max([from_ms(decision.episode.opened_ms), *receipts])
+    return max(0.0, round((now - due).total_seconds(), 3))
