@@ -20,6 +20,7 @@ from usability.backtest.spec import make_spec
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
 from usability.errors import NotFound
+from usability.ingest.copy import ids_from
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, Student
 from usability.policies import to_ms
 from usability.services import pupil_data
@@ -189,7 +190,7 @@ def opened(classroom, student_id, app_name=APP, *, ago_s=0):
     """Return detection's decision to open an episode for a help request."""
     at_ms = to_ms(timezone.now()) - ago_s * 1000
     asked = Observation(
-        id=str(uuid.uuid4()),
+        id=str(uuid.UUID(int=ids_from(at_ms * 1000, 1)[0])),
         student_id=student_id,
         app_name=app_name,
         metric_type="help_request",
