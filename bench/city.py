@@ -68,6 +68,7 @@ APP = "simulated-maths"
 TIMEOUT = aiohttp.ClientTimeout(total=30)
 NOTIFY_TIMEOUT_S = 30.0
 WAITS_FOR_HELP_S = 60.0
+RETRY_FOR_S = 120.0
 # These mirror gaia.js.
 SDK_BATCH_EVERY_S = 2.0
 SDK_BATCH_ROWS = 50
@@ -204,7 +205,7 @@ class City:
         return lessons
 
     async def send(self, metrics: list[Metric]) -> bytes:
-        """Post one batch, with a batch id as the SDK would, and return the response body."""
+        """Post one batch, with a batch id and retries as the SDK would, and return the response body."""
         secret = self._tokens.get(metrics[0]["student_id"], self._metrics_key)
         self._have_asked.update(one["student_id"] for one in metrics if one["metric_type"] == "help_request")
         idle = self._idle.setdefault(secret, [])
@@ -215,7 +216,7 @@ class City:
         body = msgspec.json.encode({"batch_id": batch_id, "metrics": metrics})
         began_s = time.monotonic()
         status, answer = await connection.post(METRICS, body)
-        while self.returning and status in (429, 503):
+        while status in (429, 503) and time.monotonic() - began_s < RETRY_FOR_S:
             self.put_off += 1
             await asyncio.sleep(random.uniform(*SDK_RETRY_S))
             status, answer = await connection.post(METRICS, body)
@@ -294,32 +295,31 @@ class City:
                 self.in_picture.stop(student_id)
 
     async def ask_for_help(self, pupils: Iterable[str], ends: float) -> list[asyncio.Future[None]]:
-        """Request help for one student per second; return futures that complete as teachers are notified."""
+        """Request help for one student per second; return futures that complete as teachers are notified.
+
+        No request waits for the one before, or the slowest moments would have the fewest samples.
+        """
         heard = list[asyncio.Future[None]]()
-        waiting = []
-        for student_id in pupils:
-            if time.monotonic() >= ends:
-                break
-            if student_id in self._have_asked:
-                # This student's card is already on the page, so the timer would run until the card's text is
-                # next refreshed.
-                continue
-            heard.append(self.on_socket.start(student_id))
-            if self._has_pages:
-                heard.append(self.in_picture.start(student_id))
-            body = {
-                "student_id": student_id,
-                "app_name": APP,
-                "metric_type": "help_request",
-                "metric_value": 1,
-            }
-            (request_id,) = json.loads(await self.send([body]))["help_requests"]
-            if self._has_pages:
-                until = min(ends, time.monotonic() + WAITS_FOR_HELP_S)
-                waiting.append(asyncio.create_task(self.wait_for_help(student_id, request_id, until)))
-            await asyncio.sleep(1.0)
-        await asyncio.gather(*waiting)
+        async with asyncio.TaskGroup() as asking:
+            for student_id in pupils:
+                if time.monotonic() >= ends:
+                    break
+                if student_id in self._have_asked:
+                    # This student's card is already on the page, so the timer would run until the card's text
+                    # is next refreshed.
+                    continue
+                heard.append(self.on_socket.start(student_id))
+                if self._has_pages:
+                    heard.append(self.in_picture.start(student_id))
+                asking.create_task(self.raise_hand(student_id, ends))
+                await asyncio.sleep(1.0)
         return heard
+
+    async def raise_hand(self, student_id: str, ends: float) -> None:
+        body = {"student_id": student_id, "app_name": APP, "metric_type": "help_request", "metric_value": 1}
+        (request_id,) = json.loads(await self.send([body]))["help_requests"]
+        if self._has_pages:
+            await self.wait_for_help(student_id, request_id, min(ends, time.monotonic() + WAITS_FOR_HELP_S))
 
     async def wait_for_help(self, student_id: str, request_id: str, ends: float) -> None:
         """Poll the status of a help request until `ends`, with exponential backoff."""
@@ -400,7 +400,7 @@ async def measure(system: Up, demo: dict[str, Any], options: argparse.Namespace)
     report("city", "metrics stored", [city.stored / seconds], "1/s", pupils=CLASSES * PUPILS_A_CLASS)
     if city.returning:
         report("city", "until all that was kept is stored", [city.caught_up_s], "s")
-        report("city", "batches put off", [city.put_off], "batches")
+    report("city", "batches put off", [city.put_off], "batches")
     if has_pages:
         report("city", "pictures", [city.pictures / lasted_s], "1/s")
     for role, after_s in cpu_and_steal_s(system).items():

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import math
 import os
 import subprocess
 import sys
@@ -11,7 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.city import Stopwatch
+from bench.city import City, Stopwatch
 from bench.workers import Notifications, report_waits
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -48,3 +50,17 @@ async def test_alert_latency_report_counts_only_the_current_round(capsys: pytest
     await report_waits(city, "workers", "later", asking("bob"))
 
     assert [json.loads(line)["asked"] for line in capsys.readouterr().out.splitlines()] == [1, 1]
+
+
+async def test_help_requests_keep_coming_while_an_earlier_one_is_unanswered(monkeypatch) -> None:
+    both_sent = asyncio.Barrier(2)
+
+    async def send(_metrics) -> bytes:
+        await both_sent.wait()
+        return b'{"help_requests": ["id"]}'
+
+    city = City(None, {"url": "", "keys": {"metrics": "", "teacher": ""}}, {})
+    monkeypatch.setattr(city, "send", send)
+
+    async with asyncio.timeout(30):
+        assert len(await city.ask_for_help(["alice", "bob"], math.inf)) == 2
