@@ -1,6 +1,7 @@
 """The admin's list of metrics, which no index returns in time order."""
 
 import datetime as dt
+import uuid
 
 import pytest
 from django.db import connection
@@ -46,3 +47,12 @@ def test_pages_list_each_metric_of_the_week_once_and_in_order(operator, order, d
     pages = [operator.get(f"{WEEK}{order}&p={number}").context["cl"].result_list for number in (1, 2, 3)]
 
     assert [metric for page in pages for metric in page] == week[::direction]
+
+
+@pytest.mark.parametrize("received_ms", [0, 253_402_300_799_000, 2**48 - 1], ids=["1970", "9999", "10889"])
+def test_unknown_metric_is_reported_as_missing_whatever_time_its_id_encodes(operator, received_ms):
+    metric_id = uuid.UUID(int=received_ms << 80)
+
+    page = operator.get(f"/admin/usability/usabilitymetric/{metric_id}/change/", follow=True)
+
+    assert "Perhaps it was deleted?" in page.text

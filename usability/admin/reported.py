@@ -132,7 +132,7 @@ class UsabilityMetricAdmin(AccessLoggedAdmin, LargeTableAdmin):
         """Look only in the daily partition that the id encodes."""
         try:
             return UsabilityMetric.objects.with_id(UUID(object_id))
-        except (ValueError, UsabilityMetric.DoesNotExist):
+        except (ValueError, OverflowError, UsabilityMetric.DoesNotExist):
             return None
 
 
