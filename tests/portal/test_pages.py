@@ -877,6 +877,21 @@ def test_my_classes_does_not_use_the_time_zone_of_an_archived_class(as_alice, al
     assert "Europe/Lisbon" not in page
 
 
+def test_my_classes_shows_each_pause_in_the_time_zone_of_its_school(as_alice, alice, classroom):
+    school = School.objects.create(name="Elm Street School", time_zone="Asia/Tokyo")
+    abroad = Classroom.objects.create(school=school, name="Zoology")
+    ClassroomTeacher.objects.create(classroom=abroad, user=alice)
+    here = services.pause_class(classroom.pk, who=alice, minutes=10).paused_until
+    there = services.pause_class(abroad.pk, who=alice, minutes=10).paused_until
+
+    page = as_alice.get("/").content.decode()
+
+    assert [words.split() for words in re.findall(r"alerts paused until([^<]*)", page)] == [
+        [f"{here:%H:%M}"],
+        [f"{there.astimezone(ZoneInfo('Asia/Tokyo')):%H:%M}", "(Asia/Tokyo)"],
+    ]
+
+
 def test_school_form_accepts_only_known_time_zones(client, django_user_model, classroom):
     client.force_login(django_user_model.objects.create_superuser("olga"))
     address = reverse("admin:usability_school_change", args=[classroom.school_id])

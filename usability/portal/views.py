@@ -35,6 +35,7 @@ from usability import access, selectors, services
 from usability.errors import UsabilityError
 from usability.kinds import AlertState, AlertVerb, InterventionKind
 from usability.models import AlertStep
+from usability.policies import zone_of
 from usability.portal import timeline, why
 from usability.portal.cards import Card, call_of, cards_of
 from usability.portal.context import THEME_COOKIE, THEMES
@@ -111,13 +112,15 @@ def classes(request: HttpRequest) -> HttpResponse:
     """
     now = timezone.now()
     visible = access.visible_classrooms(request.user).filter(is_archived=False)
-    shown = Paginator(visible, CLASSES_A_PAGE).get_page(request.GET.get("page"))
+    shown = Paginator(visible.select_related("school"), CLASSES_A_PAGE).get_page(request.GET.get("page"))
     cards = sorted(
         selectors.classrooms_of(request.user, among=shown, now=now),
         key=lambda card: (-card.needs_now - card.asked_for_help, not card.active, card.name),
     )
+    zones = {classroom.pk: zone_of(classroom.school.time_zone) for classroom in shown}
+    with_zones = [(card, zones[card.id]) for card in cards]
     past = selectors.past_classrooms_of(request.user)
-    context = {"cards": cards, "shown": shown, "past": past, "now": now, "section": "classes"}
+    context = {"cards": with_zones, "shown": shown, "past": past, "now": now, "section": "classes"}
     return render(request, "portal/classes.html", context | {"login": _login_fingerprint(request)})
 
 
