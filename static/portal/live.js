@@ -66,8 +66,7 @@ const pendingHighlights = new Set(); // announced cards that cannot be highlight
 let listPointerType = null; // the type of the pointer that is over the list, or that touched it last
 let movedAt = 0; // when a finger, the mouse or a key was last used
 let tapped = null; // the card whose button was pressed last: the only one that updates while the list is frozen
-let helpedAt = -Infinity; // the event timeStamp of the last *I helped* tap under "Without a signal"
-let lastPress = { card: null, at: -Infinity }; // the last tap on a card's button, with its event timeStamp
+let lastPress = { card: null, at: -Infinity }; // the last press of a button in a list, with its event timeStamp
 const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
 // ---- freshness: the age keeps counting up, so that a stalled page is noticed
@@ -427,20 +426,15 @@ function releaseIfUnfrozen() {
   if (heldPicture && !frozen()) show(heldPicture, [], null);
 }
 
-// Ignore the second tap of a double tap. The helped student moves to the end of the list, so it would hit the next one.
-document.getElementById("rest").addEventListener("click", (event) => {
-  if (!event.target.closest("button")) return;
-  if (event.timeStamp - helpedAt < DOUBLE_TAP_MS) { event.preventDefault(); event.stopPropagation(); }
-  else helpedAt = event.timeStamp;
-}, { capture: true });
-
-// Likewise when the first tap closes a card or its menu, which leaves another student's button under the finger.
+// Ignore the second tap of a double tap, unless both are on one card. The first may close a card or its menu, or move
+// a student to the end of "Without a signal", which leaves another student's button under the finger.
 root.addEventListener("click", (event) => {
-  if (event.detail === 0 || !event.target.closest("li button")) return; // keys follow the focus, not a position
+  if (!event.target.closest("li button")) return;
   const card = event.target.closest("[data-card]")?.dataset.card;
-  const isStray = card !== lastPress.card && event.timeStamp - lastPress.at < DOUBLE_TAP_MS;
-  if (isStray) { event.preventDefault(); event.stopPropagation(); }
-  else if (card) lastPress = { card, at: event.timeStamp };
+  if (card && event.detail === 0) return; // on cards, keys follow the focus, not a position
+  const isSameCard = card && card === lastPress.card;
+  if (!isSameCard && event.timeStamp - lastPress.at < DOUBLE_TAP_MS) { event.preventDefault(); event.stopPropagation(); }
+  else lastPress = { card, at: event.timeStamp };
 }, { capture: true });
 
 // ---- actions: htmx posts the form and shows the response as a toast; then the picture is fetched at once

@@ -337,6 +337,23 @@ def test_double_tap_that_closes_a_card_does_not_act_on_the_next(
     assert page.evaluate("taps") == taps
 
 
+def test_double_tap_on_i_helped_does_not_act_on_a_card(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    asking(page, demo, demo.student_ids[0])
+    expect(page.locator("#rest li")).to_have_count(len(demo.student_ids) - 1)
+    page.evaluate(
+        "window.taps = 0; addEventListener('htmx:confirm', (e) => { taps += 1; e.preventDefault(); })"
+    )
+    began_s = time.time()
+
+    for after_s, button in ((0, "#rest button"), (0.2, "#signals [data-verb=on-my-way]")):
+        page.locator(button).first.hover()
+        box = page.locator(button).first.bounding_box()
+        click_in_time(page, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s + after_s)
+
+    assert page.evaluate("taps") == 1
+
+
 def test_focus_moves_to_the_did_you_help_card_when_the_signal_ends(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
     card = card_of(page, asking(page, demo, pupil))
