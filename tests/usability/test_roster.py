@@ -1088,6 +1088,31 @@ def test_teacher_who_is_still_at_the_school_keeps_archived_classes(run: Any, lat
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
+@pytest.mark.parametrize(
+    ("user", "is_manual", "stays"),
+    [
+        pytest.param("t9,,,true,ms.novak,Nora,Novak", False, False, id="somebody else"),
+        pytest.param("t9,,,true,ms.novak,Nina,Novak", False, True, id="renumbered"),
+        pytest.param("t1,,,true,ms.novak,Nina,Horvat", False, True, id="renamed"),
+        pytest.param("t1,,,true,ms.novak,Nina,Horvat", True, True, id="renamed, and added in the admin"),
+    ],
+)
+def test_listed_username_keeps_archived_classes_only_for_the_same_teacher(
+    run: Any, user: str, *, is_manual: bool, stays: bool
+) -> None:
+    run(zipped(BULK))
+    if is_manual:
+        ClassroomTeacher.objects.update(sourced_id=None, user_sourced_id=None)
+    next_year = edited("users", "t1,,,true,ms.novak,Nina,Novak", user) | {
+        "classes": without("classes", "c1")["classes"],
+        "enrollments": without("enrollments", "e1", "e2", "e4", "e5")["enrollments"],
+    }
+
+    run(zipped(next_year))
+
+    assert (("c1", "ms.novak", "lead") in teachers()) == stays
+
+
 def moved_in_the_district() -> dict[str, str]:
     """Return next year's roster: c1 is over, and its teacher has moved to the district's second school."""
     return {

@@ -576,7 +576,7 @@ class _Planner:
 
     def _end_teachers(self, stored: Taught, wanted: Collection[tuple[str, str]]) -> None:
         leaving = self._assignments_of_leavers(stored)
-        staying = self._school_memberships()
+        staying = self._school_memberships(stored)
         ended = self._ended_by_name({assignment.sourced_id for assignment in stored.values()})
         # Handle active classes first: a teacher who keeps one has not left the school.
         for (key, username), assignment in sorted(
@@ -634,12 +634,16 @@ class _Planner:
     def _report_missing_teacher(self, row: Enrolled) -> None:
         self._report_orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
 
-    def _school_memberships(self) -> set[tuple[str | None, str]]:
+    def _school_memberships(self, stored: Taught) -> set[tuple[str | None, str]]:
         """Return (school, username) for each school that a user still belongs to.
 
         A school of None means any school: the file gives the user a district, or no org at all.
         """
-        users = self.roster.users.rows
+        # A newcomer who was given an imported teacher's username is no sign that the teacher has stayed.
+        imported = {username for (_, username), assignment in stored.items() if assignment.user_sourced_id}
+        listed = self.roster.users.rows.items()
+        namesakes = self._namesakes({key for key, user in listed if user.username in imported}, stored)
+        users = {key: user for key, user in listed if key not in namesakes}
         orgs = {key: set(user.orgs) for key, user in users.items()}
         for role in self._roles_not_over():
             orgs.get(role.user, set()).add(role.org)
