@@ -473,6 +473,11 @@ def envelope(*events: Any, **fields: Any) -> dict[str, Any]:
     } | fields
 
 
+def from_caliper(*data: Any, app_name: str = "maths") -> Any:
+    """Return the translation of the last entry of an envelope."""
+    return list(caliper.translate_events(list(data), app_name=app_name))[-1]
+
+
 def simple(kind: str, action: str) -> dict[str, Any]:
     return {
         "type": kind,
@@ -496,7 +501,7 @@ def ranked(selection: Any, **scale: Any) -> dict[str, Any]:
     [pair for pair in caliper._TRANSLATORS if pair[0] not in ("GradeEvent", "FeedbackEvent")],
 )
 def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> None:
-    made = caliper.translate_event(simple(kind, action), app_name="maths")
+    made = from_caliper(simple(kind, action))
 
     assert isinstance(made, dict)
     assert made["student_id"] == "ada"
@@ -504,8 +509,8 @@ def test_caliper_event_becomes_a_metric_of_its_actor(kind: str, action: str) -> 
 
 
 def test_grade_event_becomes_an_answer_by_the_attempts_assignee() -> None:
-    wrong = caliper.translate_event(graded(), app_name="maths")
-    right = caliper.translate_event(graded(generated={"maxScore": 2, "scoreGiven": 2}), app_name="")
+    wrong = from_caliper(graded())
+    right = from_caliper(graded(generated={"maxScore": 2, "scoreGiven": 2}), app_name="")
 
     assert isinstance(wrong, dict)
     assert isinstance(right, dict)
@@ -519,10 +524,65 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
     times = {"startedAtTime": "2026-03-01T12:00:00.000Z", "endedAtTime": "2026-03-01T12:00:42.500Z"}
     event = graded(object=attempt(assignable=item | {"type": "AssessmentItem"}, **times))
 
-    made = caliper.translate_event(event, app_name="maths")
+    made = from_caliper(event)
 
     assert isinstance(made, dict)
     assert (made["metadata"]["skill"], made["metadata"]["duration_ms"]) == ("maths.example/halves", 42_500)
+
+
+def test_attempt_without_an_end_has_the_duration_that_it_states() -> None:
+    assert from_caliper(graded(object=attempt(duration="PT1M2.5S")))["metadata"]["duration_ms"] == 62_500
+
+
+QUIZ = {"id": "urn:quiz:halves", "type": "Assessment"}
+ITEM = {"id": "urn:item:7", "type": "AssessmentItem", "isPartOf": QUIZ}
+SCORE = {"id": "urn:score:1", "type": "Score", "maxScore": 2, "scoreGiven": 1}
+TIMES = {"startedAtTime": "2026-03-01T12:00:00Z", "endedAtTime": "2026-03-01T12:00:42Z"}
+
+
+def rated_on(**scale: Any) -> dict[str, Any]:
+    question = {"id": "urn:question:1", "scale": {"id": "urn:scale:1"} | scale}
+    return ranked("2") | {"generated": {"id": "urn:rating:1", "question": question, "selections": ["2"]}}
+
+
+def thinned(entity: dict[str, Any]) -> list[dict[str, Any]]:
+    """Return the entities inside `entity` as entries of their own, and then `entity` with only their ids."""
+    inner = {name: value for name, value in entity.items() if isinstance(value, dict)}
+    described = [entry for one in inner.values() for entry in thinned(one)]
+    return [*described, entity | {name: one["id"] for name, one in inner.items()}]
+
+
+@pytest.mark.parametrize(
+    "event",
+    [
+        pytest.param(graded(object=attempt(assignable=ITEM, **TIMES), generated=SCORE), id="item"),
+        pytest.param(graded(object=attempt(duration="PT5S"), generated=SCORE), id="duration"),
+        pytest.param(graded(object=attempt(assignable=QUIZ), generated=SCORE), id="whole quiz"),
+        pytest.param(simple("ViewEvent", "Viewed") | {"actor": CRAWLER}, id="software"),
+        pytest.param(rated_on(itemValues=["1", "2"]), id="points"),
+        pytest.param(rated_on(minValue=1, maxValue=3), id="range"),
+    ],
+)
+def test_event_means_the_same_if_its_entities_are_described_earlier(event: dict[str, Any]) -> None:
+    *described, thin = thinned(event)
+
+    assert from_caliper(*described, thin) == from_caliper(event, thin) == from_caliper(event)
+    assert from_caliper(thin) != from_caliper(event)
+
+
+def test_later_description_adds_to_an_earlier_one() -> None:
+    quiz = QUIZ | {"items": [ITEM]}
+    stub = {"id": ITEM["id"], "type": "AssessmentItem"}
+
+    made = from_caliper(quiz, attempt(count=1), attempt(assignable=stub), graded(object=attempt()["id"]))
+
+    assert made["metadata"] == from_caliper(graded(object=attempt(assignable=ITEM)))["metadata"]
+
+
+def test_large_property_is_not_read_again_for_each_reference() -> None:
+    event = rated_on(itemValues=list(range(caliper.PROPERTY_BYTES)))
+
+    assert from_caliper(*thinned(event)).reason == "no_scale"
 
 
 @pytest.mark.parametrize(
@@ -546,7 +606,7 @@ def test_grade_event_takes_skill_from_its_assessment_and_duration_from_its_attem
     ],
 )
 def test_rejected_caliper_event_reports_the_reason(reason: str, event: Any) -> None:
-    made = caliper.translate_event(event, app_name="maths")
+    made = from_caliper(event)
 
     assert isinstance(made, LeftOut)
     assert made.reason == reason
@@ -638,7 +698,7 @@ def test_ranked_event_becomes_a_rating_scaled_from_1_to_5(key: Callable[..., str
 def test_numeric_scales_rank_by_value_and_word_scales_by_position(
     selection: Any, points: list[Any], rating: int
 ) -> None:
-    made = caliper.translate_event(ranked(selection, type="LikertScale", itemValues=points), app_name="maths")
+    made = from_caliper(ranked(selection, type="LikertScale", itemValues=points))
 
     assert isinstance(made, caliper.Rating)
     assert made.rating == rating
@@ -647,7 +707,7 @@ def test_numeric_scales_rank_by_value_and_word_scales_by_position(
 def test_ranking_in_an_anonymous_session_is_kept_under_its_event_id() -> None:
     anonymous = {"id": "urn:uuid:e-1", "session": "http://purl.imsglobal.org/caliper/Session"}
 
-    made = caliper.translate_event(ranked(3, minValue=1, maxValue=5) | anonymous, app_name="maths")
+    made = from_caliper(ranked(3, minValue=1, maxValue=5) | anonymous)
 
     assert isinstance(made, caliper.Rating)
     assert made.session_id == "e-1"

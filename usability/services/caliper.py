@@ -113,10 +113,9 @@ def _split_events(
 ) -> tuple[list[tuple[int, dict[str, Any]]], list[tuple[int, Rating]], list[Rejection]]:
     """Split the events into metrics, ratings and rejections, each with its event's index."""
     metrics, ratings, rejected = [], [], []
-    for index, event in enumerate(data):
-        translated = adapter.translate_event(event, app_name=app_name, skew=skew)
-        if isinstance(translated, Rating):
-            translated = _time_rejection(translated.created_at, received_at) or translated
+    for index, made in enumerate(adapter.translate_events(data, app_name=app_name, skew=skew)):
+        untimely = _time_rejection(made.created_at, received_at) if isinstance(made, Rating) else None
+        translated = untimely or made
         match translated:
             case LeftOut():
                 rejected.append(Rejection(index, ("body", "data", index), translated.msg, translated.reason))

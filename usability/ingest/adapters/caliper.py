@@ -7,21 +7,36 @@ and action. Only ids, times, scores and selections are read, never responses, co
 from __future__ import annotations
 
 import datetime as dt
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, TypeGuard
 
+import msgspec
+
 from usability.ingest.adapters.ids import item_id, last_part, student_id
 from usability.ingest.adapters.xapi import LeftOut, Metric
 from usability.ingest.decode import APP_NAME_LIMIT, NUMBER_LIMIT, SESSION_ID_LIMIT, is_id
-from usability.xapi.values import InvalidValue, Place, list_at, moment, string
+from usability.xapi.values import InvalidValue, Place, duration_s, list_at, moment, string
 
 DATA_LIMIT = 5_000
 VERSIONS = ("http://purl.imsglobal.org/ctx/caliper/v1p2", "http://purl.imsglobal.org/ctx/caliper/v1p1")
 RATINGS = (1, 5)
 TYPE_PREFIX = "http://purl.imsglobal.org/caliper/"
 """An anonymous entity has the IRI of its type as its id, so all anonymous people share one."""
+PROPERTY_BYTES = 1_024
+"""The largest property of an entity that is read by reference. Thousands of events can refer to one entity."""
+
+# The properties that lead to entities of interest, and those of the entities that translation reads.
+_LINKS = (
+    *("actor", "object", "generated", "target"),
+    *("attempt", "assignee", "assignable", "isPartOf", "question", "scale"),
+)
+_READ = {
+    *_LINKS,
+    *("type", "count", "startedAtTime", "endedAtTime", "duration", "scoreGiven", "maxScore"),
+    *("selections", "itemValues", "minValue", "maxValue"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,13 +74,53 @@ def envelope(value: Any, loc: Place = ("body",)) -> Envelope:
     return Envelope(moment(value["sendTime"], (*loc, "sendTime")), data)
 
 
-def translate_event(
-    event: Any, *, app_name: str, skew: dt.timedelta = dt.timedelta()
-) -> Metric | Rating | LeftOut:
-    """Translate one entry of an envelope's `data`.
+def translate_events(
+    data: list[Any], *, app_name: str, skew: dt.timedelta = dt.timedelta()
+) -> Iterator[Metric | Rating | LeftOut]:
+    """Translate each entry of an envelope's `data`, in order.
 
-    `app_name` is the app that the API key is bound to, or "". `skew` is added to the event time.
+    `app_name` is the app that the API key is bound to, or "". `skew` is added to the event times.
     """
+    entities = _Entities()
+    for entry in data:
+        entities.learn(entry)
+        yield _translate(entry, entities, app_name, skew)
+
+
+class _Entities:
+    """The entities that an envelope has described so far. A sensor may then refer to one by its id alone."""
+
+    def __init__(self) -> None:
+        self._by_id: dict[str, dict[str, Any]] = {}
+
+    def learn(self, entry: Any) -> None:
+        """Note the entities in an entry of the envelope. A later description adds to an earlier one."""
+        unread = [entry]
+        while unread:
+            if not isinstance(entity := unread.pop(), dict):
+                continue
+            unread += map(entity.get, _LINKS)
+            if isinstance(items := entity.get("items"), list):
+                unread += items
+            if (entity_id := _id(entity)) and "eventTime" not in entity:
+                known = self._by_id.setdefault(entity_id, {})
+                for name in _READ & entity.keys():
+                    value = _id(entity[name]) if name in _LINKS else entity[name]
+                    known[name] = value if len(msgspec.json.encode(value)) <= PROPERTY_BYTES else None
+
+    def properties(self, entity: Any) -> dict[str, Any]:
+        """Return the properties of an entity given as an object or as a bare id. An unknown one has none."""
+        return entity if isinstance(entity, dict) else self._by_id.get(_id(entity), {})
+
+    def student_of(self, agent: Any) -> str:
+        """Return the student id of a person, or "" if `agent` is software or has no valid one."""
+        is_software = self.properties(agent).get("type") == "SoftwareApplication"
+        return "" if is_software else student_id(last_part(_id(agent)))
+
+
+def _translate(
+    event: Any, entities: _Entities, app_name: str, skew: dt.timedelta
+) -> Metric | Rating | LeftOut:
     if not isinstance(event, dict) or not isinstance(event.get("type"), str):
         return LeftOut("wrong_type", "expected an object with a string as its type")
     if "eventTime" not in event:
@@ -77,9 +132,9 @@ def translate_event(
         at = moment(event["eventTime"], ("eventTime",)) + skew
     except (InvalidValue, OverflowError):
         return LeftOut("bad_time", "eventTime is not an RFC 3339 timestamp")
-    learner = _student_of(event.get("actor"))
+    learner = entities.student_of(event.get("actor"))
     app = app_name or _app_of(event)
-    translated = translator(_Event(event, learner, app, at))
+    translated = translator(_Event(event, entities, learner, app, at))
     if not isinstance(translated, LeftOut) and not (
         translated.student_id if isinstance(translated, Rating) else translated["student_id"]
     ):
@@ -94,14 +149,17 @@ class _Event:
     """An event with the student, app and time that every `Translator` needs."""
 
     raw: dict[str, Any]
+    entities: _Entities
     learner: str
     app_name: str
     at: dt.datetime
 
-    def part(self, name: str) -> dict[str, Any]:
-        """Return the entity under `name`, or an empty dictionary if it is absent or given only as an id."""
-        found = self.raw.get(name)
-        return found if isinstance(found, dict) else {}
+    def part(self, *path: str) -> dict[str, Any]:
+        """Return the properties of the entity at `path`, which are empty if it is absent or unknown."""
+        found = self.raw
+        for name in path:
+            found = self.entities.properties(found.get(name))
+        return found
 
     @property
     def session_id(self) -> str | None:
@@ -134,12 +192,6 @@ def _id(entity: Any) -> str:
     return found if isinstance(found, str) and not found.startswith(TYPE_PREFIX) else ""
 
 
-def _student_of(agent: Any) -> str:
-    """Return the student id of a person, or "" if `agent` is software or has no valid one."""
-    is_software = isinstance(agent, dict) and agent.get("type") == "SoftwareApplication"
-    return "" if is_software else student_id(last_part(_id(agent)))
-
-
 def _app_of(event: dict[str, Any]) -> str:
     name = last_part(_id(event.get("edApp")))
     return name if name and is_id(name, APP_NAME_LIMIT) else "caliper"
@@ -158,48 +210,51 @@ def _translate_grade(event: _Event) -> Metric | LeftOut:
     given, most = score.get("scoreGiven"), score.get("maxScore")
     if not _is_number(given) or not _is_number(most) or most <= 0:
         return LeftOut("no_score", "generated must have a numeric scoreGiven and a positive maxScore")
-    learner = _student_of(attempt.get("assignee"))
+    learner = event.entities.student_of(attempt.get("assignee"))
     if not learner:
         return LeftOut(
             "no_pseudonym",
             "object.assignee is missing or anonymous, or its id does not end in a valid student id",
         )
-    assignable = attempt.get("assignable")
-    kind = assignable.get("type") if isinstance(assignable, dict) else ""
-    if kind not in ("AssessmentItem", ""):
+    item = event.part("object", "assignable")
+    if item and item.get("type") != "AssessmentItem":
         return LeftOut("no_item", "object.assignable is not an AssessmentItem")
     is_right = given >= most
-    return event.metric(
-        "answer", float(is_right), _id(assignable), learner, correct=is_right, **_attempt_metadata(attempt)
-    )
+    metadata = {"correct": is_right} | _attempt_metadata(attempt, item)
+    return event.metric("answer", float(is_right), _id(attempt.get("assignable")), learner, **metadata)
 
 
-def _attempt_metadata(attempt: dict[str, Any]) -> dict[str, Any]:
+def _attempt_metadata(attempt: dict[str, Any], item: dict[str, Any]) -> dict[str, Any]:
     """Return an attempt's metadata: its number, its item's parent as the skill, and its duration.
 
     The duration comes from the attempt, because the time between two grades reflects the grader, not the
     student.
     """
     found: dict[str, Any] = {}
-    count, assignable = attempt.get("count"), attempt.get("assignable")
-    if _is_number(count) and count >= 0:
+    if _is_number(count := attempt.get("count")) and count >= 0:
         found["attempt"] = count
-    if isinstance(assignable, dict) and (whole := _id(assignable.get("isPartOf"))):
+    if whole := _id(item.get("isPartOf")):
         found["skill"] = item_id(whole)
+    if (took_s := _took_s(attempt)) > 0:
+        found["duration_ms"] = min(NUMBER_LIMIT, round(took_s * 1000))
+    return found
+
+
+def _took_s(attempt: dict[str, Any]) -> float:
+    """Return the time from an attempt's start to its end, or else its `duration`, or else 0."""
     with suppress(InvalidValue):
         took = moment(attempt.get("endedAtTime"), ()) - moment(attempt.get("startedAtTime"), ())
-        if took > dt.timedelta():
-            found["duration_ms"] = min(NUMBER_LIMIT, took // dt.timedelta(milliseconds=1))
-    return found
+        return took.total_seconds()
+    with suppress(InvalidValue):
+        return duration_s(attempt.get("duration"), ())
+    return 0.0
 
 
 def _translate_ranking(event: _Event) -> Rating | LeftOut:
     """Translate a selection on a scale into a rating from 1 to 5."""
-    rating = event.part("generated")
-    question = rating.get("question")
-    scale = question.get("scale") if isinstance(question, dict) else None
-    selections = rating.get("selections")
-    if not isinstance(scale, dict) or not isinstance(selections, list) or len(selections) != 1:
+    scale = event.part("generated", "question", "scale")
+    selections = event.part("generated").get("selections")
+    if not scale or not isinstance(selections, list) or len(selections) != 1:
         return LeftOut("no_scale", "generated must have a question.scale and exactly one selection")
     share = _scale_position(scale, selections[0])
     if share is None:
