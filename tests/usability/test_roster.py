@@ -1108,9 +1108,10 @@ def test_listed_username_keeps_archived_classes_only_for_the_same_teacher(
         "enrollments": without("enrollments", "e1", "e2", "e4", "e5")["enrollments"],
     }
 
-    run(zipped(next_year))
+    report = run(zipped(next_year))
 
     assert (("c1", "ms.novak", "lead") in teachers()) == stays
+    assert any("loses its archived classes" in row["reason"] for row in report["skipped"]) != stays
 
 
 def moved_in_the_district() -> dict[str, str]:

@@ -576,7 +576,8 @@ class _Planner:
 
     def _end_teachers(self, stored: Taught, wanted: Collection[tuple[str, str]]) -> None:
         leaving = self._assignments_of_leavers(stored)
-        staying = self._school_memberships(stored)
+        newcomers = self._newcomers(stored)
+        staying = self._school_memberships(newcomers)
         ended = self._ended_by_name({assignment.sourced_id for assignment in stored.values()})
         # Handle active classes first: a teacher who keeps one has not left the school.
         for (key, username), assignment in sorted(
@@ -602,6 +603,7 @@ class _Planner:
                 self.plan.teachers.ended.append(Ending(assignment.pk, row))
             elif key in self.live_classes and school.sourced_id in self.scope:
                 staying.add((school.sourced_id, username))
+        self._report_archived_classes_lost_to(newcomers)
 
     def _must_be_listed(self, assignment: ClassroomTeacher) -> bool:
         """Return whether the teacher keeps this active class only if the file lists the assignment."""
@@ -634,16 +636,30 @@ class _Planner:
     def _report_missing_teacher(self, row: Enrolled) -> None:
         self._report_orphan("enrollments.csv", row, f"users.csv has no teacher with the sourcedId {row.user}")
 
-    def _school_memberships(self, stored: Taught) -> set[tuple[str | None, str]]:
-        """Return (school, username) for each school that a user still belongs to.
+    def _newcomers(self, stored: Taught) -> set[str]:
+        """Return the sourcedIds of users who seem to have been given an imported teacher's username."""
+        imported = {username for (_, username), assignment in stored.items() if assignment.user_sourced_id}
+        listed = self.roster.users.rows.items()
+        return self._namesakes({key for key, user in listed if user.username in imported}, stored)
+
+    def _report_archived_classes_lost_to(self, newcomers: set[str]) -> None:
+        """Say why, because a newcomer may be the same teacher after all, and no later import undoes the loss."""
+        ended = (ending.row for ending in self.plan.teachers.ended)
+        usernames = {row.username for row in ended if row.classroom not in self.live_classes}
+        for user in self.roster.users.rows.values():
+            if user.sourced_id in newcomers and user.username in usernames:
+                why = (
+                    f"the account {user.username} has a different person's name, and loses its archived classes; "
+                    "if it is the same person, correct the name in the admin and add any lost class there"
+                )
+                self._skip("users.csv", user, why)
+
+    def _school_memberships(self, newcomers: set[str]) -> set[tuple[str | None, str]]:
+        """Return (school, username) for each school that a user still belongs to, except for `newcomers`.
 
         A school of None means any school: the file gives the user a district, or no org at all.
         """
-        # A newcomer who was given an imported teacher's username is no sign that the teacher has stayed.
-        imported = {username for (_, username), assignment in stored.items() if assignment.user_sourced_id}
-        listed = self.roster.users.rows.items()
-        namesakes = self._namesakes({key for key, user in listed if user.username in imported}, stored)
-        users = {key: user for key, user in listed if key not in namesakes}
+        users = {key: user for key, user in self.roster.users.rows.items() if key not in newcomers}
         orgs = {key: set(user.orgs) for key, user in users.items()}
         for role in self._roles_not_over():
             orgs.get(role.user, set()).add(role.org)
