@@ -579,8 +579,14 @@ def test_later_description_adds_to_an_earlier_one() -> None:
     assert made["metadata"] == from_caliper(graded(object=attempt(assignable=ITEM)))["metadata"]
 
 
+def test_item_that_was_also_described_as_a_page_is_still_answered() -> None:
+    page = {"id": ITEM["id"], "type": "WebPage"}
+
+    assert from_caliper(page, graded(object=attempt(assignable=ITEM["id"])))["metric_type"] == "answer"
+
+
 def test_large_property_is_not_read_again_for_each_reference() -> None:
-    event = rated_on(itemValues=list(range(caliper.PROPERTY_BYTES)))
+    event = rated_on(itemValues=["2", "9" * caliper.PROPERTY_BYTES])
 
     assert from_caliper(*thinned(event)).reason == "no_scale"
 
@@ -599,6 +605,8 @@ def test_large_property_is_not_read_again_for_each_reference() -> None:
         ("no_pseudonym", simple("ViewEvent", "Viewed") | {"actor": CRAWLER}),
         ("no_score", graded(generated={})),
         ("no_item", graded(object=attempt(assignable={"id": "a:b", "type": "Assessment"}))),
+        ("no_item", graded(object=attempt(assignable={}))),
+        ("no_scale", ranked(3, itemValues=list(range(caliper.POINTS_LIMIT + 1)))),
         ("no_scale", simple("FeedbackEvent", "Ranked")),
         ("no_scale", ranked("happy", type="MultiselectScale", itemValues=["happy", "unhappy"])),
         ("no_scale", ranked(10**400, minValue=0, maxValue=5)),

@@ -22,16 +22,18 @@ from usability.xapi.values import InvalidValue, Place, duration_s, list_at, mome
 DATA_LIMIT = 5_000
 VERSIONS = ("http://purl.imsglobal.org/ctx/caliper/v1p2", "http://purl.imsglobal.org/ctx/caliper/v1p1")
 RATINGS = (1, 5)
+POINTS_LIMIT = 101  # of a scale that lists its values
 TYPE_PREFIX = "http://purl.imsglobal.org/caliper/"
 """An anonymous entity has the IRI of its type as its id, so all anonymous people share one."""
 PROPERTY_BYTES = 1_024
 """The largest property of an entity that is read by reference. Thousands of events can refer to one entity."""
 
+_WHOLES = ("Assessment", "AssignableDigitalResource")  # their grade is a total, not an answer
 # The properties that lead to entities of interest, and those of the entities that translation reads.
-_LINKS = (
+_LINKS = {
     *("actor", "object", "generated", "target"),
     *("attempt", "assignee", "assignable", "isPartOf", "question", "scale"),
-)
+}
 _READ = {
     *_LINKS,
     *("type", "count", "startedAtTime", "endedAtTime", "duration", "scoreGiven", "maxScore"),
@@ -99,7 +101,7 @@ class _Entities:
         while unread:
             if not isinstance(entity := unread.pop(), dict):
                 continue
-            unread += map(entity.get, _LINKS)
+            unread += [linked for name, linked in entity.items() if name in _LINKS]
             if isinstance(items := entity.get("items"), list):
                 unread += items
             if (entity_id := _id(entity)) and "eventTime" not in entity:
@@ -216,12 +218,14 @@ def _translate_grade(event: _Event) -> Metric | LeftOut:
             "no_pseudonym",
             "object.assignee is missing or anonymous, or its id does not end in a valid student id",
         )
-    item = event.part("object", "assignable")
-    if item and item.get("type") != "AssessmentItem":
+    assignable, item = attempt.get("assignable"), event.part("object", "assignable")
+    # A reference may lead to the item's other type: a sensor can describe one address as a WebPage too.
+    kind = item.get("type")
+    if kind in _WHOLES or (isinstance(assignable, dict) and kind != "AssessmentItem"):
         return LeftOut("no_item", "object.assignable is not an AssessmentItem")
     is_right = given >= most
     metadata = {"correct": is_right} | _attempt_metadata(attempt, item)
-    return event.metric("answer", float(is_right), _id(attempt.get("assignable")), learner, **metadata)
+    return event.metric("answer", float(is_right), _id(assignable), learner, **metadata)
 
 
 def _attempt_metadata(attempt: dict[str, Any], item: dict[str, Any]) -> dict[str, Any]:
@@ -269,7 +273,7 @@ def _translate_ranking(event: _Event) -> Rating | LeftOut:
 def _scale_position(scale: dict[str, Any], selection: Any) -> float | None:
     """Return the position of `selection` on its scale from 0 to 1, or None if it is not on the scale."""
     points, chosen = scale.get("itemValues"), _as_number(selection)
-    if isinstance(points, list) and len(points) > 1:
+    if isinstance(points, list) and 1 < len(points) <= POINTS_LIMIT:
         numbers = [number for number in map(_as_number, points) if number is not None]
         if len(numbers) == len(points) and chosen in numbers:  # sort, because many scales list the best first
             return sorted(numbers).index(chosen) / (len(points) - 1)
