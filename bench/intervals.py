@@ -39,11 +39,13 @@ def clustered(rng: Random, share: float, n: int, correlation: float) -> Share:
     return Share(sum(rng.random() < own for _ in range(n)), n)
 
 
-def moment(rng: Random, rise: float = 0) -> BeforeAfter:
+def moment(rng: Random, rise: float = 0, pupils: int = 1) -> BeforeAfter:
     """Draw the answers around a moment."""
     from usability.effect_measures import BeforeAfter
 
-    return BeforeAfter(*(clustered(rng, share, rng.randint(10, 40), 0.2) for share in (USUAL, USUAL + rise)))
+    return BeforeAfter(
+        *(clustered(rng, share, pupils * rng.randint(10, 40), 0.2) for share in (USUAL, USUAL + rise))
+    )
 
 
 def is_missed(share: Share) -> bool:
@@ -94,9 +96,43 @@ def help_kind(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
     """Compare a kind of help with as many unhelped moments."""
     from usability import effects
 
-    own, other = (effects.pool_counts([moment(rng, by) for _ in range(visits)]) for by in (rise, 0))
-    compared = effects.comparison_of(own, other, visits)
-    return {"missed": is_missed(own.before), "called": compared in (effects.MORE, effects.LESS)}
+    own, others = ([moment(rng, by) for _ in range(visits)] for by in (rise, 0))
+    is_called = effects.comparison_of_visits(own, others) != effects.LIKE
+    return {"missed": is_missed(effects.average_of(own).before), "called": is_called}
+
+
+def with_whole_class(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
+    """Judge a kind of help that once went to a whole class of 25, and otherwise to single pupils."""
+    from usability import effects
+
+    own = [moment(rng, rise, pupils=25), *(moment(rng, rise) for _ in range(visits - 1))]
+    is_called = effects.verdict_of_visits(own) != effects.UNCLEAR
+    return {"missed": is_missed(effects.average_of(own).before), "called": is_called}
+
+
+def unequal_pupils(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
+    """Judge a kind of help for steady pupils who get between 10 % and 70 % right."""
+    from usability import effects
+    from usability.effect_measures import BeforeAfter
+
+    own = [
+        BeforeAfter(*(clustered(rng, level + by, rng.randint(10, 40), 0.02) for by in (0, rise)))
+        for level in (rng.uniform(0.1, 0.7) for _ in range(visits))
+    ]
+    return {"called": effects.verdict_of_visits(own) != effects.UNCLEAR}
+
+
+def precision(rng: Random, *, pupils: int) -> dict[str, bool]:
+    """Estimate a back-test's precision from up to 20 labelled alerts for each pupil."""
+    from usability.backtest.compare import Label, precision_of
+
+    shares = [clustered(rng, USUAL, rng.randint(1, 20), 0.3) for _ in range(pupils)]
+    found = precision_of(
+        Label(str(pupil), "", "", 0, is_problem=place < share.right)
+        for pupil, share in enumerate(shares)
+        for place in range(share.n)
+    )
+    return {"missed": not found["low"] <= USUAL <= found["high"]}
 
 
 def trend(rng: Random, *, days: int, rise: float = 0) -> dict[str, bool]:
@@ -123,6 +159,8 @@ CASES = (
     *(partial(typing, correlation=correlation, rise=0.2) for correlation in (0, 0.3, 0.6, 0.8)),
     *(partial(compared_visit, controls=controls, rise=0.4) for controls in (5, 10, 40)),
     *(partial(help_kind, visits=visits, rise=0.4) for visits in (5, 10, 40)),
+    *(partial(with_whole_class, visits=visits, rise=0.4) for visits in (5, 10, 40)),
+    *(partial(unequal_pupils, visits=visits, rise=0.2) for visits in (5, 10, 40)),
     *(partial(trend, days=days, rise=0.4) for days in (4, 6, 10, 40)),
 )
 
@@ -137,6 +175,9 @@ def main() -> None:
         null, real = rates(partial(case, rise=0), options.trials), rates(case, options.trials)
         more = {"interval_missed": null.get("missed"), "rise_called": real["called"], **case.keywords}
         report("intervals", f"{case.func.__name__}, called without a change", [null["called"]], "%", **more)
+    for pupils in (5, 10, 40):
+        missed = rates(partial(precision, pupils=pupils), options.trials)["missed"]
+        report("intervals", "precision, interval missed", [missed], "%", pupils=pupils)
 
 
 if __name__ == "__main__":

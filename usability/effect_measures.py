@@ -63,6 +63,12 @@ class BeforeAfter:
     before: Share
     after: Share
 
+    @property
+    def change(self) -> float:
+        """`after` minus `before`. Neither may be empty."""
+        # The same rounding error in every moment would look like a consistent change.
+        return round(self.after.right / self.after.n - self.before.right / self.before.n, 9)
+
 
 @dataclass(frozen=True, slots=True)
 class MeasureSeries:

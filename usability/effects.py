@@ -14,7 +14,6 @@ import uuid
 from collections.abc import Sequence
 from math import sqrt
 from operator import attrgetter
-from statistics import fmean, stdev
 from typing import Any, NamedTuple
 
 from django.db.models import Case, Exists, OuterRef, Q, When
@@ -23,7 +22,7 @@ from gaia_site.database.plans import without_prepared_statements
 from usability.effect_measures import WINDOW, BeforeAfter, Stretch, measure_of, measured
 from usability.kinds import AlertState, AlertVerb
 from usability.models import FrustrationEvent, Intervention, TeacherDashboardAlert, UnhelpedMoment
-from usability.proportions import Share, gap, gap_of_gaps, pooled, t_95
+from usability.proportions import Gap, Share, averaged, gap, gap_of_gaps, mean_gap
 from usability.querysets import EVENT_SEVERITY_RANK
 
 # How long after the end of a window to wait for rows that are still in flight.
@@ -59,8 +58,9 @@ class MatchCriteria(NamedTuple):
     severities: tuple[str, ...]
 
     def moments(self) -> Q:
-        """Return the filter that selects the matching `UnhelpedMoment` rows."""
-        return Q(family=self.family, after_s=self.after_s, severity__in=self.severities)
+        """Return the filter that selects the matching `UnhelpedMoment` rows that have data on both sides."""
+        alike = Q(family=self.family, after_s=self.after_s, severity__in=self.severities)
+        return alike & Q(before_n__gt=0, after_n__gt=0)
 
 
 def began_at(intervention: Intervention) -> dt.datetime:
@@ -98,19 +98,53 @@ def verdict_of(before: Share, after: Share) -> str:
     widened for autocorrelation, which would take the struggle itself for noise. `comparison_of_visit` tells
     whether a run would have ended anyway.
     """
-    change = gap(before, after)
-    if change is None or min(before.n, after.n) < COUNTED_MIN:
+    return _verdict(_change_of_visit(before, after))
+
+
+def verdict_of_visits(visits: Sequence[BeforeAfter]) -> str:
+    """Return the verdict on the mean change over several visits.
+
+    Each visit is compared with itself, so differences between pupils do not hide a change that they share.
+    """
+    return _verdict(_mean_change(visits))
+
+
+def comparison_of_visit(own: BeforeAfter, others: Sequence[BeforeAfter]) -> str:
+    """Return whether the change with help was more than, like or less than without, or else insufficient_data.
+
+    Episodes differ by more than sampling error, so to be more or less, it must also lie outside the controls'
+    95 % prediction interval (Hahn and Meeker 1991).
+    """
+    change, usual = _change_of_visit(own.before, own.after), _mean_change(others)
+    if change is None or usual is None:
+        return INSUFFICIENT
+    # A prediction interval from n values is sqrt(n + 1) times as wide as the interval of their mean.
+    reach = (usual.high - usual.value) * sqrt(len(others) + 1)
+    return _comparison(change, usual) if abs(change.value - usual.value) > reach else LIKE
+
+
+def comparison_of_visits(visits: Sequence[BeforeAfter], others: Sequence[BeforeAfter]) -> str:
+    """Return the comparison with no help for the mean change over several visits."""
+    change, usual = _mean_change(visits), _mean_change(others)
+    return INSUFFICIENT if change is None or usual is None else _comparison(change, usual)
+
+
+def _change_of_visit(before: Share, after: Share) -> Gap | None:
+    return gap(before, after) if min(before.n, after.n) >= COUNTED_MIN else None
+
+
+def _mean_change(moments: Sequence[BeforeAfter]) -> Gap | None:
+    return mean_gap([one.change for one in moments]) if len(moments) >= EPISODES_MIN else None
+
+
+def _verdict(change: Gap | None) -> str:
+    if change is None:
         return INSUFFICIENT
     return BETTER if change.low > 0 else WORSE if change.high < 0 else UNCLEAR
 
 
-def comparison_of(own: BeforeAfter, unhelped: BeforeAfter, episodes: int) -> str:
-    """Return whether the change with help was more than, like or less than without, or else insufficient_data."""
-    change, other = gap(own.before, own.after), gap(unhelped.before, unhelped.after)
-    counted = min(own.before.n, own.after.n, unhelped.before.n, unhelped.after.n)
-    if change is None or other is None or counted < COUNTED_MIN or episodes < EPISODES_MIN:
-        return INSUFFICIENT
-    between = gap_of_gaps(change, other)
+def _comparison(change: Gap, usual: Gap) -> str:
+    between = gap_of_gaps(change, usual)
     return MORE if between.low > 0 else LESS if between.high < 0 else LIKE
 
 
@@ -182,39 +216,18 @@ def _compare_with_controls(intervention: Intervention, own: BeforeAfter) -> tupl
         ("school", Q(classroom__school=alert.classroom.school_id)),
     ):
         found = list(moments.filter(where).exclude(event=alert.event).order_by("-at", "id")[:COMPARED_MAX])
-        if len(found) >= EPISODES_MIN:
-            others = [counts_of(one) for one in found]
-            both = pool_counts(others)
-            change = gap(both.before, both.after)
+        others = [counts_of(one) for one in found]
+        if change := _mean_change(others):
+            both = average_of(others)
             return {
                 "before": both.before.as_json(),
                 "after": both.after.as_json(),
-                "change": change.as_json() if change else None,
+                "change": change.as_json(),
                 "episodes": len(found),
                 "lasted_s": criteria.after_s,
                 "among": among,
             }, comparison_of_visit(own, others)
     return None, INSUFFICIENT
-
-
-def comparison_of_visit(own: BeforeAfter, others: Sequence[BeforeAfter]) -> str:
-    """Return `comparison_of` for a single visit, which must also stand out from the individual controls."""
-    compared = comparison_of(own, pool_counts(others), len(others))
-    return LIKE if compared in (MORE, LESS) and not _is_unusual(own, others) else compared
-
-
-def _is_unusual(own: BeforeAfter, others: Sequence[BeforeAfter]) -> bool:
-    """Return whether `own` is outside the controls' 95 % prediction interval (Hahn and Meeker 1991).
-
-    Episodes differ by more than sampling error, so the interval of their pooled change is not enough.
-    """
-    own_change, *other_changes = (
-        change.value for one in (own, *others) if (change := gap(one.before, one.after))
-    )
-    size = len(other_changes)
-    if size < EPISODES_MIN:
-        return False
-    return abs(own_change - fmean(other_changes)) > t_95(size - 1) * stdev(other_changes) * sqrt(1 + 1 / size)
 
 
 def landmark_of(lasted_s: float) -> int:
@@ -233,9 +246,9 @@ def counts_of(moment: UnhelpedMoment) -> BeforeAfter:
     return BeforeAfter(Share(moment.before_good, moment.before_n), Share(moment.after_good, moment.after_n))
 
 
-def pool_counts(moments: Sequence[BeforeAfter]) -> BeforeAfter:
-    """Pool the counts of several moments."""
-    return BeforeAfter(pooled([one.before for one in moments]), pooled([one.after for one in moments]))
+def average_of(moments: Sequence[BeforeAfter]) -> BeforeAfter:
+    """Return the mean of moments that have data on both sides. Each counts once, however many answers it has."""
+    return BeforeAfter(averaged([one.before for one in moments]), averaged([one.after for one in moments]))
 
 
 def match_controls(

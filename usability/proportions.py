@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt
-from statistics import fmean, variance
+from statistics import fmean, harmonic_mean, variance
 from typing import Any
 
 Z_95 = 1.959963984540054
@@ -68,8 +68,8 @@ class Gap:
     high: float
 
     def as_json(self) -> dict[str, float]:
-        """Return the stored form."""
-        return {"value": self.value, "low": self.low, "high": self.high}
+        """Return the stored form of a difference between two proportions, which lies within -1..1."""
+        return {"value": self.value, "low": max(-1.0, self.low), "high": min(1.0, self.high)}
 
 
 def gap(before: Share, after: Share) -> Gap | None:
@@ -92,6 +92,13 @@ def gap_of_gaps(one: Gap, other: Gap) -> Gap:
     low = value - sqrt((one.value - one.low) ** 2 + (other.high - other.value) ** 2)
     high = value + sqrt((one.high - one.value) ** 2 + (other.value - other.low) ** 2)
     return Gap(value, low, high)
+
+
+def mean_gap(differences: Sequence[float]) -> Gap:
+    """Return the mean of at least three paired differences, with Student's t interval."""
+    size, mean = len(differences), fmean(differences)
+    half = t_95(size - 1) * sqrt(variance(differences) / size)
+    return Gap(mean, mean - half, mean + half)
 
 
 def dispersion(proportions: Sequence[float]) -> float:
@@ -124,7 +131,7 @@ def pooled(parts: Sequence[Share], *, groups: int = 1) -> Share:
     share = sum(part.right for part in counted) / total
     size = len(counted)
     if size == 1:
-        return Share(share * total, total)
+        return Share(share, 1)
     between = size / (size - 1) * sum((part.right - share * part.n) ** 2 for part in counted) / total**2
     # The fallback for zero variance between parts. Equal proportions strictly between 0 and 1 show no
     # correlation, so every answer counts. At 0 or 1 the correlation cannot be estimated, so each part counts
@@ -134,3 +141,10 @@ def pooled(parts: Sequence[Share], *, groups: int = 1) -> Share:
     effective_n = shrinkage * share * (1 - share) / between if between > 0 else fallback_n
     n = int(min(total, max(size, effective_n)))
     return Share(share * n, n)
+
+
+def averaged(parts: Sequence[Share]) -> Share:
+    """Pool non-empty proportions with equal weights, so that one large part cannot outweigh the others."""
+    # An unweighted mean is as precise as if every part had the harmonic mean of their sizes.
+    n = round(harmonic_mean([part.n for part in parts])) if parts else 0
+    return pooled([Share(part.right / part.n * n, n) for part in parts])

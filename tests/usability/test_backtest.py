@@ -24,7 +24,7 @@ from tests.detection.lesson import START_MS, Pupil
 from tests.locks import run_concurrently, until_waited_for
 from usability import selectors
 from usability.backtest import queue, rows, shadow
-from usability.backtest.compare import Label, difference, label_counts, matched
+from usability.backtest.compare import Label, difference, matched
 from usability.backtest.replay import Raised, Replay
 from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, policies_of, run
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
@@ -359,15 +359,13 @@ def test_difference_pairs_each_alert_at_most_once():
     assert (len(found.kept), len(found.new)) == (1, 1)
 
 
-def test_unlabelled_alerts_and_unmatched_labels_are_not_counted():
+def test_a_label_matches_only_an_alert_of_the_same_pupil():
     labels = [
         Label("a", APP, "accuracy", 990_000, is_problem=True),
         Label("c", APP, "accuracy", 0, is_problem=False),
     ]
 
-    found = label_counts(matched([raised("a", 1000), raised("b", 1000)], labels), labels)
-
-    assert (found.right, found.n, found.dismissed) == (1, 1, 0)
+    assert matched([raised("a", 1000), raised("b", 1000)], labels) == [True, False]
 
 
 @pytest.mark.django_db(transaction=True)

@@ -12,7 +12,7 @@ from usability_lessons import APP, Lesson
 from tests.plans import execute, most_read
 from usability import effects, selectors, services
 from usability.effect_measures import BeforeAfter, Stretch, measure_of, measured
-from usability.effects import comparison_of, landmark_of, similar_severities
+from usability.effects import comparison_of_visit, landmark_of, similar_severities
 from usability.models import (
     Enrollment,
     FrustrationEvent,
@@ -374,6 +374,25 @@ def test_help_kind_is_compared_with_unhelped_moments_of_the_same_landmark_mix(ro
     assert [one.episodes for one in found.unhelped] == [21]
 
 
+def test_moments_without_answers_on_one_side_are_left_out(room, alice, noon):
+    helped = []
+    for number, pupil in enumerate(["p0"] * 6 + ["p2"]):
+        alert = alert_of(episode(room, pupil, noon - dt.timedelta(seconds=number)))
+        helped.append(services.record_intervention(alert.pk, who=alice, kind="hinted", now=noon))
+        unhelped(room, noon - number * MINUTE)
+    answers_around(room, "p0", noon, "-" * 20, "+" * 20)
+    Lesson(room, noon - 5 * MINUTE).answers("p2", "+++++").store()
+    UnhelpedMoment.objects.filter(at=noon).update(after_n=0)
+    UnhelpedMoment.objects.filter(at=noon - MINUTE).update(before_n=0)
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+    found = selectors.trends(room.pk, who=alice, since=noon - 60 * MINUTE, until=noon + 60 * MINUTE)
+
+    (kind,) = found.help_kinds
+    assert (kind.times, kind.effect.before, kind.effect.unhelped_episodes) == (6, 0, 5)
+    assert Intervention.objects.get(pk=helped[0].pk).effect["unhelped"]["episodes"] == 5
+
+
 def test_too_few_unhelped_moments_give_no_comparison(room, alice, noon):
     effect = helped_and_unhelped(room, alice, noon, without="+" * 20, others=3).effect
 
@@ -470,11 +489,15 @@ def test_pooling_all_or_nothing_moments_counts_each_as_one_sample():
     assert pooled(parts).n == 10
 
 
+def test_one_part_alone_tells_no_more_than_two_that_differ():
+    assert pooled([Share(10, 20)]).n <= pooled([Share(5, 20), Share(15, 20)]).n
+
+
 def test_a_comparison_needs_five_episodes():
     one = BeforeAfter(Share(2, 20), Share(18, 20))
 
-    assert comparison_of(one, one, 4) == "insufficient_data"
-    assert comparison_of(one, one, 5) == "like_without_help"
+    assert comparison_of_visit(one, [one] * 4) == "insufficient_data"
+    assert comparison_of_visit(one, [one] * 5) == "like_without_help"
 
 
 def test_gap_with_an_empty_share_is_none():

@@ -9,13 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from bench import intervals
-from usability.effect_measures import RIGHT_ANSWERS, UNCORRECTED, WORKING, MeasureSeries
-from usability.effects import BETTER, verdict_of
-from usability.proportions import Share, dispersion, t_95
+from usability.effect_measures import RIGHT_ANSWERS, UNCORRECTED, WORKING, BeforeAfter, MeasureSeries
+from usability.effects import BETTER, UNCLEAR, average_of, verdict_of, verdict_of_visits
+from usability.proportions import Share, dispersion, mean_gap, t_95
 
 CASES = {
     "five controls": partial(intervals.compared_visit, controls=5),
     "five visits": partial(intervals.help_kind, visits=5),
+    "one visit to the whole class": partial(intervals.with_whole_class, visits=5),
     "four days": partial(intervals.trend, days=4),
 }
 
@@ -67,3 +68,45 @@ def test_a_little_typing_without_a_burst_of_corrections_is_no_improvement(bins):
 @given(st.lists(st.floats(0, 1)))
 def test_proportions_never_count_for_less_than_yes_or_no_trials(proportions):
     assert 0 < dispersion(proportions) <= 1
+
+
+def test_mean_difference_has_the_published_interval():
+    """Student's (1908) extra hours of sleep, in tens: 1.58, from 0.70 to 2.46."""
+    found = mean_gap([0.12, 0.24, 0.13, 0.13, 0, 0.1, 0.18, 0.08, 0.46, 0.14])
+
+    assert (found.low, found.high) == pytest.approx((0.070, 0.246), abs=1e-4)
+
+
+def test_differences_between_pupils_do_not_hide_a_rise():
+    trial = partial(intervals.unequal_pupils, visits=10)
+
+    assert intervals.rates(trial, 600)["called"] < 8
+    assert intervals.rates(partial(trial, rise=0.2), 600)["called"] > 75
+
+
+@pytest.mark.parametrize(
+    "rights",
+    [
+        [(17, 20), (16, 20), (18, 20), (17, 20), (16, 20)],
+        [(14.1, 16.0), (12.5, 14.8), (15.2, 16.9), (13.0, 15.3), (14.4, 16.1)],
+    ],
+    ids=["to no mistakes", "in typing"],
+)
+def test_a_small_rise_after_every_visit_is_found(rights):
+    visits = [BeforeAfter(Share(before, 20), Share(after, 20)) for before, after in rights]
+
+    assert verdict_of_visits(visits) == BETTER
+
+
+@given(st.lists(st.tuples(st.floats(0, 1), st.integers(1, 500), st.integers(1, 500)), min_size=5))
+def test_who_answers_more_often_does_not_change_the_average(pupils):
+    """Simpson's paradox: the total rises if strong pupils speed up, although nobody has improved."""
+    visits = [BeforeAfter(*(Share(share * n, n) for n in sizes)) for share, *sizes in pupils]
+    both = average_of(visits)
+
+    assert both.after.value == pytest.approx(both.before.value)
+    assert verdict_of_visits(visits) == UNCLEAR
+
+
+def test_precision_allows_for_pupils_whose_alerts_are_judged_alike():
+    assert intervals.rates(partial(intervals.precision, pupils=10), 600)["missed"] < 8

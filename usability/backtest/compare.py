@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from usability.backtest.replay import Outcome, Raised
-from usability.proportions import Share
+from usability.proportions import Share, pooled
 
 EXAMPLES = 25
 # Two alerts of the same student and family are about the same struggle if they overlap or open within this
@@ -100,32 +100,6 @@ def _end_ms(alert: Raised) -> int:
     return alert.closed_ms or alert.opened_ms + SAME_STRUGGLE_MS
 
 
-@dataclass(frozen=True, slots=True)
-class LabelCounts:
-    """Counts of the alerts that teachers have labelled: `right` out of `n` were a real problem."""
-
-    right: int
-    n: int
-
-    @property
-    def dismissed(self) -> int:
-        """How many were labelled "not a problem"."""
-        return self.n - self.right
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the precision with its 95 % Wilson interval, and the counts."""
-        share = Share(self.right, self.n)
-        low, high = share.interval() or (None, None)
-        return {
-            "precision": share.value,
-            "n": self.n,
-            "problems": self.right,
-            "dismissed": self.dismissed,
-            "low": low,
-            "high": high,
-        }
-
-
 def matched(raised: Iterable[Raised], labels: Sequence[Label]) -> list[bool]:
     """Return, for each label, whether `raised` contains the labelled alert.
 
@@ -143,10 +117,25 @@ def matched(raised: Iterable[Raised], labels: Sequence[Label]) -> list[bool]:
     ]
 
 
-def label_counts(found: Sequence[bool], labels: Sequence[Label]) -> LabelCounts:
-    """Count the labels that `matched` found. Unlabelled alerts are not counted."""
-    own = [label for label, is_found in zip(labels, found, strict=True) if is_found]
-    return LabelCounts(sum(label.is_problem for label in own), len(own))
+def precision_of(labels: Iterable[Label]) -> dict[str, Any]:
+    """Return the share of labelled alerts that were a real problem, with its 95 % interval and the counts.
+
+    The interval allows for a teacher's tendency to judge all of one student's alerts alike.
+    """
+    by_student: dict[str, list[bool]] = defaultdict(list)
+    for label in labels:
+        by_student[label.student_id].append(label.is_problem)
+    parts = [Share(sum(verdicts), len(verdicts)) for verdicts in by_student.values()]
+    total = Share(sum(part.right for part in parts), sum(part.n for part in parts))
+    low, high = pooled(parts).interval() or (None, None)
+    return {
+        "precision": total.value,
+        "n": total.n,
+        "problems": total.right,
+        "dismissed": total.n - total.right,
+        "low": low,
+        "high": high,
+    }
 
 
 def bins_with_work(at_ms: Iterable[int]) -> set[int]:
@@ -161,16 +150,14 @@ class Tally:
     raised: int = 0
     interrupting: int = 0
     by_family: Counter[str] = field(default_factory=Counter)
-    right: int = 0
-    labelled: int = 0
+    labels: list[Label] = field(default_factory=list)
 
-    def add(self, outcome: Outcome, found: LabelCounts) -> None:
-        """Add the results of one classroom."""
+    def add(self, outcome: Outcome, labels: Iterable[Label]) -> None:
+        """Add the results of one classroom, and the labels that match its alerts."""
         self.raised += len(outcome.raised)
         self.interrupting += sum(one.interrupts for one in outcome.raised)
         self.by_family.update(one.family for one in outcome.raised)
-        self.right += found.right
-        self.labelled += found.n
+        self.labels += labels
 
     def as_json(self, class_hours: float) -> dict[str, Any]:
         """Return the counts and rates. Rates are None if `class_hours` is 0."""
@@ -181,7 +168,7 @@ class Tally:
             "alerts_per_class_hour": _rate(self.raised, class_hours),
             "interrupting_per_class_hour": _rate(self.interrupting, class_hours),
             "by_family": dict(sorted(self.by_family.items())),
-            "against_teachers": LabelCounts(self.right, self.labelled).as_json(),
+            "against_teachers": precision_of(self.labels),
         }
 
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
 from contextlib import closing
 from dataclasses import dataclass, replace
-from itertools import chain, zip_longest
+from itertools import chain, compress, zip_longest
 from typing import Any
 
 from django.db import connection, connections
@@ -30,7 +30,6 @@ from usability.backtest.compare import (
     Tally,
     bins_with_work,
     difference,
-    label_counts,
     matched,
 )
 from usability.backtest.replay import Outcome, Raised, replay
@@ -254,7 +253,7 @@ def _result(spec: BackTestSpec, results: Sequence[UnitResult], elapsed_s: float)
         labels = labels_of(classroom_id, spec.since, spec.until)
         marks = {side: matched(outcome.raised, labels) for side, outcome in outcomes.items()}
         for side, outcome in outcomes.items():
-            tallies[side].add(outcome, label_counts(marks[side], labels))
+            tallies[side].add(outcome, compress(labels, marks[side]))
         _add_labels(labelled, labels, marks)
         found = difference(outcomes[PRESENT].raised, outcomes[CANDIDATE].raised, hold_ms=parts[0].hold_ms)
         _add_counts(counts, found)

@@ -16,12 +16,12 @@ from usability import access
 from usability.detection.kinds import Severity
 from usability.effect_measures import RIGHT_ANSWERS, WINDOW, BeforeAfter, measure_of
 from usability.effects import (
-    comparison_of,
+    average_of,
+    comparison_of_visits,
     counts_of,
     match_controls,
     match_criteria_of,
-    pool_counts,
-    verdict_of,
+    verdict_of_visits,
 )
 from usability.models import (
     Classroom,
@@ -327,11 +327,13 @@ def _effects_by_kind(
 ) -> tuple[tuple[HelpKind, ...], tuple[Unhelped, ...]]:
     """Return the effect of each kind of help against its matched unhelped moments.
 
-    The second value pools all the matched moments for each measure.
+    Only visits with data both before and after count. The second value pools the matched moments of each measure.
     """
     groups: dict[tuple[str, str], list[Intervention]] = {}
     for row in rows:
-        groups.setdefault((row.kind, _measure(row)), []).append(row)
+        own = _counts(row)
+        if own.before.n and own.after.n:
+            groups.setdefault((row.kind, _measure(row)), []).append(row)
     kinds: list[HelpKind] = []
     controls: dict[str, dict[UnhelpedMoment, BeforeAfter]] = {}
     for (kind, measure), found in sorted(
@@ -344,7 +346,7 @@ def _effects_by_kind(
             pairs = []
         kinds.append(HelpKind(kind, len(found), _pooled_effect(found, measure, pairs)))
         controls.setdefault(measure, {}).update((moment, counts_of(moment)) for _, moment in pairs)
-    all_of = {measure: pool_counts(list(counts.values())) for measure, counts in controls.items() if counts}
+    all_of = {measure: average_of(list(counts.values())) for measure, counts in controls.items() if counts}
     return tuple(kinds), tuple(
         Unhelped(measure, len(controls[measure]), both.before, both.after) for measure, both in all_of.items()
     )
@@ -355,11 +357,12 @@ def _pooled_effect(
 ) -> Effect:
     """Pool the interventions in `rows` into one effect. Only those in `pairs` are compared with no help."""
     counts = [_counts(row) for row in rows]
-    own, other = pool_counts(counts), pool_counts([counts_of(moment) for _, moment in pairs])
+    controls = [counts_of(moment) for _, moment in pairs]
+    own, other = average_of(counts), average_of(controls)
     before_low, before_high = own.before.interval() or (None, None)
     after_low, after_high = own.after.interval() or (None, None)
     return Effect(
-        verdict=verdict_of(own.before, own.after),
+        verdict=verdict_of_visits(counts),
         before=own.before.value,
         before_n=sum(one.before.n for one in counts),
         before_low=before_low,
@@ -370,7 +373,7 @@ def _pooled_effect(
         after_high=after_high,
         window_s=WINDOW.seconds,
         measure=measure,
-        compared=comparison_of(pool_counts([_counts(row) for row, _ in pairs]), other, len(pairs)),
+        compared=comparison_of_visits([_counts(row) for row, _ in pairs], controls),
         unhelped_before=other.before.value,
         unhelped_after=other.after.value,
         unhelped_episodes=len(pairs),
