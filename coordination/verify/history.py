@@ -31,6 +31,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     `key` names the lock, session, register or task (by id, or by idempotency_key if no id was returned). A
     `process` makes one call at a time, and continues under a new number after an unknown outcome.
+    `revision` is the response's X-Raft-Index, or 0 if there is none.
     """
 
     process: int
@@ -40,6 +41,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     output: dict[str, Any] | None
     invoke_ns: int
     return_ns: int | None
+    revision: int = 0
 
     @property
     def is_known(self) -> bool:

@@ -25,6 +25,8 @@ FINDINGS_MAX = 20
 DENIALS = frozenset({404, 409, 410, 412})
 """The statuses that tell a caller that it does not hold a lock, lease or claim, or that there is none."""
 TASK_STEPS = frozenset({"task_enqueued", "task_claimed", "task_requeued", "task_failed", "task_completed"})
+GAP_MARKERS = frozenset({"events_forgotten", "projection_reconciled"})
+"""The kinds of event which say that earlier events may be missing (docs/api.md, "Missing events")."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -546,6 +548,51 @@ def _alive_until(record: Record) -> dict[int, int]:
     return expiries
 
 
+def check_empty_claims(record: Record) -> Result:
+    """Check that no task was claimable at the revision at which a claim found nothing pending.
+
+    That is the revision of its response, or a later one that any client had seen before the claim was invoked.
+    A session that can take no task is given another reason, and is not checked.
+    """
+    findings = _Findings("empty claims")
+    revisions, claimable = _claimable_tasks(record)
+    returned = sorted(record.operations, key=lambda operation: operation.return_ns or 0)
+    returned_ns = [operation.return_ns or 0 for operation in returned]
+    reached = list(accumulate((operation.revision for operation in returned), max, initial=0))
+    looked_at = 0
+    for claim in _operations_of(record, "task.claim"):
+        if not claim.revision or (claim.output or {}).get("reason") != "nothing_pending":
+            continue
+        revision = max(claim.revision, reached[bisect_left(returned_ns, claim.invoke_ns)])
+        if place := bisect_right(revisions, revision):
+            looked_at += 1
+            if task := claimable[place - 1]:
+                findings.add(task, f"pending at revision {revision}, but a claim found nothing", claim)
+    return findings.result("a claim finds nothing only if no task is pending", looked_at)
+
+
+def _claimable_tasks(record: Record) -> tuple[list[int], list[str]]:
+    """Return the revision of each event since the last gap, and a task that was claimable after it, or "".
+
+    This relies on the traffic: every worker suits every task in the history, and no such task has a delay, a
+    dependency, or a failed attempt that would start a back-off.
+    """
+    tasks = by_key(_operations_of(record, "task.enqueue", "task.claim"))
+    pending: dict[str, None] = {}
+    revisions: list[int] = []
+    claimable: list[str] = []
+    for seen in record.events or ():
+        if seen.kind in GAP_MARKERS:
+            pending, revisions, claimable = {}, [], []
+        elif seen.kind in ("task_enqueued", "task_requeued") and seen.subject in tasks:
+            pending[seen.subject] = None
+        else:
+            pending.pop(seen.subject, None)
+        revisions.append(seen.index)
+        claimable.append(next(iter(pending), ""))
+    return revisions, claimable
+
+
 def check_enqueued(record: Record) -> Result:
     """Check that an idempotency_key yields one task, and that every claimed task was enqueued."""
     findings = _Findings("enqueued once")
@@ -789,6 +836,7 @@ CHECKS: tuple[Callable[[Record], Result], ...] = (
     check_claims,
     check_completions,
     check_claims_last,
+    check_empty_claims,
     check_nothing_lost,
     check_watchers,
     check_facts,

@@ -188,7 +188,9 @@ class Recorder:
         """Discard an operation whose request was never sent."""
         del self._pending[id(begun)]
 
-    def finish(self, begun: Operation, key: str | None, output: dict[str, Any] | None) -> None:
+    def finish(
+        self, begun: Operation, key: str | None, output: dict[str, Any] | None, revision: int = 0
+    ) -> None:
         """Write a finished operation; `output` is None if its outcome is unknown."""
         del self._pending[id(begun)]
         now_ns = time.monotonic_ns() if output is not None else None
@@ -200,6 +202,7 @@ class Recorder:
             output=output,
             invoke_ns=begun.invoke_ns,
             return_ns=now_ns,
+            revision=revision,
         )
         if done.is_ok and now_ns is not None:
             self.successes_ns.append((done.invoke_ns, now_ns))
@@ -401,7 +404,7 @@ class Client:
         if answer is not None:
             output = {"status": answer.status} | (output_of or _fields)(answer)
             key = key_of(answer) if key_of is not None else key
-        recorder.finish(begun, key, output)
+        recorder.finish(begun, key, output, 0 if answer is None else answer.index)
         if answer is None:
             self.number = recorder.process()
             self._at += 1
@@ -696,7 +699,8 @@ async def _work_as(client: Client, name: str, token: int) -> None:
             heartbeat = await _heartbeat(client, name, token)
             if heartbeat is not None and not heartbeat.is_ok and heartbeat.status < 429:
                 return
-        claimed = await _claim(client, name, token)
+        # A claim that waits nearly always gets a task, which would leave few empty claims to check.
+        claimed = await _claim(client, name, token, wait_s=rng.choice([0, CLAIM_WAIT_S]))
         if claimed is None:
             continue
         if not claimed.is_ok:
@@ -706,6 +710,7 @@ async def _work_as(client: Client, name: str, token: int) -> None:
         if not claimed.body["tasks"]:
             if claimed.body.get("reason") != "nothing_pending":
                 return
+            await client.think()
             continue
         task = claimed.body["tasks"][0]
         may_err = time.monotonic() - mistake_at_s > MISTAKES_APART_S
@@ -720,13 +725,13 @@ async def _work_as(client: Client, name: str, token: int) -> None:
         await _complete(client, task["id"], task["claim_token"])
 
 
-async def _claim(client: Client, name: str, token: int) -> Answer | None:
+async def _claim(client: Client, name: str, token: int, *, wait_s: float = CLAIM_WAIT_S) -> Answer | None:
     """Claim a task of the run's own type. Without the filter we could take a live system's real tasks."""
     body = {
         "session_name": name,
         "lease_token": token,
         "max": 1,
-        "wait_s": CLAIM_WAIT_S,
+        "wait_s": wait_s,
         "task_types": [client.traffic.names.task_type],
     }
     return await client.do(
@@ -736,7 +741,7 @@ async def _claim(client: Client, name: str, token: int) -> Answer | None:
         "tasks/claim",
         body,
         key_of=_claimed_task,
-        timeout_s=ATTEMPT_TIMEOUT_S + CLAIM_WAIT_S,
+        timeout_s=ATTEMPT_TIMEOUT_S + wait_s,
     )
 
 

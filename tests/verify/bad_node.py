@@ -65,6 +65,14 @@ def hasty_retry() -> None:
     )
 
 
+def blind_claim() -> None:
+    """Overlook the pending tasks at every tenth revision."""
+    from coordination.machine.rules import tasks
+
+    tasks_for = tasks.tasks_for
+    tasks.tasks_for = lambda state, *rest: tasks_for(state, *rest) if state.revision % 10 else iter(())
+
+
 def apply_twice() -> None:
     """Apply every twentieth log entry twice. Use this on one node only."""
     from coordination.node.replica import Replica
@@ -127,6 +135,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         short_leases,
         same_lease,
         hasty_retry,
+        blind_claim,
         apply_twice,
         skip_sync,
         forget_vote,

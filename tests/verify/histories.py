@@ -24,6 +24,7 @@ class Script:
         key: str | None,
         body: dict[str, Any],
         output: dict[str, Any] | None,
+        revision: int = 0,
     ) -> Operation:
         self._process += 1
         done = Operation(
@@ -34,6 +35,7 @@ class Script:
             output=output,
             invoke_ns=int(at[0] * NS_PER_S),
             return_ns=None if output is None else int(at[1] * NS_PER_S),
+            revision=revision,
         )
         self.operations.append(done)
         return done
@@ -90,6 +92,10 @@ class Script:
         }
         body = {"session_name": "w", "lease_token": lease, "max": 1, "wait_s": 1.0}
         self.call((begin, end), "task.claim", task, body, _answer(200, tasks=[granted]))
+
+    def claim_nothing(self, begin: float, end: float, revision: int, reason: str = "nothing_pending") -> None:
+        body = {"session_name": "w", "lease_token": 1, "max": 1, "wait_s": 0}
+        self.call((begin, end), "task.claim", None, body, _answer(200, tasks=[], reason=reason), revision)
 
     def complete(self, begin: float, end: float, task: str, token: int, *, status: int | None = 200) -> None:
         self.call((begin, end), "task.complete", task, {"claim_token": token}, _answer(status))

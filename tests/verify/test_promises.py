@@ -27,6 +27,7 @@ def good() -> Script:
     script.worker()
     script.enqueue(0, 0.1, "T", "t")
     script.claim(1, 1.1, "t", 15, 1)
+    script.claim_nothing(2, 2.1, 16)
     script.claim(5, 5.1, "t", 25, 2)
     script.complete(5.2, 5.3, "t", 15, status=412)
     script.complete(5.4, 5.5, "t", 25)
