@@ -31,7 +31,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     `key` names the lock, session, register or task (by id, or by idempotency_key if no id was returned). A
     `process` makes one call at a time, and continues under a new number after an unknown outcome.
-    `revision` is the response's X-Raft-Index, or 0 if there is none.
+    `revision` is the response's X-Raft-Index, or 0 if there is none. `gave_up_ns` is when the client stopped
+    waiting for an unknown outcome; the operation may still take effect after that.
     """
 
     process: int
@@ -42,6 +43,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     invoke_ns: int
     return_ns: int | None
     revision: int = 0
+    gave_up_ns: int | None = None
 
     @property
     def is_known(self) -> bool:

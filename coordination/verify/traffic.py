@@ -193,7 +193,7 @@ class Recorder:
     ) -> None:
         """Write a finished operation; `output` is None if its outcome is unknown."""
         del self._pending[id(begun)]
-        now_ns = time.monotonic_ns() if output is not None else None
+        now_ns = time.monotonic_ns()
         done = Operation(
             process=begun.process,
             op=begun.op,
@@ -201,10 +201,11 @@ class Recorder:
             input=begun.input,
             output=output,
             invoke_ns=begun.invoke_ns,
-            return_ns=now_ns,
+            return_ns=None if output is None else now_ns,
             revision=revision,
+            gave_up_ns=now_ns if output is None else None,
         )
-        if done.is_ok and now_ns is not None:
+        if done.is_ok:
             self.successes_ns.append((done.invoke_ns, now_ns))
         self._file.write(encode(done))
 

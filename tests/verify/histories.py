@@ -36,6 +36,7 @@ class Script:
             invoke_ns=int(at[0] * NS_PER_S),
             return_ns=None if output is None else int(at[1] * NS_PER_S),
             revision=revision,
+            gave_up_ns=int(at[1] * NS_PER_S) if output is None else None,
         )
         self.operations.append(done)
         return done

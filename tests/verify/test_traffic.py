@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from coordination.verify import run, traffic
-from coordination.verify.traffic import Load, Names, Traffic
+from coordination.verify.history import read
+from coordination.verify.traffic import Load, Names, Recorder, Traffic
 from tests.verify.histories import seen
 
 
@@ -29,6 +30,22 @@ def test_silent_contender_reuses_its_lease_token_only_after_a_takeover(monkeypat
     asyncio.run(traffic.contend(load.client("contender"), 0))
 
     assert {call.args[2] for call in calls.beat.call_args_list[1:]} == late
+
+
+def test_record_has_the_revision_of_a_response_and_the_time_of_giving_up(tmp_path, monkeypatch) -> None:
+    api = Mock(count=1, attempt=AsyncMock(side_effect=[traffic.Answer(200, {}, 41), None]))
+    recorder = Recorder(tmp_path / "history.jsonl")
+    client = Traffic(api, recorder, Names("run"), Load(), seed=1).client("worker")
+    monkeypatch.setattr(traffic, "OPERATION_DEADLINE_S", -1.0)
+
+    for _ in range(2):
+        asyncio.run(traffic._heartbeat(client, "s", 1))
+    recorder.close()
+
+    answered, lost = read(tmp_path / "history.jsonl")
+    assert (answered.revision, answered.gave_up_ns) == (41, None)
+    assert (lost.revision, lost.return_ns) == (0, None)
+    assert (lost.gave_up_ns or 0) >= lost.invoke_ns
 
 
 def test_watcher_that_received_only_empty_pages_is_reported(monkeypatch) -> None:
