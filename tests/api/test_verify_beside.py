@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import closing
+from urllib.parse import quote
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -65,6 +66,22 @@ async def test_verify_seed_can_be_reused_against_the_same_system(site, tmp_path)
     answers = [await first_enqueue(f"verify-again-{number}") for number in (1, 2)]
 
     assert [answer.status for answer in answers] == [201, 201]
+
+
+async def test_lock_that_stays_held_is_reported_but_one_that_expires_is_not(
+    site, name, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(run, "HEAL_TIMEOUT_S", 3.0)
+    names = Names(name("stuck"))
+    async with Api([site.url], site.secrets["agent"]) as api:
+        for number, ttl_s in enumerate([0.3, 60.0]):
+            path = f"locks/{quote(names.lock(number), safe='')}/acquire"
+            assert (await api.ask("POST", path, {"owner_id": "gone", "ttl_s": ttl_s})).is_ok
+
+        with closing(Recorder(tmp_path / "history.jsonl")) as recorder:
+            troubles = await run._stuck_locks(Traffic(api, recorder, names, Load(), seed=6))
+
+    assert troubles == [f"{names.lock(1)} could not be acquired within 3 s"]
 
 
 async def test_verify_against_leaves_none_of_its_sessions_online(site, tmp_path):

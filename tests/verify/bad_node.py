@@ -31,6 +31,17 @@ def two_holders() -> None:
     locks._is_left_over = lambda state, lock: True
 
 
+def stuck_lock() -> None:
+    """Keep a lock for a day if its holder does not release it."""
+    from coordination.machine.rules import locks, time
+
+    def extend(state, lock):
+        yield locks._renewed(state, lock, 86_400_000, lock.metadata)
+
+    time.expire_lock = extend
+    locks._is_left_over = lambda state, lock: False
+
+
 def short_leases() -> None:
     """Make every deadline expire after half of the promised time."""
     from coordination.machine.state import State
@@ -132,6 +143,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
     for mutation in (
         stale_token,
         two_holders,
+        stuck_lock,
         short_leases,
         same_lease,
         hasty_retry,

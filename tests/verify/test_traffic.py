@@ -80,14 +80,3 @@ def test_completions_with_unknown_outcomes_do_not_stop_the_enqueuers(answer, goe
 
     assert (client.do.call_args.args[0] == "task.enqueue") is goes_on
     assert load.open_tasks == load.load.open_tasks_max
-
-
-def test_lock_that_never_becomes_free_is_reported_but_a_late_one_is_not(monkeypatch) -> None:
-    load = quiet_traffic()
-    statuses = iter([409, 200])
-    ask = AsyncMock(side_effect=lambda *_: traffic.Answer(next(statuses, 409), {}, 0))
-    monkeypatch.setattr(load.api, "ask", ask)
-    monkeypatch.setattr(traffic, "RETRY_PAUSE_S", 0.01)
-    monkeypatch.setattr(run, "HEAL_TIMEOUT_S", 1.0)
-
-    assert asyncio.run(run._stuck_locks(load)) == ["verify/run/lock-1 could not be acquired within 1 s"]
