@@ -16,7 +16,7 @@ from django.conf import settings
 from django.contrib.postgres.fields import ArrayField
 from django.core.validators import MaxValueValidator, MinValueValidator, RegexValidator
 from django.db import models, transaction
-from django.db.models import Count, Exists, ExpressionWrapper, F, Func, OuterRef, Q
+from django.db.models import Case, Count, Exists, ExpressionWrapper, F, Func, OuterRef, Q, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Least, Now
 from django.utils import timezone
@@ -299,8 +299,7 @@ class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
             ~Exists(TaskAttempt.objects.filter(session=OuterRef("pk"))),
             ~Exists(DistributedTask.objects.filter(target_session=OuterRef("pk"))),
             ~Exists(DistributedTask.objects.filter(claimed_by=OuterRef("pk"))),
-            status="offline",
-            last_heartbeat__lt=moment,
+            left_at__lt=moment,
         )
 
     def recount_tasks(self) -> int:
@@ -374,6 +373,11 @@ class ClaudeSession(Stamped, Windowed):
         Lesson, null=True, blank=True, on_delete=models.SET_NULL, related_name="sessions"
     )
     last_heartbeat = models.DateTimeField(default=timezone.now, db_default=Now())
+    left_at = models.GeneratedField(
+        expression=Case(When(status="offline", then="last_heartbeat")),
+        output_field=models.DateTimeField(null=True),
+        db_persist=True,
+    )
     consecutive_failures = models.PositiveIntegerField(default=0, db_default=0)
     max_concurrent_tasks = models.PositiveIntegerField(default=5, db_default=5)
     current_task_count = models.PositiveIntegerField(default=0, db_default=0)
@@ -405,6 +409,8 @@ class ClaudeSession(Stamped, Windowed):
                 condition=Q(max_concurrent_tasks__gte=1), name="session_takes_at_least_one"
             ),
         )
+        # No index may name a column that a heartbeat changes, or each heartbeat would add an entry to all of
+        # them (PostgreSQL manual, "Heap-Only Tuples").
         indexes = (
             models.Index(fields=("created_at", "id"), name="session_listing"),
             models.Index(fields=("status", "created_at"), name="session_by_status"),
@@ -412,11 +418,9 @@ class ClaudeSession(Stamped, Windowed):
             models.Index(fields=("provider", "created_at"), name="session_by_provider"),
             models.Index(fields=("health_status", "created_at"), name="session_by_health"),
             models.Index(
-                fields=("lease_expires_at",),
-                name="session_living",
-                condition=~Q(status__in=("failed", "offline")),
+                fields=("created_at",), name="session_living", condition=~Q(status__in=("failed", "offline"))
             ),
-            models.Index(fields=("last_heartbeat",), name="session_left", condition=Q(status="offline")),
+            models.Index(fields=("left_at",), name="session_left", condition=Q(left_at__isnull=False)),
         )
 
     def __str__(self) -> str:

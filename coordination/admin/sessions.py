@@ -8,7 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from django.contrib import admin
-from django.db.models import Case, F, IntegerField, QuerySet, Value, When
+from django.db.models import Case, IntegerField, QuerySet, Value, When
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
 from django.urls import URLPattern, path, reverse
@@ -175,8 +175,7 @@ class SessionAdmin(Window):
         """
         ranks = [When(status=status, then=Value(place)) for place, status in enumerate(ORDER)]
         rank = Case(*ranks, output_field=IntegerField())
-        left_at = Case(When(status="offline", then=F("last_heartbeat")))
-        return super().get_queryset(request).order_by(rank, left_at.desc(), "session_name")
+        return super().get_queryset(request).order_by(rank, "-left_at", "session_name")
 
     def actions_for(self, request: HttpRequest, session: ClaudeSession) -> list[str]:
         """Offer the actions that apply to the session's status."""

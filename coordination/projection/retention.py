@@ -71,7 +71,7 @@ def delete_old_sessions(
     """
     with transaction.atomic(), connection.cursor() as cursor:
         lock_watermark(cursor)
-        old = ClaudeSession.objects.left_before(before).order_by("last_heartbeat")
+        old = ClaudeSession.objects.left_before(before).order_by("left_at")
         ids = dict(old.values_list("session_name", "pk")[:limit])
         deleted_ids = [ids[session_name] for session_name in forgotten(list(ids))]
         if deleted_ids:

@@ -5,9 +5,10 @@ import uuid
 import pytest
 from django.db import connection
 
-from coordination.machine.events import Recorded, TaskClaimed, TaskCompleted
-from coordination.models import DistributedTask, TaskResult
-from coordination.projection import database_now, delete_old_events, delete_old_tasks
+from coordination.machine.events import Recorded, SessionRenewed, TaskClaimed, TaskCompleted
+from coordination.machine.kinds import Health
+from coordination.models import ClaudeSession, DistributedTask, TaskResult
+from coordination.projection import database_now, delete_old_events, delete_old_sessions, delete_old_tasks
 from coordination.projection.watermark import WriterIdentity
 from coordination.projection.writer import _write_in_parts, reconcile
 from tests.coordination import rows
@@ -15,6 +16,8 @@ from tests.coordination.histories import History
 from tests.plans import UNTIL_A_PLAN_IS_KEPT, execute, most_read, use_scratch_table
 
 pytestmark = pytest.mark.django_db
+
+SESSIONS = "coordination_claudesession"
 
 
 def tasks(count: int, status: str) -> None:
@@ -88,7 +91,7 @@ def test_claim_does_not_scan_sessions_with_a_plan_cached_while_they_were_few():
         claim(next(task_ids), first.session_name)
     sessions(1_000)
 
-    assert most_read("coordination_claudesession", lambda: claim(next(task_ids), "left-1000")) < 10
+    assert most_read(SESSIONS, lambda: claim(next(task_ids), "left-1000")) < 10
 
 
 def test_result_lookup_avoids_a_scan_with_a_plan_cached_on_an_empty_table():
@@ -115,6 +118,37 @@ def test_completion_updates_its_task_row_once():
 
         assert cursor.execute(updates).fetchone() == (before + 1,)
     assert DistributedTask.objects.get(status="completed").result
+
+
+def test_heartbeat_changes_no_index():
+    use_scratch_table(SESSIONS)  # whose only page has room for a second version of the row
+    session = rows.session()
+    renewed = SessionRenewed(
+        session_id="s",
+        session_name=session.session_name,
+        lease_expires_ms=30_000,
+        health=Health.HEALTHY,
+        load_milli=500,
+        delivered=0,
+    )
+
+    with connection.cursor() as cursor:
+        _write_in_parts(cursor, [Recorded(revision=2, sequence=0, stamp_ms=0, clock_ms=0, event=renewed)])
+
+        cursor.execute("SELECT pg_stat_get_xact_tuples_hot_updated(%s::regclass)", [SESSIONS])
+        assert cursor.fetchone() == (1,)
+
+
+def test_session_queries_skip_the_sessions_that_left_recently():
+    sessions(5_000)
+    ClaudeSession.objects.update(status="offline", last_heartbeat=rows.minutes(2))
+    rows.session()
+    old = rows.session(status="offline", last_heartbeat=rows.minutes(0))
+    execute(f"ANALYZE {SESSIONS}")
+
+    assert most_read(SESSIONS, lambda: list(ClaudeSession.objects.active(rows.NOW))) < 10
+    assert most_read(SESSIONS, lambda: delete_old_sessions(rows.minutes(1), 5, list)) < 10
+    assert not ClaudeSession.objects.filter(pk=old.pk).exists()
 
 
 def test_result_lookup_avoids_a_scan_when_statistics_say_the_table_is_empty():
@@ -146,7 +180,7 @@ def test_owner_lookup_for_a_new_session_does_not_scan_old_sessions():
         TaskResult.objects.create(task=task, claim_token=1, owner="1", result="done")
         take_results(task.pk)
 
-    assert most_read("coordination_claudesession", complete) < 10
+    assert most_read(SESSIONS, complete) < 10
     assert DistributedTask.objects.get(pk=task.pk).result == "done"
 
 
