@@ -139,8 +139,8 @@ class SecondFactor(ThrottlingMixin, Device):
 class IdempotencyRecord(models.Model):
     """The first response to an Idempotency-Key, per caller, method and path, kept for 24 hours.
 
-    `answered_at` is null while the first request is running, and its process increments `pulse` meanwhile. A
-    `status` of 503 means that it failed, and that the next request with the same body does the work.
+    `answered_at` is null while the first request is running. Its process increments `pulse` if a retry waits for
+    it. A `status` of 503 means that it failed, and that the next request with the same body does the work.
     """
 
     id = models.BigAutoField(primary_key=True)

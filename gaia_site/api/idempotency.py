@@ -5,9 +5,11 @@ and the other waits. Work that a process did before it crashed is not repeated. 
 the key, so the replicated log answers a retry with the first outcome, and rows that are written without a
 command are committed in the same transaction as the response (`answer_with_rows`).
 
-While a request runs, its process increments the record's `pulse` once a second. A waiting request that sees
-the pulse stop takes over, so a killed process blocks a key for at most `SILENT_S`. The pulse is a counter
-rather than a time, so no clocks are compared.
+A waiting request asks for a sign of life by raising the record's `pulse` from 0 to 1. The process that runs the
+first request then increments it once a second. If the pulse stands still, the waiting request takes over, so a
+killed process blocks a key for at most `SILENT_S`. The pulse is a counter rather than a time, so no clocks are
+compared. It starts only on demand, because a thousand idle long polls would otherwise rewrite a thousand rows
+a second.
 
 If PostgreSQL is down when a request finishes, the process keeps the outcome in memory and stores it later.
 """
@@ -348,7 +350,7 @@ class _Running:
             self.forget(outcome.started)
 
     def tick(self, now_s: float) -> None:
-        """Retry the unwritten outcomes, then increment the pulse of requests older than PULSE_EVERY_S."""
+        """Retry the unwritten outcomes, then increment the pulses that a waiting request has asked for."""
         with self._guard:
             waiting = list(self._unwritten.values())
             for started in [
@@ -418,13 +420,15 @@ def _note_written(outcome: _Outcome, writing: asyncio.Future[None] | asyncio.Fut
             writing.result()
 
 
-_PULSE = Statement(
+_INCREMENT_IF = (
     "UPDATE gaia_site_idempotencyrecord SET pulse = pulse + 1 WHERE id IN ("
     " SELECT id FROM gaia_site_idempotencyrecord AS record, given"
     " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL"
-    " FOR UPDATE OF record SKIP LOCKED)"
+    " AND {} FOR UPDATE OF record SKIP LOCKED)"
 )
 """Increments pulses. It skips records whose response is being written, to avoid a deadlock with that statement."""
+_ASK_FOR_PULSE = Statement(_INCREMENT_IF.format("pulse = 0"))
+_PULSE = Statement(_INCREMENT_IF.format("pulse > 0"))
 
 
 _IF_STILL_OURS = " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND answered_at IS NULL RETURNING id::text"
@@ -517,6 +521,7 @@ _start_batched = Batcher(_start_all)
 
 
 def _records(attempts: list[Attempt]) -> list[IdempotencyRecord | None]:
+    """Return each attempt's record or None, and ask for a pulse from the running requests that have none yet."""
     names = [one.name for one in attempts]
     records = IdempotencyRecord.objects.raw(
         "SELECT record.* FROM jsonb_array_elements(%s::jsonb) AS given (one), LATERAL ("
@@ -525,6 +530,8 @@ def _records(attempts: list[Attempt]) -> list[IdempotencyRecord | None]:
         [msgspec.json.encode(names).decode()],
     )
     found = {(one.caller, one.method, one.path, one.key): one for one in records}
+    if unasked := [(one.pk, one.started_at) for one in found.values() if not (one.answered_at or one.pulse)]:
+        _ASK_FOR_PULSE.run(unasked)
     return [found.get(name) for name in names]
 
 
@@ -532,7 +539,7 @@ _records_batched = Batcher(_records)
 
 _TAKE_OVER = Statement(
     "UPDATE gaia_site_idempotencyrecord SET started_at = (one->>4)::timestamptz, answered_at = NULL, status = NULL,"
-    " body = '', headers = '{}', body_digest = decode(one->>5, 'base64') FROM given"
+    " pulse = 0, body = '', headers = '{}', body_digest = decode(one->>5, 'base64') FROM given"
     " WHERE id = (one->>0)::bigint AND started_at = (one->>1)::timestamptz AND pulse = (one->>2)::bigint"
     " AND answered_at IS NOT DISTINCT FROM (one->>3)::timestamptz RETURNING one->>6"
 )

@@ -406,6 +406,18 @@ def test_key_is_not_taken_over_while_its_pulse_continues(silence):
         assert idempotency._poll(attempt(), watching) is None
 
 
+@pytest.mark.django_db
+def test_pulse_starts_only_when_a_retry_waits():
+    awaited, alone = begin(attempt(key="awaited")), begin(attempt(key="alone"))
+
+    for _ in range(2):
+        assert idempotency._poll(attempt(key="awaited"), idempotency._WaitState()) is None
+    idempotency._running.tick(time.monotonic() + idempotency.PULSE_EVERY_S)
+
+    pulses = dict(IdempotencyRecord.objects.values_list("pk", "pulse"))
+    assert pulses == {awaited.record_id: 2, alone.record_id: 0}
+
+
 def test_stalled_waiter_restarts_its_silence_timer(monkeypatch):
     """Whatever stalled the waiter, such as PostgreSQL, may have stalled the pulse too, so it proves no death."""
     clock = SimpleNamespace(now_s=100.0, sleep=time.sleep)
