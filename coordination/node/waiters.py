@@ -11,11 +11,11 @@ carries its request id.
 import asyncio
 import contextlib
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
-from operator import attrgetter, length_hint
+from itertools import chain, islice
+from operator import attrgetter
 from typing import Any
 
 import msgspec
@@ -263,17 +263,20 @@ class WaitingClaims:
             propose = self._offer if self._proposer.must_wait() and not self._why_stale() else self._propose
             await propose(claims[begin : begin + AT_ONCE_MAX])
 
-    def _claims_matching(self, task_ids: list[str]) -> list[_WaitingClaim]:
-        """Return the claims that these tasks' types and target sessions do not rule out, oldest first."""
+    def _claims_matching(self, task_ids: list[str]) -> Iterator[_WaitingClaim]:
+        """Return the claims that these tasks' types and target sessions do not rule out, oldest first.
+
+        They are filtered lazily, because the first of thousands usually takes the task.
+        """
         with self._replica.reading() as state:
             specs = [state.tasks[task_id].spec for task_id in task_ids if task_id in state.queue]
         types, targets = {spec.task_type for spec in specs}, {spec.target_session for spec in specs}
-        claims = self._waiting if "" in targets else self._of_sessions(targets)
-        return [
+        claims = list(self._waiting) if "" in targets else self._of_sessions(targets)
+        return (
             claim
             for claim in claims
             if not claim.command.task_types or not types.isdisjoint(claim.command.task_types)
-        ]
+        )
 
     def _demands_of(self, task_ids: list[str]) -> _Demands:
         with self._replica.reading() as state:
@@ -284,7 +287,7 @@ class WaitingClaims:
         claims = [claim for name in names for claim in self._of_session.get(name, ())]
         return sorted(claims, key=attrgetter("since_s"))
 
-    async def _offer(self, claims: list[_WaitingClaim], task_ids: list[str] | None = None) -> None:
+    async def _offer(self, claims: Iterable[_WaitingClaim], task_ids: list[str] | None = None) -> None:
         """Propose, in order, those of `claims` that the local state can satisfy.
 
         With `task_ids`, start with one claim per task and double the batch each time, until none of those
@@ -292,7 +295,7 @@ class WaitingClaims:
         """
         left, at_once = iter(claims), len(task_ids) if task_ids else AT_ONCE_MAX
         demands = self._demands_of(task_ids) if task_ids else set()
-        while length_hint(left):
+        for first in left:
             with self._replica.reading() as state:
                 while task_ids and task_ids[-1] not in state.queue:
                     task_ids.pop()
@@ -300,7 +303,7 @@ class WaitingClaims:
                         return
                 eligible = (
                     claim
-                    for claim in islice(left, AT_ONCE_MAX)
+                    for claim in islice(chain([first], left), AT_ONCE_MAX)
                     if (not demands or claim.meets_any(state, demands)) and claim.is_worth_proposing(state)
                 )
                 batch = list(islice(eligible, at_once))
