@@ -53,7 +53,7 @@ from coordination.services.submitting import (
     verb,
 )
 from gaia_site.api.bodies import stored_bytes
-from gaia_site.database.background import Batcher, in_database_slow, is_database_timeout
+from gaia_site.database.background import Batcher, in_database, in_database_slow, is_database_timeout
 from gaia_site.database.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
@@ -103,7 +103,7 @@ class Completion(msgspec.Struct, frozen=True):
 class TaskChange(msgspec.Struct, frozen=True):
     """The state of a task after a command, as the log reported it.
 
-    `known` means that the change had already been made, so nothing happened. `complete_many` never sets it.
+    `known` means that the change had already been made, so nothing happened. `complete_many` may omit it.
     """
 
     task_id: uuid.UUID
@@ -114,6 +114,9 @@ class TaskChange(msgspec.Struct, frozen=True):
     run_after: datetime | None
     revision: int
     known: bool = False
+
+
+_Answer = TaskChange | CoordinationError
 
 
 def _change(outcome: Outcome) -> TaskChange:
@@ -574,14 +577,15 @@ def complete(task_id: uuid.UUID, claim_token: int, result: Any = None, *, by: Ca
     """
     completion = Completion(task_id, claim_token, result)
     _store_results([completion], by.owner)
-    return _change(submit([_complete_command(completion, by)], by)[0])
+    answers = read_each(submit([_complete_command(completion, by)], by), _change)
+    return _only(_with_forgotten([completion], answers))
 
 
 def complete_many(completions: Sequence[Completion], *, by: Caller) -> list[TaskChange | CoordinationError]:
     """Complete a batch. Return the change or the rejection for each completion, in order."""
     _store_results(completions, by.owner)
     outcomes = submit(_complete_commands(completions, by.actor), by)
-    return _completed(completions, outcomes)
+    return _with_forgotten(completions, _completed(completions, outcomes))
 
 
 async def complete_async(
@@ -590,8 +594,8 @@ async def complete_async(
     """Run `complete` on an event loop."""
     completion = Completion(task_id, claim_token, result)
     await _store_results_async([completion], by.owner)
-    (outcome,) = await submit_async([_complete_command(completion, by)], by)
-    return _change(outcome)
+    answers = read_each(await submit_async([_complete_command(completion, by)], by), _change)
+    return _only(await _with_forgotten_async([completion], answers))
 
 
 async def complete_many_async(
@@ -600,7 +604,56 @@ async def complete_many_async(
     """Run `complete_many` on an event loop."""
     await _store_results_async(completions, by.owner)
     outcomes = await submit_async(_complete_commands(completions, by.actor), by)
-    return _completed(completions, outcomes)
+    return await _with_forgotten_async(completions, _completed(completions, outcomes))
+
+
+def _with_forgotten(completions: Sequence[Completion], answers: Sequence[_Answer]) -> list[_Answer]:
+    """Return `answers`, but accept a repeated completion of a task that the state machine has forgotten.
+
+    The machine remembers only the latest `Policy.remembered_finals` tasks. The rows know the earlier ones.
+    """
+    found, unknown = list(answers), _not_found(answers)
+    if not unknown:
+        return found
+    task_ids = [completions[place].task_id for place in unknown]
+    rows = DistributedTask.objects.filter(pk__in=task_ids, status=TaskStatus.COMPLETED)
+    retries = {
+        (pk, token): count for pk, token, count in rows.values_list("pk", "claim_token", "retry_count")
+    }
+    for place, rejection in unknown.items():
+        completion = completions[place]
+        if (count := retries.get((completion.task_id, completion.claim_token))) is not None:
+            found[place] = msgspec.structs.replace(
+                _as_completed(completion, count, rejection.revision), known=True
+            )
+    return found
+
+
+async def _with_forgotten_async(
+    completions: Sequence[Completion], answers: Sequence[_Answer]
+) -> list[_Answer]:
+    return await in_database(_with_forgotten, completions, answers) if _not_found(answers) else list(answers)
+
+
+def _not_found(answers: Sequence[_Answer]) -> dict[int, RejectedError]:
+    """Return the `not-found` rejections by position."""
+    return {
+        place: answer
+        for place, answer in enumerate(answers)
+        if isinstance(answer, RejectedError) and answer.code == RejectionCode.NOT_FOUND
+    }
+
+
+def _only(answers: Sequence[_Answer]) -> TaskChange:
+    (answer,) = answers
+    if isinstance(answer, CoordinationError):
+        raise answer
+    return answer
+
+
+def _as_completed(completion: Completion, retry_count: int, revision: int) -> TaskChange:
+    status = TaskStatus.COMPLETED.value
+    return TaskChange(completion.task_id, status, retry_count, completion.claim_token, None, None, revision)
 
 
 def _complete_command(completion: Completion, by: Caller) -> commands.TaskComplete:
@@ -631,24 +684,14 @@ def _complete_commands(completions: Sequence[Completion], actor: str) -> list[co
     ]
 
 
-def _completed(
-    completions: Sequence[Completion], outcomes: Sequence[Outcome]
-) -> list[TaskChange | CoordinationError]:
+def _completed(completions: Sequence[Completion], outcomes: Sequence[Outcome]) -> list[_Answer]:
     """Unpack the outcomes of `_complete_commands` into one result for each completion."""
-    answers: list[TaskChange | CoordinationError] = []
+    answers: list[_Answer] = []
     for outcome in outcomes:
         answer, revision = accepted(outcome, CompletedAnswer)
         part = completions[len(answers) :]
-        changes: list[TaskChange | CoordinationError] = [
-            TaskChange(
-                completion.task_id,
-                TaskStatus.COMPLETED.value,
-                retries,
-                completion.claim_token,
-                None,
-                None,
-                revision,
-            )
+        changes: list[_Answer] = [
+            _as_completed(completion, retries, revision)
             for completion, retries in zip(part, answer.retry_counts, strict=False)
         ]
         for rejection in answer.refused:

@@ -12,7 +12,9 @@ import pytest
 from coordination import services
 from coordination.api.explanations import ExplanationSerializer
 from coordination.errors import InvalidError
+from tests.api.conftest import Api
 from tests.api.live import waiting
+from tests.coordination import rows
 from tests.polling import eventually
 
 PENDING = "pending"
@@ -432,6 +434,27 @@ def test_repeated_completion_is_200(site, name):
     second = site.agent("POST", f"tasks/{made['id']}/complete", body)
 
     assert (first.status, second.status) == (200, 200)
+
+
+@pytest.mark.parametrize("way", ["hot", "django"])
+def test_repeated_completion_is_200_after_the_state_machine_has_forgotten_the_task(site, name, way):
+    call = site.agent if way == "hot" else Api(site.secrets["agent"])
+    done, failed = (
+        rows.task(idempotency_key=name(status), status=status, claim_token=7, retry_count=1, result="first")
+        for status in ("completed", "failed")
+    )
+    body = {"claim_token": 7, "result": "second"}
+    batch = [
+        {"id": str(task.pk), "claim_token": token} for task, token in ((done, 6), (done, 7), (failed, 7))
+    ]
+
+    again = call("POST", f"tasks/{done.pk}/complete", body).json()
+    items = call("POST", "tasks/complete", {"completions": batch}).json()
+
+    assert (again["status"], again["retry_count"], again["claim_token"]) == ("completed", 1, 7)
+    assert [item["status"] for item in items] == [404, 200, 404]
+    assert call("POST", f"tasks/{failed.pk}/complete", body).json()["type"] == "not-found"
+    assert call("GET", f"tasks/{done.pk}").json()["result"] == "first"
 
 
 def test_failed_task_is_retried_until_max_retries_and_an_admin_can_requeue_it(site, name):
