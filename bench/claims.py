@@ -6,7 +6,7 @@ The client shares the machine with the system under test, so `load1` (the one-mi
 to reveal a busy machine. `cpu_ms` is the CPU time per call of each kind of process, including the client, as
 the median over the runs.
 
-With --keyed, each call carries an Idempotency-Key, as the agent client's calls do. With --wait-s, claims are
+With --keyed, each call carries an Idempotency-Key, as the agent client's claims do. With --wait-s, claims are
 long polls like that client's, although they never have to wait.
 
 Run: python -m bench.claims [--keyed] [--wait-s 0]

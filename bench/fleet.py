@@ -1,8 +1,8 @@
 """A fleet of 1,000 sessions working through 10,000 tasks a minute, one task per request.
 
 Each session behaves like `gaia_agent.py run`: it long-polls for a task, starts it, works for a few seconds,
-completes it, and sends heartbeats. It reuses its connections, and all calls except heartbeats and starts
-carry an Idempotency-Key. The sessions first wait idle, then the tasks arrive.
+completes it, and sends heartbeats. It reuses its connections. Registrations, claims and the producer's
+enqueues carry an Idempotency-Key. The sessions first wait idle, then the tasks arrive.
 
 A task's wait is measured from when it was due to be sent. In the end every task must be a completed row with
 a single attempt and no lease may have expired, even if `--kill` kills the first web process or node halfway
@@ -231,7 +231,9 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
         ]
         await asyncio.sleep(ARRIVING_S)
         meter.start()
+        logged_before = wal_bytes(database_url)
         await asyncio.sleep(LONG_POLL_S)
+        logged_while_idle = wal_bytes(database_url) - logged_before
         spent = {"while all wait": cores(meter, LONG_POLL_S)}
         fleet.took_ms.clear()
         ages_ms.clear()
@@ -263,6 +265,7 @@ async def measure(system: Up, key: str, options: argparse.Namespace) -> None:
             **given,
         )
     report(BENCH, "calls put off", [fleet.put_off.total()], "calls", of=fleet.put_off, **given)
+    report(BENCH, "write-ahead log while all wait", [logged_while_idle / LONG_POLL_S], "bytes/s", **given)
     report(
         BENCH, "write-ahead log a task", [(wal_bytes(database_url) - logged_before) / count], "bytes", **given
     )

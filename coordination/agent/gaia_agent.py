@@ -52,7 +52,8 @@ HEARTBEAT_TIMEOUT_MIN_S = 1.0
 # How long an idle connection may be reused: longer than the heartbeat interval, and shorter than the usual
 # keep-alive timeout of servers.
 CONNECTION_IDLE_MAX_S = 15.0
-REPEATABLE = ("/heartbeat", "/renew", "/start")  # idempotent writes, which need no Idempotency-Key
+# Idempotent writes, which need no Idempotency-Key.
+REPEATABLE = ("/heartbeat", "/renew", "/start", "/complete")
 # Writes that are safe without an Idempotency-Key, although a retry may then get a different response.
 KEY_OPTIONAL = ("/acquire", "/release")
 BACKOFF_FIRST_S = 0.2
@@ -243,8 +244,8 @@ class Client:
         request is rejected, or if it still fails when `retry_s` has passed or `stop()` is true.
 
         A write sends the same Idempotency-Key with every retry, so it takes effect once. The REPEATABLE
-        requests are idempotent anyway and send none: the server stores the keys in its database, and a
-        database outage must not cost anyone a lease. The KEY_OPTIONAL requests drop theirs in such an outage.
+        requests are idempotent anyway and send none: a key costs the server two commits, and a database
+        outage must not cost anyone a lease. The KEY_OPTIONAL requests drop theirs in such an outage.
         """
         headers = {
             "Accept": "application/json",
@@ -2120,7 +2121,7 @@ environment variables:
 
 retries:
   While the server is unreachable or asks the client to try later, a request
-  is retried with the same Idempotency-Key for up to --retry-s seconds. After
+  is retried for up to --retry-s seconds, and takes effect at most once. After
   a 500, or a rejection by something other than GAIA (such as a firewall), it
   is retried at most three times. `run` keeps retrying a 500 for 30 seconds, or
   for --retry-s if that is less. If it still cannot register or claim, it exits.

@@ -1172,8 +1172,7 @@ def test_run_retries_claim_and_complete_through_an_outage(server, agent):
     events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
 
     assert kinds(events)[-2:] == ["completed", "goodbye"]
-    keys = {request.key for request in server.received("POST tasks/t1/complete")}
-    assert len(keys) == 1
+    assert [request.key for request in server.received("POST tasks/t1/complete")] == ["", ""]
     assert [request.key for request in server.received("POST tasks/t1/start")] == [""]
 
 
