@@ -14,6 +14,7 @@ import uuid
 from collections.abc import Sequence
 from math import sqrt
 from operator import attrgetter
+from statistics import fmean
 from typing import Any, NamedTuple
 
 from django.db.models import Case, Exists, OuterRef, Q, When
@@ -134,7 +135,11 @@ def _change_of_visit(before: Share, after: Share) -> Gap | None:
 
 
 def _mean_change(moments: Sequence[BeforeAfter]) -> Gap | None:
-    return mean_gap([one.change for one in moments]) if len(moments) >= EPISODES_MIN else None
+    if len(moments) < EPISODES_MIN:
+        return None
+    # Changes over a few answers can be equal by chance. They are taken to vary by at least one answer.
+    one_answer = fmean(min(one.before.n, one.after.n) ** -2 for one in moments)
+    return mean_gap([one.change for one in moments], variance_min=one_answer)
 
 
 def _verdict(change: Gap | None) -> str:

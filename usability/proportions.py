@@ -94,10 +94,10 @@ def gap_of_gaps(one: Gap, other: Gap) -> Gap:
     return Gap(value, low, high)
 
 
-def mean_gap(differences: Sequence[float]) -> Gap:
+def mean_gap(differences: Sequence[float], *, variance_min: float = 0.0) -> Gap:
     """Return the mean of at least three paired differences, with Student's t interval."""
     size, mean = len(differences), fmean(differences)
-    half = t_95(size - 1) * sqrt(variance(differences) / size)
+    half = t_95(size - 1) * sqrt(max(variance_min, variance(differences)) / size)
     return Gap(mean, mean - half, mean + half)
 
 

@@ -98,6 +98,13 @@ def test_a_small_rise_after_every_visit_is_found(rights):
     assert verdict_of_visits(visits) == BETTER
 
 
+@pytest.mark.parametrize("answers", [1, 20])
+def test_one_more_right_answer_in_each_of_five_visits_is_no_clear_change(answers):
+    visit = BeforeAfter(Share(answers - 1, answers), Share(answers, answers))
+
+    assert verdict_of_visits([visit] * 5) == UNCLEAR
+
+
 @given(st.lists(st.tuples(st.floats(0, 1), st.integers(1, 500), st.integers(1, 500)), min_size=5))
 def test_who_answers_more_often_does_not_change_the_average(pupils):
     """Simpson's paradox: the total rises if strong pupils speed up, although nobody has improved."""
