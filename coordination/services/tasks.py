@@ -611,15 +611,21 @@ def _with_forgotten(completions: Sequence[Completion], answers: Sequence[_Answer
     """Return `answers`, but accept a repeated completion of a task that the state machine has forgotten.
 
     The machine remembers only the latest `Policy.remembered_finals` tasks. The rows know the earlier ones.
+    If they cannot be read, only the unknown tasks get NotAvailable.
     """
     found, unknown = list(answers), _not_found(answers)
     if not unknown:
         return found
     task_ids = [completions[place].task_id for place in unknown]
     rows = DistributedTask.objects.filter(pk__in=task_ids, status=TaskStatus.COMPLETED)
-    retries = {
-        (pk, token): count for pk, token, count in rows.values_list("pk", "claim_token", "retry_count")
-    }
+    try:
+        retries = {
+            (pk, token): count for pk, token, count in rows.values_list("pk", "claim_token", "retry_count")
+        }
+    except DatabaseError as error:
+        connection.close()
+        outage = NotAvailable(f"the database could not look up the task ({type(error).__name__})")
+        return [outage if place in unknown else answer for place, answer in enumerate(answers)]
     for place, rejection in unknown.items():
         completion = completions[place]
         if (count := retries.get((completion.task_id, completion.claim_token))) is not None:

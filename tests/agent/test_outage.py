@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import uuid
 from contextlib import closing, suppress
 
 import pytest
@@ -48,6 +49,20 @@ def test_only_a_release_is_resent_without_its_key_after_the_caller_has_given_up(
         client("POST", f"locks/deploy/{verb}", {}, stop=lambda: True)
 
     assert had_key == expected
+
+
+def test_batch_completes_a_live_task_although_an_unknown_one_cannot_be_looked_up(site, cut_off, name):
+    live = claimed_task(site, registered(site, name("batch")), name("live"))
+    completions = [
+        {"id": live["task_id"], "claim_token": live["claim_token"]},
+        {"id": str(uuid.uuid4()), "claim_token": 1},
+    ]
+
+    answer = Caller(cut_off.url, site.secrets["agent"])(
+        "POST", "tasks/complete", {"completions": completions}
+    )
+
+    assert [item["status"] for item in answer.json()] == [200, 503]
 
 
 def test_assistant_keeps_its_claim_and_lock_but_cannot_claim_more(site, cut_off, name):
