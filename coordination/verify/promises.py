@@ -326,6 +326,14 @@ def check_lease_tokens(record: Record) -> Result:
     )
 
 
+def _reached_before(revisions: Iterable[tuple[Operation, int]]) -> Callable[[Operation], int]:
+    """Return a function that gives the highest of these revisions that returned before a call began, or 0."""
+    returned = sorted((operation.return_ns or 0, revision) for operation, revision in revisions)
+    returned_ns = [at_ns for at_ns, _ in returned]
+    highest = list(accumulate((revision for _, revision in returned), max, initial=0))
+    return lambda call: highest[bisect_left(returned_ns, call.invoke_ns)]
+
+
 def _check_expired_leases(findings: _Findings, record: Record) -> None:
     """Report claims granted, and heartbeats accepted, after the revision at which their lease expired.
 
@@ -337,12 +345,9 @@ def _check_expired_leases(findings: _Findings, record: Record) -> None:
             expiries[seen.subject].append(seen.index)
     grants = [grant for granted in _grants(record).values() for grant in granted]
     grants.sort(key=lambda grant: grant.operation.return_ns or 0)
-    returned_ns = [grant.operation.return_ns or 0 for grant in grants]
-    reached = list(accumulate((grant.token for grant in grants), max, initial=0))
+    reached = _reached_before((grant.operation, grant.token) for grant in grants)
     uses = [(grant.operation.input.get("session_name"), grant.token, grant.operation) for grant in grants] + [
-        (call.key, reached[bisect_left(returned_ns, call.invoke_ns)], call)
-        for call in _operations_of(record, "session.heartbeat")
-        if call.is_ok
+        (call.key, reached(call), call) for call in _operations_of(record, "session.heartbeat") if call.is_ok
     ]
     for name, revision, call in uses:
         if any(_lease(call) < expiry < revision for expiry in expiries[name]):
@@ -561,14 +566,12 @@ def check_empty_claims(record: Record) -> Result:
     """
     findings = _Findings("empty claims")
     revisions, claimable = _claimable_tasks(record)
-    returned = sorted(record.operations, key=lambda operation: operation.return_ns or 0)
-    returned_ns = [operation.return_ns or 0 for operation in returned]
-    reached = list(accumulate((operation.revision for operation in returned), max, initial=0))
+    reached = _reached_before((operation, operation.revision) for operation in record.operations)
     looked_at = 0
     for claim in _operations_of(record, "task.claim"):
         if not claim.revision or (claim.output or {}).get("reason") != "nothing_pending":
             continue
-        revision = max(claim.revision, reached[bisect_left(returned_ns, claim.invoke_ns)])
+        revision = max(claim.revision, reached(claim))
         if place := bisect_right(revisions, revision):
             looked_at += 1
             if task := claimable[place - 1]:
