@@ -66,8 +66,7 @@ class BeforeAfter:
     @property
     def change(self) -> float:
         """`after` minus `before`. Neither may be empty."""
-        # The same rounding error in every moment would look like a consistent change.
-        return round(self.after.right / self.after.n - self.before.right / self.before.n, 9)
+        return self.after.right / self.after.n - self.before.right / self.before.n
 
 
 @dataclass(frozen=True, slots=True)
