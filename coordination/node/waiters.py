@@ -45,12 +45,12 @@ GRACE_S = 5.0
 STALE_CHECK_S = 1.0
 """How often a waiting lock request checks that this node still follows the log."""
 RECHECK_S = 5.0
-"""How often all waiting claims are rechecked, to catch changes that no event announces.
+"""How often all waiting claims are checked against the local state, to catch changes that no event announces.
 
 Examples are a time window that opens, and this node being cut off from the cluster.
 """
 ATTEMPTS_SEARCHED = 20
-"""How many attempts of a long poll are searched for a grant: the rechecks of the longest wait, and some lost races."""
+"""How many attempts of a long poll are searched for a grant. All but the last lost a race for a task."""
 STOPPING = "the node is stopping"
 
 _Demands = set[tuple[str, frozenset[str]]]
@@ -199,7 +199,8 @@ class WaitingClaims:
                 return waiting.answer.result()
             if self._is_closed:
                 raise OutcomeUnknown(STOPPING) from None
-            return outcome
+            # The first request may still be waiting too, if only its client noticed that the connection broke.
+            return self._replica.read(earlier_grant) or outcome
         except asyncio.CancelledError:
             self._proposer.withdraw(waiting.proposed_id)
             raise
@@ -253,14 +254,13 @@ class WaitingClaims:
                 recheck_s = self._loop.time() + RECHECK_S
 
     async def _recheck(self) -> None:
-        """Propose all waiting claims or, under backpressure, only those that the local state can satisfy.
+        """Propose the waiting claims that the local state can satisfy. Ticks keep that state's time current.
 
-        The others would queue behind the largest claims, and no new task would be offered meanwhile. A node that
-        is cut off proposes them all the same, so that they fail and are retried elsewhere.
+        A node that is cut off proposes them all, so that they fail and are retried elsewhere.
         """
         claims = list(self._waiting)
         for begin in range(0, len(claims), AT_ONCE_MAX):
-            propose = self._offer if self._proposer.must_wait() and not self._why_stale() else self._propose
+            propose = self._propose if self._why_stale() else self._offer
             await propose(claims[begin : begin + AT_ONCE_MAX])
 
     def _claims_matching(self, task_ids: list[str]) -> Iterator[_WaitingClaim]:

@@ -12,7 +12,7 @@ import pytest
 from msgspec.structs import replace
 
 from coordination.errors import NotAvailable, OutcomeUnknown
-from coordination.log.protocol import HELD_BACK, WAIT_MS_MAX, Submit
+from coordination.log.protocol import HELD_BACK, Submit
 from coordination.machine.codec import encode_batch
 from coordination.machine.commands import (
     Batch,
@@ -26,6 +26,8 @@ from coordination.machine.commands import (
     TaskEnqueue,
     TaskFail,
     TaskSpec,
+    Tick,
+    TimeWindow,
 )
 from coordination.machine.kinds import RejectionCode, Tier
 from coordination.machine.policy import Policy
@@ -33,8 +35,6 @@ from coordination.node import throttle, waiters
 from coordination.node.http import NodeInterface
 from coordination.node.replica import Replica
 from coordination.node.runner import _LongPollListener
-
-RECHECKS_MAX = round(WAIT_MS_MAX / 1000 / waiters.RECHECK_S)
 
 
 class Node:
@@ -387,29 +387,58 @@ async def test_long_poll_that_times_out_during_a_proposal_still_gets_its_grant(n
     assert await granted(waiting) == ["t"]
 
 
-@pytest.mark.parametrize("node", [0.001], indirect=True)
-async def test_long_poll_retried_after_many_rechecks_gets_its_grant_at_once(node, monkeypatch):
-    """The response was lost, perhaps with a leader. Without it, the task would be stuck until the claim expires."""
-    command = node.claim_of("a")
-    lost = await node.wait(command)
-    async with asyncio.timeout(10):
-        while len(node.asked) < 10:
-            await settled()
-    monkeypatch.setattr(waiters, "RECHECK_S", 3_600)
+async def test_recheck_proposes_only_the_claim_whose_time_window_has_opened(node):
+    await node.wait(node.claim_of("idle", "other"))
+    late = await node.wait(node.claim_of("late", time_windows=(TimeWindow(start_ms=60_000),)))
     node.apply(task("t"))
-    assert await granted(lost) == ["t"]
+    await settled()
+    node.asked.clear()
+    await node.claims._recheck()
+    assert node.asked == []
 
-    assert await granted(await node.wait(command)) == ["t"]
+    node.replica.apply(encode_batch(Batch(stamp_ms=60_000, commands=[Tick(elapsed_ms=200, term=0)])))
+    await node.claims._recheck()
+
+    assert await granted(late) == ["t"]
+    assert node.asked == ["late"]
 
 
-@pytest.mark.parametrize("rechecks", [0, RECHECKS_MAX])
+@pytest.mark.parametrize("ends_by", ["recheck", "timeout"])
+async def test_retry_that_waits_beside_its_first_request_gets_the_same_grant(node, monkeypatch, ends_by):
+    """The connection of the first request broke, and only its client has noticed."""
+    command = node.claim_of("a", max_concurrent_tasks=2)
+    first, retry = await node.wait(command), await node.wait(command)
+    node.apply(task("t"))
+    assert await granted(first) == ["t"]
+
+    if ends_by == "recheck":
+        await node.claims._recheck()
+    else:
+        loop = asyncio.get_running_loop()
+        monkeypatch.setattr(loop, "time", lambda own=loop.time: own() + 61)
+        await settled()
+
+    assert await granted(retry) == ["t"]
+
+
+async def test_two_waits_of_one_claim_take_one_task_between_them(node):
+    command = node.claim_of("a", max_concurrent_tasks=2)
+    first, retry = await node.wait(command), await node.wait(command)
+    other = await node.wait(node.claim_of("b"))
+
+    node.apply(task("t1"), task("t2"))
+
+    assert [await granted(waiting) for waiting in (first, retry, other)] == [["t1"], ["t1"], ["t2"]]
+
+
+@pytest.mark.parametrize("lost_races", [0, waiters.ATTEMPTS_SEARCHED - 2])
 @pytest.mark.parametrize("has_other_work", [False, True])
 async def test_retried_long_poll_gets_its_grant_after_its_empty_attempts_are_forgotten(
-    node, rechecks, has_other_work
+    node, lost_races, has_other_work
 ):
     command = node.claim_of("a", max_concurrent_tasks=2)
     lost = await node.wait(command)
-    for _ in range(rechecks):
+    for _ in range(lost_races):
         await node.claims._propose(list(node.claims._waiting))
     node.apply(task("t"))
     assert await granted(lost) == ["t"]
