@@ -6,8 +6,8 @@ The client shares the machine with the system under test, so `load1` (the one-mi
 to reveal a busy machine. `cpu_ms` is the CPU time per call of each kind of process, including the client, as
 the median over the runs.
 
-With --keyed, each call carries an Idempotency-Key, as the agent client's claims do. With --wait-s, claims are
-long polls like that client's, although they never have to wait.
+With --wait-s, claims are like the agent client's: long polls with a `request_id`, although they never have to
+wait. With --keyed, each call also carries an Idempotency-Key.
 
 Run: python -m bench.claims [--keyed] [--wait-s 0]
 """
@@ -23,6 +23,7 @@ from typing import Any
 
 import msgspec
 import uvloop
+from uuid_utils import uuid4
 
 from bench.connection import Connection
 from bench.figures import percentile, report
@@ -64,7 +65,9 @@ class Agent:
         self.lease_token = (await self.post("sessions", body))["lease_token"]
 
     async def claim(self) -> None:
-        body = {"session_name": self.name, "lease_token": self.lease_token, "max": 1, "wait_s": self._wait_s}
+        body = {"session_name": self.name, "lease_token": self.lease_token, "max": 1}
+        if self._wait_s:
+            body |= {"wait_s": self._wait_s, "request_id": uuid4().hex}
         self.held += (await self.post("tasks/claim", body))["tasks"]
 
     async def complete(self) -> None:

@@ -1,8 +1,8 @@
 """A fleet of 1,000 sessions working through 10,000 tasks a minute, one task per request.
 
 Each session behaves like `gaia_agent.py run`: it long-polls for a task, starts it, works for a few seconds,
-completes it, and sends heartbeats. It reuses its connections. Registrations, claims and the producer's
-enqueues carry an Idempotency-Key. The sessions first wait idle, then the tasks arrive.
+completes it, and sends heartbeats. It reuses its connections. Registrations and the producer's enqueues carry
+an Idempotency-Key, and claims a `request_id`. The sessions first wait idle, then the tasks arrive.
 
 A task's wait is measured from when it was due to be sent. In the end every task must be a completed row with
 a single attempt and no lease may have expired, even if `--kill` kills the first web process or node halfway
@@ -109,7 +109,7 @@ class Fleet:
 
         async def work() -> None:
             while True:
-                claimed = await post("tasks/claim", body | token)
+                claimed = await post("tasks/claim", body | token | {"request_id": uuid4().hex})
                 for task in claimed["tasks"]:
                     self.waited_ms.append((time.perf_counter() - task["task_data"]["due_s"]) * 1000)
                     held = {"claim_token": task["claim_token"]}

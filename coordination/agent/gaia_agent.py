@@ -52,8 +52,8 @@ HEARTBEAT_TIMEOUT_MIN_S = 1.0
 # How long an idle connection may be reused: longer than the heartbeat interval, and shorter than the usual
 # keep-alive timeout of servers.
 CONNECTION_IDLE_MAX_S = 15.0
-# Idempotent writes, which need no Idempotency-Key.
-REPEATABLE = ("/heartbeat", "/renew", "/start", "/complete")
+# Idempotent writes, which need no Idempotency-Key. A claim is one because of its `request_id`.
+REPEATABLE = ("/heartbeat", "/renew", "/start", "/complete", "tasks/claim")
 # Writes that are safe without an Idempotency-Key, although a retry may then get a different response.
 KEY_OPTIONAL = ("/acquire", "/release")
 BACKOFF_FIRST_S = 0.2
@@ -760,6 +760,7 @@ class Session:
         lease_token = self.lease_token
         self._restore_suspension(lease_token, **kwargs)
         body = {"session_name": self.name, "lease_token": lease_token, "max": max_tasks, "wait_s": wait_s}
+        body["request_id"] = uuid.uuid4().hex
         if task_types:
             body["task_types"] = task_types
         answer = self.client("POST", "tasks/claim", body, timeout_s=wait_s + CALL_TIMEOUT_S, **kwargs)

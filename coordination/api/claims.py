@@ -34,6 +34,7 @@ from gaia_site.api.schema import NOT_FOUND, describes, lines_of
 
 CLAIM_WAIT_MAX_S = 30
 CLAIM_MAX = 100
+REQUEST_ID_MAX = 255
 STALE_CLAIM = (
     "`stale-token`: the claim has expired or ended, or is not yours. Nothing was changed. Stop working on "
     "the task."
@@ -66,6 +67,14 @@ class ClaimSerializer(StrictSerializer):
         max_length=100,
         default=list,
         help_text="Claim only tasks of these types. Defaults to all types.",
+    )
+    request_id = StrictCharField(
+        max_length=REQUEST_ID_MAX,
+        required=False,
+        help_text=(
+            "A new value for each claim, such as a UUID. If the response is lost, send the same body again "
+            "at once to get the same tasks. This costs much less than an `Idempotency-Key`."
+        ),
     )
 
 
@@ -225,6 +234,7 @@ class Claim(CoordinationEndpoint):
             max_tasks=body["max"],
             task_types=tuple(body["task_types"]),
             wait_s=body["wait_s"],
+            request_id=body.get("request_id", ""),
         )
         return self.answer(claim_answer(claimed), revision=claimed.revision)
 

@@ -47,6 +47,7 @@ class Claim(Struct, forbid_unknown_fields=True):
     max: Annotated[int, Meta(ge=1, le=100)] = 1
     wait_s: Annotated[float, Meta(ge=0, le=30)] = 0.0
     task_types: Annotated[list[Annotated[str, Meta(min_length=1, max_length=100)]], Meta(max_length=100)] = []
+    request_id: Annotated[str, Meta(min_length=1, max_length=claims.REQUEST_ID_MAX)] = ""
 
 
 class Complete(Struct, forbid_unknown_fields=True):
@@ -192,6 +193,7 @@ async def claim(request: HotRequest) -> HotResponse:
         max_tasks=body.max,
         task_types=tuple(body.task_types),
         wait_s=body.wait_s,
+        request_id=body.request_id,
         by=_caller(request),
     )
     return await _answer(claims.claim_answer(claimed), claimed.revision)

@@ -4,6 +4,7 @@ The log carries neither payloads nor results. A claim reads its payloads from Po
 and a completion stores its result there before the command is submitted.
 """
 
+import hashlib
 import json
 import time
 import uuid
@@ -54,6 +55,7 @@ from coordination.services.submitting import (
 )
 from gaia_site.api.bodies import stored_bytes
 from gaia_site.database.background import Batcher, in_database, in_database_slow, is_database_timeout
+from gaia_site.database.base import fail_in_outage
 from gaia_site.database.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
@@ -376,12 +378,17 @@ def claim(
     max_tasks: int = 1,
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
+    request_id: str = "",
 ) -> ClaimedTasks:
     """Claim the best tasks for a session. The result is empty if none is available within `wait_s`.
 
-    Raises RejectedError `lease-expired` if the lease has expired or has a different token.
+    A claim that repeats a `request_id` gets the same tasks for as long as the log remembers the outcome, like
+    a receive from Amazon SQS with a `ReceiveRequestAttemptId`. It replaces `by.request_id`.
+
+    Raises RejectedError `lease-expired` if the lease has expired or has a different token. With a `request_id`
+    it raises django.db.OperationalError while PostgreSQL is known to be down.
     """
-    command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
+    command = _claim_command(session_name, lease_token, max_tasks, task_types, request_id, by)
     for attempt, left_s in _claim_attempts(command, wait_s):
         answer, revision = submit_one(attempt, by, ClaimAnswer, wait_s=left_s)
         payloads = _payloads([grant.task_id for grant in answer.grants])
@@ -404,9 +411,10 @@ async def claim_async(
     max_tasks: int = 1,
     task_types: tuple[str, ...] = (),
     wait_s: float = 0.0,
+    request_id: str = "",
 ) -> ClaimedTasks:
     """Run `claim` on an event loop."""
-    command = _claim_command(session_name, lease_token, max_tasks, task_types, by)
+    command = _claim_command(session_name, lease_token, max_tasks, task_types, request_id, by)
     for attempt, left_s in _claim_attempts(command, wait_s):
         (outcome,) = await submit_async([attempt], by, wait_s=left_s)
         answer, revision = accepted(outcome, ClaimAnswer)
@@ -438,10 +446,23 @@ def _claim_attempts(command: commands.TaskClaim, wait_s: float) -> Iterator[tupl
 
 
 def _claim_command(
-    session_name: str, lease_token: int, max_tasks: int, task_types: tuple[str, ...], by: Caller
+    session_name: str,
+    lease_token: int,
+    max_tasks: int,
+    task_types: tuple[str, ...],
+    request_id: str,
+    by: Caller,
 ) -> commands.TaskClaim:
+    command_id = by.request_id
+    if request_id:
+        # Workers that retry would otherwise take tasks whose payloads they cannot read, and use up the attempts
+        # of each task that has a time limit.
+        fail_in_outage()
+        # A remembered outcome is returned without any check, so its id must cover who asks, and for what.
+        identity = (by.owner, session_name, lease_token, max_tasks, task_types, request_id)
+        command_id = hashlib.sha256(msgspec.msgpack.encode(identity)).digest()[:16]
     return commands.TaskClaim(
-        request_id=id_or_fresh(by.request_id),
+        request_id=id_or_fresh(command_id),
         actor=by.actor,
         session_name=session_name,
         lease_token=lease_token,

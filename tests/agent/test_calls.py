@@ -14,6 +14,7 @@ import sys
 import time
 import uuid
 from contextlib import ExitStack
+from unittest.mock import ANY
 
 import pytest
 
@@ -359,6 +360,7 @@ def test_complete_and_fail_use_the_saved_claim_tokens(server, agent):
         "max": 2,
         "wait_s": 0.0,
         "task_types": ["work"],
+        "request_id": ANY,
     }
     assert server.received("POST tasks/t1/complete")[0].body == {
         "claim_token": 101,

@@ -65,6 +65,19 @@ def test_batch_completes_a_live_task_although_an_unknown_one_cannot_be_looked_up
     assert [item["status"] for item in answer.json()] == [200, 503]
 
 
+def test_claim_like_the_agents_takes_no_task_whose_payload_cannot_be_read(site, cut_off, name):
+    """Otherwise idle workers would take turns at a task with a time limit, until its attempts are used up."""
+    kind, agent = name("kind"), Caller(cut_off.url, site.secrets["agent"])
+    made, body = site.task(kind), registered(site, name("idle")) | {"task_types": [kind]}
+
+    refused = agent("POST", "tasks/claim", body | {"request_id": "first"})
+
+    assert (refused.status, refused.json()["missing"]) == (503, ["database"])
+    (task,) = site.agent("POST", "tasks/claim", body | {"request_id": "first"}).json()["tasks"]
+    assert (task["id"], task["attempt"]) == (made["id"], 1)
+    assert "Traceback" not in cut_off.log.rpartition("database_away")[2]
+
+
 def test_assistant_keeps_its_claim_and_lock_but_cannot_claim_more(site, cut_off, name):
     held = registered(site, name("mcp"))
     proof = claimed_task(site, held, name("long"))

@@ -1260,7 +1260,8 @@ def test_response_cut_off_without_a_length_is_retried(server, agent, rest):
 
     first, second = server.received("POST tasks/claim")
     assert kinds(events) == ["registered", "claimed", "completed", "goodbye"]
-    assert first.key == second.key
+    assert first.body["request_id"] == second.body["request_id"]
+    assert (first.key, second.key) == ("", "")
 
 
 def test_worker_continues_if_both_complete_and_fail_are_blocked(server, agent):

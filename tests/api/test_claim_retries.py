@@ -1,0 +1,115 @@
+"""A claim's `request_id`: a retry gets the same tasks from the replicated log, with nothing stored in PostgreSQL."""
+
+from __future__ import annotations
+
+import signal
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from urllib3.exceptions import HTTPError
+
+from gaia_site.models import IdempotencyRecord
+from tests.api.live import Caller, Web, waiting
+from tests.polling import eventually
+
+
+@pytest.fixture
+def kind(name):
+    return name("kind")
+
+
+@pytest.fixture
+def claim(site, name, kind):
+    """The body of a claim by a new session, for tasks of the type `kind`."""
+    session = site.session(name("s"), lease_ttl_s=600)
+    lease = {field: session[field] for field in ("session_name", "lease_token")}
+    return lease | {"task_types": [kind], "request_id": "first"}
+
+
+def enqueue_two(site, kind):
+    for number in range(2):
+        site.task(f"{kind}-{number}", task_type=kind, task_data={"number": number})
+
+
+def grants(answer):
+    assert answer.status == 200, answer.body
+    return [(task["claim_token"], task["task_data"]) for task in answer.json()["tasks"]]
+
+
+@pytest.mark.parametrize("wait_s", [0, 5])
+def test_retry_gets_the_same_task_and_stores_no_response(site, claim, kind, wait_s):
+    enqueue_two(site, kind)
+    stored = IdempotencyRecord.objects.count()
+
+    first, retry = (site.agent("POST", "tasks/claim", claim | {"wait_s": wait_s}) for _ in range(2))
+
+    assert grants(first) == grants(retry)
+    assert [data for _, data in grants(retry)] == [{"number": 0}]
+    assert IdempotencyRecord.objects.count() == stored
+
+
+def test_django_view_recognises_a_retry_too(site, claim, kind):
+    enqueue_two(site, kind)
+    browser = site.signed_in()
+
+    first, retry, new = (
+        browser.post("/api/v1/tasks/claim", claim | {"request_id": one}, content_type="application/json")
+        for one in "aab"
+    )
+
+    tokens = [answer.json()["tasks"][0]["claim_token"] for answer in (first, retry, new)]
+    assert tokens[0] == tokens[1] < tokens[2]
+
+
+@pytest.mark.parametrize("differs_in", ["request_id", "max", "task_types", "session"])
+def test_different_claim_is_not_taken_for_a_retry(site, name, claim, kind, differs_in):
+    enqueue_two(site, kind)
+    other = site.session(name("other"))
+    change = {
+        "request_id": {"request_id": "second"},
+        "max": {"max": 2},
+        "task_types": {"task_types": [kind, name("more")]},
+        "session": {field: other[field] for field in ("session_name", "lease_token")},
+    }[differs_in]
+    site.agent("POST", "tasks/claim", claim)
+
+    second = site.agent("POST", "tasks/claim", claim | change)
+
+    assert [data for _, data in grants(second)] == [{"number": 1}]
+
+
+@pytest.mark.parametrize("wait_s", [0, 5])
+def test_another_user_cannot_read_a_grant_by_repeating_its_claim(site, claim, kind, wait_s):
+    enqueue_two(site, kind)
+    body = claim | {"wait_s": wait_s}
+    assert grants(site.agent("POST", "tasks/claim", body))
+
+    answer = Caller(site.web.url, site.key_of_another("agent"))("POST", "tasks/claim", body)
+
+    assert (answer.status, answer.json()["type"]) == (409, "lease-expired")
+
+
+def test_long_poll_of_a_killed_web_process_goes_on_in_another(site, claim, kind):
+    body = claim | {"wait_s": 30}
+    eventually(lambda: waiting(site, "claims") == 0, what="no other claims")
+    with closing(Web(site.cluster).start()) as doomed, ThreadPoolExecutor(2) as pool:
+        lost = pool.submit(Caller(doomed.url, site.secrets["agent"]), "POST", "tasks/claim", body)
+        eventually(lambda: waiting(site, "claims") == 1, what="a wait")
+        doomed.end(signal.SIGKILL)
+        assert isinstance(lost.exception(), HTTPError)
+
+        retry = pool.submit(site.agent, "POST", "tasks/claim", body)
+        enqueue_two(site, kind)
+
+        assert [data for _, data in grants(retry.result())] == [{"number": 0}]
+
+
+@pytest.mark.parametrize("request_id", ["", "x" * 256, 7, None])
+def test_invalid_request_id_is_named_on_both_routes(site, request_id):
+    body = {"session_name": "nobody", "lease_token": 1, "request_id": request_id}
+
+    hot = site.agent("POST", "tasks/claim", body)
+    cold = site.signed_in().post("/api/v1/tasks/claim", body, content_type="application/json")
+
+    assert [answer.json()["errors"][0]["loc"] for answer in (hot, cold)] == [["body", "request_id"]] * 2
