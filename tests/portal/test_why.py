@@ -160,7 +160,29 @@ def test_admin_event_page_links_to_the_explanation_only_for_operators(
 
     link = reverse("portal:student", args=[classroom.pk, "s-0"])
     assert "fractions-lab" in page
-    assert (f'{link}?why={event.created_at:%Y-%m-%dT%H:%M}Z#why"' in page) == may_operate
+    assert (f"{link}?why=" in page) == may_operate
+
+
+def test_admin_link_explains_a_signal_that_was_stored_late_and_ended_within_its_minute(
+    classroom, admin_client, lesson
+):
+    UsabilityMetric.objects.filter(timestamp__gt=lesson + dt.timedelta(seconds=35)).update(metric_value=1.0)
+    event = FrustrationEvent.objects.create(
+        student_id="s-0",
+        classroom=classroom,
+        app_name="fractions-lab",
+        event_type="accuracy",
+        severity="high",
+        details={"opened_at": f"{lesson:%Y-%m-%dT%H:%M}:30Z"},
+        detected_at=lesson,
+        ended_at=lesson + dt.timedelta(seconds=37),
+    )
+    page = admin_client.get(reverse("admin:usability_frustrationevent_change", args=[event.pk])).text
+
+    explanation = admin_client.get(re.search(r'href="([^"]+)">Explain this signal', page)[1]).text
+
+    assert "4 wrong answers in a row" in explanation
+    assert f"{lesson:%H:%M}:35" in explanation
 
 
 def test_explanation_works_after_the_student_has_left_the_class(classroom, admin_client, lesson):

@@ -31,7 +31,7 @@ from usability.errors import UsabilityError
 from usability.kinds import ProfileState, RunState
 from usability.models import App, BackTest, Classroom, DetectorProfile
 from usability.policies import PRESETS
-from usability.portal import words
+from usability.portal import why, words
 from usability.services.profiles import save_candidate
 
 MOMENT = "%Y-%m-%dT%H:%M"
@@ -324,6 +324,5 @@ def _example_context(example: dict[str, Any]) -> dict[str, Any]:
     link = ""
     if settings.GAIA.teacher_dashboard_enabled and example["student_id"] and at is not None:
         link = reverse("portal:student", args=[example["classroom"], example["student_id"]])
-        minute = at.strftime("%Y-%m-%dT%H:%MZ")
-        link += f"?until={(at + dt.timedelta(minutes=10)).strftime('%Y-%m-%dT%H:%M:%SZ')}&why={minute}#why"
+        link += f"?until={at + dt.timedelta(minutes=10):%Y-%m-%dT%H:%M:%SZ}&why={why.link_value(at)}#why"
     return {**example, "moment": at, "family_words": words.family(example["family"]), "link": link}

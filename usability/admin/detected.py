@@ -10,6 +10,7 @@ from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
 from django.urls import reverse
+from django.utils.dateparse import parse_datetime
 from django.utils.html import format_html
 from django.utils.timesince import timesince
 
@@ -27,6 +28,7 @@ from usability.models import (
     Intervention,
     TeacherDashboardAlert,
 )
+from usability.portal import why
 from usability.selectors.students import effect_of
 from usability.templatetags import gaia
 
@@ -152,8 +154,10 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
         if event.classroom_id is None:
             return "–"
         page = reverse("portal:student", args=[event.classroom_id, event.student_id])
-        minute = event.created_at.strftime("%Y-%m-%dT%H:%MZ")
-        return format_html('<a href="{}?why={}#why">Explain this signal</a>', page, minute)
+        at = event.created_at
+        if event.ended_at is not None and event.ended_at < at:  # stored by a worker that was catching up
+            at = parse_datetime(event.details.get("opened_at", "")) or at
+        return format_html('<a href="{}?why={}#why">Explain this signal</a>', page, why.link_value(at))
 
     @admin.display(description="details")
     def stored(self, event: FrustrationEvent) -> str:

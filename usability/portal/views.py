@@ -357,9 +357,9 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     An explanation gets its own entry in the access log.
     """
     asked = request.GET.get("why")
-    at = why.parse_minute(asked or "")
+    at = why.parse_moment(asked or "")
     context = {
-        "at": at,
+        "at": at and min(at, now),
         "value": why.field_value(at or now),
         "latest": why.field_value(now),
         "error": "",

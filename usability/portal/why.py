@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
-from datetime import datetime
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from django.utils import timezone
@@ -101,6 +102,8 @@ _ORDER = (
     "below",
 )
 _FOR_COMPARISON = "reference"
+# By this long after an episode has opened, its alert is stored. Closing takes longer (10 s by default).
+_JUST_OPENED = timedelta(seconds=5)
 
 
 SYMBOLS = {"bad": "critical", "warn": "medium", "calm": "info"}
@@ -139,11 +142,11 @@ class Answers:
     not_known: tuple[str, ...]
 
 
-def parse_minute(text: str) -> datetime | None:
-    """Parse a datetime and return the end of its minute, or None if `text` is invalid.
+def parse_moment(text: str) -> datetime | None:
+    """Parse a datetime, or return None if `text` is invalid.
 
-    A value without an offset is in the current time zone. Using the end of the minute includes whatever began
-    within it.
+    A value without an offset is in the current time zone. A value without seconds means the end of its minute,
+    which includes whatever began within it and is still going on.
     """
     try:
         parsed = parse_datetime(text)
@@ -152,7 +155,12 @@ def parse_minute(text: str) -> datetime | None:
     if parsed is None or not 1970 <= parsed.year <= 2999:
         return None
     aware = timezone.make_aware(parsed) if timezone.is_naive(parsed) else parsed
-    return aware.replace(second=59, microsecond=999_000)
+    return aware if re.search(r":\d\d:\d\d", text) else aware.replace(second=59, microsecond=999_000)
+
+
+def link_value(opened_at: datetime) -> str:
+    """Return the `why` parameter of a link that explains the episode that opened at `opened_at`."""
+    return f"{(opened_at + _JUST_OPENED).astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def field_value(moment: datetime) -> str:
