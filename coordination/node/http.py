@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import unquote
 
 import msgspec
@@ -22,7 +22,7 @@ from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outco
 from coordination.log.raft import Member
 from coordination.machine.commands import AnyCommand, LockAcquire, TaskClaim
 from coordination.machine.kinds import SessionStatus
-from coordination.machine.outcomes import Accepted, LockAnswer, Rejected
+from coordination.machine.outcomes import Accepted, ClaimAnswer, Grant, LockAnswer, Rejected
 from coordination.machine.scoring import explain
 from coordination.machine.state import State
 from coordination.node import meters
@@ -155,11 +155,9 @@ class NodeInterface:
         outcomes = await self._outcomes(submission)
         with after_a_change():
             self._gate.check()  # it may have closed during a long poll
-        for place, outcome in enumerate(outcomes):
-            if type(outcome) is Accepted and type(outcome.value) is LockAnswer and outcome.value.ttl_ms:
-                with self._replica.reading() as state:
-                    value = _with_time_left(state, outcome.value)
-                outcomes[place] = Accepted(revision=outcome.revision, value=value)
+        if any(type(outcome) is Accepted and type(outcome.value) in _GRANTING for outcome in outcomes):
+            with self._replica.reading() as state:
+                outcomes = [_as_of_now(state, outcome) for outcome in outcomes]
         return _packed(protocol.Submitted(outcomes))
 
     async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
@@ -296,12 +294,27 @@ async def _with_refusals(answer: Awaitable[Response]) -> Response:
         return _packed(protocol.Refusal(unknown=True, reason="no answer in time"), status=503)
 
 
-def _with_time_left(state: State, held: LockAnswer) -> LockAnswer:
+_GRANTING = (LockAnswer, ClaimAnswer)
+_Held = TypeVar("_Held", LockAnswer, Grant)
+
+
+def _as_of_now(state: State, outcome: Accepted | Rejected) -> Accepted | Rejected:
+    """Return `outcome` with the time that is left of its lock or claims."""
+    match outcome:
+        case Accepted(value=LockAnswer() as held):
+            return Accepted(revision=outcome.revision, value=_with_time_left(state, held))
+        case Accepted(value=ClaimAnswer(grants=grants) as claimed) if grants:
+            grants = tuple(_with_time_left(state, grant) for grant in grants)
+            return Accepted(revision=outcome.revision, value=msgspec.structs.replace(claimed, grants=grants))
+    return outcome
+
+
+def _with_time_left(state: State, held: _Held) -> _Held:
     """Shorten the TTL of a grant that has used up its slack, such as the remembered outcome that a retry gets.
 
-    The caller counts the TTL from now, and would otherwise still be working when the lock is given away.
+    The caller counts the TTL from now, and would otherwise still be working when the lock or task is given away.
     """
-    if state.clock_ms + held.ttl_ms <= held.expires_ms:
+    if not held.ttl_ms or state.clock_ms + held.ttl_ms <= held.expires_ms:
         return held
     return msgspec.structs.replace(held, ttl_ms=state.time_left_ms(held.expires_ms))
 

@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import time
-from functools import cache
 from typing import Any
 
 import psycopg
-from django.db import connection as default_connection
 from django.db.backends.postgresql import base
 from psycopg_pool import PoolTimeout
 
 from gaia_site.database import adapters
-from gaia_site.database.probe import Prober, prober_of
+from gaia_site.database.probe import prober_of
 from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import DatabaseUnresponsive
 from gaia_site.env import SettingError
@@ -45,7 +43,9 @@ class DatabaseWrapper(base.DatabaseWrapper):
     def get_new_connection(self, conn_params: dict[str, Any]) -> Any:
         """Borrow a connection from the pool. Raises psycopg.OperationalError."""
         prober = prober_of(conn_params)
-        _fail_if_away(prober)
+        if prober.last_result.away_since_s is not None:
+            prober.start_probing()  # it is already probing, unless its thread has died
+            raise DatabaseUnresponsive("PostgreSQL does not answer")
         try:
             return (
                 self._working_connection(conn_params)
@@ -101,23 +101,3 @@ class DatabaseWrapper(base.DatabaseWrapper):
         adapters.register(connection.adapters)
         connection.execute(SET_UP, prepare=False)
         return True
-
-
-def fail_in_outage() -> None:
-    """Raise django.db.OperationalError if this process already knows that PostgreSQL is down. It never blocks."""
-    try:
-        _fail_if_away(_default_prober())
-    except DatabaseUnresponsive:
-        with default_connection.wrap_database_errors:
-            raise
-
-
-def _fail_if_away(prober: Prober) -> None:
-    if prober.last_result.away_since_s is not None:
-        prober.start_probing()  # it is already probing, unless its thread has died
-        raise DatabaseUnresponsive("PostgreSQL does not answer")
-
-
-@cache  # on an event loop, each task that touches the connection builds a wrapper of its own
-def _default_prober() -> Prober:
-    return prober_of(default_connection.get_connection_params())
