@@ -53,9 +53,9 @@ from coordination.services.submitting import (
     submit_one,
     verb,
 )
+from coordination.services.writable import require_writable, require_writable_async
 from gaia_site.api.bodies import stored_bytes
 from gaia_site.database.background import Batcher, in_database, in_database_slow, is_database_timeout
-from gaia_site.database.base import fail_in_outage
 from gaia_site.database.statements import Statement
 
 RESULT_BYTES_MAX = 1024 * 1024
@@ -386,8 +386,10 @@ def claim(
     a receive from Amazon SQS with a `ReceiveRequestAttemptId`. It replaces `by.request_id`.
 
     Raises RejectedError `lease-expired` if the lease has expired or has a different token. With a `request_id`
-    it raises django.db.OperationalError while PostgreSQL is known to be down.
+    it raises django.db.Error while PostgreSQL could not store a result, as an Idempotency-Key does.
     """
+    if request_id:
+        require_writable()
     command = _claim_command(session_name, lease_token, max_tasks, task_types, request_id, by)
     for attempt, left_s in _claim_attempts(command, wait_s):
         answer, revision = submit_one(attempt, by, ClaimAnswer, wait_s=left_s)
@@ -414,6 +416,8 @@ async def claim_async(
     request_id: str = "",
 ) -> ClaimedTasks:
     """Run `claim` on an event loop."""
+    if request_id:
+        await require_writable_async()
     command = _claim_command(session_name, lease_token, max_tasks, task_types, request_id, by)
     for attempt, left_s in _claim_attempts(command, wait_s):
         (outcome,) = await submit_async([attempt], by, wait_s=left_s)
@@ -455,9 +459,6 @@ def _claim_command(
 ) -> commands.TaskClaim:
     command_id = by.request_id
     if request_id:
-        # Workers that retry would otherwise take tasks whose payloads they cannot read, and use up the attempts
-        # of each task that has a time limit.
-        fail_in_outage()
         # A remembered outcome is returned without any check, so its id must cover who asks, and for what.
         identity = (by.owner, session_name, lease_token, max_tasks, task_types, request_id)
         command_id = hashlib.sha256(msgspec.msgpack.encode(identity)).digest()[:16]

@@ -73,7 +73,7 @@ def test_claim_like_the_agents_takes_no_task_whose_payload_cannot_be_read(site, 
     refused = agent("POST", "tasks/claim", body | {"request_id": "first"})
 
     assert (refused.status, refused.json()["missing"]) == (503, ["database"])
-    (task,) = site.agent("POST", "tasks/claim", body | {"request_id": "first"}).json()["tasks"]
+    (task,) = site.agent("POST", "tasks/claim", body | {"request_id": "second"}).json()["tasks"]
     assert (task["id"], task["attempt"]) == (made["id"], 1)
     assert "Traceback" not in cut_off.log.rpartition("database_away")[2]
 

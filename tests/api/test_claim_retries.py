@@ -11,6 +11,7 @@ from urllib3.exceptions import HTTPError
 
 from gaia_site.models import IdempotencyRecord
 from tests.api.live import Caller, Web, waiting
+from tests.cluster import test_database_url
 from tests.polling import eventually
 
 
@@ -47,6 +48,39 @@ def test_retry_gets_the_same_task_and_stores_no_response(site, claim, kind, wait
     assert grants(first) == grants(retry)
     assert [data for _, data in grants(retry)] == [{"number": 0}]
     assert IdempotencyRecord.objects.count() == stored
+
+
+def test_late_retry_is_told_that_its_claim_has_no_time_left(site, claim, kind):
+    made = site.task(kind, claim_ttl_s=1, max_retries=0)
+    (first,) = site.agent("POST", "tasks/claim", claim).json()["tasks"]
+    eventually(lambda: site.agent("GET", f"tasks/{made['id']}").json()["status"] == "failed")
+
+    (late,) = site.agent("POST", "tasks/claim", claim).json()["tasks"]
+
+    assert (late["claim_token"], late["claim_expires_in_s"]) == (first["claim_token"], 0)
+
+
+def test_session_that_registered_again_does_not_get_the_grant_of_its_old_lease(site, claim, kind):
+    site.task(kind)
+    ((old_token, _),) = grants(site.agent("POST", "tasks/claim", claim))
+    site.agent("DELETE", f"sessions/{claim['session_name']}", {"lease_token": claim["lease_token"]})
+    lease_token = site.session(claim["session_name"])["lease_token"]
+
+    ((token, _),) = grants(site.agent("POST", "tasks/claim", claim | {"lease_token": lease_token}))
+
+    assert token > old_token
+
+
+def test_no_task_is_granted_while_its_result_could_not_be_stored(site, claim, kind):
+    made = site.task(kind)
+    read_only = f"{test_database_url()}?options=-c%20default_transaction_read_only%3Don"
+
+    with closing(Web(site.cluster, DATABASE_URL=read_only).start()) as web:
+        refused = Caller(web.url, site.secrets["agent"])("POST", "tasks/claim", claim)
+
+    assert (refused.status, refused.json()["missing"]) == (503, ["database"])
+    (task,) = site.agent("POST", "tasks/claim", claim | {"request_id": "second"}).json()["tasks"]
+    assert (task["id"], task["attempt"]) == (made["id"], 1)
 
 
 def test_django_view_recognises_a_retry_too(site, claim, kind):
