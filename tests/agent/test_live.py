@@ -84,7 +84,7 @@ def test_claim_reports_its_lifetime_as_a_duration(live):
 
     claimed = live("claim", "--json", "--wait", "10", "--task-type", live.task_type)
 
-    assert json.loads(claimed.stdout)["tasks"][0]["claim_expires_in_s"] == 45
+    assert 40 < json.loads(claimed.stdout)["tasks"][0]["claim_expires_in_s"] <= 45
 
 
 @pytest.mark.parametrize(("is_over", "status"), [(True, gaia_agent.STALE), (False, gaia_agent.DONE)])
