@@ -56,6 +56,8 @@ CONNECTIONS_MAX = 64
 POSTS_IN_FLIGHT_MAX = 2
 """Per lane. Commands accumulate while these are in flight, so a higher limit would only make the batches smaller."""
 COMMANDS_WAITING_MAX = 20_000
+LEAVING_S = 600.0
+"""How long to keep trying to take a lock request whose caller has gone out of the lock's queue."""
 NO_WORK_S = 0.1
 """For this long after a batched first attempt found no task, long polls skip the batch.
 
@@ -410,6 +412,7 @@ class AsyncNodeClient:
         self._claims, self._first_attempts = Lane(FOLD_GRANTS_MAX), Lane(FOLD_GRANTS_MAX)
         self._no_work_until_s = 0.0
         self._posts: set[asyncio.Task[None]] = set()
+        self._leaving = asyncio.Lock()
 
     async def close(self) -> None:
         """Close the connections. Requests in flight end with OutcomeUnknown."""
@@ -439,9 +442,14 @@ class AsyncNodeClient:
             case [TaskClaim() as claim] if self._may_batch_first_attempt(claim):
                 return await self._claim_or_wait(claim, owner, wait_s, deadline_s)
         body_for = _body_builder(commands, owner, wait_s)
-        return await self._post(
-            body_for, may_repeat=is_safe_to_retry(commands), wait_s=wait_s, deadline_s=deadline_s
-        )
+        try:
+            return await self._post(
+                body_for, may_repeat=is_safe_to_retry(commands), wait_s=wait_s, deadline_s=deadline_s
+            )
+        except asyncio.CancelledError:
+            if isinstance(commands[0], LockAcquire) and len(self._posts) < COMMANDS_WAITING_MAX:
+                self._start(self._leave_queue(commands[0]))
+            raise
 
     async def status(self) -> dict[str, Any]:
         """Like `NodeClient.status`."""
@@ -525,6 +533,18 @@ class AsyncNodeClient:
             for command in unit.commands:
                 await self._ask_one(
                     unit.sent_to, "POST", "/withdraw", command.request_id, ATTEMPT_TIMEOUT_S, may_leave=True
+                )
+
+    async def _leave_queue(self, command: LockAcquire) -> None:
+        """Take a cancelled request out of its lock's queue, which its node cannot do during an outage.
+
+        These calls take turns, so that only one of them polls a cluster that is down.
+        """
+        path = f"/withdraw/{quote(command.lock_key, safe='')}"
+        with contextlib.suppress(NotAvailable, OutcomeUnknown, TimeoutError):
+            async with asyncio.timeout(LEAVING_S), self._leaving:
+                await self._ask(
+                    "POST", path, lambda _: command.request_id, may_repeat=True, deadline_s=LEAVING_S
                 )
 
     async def _post_waiting(self, lane: Lane) -> None:

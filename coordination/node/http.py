@@ -98,6 +98,7 @@ class NodeInterface:
         self._routes: dict[tuple[str, str, bool], Route] = {
             ("POST", "commands", False): self._commands,
             ("POST", "withdraw", False): self._withdraw,
+            ("POST", "withdraw", True): self._withdraw_from_lock,
             ("GET", "status", False): self._status,
             ("GET", "read-index", False): self._read_index,
             ("GET", "explain", True): self._explain,
@@ -193,6 +194,11 @@ class NodeInterface:
     async def _withdraw(self, rest: str, body: bytes) -> Response:
         """Withdraw a waiting claim whose caller has gone. The body is its request id."""
         return _packed(self._proposer.withdraw(body))
+
+    async def _withdraw_from_lock(self, rest: str, body: bytes) -> Response:
+        """End the wait for the lock `rest` of a request whose caller has gone. The body is its request id."""
+        await self._committed(self._member.read_index)
+        return _packed(await self._locks.withdraw(rest, body))
 
     async def _status(self, rest: str, body: bytes) -> Response:
         seen = self._replica.read(_machine_view)

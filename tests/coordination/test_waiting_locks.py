@@ -169,3 +169,22 @@ async def test_stopping_node_sends_earlier_and_later_waiters_away(node, keeps_pl
 
     assert [type(waiting.exception()) for waiting in (earlier, later)] == [OutcomeUnknown] * 2
     assert node.queue == queue
+
+
+@pytest.mark.parametrize(("request_number", "queue"), [(0, ["ann"]), (1, [])], ids=["replaced", "current"])
+async def test_withdrawal_ends_only_the_wait_of_its_own_request(node, request_number, queue):
+    await node.wait("ann")
+    await node.wait("ann")
+    node.locks.close(keeps_places=True)
+    await asyncio.gather(*node.running, return_exceptions=True)
+
+    await node.locks.withdraw("k", request_number.to_bytes(16, "big"))
+
+    assert node.queue == queue
+
+
+async def test_withdrawal_spares_a_request_whose_retry_is_waiting(node):
+    await node.wait("ann")
+
+    assert not await node.locks.withdraw("k", bytes(16))
+    assert node.queue == ["ann"]
