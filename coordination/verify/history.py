@@ -32,7 +32,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     `key` names the lock, session, register or task (by id, or by idempotency_key if no id was returned). A
     `process` makes one call at a time, and continues under a new number after an unknown outcome.
     `revision` is the response's X-Raft-Index, or 0 if there is none. `gave_up_ns` is when the client stopped
-    waiting for an unknown outcome; the operation may still take effect after that.
+    waiting for an unknown outcome; the operation may still take effect after that. `attempts` counts the
+    requests that were sent for it.
     """
 
     process: int
@@ -44,6 +45,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     return_ns: int | None
     revision: int = 0
     gave_up_ns: int | None = None
+    attempts: int = 1
 
     @property
     def is_known(self) -> bool:
@@ -67,7 +69,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Seen(msgspec.Struct, frozen=True, kw_only=True):
-    """An event as one watcher received it; `digest` is a hash of its full content."""
+    """An event as one watcher received it; `digest` is a hash of its full content, and `owner` a lock's."""
 
     watcher: str
     index: int
@@ -75,6 +77,7 @@ class Seen(msgspec.Struct, frozen=True, kw_only=True):
     kind: str
     subject: str
     digest: str
+    owner: str = ""
 
 
 class HistoryDamaged(Exception):

@@ -69,6 +69,7 @@ class Record:
     - `watched`: the events that the watchers received.
     - `is_drained`: whether the run ended by completing all remaining tasks, so that none may be left open.
     - `chains`: lists of task ids in which each task depends on the previous one.
+    - `faults_ns`: when each injected fault began and ended; None if the system's faults are not known.
     """
 
     operations: Sequence[Operation]
@@ -79,10 +80,11 @@ class Record:
     watched: Sequence[Seen] = ()
     is_drained: bool = False
     chains: Sequence[Sequence[str]] = ()
+    faults_ns: Sequence[Sequence[int]] | None = None
 
 
 @dataclass(slots=True)
-class _Findings:
+class Findings:
     """A collector for one check's findings. Beyond FINDINGS_MAX, it only counts them."""
 
     check: str
@@ -90,12 +92,14 @@ class _Findings:
     more: int = 0
 
     def add(self, key: str, detail: str, *operations: Operation) -> None:
+        """Record a finding, with the operations that show it."""
         if len(self.found) < FINDINGS_MAX:
             self.found.append(Finding(self.check, key, detail, operations))
         else:
             self.more += 1
 
     def result(self, promise: str, looked_at: int) -> Result:
+        """Return the check's result."""
         findings = self.found
         if self.more:
             findings = [*findings, Finding(self.check, "", f"and {self.more} more")]
@@ -121,7 +125,7 @@ def _operations_of(record: Record, *ops: str) -> list[Operation]:
 
 def check_record(record: Record) -> Result:
     """Check that each process made one call at a time, which all reasoning about order relies on."""
-    findings = _Findings("record")
+    findings = Findings("record")
     for first, second in overlapping_processes(record.operations):
         findings.add(
             str(first.process), "a process called again before its last call had returned", first, second
@@ -134,7 +138,7 @@ def check_record(record: Record) -> Result:
 
 def check_registers(record: Record, steps_max: int = STEPS_MAX) -> Result:
     """Check that each register's history is linearizable."""
-    findings = _Findings("registers")
+    findings = Findings("registers")
     keys = by_key(_operations_of(record, "register.write", "register.read"))
     for key, operations in keys.items():
         judgement = judge(operations, steps_max=steps_max)
@@ -162,7 +166,7 @@ def _token(operation: Operation) -> int:
 
 def check_lock_tokens(record: Record) -> Result:
     """Check that fencing tokens have one owner, increase, and are rejected once superseded or released."""
-    findings = _Findings("lock tokens")
+    findings = Findings("lock tokens")
     keys = by_key(_operations_of(record, "lock.acquire", "lock.renew", "lock.release"))
     for key, operations in keys.items():
         accepted = [operation for operation in operations if operation.is_ok]
@@ -188,7 +192,7 @@ def check_lock_tokens(record: Record) -> Result:
     )
 
 
-def _check_one_owner(findings: _Findings, key: str, accepted: Iterable[Operation]) -> None:
+def _check_one_owner(findings: Findings, key: str, accepted: Iterable[Operation]) -> None:
     owners: dict[int, Operation] = {}
     for operation in accepted:
         first = owners.setdefault(_token(operation), operation)
@@ -201,7 +205,7 @@ def _precedes(first: Operation, second: Operation) -> bool:
 
 
 def _check_monotonic(
-    findings: _Findings,
+    findings: Findings,
     key: str,
     accepted: Sequence[Operation],
     token_of: Callable[[Operation], int],
@@ -221,7 +225,7 @@ def _check_monotonic(
 
 def check_lock_holds(record: Record) -> Result:
     """Check mutual exclusion: during its TTL, a lock is neither granted again nor denied to its holder."""
-    findings = _Findings("lock holds")
+    findings = Findings("lock holds")
     keys = by_key(_operations_of(record, "lock.acquire", "lock.renew", "lock.release"))
     for key, operations in keys.items():
         released_ns, timeline = _first_release(operations), _Timeline(operations)
@@ -241,7 +245,7 @@ def check_lock_holds(record: Record) -> Result:
     )
 
 
-def _check_conflicts(findings: _Findings, key: str, operations: Sequence[Operation]) -> None:
+def _check_conflicts(findings: Findings, key: str, operations: Sequence[Operation]) -> None:
     """Report acquires refused in favour of an owner who cannot have held the lock during the call."""
     void_ns = _void_by(operations)
     begins: dict[str, list[int]] = defaultdict(list)
@@ -306,7 +310,7 @@ def _lease(operation: Operation) -> int:
 
 def check_lease_tokens(record: Record) -> Result:
     """Check that lease tokens are granted once, increase, and are rejected once superseded or expired."""
-    findings = _Findings("lease tokens")
+    findings = Findings("lease tokens")
     keys = by_key(_operations_of(record, "session.register", "session.heartbeat"))
     for key, operations in keys.items():
         accepted = [operation for operation in operations if operation.is_ok]
@@ -326,7 +330,7 @@ def check_lease_tokens(record: Record) -> Result:
     )
 
 
-def _reached_before(revisions: Iterable[tuple[Operation, int]]) -> Callable[[Operation], int]:
+def reached_before(revisions: Iterable[tuple[Operation, int]]) -> Callable[[Operation], int]:
     """Return a function that gives the highest of these revisions that returned before a call began, or 0."""
     returned = sorted((operation.return_ns or 0, revision) for operation, revision in revisions)
     returned_ns = [at_ns for at_ns, _ in returned]
@@ -334,7 +338,7 @@ def _reached_before(revisions: Iterable[tuple[Operation, int]]) -> Callable[[Ope
     return lambda call: highest[bisect_left(returned_ns, call.invoke_ns)]
 
 
-def _check_expired_leases(findings: _Findings, record: Record) -> None:
+def _check_expired_leases(findings: Findings, record: Record) -> None:
     """Report claims granted, and heartbeats accepted, after the revision at which their lease expired.
 
     A claim's token is its revision. A heartbeat has none, but follows every claim that returned before it began.
@@ -345,7 +349,7 @@ def _check_expired_leases(findings: _Findings, record: Record) -> None:
             expiries[seen.subject].append(seen.index)
     grants = [grant for granted in _grants(record).values() for grant in granted]
     grants.sort(key=lambda grant: grant.operation.return_ns or 0)
-    reached = _reached_before((grant.operation, grant.token) for grant in grants)
+    reached = reached_before((grant.operation, grant.token) for grant in grants)
     uses = [(grant.operation.input.get("session_name"), grant.token, grant.operation) for grant in grants] + [
         (call.key, reached(call), call) for call in _operations_of(record, "session.heartbeat") if call.is_ok
     ]
@@ -354,7 +358,7 @@ def _check_expired_leases(findings: _Findings, record: Record) -> None:
             findings.add(str(name), f"lease {_lease(call)} had expired and a {call.op} was accepted", call)
 
 
-def _check_granted_once(findings: _Findings, key: str, registered: Iterable[Operation]) -> None:
+def _check_granted_once(findings: Findings, key: str, registered: Iterable[Operation]) -> None:
     """Report lease tokens granted twice, except to a session that resumes by presenting its token."""
     grants: dict[int, Operation] = {}
     for operation in registered:
@@ -366,7 +370,7 @@ def _check_granted_once(findings: _Findings, key: str, registered: Iterable[Oper
 
 def check_leases_last(record: Record) -> Result:
     """Check that a session whose lease is still running is neither taken over nor treated as expired."""
-    findings = _Findings("leases last")
+    findings = Findings("leases last")
     keys = by_key(_operations_of(record, "session.register", "session.heartbeat"))
     lasts_ns = int(max(0.0, record.lease_s - record.slack_s) * NS_PER_S)
     for key, operations in keys.items():
@@ -444,7 +448,7 @@ def _grants(record: Record) -> dict[str, list[_Grant]]:
 
 def check_claims(record: Record) -> Result:
     """Check that each claim has one winner, and that claim tokens and attempt numbers increase together."""
-    findings = _Findings("claims")
+    findings = Findings("claims")
     grants = _grants(record)
     for task, granted in grants.items():
         winners: dict[int, _Grant] = {}
@@ -476,7 +480,7 @@ def check_claims(record: Record) -> Result:
 
 def check_completions(record: Record) -> Result:
     """Check that a task is completed once, with its newest claim token, and never claimed afterwards."""
-    findings = _Findings("completions")
+    findings = Findings("completions")
     grants = _grants(record)
     done: dict[str, Operation] = {}
     completions = _operations_of(record, "task.complete")
@@ -509,7 +513,7 @@ def check_completions(record: Record) -> Result:
 
 def check_claims_last(record: Record) -> Result:
     """Check that, until a claim expires, its completion is not rejected and its task is not reassigned."""
-    findings = _Findings("claims last")
+    findings = Findings("claims last")
     ttl_s = _claim_ttls(record)
     completions = by_key(_operations_of(record, "task.complete"))
     grants = _grants(record)
@@ -564,9 +568,9 @@ def check_empty_claims(record: Record) -> Result:
     That is the revision of its response, or a later one that any client had seen before the claim was invoked.
     A session that can take no task is given another reason, and is not checked.
     """
-    findings = _Findings("empty claims")
-    revisions, claimable = _claimable_tasks(record)
-    reached = _reached_before((operation, operation.revision) for operation in record.operations)
+    findings = Findings("empty claims")
+    revisions, claimable = claimable_tasks(record)
+    reached = reached_before((operation, operation.revision) for operation in record.operations)
     looked_at = 0
     for claim in _operations_of(record, "task.claim"):
         if not claim.revision or (claim.output or {}).get("reason") != "nothing_pending":
@@ -579,7 +583,7 @@ def check_empty_claims(record: Record) -> Result:
     return findings.result("a claim finds nothing only if no task is pending", looked_at)
 
 
-def _claimable_tasks(record: Record) -> tuple[list[int], list[str]]:
+def claimable_tasks(record: Record) -> tuple[list[int], list[str]]:
     """Return the revision of each event since the last gap, and a task that was claimable after it, or "".
 
     This relies on the traffic: every worker suits every task in the history, and no such task has a delay, a
@@ -603,7 +607,7 @@ def _claimable_tasks(record: Record) -> tuple[list[int], list[str]]:
 
 def check_enqueued(record: Record) -> Result:
     """Check that an idempotency_key yields one task, and that every claimed task was enqueued."""
-    findings = _Findings("enqueued once")
+    findings = Findings("enqueued once")
     enqueues = _operations_of(record, "task.enqueue")
     ids: dict[str, Operation] = {}
     invoked: dict[str, int] = {}
@@ -630,7 +634,7 @@ def check_enqueued(record: Record) -> Result:
 
 def check_nothing_lost(record: Record) -> Result:
     """Check that every acknowledged task and completion is present at the end."""
-    findings = _Findings("nothing lost")
+    findings = Findings("nothing lost")
     final = record.final
     if final is None:
         return findings.result(
@@ -676,7 +680,7 @@ def check_nothing_lost(record: Record) -> Result:
 
 def check_watchers(record: Record) -> Result:
     """Check that all watchers received the same events in order, without gaps or duplicates."""
-    findings = _Findings("watchers")
+    findings = Findings("watchers")
     watchers: dict[str, list[Seen]] = defaultdict(list)
     for seen in record.watched:
         watchers[seen.watcher].append(seen)
@@ -700,9 +704,7 @@ def _describe(seen: Seen) -> str:
     return f"{seen.index}.{seen.sequence} ({seen.kind} {seen.subject})"
 
 
-def _compare_events(
-    findings: _Findings, name: str, received: Sequence[Seen], history: Sequence[Seen]
-) -> None:
+def _compare_events(findings: Findings, name: str, received: Sequence[Seen], history: Sequence[Seen]) -> None:
     """Report the differences between the events that a watcher received and the full history."""
     expected = {(seen.index, seen.sequence): seen for seen in history}
     received_at = {(seen.index, seen.sequence): seen for seen in received}
@@ -718,7 +720,7 @@ def _compare_events(
 
 def check_facts(record: Record) -> Result:
     """Check that each acknowledged operation has its event, at the revision equal to any token granted."""
-    findings = _Findings("facts")
+    findings = Findings("facts")
     if record.events is None:
         return findings.result(
             "what was acknowledged is in the history of events (the events were not fetched)", 0
@@ -756,7 +758,7 @@ def check_facts(record: Record) -> Result:
     return findings.result("what was acknowledged is in the history of events, once", looked_at)
 
 
-def _check_event_counts(findings: _Findings, record: Record) -> None:
+def _check_event_counts(findings: Findings, record: Record) -> None:
     """Report keys with fewer events than acknowledged changes, or more than can have happened.
 
     No response reveals a lost or repeated write that is overwritten before anybody reads it.
@@ -774,7 +776,7 @@ def _check_event_counts(findings: _Findings, record: Record) -> None:
                 findings.add(key, f"{counts[kind, key]} {kind} events, but its calls allow {least} to {most}")
 
 
-def _check_task_steps(findings: _Findings, record: Record) -> None:
+def _check_task_steps(findings: Findings, record: Record) -> None:
     """Report a task of the run that is enqueued again, claimed while claimed, or completed while unclaimed."""
     tasks = by_key(_operations_of(record, "task.enqueue", "task.claim"))
     steps: dict[str, list[Seen]] = defaultdict(list)
@@ -788,7 +790,7 @@ def _check_task_steps(findings: _Findings, record: Record) -> None:
                 findings.add(task, f"{_describe(after)} directly after {_describe(before)}")
 
 
-def _check_event_order(findings: _Findings, events: Sequence[Seen]) -> None:
+def _check_event_order(findings: Findings, events: Sequence[Seen]) -> None:
     """Report a lock acquired while it was held, and a task claimed or completed after its completion."""
     held: dict[str, Seen] = {}
     completed: dict[str, Seen] = {}
@@ -813,7 +815,7 @@ def _check_event_order(findings: _Findings, events: Sequence[Seen]) -> None:
 
 def check_chains(record: Record) -> Result:
     """Check that no task is claimed before its dependency completes, and that every chain finishes."""
-    findings = _Findings("dependencies")
+    findings = Findings("dependencies")
     depends_on = {task: before for chain in record.chains for before, task in pairwise(chain)}
     completed: set[str] = set()
     retried: set[str] = set()
@@ -844,7 +846,7 @@ def check_stalls(record: Record) -> Result:
     Every call needs a quorum and PostgreSQL, so a success shows that both were there in that second. A
     rejection is an answer, because a lock or a session's name can rightly stay taken for as long as faults go on.
     """
-    findings = _Findings("stalls")
+    findings = Findings("stalls")
     healthy = {_last_second(operation) for operation in record.operations if operation.is_ok}
     for op in OPS:
         for stall in _unanswered_seconds(_operations_of(record, op), healthy):

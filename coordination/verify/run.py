@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.verify import chains, promises, traffic, verdict
+from coordination.verify import chains, promises, traffic, verdict, waits
 from coordination.verify.cluster import THIS_VERSION, Build, EphemeralSystem, NotStarted, Settings, Version
 from coordination.verify.faults import KINDS, Faults, plan, recoveries
 from coordination.verify.history import OPS, HistoryDamaged, Operation, Seen, read
@@ -139,7 +139,12 @@ async def _observe(
             converged = await _check_convergence(system, load)
     finally:
         recorder.close()
-    record = replace(record, operations=read(system.folder / "history.jsonl"), chains=chained)
+    record = replace(
+        record,
+        operations=read(system.folder / "history.jsonl"),
+        chains=chained,
+        faults_ns=[(fault.begin_ns, fault.end_ns) for fault in faults.done],
+    )
     extra = [
         verdict.enough_traffic(record.operations, seconds),
         _recovery_result([*troubles, *more], len(faults.done)),
@@ -171,9 +176,9 @@ def _result_of(check: str, promise: str, troubles: Sequence[str], looked_at: int
     return Result(check, promise, looked_at, tuple(Finding(check, "", trouble) for trouble in troubles))
 
 
-def _recovery_result(troubles: Sequence[str], looked_at: int) -> Result:
+def _recovery_result(troubles: Sequence[str], faults: int) -> Result:
     promise = "everything that was disrupted recovers, the API responds, and all tasks finish"
-    return _result_of("in the end", promise, troubles, looked_at)
+    return _result_of("in the end", promise, troubles, faults + 1)  # the end of the run counts as one
 
 
 def _since(begin_ns: int) -> str:
@@ -424,7 +429,7 @@ def _judge(record: Record, extra: Sequence[Result], *, folder: Path, **about: An
     found = Verdict(
         folder=str(folder),
         counts=verdict.counted(record.operations),
-        results=[*promises.check(record), *extra],
+        results=[*promises.check(record), *waits.check(record), *extra],
         **about,
     )
     _save_record(folder, record, found)
@@ -437,7 +442,9 @@ def _save_record(folder: Path, record: Record, found: Verdict) -> None:
             lines.write(msgspec.json.encode(seen) + b"\n")
     final = {"lease_s": record.lease_s, "slack_s": record.slack_s, "is_drained": record.is_drained}
     (folder / "final.json").write_bytes(
-        msgspec.json.encode(final | {"tasks": record.final, "chains": record.chains})
+        msgspec.json.encode(
+            final | {"tasks": record.final, "chains": record.chains, "faults_ns": record.faults_ns}
+        )
     )
     (folder / "verdict.json").write_text(verdict.as_json(found) + "\n")
     (folder / "verdict.txt").write_text(verdict.as_text(found) + "\n")
@@ -454,10 +461,11 @@ def recheck(folder: Path) -> Verdict:
         final=final.get("tasks"),
         is_drained=final.get("is_drained", False),
         chains=final.get("chains", ()),
+        faults_ns=final.get("faults_ns"),
         **_read_events(folder),
     )
     span_s = _span_s(operations)
-    results = promises.check(record)
+    results = [*promises.check(record), *waits.check(record)]
     earlier = _read_verdict(folder)
     if earlier is not None:
         # Some checks observed the live system and cannot be repeated from the record. Keep their results, so

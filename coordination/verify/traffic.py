@@ -33,6 +33,8 @@ PAGES_MAX = 10_000
 WATCH_PAUSE_S = 0.3
 STREAM_READ_S = 40.0
 CLAIM_WAIT_S = 1.0
+WORKER_WAIT_S = 2.5
+"""Long enough for a lost wake-up to show: with shorter waits, another worker soon takes the task."""
 MISTAKES_APART_S = 20.0
 """Minimum time between a worker's deliberate mistakes: three expired claims in a row fail its session."""
 
@@ -189,7 +191,12 @@ class Recorder:
         del self._pending[id(begun)]
 
     def finish(
-        self, begun: Operation, key: str | None, output: dict[str, Any] | None, revision: int = 0
+        self,
+        begun: Operation,
+        key: str | None,
+        output: dict[str, Any] | None,
+        revision: int = 0,
+        attempts: int = 1,
     ) -> None:
         """Write a finished operation; `output` is None if its outcome is unknown."""
         del self._pending[id(begun)]
@@ -204,6 +211,7 @@ class Recorder:
             return_ns=None if output is None else now_ns,
             revision=revision,
             gave_up_ns=now_ns if output is None else None,
+            attempts=attempts,
         )
         if done.is_ok:
             self.successes_ns.append((done.invoke_ns, now_ns))
@@ -390,13 +398,13 @@ class Client:
         recorder = self.traffic.recorder
         begun = recorder.invoke(self.number, op, key, body if recorded_input is None else recorded_input)
         try:
-            answer, was_sent = await self._send_with_retries(
+            answer, attempts = await self._send_with_retries(
                 method, path, body, timeout_s, certain=op != "task.enqueue"
             )
         except asyncio.CancelledError:
             recorder.finish(begun, key, None)
             raise
-        if not was_sent:
+        if not attempts:
             recorder.forget(begun)
             self._at += 1
             await self.traffic.pause(RETRY_PAUSE_S)
@@ -405,7 +413,7 @@ class Client:
         if answer is not None:
             output = {"status": answer.status} | (output_of or _fields)(answer)
             key = key_of(answer) if key_of is not None else key
-        recorder.finish(begun, key, output, 0 if answer is None else answer.index)
+        recorder.finish(begun, key, output, 0 if answer is None else answer.index, attempts)
         if answer is None:
             self.number = recorder.process()
             self._at += 1
@@ -416,8 +424,8 @@ class Client:
 
     async def _send_with_retries(
         self, method: str, path: str, body: Any, timeout_s: float, *, certain: bool
-    ) -> tuple[Answer | None, bool]:
-        """Return the response, or None if the outcome is unknown, and whether any attempt was sent.
+    ) -> tuple[Answer | None, int]:
+        """Return the response, or None if the outcome is unknown, and how many requests were sent.
 
         `certain` says that a 503 `no-leader` proves that nothing happened. That is false for an enqueue,
         which stores the task's row first and keeps offering it to the log.
@@ -425,23 +433,23 @@ class Client:
         # Not derived from the seed, because a running system remembers the keys of earlier runs.
         idempotency_key = uuid.uuid4().hex if method != "GET" else ""
         ends_s = time.monotonic() + OPERATION_DEADLINE_S
-        is_unknown = was_sent = False
+        is_unknown, attempts = False, 0
         while True:
             try:
                 answer = await self.traffic.api.attempt(
                     method, path, body, at=self._at, idempotency_key=idempotency_key, timeout_s=timeout_s
                 )
-                was_sent = True
+                attempts += 1
             except NotSent:
                 answer = None
-                if not was_sent:
-                    return None, False
+                if not attempts:
+                    return None, 0
             else:
                 if answer is not None and answer.status < 429:
-                    return answer, True
+                    return answer, attempts
                 is_unknown = is_unknown or answer is None or (answer.status == 503 and not certain)
             if not self._repeats or time.monotonic() > ends_s:
-                return (None if is_unknown else answer), True
+                return (None if is_unknown else answer), attempts
             self._at += 1
             await asyncio.sleep(RETRY_PAUSE_S)
 
@@ -546,7 +554,7 @@ async def hold_locks(client: Client, number: int) -> None:
         owner = f"owner-{client.number}"
         key = traffic.names.lock(number)
         path = f"locks/{quote(key, safe='')}"
-        body = {"owner_id": owner, "ttl_s": ttl_s, "wait_s": rng.choice([0, 0, 1.0])}
+        body = {"owner_id": owner, "ttl_s": ttl_s, "wait_s": rng.choice([0, 0, 1.0, ttl_s])}
         taken = await client.do("lock.acquire", key, "POST", f"{path}/acquire", body)
         if taken is None or not taken.is_ok:
             await client.think(2)
@@ -701,7 +709,7 @@ async def _work_as(client: Client, name: str, token: int) -> None:
             if heartbeat is not None and not heartbeat.is_ok and heartbeat.status < 429:
                 return
         # A claim that waits nearly always gets a task, which would leave few empty claims to check.
-        claimed = await _claim(client, name, token, wait_s=rng.choice([0, CLAIM_WAIT_S]))
+        claimed = await _claim(client, name, token, wait_s=rng.choice([0, WORKER_WAIT_S]))
         if claimed is None:
             continue
         if not claimed.is_ok:
@@ -891,6 +899,7 @@ def seen_of(name: str, event: dict[str, Any]) -> Seen:
         kind=event["kind"],
         subject=event["subject"],
         digest=hashlib.sha256(content).hexdigest()[:16],
+        owner=event["data"].get("owner_id", ""),
     )
 
 

@@ -56,6 +56,11 @@ class Verdict:
         """Whether every check held."""
         return bool(self.results) and all(result.held for result in self.results)
 
+    @property
+    def unjudged(self) -> list[str]:
+        """The checks that found nothing to judge, and so show nothing."""
+        return [result.check for result in self.results if result.held and not result.looked_at]
+
 
 def counted(operations: Sequence[Operation]) -> dict[str, dict[str, int]]:
     """Count the outcomes of each kind of operation, by HTTP status or as "unknown"."""
@@ -112,7 +117,7 @@ def untried(kinds: Sequence[str], done: Sequence[FaultAttempt]) -> list[str]:
 
 def as_json(verdict: Verdict) -> str:
     """Format `verdict` as one JSON object."""
-    return json.dumps(msgspec.to_builtins(verdict) | {"held": verdict.held})
+    return json.dumps(msgspec.to_builtins(verdict) | {"held": verdict.held, "unjudged": verdict.unjudged})
 
 
 def as_text(verdict: Verdict) -> str:
@@ -131,7 +136,10 @@ def as_text(verdict: Verdict) -> str:
             *map(_fault, verdict.faults),
         ]
     lines += ["", "checks", *(line for result in verdict.results for line in _result(result))]
-    lines += ["", *verdict.notes, f"record: {verdict.folder}"]
+    lines += ["", *verdict.notes]
+    if verdict.unjudged:
+        lines.append(f"nothing to judge in this run: {', '.join(verdict.unjudged)}")
+    lines.append(f"record: {verdict.folder}")
     lines.append(f"{'HELD' if verdict.held else 'BROKEN'}  seed {verdict.seed}")
     return "\n".join(lines)
 
@@ -154,7 +162,7 @@ def _seconds(value: float | None) -> str:
 
 
 def _result(result: Result) -> list[str]:
-    mark = "held  " if result.held else "BROKEN"
+    mark = "BROKEN" if not result.held else "held  " if result.looked_at else "EMPTY "
     lines = [f"  {mark} {result.check:<16}{result.looked_at:>8}  {result.promise}"]
     for finding in result.findings:
         lines.append(f"           {finding.key}: {finding.detail}")

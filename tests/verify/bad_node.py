@@ -84,6 +84,41 @@ def blind_claim() -> None:
     tasks.tasks_for = lambda state, *rest: tasks_for(state, *rest) if state.revision % 10 else iter(())
 
 
+def last_in_first_out() -> None:
+    """Pass a lock to the waiter that came last."""
+    from msgspec.structs import replace
+
+    from coordination.machine.rules import lock_passing
+
+    pass_on = lock_passing._pass_on
+
+    def pass_on_to_the_last(state, lock_key):
+        for event in pass_on(state, lock_key):
+            if type(event) is lock_passing.LockAcquired:
+                last = state.locks[lock_key].waiters[-1]
+                yield replace(event, owner_id=last.owner_id, request_id=last.request_id)
+            else:
+                yield event
+
+    lock_passing._pass_on = pass_on_to_the_last
+
+
+def deaf_claims() -> None:
+    """Do not wake waiting claims when a task arrives."""
+    from coordination.node import waiters
+
+    waiters._FREES_TASK.clear()
+
+
+def deaf_locks() -> None:
+    """Do not wake a waiter when it is granted the lock."""
+    from coordination.machine.events import LockAcquired
+    from coordination.node.waiters import WaitingLocks
+
+    note = WaitingLocks.note
+    WaitingLocks.note = lambda self, recorded: type(recorded.event) is LockAcquired or note(self, recorded)
+
+
 def apply_twice() -> None:
     """Apply every twentieth log entry twice. Use this on one node only."""
     from coordination.node.replica import Replica
@@ -148,6 +183,9 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         same_lease,
         hasty_retry,
         blind_claim,
+        last_in_first_out,
+        deaf_claims,
+        deaf_locks,
         apply_twice,
         skip_sync,
         forget_vote,
