@@ -147,7 +147,10 @@ def _missed_offer(call: Operation, offer_at: _Offer, writes: Sequence[Operation]
 
 
 def _task_offers(record: Record) -> Callable[[Operation], _Offer]:
-    """Return a function that gives a claim's offers: the oldest pending task, until its session changes."""
+    """Return a function that gives a claim's offers: the oldest pending task.
+
+    They end when the claim is granted a task, or its session changes.
+    """
     revisions, claimable = claimable_tasks(record)
     reached = reached_before((call, call.revision) for call in record.operations)
     changes = _events_by_subject(record, lambda kind: kind.startswith("session_"))
@@ -156,10 +159,11 @@ def _task_offers(record: Record) -> Callable[[Operation], _Offer]:
         # An empty response gives the reason of the first attempt, and the session may have changed since.
         is_able = claim.is_ok and (claim.output or {}).get("reason") in (None, "", "nothing_pending")
         later = [seen.index for seen in changes[claim.input["session_name"]] if seen.index > reached(claim)]
+        until = min([*later, claim.revision if claim.key else math.inf])
 
         def offer_at(revision: int) -> str:
             place = bisect_right(revisions, revision)
-            is_offered = is_able and place and claimable[place - 1] and not (later and later[0] <= revision)
+            is_offered = is_able and place and claimable[place - 1] and revision < until
             return f"task {claimable[place - 1]} was pending" if is_offered else ""
 
         return offer_at

@@ -132,6 +132,14 @@ def test_waiter_may_sleep_while_there_is_nothing_for_it() -> None:
     assert not broken(slept_on_task(reason="unhealthy"))
 
 
+@pytest.mark.parametrize(("granted_at", "is_held"), [(150, True), (390, False)])
+def test_claim_is_not_asleep_once_it_was_granted_a_task(granted_at: int, is_held: bool) -> None:
+    script = slept_on_task(reason="")
+    script.operations[-1] = replace(script.operations[-1], key="other", revision=granted_at)
+
+    assert results(script)["claim wake-ups"].held is is_held
+
+
 @pytest.mark.parametrize("kind", ["session_health_changed", "projection_reconciled"])
 def test_claim_may_sleep_after_its_session_changed_or_events_went_missing(kind: str) -> None:
     script = slept_on_task()
