@@ -431,7 +431,7 @@ class Client:
         which stores the task's row first and keeps offering it to the log.
         """
         # Not derived from the seed, because a running system remembers the keys of earlier runs.
-        idempotency_key = uuid.uuid4().hex if method != "GET" else ""
+        idempotency_key = "" if method == "GET" or "request_id" in (body or ()) else uuid.uuid4().hex
         ends_s = time.monotonic() + OPERATION_DEADLINE_S
         is_unknown, attempts = False, 0
         while True:
@@ -743,6 +743,8 @@ async def _claim(client: Client, name: str, token: int, *, wait_s: float = CLAIM
         "wait_s": wait_s,
         "task_types": [client.traffic.names.task_type],
     }
+    if token % 2:  # about half of the sessions claim like the agent client, without an Idempotency-Key
+        body["request_id"] = uuid.uuid4().hex
     return await client.do(
         "task.claim",
         None,
