@@ -467,14 +467,16 @@ class WaitingLocks:
             meters.LOCKS_WAITING.set(len(self._waiting))
 
     async def withdraw(self, lock_key: str, request_id: bytes) -> bool:
-        """Cancel a queued request unless somebody is waiting for it here. Return whether it was cancelled.
+        """Cancel a queued request, and return whether it was cancelled.
 
-        A lock that it was already granted stays held, because a retry may have told its owner.
+        It is spared while its owner waits here, because a cancellation names only the owner and could end a
+        newer request. A lock that it was already granted stays held, because a retry may have told its owner.
         """
         with self._replica.reading() as state:
             waiters = state.locks[lock_key].waiters if lock_key in state.locks else ()
             owner_id = next((waiter.owner_id for waiter in waiters if waiter.request_id == request_id), "")
-        if not owner_id or request_id in self._waiting:
+        here = ((waiting.command.lock_key, waiting.command.owner_id) for waiting in self._waiting.values())
+        if not owner_id or (lock_key, owner_id) in here:
             return False
         (outcome,) = await self._proposer.submit([LockWaitCancel(lock_key=lock_key, owner_id=owner_id)])
         return isinstance(outcome, Accepted)

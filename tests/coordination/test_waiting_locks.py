@@ -188,3 +188,14 @@ async def test_withdrawal_spares_a_request_whose_retry_is_waiting(node):
 
     assert not await node.locks.withdraw("k", bytes(16))
     assert node.queue == ["ann"]
+
+
+async def test_withdrawal_spares_a_newer_request_of_its_owner_that_is_not_applied_yet(node, monkeypatch):
+    await node.wait("ann")
+    node.is_cut_off = True
+    node.running[0].cancel()
+    await settled()
+    monkeypatch.setattr(node, "submit", lambda _: asyncio.Event().wait())
+    await node.wait("ann")
+
+    assert not await asyncio.wait_for(node.locks.withdraw("k", bytes(16)), 5)
