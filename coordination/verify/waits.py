@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
+from coordination.log.links import LOOK_TIMEOUT_S
 from coordination.verify.history import NS_PER_S, Operation, Seen, by_key
 from coordination.verify.promises import (
     GAP_MARKERS,
@@ -47,7 +48,8 @@ class _Margins:
     """How long a long poll may take to join its queue, or to return once it is its turn.
 
     That depends on how long the other calls took, and so allows for a busy machine and for the after-effects
-    of a fault. There is no limit during a fault, or while any call fails or is retried.
+    of a fault. There is no limit during a fault, or while any call fails or is retried. Nor is there while one
+    is so slow that a web process may have given up on a node, which sends its waiters to the back.
     """
 
     def __init__(self, record: Record) -> None:
@@ -58,7 +60,11 @@ class _Margins:
             if not _is_plain(call):
                 self._allow(call.invoke_ns, _end_ns(call), math.inf)
             elif not _may_wait(call):
-                self._allow(call.invoke_ns, _end_ns(call), SLOWEST_CALLS * (_end_ns(call) - call.invoke_ns))
+                took_ns = _end_ns(call) - call.invoke_ns
+                is_stalled = took_ns >= LOOK_TIMEOUT_S * NS_PER_S
+                self._allow(
+                    call.invoke_ns, _end_ns(call), math.inf if is_stalled else SLOWEST_CALLS * took_ns
+                )
 
     def _allow(self, begin_ns: int, end_ns: int, margin_ns: float) -> None:
         for slot in _slots(begin_ns, end_ns):

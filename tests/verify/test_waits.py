@@ -82,7 +82,7 @@ def test_anomaly_is_found_only_without_a_fault(anomaly: Callable[[], Script], ch
 
 
 @each_anomaly
-@pytest.mark.parametrize(("end", "status"), [(2.5, 200), (1.2, 503), (1.2, None)])
+@pytest.mark.parametrize(("end", "status"), [(1.65, 200), (1.2, 503), (1.2, None)])
 def test_slow_or_failed_call_excuses_a_waiter(
     anomaly: Callable[[], Script], check: str, end: float, status: int | None
 ) -> None:
