@@ -73,7 +73,7 @@ def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classr
     page = answer.content.decode()
     assert "5 wrong answers in a row" in page
     assert "Under the rules, it would have interrupted you." in page
-    assert "No alert was stored" in page
+    assert "No alert had been stored" in page
     assert "Nothing typed or tapped for a while" in page
     assert "; threshold: " in page
     assert "does not record when alerts were paused" in page

@@ -102,7 +102,8 @@ _ORDER = (
     "below",
 )
 _FOR_COMPARISON = "reference"
-# By this long after an episode has opened, its alert is stored. Closing takes longer (10 s by default).
+# By this long after an episode has opened, a worker that keeps up has stored its alert. Closing takes longer
+# (10 s by default).
 _JUST_OPENED = timedelta(seconds=5)
 
 
@@ -263,7 +264,11 @@ def _recorded_sentences(why: Why) -> tuple[str, ...]:
     if why.status not in ("interrupted", "listed", "closing"):
         return ()
     if why.recorded is None:
-        return (_("No alert was stored: this answer comes from applying the rules to the app’s data."),)
+        return (
+            _(
+                "No alert had been stored by then: this answer comes from applying the rules to the app’s data."
+            ),
+        )
     closed = CLOSED_AS.get(why.recorded.closed_as)
     return (
         _("Stored as an alert at %(at)s.") % {"at": _format_time(why.recorded.raised_at)},
