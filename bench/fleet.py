@@ -165,7 +165,7 @@ def keep_responses(database_url: str, count: int) -> None:
         connection.execute(f"ALTER TABLE {RESPONSES} DROP CONSTRAINT idempotency_key_once")
         connection.execute(
             f"INSERT INTO {RESPONSES} (caller, method, path, key, body_digest, started_at, answered_at, status, headers, body)"
-            " SELECT caller, method, '/api/v1/tasks/claim', encode(sha256(int8send(n)), 'hex'), body_digest,"
+            " SELECT caller, method, '/api/v1/tasks', encode(sha256(int8send(n)), 'hex'), body_digest,"
             "   now() - interval '24 h' * n / %(count)s, now(), 200, headers, repeat('x', 400)::bytea"
             f" FROM (SELECT * FROM {RESPONSES} LIMIT 1) one, generate_series(%(count)s::bigint, 1, -1) n",
             {"count": count},
