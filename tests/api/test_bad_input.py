@@ -459,7 +459,7 @@ def test_overlong_list_is_refused_without_validating_its_items(site, name):
         ({"session_name": "a b", "lease_token": 1}, "Only characters of A-Za-z0-9._:/- are allowed."),
         (
             {"session": "a", "lease_token": 1},
-            "Unknown field. Known here: session_name, lease_token, max, wait_s, task_types.",
+            "Unknown field. Known here: session_name, lease_token, max, wait_s, task_types, request_id.",
         ),
     ],
 )
