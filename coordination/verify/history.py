@@ -48,6 +48,11 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     attempts: int = 1
 
     @property
+    def waited_until_ns(self) -> int:
+        """The last moment at which the client is known to have waited for the call."""
+        return self.return_ns or self.gave_up_ns or self.invoke_ns
+
+    @property
     def is_known(self) -> bool:
         """Whether the outcome is known."""
         return self.output is not None

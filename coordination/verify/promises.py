@@ -871,7 +871,7 @@ def _unanswered_seconds(calls: Sequence[Operation], healthy: set[int]) -> list[l
 
 def _last_second(call: Operation) -> int:
     """Return the last second on the history's clock in which the client is known to have waited for `call`."""
-    return (call.return_ns or call.gave_up_ns or call.invoke_ns) // NS_PER_S
+    return call.waited_until_ns // NS_PER_S
 
 
 CHECKS: tuple[Callable[[Record], Result], ...] = (

@@ -429,11 +429,16 @@ def _judge(record: Record, extra: Sequence[Result], *, folder: Path, **about: An
     found = Verdict(
         folder=str(folder),
         counts=verdict.counted(record.operations),
-        results=[*promises.check(record), *waits.check(record), *extra],
+        results=[*_check_record(record), *extra],
         **about,
     )
     _save_record(folder, record, found)
     return found
+
+
+def _check_record(record: Record) -> list[Result]:
+    """Run the checks that need only the record, and that `recheck` can therefore repeat."""
+    return [*promises.check(record), *waits.check(record)]
 
 
 def _save_record(folder: Path, record: Record, found: Verdict) -> None:
@@ -465,7 +470,7 @@ def recheck(folder: Path) -> Verdict:
         **_read_events(folder),
     )
     span_s = _span_s(operations)
-    results = [*promises.check(record), *waits.check(record)]
+    results = _check_record(record)
     earlier = _read_verdict(folder)
     if earlier is not None:
         # Some checks observed the live system and cannot be repeated from the record. Keep their results, so

@@ -58,12 +58,12 @@ class _Margins:
             self._allow(begin_ns, end_ns + AFTER_FAULT_NS, math.inf)
         for call in record.operations:
             if not _is_plain(call):
-                self._allow(call.invoke_ns, _end_ns(call), math.inf)
+                self._allow(call.invoke_ns, call.waited_until_ns, math.inf)
             elif not _may_wait(call):
-                took_ns = _end_ns(call) - call.invoke_ns
+                took_ns = call.waited_until_ns - call.invoke_ns
                 is_stalled = took_ns >= LOOK_TIMEOUT_S * NS_PER_S
                 self._allow(
-                    call.invoke_ns, _end_ns(call), math.inf if is_stalled else SLOWEST_CALLS * took_ns
+                    call.invoke_ns, call.waited_until_ns, math.inf if is_stalled else SLOWEST_CALLS * took_ns
                 )
 
     def _allow(self, begin_ns: int, end_ns: int, margin_ns: float) -> None:
@@ -77,10 +77,6 @@ class _Margins:
 
 def _slots(begin_ns: int, end_ns: int) -> range:
     return range(begin_ns // SLOT_NS, end_ns // SLOT_NS + 1)
-
-
-def _end_ns(call: Operation) -> int:
-    return call.return_ns or call.gave_up_ns or call.invoke_ns
 
 
 def _is_plain(call: Operation) -> bool:
@@ -101,8 +97,10 @@ def _check_lock_order(record: Record, margins: _Margins) -> Result:
     for key, calls in by_key(call for call in record.operations if call.op == "lock.acquire").items():
         invoked_ns = [call.invoke_ns for call in calls]
         for first in filter(_may_wait, calls):
-            queued_ns = first.invoke_ns + margins.between(first.invoke_ns, _end_ns(first))
-            for later in calls[bisect_left(invoked_ns, queued_ns) : bisect_left(invoked_ns, _end_ns(first))]:
+            queued_ns = first.invoke_ns + margins.between(first.invoke_ns, first.waited_until_ns)
+            for later in calls[
+                bisect_left(invoked_ns, queued_ns) : bisect_left(invoked_ns, first.waited_until_ns)
+            ]:
                 if 0 < _new_token(later) < first.revision:
                     looked_at += 1
                     findings.add(
@@ -133,12 +131,16 @@ def _check_wake_ups(
     for call in record.operations:
         if call.op != op or not _may_wait(call) or not _is_plain(call):
             continue
-        during = writes[bisect_left(invoked_ns, call.invoke_ns) : bisect_left(invoked_ns, _end_ns(call))]
+        during = writes[
+            bisect_left(invoked_ns, call.invoke_ns) : bisect_left(invoked_ns, call.waited_until_ns)
+        ]
         if missed := _missed_offer(call, offers(call), during, margins):
             looked_at += 1
             findings.add(call.input.get("session_name") or str(call.key), f"slept on although {missed}", call)
         elif call.is_ok and call.key and any(write.revision < call.revision for write in during):
-            looked_at += margins.between(call.invoke_ns, _end_ns(call)) < call.input["wait_s"] * NS_PER_S
+            looked_at += (
+                margins.between(call.invoke_ns, call.waited_until_ns) < call.input["wait_s"] * NS_PER_S
+            )
     return findings.result(f"a waiting {op} returns once it can be served", looked_at)
 
 
@@ -147,7 +149,7 @@ def _missed_offer(call: Operation, offer_at: _Offer, writes: Sequence[Operation]
     in_order = sorted(writes, key=lambda write: write.revision)
     for offer, (first, *rest) in groupby(in_order, key=lambda write: offer_at(write.revision)):
         for last in rest if offer else ():
-            if last.invoke_ns - _end_ns(first) > margins.between(call.invoke_ns, _end_ns(last)):
+            if last.invoke_ns - first.waited_until_ns > margins.between(call.invoke_ns, last.waited_until_ns):
                 return f"{offer} from revision {first.revision} to {last.revision}"
     return ""
 
