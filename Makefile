@@ -33,12 +33,13 @@ ifneq ($(COVER),)
 	@$(BIN)/python -m coverage report --fail-under=98 --include='coordination/machine/*,usability/detection/*'
 endif
 
-# Kills detection workers at random for two minutes, suspends nodes for one minute, then runs 20,000 seeds of the
-# cluster simulation, which takes an hour or two. SEEDS=A-B selects other seeds.
+# Kills detection workers at random for two minutes, suspends nodes for one minute, runs `verify` on each broken
+# build, then runs 20,000 seeds of the cluster simulation, which takes an hour or two. SEEDS=A-B selects other seeds.
 SEEDS ?= 0-19999
 soak: venv
 	@GAIA_CHAOS_S=120 $(BIN)/python -m pytest -q tests/usability/test_workers_killed.py
 	@GAIA_STOPPED_S=60 $(BIN)/python -m pytest -q tests/coordination/test_cluster_time.py
+	@GAIA_BAD_BUILDS=1 $(BIN)/python -m pytest -q tests/verify/test_run.py -k broken_build
 	@GAIA_SIMULATION_SEEDS=$(SEEDS) $(BIN)/python -m pytest -q -n 2 tests/log/test_simulation.py
 
 # Takes half an hour. FULL=1 runs the largest benchmarks at the size their goals specify, which takes over an hour.

@@ -9,7 +9,7 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from coordination.verify.traffic import CLAIM_WAIT_S, RETRY_PAUSE_S, Refused, Traffic
+from coordination.verify.traffic import CLAIM_WAIT_S, RETRY_PAUSE_S, Refused, Traffic, lease_of_new_session
 
 LENGTH = 3
 CHAIN_TIMEOUT_S = 90.0
@@ -55,7 +55,7 @@ class Chain:
             elif self._lease:
                 await self._work()
             else:
-                await self._register()
+                self._lease = await lease_of_new_session(self._traffic, "chain")
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _enqueue(self) -> None:
@@ -80,14 +80,6 @@ class Chain:
         self._has_failed = True
         for task in (self.tasks[-1], *self.tasks):
             await self._ask("POST", f"tasks/{task}/retry", {})
-
-    async def _register(self) -> None:
-        """Register a session. It sends no heartbeats: if its lease expires, a new session takes over."""
-        name = self._traffic.names.session("chain", self._traffic.next("chain session"))
-        body = {"session_name": name, "tier": "worker", "provider": "claude"}
-        response = await self._ask("POST", "sessions", body)
-        if response.is_ok:
-            self._lease = {"session_name": name, "lease_token": response.body["lease_token"]}
 
     async def _work(self) -> None:
         request = self._lease | {"task_types": [self._type], "wait_s": CLAIM_WAIT_S}

@@ -22,6 +22,7 @@ from coordination.verify.faults import KINDS, Faults, plan, recoveries
 from coordination.verify.history import OPS, HistoryDamaged, Operation, Seen, read
 from coordination.verify.network import Namespaces, Proxies
 from coordination.verify.promises import Finding, Record, Result
+from coordination.verify.races import Races
 from coordination.verify.traffic import Api, Load, Names, Recorder, Refused, Traffic
 from coordination.verify.verdict import Verdict
 
@@ -128,6 +129,8 @@ async def _observe(
             faults = Faults(system, api, on_done=lambda fault: on_progress(f"  {_since(begin_ns)}  {fault}"))
             watching = _watch(load, 0)
             chaining = asyncio.ensure_future(chains.run(load))
+            races = Races(load)
+            racing = asyncio.ensure_future(races.run())
             planned = plan(options.seed, options.seconds, _applicable_faults(options.kinds, options.nodes))
             await _under_load(load, faults.run(planned, time.monotonic() + options.seconds), options.seconds)
             on_progress(f"  {_since(begin_ns)}  healed; finishing the remaining tasks")
@@ -136,6 +139,7 @@ async def _observe(
             chained = await chaining
             record, more = await _drain_and_fetch(load, watching, after=0)
             more += await _stuck_locks(load)
+            raced = await races.judge(racing)
             converged = await _check_convergence(system, load)
     finally:
         recorder.close()
@@ -148,6 +152,7 @@ async def _observe(
     extra = [
         verdict.enough_traffic(record.operations, seconds),
         _recovery_result([*troubles, *more], len(faults.done)),
+        raced,
         converged,
         _result_of("processes", "no process ends by itself", system.deaths, len(system.parts)),
     ]
@@ -239,7 +244,7 @@ async def _drain_and_fetch(
     try:
         if not await traffic.drain(load, DRAIN_TIMEOUT_S):
             troubles.append(f"{load.open_tasks} acknowledged tasks were not completed in time")
-        final = await traffic.all_tasks(load.api, load.names.task_type)
+        final = await traffic.all_tasks(load.api, load.names.task_type, "status", "idempotency_key")
         events = await traffic.all_events(load.api, after)
         load.watch_until = events[-1].index if events else after
         await asyncio.wait(watching, timeout=WATCH_TIMEOUT_S)

@@ -920,8 +920,19 @@ async def all_events(api: Api, after: int) -> list[Seen]:
     raise Refused(f"more than {PAGES_MAX} pages of events")
 
 
-async def all_tasks(api: Api, task_type: str) -> dict[str, dict[str, Any]]:
-    """Fetch the current status and idempotency_key of the run's tasks, by id. Raises Refused."""
+async def lease_of_new_session(traffic: Traffic, role: str) -> dict[str, Any]:
+    """Register an unrecorded session, and return its name and lease token as a claim needs them. Raises Refused.
+
+    It sends no heartbeats, so the caller replaces it when its lease has expired.
+    """
+    name = traffic.names.session(role, traffic.next(f"{role} session"))
+    body = {"session_name": name, "tier": "worker", "provider": "claude"}
+    answer = await traffic.api.ask("POST", "sessions", body)
+    return {"session_name": name, "lease_token": answer.body["lease_token"]} if answer.is_ok else {}
+
+
+async def all_tasks(api: Api, task_type: str, *fields: str) -> dict[str, dict[str, Any]]:
+    """Fetch the current `fields` of all tasks of a type, by id. Raises Refused."""
     found: dict[str, dict[str, Any]] = {}
     path = f"tasks?task_type={task_type}&limit={PAGE}&consistency=linearizable"
     for _ in range(PAGES_MAX):
@@ -929,7 +940,7 @@ async def all_tasks(api: Api, task_type: str) -> dict[str, dict[str, Any]]:
         if not answer.is_ok:
             raise Refused(f"GET tasks: {answer.status} {answer.body}")
         for row in answer.body["results"]:
-            found[row["id"]] = {"status": row["status"], "idempotency_key": row["idempotency_key"]}
+            found[row["id"]] = {name: row[name] for name in fields}
         if answer.body["next"] is None:
             return found
         path = answer.body["next"].partition("/api/v1/")[2]

@@ -119,6 +119,27 @@ def deaf_locks() -> None:
     WaitingLocks.note = lambda self, recorded: type(recorded.event) is LockAcquired or note(self, recorded)
 
 
+def late_cancel() -> None:
+    """Accept the cancellation of a task that is already completed."""
+    from coordination.machine import machine
+    from coordination.machine.commands import TaskCancel
+    from coordination.machine.rules import tasks
+
+    def cancel(state, command):
+        if final := state.finals.get(command.task_id):
+            return tasks._final_answer(final)
+        return (yield from tasks.cancel(state, command))
+
+    machine._RULES[TaskCancel] = cancel
+
+
+def uncounted_delete() -> None:
+    """Keep counting a finished task in its lesson after it is deleted."""
+    from coordination.machine.rules import tasks
+
+    tasks.uncount_final = lambda *_: ()
+
+
 def apply_twice() -> None:
     """Apply every twentieth log entry twice. Use this on one node only."""
     from coordination.node.replica import Replica
@@ -186,6 +207,8 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         last_in_first_out,
         deaf_claims,
         deaf_locks,
+        late_cancel,
+        uncounted_delete,
         apply_twice,
         skip_sync,
         forget_vote,

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import os
 import subprocess
 import sys
 import time
@@ -25,6 +26,22 @@ from tests.verify.histories import Script
 TIMEOUT_S = 240
 SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "300ms", "RAFT_ELECTION_TIMEOUT": "900ms"}
 """Longer timeouts: two cores are shared with other tests, and elections caused by load would only cost time."""
+DETECTED_BY = {
+    "stale_token": "lock tokens",
+    "stuck_lock": "in the end",
+    "short_leases": "leases last",
+    "same_lease": "lease tokens",
+    "hasty_retry": "dependencies",
+    "blind_claim": "empty claims",
+    "last_in_first_out": "lock order",
+    "deaf_locks": "lock wake-ups",
+    "deaf_claims": "claim wake-ups",
+    "late_cancel": "races",
+    "uncounted_delete": "races",
+    "apply_twice": "convergence",
+    "skip_sync": "facts",
+}
+"""A check that fails for each broken build of `bad_node.py`, as docs/verify.md lists them."""
 
 
 def run(*command: str, **settings: str) -> tuple[int, dict[str, Any], str]:
@@ -63,6 +80,7 @@ def test_verify_passes_under_leader_kills_and_pauses(tmp_path: Path) -> None:
     history = read(Path(verdict["folder"]) / "history.jsonl")
     assert {one.op for one in history} == set(OPS)
     assert sum(one.is_ok for one in history) > 100
+    assert not {"dependencies", "races"} & set(verdict["unjudged"]), output
     assert "dependencies" in {result.check for result in recheck(Path(verdict["folder"])).results}
 
 
@@ -108,6 +126,15 @@ def test_upgrade_from_a_checkout_without_a_venv_is_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.timeout(TIMEOUT_S)
+@pytest.mark.skipif(not os.environ.get("GAIA_BAD_BUILDS"), reason="takes ten minutes; `make soak` runs it")
+@pytest.mark.parametrize(("build", "check"), DETECTED_BY.items())
+def test_verify_detects_each_broken_build(tmp_path: Path, build: str, check: str) -> None:
+    _, verdict, output = run("-m", "tests.verify.bad", build, "--folder", str(tmp_path), "--seconds", "20")
+
+    assert check in broken(verdict), output
+
+
+@pytest.mark.timeout(TIMEOUT_S)
 def test_verify_detects_nodes_that_grant_a_held_lock(tmp_path: Path) -> None:
     code, verdict, output = run("-m", "tests.verify.bad", "two_holders", "--folder", str(tmp_path))
 
@@ -144,6 +171,9 @@ def test_single_node_run_notes_the_faults_it_did_not_try(tmp_path: Path, monkeyp
         "Faults": Mock(return_value=faults),
         "_watch": Mock(),
         "chains.run": AsyncMock(return_value=()),
+        "Races": Mock(
+            return_value=Mock(run=AsyncMock(), judge=AsyncMock(return_value=Result("races", "", 0)))
+        ),
         "_under_load": AsyncMock(),
         "_settle": AsyncMock(return_value=[]),
         "_drain_and_fetch": AsyncMock(return_value=(Record(operations=(), lease_s=6.0, slack_s=0.0), [])),
