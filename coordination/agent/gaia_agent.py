@@ -783,15 +783,21 @@ class Session:
         if age_s < min(beat_s, task.get("claim_expires_in_s", math.inf) / 3):
             return True
         try:
-            self.client(
-                "POST", f"tasks/{_quote_path(task['id'])}/renew", {"claim_token": task["claim_token"]}
-            )
+            self.renew(task)
         except AgentError as error:
             if error.code not in (STALE, MISSING):
                 raise
             self.state_file.forget_claim(task["id"])
             return False
         return True
+
+    def renew(self, task: dict[str, Any], **kwargs: Any) -> None:
+        """Renew the claim on `task`, and update the deadline in `task`."""
+        body = {"claim_token": task["claim_token"]}
+        answer = self.client("POST", f"tasks/{_quote_path(task['id'])}/renew", body, **kwargs)
+        task |= {
+            name: answer[name] for name in ("claim_expires_at", "claim_expires_in_s") if answer.get(name)
+        }
 
     def is_superseded(self, directive: dict[str, Any]) -> bool:
         """Return whether `directive` is about an old claim on a task that was claimed here again."""
@@ -1141,8 +1147,6 @@ class Work:
         self.task = task
         self.id = str(task["id"])
         self.token = int(task["claim_token"])
-        # Older servers omit `claim_expires_in_s`.
-        self.renewed_every_s = task.get("claim_expires_in_s", math.inf) / 3
         self.cancelled = threading.Event()  # the claim has ended: stop, and report nothing
         self.child: Child | None = None
         self._start_lock = threading.Lock()  # covers the gap between starting the command and setting `child`
@@ -1153,6 +1157,11 @@ class Work:
         # Retry this task's requests for as long as the claim lasts: hours of work may depend on them.
         self.retry_options: dict[str, Any] = {"retry_s": math.inf, "stop": self.cancelled.is_set}
         self._progress_path = folder / f"{self.id}-{self.token}.progress"
+
+    @property
+    def renewed_every_s(self) -> float:
+        """How often the claim needs renewing. Older servers omit `claim_expires_in_s`."""
+        return float(self.task.get("claim_expires_in_s", math.inf)) / 3
 
     def begin(self, command: list[str], environment: dict[str, str], watchdog: Watchdog) -> Child | None:
         """Start the command, or return None if the work is already cancelled. Raises OSError."""
@@ -1469,6 +1478,9 @@ class Worker:
         self._session.client(
             "POST", f"tasks/{work.id}/start", {"claim_token": work.token}, **work.retry_options
         )
+        if work.renewed_every_s < self._interval_s:
+            # A retried claim has only part of its time left, which must not set the pace of all heartbeats.
+            self._session.renew(work.task, **work.retry_options)
         self._session.fetch_data(work.task, **work.retry_options)
         status = self._run_once(work)
         outage = Backoff(self._arguments.outage_s)

@@ -387,6 +387,10 @@ class TaskChangeSerializer(serializers.Serializer):
     claim_expires_at = serializers.DateTimeField(
         allow_null=True, help_text="When the current claim expires. Null if there is none."
     )
+    claim_expires_in_s = serializers.FloatField(
+        allow_null=True,
+        help_text="The same in seconds from now, in case your clock differs from the server's.",
+    )
     run_after = serializers.DateTimeField(
         allow_null=True, help_text="When a delayed task can next be claimed. Null if it is not delayed."
     )
@@ -654,6 +658,7 @@ def task_change(done: services.TaskChange) -> dict[str, Any]:
         "retry_count": done.retry_count,
         "claim_token": done.claim_token,
         "claim_expires_at": done.claim_expires_at,
+        "claim_expires_in_s": done.claim_expires_in_s,
         "run_after": done.run_after,
     }
 

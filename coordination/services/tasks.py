@@ -113,6 +113,7 @@ class TaskChange(msgspec.Struct, frozen=True):
     retry_count: int
     claim_token: int
     claim_expires_at: datetime | None
+    claim_expires_in_s: float | None
     run_after: datetime | None
     revision: int
     known: bool = False
@@ -129,6 +130,7 @@ def _change(outcome: Outcome) -> TaskChange:
         retry_count=answer.retry_count,
         claim_token=answer.claim_token,
         claim_expires_at=in_ms(answer.ttl_ms) if answer.ttl_ms else None,
+        claim_expires_in_s=answer.ttl_ms / 1000 if answer.ttl_ms else None,
         run_after=in_ms(answer.run_after_ms) if answer.run_after_ms else None,
         revision=revision,
         known=answer.known,
@@ -681,7 +683,9 @@ def _only(answers: Sequence[_Answer]) -> TaskChange:
 
 def _as_completed(completion: Completion, retry_count: int, revision: int) -> TaskChange:
     status = TaskStatus.COMPLETED.value
-    return TaskChange(completion.task_id, status, retry_count, completion.claim_token, None, None, revision)
+    return TaskChange(
+        completion.task_id, status, retry_count, completion.claim_token, None, None, None, revision
+    )
 
 
 def _complete_command(completion: Completion, by: Caller) -> commands.TaskComplete:

@@ -311,6 +311,20 @@ def test_task_is_skipped_if_its_claim_is_stale_at_start(server, agent):
     assert not server.received("POST tasks/t1/complete") + server.received("POST tasks/t1/fail")
 
 
+def test_claim_that_arrives_nearly_expired_is_renewed_at_the_pace_of_its_full_length(server, agent):
+    server.with_tasks(task(1, claim_expires_in_s=0.1))
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))
+    server.on("POST tasks/t1/renew", {"claim_expires_in_s": 600.0})
+    slow_echo = (sys.executable, "-c", "import time; time.sleep(1); print(input())")
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--", *slow_echo).events()
+
+    (completion,) = server.received("POST tasks/t1/complete")
+    assert completion.body["result"]["claim_expires_in_s"] == 600
+    after_renewal = server.requests[server.requests.index(*server.received("POST tasks/t1/renew")) :]
+    assert sum(request.verb.endswith("/heartbeat") for request in after_renewal) < 10
+
+
 def test_claim_shorter_than_the_heartbeat_interval_is_renewed_in_time(server, agent, tmp_path):
     server.with_tasks(task(1, claim_expires_in_s=0.5))
     server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))

@@ -60,6 +60,18 @@ def test_late_retry_is_told_that_its_claim_has_no_time_left(site, claim, kind):
     assert (late["claim_token"], late["claim_expires_in_s"]) == (first["claim_token"], 0)
 
 
+def test_renewal_tells_the_claims_full_length(site, claim, kind):
+    site.task(kind, claim_ttl_s=90)
+    (task,) = site.agent("POST", "tasks/claim", claim).json()["tasks"]
+
+    renewed, done = (
+        site.agent("POST", f"tasks/{task['id']}/{verb}", {"claim_token": task["claim_token"]}).json()
+        for verb in ("renew", "complete")
+    )
+
+    assert (renewed["claim_expires_in_s"], done["claim_expires_in_s"]) == (90, None)
+
+
 def test_session_that_registered_again_does_not_get_the_grant_of_its_old_lease(site, claim, kind):
     site.task(kind)
     ((old_token, _),) = grants(site.agent("POST", "tasks/claim", claim))
