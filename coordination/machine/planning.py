@@ -28,16 +28,31 @@ def plan_assignments(state: State, limit: int, planned_before: int = 0) -> dict[
     sessions = push_sessions(state) if state.queue else []
     draft = _DraftPlan(state, sessions)
     first = planned_before % max(1, len(sessions))
-    with state.queue.dry_run() as take:
-        for session in sessions[first:] + sessions[:first]:
-            if choice := next(tasks_for(state, session), None):
-                task_id, _ = choice
-                take(task_id)
-                if name := draft.assign(state.tasks[task_id]):
-                    planned[task_id] = name
-            if not state.queue or len(planned) >= limit or draft.scores_computed >= MAX_SCORES:
-                break
+    for task in _next_tasks(state, sessions[first:] + sessions[:first], limit):
+        if name := draft.assign(task):
+            planned[task.task_id] = name
+        if draft.scores_computed >= MAX_SCORES:
+            break
     return planned
+
+
+def _next_tasks(state: State, sessions: list[Session], limit: int) -> list[Task]:
+    """Return up to `limit` tasks that these sessions would claim, one each, in the order of the queue.
+
+    In the order of the sessions, a task that anyone can do could fill the only session that suits a more
+    urgent one.
+    """
+    places: list[tuple[int, int, str]] = []
+    with state.queue.dry_run() as take:
+        for session in sessions:
+            if choice := next(tasks_for(state, session), None):
+                task_id, bonus_ms = choice
+                take(task_id)
+                task = state.tasks[task_id]
+                places.append((task.order_ms - bonus_ms, task.order_seq, task_id))
+            if not state.queue or len(places) >= limit:
+                break
+    return [state.tasks[task_id] for _, _, task_id in sorted(places)]
 
 
 class _DraftPlan:

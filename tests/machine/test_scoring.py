@@ -490,7 +490,19 @@ def test_short_plans_rotate_through_all_sessions():
     assert [plan_assignments(driver.machine.state, 1, before) for before in range(4)] == [
         {name: name} for name in "abca"
     ]
-    assert list(plan_assignments(driver.machine.state, 3, 2)) == list("cab")
+    assert plan_assignments(driver.machine.state, 2, 2).keys() == {"c", "a"}
+
+
+@pytest.mark.parametrize("planned_before", [0, 1])
+def test_plan_does_not_fill_the_only_session_for_an_urgent_task_with_a_later_one(planned_before):
+    """Sessions that finish together are planned in the same order every time, so the task would starve."""
+    driver = MachineDriver()
+    driver.register("ann", accepts_push=True, max_concurrent_tasks=1)
+    driver.register("ben", accepts_push=True, max_concurrent_tasks=1, capabilities=("gpu",), lesson_id="L")
+    driver.enqueue("urgent", priority=1_000, required_capabilities=("gpu",))
+    driver.enqueue("plain", lesson_id="L")
+
+    assert plan_assignments(driver.machine.state, 10, planned_before) == {"urgent": "ben", "plain": "ann"}
 
 
 @given(st.randoms(use_true_random=True))
