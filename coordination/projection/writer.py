@@ -304,16 +304,13 @@ def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lo
     _settle_finals(cursor, state, _finals(state, ends), watermark)
     _clear_results_of_live_tasks(cursor, state)
     _settle_unknown_tasks(cursor, state, watermark, is_lost=is_lost)
-    _drop_unknown_locks_and_affinities(cursor, state, is_lost=is_lost)
+    _drop_unknown_locks_and_affinities(cursor, state)
     cursor.execute(
         "UPDATE coordination_claudesession SET status = 'offline', health_status = 'unhealthy', lease_token = 0,"
         " current_task_count = 0, updated_at = now()"
         " WHERE status <> 'offline' AND NOT session_name = ANY(%s::text[])",
         [sorted(changes.sessions)],
     )
-    if is_lost:
-        # The new cluster's lesson counters start at zero, so keep the more complete ones in the rows.
-        changes.lessons.clear()
     changes.history = [
         history_of(recorded)
         for recorded in state.ring
@@ -497,11 +494,9 @@ def _settle_unknown_tasks(
     )
 
 
-def _drop_unknown_locks_and_affinities(cursor: CursorWrapper, state: State, *, is_lost: bool) -> None:
+def _drop_unknown_locks_and_affinities(cursor: CursorWrapper, state: State) -> None:
     held = [text(lock.lock_key) for lock in state.locks.values() if lock.owner_id]
     cursor.execute("DELETE FROM coordination_distributedlock WHERE NOT lock_key = ANY(%s::text[])", [held])
-    if is_lost:
-        return
     pairs = [
         (state.sessions[session_id].session_name, lesson_id)
         for session_id, rows in state.affinities.items()

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import (
+    AffinitySet,
     LessonArchive,
     LessonDelete,
     LockAcquire,
@@ -467,6 +468,29 @@ def test_completed_task_that_a_restored_backup_runs_again_loses_its_old_result()
     assert again.result is None
 
 
+def test_restored_backup_resets_the_rows_of_its_lessons_and_affinities():
+    """Or a lesson would show as completed while its tasks run again, and could never be reopened if archived."""
+    base_rows()
+    old, new = History(), History()
+    old.play(BUSY[:5])
+    new.machine.restore(old.machine.snapshot())
+    project(old.events, US)
+    at_backup = shown(new.state)
+    old.submit(
+        TaskComplete(task_id=TASKS[0], claim_token=old.token_of(TASKS[0])),
+        LessonArchive(lesson_id=LESSONS[1]),
+        AffinitySet(affinity_id="", session_name="ben", lesson_id=""),
+    )
+    project(old.events, US)
+    ProjectionState.objects.update(reserved_by=OTHERS.cluster_id)
+    new.submit(RevisionRaise(revision=old.state.revision + writer.REVISION_MARGIN))
+
+    reconcile(new.state, OTHERS)
+
+    restored = shown(new.state)
+    assert (restored["lessons"], restored["affinities"]) == (at_backup["lessons"], at_backup["affinities"])
+
+
 def test_task_lost_by_a_restore_with_the_same_cluster_id_is_requeued():
     """This happens when one backup is restored twice under the same name."""
     base_rows()
@@ -509,7 +533,7 @@ def test_new_cluster_after_total_data_loss_starts_above_the_watermark():
         project(new.events, OTHERS)
     with pytest.raises(ForeignRows):
         reconcile(copy_of(new.state, new), OTHERS)
-    new.submit(RevisionRaise(revision=old.state.revision + 1000), LessonArchive(lesson_id=LESSONS[0]))
+    new.submit(RevisionRaise(revision=old.state.revision + 1000))
     reconcile(copy_of(new.state, new), OTHERS)
     new.submit(SessionRegister(session_id=str(uuid.uuid4()), session_name="ann"))
     project(new.events, OTHERS)
