@@ -8,7 +8,6 @@ from django.db.backends.utils import CursorWrapper
 from coordination.machine.events import (
     LessonDeleted,
     Recorded,
-    RevisionRaised,
     SessionRegistered,
     StampCorrected,
     TaskCancelled,
@@ -75,8 +74,7 @@ def _require_next(new: Sequence[Recorded], watermark: Watermark, writer: WriterI
         raise Gap(watermark, new[0].revision if new else watermark.revision)
     last = watermark.revision
     for recorded in new:
-        follows = recorded.revision == last or recorded.revision == last + 1
-        if not follows and not (isinstance(recorded.event, RevisionRaised) and last == 0):
+        if recorded.revision not in (last, last + 1):
             raise Gap(watermark, recorded.revision)
         last = recorded.revision
 

@@ -12,12 +12,14 @@ from coordination.errors import NotAvailable
 from coordination.log.contract import MemberSettings
 from coordination.log.raft import Member
 from coordination.machine import codec
-from coordination.machine.commands import SessionRegister, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.commands import LockAcquire, SessionRegister, TaskEnqueue, TaskSpec, Tick
 from coordination.machine.outcomes import Accepted
 from coordination.machine.policy import Policy
-from coordination.models import ProjectionState
+from coordination.models import ClaudeSession, DistributedLock, ProjectionState
 from coordination.node.archive import packed, restore, unpacked
+from coordination.node.backlog import Backlog
 from coordination.node.duties.begin import BeginDuty
+from coordination.node.duties.project import ProjectDuty
 from coordination.node.duties.schedule import ScheduleDuty
 from coordination.node.http import Gate
 from coordination.node.replica import Replica
@@ -84,6 +86,22 @@ def test_restored_cluster_grants_nothing_until_it_is_above_every_old_token(tmp_p
     assert ScheduleDuty(new.replica, status, new.submit).step()
     heartbeats_a_week = Policy().max_sessions * 7 * 86_400 // 10
     assert new.replica.read(lambda state: state.tasks["t"].claim.token) > known + heartbeats_a_week
+
+
+@pytest.mark.django_db
+def test_backup_restored_on_an_empty_database_gets_rows_for_its_sessions_and_locks(tmp_path):
+    old, new, backlog = Log(), Log(), Backlog()
+    begun(old)
+    old.submit([register("restored"), LockAcquire(lock_key="restored", owner_id="o", ttl_ms=60_000)])
+    new.replica = restored(tmp_path / "data", old)
+    new.replica.listen(backlog)
+    ProjectionState.objects.all().delete()
+    begun(new)
+
+    ProjectDuty(new.replica, status, backlog, lambda term: None).step()
+
+    assert ClaudeSession.objects.filter(session_name="restored").exists()
+    assert DistributedLock.objects.filter(lock_key="restored").exists()
 
 
 def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:

@@ -316,19 +316,6 @@ def test_revision_gap_raises_and_writes_nothing():
     assert all_rows() == before
 
 
-def test_only_an_initial_revision_raise_may_skip_revisions():
-    history = History()
-    for revision in (10, 20):
-        history.submit(RevisionRaise(revision=revision), LockAcquire(lock_key="k", owner_id="o", ttl_ms=1))
-    first, second, third, _ = history.events
-
-    with pytest.raises(Gap):
-        project([second], US)
-    assert project([first, second], US) == 11
-    with pytest.raises(Gap):
-        project([third], US)
-
-
 def test_reconciling_closes_a_gap_and_records_it_in_the_history():
     base_rows()
     history = busy_history()
