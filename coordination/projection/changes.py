@@ -16,7 +16,7 @@ from coordination.machine import events as e
 from coordination.machine.commands import TimeWindow
 from coordination.machine.events import Recorded
 from coordination.machine.kinds import AttemptOutcome
-from coordination.machine.state import Affinity, Session, State, Task, wall_ms
+from coordination.machine.state import Affinity, Lesson, Session, State, Task, wall_ms
 from coordination.projection.tables import Patch
 
 _ROW_IDS = UUID("6f1c9f5e-6c0c-4b6a-9a55-0c1f7f2b7a02")
@@ -439,13 +439,17 @@ def _task_deleted(changes: Changes, event: e.TaskDeleted, recorded: Recorded) ->
 
 
 def _lesson_progressed(changes: Changes, event: e.LessonProgressed, recorded: Recorded) -> None:
-    if is_uuid(event.lesson_id):
-        changes.lessons[event.lesson_id] = {
-            "id": event.lesson_id,
-            "tasks_total": _clamped_count(event.tasks_total),
-            "tasks_completed": _clamped_count(event.tasks_completed),
-            "tasks_failed": _clamped_count(event.tasks_failed),
-            "status": event.status.value,
+    _add_lesson(changes, event)
+
+
+def _add_lesson(changes: Changes, lesson: e.LessonProgressed | Lesson) -> None:
+    if is_uuid(lesson.lesson_id):
+        changes.lessons[lesson.lesson_id] = {
+            "id": lesson.lesson_id,
+            "tasks_total": _clamped_count(lesson.tasks_total),
+            "tasks_completed": _clamped_count(lesson.tasks_completed),
+            "tasks_failed": _clamped_count(lesson.tasks_failed),
+            "status": lesson.status.value,
         }
 
 
@@ -557,14 +561,7 @@ def changes_of(state: State) -> Changes:
     for task in state.tasks.values():
         _add_task(changes, state, task)
     for lesson in state.lessons.values():
-        if is_uuid(lesson.lesson_id):
-            changes.lessons[lesson.lesson_id] = {
-                "id": lesson.lesson_id,
-                "tasks_total": _clamped_count(lesson.tasks_total),
-                "tasks_completed": _clamped_count(lesson.tasks_completed),
-                "tasks_failed": _clamped_count(lesson.tasks_failed),
-                "status": lesson.status.value,
-            }
+        _add_lesson(changes, lesson)
     for lock in state.locks.values():
         if lock.owner_id:
             key, expires_at = text(lock.lock_key), wall_ms(state, lock.expires_ms)
