@@ -38,11 +38,10 @@ def offer_of(
     *,
     request_id: bytes,
     actor: str,
-    now: datetime | None = None,
     seen_revision: int = 0,
 ) -> TaskEnqueue:
     """Build the command that queues `task`. `dependencies` holds (task id, status of its row) pairs."""
-    now = now or datetime.now(UTC)
+    now = datetime.now(UTC)
     delay_ms = 0 if task.run_after is None else max(0, round((task.run_after - now).total_seconds() * 1000))
     return TaskEnqueue(
         request_id=request_id,
