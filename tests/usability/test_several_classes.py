@@ -353,6 +353,34 @@ def test_help_request_moved_back_to_its_first_class_counts_as_one_request(
     assert HelpRequest.objects.get(pk=request.pk).state == "coming"
 
 
+def test_older_help_request_moves_to_the_lesson_with_the_recent_one(room, science, charlie, hand_up):
+    """The student's screen follows each request, and would be told that nobody will respond to the older one."""
+    HelpRequest.objects.update(requested_at=ago(minutes=6))
+    older = HelpRequest.objects.get()
+    services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
+    hand_up()
+
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+
+    services.on_my_way(science.alerts.get().pk, who=charlie)
+    assert HelpRequest.objects.get(pk=older.pk).state == "coming"
+
+
+def test_help_request_is_not_repeated_if_a_later_one_was_answered_in_another_class(
+    room, science, charlie, hand_up
+):
+    Classroom.objects.filter(pk=science.pk).update(app_names=[APP])
+    services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
+    hand_up()
+    services.helped(science.alerts.get().pk, who=charlie, category="hint")
+
+    services.begin_lesson(science.pk, who=charlie)
+    hand_up()
+
+    assert alerts_of(science) == [("p1", "help", "resolved")]
+
+
 def test_student_back_from_another_lesson_can_raise_a_new_help_alert(room, science, alice, charlie, hand_up):
     services.begin_lesson(science.pk, who=charlie)
     hand_up()

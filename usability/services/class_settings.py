@@ -12,14 +12,12 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
-from django.db.models import Q
 from django.utils import timezone
 
 from usability.access import get_classroom
 from usability.detection.policy import ALERTS_LIMIT
 from usability.errors import Conflict, Invalid, NotFound
-from usability.kinds import AlertState
-from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment, HelpRequest
+from usability.models import SEAT_PATTERN, Classroom, DetectorProfile, Enrollment
 from usability.policies import PRESETS, effective_profile, parts_of, with_preset
 from usability.push import hint_after_commit
 from usability.querysets import LESSON_LENGTH
@@ -27,7 +25,7 @@ from usability.selectors.classrooms import pupils_of
 from usability.selectors.settings import preset_of
 from usability.selectors.signals import name_of
 from usability.services.access_log import log_accesses
-from usability.services.hands import ask_again, latest_requests
+from usability.services.hands import bring_hands
 from usability.services.numbering import take_seq
 from usability.services.profiles import save_version
 
@@ -51,15 +49,7 @@ def begin_lesson(classroom_id: Any, *, who: Any, now: dt.datetime | None = None)
         classroom = _update_times(classroom_id, who, lesson_begun_at=now, lesson_ends_at=now + LESSON_LENGTH)
         pupils = pupils_of(classroom.pk)
         log_accesses(who, student_ids=pupils, action="begin_lesson")
-        waiting = HelpRequest.objects.filter(
-            # A request has no alert if detection has not seen it yet, or if it is an earlier one of many sent
-            # by a looping button. Of those without an alert, only the latest counts.
-            Q(alert__state=AlertState.NEW) | Q(alert=None, pk__in=latest_requests(set(pupils))),
-            student__in=pupils,
-            requested_at__gte=now - HAND_STILL_UP,
-            done_at=None,
-        )
-        ask_again(waiting.exclude(classroom=classroom), classroom.pk)
+        bring_hands(pupils, classroom.pk, asked_since=now - HAND_STILL_UP)
     return classroom
 
 

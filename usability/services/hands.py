@@ -8,7 +8,6 @@ because the change of class may be a mistake. The student's screen shows the sta
 from __future__ import annotations
 
 import datetime as dt
-from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from django.db import transaction
@@ -21,37 +20,30 @@ from usability.services.metrics import record_metrics
 
 if TYPE_CHECKING:
     import uuid
+    from collections.abc import Collection
 
     from django.db.models import QuerySet
 
 HANDS_A_CALL = 100
 
 
-def ask_again(requests: QuerySet[HelpRequest], classroom_id: uuid.UUID) -> int:
-    """Move `requests` to the classroom that their students are in now, and return the number of hands.
+def bring_hands(student_ids: Collection[str], classroom_id: uuid.UUID, *, asked_since: dt.datetime) -> None:
+    """Move these students' unanswered hands to the classroom whose lesson begins. Call this in a transaction.
 
-    Must be called in a transaction.
+    The latest request of a hand decides, and must have been made since `asked_since`. An earlier request's alert
+    stays new if the student has asked again or withdrawn in another class.
     """
-    waiting = requests.select_for_update(of=["self"], skip_locked=True)
-    # Group the requests by student and app, because a looping button can send thousands.
-    hands: defaultdict[tuple[str, str], list[uuid.UUID]] = defaultdict(list)
-    for key, student_id, app_name in waiting.values_list("pk", "student_id", "app_name"):
-        hands[student_id, app_name].append(key)
-    for hand in _withdrawn({student_id for student_id, _ in hands}):
-        hands.pop(hand, None)
-    open_alerts = TeacherDashboardAlert.objects.open().filter(classroom=classroom_id, alert_type="help")
-    cards = {(one.student_id, one.app_name): one for one in open_alerts}
-    for hand, keys in hands.items():
-        HelpRequest.objects.filter(pk__any=keys).update(
-            classroom=classroom_id, alert=cards.get(hand, F("alert"))
-        )
-    record_metrics(
-        [
-            {"student_id": student_id, "app_name": app_name, "metric_type": "help_request", "metric_value": 1}
-            for student_id, app_name in hands.keys() - cards.keys()
-        ]
+    latest = _latest_requests(student_ids)
+    waiting = HelpRequest.objects.filter(
+        # A request has no alert if detection has not seen it yet, or if it is an earlier one of many sent by a
+        # looping button.
+        Q(alert__state=AlertState.NEW) | Q(alert=None, pk__in=latest),
+        student__in=student_ids,
+        done_at=None,
     )
-    return len(hands)
+    raised = waiting.filter(pk__in=latest, requested_at__gte=asked_since)
+    for student_id, app_name in raised.values_list("student_id", "app_name"):
+        _ask_again(waiting.exclude(classroom=classroom_id), student_id, app_name, classroom_id)
 
 
 def pass_on_hands(*, now: dt.datetime) -> int:
@@ -62,27 +54,39 @@ def pass_on_hands(*, now: dt.datetime) -> int:
     """
     waiting = _stranded_requests(now)
     # Only the latest request decides: the student may have asked again and been answered.
-    latest = latest_requests(set(waiting.values_list("student_id", flat=True)))
+    latest = _latest_requests(set(waiting.values_list("student_id", flat=True)))
     hands = list(waiting.filter(pk__in=latest).values_list("student_id", "app_name")[:HANDS_A_CALL])
     roster = Roster(places_of({student_id for student_id, _ in hands}))
     passed_on = 0
     for student_id, app_name in hands:
         if classroom_id := roster.classroom_of(student_id, app_name):
             with transaction.atomic():
-                passed_on += ask_again(waiting.filter(student=student_id, app_name=app_name), classroom_id)
+                passed_on += _ask_again(waiting, student_id, app_name, classroom_id)
     return passed_on
 
 
-def _withdrawn(student_ids: set[str]) -> list[tuple[str, str]]:
-    """Return the (student, app) pairs whose latest request was withdrawn.
+def _ask_again(
+    requests: QuerySet[HelpRequest], student_id: str, app_name: str, classroom_id: uuid.UUID
+) -> bool:
+    """Move one hand among `requests` to the classroom that its student is in now. Return whether there was one.
 
-    The alert does not show this if the withdrawal counted in another class.
+    Must be called in a transaction.
     """
-    latest = HelpRequest.objects.filter(pk__in=latest_requests(student_ids))
-    return list(latest.filter(alert=None, done_at__isnull=False).values_list("student_id", "app_name"))
+    hand = {"student_id": student_id, "app_name": app_name}
+    waiting = requests.filter(**hand).select_for_update(of=["self"], skip_locked=True)
+    keys = list(waiting.values_list("pk", flat=True))  # a looping button can send thousands
+    if not keys:
+        return False
+    card = (
+        TeacherDashboardAlert.objects.open().filter(classroom=classroom_id, alert_type="help", **hand).first()
+    )
+    HelpRequest.objects.filter(pk__any=keys).update(classroom=classroom_id, alert=card or F("alert"))
+    if card is None:
+        record_metrics([hand | {"metric_type": "help_request", "metric_value": 1}])
+    return True
 
 
-def latest_requests(student_ids: set[str]) -> list[uuid.UUID]:
+def _latest_requests(student_ids: Collection[str]) -> list[uuid.UUID]:
     """Return the id of each student's latest request in each app.
 
     Requests are ordered by when they were made, because a new one can arrive before the withdrawal of an
