@@ -381,6 +381,26 @@ def test_help_request_is_not_repeated_if_a_later_one_was_answered_in_another_cla
     assert alerts_of(science) == [("p1", "help", "resolved")]
 
 
+def test_moved_help_request_does_not_run_out_with_an_older_card_of_its_new_class(
+    room, science, alice, charlie
+):
+    clock = Clock(ago(minutes=14))
+    worker = worker_at(clock)
+    before = Lesson(room, clock.now)
+    before.does(0, "p1", "help_request")
+    before.store()
+    services.begin_lesson(science.pk, who=charlie, now=ago(minutes=3))
+    run_until(worker, clock, ago(seconds=30), step_s=30)
+    services.record_metrics([KEYS | {"metric_type": "help_request", "metric_value": 1}])
+    judged(clock, worker)
+
+    services.begin_lesson(room.pk, who=alice)
+    judged(clock, worker)
+    run_until(worker, clock, clock.now + dt.timedelta(minutes=3), step_s=30)
+
+    assert room.alerts.get(alert_type="help").is_open
+
+
 def test_student_back_from_another_lesson_can_raise_a_new_help_alert(room, science, alice, charlie, hand_up):
     services.begin_lesson(science.pk, who=charlie)
     hand_up()

@@ -81,7 +81,9 @@ def _ask_again(
         TeacherDashboardAlert.objects.open().filter(classroom=classroom_id, alert_type="help", **hand).first()
     )
     HelpRequest.objects.filter(pk__any=keys).update(classroom=classroom_id, alert=card or F("alert"))
-    if card is None:
+    # A card that predates all these requests is left from an earlier hand, and would run out with that one.
+    # Ids sort by receipt time.
+    if card is None or max(card.details.get("observations", ()), default="") < str(min(keys)):
         record_metrics([hand | {"metric_type": "help_request", "metric_value": 1}])
     return True
 
