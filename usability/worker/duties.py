@@ -251,12 +251,7 @@ def upkeep(now: dt.datetime) -> int:
     changed = len(partitions.ensure_partitions(today))
     if not is_clock_trusted(now):
         return changed
-    try:
-        changed += len(partitions.drop_expired(today))
-    except DatabaseError as error:
-        # A long query may hold a lock on the partition, so try again next hour. This must not fail the duty,
-        # which also creates partitions.
-        log.warning("expired_days_not_dropped", extra={"error": type(error).__name__})
+    changed += len(partitions.drop_expired(today))
     return changed + hours.drop_expired() + erase_gone(since=now - CONCLUSIONS_KEPT) + queue.forget_old(now)
 
 
