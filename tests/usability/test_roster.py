@@ -516,6 +516,23 @@ def test_file_that_reassigns_the_sourced_id_of_a_student_whose_pseudonym_spells_
         run(zipped(edited("users", "x12,Bartek,Wolski", "bo.li,Bo,Li")))
 
 
+@pytest.mark.parametrize("org", ["", "d1"], ids=["no org", "the district"])
+def test_student_without_a_school_is_matched_under_a_new_sourced_id(run: Any, org: str) -> None:
+    """The minimal roster in docs/rosters.md gives its pupil no school."""
+
+    def without_school(files: dict[str, str]) -> bytes:
+        kept = {name: text for name, text in files.items() if name != "roles"}
+        return zipped(kept | {"users": files["users"].replace("S-001,o1", f"S-001,{org}")})
+
+    run(without_school(BULK))
+    before = places()
+
+    run(without_school(renumbered()))
+
+    assert Student.objects.get(sourced_id="u7").student_id == "S-001"
+    assert places() == before
+
+
 def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any) -> None:
     run(zipped(BULK))
 

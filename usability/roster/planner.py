@@ -317,12 +317,7 @@ class _Planner:
             for user in pupils
             if (stored := known.get(user.sourced_id)) and not matches_name(user, stored.display_name)
         ]
-        attended: defaultdict[str, set[str | None]] = defaultdict(set)
-        places = Enrollment.objects.filter(
-            student__student_id__any=[stored.student_id for _, stored in renamed]
-        )
-        for student_id, school in places.values_list("student_id", "classroom__school__sourced_id"):
-            attended[student_id].add(school)
+        attended = _schools_attended_by(stored.student_id for _, stored in renamed)
         # Not `scope`, which includes the school that had a class with the same sourcedId before.
         enrollments = self.roster.enrollments.rows.values()
         covered = self.named_schools | {self._school_of(row.classroom) or "" for row in enrollments}
@@ -378,27 +373,33 @@ class _Planner:
         holders = Counter(value for user in users for value in all_ids_of(user))
         rostered = Student.objects.filter(student_id__any=holders).exclude(sourced_id=None)
         taken = {row.student_id: row for row in rostered.select_related("school")}
+        attended = _schools_attended_by(taken)
+
+        def is_own(value: str, user: User) -> bool:
+            return value in taken and self._is_renumbered(taken[value], user, attended[value])
 
         def choose(user: User) -> str:
             unique = [value for value in all_ids_of(user) if holders[value] == 1]
-            kept = [value for value in unique if value in taken and self._is_renumbered(taken[value], user)]
+            kept = [value for value in unique if is_own(value, user)]
             free = [value for value in usable_ids_of(user) if value in unique and value not in taken]
             return (kept or free or [self.pseudonym(user.sourced_id)])[0]
 
         return {user.sourced_id: choose(user) for user in users}
 
-    def _is_renumbered(self, stored: Student, user: User) -> bool:
+    def _is_renumbered(self, stored: Student, user: User, attended: set[str | None]) -> bool:
         """Return whether `user` is the stored student `stored` under a new sourcedId.
 
         The old sourcedId must be gone and the names must match. A matching id is not enough, because the id
-        of a student who has left may be reissued.
+        of a student who has left may be reissued. The schools in `attended` stand in for the student's own, if
+        the roster gave none.
         """
         old = self.roster.users.rows.get(stored.sourced_id or "")
-        is_gone = old.is_deleted if old else self._has_all_users_of(stored.school)
+        schools = {stored.school.sourced_id} if stored.school else attended
+        is_gone = old.is_deleted if old else any(map(self._has_all_users_of, schools))
         return is_gone and stored.display_name == name_of(user) != ""
 
-    def _has_all_users_of(self, school: School | None) -> bool:
-        return self.roster.users.mode == "bulk" and school is not None and school.sourced_id in self.scope
+    def _has_all_users_of(self, school: str | None) -> bool:
+        return self.roster.users.mode == "bulk" and school in self.scope
 
     # ------------------------------------------------------------ places
 
@@ -593,7 +594,7 @@ class _Planner:
                 )
             else:
                 stays = (school.sourced_id, username) in staying or (None, username) in staying
-                is_over = not stays and self._has_all_users_of(school)
+                is_over = not stays and self._has_all_users_of(school.sourced_id)
             has_left = (key, username) in leaving and not self._is_of_other_schools_than(school)
             if (key, username) not in wanted and (is_over or has_left):
                 row = TeacherRow(
@@ -718,6 +719,15 @@ class _Planner:
 
 
 _RANK: dict[str, int] = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}
+
+
+def _schools_attended_by(student_ids: Iterable[str]) -> defaultdict[str, set[str | None]]:
+    """Return, by pseudonym, the sourcedIds of the schools at which each student has or had a place."""
+    attended: defaultdict[str, set[str | None]] = defaultdict(set)
+    places = Enrollment.objects.filter(student__student_id__any=student_ids)
+    for student_id, school in places.values_list("student_id", "classroom__school__sourced_id"):
+        attended[student_id].add(school)
+    return attended
 
 
 def _role_of(row: Enrolled, *, is_aide: bool) -> TeacherRole:
