@@ -533,6 +533,18 @@ def test_student_without_a_school_is_matched_under_a_new_sourced_id(run: Any, or
     assert places() == before
 
 
+def test_new_student_with_a_renumbered_students_old_sourced_id_gets_another_pseudonym(run: Any) -> None:
+    run(zipped(BULK))
+    Student.objects.filter(sourced_id="u3").update(sourced_id="u9")  # as an admin can
+    files = edited("users", "chiyo@school.example,Chiyo,Sato", "zara@school.example,Zara,Quist")
+
+    run(zipped(files))
+
+    assert Student.objects.get(student_id=pseudonym_of("u3")).display_name == "Chiyo Sato"
+    assert ("c2", Student.objects.get(display_name="Zara Quist").student_id) in places()
+    assert writes_nothing(run(zipped(files)))
+
+
 def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any) -> None:
     run(zipped(BULK))
 

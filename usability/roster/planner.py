@@ -371,18 +371,28 @@ class _Planner:
         A renumbered student keeps the stored pseudonym, even one that would no longer be chosen.
         """
         holders = Counter(value for user in users for value in all_ids_of(user))
-        rostered = Student.objects.filter(student_id__any=holders).exclude(sourced_id=None)
+        hashes = {user.sourced_id: self.pseudonym(user.sourced_id) for user in users}
+        rostered = Student.objects.filter(student_id__any=[*holders, *hashes.values()]).exclude(
+            sourced_id=None
+        )
         taken = {row.student_id: row for row in rostered.select_related("school")}
         attended = _schools_attended_by(taken)
 
         def is_own(value: str, user: User) -> bool:
             return value in taken and self._is_renumbered(taken[value], user, attended[value])
 
+        def hashed(user: User) -> str:
+            value = hashes[user.sourced_id]
+            if value in taken and not is_own(value, user):  # its holder once had this sourcedId
+                while Student.objects.filter(student_id=value).exclude(sourced_id=None).exists():
+                    value = self.pseudonym(value)
+            return value
+
         def choose(user: User) -> str:
             unique = [value for value in all_ids_of(user) if holders[value] == 1]
             kept = [value for value in unique if is_own(value, user)]
             free = [value for value in usable_ids_of(user) if value in unique and value not in taken]
-            return (kept or free or [self.pseudonym(user.sourced_id)])[0]
+            return (kept or free or [hashed(user)])[0]
 
         return {user.sourced_id: choose(user) for user in users}
 
