@@ -274,6 +274,20 @@ def test_new_teacher_account_has_no_usable_password_and_no_staff_rights(
     assert not account.is_superuser
 
 
+def test_teacher_whose_username_has_a_compatibility_character_can_sign_in(run: Any, client: Any) -> None:
+    """The sign-in form converts what is typed to NFKC."""
+    files = edited("users", "ms.novak", "mª.novak")
+    run(zipped(files))
+    teacher = get_user_model().objects.get(last_name="Novak")
+    teacher.set_password("a-long-password-1")
+    teacher.save()
+
+    answer = client.post("/sign-in/", {"username": "mª.novak", "password": "a-long-password-1"})
+
+    assert answer.status_code == 302
+    assert writes_nothing(run(zipped(files)))
+
+
 def test_existing_teacher_account_is_left_unchanged(run: Any, django_user_model: Any) -> None:
     django_user_model.objects.create_user("ms.novak", first_name="Mine", password="a-password-of-hers")
 

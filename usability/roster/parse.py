@@ -14,6 +14,7 @@ import csv
 import datetime as dt
 import io
 import re
+import unicodedata
 import zipfile
 import zlib
 from collections import Counter
@@ -322,7 +323,7 @@ def _user(row: _Cells) -> User:
         row.line,
         row.is_deleted,
         is_enabled=row.boolean("enabledUser", default=True),
-        username=row.text("username"),
+        username=unicodedata.normalize("NFKC", row.text("username")),  # as the sign-in form does
         identifier=row.text("identifier"),
         given_name=row.text("preferredGivenName", limit=100) or row.text("givenName", limit=100),
         family_name=row.text("preferredFamilyName", limit=99) or row.text("familyName", limit=99),
