@@ -26,6 +26,7 @@ from usability.models import Classroom, ClassroomTeacher, Enrollment, School, St
 from usability.roster import parse
 from usability.roster.apply import import_roster, pseudonym_of
 from usability.services.numbering import take_seq
+from usability.services.routing import classroom_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -1292,6 +1293,53 @@ def test_enrollment_begins_on_its_date_in_the_schools_time_zone(run: Any, writte
 
     assert ("c1", "S-001") not in evening_before
     assert ("c1", "S-001") in places()
+
+
+def with_next_years_class(terms: str = "y2", begin_date: str = "") -> dict[str, str]:
+    """Return BULK with a class c3, whose term y2 starts in 2099, for the student u1 and the teacher t1."""
+    return BULK | {
+        "academicSessions": "sourcedId,startDate,endDate\ny1,2020-09-01,2099-07-01\ny2,2099-09-01,2100-07-01\n",
+        "classes": BULK["classes"] + f'c3,,,8B Maths,o1,"{terms}",,\n',
+        "enrollments": BULK["enrollments"]
+        + f"e6,,,c3,o1,u1,student,,{begin_date},\ne7,,,c3,o1,t1,teacher,true,,\n",
+    }
+
+
+def test_student_without_a_begin_date_joins_a_class_when_its_term_starts(run: Any, written: Any) -> None:
+    """Next year's class would be the student's newest, and so get this year's alerts."""
+    run(zipped(BULK))
+
+    told = run(zipped(with_next_years_class()))
+
+    assert classroom_of("S-001").sourced_id == "c1"
+    assert [(row["sourced_id"], row["reason"]) for row in told["skipped"]] == [("e6", "begins on 2099-09-01")]
+    assert ("c3", "ms.novak", "lead") in teachers()
+
+    roster = parse.read_roster(written(zipped(with_next_years_class())))
+    import_roster(roster, now=dt.datetime(2099, 9, 1, tzinfo=dt.UTC))
+
+    assert ("c3", "S-001") in places()
+
+
+@pytest.mark.parametrize(("terms", "begin_date"), [("y2,y1", ""), ("y2,unknown", ""), ("y2", "2020-09-01")])
+def test_future_term_does_not_delay_an_enrollment_that_may_have_begun(
+    run: Any, terms: str, begin_date: str
+) -> None:
+    run(zipped(with_next_years_class(terms, begin_date)))
+
+    assert ("c3", "S-001") in places()
+
+
+def test_delta_with_a_future_term_reports_when_a_bulk_import_is_needed(run: Any) -> None:
+    run(zipped(BULK))
+    changed = "sourcedId,status,dateLastModified"
+    delta = {
+        "academicSessions": f"{changed},startDate,endDate\ny2,active,{NOW},2099-09-01,2100-07-01\n",
+        "classes": f"{changed},title,schoolSourcedId,termSourcedIds\nc3,active,{NOW},8B Maths,o1,y2\n",
+        "enrollments": f"{DELTA_ENROLLMENTS}e6,active,{NOW},c3,u1,student\n",
+    }
+
+    assert run(zipped(delta, "delta"))["bulk_needed_on"] == "2099-09-01"
 
 
 def test_class_whose_terms_are_over_is_not_created(run: Any) -> None:

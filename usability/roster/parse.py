@@ -92,6 +92,7 @@ class Session:
     sourced_id: str
     line: int
     is_deleted: bool
+    start_date: dt.date | None
     end_date: dt.date | None
 
 
@@ -293,7 +294,7 @@ def _org(row: _Cells) -> Org:
 
 
 def _session(row: _Cells) -> Session:
-    return Session(row.sourced_id, row.line, row.is_deleted, row.date("endDate"))
+    return Session(row.sourced_id, row.line, row.is_deleted, row.date("startDate"), row.date("endDate"))
 
 
 def _course(row: _Cells) -> Course:

@@ -110,7 +110,7 @@ class _Planner:
         for row in self.roster.enrollments.rows.values():
             if not row.is_deleted and row.role in PUPIL_ROLES | TEACHER_ROLES:
                 today = self._today_in(row.classroom)
-                yield from (day for day in (row.begin_date, row.end_date) if day and day > today)
+                yield from (day for day in (self._begin_of(row), row.end_date) if day and day > today)
 
     def _today(self, school: str | None) -> dt.date:
         """Return today's date in the school's time zone, or in UTC if the school is not stored yet."""
@@ -246,8 +246,8 @@ class _Planner:
                 )
             elif _is_past(row.end_date, today):
                 self._skip("enrollments.csv", row, f"ended on {row.end_date}")
-            elif row.begin_date and row.begin_date > today:
-                self._skip("enrollments.csv", row, f"begins on {row.begin_date}")
+            elif (begin := self._begin_of(row)) and begin > today:
+                self._skip("enrollments.csv", row, f"begins on {begin}")
             elif row.classroom in self.live_classes:
                 user = self.roster.users.rows.get(row.user)
                 if user is not None and user.is_deleted:
@@ -261,6 +261,19 @@ class _Planner:
             else:
                 self._report_orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
         return current
+
+    def _begin_of(self, row: Enrolled) -> dt.date | None:
+        """Return the enrollment's first day, or None if the file does not say.
+
+        A student's defaults to the start of the class's first term. Next term's class would otherwise be
+        the student's newest, and get this term's alerts. Its teacher may have it early.
+        """
+        listed = self.roster.classes.rows.get(row.classroom)
+        if row.begin_date or row.role not in PUPIL_ROLES or listed is None:
+            return row.begin_date
+        terms = map(self.roster.sessions.rows.get, listed.terms)
+        starts = [term.start_date for term in terms if term and term.start_date]
+        return min(starts, default=None) if len(starts) == len(listed.terms) else None
 
     # ------------------------------------------------------------ students
 
