@@ -13,7 +13,8 @@ from django.urls import URLPattern, URLResolver, reverse
 
 from gaia_site.keys import issue_key
 from tests.coordination import rows
-from usability.models import App, BackTest, DetectorProfile, Student, TeacherDashboardAlert
+from usability import access, services
+from usability.models import App, BackTest, DetectorProfile, Enrollment, Student, TeacherDashboardAlert
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -200,3 +201,22 @@ def test_deleting_a_class_with_alerts_is_refused_and_suggests_archiving(admin_cl
     assert "Is archived" in answer.text
     assert "permission" not in answer.text
     assert TeacherDashboardAlert.objects.exists()
+
+
+def test_deleting_a_class_does_not_show_its_ratings_to_other_teachers(
+    admin_client, room, other_room, charlie
+):
+    """A record without a class is visible to every teacher of its student."""
+    services.record_rating(student_id="p1", app_name="fractions-lab", session_id="s", rating=1)
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+
+    answer = admin_client.post(reverse("admin:usability_classroom_delete", args=[room.pk]), {"post": "yes"})
+
+    assert not access.visible_ratings(charlie).exists()
+    assert "Is archived" in answer.text
+
+
+def test_class_without_records_can_be_deleted(admin_client, room):
+    answer = admin_client.post(reverse("admin:usability_classroom_delete", args=[room.pk]), {"post": "yes"})
+
+    assert answer.status_code == 302

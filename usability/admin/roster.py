@@ -33,6 +33,9 @@ from usability.models import (
     Classroom,
     ClassroomTeacher,
     Enrollment,
+    FrustrationEvent,
+    HelpRequest,
+    SatisfactionRating,
     School,
     Student,
     TeacherDashboardAlert,
@@ -234,6 +237,10 @@ class ClassroomAdmin(RosterAdmin):
         permission.
         """
         deleted, counts, kept, protected = super().get_deleted_objects(objs, request)
+        # These would stay without a class, and so become visible to their students' other teachers.
+        for model in (FrustrationEvent, HelpRequest, SatisfactionRating):
+            if model.objects.filter(classroom__in=list(objs)).exists():
+                kept.add(model._meta.verbose_name)
         if kept:
             protected.append(
                 f"The class's records ({', '.join(sorted(map(str, kept)))}). Set “Is archived” instead."
