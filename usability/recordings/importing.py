@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from itertools import compress, groupby
+from itertools import groupby
 
 from django.db import connection, transaction
 
@@ -129,11 +129,7 @@ def _drop_stored(decoded: Decoded, stored: Counter[tuple]) -> Decoded:
         is_new.append(not stored[row])
         if stored[row]:
             stored[row] -= 1
-    return Decoded(
-        metrics=list(compress(decoded.metrics, is_new)),
-        sittings=list(compress(decoded.sittings, is_new)),
-        at_us=list(compress(decoded.at_us, is_new)),
-    )
+    return decoded.only(is_new)
 
 
 def _look_up_classrooms(decoded: Decoded, roster: Roster) -> None:
