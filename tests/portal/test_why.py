@@ -182,7 +182,17 @@ def test_admin_link_explains_a_signal_that_was_stored_late_and_ended_within_its_
     explanation = admin_client.get(re.search(r'href="([^"]+)">Explain this signal', page)[1]).text
 
     assert "4 wrong answers in a row" in explanation
-    assert f"{lesson:%H:%M}:35" in explanation
+    assert f"{lesson:%H:%M}:31" in explanation
+
+
+def test_admin_event_page_has_no_link_for_a_reference_signal(classroom, admin_client):
+    event = FrustrationEvent.objects.create(
+        student_id="s-0", classroom=classroom, event_type="reference", severity="low", detected_at=MOMENT
+    )
+
+    page = admin_client.get(reverse("admin:usability_frustrationevent_change", args=[event.pk])).text
+
+    assert "Explain this signal" not in page
 
 
 def test_explanation_works_after_the_student_has_left_the_class(classroom, admin_client, lesson):
@@ -235,12 +245,13 @@ def explained(status: str, **changed) -> why.Answers:
         ("listed", "info", "too minor to interrupt"),
         ("listed", "already_told", "already been alerted"),
         ("listed", "", "would have been in the list"),
+        ("delayed", "", "only later, so it was not on your screen yet. It began at 10:42:00."),
         ("held", "", "not lasted long enough yet. It would have appeared at 10:42:25"),
         ("cooldown", "", "held back until 10:42:25"),
         ("closing", "", "about to end, at 10:42:25"),
         ("lull", "", "Most of the class had stopped"),
         ("gone", "", "No activity after 10:42:00"),
-        ("unknown", "", "had not started, or was working on paper or in another class"),
+        ("unknown", "", "had not started, was offline, or was working on paper or in another class"),
     ],
 )
 def test_every_status_and_held_back_reason_has_a_sentence(status, held_back, said):

@@ -409,7 +409,7 @@ def test_explanation_uses_a_bounded_number_of_queries(lesson, alice, django_asse
     for pupil in ("p0", "p1", "p2", "p3"):
         streak(lesson, pupil)
 
-    with django_assert_max_num_queries(17):
+    with django_assert_max_num_queries(18):
         in_class(lesson, 60, who=alice)
 
 

@@ -35,6 +35,9 @@ from usability.portal import why, words
 from usability.services.profiles import save_candidate
 
 MOMENT = "%Y-%m-%dT%H:%M"
+# By this long after an episode has opened, its metrics have usually arrived. Closing takes longer (10 s by
+# default).
+JUST_OPENED = dt.timedelta(seconds=4)
 # Maps the field names in a `SpecError` to those of the form.
 FIELDS = {
     "classroom": "classrooms",
@@ -324,5 +327,6 @@ def _example_context(example: dict[str, Any]) -> dict[str, Any]:
     link = ""
     if settings.GAIA.teacher_dashboard_enabled and example["student_id"] and at is not None:
         link = reverse("portal:student", args=[example["classroom"], example["student_id"]])
-        link += f"?until={at + dt.timedelta(minutes=10):%Y-%m-%dT%H:%M:%SZ}&why={why.link_value(at)}#why"
+        link += f"?until={at + dt.timedelta(minutes=10):%Y-%m-%dT%H:%M:%SZ}"
+        link += f"&why={why.link_value(at + JUST_OPENED)}#why"
     return {**example, "moment": at, "family_words": words.family(example["family"]), "link": link}

@@ -19,6 +19,7 @@ from gaia_site.keys import principal_in_admin, principal_of_user
 from usability import services
 from usability.admin.access_log import AccessLoggedAdmin
 from usability.admin.large_tables import LargeTableAdmin
+from usability.detection.kinds import SignalFamily
 from usability.errors import UsabilityError
 from usability.kinds import OPEN_ALERT_STATES
 from usability.models import (
@@ -151,12 +152,13 @@ class FrustrationEventAdmin(AccessLoggedAdmin, LargeTableAdmin):
 
     @admin.display(description="explanation")
     def explained(self, event: FrustrationEvent) -> str:
-        if event.classroom_id is None:
-            return "–"
+        if event.classroom_id is None or event.event_type == SignalFamily.REFERENCE:
+            return "–"  # The portal does not show these.
         page = reverse("portal:student", args=[event.classroom_id, event.student_id])
-        at = event.created_at
-        if event.ended_at is not None and event.ended_at < at:  # stored by a worker that was catching up
-            at = parse_datetime(event.details.get("opened_at", "")) or at
+        at = (event.alerts.order_by("created_at").first() or event).created_at
+        opened_at = parse_datetime(event.details.get("opened_at", "")) or at
+        if event.ended_at is not None and opened_at <= event.ended_at < at:  # over before it was stored
+            at = opened_at
         return format_html('<a href="{}?why={}#why">Explain this signal</a>', page, why.link_value(at))
 
     @admin.display(description="details")

@@ -68,7 +68,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "resting": "What held back interruptions at that time: `paused`, `quiet_hours` or `snoozed`.",
             "not_known": (
                 "What could not be reconstructed. `pauses`: past pauses of the class are not stored. "
-                "`profile`: the settings have changed since. `earlier_rows`: there were too many "
+                "`profile`: the settings have changed since. `late_rows`: some of the pupil's earlier "
+                "metrics arrived only later. `earlier_rows`: there were too many "
                 "metrics to read them all. `deleted_rows`: the metrics are no longer retained."
             ),
         },
@@ -192,6 +193,7 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
     "Recorded": (
         "The alert that was actually stored.",
         {
+            "raised_at": "When it was stored. For a `delayed` signal, that is after the time that is explained.",
             "interrupted": "Whether it had interrupted the teacher by that time.",
             "held_back": "Why it did not interrupt, or empty.",
             "closed_as": "`resolved` or `dismissed` if it was closed so by that time, otherwise empty.",
@@ -294,7 +296,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         {
             "status": (
                 "`interrupted`: an alert had interrupted the teacher. `listed`: an alert waited in "
-                "the list. `held`: the signal had not lasted long enough. `cooldown`: it came too "
+                "the list. `delayed`: the episode was in progress, but its alert was stored only later. "
+                "`held`: the signal had not lasted long enough. `cooldown`: it came too "
                 "soon after one of its kind. `closing`: the episode was about to end. `elsewhere`: "
                 "the pupil was in another class's lesson. `lull`: most of the class had stopped too. "
                 "`below`: the rule was below its threshold. `gone`: the pupil counted as gone. "

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from typing import Any
 
 from django.utils import timezone
@@ -13,7 +13,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from usability.portal import words
-from usability.selectors.explain import ClassWhy, Why
+from usability.selectors.explain import RESOLUTION, ClassWhy, Why
 
 # Why an alert did not interrupt. "info" never would have; the others were suppressed by something.
 HELD_BACK = {
@@ -39,6 +39,9 @@ NOT_KNOWN = {
     ),
     "profile": gettext_lazy(
         "The signal or alert settings have changed since then. This answer uses today’s settings."
+    ),
+    "late_rows": gettext_lazy(
+        "Some of the pupil’s earlier work arrived only later, so GAIA could not see it at that time."
     ),
     "earlier_rows": gettext_lazy(
         "There was too much data in the previous two hours, so only the latest was used."
@@ -92,6 +95,7 @@ BELOW = {
 _ORDER = (
     "interrupted",
     "listed",
+    "delayed",
     "closing",
     "cooldown",
     "held",
@@ -102,9 +106,6 @@ _ORDER = (
     "below",
 )
 _FOR_COMPARISON = "reference"
-# By this long after an episode has opened, a worker that keeps up has stored its alert. Closing takes longer
-# (10 s by default).
-_JUST_OPENED = timedelta(seconds=5)
 
 
 SYMBOLS = {"bad": "critical", "warn": "medium", "calm": "info"}
@@ -159,9 +160,9 @@ def parse_moment(text: str) -> datetime | None:
     return aware if re.search(r":\d\d:\d\d", text) else aware.replace(second=59, microsecond=999_000)
 
 
-def link_value(opened_at: datetime) -> str:
-    """Return the `why` parameter of a link that explains the episode that opened at `opened_at`."""
-    return f"{(opened_at + _JUST_OPENED).astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
+def link_value(moment: datetime) -> str:
+    """Return the `why` parameter of a link that explains the first whole second after `moment`."""
+    return f"{(moment + RESOLUTION).astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def field_value(moment: datetime) -> str:
@@ -195,7 +196,7 @@ def _answer(why: Why) -> Answer:
             _("No data"),
             (
                 _(
-                    "No work in the previous two hours: the pupil had not started, or was working on paper or in another class."
+                    "No work had arrived in the previous two hours: the pupil had not started, was offline, or was working on paper or in another class."
                 ),
             ),
         )
@@ -203,7 +204,7 @@ def _answer(why: Why) -> Answer:
         last = {"since": _format_time(why.since)}
         return Answer(
             _("Not working"),
-            (_("No activity after %(since)s, so GAIA assumed the pupil had left.") % last,),
+            (_("No activity after %(since)s had arrived, so GAIA assumed the pupil had left.") % last,),
         )
     if why.status == "elsewhere":
         return Answer(
@@ -229,7 +230,7 @@ def _answer(why: Why) -> Answer:
 def _tone(why: Why) -> str:
     if why.status == "interrupted":
         return "bad"
-    return "warn" if why.status == "listed" else "calm"
+    return "warn" if why.status in ("listed", "delayed") else "calm"
 
 
 def _status_sentences(why: Why) -> tuple[str, ...]:
@@ -249,6 +250,14 @@ def _status_sentences(why: Why) -> tuple[str, ...]:
                 _("It began at %(since)s and was in the list, but did not interrupt you.") % times,
                 str(HELD_BACK.get(why.held_back, "")),
             )
+        case "delayed":
+            return (
+                _(
+                    "GAIA found this signal only later, so it was not on your screen yet. It began at %(since)s."
+                )
+                % times,
+                _("That happens when the app’s data is still on its way, or GAIA is catching up."),
+            )
         case "closing":
             return (_("It was about to end, at %(until)s: the pupil had got going again.") % times,)
         case "cooldown":
@@ -261,7 +270,7 @@ def _status_sentences(why: Why) -> tuple[str, ...]:
 
 
 def _recorded_sentences(why: Why) -> tuple[str, ...]:
-    if why.status not in ("interrupted", "listed", "closing"):
+    if why.status not in ("interrupted", "listed", "delayed", "closing"):
         return ()
     if why.recorded is None:
         return (

@@ -3,6 +3,9 @@
 The class's stored metrics up to that moment are replayed through the same fold that the workers run. Where an
 alert is stored, the record of what happened overrides the result of the replay. Some inputs of that time are
 not stored. They are listed in `not_known` and never guessed.
+
+An episode is dated by its metrics' timestamps, and its alert by when the worker wrote it. The two differ by
+minutes if the metrics arrived late or the worker was behind.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from usability.detection.budget import is_quiet
 from usability.detection.classroom import ClassroomState
 from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
-from usability.detection.ordering import REORDER_MS
+from usability.detection.ordering import BACKLOG_MS
 from usability.errors import Invalid, UsabilityError
 from usability.ingest.rows import rows_of_class
 from usability.ingest.stream import observation_of
@@ -38,6 +41,7 @@ from usability.models import (
     DetectorProfile,
     Enrollment,
     TeacherDashboardAlert,
+    UsabilityMetric,
 )
 from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms
 from usability.storage import partitions
@@ -56,11 +60,12 @@ TURN_WAIT_S = 1.0  # most replays finish within this time
 # A moment this recent counts as now, so the teachers' current pause and snoozes apply to it.
 PRESENT = timedelta(seconds=5)
 SNOOZE_LONGEST = timedelta(days=1)
+# Moments are given to the second, so an alert still counts if it ended within the last one.
+RESOLUTION = timedelta(seconds=1)
 
 _replay_slots = threading.BoundedSemaphore(AT_ONCE)
 
-_WITH_EPISODE = ("interrupted", "listed", "closing")
-_BEFORE_EPISODE = ("held", "cooldown")
+_WITH_SIGNAL = ("interrupted", "listed", "closing", "held", "cooldown")
 _CLOSED_BY_TEACHER = {AlertState.RESOLVED, AlertState.DISMISSED}
 
 
@@ -83,7 +88,8 @@ class Recorded:
 class Why:
     """The status of one signal family, or of one detector that stayed below its threshold.
 
-    The values of `status` are defined in `detection.explain`.
+    The values of `status` are defined in `detection.explain`, except for "delayed": the episode was in
+    progress, but its alert was stored only later.
     """
 
     status: str
@@ -105,8 +111,8 @@ class ClassWhy:
 
     `resting` lists what suppressed interruptions at the time: paused, quiet_hours or snoozed.
 
-    `not_known` lists the inputs that the replay lacked: those that are not stored (pauses, profile), were too
-    many to read (earlier_rows), or are past retention (deleted_rows).
+    `not_known` lists the inputs that the replay lacked: those that are not stored (pauses, profile), had not
+    arrived yet (late_rows), were too many to read (earlier_rows), or are past retention (deleted_rows).
     """
 
     classroom_id: uuid.UUID
@@ -185,19 +191,20 @@ def _explain_in_class(
         app_profiles=policy.app_profiles,
         controls=policy.controls,
     )
+    earliest = {(alert.app_name, alert.alert_type): alert for alert in reversed(alerts)}
     why = [
-        _why(one, alerts, at)
+        _why(one, earliest.get((one.app_name, one.family)) if one.status in _WITH_SIGNAL else None, at)
         for one in found
-        if not (one.status in _BEFORE_EPISODE and (one.app_name, one.family) in alerts)
     ]
-    reproduced = {(one.app_name, one.family) for one in why if one.status in _WITH_EPISODE}
-    lost = [_why_of_alert(alert, at) for key, alert in alerts.items() if key not in reproduced]
+    reproduced = {one.recorded.alert_id for one in why if one.recorded}
+    lost = [_why_of_alert(alert, at) for alert in alerts if alert.pk not in reproduced]
     if lost:
         why = [one for one in why if one.status != "unknown"]
-    selected = [one for one in (*lost, *why) if app_name in (None, one.app_name) or one.status == "unknown"]
+    selected = [one for one in (*why, *lost) if app_name in (None, one.app_name) or one.status == "unknown"]
     not_known = [
         *(() if is_present else ("pauses",)),
         *(("profile",) if _has_profile_changed(room, at) else ()),
+        *(("late_rows",) if _has_late_rows(room.pk, student_id, app_name, at) else ()),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -207,7 +214,7 @@ def _explain_in_class(
         rows=len(observations),
         resting=tuple(_suppressions(policy, student_id, to_ms(at))),
         not_known=tuple(not_known),
-        explanations=tuple(selected) or (_why(Explanation("unknown"), {}, at),),
+        explanations=tuple(selected) or (_why(Explanation("unknown"), None, at),),
     )
 
 
@@ -307,6 +314,13 @@ def _observations(
     return [observation_of(row) for row in found[-ROWS_LIMIT:]], len(found) > ROWS_LIMIT
 
 
+def _has_late_rows(classroom_id: uuid.UUID, student_id: str, app_name: str | None, at: datetime) -> bool:
+    """Return whether some of the student's metrics were still on their way at `at`, beyond the usual batching."""
+    rows = UsabilityMetric.objects.for_student(student_id, app_name, since=at - LOOK_BACK)
+    overdue = at - timedelta(milliseconds=BACKLOG_MS)
+    return rows.filter(classroom=classroom_id, timestamp__lt=overdue, received_at__gt=at).exists()
+
+
 def _replay(
     room: Classroom, observations: list[Observation], policy: RoomPolicy, at_ms: int
 ) -> ClassroomState:
@@ -340,30 +354,36 @@ def _replay(
 
 def _alerts_at(
     classroom_id: uuid.UUID, student_id: str, who: Any, at: datetime
-) -> dict[tuple[str, str], TeacherDashboardAlert]:
-    """Return the visible alerts whose episodes were in progress at `at`, by app and family."""
+) -> list[TeacherDashboardAlert]:
+    """Return the visible alerts that were in progress at `at`, oldest first."""
     alerts = access.visible_alerts(who).filter(
         Q(event__ended_at__isnull=True) | Q(event__ended_at__gt=at - LOOK_BACK),
         classroom=classroom_id,
         student=student_id,
         event__isnull=False,
         detected_at__lte=at,
-        created_at__lte=at,
     )
-    ordered = alerts.select_related("event").order_by("created_at", "id")
-    return {(one.app_name, one.alert_type): one for one in ordered if _was_in_progress(one, at)}
+    ordered = alerts.select_related("event").order_by("created_at", "detected_at", "id")
+    return [one for one in ordered if _was_in_progress(one, at)]
 
 
 def _was_in_progress(alert: TeacherDashboardAlert, at: datetime) -> bool:
-    """Return whether the alert's episode had not closed by `at`.
+    """Return whether the alert's episode was in progress at `at`.
 
-    An episode closes some seconds after its last signal has cleared, but its end is dated back to the clearing.
-    Detection's timers run `REORDER_MS` behind the clock.
+    Before the alert was stored, that goes by the metrics' timestamps. Afterwards the episode lasts until the
+    worker closed it, although its end is then dated back to when its last signal cleared.
     """
-    if alert.event.ended_at is None or at < alert.event.ended_at:
-        return True
-    closed_at = alert.details.get("episode_closed_at")
-    return closed_at is not None and to_ms(at) - REORDER_MS < to_ms(datetime.fromisoformat(closed_at))
+    ends = [alert.event.ended_at]
+    if alert.created_at <= at:
+        ends += [alert.closed_at, _moment_in(alert, "episode_closed_at") or alert.event.ended_at]
+    elif at < (_moment_in(alert, "opened_at") or alert.created_at):
+        return False
+    return any(end is None or at - RESOLUTION < end for end in ends)
+
+
+def _moment_in(alert: TeacherDashboardAlert, key: str) -> datetime | None:
+    text = alert.details.get(key)
+    return datetime.fromisoformat(text) if text else None
 
 
 def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
@@ -372,12 +392,13 @@ def _had_interrupted(alert: TeacherDashboardAlert, at: datetime) -> bool:
     Only an alert that first waited in the list has `interrupted_at`. Any other interrupted when it was
     raised.
     """
-    later = alert.details.get("interrupted_at")
-    return alert.is_interrupting and (later is None or datetime.fromisoformat(later) <= at)
+    return alert.is_interrupting and (_moment_in(alert, "interrupted_at") or alert.created_at) <= at
 
 
 def _held_back_at(alert: TeacherDashboardAlert, at: datetime) -> str:
     """Return what kept the alert from interrupting at `at`, or "" if nothing did or it is not recorded."""
+    if at < alert.created_at:
+        return ""
     for earlier in alert.details.get("held_back_before", ()):
         if at < datetime.fromisoformat(earlier["until"]):
             return earlier["held_back"]
@@ -393,13 +414,14 @@ def _closed_as(alert: TeacherDashboardAlert, at: datetime) -> str:
     return str(state) if state in _CLOSED_BY_TEACHER else ""
 
 
-def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert], at: datetime) -> Why:
-    alert = alerts.get((found.app_name, found.family)) if found.status in _WITH_EPISODE else None
+def _why(found: Explanation, alert: TeacherDashboardAlert | None, at: datetime) -> Why:
     recorded = _recorded(alert, at) if alert is not None else None
-    status, held_back = found.status, str(found.held_back)
-    # The replay can get these wrong: it has today's profile, and applies a snooze or a pause throughout.
-    if recorded is not None and status != "closing":
-        status, held_back = "interrupted" if recorded.interrupted else "listed", recorded.held_back
+    status: str = found.status
+    held_back, until_ms = str(found.held_back), found.until_ms
+    # The replay can get these wrong: it has today's profile, applies a snooze or a pause throughout, and is
+    # never behind.
+    if recorded is not None and (status != "closing" or at < recorded.raised_at):
+        status, held_back, until_ms = _status_of(recorded, at), recorded.held_back, 0
     return Why(
         status=status,
         app_name=found.app_name,
@@ -407,7 +429,7 @@ def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert
         detector=found.detector,
         held_back=held_back,
         since=from_ms(found.since_ms) if found.since_ms else None,
-        until=from_ms(found.until_ms) if found.until_ms else None,
+        until=from_ms(until_ms) if until_ms else None,
         reason=found.reason.text,
         numbers={name: float(value) for name, value in found.evidence.numbers.items()},
         thresholds={name: float(value) for name, value in found.evidence.thresholds.items()},
@@ -416,10 +438,10 @@ def _why(found: Explanation, alerts: dict[tuple[str, str], TeacherDashboardAlert
 
 
 def _why_of_alert(alert: TeacherDashboardAlert, at: datetime) -> Why:
-    """Explain a stored alert that the replay does not reproduce, such as one recorded by hand."""
+    """Explain a stored alert that the replay does not reproduce, such as one whose metrics came later."""
     recorded = _recorded(alert, at)
     return Why(
-        status="interrupted" if recorded.interrupted else "listed",
+        status=_status_of(recorded, at),
         app_name=alert.app_name,
         family=alert.alert_type,
         detector=alert.event.detector if alert.event else "",
@@ -431,6 +453,12 @@ def _why_of_alert(alert: TeacherDashboardAlert, at: datetime) -> Why:
         thresholds={},
         recorded=recorded,
     )
+
+
+def _status_of(recorded: Recorded, at: datetime) -> str:
+    if at < recorded.raised_at:
+        return "delayed"
+    return "interrupted" if recorded.interrupted else "listed"
 
 
 def _recorded(alert: TeacherDashboardAlert, at: datetime) -> Recorded:

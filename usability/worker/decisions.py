@@ -568,8 +568,6 @@ def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.dateti
     if was_open:
         _end_event(event, episode, ending)
         rows.put_event(event)
-    if episode.closed_ms != episode.changed_ms:
-        ending["episode_closed_at"] = _format_time(episode.changed_ms)  # for explanations of the time between
     return _close_alert(rows, alert_id_of(episode.id), seq, now, ending) or was_open
 
 
@@ -617,6 +615,8 @@ def _close_alert(
     alert.details, alert.seq = alert.details | ending, seq
     if alert.is_open:
         alert.state, alert.closed_at, alert.closed_by = alert.how_it_ended, now, None
+    else:
+        alert.details["episode_closed_at"] = _format_time(to_ms(now))  # for explanations of the time between
     rows.put_alert(alert)
     return True
 
