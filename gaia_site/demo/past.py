@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import calendar
 import random
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime, time, timedelta
+from itertools import pairwise
 from uuid import UUID
 
 from django.contrib.auth.models import User
 from django.db import transaction
-from django.db.models import F, OuterRef, Subquery
 
 from usability import effects, services, snapshots
 from usability.detection import classroom as detection
@@ -22,13 +23,13 @@ from usability.detection.kinds import AlertSeverity
 from usability.detection.observations import from_metric
 from usability.models import (
     Classroom,
-    FrustrationEvent,
     Intervention,
     SatisfactionRating,
     TeacherDashboardAlert,
 )
 from usability.policies import from_ms, to_ms
 from usability.recordings.importing import import_metrics
+from usability.recordings.replay import rfc3339
 from usability.selectors.classrooms import pupils_of
 from usability.simulator import LESSON_S, ClassSimulator
 from usability.worker import decisions
@@ -137,10 +138,28 @@ def _write(classroom_id: UUID, decided: Sequence[detection.Decision], begin: dat
             if not isinstance(decision, detection.Recovered | detection.LeftOut)
         ]
         decisions.write({classroom_id: kept}, now=end)
-        ended = FrustrationEvent.objects.filter(pk=OuterRef("event")).values("ended_at")
-        TeacherDashboardAlert.objects.filter(
-            classroom=classroom_id, created_at=end, event__isnull=False
-        ).update(created_at=F("detected_at"), closed_at=Subquery(ended))
+        _backdate(kept)
+
+
+def _backdate(decided: Sequence[decisions.WritableDecision]) -> None:
+    """Give each episode's alert the times at which a worker would have written its changes."""
+    changes: dict[UUID, list[decisions.EpisodeDecision]] = defaultdict(list)
+    closed_ms = {}
+    for one in decided:
+        if isinstance(one, decisions.EpisodeDecision):
+            changes[decisions.alert_id_of(one.episode.id)].append(one)
+        elif isinstance(one, detection.EpisodeClosed):
+            closed_ms[decisions.alert_id_of(one.episode.id)] = one.episode.changed_ms
+    alerts = list(TeacherDashboardAlert.objects.filter(pk__in=closed_ms))
+    for alert in alerts:
+        own = changes[alert.pk]
+        alert.created_at, alert.closed_at = from_ms(own[0].episode.opened_ms), from_ms(closed_ms[alert.pk])
+        turns = [after for before, after in pairwise(own) if before.held_back != after.held_back]
+        for earlier, turn in zip(alert.details.get("held_back_before", ()), turns, strict=False):
+            earlier["until"] = rfc3339(turn.episode.changed_ms)
+            if turn.interrupts:
+                alert.details["interrupted_at"] = earlier["until"]
+    TeacherDashboardAlert.objects.bulk_update(alerts, ["created_at", "closed_at", "details"])
 
 
 def _rate(classroom_id: UUID, end: datetime, rng: random.Random) -> None:

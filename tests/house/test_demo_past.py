@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 from django.contrib.auth.models import User
@@ -72,6 +72,17 @@ def test_history_leaves_no_open_alert_and_closes_none_of_todays_episodes(
     assert FrustrationEvent.objects.filter(app_name=past.APP_NAME, event_type="accuracy").exists()
     assert set(FrustrationEvent.objects.open()) == set(todays)
     assert selectors.live_class(classroom.pk, who=teacher).signals == ()
+
+
+def test_history_dates_each_alert_as_a_worker_would_have(classroom: Classroom, teacher: User) -> None:
+    past.play(classroom.pk, timezone.now() - timedelta(days=1), seed=0, struggles=6)
+
+    alerts = TeacherDashboardAlert.objects.filter(event__isnull=False)
+    escalated = alerts.filter(details__has_key="interrupted_at")
+    assert all(one.created_at == datetime.fromisoformat(one.details["opened_at"]) for one in alerts)
+    assert escalated
+    for one in escalated:
+        assert one.created_at <= datetime.fromisoformat(one.details["interrupted_at"]) <= one.closed_at
 
 
 def test_interrupted_history_is_completed_without_duplicates(classroom: Classroom, teacher: User) -> None:
