@@ -86,6 +86,21 @@ def test_why_parameter_accepts_a_time_with_a_utc_offset(as_alice, classroom, les
     assert "5 wrong answers in a row" in page
 
 
+@pytest.mark.parametrize(("second", "sent_as"), [("35", ":35"), ("00", "")])
+def test_form_keeps_the_seconds_of_a_link_when_it_is_sent_again(as_alice, classroom, lesson, second, sent_as):
+    """A browser leaves out the seconds of a `datetime-local` value if they are zero."""
+    minute = f"{lesson:%Y-%m-%dT%H:%M}"
+    linked = asked(as_alice, classroom, f"{minute}:{second}Z")
+    form = linked.text.partition('id="why"')[2].partition("</form>")[0]
+    hidden = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', form))
+
+    again = as_alice.get(linked.request["PATH_INFO"], hidden | {"why": minute + sent_as})
+
+    assert f'value="{minute}:{second}"' in form
+    assert 'step="1"' in form
+    assert again.context["why"]["at"] == lesson.replace(second=int(second))
+
+
 def test_explanation_for_the_unix_epoch_returns_200(as_alice, classroom):
     assert asked(as_alice, classroom, "1970-01-01T00:00").status_code == 200
 

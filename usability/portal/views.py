@@ -357,11 +357,14 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
     An explanation gets its own entry in the access log.
     """
     asked = request.GET.get("why")
-    at = why.parse_moment(asked or "")
+    # A browser leaves out seconds that are zero, so a form that shows seconds says so in `exact`.
+    is_exact = asked is not None and ("exact" in request.GET or why.has_seconds(asked))
+    at = why.parse_moment(asked or "", is_exact=is_exact)
     context = {
         "at": at and min(at, now),
-        "value": why.field_value(at or now),
-        "latest": why.field_value(now),
+        "is_exact": is_exact,
+        "value": why.field_value(at or now, is_exact=is_exact),
+        "latest": why.field_value(now.replace(second=59), is_exact=is_exact),
         "error": "",
         "answers": None,
     }

@@ -144,10 +144,15 @@ class Answers:
     not_known: tuple[str, ...]
 
 
-def parse_moment(text: str) -> datetime | None:
+def has_seconds(text: str) -> bool:
+    """Return whether the datetime in `text` is given to the second."""
+    return re.search(r":\d\d:\d\d", text) is not None
+
+
+def parse_moment(text: str, *, is_exact: bool) -> datetime | None:
     """Parse a datetime, or return None if `text` is invalid.
 
-    A value without an offset is in the current time zone. A value without seconds means the end of its minute,
+    A value without an offset is in the current time zone. Unless `is_exact`, it means the end of its minute,
     which includes whatever began within it and is still going on.
     """
     try:
@@ -157,7 +162,7 @@ def parse_moment(text: str) -> datetime | None:
     if parsed is None or not 1970 <= parsed.year <= 2999:
         return None
     aware = timezone.make_aware(parsed) if timezone.is_naive(parsed) else parsed
-    return aware if re.search(r":\d\d:\d\d", text) else aware.replace(second=59, microsecond=999_000)
+    return aware if is_exact else aware.replace(second=59, microsecond=999_000)
 
 
 def link_value(moment: datetime) -> str:
@@ -165,9 +170,9 @@ def link_value(moment: datetime) -> str:
     return f"{(moment + RESOLUTION).astimezone(UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
-def field_value(moment: datetime) -> str:
-    """Format `moment` as the value of the form's `datetime-local` field."""
-    return f"{timezone.localtime(moment):%Y-%m-%dT%H:%M}"
+def field_value(moment: datetime, *, is_exact: bool) -> str:
+    """Format `moment` as the value of the form's `datetime-local` field, with seconds if `is_exact`."""
+    return timezone.localtime(moment).strftime("%Y-%m-%dT%H:%M:%S" if is_exact else "%Y-%m-%dT%H:%M")
 
 
 def answers_of(class_why: ClassWhy) -> Answers:
