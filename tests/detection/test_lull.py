@@ -43,6 +43,35 @@ def test_whole_class_pausing_for_six_minutes_opens_no_episode():
     assert run(*pupils, until_s=STOP_S + 900)[1] == []
 
 
+def test_pause_that_ended_with_a_lull_does_not_add_to_a_later_pause():
+    back_s = STOP_S + 660
+    first, *others = at_work(24)
+    works(works(first, back_s, back_s + 100), back_s + 130, back_s + 300)
+
+    _, decisions = run(first, *(works(one, back_s, back_s + 300) for one in others), until_s=back_s + 300)
+
+    assert [each.episode.reason.text for each in decisions if isinstance(each, EpisodeOpened)] == [
+        "Paused for 40 s on item 7, then went on"
+    ]
+    assert not warned_of(decisions)
+
+
+@pytest.mark.parametrize("minutes", [6, 20, 50])
+def test_pause_that_the_app_reports_after_a_lull_is_ignored_however_long_the_lull(minutes):
+    back_s = STOP_S + minutes * 60
+    pupils = [works(one.does(back_s, "pause", minutes * 60), back_s, back_s + 300) for one in at_work(24)]
+
+    assert run(*pupils, until_s=back_s + 300)[1] == []
+
+
+def test_long_reported_pause_that_began_after_a_lull_counts():
+    first, *others = at_work(24)
+    works(first, STOP_S + 360, STOP_S + 600).does(STOP_S + 600, "completion")
+    first.does(STOP_S + 1800, "pause", 1200)
+
+    assert warned_of(run(first, *others, until_s=STOP_S + 1810)[1]) == {first.student_id}
+
+
 def test_class_pause_too_short_for_a_lull_is_listed_but_does_not_interrupt():
     pupils = [works(pupil, STOP_S + 70 + index, STOP_S + 400) for index, pupil in enumerate(at_work(24))]
 

@@ -12,6 +12,7 @@ import msgspec
 
 from usability.detection import class_stuck, episodes, lull, strip
 from usability.detection.detector import ACTIVITY, COUNTS, NOT_COUNTED, OUTCOMES, Detector, Params
+from usability.detection.detectors.hesitation import REPORTED, Hesitation, without_pauses
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import ANSWER, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
@@ -169,7 +170,8 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     listeners = audience.in_turn
     # A trailing count, or activity from before the student moved elsewhere, must not start an absence timer:
     # the silence after it is already explained.
-    if is_trailing or at_ms < student.elsewhere_ms:
+    is_explained = is_trailing or at_ms < student.elsewhere_ms
+    if is_explained or (student.lull_ms and _reports_long_lull(observation, student.lull_ms, plan)):
         listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_INITIAL_STATES)
     signals = _run_detectors(student, listeners, observation)
     if kind == ANSWER and observation.skill:
@@ -400,7 +402,7 @@ def _apply_signals(student: StudentState, signals: list[Signal], plan: Plan) -> 
     ]
     policy = plan.profile.episodes
     if student.lull_ms:
-        signals = _since_lull(signals, student.lull_ms)
+        signals = _since_lull(student, signals)
     for family, by_family in _by_family(student, signals).items():
         state = student.record.families.get(family, FamilyState())
         after, changes = episodes.on_signals(state, by_family, policy, _subject(student, family, plan))
@@ -413,18 +415,30 @@ def _is_absence(signal: Signal) -> bool:
     return signal.raised and signal.family in ABSENCE
 
 
-def _since_lull(signals: list[Signal], lull_ms: int) -> list[Signal]:
-    """Drop the absence signals that the lull explains, such as the long pause that ends with it.
+def _since_lull(student: StudentState, signals: list[Signal]) -> list[Signal]:
+    """Drop the absence signals that the lull explains, and forget the long pause that ends with it.
 
     An absence that outlasts the lull is kept, with its onset moved up to the lull.
     """
-    return [
-        msgspec.structs.replace(signal, since_ms=max(signal.since_ms, lull_ms))
-        if _is_absence(signal)
-        else signal
-        for signal in signals
-        if not _is_absence(signal) or signal.at_ms >= lull_ms + lull.AFTER_MS
-    ]
+    kept = []
+    for signal in signals:
+        if not _is_absence(signal):
+            kept.append(signal)
+        elif signal.at_ms >= student.lull_ms + lull.AFTER_MS:
+            kept.append(msgspec.structs.replace(signal, since_ms=max(signal.since_ms, student.lull_ms)))
+        elif signal.detector == Hesitation.name:
+            student.set_state(Hesitation.name, without_pauses(student.state_of(Hesitation.name)))
+            student.dues.pop(Hesitation.name, None)
+    return kept
+
+
+def _reports_long_lull(observation: Observation, lull_ms: int, plan: Plan) -> bool:
+    """Return whether the app reports a pause that included a lull, and in which the student counted as gone.
+
+    Nothing checks for a lull once the student has left, so `lull_ms` does not tell when such a lull ended.
+    """
+    paused_ms = observation.value * 1000 if observation.metric_type in REPORTED else 0
+    return paused_ms >= plan.left_ms and observation.at_ms - paused_ms < lull_ms
 
 
 def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamily, list[Signal]]:

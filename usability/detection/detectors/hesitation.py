@@ -76,9 +76,14 @@ class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     typed: int = 0  # strokes since the last answer or completion, capped at `text_strokes`
 
 
+def without_pauses(state: HesitationState) -> HesitationState:
+    """Return `state` without its pauses, so that they do not add to later ones."""
+    return msgspec.structs.replace(state, pauses=(), since_ms=0)
+
+
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 6
+    version = 7
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
@@ -151,8 +156,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         return msgspec.structs.replace(state, since_ms=0), (self.cleared(due),)
 
     def _reset(self, state: HesitationState, at_ms: int) -> tuple[HesitationState, tuple[Signal, ...]]:
-        calm = msgspec.structs.replace(state, pauses=(), since_ms=0)
-        return calm, (self.cleared(at_ms),) if state.since_ms else NOTHING
+        return without_pauses(state), (self.cleared(at_ms),) if state.since_ms else NOTHING
 
     def _add_pause(
         self, state: HesitationState, observation: Observation, paused_ms: int, params: HesitationParams
