@@ -457,6 +457,17 @@ def test_single_pause_does_not_count_for_a_card_but_two_pauses_or_idling_do(metr
     assert len(run(*pupils, until_s=130)[0].cards) == cards
 
 
+def test_card_opens_when_a_second_pause_joins_the_open_episode_of_the_first():
+    pupils = [
+        Pupil(f"pupil-{index}").does(50, "pause", 40, item="7").does(100, "pause", 40, item="7")
+        for index in range(4)
+    ]
+
+    state, _ = run(*pupils, until_s=110)
+
+    assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
+
+
 def test_card_opens_when_students_with_open_episodes_move_to_the_same_item():
     pupils = [
         Pupil(f"stuck-{index}").answers("---+", item=f"{index}").does(45, "error", 3, item="7")

@@ -100,7 +100,7 @@ class Alerting:
             self.state.told.pop(episode.id, None)
             self.decisions.append(EpisodeClosed(episode))
             return
-        if change.change == "opened" or change.has_moved:
+        if change.change == "opened" or change.has_new_topic:
             self._open_card(episode)
         alert = ALERT_SEVERITY[episode.severity]
         verdict = self._verdict(episode, alert)

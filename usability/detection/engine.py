@@ -460,7 +460,10 @@ def _store_family(
     record = student.record
     record.families[family] = after
     student.has_episode = any(state.episode for state in record.families.values())
-    student.topics_seen_ms = class_stuck.topics_seen(raised_signals(student))
+    topics = class_stuck.topics_seen(raised_signals(student))
+    if topics.keys() - student.topics_seen_ms:
+        changes = tuple(msgspec.structs.replace(change, has_new_topic=True) for change in changes)
+    student.topics_seen_ms = topics
     if family != SignalFamily.REFERENCE:  # a reference episode must not lead to a recovery card
         for change in changes:
             record.last_episode_ms = max(record.last_episode_ms, change.episode.changed_ms)

@@ -82,7 +82,8 @@ class EpisodeChange(msgspec.Struct, frozen=True):
 
     change: Change
     episode: Episode
-    has_moved: bool = False  # whether its item or skill changed
+    # Whether its item or skill changed, or the student has only now begun to count towards a card on one.
+    has_new_topic: bool = False
 
 
 class FamilyState(msgspec.Struct, frozen=True, array_like=True, gc=False):
