@@ -259,7 +259,10 @@ class Member:
             waiting.settle(NotApplied("the member stopped"))
         while self._pending:
             self._pending.popleft().give_up("the member stopped")
-        self._close()
+        try:
+            self._close()
+        except OSError as error:  # a network file system reports a failed write again on close
+            failure = failure or error
         self._on_stopped(failure)
 
     def _close(self) -> None:

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from coordination.log.contract import Committed, MemberSettings, NotApplied, Outcome, Unknown
-from coordination.log.disk import DirectoryInUse, DiskFailed
+from coordination.log.disk import DirectoryInUse, DiskFailed, OpenFile
 from coordination.log.identity import WrongIdentity
 from coordination.log.raft import Member
 from tests.log.machines import Items, outcome_of
@@ -225,6 +225,22 @@ def test_failed_fsync_stops_the_member_and_reports_unknown(started, monkeypatch)
     assert isinstance(outcome, Unknown)
     assert isinstance(started.stopped[0], DiskFailed)
     assert isinstance(propose(member, b"after"), NotApplied)
+
+
+def test_disk_failure_is_reported_even_if_closing_the_journal_fails_too(started, monkeypatch) -> None:
+    member = started(Items())
+    propose(member, b"kept")
+
+    def broken(*_: object) -> None:
+        raise OSError(errno.EIO, "Input/output error")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fdatasync", broken)
+        patch.setattr(OpenFile, "close", broken)  # as on a network file system
+        propose(member, b"perhaps")
+        eventually(lambda: bool(started.stopped), "the hook")
+
+    assert isinstance(started.stopped[0], DiskFailed)
 
 
 def test_exception_in_the_state_machine_stops_the_member(started) -> None:
