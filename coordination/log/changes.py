@@ -141,7 +141,9 @@ class MembershipChanges(Elections):
         for node_id in sorted(old_peers - self._nodes.keys()):
             self._links.forget(node_id)
             self._leader_state.outgoing.pop(self._node(node_id), None)
-        for node_id in self._nodes:
+        for node_id, node in self._nodes.items():
+            if node_id not in old_peers and node not in self._greeted:
+                self._addresses.pop(node_id, None)  # it may have been removed, and added again elsewhere
             self._links.meet(node_id, self._addresses.get(node_id) or peer_configs[node_id].address)
         if self._is_voter and not was_voter and self._state != LEADER:
             self._deadline = core.monotonicTime() + self._SyncObj__generateRaftTimeout()

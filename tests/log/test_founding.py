@@ -1,5 +1,6 @@
 """Founding, joining and resizing a cluster, with real members on loopback."""
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -211,6 +212,24 @@ def test_members_added_with_a_wrong_address_reconnect_after_a_restart(cluster) -
     cluster.start("c", "c")
 
     assert cluster.leader().status().cluster_id
+
+
+def test_member_added_again_at_another_address_is_dialled_there(cluster, tmp_path) -> None:
+    for name in "abc":
+        cluster.start(name, "abc")
+    eventually(
+        lambda: all(member.status().commit_index > 2 for member in cluster.running.values()), "a cluster"
+    )
+    cluster.stop("c")
+    eventually(lambda: isinstance(_removed(cluster, "c"), Committed), "it goes", 30.0)
+    cluster.move("c")
+    shutil.rmtree(tmp_path / "c")
+    cluster.start("c", "c", may_found=False)  # it knows nobody, so it waits to be dialled
+
+    added = outcome_of(lambda answer: cluster.leader().add_member("c", cluster.address("c"), answer))
+
+    assert isinstance(added, Committed)
+    eventually(lambda: cluster.role("c") == "follower", "it votes")
 
 
 def test_single_node_without_sockets_refuses_to_add_members(tmp_path) -> None:
