@@ -144,7 +144,7 @@ class MembershipChanges(Elections):
         for node_id, node in self._nodes.items():
             if node_id not in old_peers and node not in self._greeted:
                 self._addresses.pop(node_id, None)  # it may have been removed, and added again elsewhere
-            self._links.meet(node_id, self._addresses.get(node_id) or peer_configs[node_id].address)
+            self._links.meet(node_id, self._address_of(peer_configs[node_id]))
         if self._is_voter and not was_voter and self._state != LEADER:
             self._deadline = core.monotonicTime() + self._SyncObj__generateRaftTimeout()
         self._accept_promotion(membership)
@@ -293,7 +293,7 @@ class MembershipChanges(Elections):
             waiting.settle(Committed(membership))
         elif existing is not None:
             waiting.settle(NotApplied(f"{node_id} is a member already, at another address", CONFLICT))
-        elif any(member.address == address for member in membership.configs):
+        elif any(self._address_of(member) == address for member in membership.configs):
             waiting.settle(NotApplied(f"{address} is another member's address", CONFLICT))
         else:
             self._propose_members(

@@ -287,7 +287,7 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stal
         return (mine, *(self._view(member) for member in self.members.configs if member.id != me))
 
     def _view(self, member: MemberConfig) -> MemberView:
-        node_id, address = member.id, self._addresses.get(member.id) or member.address
+        node_id, address = member.id, self._address_of(member)
         node = self._node(node_id)
         role = contract.FOLLOWER if node != self._leader else contract.LEADER
         greeting = self._greeted.get(node)

@@ -127,7 +127,7 @@ class Admissions(ReplicaState):
             for member in greeting.members.configs:
                 if member.id != self.identity.node_id and member.id not in self._nodes:
                     self._hinted.add(member.id)
-                    self._links.meet(member.id, self._addresses.get(member.id) or member.address)
+                    self._links.meet(member.id, self._address_of(member))
 
     def _bootstrap_or_join(self) -> None:
         """Decide whether this NEW directory founds a cluster, joins an existing one, or keeps waiting.

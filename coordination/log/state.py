@@ -263,6 +263,11 @@ class ReplicaState(SyncObj):
             self._known[node_id] = PeerNode(node_id)
         return self._known[node_id]
 
+    def _address_of(self, member: members.MemberConfig) -> str:
+        """Return where a member last announced that it listens, or else its address in the membership."""
+        is_self = member.id == self.identity.node_id
+        return (self._settings.address if is_self else self._addresses.get(member.id)) or member.address
+
     def _cluster_id(self) -> bytes:
         return bytes.fromhex(self.identity.cluster_id).ljust(identity.ID_BYTES, b"\0")
 

@@ -232,6 +232,28 @@ def test_member_added_again_at_another_address_is_dialled_there(cluster, tmp_pat
     eventually(lambda: cluster.role("c") == "follower", "it votes")
 
 
+def test_address_is_taken_only_by_the_member_that_listens_there_now(cluster) -> None:
+    for name in "abc":
+        cluster.start(name, "abc")
+    eventually(
+        lambda: all(member.status().commit_index > 2 for member in cluster.running.values()), "a cluster"
+    )
+    cluster.stop("c")
+    vacated = cluster.address("c")
+    cluster.move("c")
+    cluster.start("c", "ab")
+    role_once_greeted(cluster, "a", by="c")
+    role_once_greeted(cluster, "b", by="c")
+
+    def add_at(address: str) -> object:
+        return outcome_of(lambda answer: cluster.leader().add_member("d", address, answer))
+
+    eventually(lambda: isinstance(outcome_of(cluster.leader().read_index), Committed), "a settled leader")
+    taken = cluster.address("c")
+    assert add_at(taken) == NotApplied(f"{taken} is another member's address", "conflict")
+    assert isinstance(add_at(vacated), Committed)
+
+
 def test_single_node_without_sockets_refuses_to_add_members(tmp_path) -> None:
     member = Member(MemberSettings("a", tmp_path / "a"), Items())
     member.start()
