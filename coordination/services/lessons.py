@@ -6,6 +6,7 @@ archiving and deleting go through the log.
 
 import uuid
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 from django.db import transaction
@@ -13,11 +14,12 @@ from django.utils import timezone
 
 from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound
+from coordination.log.protocol import sub_id
 from coordination.machine import commands
 from coordination.machine.outcomes import Done, LessonAnswer
-from coordination.models import Lesson, Project, ProjectionState
+from coordination.models import Lesson, LessonStatus, Project, ProjectionState
 from coordination.services.sessions import metadata_text
-from coordination.services.submitting import id_or_fresh, submit_one
+from coordination.services.submitting import accepted, id_or_fresh, submit, submit_one
 
 TITLE_MAX = 255
 CHANGEABLE = frozenset(
@@ -74,11 +76,14 @@ def checked_lesson_changes(**changes: Any) -> dict[str, Any]:
 
 def archive_lesson(lesson_id: uuid.UUID, *, by: Caller, archived: bool = True) -> tuple[str, int]:
     """Archive or reopen a lesson. Return its status and the revision. Its tasks keep running."""
-    _row_of(lesson_id)
-    command = commands.LessonArchive(
-        request_id=id_or_fresh(by.request_id), actor=by.actor, lesson_id=str(lesson_id), archived=archived
-    )
-    answer, revision = submit_one(command, by, LessonAnswer)
+    lesson, request_id = _row_of(lesson_id), id_or_fresh(by.request_id)
+    archive = partial(commands.LessonArchive, actor=by.actor, lesson_id=str(lesson_id))
+    steps = [archive(request_id=request_id, archived=archived)]
+    if not archived and lesson.status == LessonStatus.ARCHIVED:
+        # A cluster that started empty takes the lesson for open, so reopening it alone would cause no event
+        # and leave the row archived. For any other cluster, archiving it again changes nothing.
+        steps.insert(0, archive(request_id=sub_id(request_id, 0), archived=True))
+    answer, revision = accepted(submit(steps, by)[-1], LessonAnswer)
     return answer.status, revision
 
 

@@ -286,6 +286,20 @@ def test_archived_lesson_stays_archived_when_its_tasks_complete():
     assert (status, lesson.status, lesson.tasks_completed) == ("archived", "archived", 1)
 
 
+@pytest.mark.parametrize("is_known", [True, False], ids=["same cluster", "cluster started empty"])
+def test_reopened_lesson_is_no_longer_archived_in_its_row(is_known):
+    lesson = services.create_lesson("Parser")
+    if is_known:
+        selectors.wait_until_projected(services.archive_lesson(lesson.pk, by=CALLER)[1])
+    else:
+        Lesson.objects.filter(pk=lesson.pk).update(status="archived")
+
+    status, revision = services.archive_lesson(lesson.pk, by=CALLER, archived=False)
+
+    selectors.wait_until_projected(revision)
+    assert (status, selectors.lesson(lesson.pk).status) == ("pending", "pending")
+
+
 # Affinities
 
 
