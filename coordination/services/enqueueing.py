@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, field
 from datetime import datetime
-from itertools import accumulate
+from itertools import accumulate, compress
 from typing import Any
 
 import msgspec
@@ -268,7 +268,11 @@ def _existing_tasks(key_counts: Mapping[str, int]) -> dict[str, DistributedTask]
 def _validated_rows(
     tasks: Sequence[NewTask], actor: str, sessions_of: _SessionsOf
 ) -> list[DistributedTask | CoordinationError]:
-    """Return an unsaved row or the error for each task. Three queries check all the references."""
+    """Return an unsaved row or the error for each task. Three queries check all the references.
+
+    A missing reference is no error if the task's key exists, because it may have been deleted since that task
+    was stored. The INSERT skips such a row, and the bodies are compared as for any repeated key.
+    """
     lessons = set(
         Lesson.objects.filter(pk__in={task.lesson_id for task in tasks if task.lesson_id}).values_list(
             "pk", flat=True
@@ -279,14 +283,25 @@ def _validated_rows(
     known = (
         set(DistributedTask.objects.filter(pk__in=wanted).values_list("pk", flat=True)) if wanted else set()
     )
+    missing = [_missing_reference(task, lessons, sessions, known) for task in tasks]
+    repeated = _existing_keys({task.idempotency_key for task in compress(tasks, missing)})
     rows: list[DistributedTask | CoordinationError] = []
-    for task in tasks:
+    for task, reference in zip(tasks, missing, strict=True):
+        if reference and task.idempotency_key not in repeated:
+            rows.append(reference)
+            continue
         try:
-            _check_references(task, lessons, sessions, known)
             rows.append(_row(task, actor, sessions.get(task.target_session or "")))
-        except (InvalidError, NotFound) as error:
+        except InvalidError as error:
             rows.append(error)
     return rows
+
+
+def _existing_keys(keys: set[str]) -> set[str]:
+    if not keys:
+        return set()
+    rows = DistributedTask.objects.filter(idempotency_key__in=keys)
+    return set(rows.values_list("idempotency_key", flat=True))
 
 
 def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
@@ -306,16 +321,17 @@ def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
     return ClaudeSession.objects.in_bulk(names, field_name="session_name")
 
 
-def _check_references(
+def _missing_reference(
     task: NewTask, lessons: set[uuid.UUID], sessions: Mapping[str, ClaudeSession], known: set[uuid.UUID]
-) -> None:
+) -> NotFound | None:
     if task.lesson_id and task.lesson_id not in lessons:
-        raise NotFound("lesson", task.lesson_id)
+        return NotFound("lesson", task.lesson_id)
     if task.target_session and task.target_session not in sessions:
-        raise NotFound("session", task.target_session)
+        return NotFound("session", task.target_session)
     for dependency in task.depends_on:
         if dependency not in known:
-            raise NotFound("task", dependency)
+            return NotFound("task", dependency)
+    return None
 
 
 def _row(task: NewTask, actor: str, session: ClaudeSession | None = None) -> DistributedTask:

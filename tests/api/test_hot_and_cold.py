@@ -211,6 +211,24 @@ def test_concurrent_identical_enqueues_on_both_routes_create_one_task(site, name
     assert {site.claimed(site.session(own), own)["id"]} == ids
 
 
+@pytest.mark.parametrize("is_hot", [True, False], ids=["hot", "view"])
+@pytest.mark.parametrize("deleted", ["lessons", "tasks"])
+def test_repeated_enqueue_returns_its_task_after_a_reference_was_deleted(site, name, deleted, is_hot):
+    post, lesson = Way(site, is_hot=is_hot), site.agent("POST", "lessons", {"title": name("lesson")}).json()
+    ids = {"lessons": lesson["id"], "tasks": site.task(name("before"))["id"]}
+    wish = {"idempotency_key": name("own"), "task_type": name("type"), "on_dependency_failure": "release"}
+    wish |= {"lesson_id": ids["lessons"], "depends_on": [ids["tasks"]]}
+    first = post("tasks", **wish)
+    assert site.admin("DELETE", f"{deleted}/{ids[deleted]}").status == 204
+
+    again = post("tasks", **wish)
+    post("tasks", **wish, priority=1)
+    post("tasks", **wish | {"idempotency_key": name("new")})
+
+    assert [status for status, _ in post.told] == [201, 200, 409, 400]
+    assert again["id"] == first["id"]
+
+
 @pytest.mark.parametrize("model", [Lesson, ClaudeSession, DistributedTask])
 def test_enqueue_that_references_a_locked_row_does_not_block_other_enqueues(site, name, model):
     lesson, session = site.admin("POST", "lessons", {"title": name("lesson")}).json(), site.session(name("s"))
