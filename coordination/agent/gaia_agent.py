@@ -936,7 +936,7 @@ class Child:
         self._out = Tail(OUTPUT_BYTES_MAX)
         self._err = Tail(ERROR_TEXT_MAX)
         self._threads: list[threading.Thread] = []
-        self._stopping = threading.Lock()
+        self._stopping = threading.RLock()
         self._is_stopped = False
         if capture:
             self._start_thread(self._write, given)
@@ -962,13 +962,15 @@ class Child:
     def wait(self, timeout_s: float) -> int | None:
         """Return the exit status (negative for a signal), or None if still running after `timeout_s`.
 
-        Once the command has exited, whatever remains of its process group is killed.
+        Once the command has exited, whatever remains of its process group is killed, but not before a `stop`
+        in another thread has ended its grace period.
         """
         try:
             status = self._process.wait(timeout_s)
         except subprocess.TimeoutExpired:
             return None
-        signal_groups({self._process.pid}, signal.SIGKILL)
+        with self._stopping:
+            signal_groups({self._process.pid}, signal.SIGKILL)
         self._watchdog.forget(self._process.pid)
         for thread in self._threads:
             thread.join(5.0)
@@ -998,6 +1000,9 @@ class Child:
             # Freeze the command, or it would start a new subprocess whenever one is stopped.
             signal_groups({pid}, signal.SIGSTOP)
         groups = signal_groups(groups | self._descendant_groups(), signal.SIGTERM)
+        if self._process.returncode is not None:
+            # A wrapper script dies of SIGTERM at once, while the program that it started is still cleaning up.
+            groups |= signal_groups({pid}, 0)
         while groups and time.monotonic() < until_s and not is_cut_short():
             time.sleep(0.05)
             groups = signal_groups(groups, 0)

@@ -486,6 +486,25 @@ def test_descendant_in_another_process_group_gets_the_grace_period_too(tmp_path,
     assert not written.exists()
 
 
+@pytest.mark.parametrize(
+    "words", [("run", "--drain-s", "0"), ("lock", "k", "--ttl", "600")], ids=["run", "lock"]
+)
+def test_program_started_by_a_wrapper_script_gets_the_grace_period_too(server, agent, tmp_path, words):
+    """The wrapper's shell dies of SIGTERM at once, while the program in its process group is cleaning up."""
+    written = tmp_path / "pid"
+    program = 'trap "sleep 0.5; rm $0; exit" TERM; echo $$ > $0; while :; do sleep 0.05; done'
+    wrapper = f"{shlex.join(['sh', '-c', program, str(written)])}; echo done"
+    server.with_tasks(task(1))
+    server.on("POST locks/k/acquire", HELD)
+    running = agent.begin(*words, "--grace-s", "600", "--", "sh", "-c", wrapper)
+    running_pid(written)
+
+    running.signal()
+    running.end()
+
+    assert not written.exists()
+
+
 def test_subprocess_started_during_the_grace_period_is_also_stopped(tmp_path, monkeypatch, watchdog):
     def as_on_a_busy_machine(groups, number, tell=gaia_agent.signal_groups):
         time.sleep(0.2)  # long enough for the assistant to start another tool after the previous signal
