@@ -19,7 +19,10 @@ from tests.api.live import Caller
 from tests.locks import run_concurrently, until_waited_for
 
 NOBODY = str(uuid.UUID(int=7))
-OF_THE_MOMENT = re.compile(r"[0-9a-f]{8}-[0-9a-f-]{27}|20\d\d-[\d-]+T[\d:.]+Z|(?<=oken.: )\d+|(?<=oken )\d+")
+OF_THE_MOMENT = re.compile(
+    r"[0-9a-f]{8}-[0-9a-f-]{27}|20\d\d-[\d-]+T[\d:.]+Z|(?<=oken.: )\d+|(?<=oken )\d+"
+    r"|(?<=expires_in_s.: )(?:90\.0|8\d\.\d+)"  # what is left of the time limit in `task_life`
+)
 
 
 class Way:
