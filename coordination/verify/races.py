@@ -108,7 +108,7 @@ class Races:
         ]
         answer = await self._send("POST", "tasks/complete", {"completions": completions})
         for place, task in enumerate(claimed):
-            status = answer and (answer.body[place]["status"] if answer.is_ok else answer.status)
+            status = answer.body[place]["status"] if answer and answer.is_ok else _status_of(answer)
             self._races[task["id"]].note("complete", status)
 
     async def _rival(self, task_id: str) -> None:
@@ -117,7 +117,7 @@ class Races:
                 answer = await self._send("DELETE", f"tasks/{task_id}")
             else:
                 answer = await self._send("POST", f"tasks/{task_id}/cancel", {})
-            self._races[task_id].note(verb, answer and answer.status)
+            self._races[task_id].note(verb, _status_of(answer))
 
     async def _send(self, method: str, path: str, body: Any = None) -> Answer | None:
         """Send a request once, at a random moment and to a random web process."""
@@ -126,6 +126,10 @@ class Races:
         with suppress(NotSent):
             return await api.attempt(method, path, body, at=self._rng.randrange(api.count))
         return None
+
+
+def _status_of(answer: Answer | None) -> int | None:
+    return None if answer is None else answer.status
 
 
 def check(
