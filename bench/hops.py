@@ -82,7 +82,7 @@ def step_until(is_done: Callable[[], Any], turn: Callable[[], object]) -> None:
 class InstantMember:
     """A stub for the member and its state machine that commits every proposal immediately."""
 
-    stale = ""
+    stale = hang = ""
     applied = Applied(
         first_revision=1,
         last_revision=1,

@@ -71,12 +71,13 @@ class NodeProcess:
     environment: dict[str, str]
     log_path: Path
     process: subprocess.Popen[bytes] | None = None
+    arguments: tuple[str, ...] = (str(ROOT / "manage.py"), "raft_node")
 
     def start(self) -> None:
         """Start the process without waiting for it to be ready."""
         with self.log_path.open("ab") as log:
             self.process = subprocess.Popen(
-                [sys.executable, str(ROOT / "manage.py"), "raft_node"],
+                [sys.executable, *self.arguments],
                 env=self.environment,
                 cwd=ROOT,
                 stdout=log,

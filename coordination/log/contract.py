@@ -175,4 +175,4 @@ class MemberStatus:
     snapshot_index: int = 0
     counters: dict[str, int] = field(default_factory=dict)
     stale: str = ""
-    """Why reads here may be stale and writes fail (the disk is full, or no leader is known), or empty."""
+    """Why reads here may be stale and writes fail (a hang, a full disk, or no known leader), or empty."""

@@ -1,6 +1,7 @@
 """The log's entry point: `Member` runs a `Replica` in its own thread and gives it a thread-safe interface."""
 
 import logging
+import math
 import threading
 from collections import deque
 from collections.abc import Callable
@@ -63,6 +64,7 @@ class Member:
         self._pending: deque[PendingRequest] = deque()
         self._lock = threading.Lock()
         self._is_running = self._is_woken = False
+        self._turn_due_s = math.inf
         self._thread: threading.Thread | None = None
         self._snapshot_executor: ThreadPoolExecutor | None = None
         self._replica: Replica
@@ -113,7 +115,10 @@ class Member:
                 raise RuntimeError(f"the member's thread did not end within {STOP_S} s")
 
     def propose(self, payload: bytes, callback: Answer) -> None:
-        """Propose `payload` for replication. `callback` gets exactly one outcome, within the command timeout."""
+        """Propose `payload` for replication. `callback` gets exactly one outcome, within the command timeout.
+
+        Only a `hang` that begins afterwards delays it further.
+        """
         if len(payload) > self._settings.max_payload_bytes:
             callback(
                 NotApplied(f"{len(payload)} bytes are over the limit of {self._settings.max_payload_bytes}")
@@ -189,8 +194,19 @@ class Member:
 
     @property
     def stale(self) -> str:
-        """Why reads here may be stale (the disk is full, or no leader is known), or an empty string."""
-        return self._replica.full or ("" if self._replica.leader_id else "no leader is known")
+        """Why reads here may be stale (a hang, a full disk, or no known leader), or an empty string."""
+        return self.hang or self._replica.full or ("" if self._replica.leader_id else "no leader is known")
+
+    @property
+    def hang(self) -> str:
+        """A message if the member's thread has been blocked for a whole command timeout, or an empty string.
+
+        A blocked thread can neither notice that it has lost its role nor time out its requests.
+        """
+        overdue_s = core.monotonicTime() - self._turn_due_s
+        if overdue_s <= self._settings.command_timeout_s:
+            return ""
+        return f"the member has been blocked for {overdue_s:.0f} s, probably by its disk"
 
     def _ask(
         self, work: Callable[[PendingRequest], None], callback: Answer, *, is_read: bool = False
@@ -200,12 +216,10 @@ class Member:
             callback, core.monotonicTime() + self._settings.command_timeout_s, is_read=is_read
         )
         with self._lock:
-            refusal = ""
-            if not self._is_running:
-                refusal = "the member is not running"
-            elif len(self._work) + len(self._pending) >= self._settings.max_waiting:
+            refusal = self.hang if self._is_running else "the member is not running"
+            if not refusal and len(self._work) + len(self._pending) >= self._settings.max_waiting:
                 refusal = f"{self._settings.max_waiting} callers are already waiting"
-            else:
+            if not refusal:
                 self._work.append((work, waiting))
                 is_first, self._is_woken = not self._is_woken, True
         if refusal:
@@ -219,7 +233,10 @@ class Member:
         failure: BaseException | None = None
         try:
             while self._is_running:
-                self._links.poll(self._pause_s())
+                pause_s = self._pause_s()
+                self._turn_due_s = core.monotonicTime() + pause_s
+                self._links.poll(pause_s)
+                self._turn_due_s = core.monotonicTime()  # a poll that was woken early ends before it is due
                 self._take_work()
                 self._replica.step()
                 self._expire(core.monotonicTime())

@@ -113,7 +113,7 @@ class NodeInterface:
         }
 
     async def answer(self, request: Request) -> Response:
-        """Authenticate and route a request. Flag a GET as stale if the disk is full or no leader is known."""
+        """Authenticate and route a request. Flag a GET as stale if the member says that it may be."""
         path = request.target.partition("?")[0]
         refusal = None if path in UNSIGNED_PATHS else self._refusal(request)
         if refusal is not None:
@@ -152,6 +152,8 @@ class NodeInterface:
             return _refused(400, f"not a list of commands: {error}")
         if protocol.weight_of(submission.commands) > protocol.COMMANDS_MAX:
             return _refused(413, f"more than {protocol.COMMANDS_MAX} commands")
+        if hang := self._member.hang:  # the proposer would queue them behind its unanswered entries
+            raise NotAvailable(hang)
         self._gate.check()
         outcomes = await self._outcomes(submission)
         with after_a_change():
@@ -272,7 +274,7 @@ class NodeInterface:
         return _json({"status": "ok"})
 
     async def _readyz(self, rest: str, body: bytes) -> Response:
-        """Respond with 200 if the gate is open, a leader is known and the disk has space, else with 503."""
+        """Respond with 200 if the gate is open and the member is not stale, else with 503."""
         status = self._member.status()
         why_closed = self._gate.why_closed()
         reason = status.stale or why_closed

@@ -5,17 +5,21 @@ import os
 import signal
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pathlib import Path
 
 import pytest
+import urllib3
 from django.conf import settings
+from msgspec.structs import replace
 
 from coordination import services
 from coordination.api.cluster import _cluster
 from coordination.api.endpoint import CoordinationEndpoint
-from coordination.errors import NotFound
+from coordination.errors import NotAvailable, NotFound
 from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
-from coordination.machine.commands import LockAcquire, SessionRegister, TaskClaim
+from coordination.machine.commands import LockAcquire, LockRelease, SessionRegister, TaskClaim
 from coordination.machine.outcomes import Accepted, SessionAnswer
 from tests.cluster import Cluster, NodeProcess, pointed_at
 from tests.polling import eventually
@@ -24,11 +28,24 @@ pytestmark = pytest.mark.timeout(120)
 
 LEFT_S = 3.0
 """The time allowed for a failover: half the timeout of one attempt, which leaves slack for a busy machine."""
+NODE_WITH_BLOCKABLE_DISK = """
+import os, pathlib, runpy, sys, time
+
+def sync_unless_blocked(descriptor, sync=os.fdatasync):
+    while pathlib.Path(os.environ["CLUSTER_DATA_DIR"] + ".blocked").exists():
+        time.sleep(0.05)
+    sync(descriptor)
+
+os.fdatasync, sys.argv = sync_unless_blocked, ["manage.py", "raft_node"]
+runpy.run_path("manage.py", run_name="__main__")
+"""
 
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[Cluster]:
     cluster = Cluster(3, database_url=None)
+    for node in cluster.nodes:
+        node.arguments = ("-c", NODE_WITH_BLOCKABLE_DISK)
     try:
         yield cluster.start()
     finally:
@@ -42,6 +59,16 @@ def hanging(node: NodeProcess) -> Iterator[None]:
         yield
     finally:
         node.signal(signal.SIGCONT)
+
+
+@contextmanager
+def disk_hanging(node: NodeProcess) -> Iterator[None]:
+    marker = Path(node.environment["CLUSTER_DATA_DIR"] + ".blocked")
+    marker.touch()
+    try:
+        yield
+    finally:
+        marker.unlink()
 
 
 def followers(cluster: Cluster) -> list[NodeProcess]:
@@ -71,6 +98,38 @@ def test_client_fails_over_quickly_from_a_hung_node(cluster, is_leader):
 
     assert isinstance(outcome, Accepted)
     assert took_s < (ATTEMPT_TIMEOUT_S - 1 if is_leader else LEFT_S)  # a hung leader needs an election
+
+
+@pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
+def test_node_whose_disk_hangs_is_not_ready_and_sends_its_waiters_elsewhere(cluster, is_leader):
+    """Its event loop still answers probes, so only the node itself can tell that it has stopped following."""
+    cluster.wait_until_ready()
+    node = cluster.leader() if is_leader else followers(cluster)[0]
+    others = cluster.client(*(other for other in cluster.nodes if other is not node))
+    client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
+    first = wish()
+    (held,) = client.submit([first])
+    second = replace(first, owner_id="next", wait_ms=60_000, request_id=os.urandom(16))
+    release = LockRelease(
+        request_id=os.urandom(16),
+        lock_key=first.lock_key,
+        owner_id="me",
+        fencing_token=held.value.fencing_token,
+    )
+
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(client.submit, [second], wait_s=60.0)
+        eventually(lambda: others.read_index() > held.revision, "the waiter to be queued")
+        with disk_hanging(node):
+            others.submit([release], deadline_s=30)
+            (granted,) = waiting.result(timeout=30)
+            readiness = urllib3.request("GET", f"{node.url}/readyz", retries=False)
+            with pytest.raises(NotAvailable, match="blocked"):
+                cluster.client(node).submit([wish()], deadline_s=1)
+
+    assert (granted.value.state, granted.value.owner_id) == ("held", "next")
+    assert readiness.status == 503
+    cluster.wait_until_ready()
 
 
 @pytest.mark.django_db

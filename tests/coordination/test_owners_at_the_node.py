@@ -32,7 +32,7 @@ class Node:
         self.in_flight: list[c.AnyCommand] = []
         self.reads = 0
         self.has_leader = True
-        self.fence = ""
+        self.fence = self.hang = ""
         self._interface = NodeInterface(
             member=self,
             replica=self.replica,

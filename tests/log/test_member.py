@@ -148,6 +148,24 @@ def test_proposal_is_not_acknowledged_before_its_fsync(started, monkeypatch) -> 
         eventually(lambda: outcomes == [Committed(1)], "the outcome")
 
 
+def test_member_whose_fsync_hangs_is_stale_and_refuses_requests_until_it_returns(
+    started, monkeypatch
+) -> None:
+    member = started(Items(), command_timeout_s=1.0)
+    may_sync = threading.Event()
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fdatasync", lambda _: may_sync.wait(30))
+        member.propose(b"stuck", lambda _: None)
+        eventually(lambda: "blocked" in member.status().stale, "the hang to be noticed")
+        refusals = [propose(member, b"refused"), outcome_of(member.read_index)]
+        may_sync.set()
+
+    assert [type(refusal) for refusal in refusals] == [NotApplied] * 2
+    eventually(lambda: not member.stale, "the recovery")
+    assert propose(member, b"next") == Committed(2)
+
+
 def test_read_barrier_covers_acknowledged_writes(started) -> None:
     member = started(Items())
     propose(member, b"written")
