@@ -23,7 +23,8 @@ from coordination.verify.verdict import Verdict, as_json
 from tests.running import ROOT, inherited
 from tests.verify.histories import Script
 
-TIMEOUT_S = 240
+TIMEOUT_S = 420
+"""On a cluster that never recovers, several of the final checks each wait for a minute."""
 SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "300ms", "RAFT_ELECTION_TIMEOUT": "900ms"}
 """Longer timeouts: two cores are shared with other tests, and elections caused by load would only cost time."""
 DETECTED_BY = {
