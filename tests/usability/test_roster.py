@@ -663,6 +663,27 @@ def test_districts_delta_may_rename_a_student_and_change_another_schools_class(r
     assert Student.objects.get(student_id="S-001").display_name == "Amara Eze"
 
 
+def test_bulk_file_with_an_enrollment_in_another_schools_class_leaves_that_school_alone(run: Any) -> None:
+    run(zipped(BULK))
+    had, taught = places(), teachers()
+    files = {name: text.replace("u1", "v1") for name, text in of_another_school("Zara,Quist").items()}
+
+    run(zipped(files | {"enrollments": files["enrollments"] + "f2,c2,v1,student\n"}))
+
+    assert places() == had | {("k1", "y1"), ("c2", "y1")}
+    assert teachers() == taught
+
+
+def test_bulk_file_that_takes_over_a_class_leaves_the_rest_of_its_old_school_alone(run: Any) -> None:
+    run(zipped(BULK | {"enrollments": BULK["enrollments"] + "e6,,,c2,o1,t1,teacher,true,,\n"}))
+    files = of_another_school(classes="c")
+
+    run(zipped(files | {"classes": files["classes"].replace("9A History", "7B Maths")}))
+
+    assert places() == {("c1", "S-001"), ("c2", pseudonym_of("u3"))}
+    assert teachers() == {("c2", "ms.novak", "lead")}
+
+
 def test_file_that_names_both_schools_may_move_and_rename_a_student_at_once(run: Any) -> None:
     run(zipped(BULK))
     files = of_another_school("Amara,Quist")

@@ -225,9 +225,21 @@ class _Planner:
         )
 
     def _scope(self) -> set[str]:
-        """Return the sourcedIds of the schools that the roster covers, for which a bulk file is authoritative."""
+        """Return the sourcedIds of the schools that the roster covers, for which a bulk file is authoritative.
+
+        Enrollments show the schools only if the file has no complete list of classes. Otherwise one student who
+        takes a course at another school would make the file archive all the classes there.
+        """
+        if self.roster.classes.mode == "bulk":
+            return self.named_schools
         enrolled_in = {row.classroom for row in self.roster.enrollments.rows.values()} & self.classes.keys()
-        return self.named_schools | {self.classes[key].school.sourced_id or "" for key in enrolled_in}
+        return self.named_schools | {self._school_of(key) or "" for key in enrolled_in}
+
+    def _has_all_enrollments_of(self, classroom: Classroom) -> bool:
+        """Return whether the file lists everybody in the stored class, which it may be moving to another school."""
+        return self.roster.enrollments.mode == "bulk" and (
+            classroom.sourced_id in self.roster.classes.rows or classroom.school.sourced_id in self.scope
+        )
 
     # ------------------------------------------------------------ who is in which class
 
@@ -331,7 +343,6 @@ class _Planner:
             if (stored := known.get(user.sourced_id)) and not matches_name(user, stored.display_name)
         ]
         attended = _schools_attended_by(stored.student_id for _, stored in renamed)
-        # Not `scope`, which includes the school that had a class with the same sourcedId before.
         enrollments = self.roster.enrollments.rows.values()
         covered = self.named_schools | {self._school_of(row.classroom) or "" for row in enrollments}
         enrolled = {row.user for row in enrollments}
@@ -475,7 +486,6 @@ class _Planner:
         table = self.roster.enrollments
         named = {row.sourced_id: row for row in table.rows.values()}
         left = self._students_of(user for user in self.roster.users.rows.values() if user.is_deleted)
-        scope = self.scope if table.mode == "bulk" else set()
         freed = set(self.plan.freed)
         # An orphaned row is no evidence that the stored enrollment has ended.
         orphans = {orphan.sourced_id for orphan in self.plan.orphans if orphan.file == "enrollments.csv"}
@@ -489,7 +499,7 @@ class _Planner:
                 or row.pk in freed
                 or key in self.gone_classes
                 or row.student_id in left
-                or self.classes[key].school.sourced_id in scope
+                or self._has_all_enrollments_of(self.classes[key])
             )
             if is_over and row.sourced_id not in orphans:
                 today = self._today_in(key)
@@ -639,7 +649,7 @@ class _Planner:
             return True
         table = self.roster.enrollments
         if table.mode == "bulk":  # a bulk file may renumber all enrollments
-            return assignment.classroom.school.sourced_id in self.scope
+            return self._has_all_enrollments_of(assignment.classroom)
         return assignment.sourced_id in table.rows
 
     def _ended_by_name(self, kept: set[str | None]) -> set[tuple[str, str]]:
