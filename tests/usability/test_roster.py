@@ -684,6 +684,15 @@ def test_bulk_file_that_takes_over_a_class_leaves_the_rest_of_its_old_school_alo
     assert teachers() == {("c2", "ms.novak", "lead")}
 
 
+def test_bulk_file_that_deletes_a_student_leaves_their_place_at_another_school(run: Any) -> None:
+    run(zipped(BULK))
+    run(zipped(of_another_school()))
+
+    run(zipped(edited("users", "u1,,,", f"u1,tobedeleted,{NOW},")))
+
+    assert {room for room, student_id in places() if student_id == "S-001"} == {"k1"}
+
+
 def test_file_that_names_both_schools_may_move_and_rename_a_student_at_once(run: Any) -> None:
     run(zipped(BULK))
     files = of_another_school("Amara,Quist")

@@ -498,7 +498,7 @@ class _Planner:
                 listed is not None
                 or row.pk in freed
                 or key in self.gone_classes
-                or row.student_id in left
+                or (row.student_id in left and not self._is_of_other_schools_than(self.classes[key].school))
                 or self._has_all_enrollments_of(self.classes[key])
             )
             if is_over and row.sourced_id not in orphans:
