@@ -1111,6 +1111,22 @@ def test_deleting_a_student_does_not_affect_a_teacher_with_the_same_username(run
     assert ("c1", "ms.novak", "lead") in teachers()
 
 
+@pytest.mark.parametrize("state", [f"tobedeleted,{NOW},true", f"active,{NOW},false"])
+def test_delta_ending_one_schools_record_of_a_teacher_keeps_the_classes_of_her_other_record(
+    run: Any, state: str
+) -> None:
+    run(zipped(BULK))
+    files = of_another_school()
+    files["users"] += "hill-t1,true,ms.novak,Nina,Novak\n"
+    files["enrollments"] += "f2,k1,hill-t1,teacher\n"
+    run(zipped(files))
+    header = BULK["users"].splitlines(keepends=True)[0]
+
+    run(zipped({"users": f"{header}t1,{state},ms.novak,Nina,Novak,,o1\n"}, "delta"))
+
+    assert teachers() == {("c1", "mr.aide", "assistant"), ("k1", "ms.novak", "co_teacher")}
+
+
 def test_disabled_teacher_loses_all_classes(run: Any) -> None:
     run(zipped(BULK))
 

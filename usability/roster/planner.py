@@ -744,11 +744,28 @@ class _Planner:
         usernames = {user.username for user in staff}
         # Match by sourcedId too, because a deleted row may have no username or a changed one.
         gone = {key for key, user in self.roster.users.rows.items() if user.is_deleted or not user.is_enabled}
+        staying = self._under_other_records(stored, gone) if self.roster.users.mode == "delta" else set()
         return {
             (key, username)
             for (key, username), assignment in stored.items()
-            if username not in active and (username in usernames or assignment.user_sourced_id in gone)
+            if username not in active
+            and (username in usernames or assignment.user_sourced_id in gone)
+            and (assignment.classroom.school_id, username) not in staying
         }
+
+    def _under_other_records(self, stored: Taught, gone: set[str]) -> set[tuple[Any, str]]:
+        """Return (school's primary key, username) where the teacher of a `gone` record still teaches under another.
+
+        A teacher of two schools may have a user record at each, and a delta lists only the one that changed.
+        """
+        left, teaching = set(), set()
+        for (key, username), assignment in stored.items():
+            if assignment.user_sourced_id in gone:
+                left.add((assignment.classroom.school_id, username))
+            elif assignment.user_sourced_id and key in self.live_classes:
+                teaching.add((assignment.classroom.school_id, username))
+        leavers = {username for _, username in left}
+        return {(school, username) for school, username in teaching - left if username in leavers}
 
 
 _RANK: dict[str, int] = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}
