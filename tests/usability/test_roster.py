@@ -455,6 +455,17 @@ def test_id_shared_by_two_students_is_not_used_as_pseudonym(run: Any) -> None:
     }
 
 
+def test_id_shared_with_a_stored_student_is_not_used_as_pseudonym(run: Any) -> None:
+    files = edited("users", "Wolski,,", "Wolski,S-001,")
+    run(zipped(files))
+    files["users"] += "u4,,,true,x14,Dara,Quist,S-001,o1\n"
+    files["enrollments"] += "e6,,,c2,o1,u4,student,,,\n"
+
+    run(zipped(files))
+
+    assert Student.objects.get(sourced_id="u4").student_id == "x14"
+
+
 def test_import_adopts_a_student_that_an_app_created_earlier(run: Any) -> None:
     Student.objects.ensure({"S-001": "fractions-lab"})
 

@@ -310,7 +310,7 @@ class _Planner:
         check_sourced_ids(pupils, known)
         self._check_newcomers(pupils, known, at_school)
         student_ids = {key: row.student_id for key, row in known.items()}
-        student_ids |= self._choose_pseudonyms([user for user in pupils if user.sourced_id not in known])
+        student_ids |= self._choose_pseudonyms(pupils, known)
         by_pseudonym = {
             row.student_id: row
             for row in Student.objects.filter(student_id__any=student_ids.values()).select_related("school")
@@ -389,11 +389,13 @@ class _Planner:
             row for row in rows if not row.is_deleted and not _is_past(row.end_date, self._today(row.org))
         ]
 
-    def _choose_pseudonyms(self, users: list[User]) -> dict[str, str]:
+    def _choose_pseudonyms(self, pupils: list[User], known: dict[str, Student]) -> dict[str, str]:
         """Choose pseudonyms for new sourcedIds: the identifier, else the username, else the keyed hash.
 
         A renumbered student keeps the stored pseudonym, even one that would no longer be chosen.
         """
+        users = [user for user in pupils if user.sourced_id not in known]
+        of_known = {value for user in pupils if user.sourced_id in known for value in all_ids_of(user)}
         holders = Counter(value for user in users for value in all_ids_of(user))
         hashes = {user.sourced_id: self.pseudonym(user.sourced_id) for user in users}
         rostered = Student.objects.filter(student_id__any=[*holders, *hashes.values()]).exclude(
@@ -415,7 +417,11 @@ class _Planner:
         def choose(user: User) -> str:
             unique = [value for value in all_ids_of(user) if holders[value] == 1]
             kept = [value for value in unique if is_own(value, user)]
-            free = [value for value in usable_ids_of(user) if value in unique and value not in taken]
+            free = [
+                value
+                for value in usable_ids_of(user)
+                if value in unique and value not in taken and value not in of_known
+            ]
             return (kept or free or [hashed(user)])[0]
 
         return {user.sourced_id: choose(user) for user in users}
