@@ -1494,6 +1494,17 @@ def test_oneroster_1_1_takes_roles_and_schools_from_the_users_file(run: Any) -> 
     assert Student.objects.get(sourced_id="u4").display_name == "Dara Quinn"
 
 
+@pytest.mark.parametrize(
+    ("orgs", "roles"), [('"d1,o1"', ""), ("", "r1,,,u1,primary,student,o1\nr2,,,u1,primary,student,d1\n")]
+)
+def test_student_who_also_belongs_to_the_district_gets_the_school(run: Any, orgs: str, roles: str) -> None:
+    users = BULK["users"].replace("primaryOrgSourcedId", "orgSourcedIds").replace("S-001,o1", f"S-001,{orgs}")
+
+    run(zipped(BULK | {"users": users, "roles": BULK["roles"].splitlines(keepends=True)[0] + roles}))
+
+    assert Student.objects.get(student_id="S-001").school == School.objects.get(sourced_id="o1")
+
+
 def test_import_works_without_the_optional_roles_file(run: Any) -> None:
     files = {name: text for name, text in BULK.items() if name != "roles"}
 

@@ -316,14 +316,9 @@ class _Planner:
             for row in Student.objects.filter(student_id__any=student_ids.values()).select_related("school")
         }
         for user in pupils:
-            school = user.school if user.school in self.school_ids else ""
-            school = school or at_school.get((user.sourced_id, "student"), "")
-            row = PupilRow(
-                user.sourced_id,
-                student_ids[user.sourced_id],
-                name_of(user),
-                school if school in self.school_ids else "",
-            )
+            orgs = (*user.orgs, at_school.get((user.sourced_id, "student"), ""))
+            school = next((org for org in orgs if org in self.school_ids), "")
+            row = PupilRow(user.sourced_id, student_ids[user.sourced_id], name_of(user), school)
             self._plan_pupil(row, by_pseudonym.get(row.student_id))
             if (ids := usable_ids_of(user)) and row.student_id not in ids:
                 why = (
@@ -373,13 +368,13 @@ class _Planner:
         _record_comparison(self.plan.pupils, stored.pk, row, differs)
 
     def _roles(self) -> dict[tuple[str, str], str]:
-        """Return the org of each (user, role) that is in effect today."""
+        """Return the org of each (user, role) that is in effect today: a school, if it has one."""
         of_users = {
             (key, user.role): user.school for key, user in self.roster.users.rows.items() if user.role
         }
         return of_users | {
             (row.user, row.role): row.org
-            for row in self._roles_not_over()
+            for row in sorted(self._roles_not_over(), key=lambda row: row.org in self.school_ids)
             if not (row.begin_date and row.begin_date > self._today(row.org))
         }
 
