@@ -218,8 +218,8 @@ if GAIA.https_only:
 DATA_UPLOAD_MAX_MEMORY_SIZE = 5 * 1024 * 1024
 # The same limit, so that an accepted body is never spooled to disk.
 FILE_UPLOAD_MAX_MEMORY_SIZE = DATA_UPLOAD_MAX_MEMORY_SIZE
-# The admin's classroom form posts seven fields for each of up to a thousand students.
-DATA_UPLOAD_MAX_NUMBER_FIELDS = 7_500
+# The admin's classroom form posts eight fields for each of up to a thousand students.
+DATA_UPLOAD_MAX_NUMBER_FIELDS = 8_500
 
 # Static files
 STATIC_URL = "/static/"

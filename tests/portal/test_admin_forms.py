@@ -228,6 +228,16 @@ def test_stale_classroom_form_keeps_concurrent_changes_to_other_fields(operator,
     assert classroom.enrollments.get(student_id="s-1").seat == "F6"
 
 
+def test_stale_classroom_form_does_not_bring_back_a_replaced_teacher(operator, classroom, alice, charlie):
+    sent = as_opened(operator, classroom)
+    classroom.teachers.filter(user=alice).update(user=charlie)
+
+    answer = operator.post(form_of(classroom), sent | {"name": "7C"})
+
+    assert answer.status_code == 302
+    assert set(classroom.teachers.values_list("user__username", flat=True)) == {"bob", "charlie"}
+
+
 def test_stale_forms_keep_concurrent_changes_to_apps_and_time_zone(operator, classroom):
     school = classroom.school
     opened = {row: as_opened(operator, row) for row in (classroom, school)}

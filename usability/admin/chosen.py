@@ -52,9 +52,8 @@ class ChosenForm(forms.ModelForm):
             select = getattr(field.widget, "widget", None)  # unwrap Django's RelatedFieldWidgetWrapper
             if isinstance(select, ChosenSelect):
                 select.chosen = getattr(self.instance, name)
-            else:
-                # Detect changes against the page as loaded, not the current row.
-                field.show_hidden_initial = True
+            # Detect changes against the page as loaded, not the current row.
+            field.show_hidden_initial = True
 
 
 class NamedFormSet(forms.BaseInlineFormSet):
