@@ -238,6 +238,16 @@ def test_stale_classroom_form_does_not_bring_back_a_replaced_teacher(operator, c
     assert set(classroom.teachers.values_list("user__username", flat=True)) == {"bob", "charlie"}
 
 
+def test_stale_classroom_form_says_that_a_row_was_removed_meanwhile(operator, classroom, alice):
+    sent = as_opened(operator, classroom)
+    classroom.teachers.filter(user=alice).delete()
+
+    answer = operator.post(form_of(classroom), sent | {"name": "7C"})
+
+    assert "has been removed in the meantime" in answer.text
+    assert not classroom.teachers.filter(user=alice).exists()
+
+
 def test_stale_forms_keep_concurrent_changes_to_apps_and_time_zone(operator, classroom):
     school = classroom.school
     opened = {row: as_opened(operator, row) for row in (classroom, school)}

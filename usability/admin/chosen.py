@@ -65,6 +65,14 @@ class NamedFormSet(forms.BaseInlineFormSet):
         for bound in form:
             bound.field.widget.attrs["aria-label"] = bound.label
 
+    def clean(self) -> None:
+        """Report a row that no longer exists. Django puts that error on the hidden id, where nobody sees it."""
+        if any("id" in form.errors and not form.cleaned_data.get("DELETE") for form in self.initial_forms):
+            raise forms.ValidationError(
+                "One of these rows has been removed in the meantime. Open the page again and repeat your changes."
+            )
+        super().clean()
+
     def save_existing(self, form: forms.ModelForm, obj: Model, commit: bool = True) -> Model:  # noqa: FBT001, FBT002
         """Save only the changed columns, as for the parent row."""
         save_changed(obj, form, change=True)
