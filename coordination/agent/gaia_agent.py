@@ -1903,18 +1903,21 @@ POST_TOOL_EVENTS = ("PostToolUse", "PostToolUseFailure")
 HOOK_EVENTS = ("SessionStart", *POST_TOOL_EVENTS, "Stop", "SessionEnd")
 
 
-def hook_settings(command: str, arguments: argparse.Namespace) -> dict[str, Any]:
+def hook_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     """Return the part of an assistant's settings file that runs this program at each hook event.
 
     `exec` replaces the shell, so that the hook's parent is the assistant itself. `keep_alive` ties the lease
-    to that parent.
+    to that parent. If this file is missing, `cat` says so and exits with 1. Python would exit with 2, which
+    assistants take for an objection that the model must deal with.
     """
+    path = shlex.quote(str(Path(__file__).resolve()))
+    command = f"cat {path} >/dev/null && exec python3 {path}"
     timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _session_option_words(arguments)
     if arguments.provider == "codex":
         del timeouts_s["PostToolUseFailure"]  # Codex sends PostToolUse after a failed tool too
         timeouts_s["SessionEnd"] = 3  # Codex warns at every start if this is longer
     hooks = {
-        event: {"type": "command", "command": f"exec {command} hook {event}{options}", "timeout": timeout_s}
+        event: {"type": "command", "command": f"{command} hook {event}{options}", "timeout": timeout_s}
         for event, timeout_s in timeouts_s.items()
     }
     return {"hooks": {event: [{"hooks": [hook]}] for event, hook in hooks.items()}}
@@ -2833,8 +2836,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
                 printer.remark(
                     f"--{option} is not written into the hooks: set {variable} where the assistant is started"
                 )
-        command = f"python3 {shlex.quote(str(Path(__file__).resolve()))}"
-        sys.stdout.write(json.dumps(hook_settings(command, arguments), indent=2) + "\n")
+        sys.stdout.write(json.dumps(hook_settings(arguments), indent=2) + "\n")
         return DONE
     if os.environ.get("GAIA_TASK_ID"):
         return DONE  # `run` started this assistant, and manages its session and task

@@ -1758,7 +1758,23 @@ def test_hook_settings_quote_a_path_with_special_characters(tmp_path):
     told = subprocess.run([sys.executable, copy, "hook", "settings"], capture_output=True, check=True).stdout
 
     command = json.loads(told)["hooks"]["Stop"][0]["hooks"][0]["command"]
-    assert shlex.split(command) == ["exec", "python3", str(copy), "hook", "Stop"]
+    check, run = map(shlex.split, command.split(" && "))
+    assert check == ["cat", str(copy), ">/dev/null"]
+    assert run == ["exec", "python3", str(copy), "hook", "Stop"]
+
+
+def test_hooks_name_a_missing_client_without_blocking_the_assistant(tmp_path):
+    """The settings may be committed, and then be used on a machine that has no such file."""
+    copy = Path(shutil.copy(gaia_agent.__file__, tmp_path))
+    told = subprocess.run([sys.executable, copy, "hook", "settings"], capture_output=True, check=True).stdout
+    copy.unlink()
+
+    for groups in json.loads(told)["hooks"].values():
+        command = groups[0]["hooks"][0]["command"]
+        done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
+
+        assert done.returncode == 1  # 2 would be passed to the model, or keep it from stopping
+        assert str(copy) in done.stderr
 
 
 def test_hook_settings_include_the_session_options(agent):
@@ -1767,7 +1783,7 @@ def test_hook_settings_include_the_session_options(agent):
     told = agent("hook", "settings", *profile, "--max-concurrent", "2", "--metadata", '{"of": "Ada\'s"}')
     command = json.loads(told.stdout)["hooks"]["SessionStart"][0]["hooks"][0]["command"]
 
-    arguments = gaia_agent.build_parser().parse_args(shlex.split(command)[3:])
+    arguments = gaia_agent.build_parser().parse_args(shlex.split(command.partition(" && ")[2])[3:])
 
     assert gaia_agent.session_options(arguments) == {
         "tier": "manager",
