@@ -686,7 +686,7 @@ class Session:
             session_name=self.name,
             has_ended=False,
             heartbeat_interval_s=granted["heartbeat_interval_s"],
-            quiet_until=time.time() + granted["heartbeat_interval_s"] / 2,
+            quiet_until=next_renewal_at(granted["heartbeat_interval_s"]),
         )
         suspension = state.get("suspension")
         if suspension and suspension["lease_token"] != granted["lease_token"]:
@@ -1958,9 +1958,14 @@ def on_hook(session: Session, event: str, arguments: argparse.Namespace) -> list
         session.state_file.change(quiet_until=time.time() + HOOK_PAUSE_S)
         ended = _renew_claims(session, claims, arguments)
         keep_alive(session, arguments)
-        session.state_file.change(quiet_until=time.time() + state.get("heartbeat_interval_s", 10) / 2)
+        session.state_file.change(quiet_until=next_renewal_at(state.get("heartbeat_interval_s", 10)))
         return ended
     return []
+
+
+def next_renewal_at(heartbeat_interval_s: float) -> float:
+    """Return when a tool hook is next due. A claim may be much shorter than the lease, hence the upper bound."""
+    return time.time() + min(heartbeat_interval_s / 2, HOOK_PAUSE_S)
 
 
 def _register_conversation(session: Session, arguments: argparse.Namespace) -> None:

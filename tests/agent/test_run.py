@@ -2092,6 +2092,24 @@ def test_tool_hook_sends_no_heartbeat_before_one_is_due(server, agent):
     assert all(request.body["progress"] == [] for request in server.received("POST sessions/ann/heartbeat"))
 
 
+def test_tool_hooks_renew_claims_every_minute_however_long_the_heartbeat_interval(server, agent, monkeypatch):
+    server.with_tasks(task(1)).on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 3600}))
+    for name, value in agent.environment.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(gaia_agent, "keep_alive", Mock())
+    monkeypatch.setattr(sys, "stdin", Mock(isatty=lambda: True))
+    gaia_agent.main(["hook", "SessionStart"])
+    agent("claim")
+    now_s = time.time
+
+    for passed_s in (61, 122):
+        monkeypatch.setattr(gaia_agent, "time", Mock(wraps=time, time=lambda s=passed_s: now_s() + s))
+        gaia_agent.main(["hook", "PostToolUse"])
+
+    renewals = [request.body["progress"] for request in server.received("POST sessions/ann/heartbeat")]
+    assert renewals == [[{"task_id": "t1", "claim_token": 101}]] * 2
+
+
 def test_tool_hook_reports_an_ended_claim_only_once(server, agent):
     cancel = {"kind": "cancel_task", "task_id": "t1", "claim_token": 101}
     server.with_tasks(task(1)).on("POST sessions/ann/heartbeat", ALIVE | {"directives": [cancel]})
