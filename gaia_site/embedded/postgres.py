@@ -217,7 +217,7 @@ class Postgres:
 
     def answers(self) -> bool:
         """Return whether the server accepts connections, and create our database if it is missing."""
-        if not self._says_ready():
+        if self._status() != "ready":
             return False  # connecting earlier would only fill its log with errors
         try:
             with psycopg.connect(
@@ -232,12 +232,16 @@ class Postgres:
             return False
         return True
 
-    def _says_ready(self) -> bool:
+    def is_recovering(self) -> bool:
+        """Return whether the server is running, but still replaying its write-ahead log."""
+        return self._status() == "starting"
+
+    def _status(self) -> str:
         try:
             lines = (self.data / "postmaster.pid").read_text().splitlines()
         except (FileNotFoundError, NotADirectoryError):
-            return False
-        return len(lines) >= 8 and lines[7].strip() == "ready"
+            return ""
+        return lines[7].strip() if len(lines) >= 8 else ""
 
 
 def _quoted(value: str) -> str:

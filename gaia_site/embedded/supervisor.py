@@ -188,13 +188,25 @@ class Supervisor:
             for child in waiting:
                 self._end(child, patience_s=5)
 
-    def wait_until(self, ready: Callable[[], bool], *, what: str, timeout_s: float) -> None:
-        """Supervise until `ready()` is true. Raises PartFailed after `timeout_s`, or Stopped."""
+    def wait_until(
+        self,
+        ready: Callable[[], bool],
+        *,
+        what: str,
+        timeout_s: float,
+        is_busy: Callable[[], bool] = lambda: False,
+    ) -> None:
+        """Supervise until `ready()` is true.
+
+        Raises Stopped, or PartFailed after `timeout_s`, which starts again whenever `is_busy()` is true.
+        """
         deadline = time.monotonic() + timeout_s
         while not ready():
             if self.must_stop:
                 raise Stopped
-            if time.monotonic() > deadline:
+            if is_busy():
+                deadline = time.monotonic() + timeout_s
+            elif time.monotonic() > deadline:
                 raise PartFailed(f"{what} was not ready within {timeout_s:.0f} s.")
             self.step(READY_POLL_S)
 

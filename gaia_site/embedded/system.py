@@ -178,10 +178,15 @@ class System:
         if not database_url:
             server = postgres.Postgres(account, sockets, self._settings.postgres_version)
             self._start_server(server, account, "postgres", postgres.STOP_SIGNAL, restart_delay_s=1.0)
+            # Recovery from a crash can take minutes, and would start over at the next start.
+            self._supervisor.wait_until(
+                server.answers, what="postgres", timeout_s=SERVER_TIMEOUT_S, is_busy=server.is_recovering
+            )
             database_url = server.url
         if not redis_url:
             broker = redis.RedisServer(account, sockets)
             self._start_server(broker, account, "redis", redis.STOP_SIGNAL, restart_delay_s=0.25)
+            self._supervisor.wait_until(broker.answers, what="redis", timeout_s=SERVER_TIMEOUT_S)
             redis_url = broker.url
         return _Addresses(database_url, redis_url)
 
@@ -212,7 +217,6 @@ class System:
                 restart_delay_s=restart_delay_s,
             )
         )
-        self._supervisor.wait_until(server.answers, what=role, timeout_s=SERVER_TIMEOUT_S)
 
     def _child_environment(self, role: str) -> dict[str, str]:
         assert self._addresses is not None

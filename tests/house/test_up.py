@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -25,6 +26,7 @@ from gaia_site.demo.setting import APP_NAME
 from gaia_site.embedded import processes
 from gaia_site.embedded.console import Console
 from gaia_site.embedded.data_folder import DataFolder
+from gaia_site.embedded.servers import servers_in
 from gaia_site.embedded.system import System
 from tests import monitoring
 from tests.folders import server_folder
@@ -309,6 +311,29 @@ def test_up_ignores_inherited_libpq_variables(up: Callable[..., Up]) -> None:
     system = up(PGPORT="5433", PGSERVICE="shop", PGOPTIONS="--search_path=shop").wait_until_ready()
 
     assert status_of(f"{system.url}/readyz") == 200
+
+
+def test_up_waits_as_long_as_postgres_is_recovering(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Replaying the log after a power cut can take minutes, and an interrupted replay starts over."""
+    DataFolder(data).make()
+    earlier = servers_in(data, postgres_version=env.load(ROOT).postgres_version)
+    earlier.start()
+    earlier.stop()
+    (earlier.postgres.data / "recovery.signal").touch()
+    slow_once = "mkdir waited && /bin/sleep 6; exit 1"
+    (earlier.postgres.data / "postgresql.auto.conf").write_text(
+        f"hot_standby = off\nrestore_command = '{slow_once}'\n"
+    )
+    monkeypatch.setattr("gaia_site.embedded.system.SERVER_TIMEOUT_S", 4.0)
+    environment = dataclasses.replace(env.load(ROOT), data_dir=data, database_url=None)
+    system = System(environment, folder=ROOT, console=Mock())
+
+    try:
+        psycopg.connect(system._start_servers().database_url).close()
+    finally:
+        system._stop()
+
+    assert (earlier.postgres.data / "waited").exists()
 
 
 def test_ipv6_host_is_bracketed_in_the_site_url() -> None:
