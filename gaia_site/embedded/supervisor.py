@@ -58,6 +58,8 @@ class Part:
     """File descriptors of the sockets that it inherits."""
     before_restart: Callable[[], object] | None = None
     restart_delay_s: float = BACKOFF_FIRST_S
+    is_optional: bool = False
+    """Whether the other parts keep running if this one keeps dying."""
 
 
 class Log(Protocol):
@@ -239,9 +241,11 @@ class Supervisor:
         deaths = self._deaths.setdefault(part.name, deque(maxlen=DEATHS_ALLOWED))
         deaths.append(now)
         if len(deaths) == DEATHS_ALLOWED and now - deaths[0] <= DEATHS_WINDOW_S:
-            raise PartFailed(
-                f"{part.name} died {DEATHS_ALLOWED} times within a minute, the last time by {how}."
-            )
+            reason = f"{part.name} died {DEATHS_ALLOWED} times within a minute, the last time by {how}."
+            if not part.is_optional:
+                raise PartFailed(reason)
+            self._log.write("up", f"{reason} It stays off.")
+            return
         recent = sum(1 for death in deaths if now - death <= DEATHS_WINDOW_S)
         delay_s = min(part.restart_delay_s * 2 ** (recent - 1), BACKOFF_MAX_S)
         self._log.write(

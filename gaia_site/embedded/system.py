@@ -137,9 +137,17 @@ class System:
             self._supervisor.start(_with_metrics_at(addresses[part.name], part))
         self._supervisor.wait_until(self._is_ready, what=f"{self.url}/readyz", timeout_s=READY_TIMEOUT_S)
         if self._settings.demo is Demo.ON:
-            demo = self._command("demo", "demo", self._child_environment("demo"), "demo")
-            self._supervisor.start(replace(demo, patience_s=25.0))
+            self._start_demo()
         self._print_banner(time.monotonic() - began)
+
+    def _start_demo(self) -> None:
+        if self._settings.https_only:
+            self._console.write(
+                "up", "the demo's traffic stays off: it uses plain HTTP, which HTTPS_ONLY refuses"
+            )
+            return
+        demo = self._command("demo", "demo", self._child_environment("demo"), "demo")
+        self._supervisor.start(replace(demo, patience_s=25.0, is_optional=True))
 
     def _listen(self) -> socket.socket:
         """Open the site's listening socket. We hold it, so no connection is refused while web restarts."""

@@ -122,6 +122,19 @@ def test_fifth_death_within_a_minute_stops_the_supervisor_with_the_reason(
     assert len(log.of("up")) == 4
 
 
+def test_optional_child_that_keeps_dying_is_given_up_and_the_others_keep_running(
+    supervisor: Supervisor, log: RecordingLog
+) -> None:
+    supervisor.start(shell("needed", "exec sleep 600"))
+    supervisor.start(shell("a", "exit 3", is_optional=True))
+
+    step_until(supervisor, lambda: len(log.of("up")) == 5)
+
+    assert log.of("up")[-1] == "a died 5 times within a minute, the last time by code 3. It stays off."
+    assert [one.part.name for one in supervisor.running()] == ["needed"]
+    assert not supervisor._due
+
+
 def test_restart_delay_doubles_each_time(supervisor: Supervisor, log: RecordingLog) -> None:
     supervisor.start(shell("a", "exit 1"))
 

@@ -307,6 +307,13 @@ def test_up_becomes_ready_with_custom_allowed_hosts(up: Callable[..., Up]) -> No
     assert status_of(f"{system.url}/readyz") == 200
 
 
+def test_up_with_https_only_leaves_out_the_demo_traffic_and_says_so(up: Callable[..., Up]) -> None:
+    system = up(HTTPS_ONLY="true", DEMO="1").wait_until_ready()
+
+    assert system.run_file()["others"] == []
+    assert any("HTTPS_ONLY" in line for line in system.lines)
+
+
 def test_up_ignores_inherited_libpq_variables(up: Callable[..., Up]) -> None:
     system = up(PGPORT="5433", PGSERVICE="shop", PGOPTIONS="--search_path=shop").wait_until_ready()
 
