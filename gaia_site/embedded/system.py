@@ -31,7 +31,8 @@ STOP_ORDER = ("demo", "web", "worker", "node", "redis", "postgres")
 """Web stops before the parts that it depends on, so that it can finish its open requests."""
 
 SERVER_TIMEOUT_S = 60.0
-PREPARE_TIMEOUT_S = 300.0
+PREPARE_TIMEOUT_S = 3600.0
+"""A migration that is cut off starts over at the next start, so this must cover one that rewrites a large table."""
 READY_TIMEOUT_S = 90.0
 
 COLLECT = (
