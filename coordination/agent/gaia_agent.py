@@ -1005,7 +1005,7 @@ class Child:
             groups |= signal_groups({pid}, 0)
         while groups and time.monotonic() < until_s and not is_cut_short():
             time.sleep(0.05)
-            groups = signal_groups(groups, 0)
+            groups = signal_groups(groups, 0) - zombie_groups()
         signal_groups(groups | {pid}, signal.SIGKILL)
         self.wait(5.0)
 
@@ -1055,6 +1055,22 @@ def processes() -> list[tuple[int, int, int]]:
         ]
     except (OSError, ValueError, subprocess.SubprocessError):
         return []
+
+
+def zombie_groups() -> set[int]:
+    """Return the process groups in which every process has exited, but not been reaped.
+
+    Linux lets such a group be signalled, and the first process of a container often reaps nothing. Systems
+    without `/proc` yield none.
+    """
+    dead: set[int] = set()
+    alive: set[int] = set()
+    with contextlib.suppress(OSError):
+        for pid in filter(str.isdigit, (path.name for path in Path("/proc").iterdir())):
+            with contextlib.suppress(OSError, ValueError):
+                state, _, group = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[:3]
+                (dead if state == b"Z" else alive).add(int(group))
+    return dead - alive
 
 
 def signal_groups(groups: set[int], number: int) -> set[int]:

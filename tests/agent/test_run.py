@@ -505,6 +505,21 @@ def test_program_started_by_a_wrapper_script_gets_the_grace_period_too(server, a
     assert not written.exists()
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux lets a group of zombies be signalled")
+def test_stop_does_not_wait_for_an_orphan_that_nobody_reaps(tmp_path):
+    """In a container without an init process, `docker stop` would kill the worker before its goodbye."""
+    program = (
+        "import ctypes, pathlib, sys, time; from coordination.agent import gaia_agent\n"
+        "ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER: inherit orphans, as PID 1 does\n"
+        "wrapper = ['sh', '-c', 'sleep 60 & touch $0; wait', sys.argv[1]]\n"
+        "child = gaia_agent.Child(wrapper, {}, None, gaia_agent.Watchdog())\n"
+        "while not pathlib.Path(sys.argv[1]).exists(): time.sleep(0.05)\n"
+        "child.stop(grace_s=600)"
+    )
+
+    subprocess.run([sys.executable, "-c", program, tmp_path / "started"], check=True, timeout=20)
+
+
 def test_subprocess_started_during_the_grace_period_is_also_stopped(tmp_path, monkeypatch, watchdog):
     def as_on_a_busy_machine(groups, number, tell=gaia_agent.signal_groups):
         time.sleep(0.2)  # long enough for the assistant to start another tool after the previous signal
