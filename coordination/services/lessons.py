@@ -81,8 +81,12 @@ def archive_lesson(lesson_id: uuid.UUID, *, by: Caller, archived: bool = True) -
     steps = [archive(request_id=request_id, archived=archived)]
     if not archived and lesson.status == LessonStatus.ARCHIVED:
         # A cluster that started empty takes the lesson for open, so reopening it alone would cause no event
-        # and leave the row archived. For any other cluster, archiving it again changes nothing.
-        steps.insert(0, archive(request_id=sub_id(request_id, 0), archived=True))
+        # and leave the row archived. For any other cluster, archiving it again changes nothing. Both steps
+        # get new ids, because an earlier attempt of this request may have sent the reopening alone.
+        steps = [
+            archive(request_id=sub_id(request_id, 0), archived=True),
+            archive(request_id=sub_id(request_id, 1), archived=False),
+        ]
     answer, revision = accepted(submit(steps, by)[-1], LessonAnswer)
     return answer.status, revision
 
