@@ -57,6 +57,15 @@ def test_post_merges_only_the_top_level_keys_of_json_objects(store: Store, resou
     assert store("GET", resource, **name).json() == {"a": {"y": 1}, "b": 2, "c": 3}
 
 
+@pytest.mark.parametrize("resource", RESOURCES)
+def test_post_creates_a_document_from_json_that_is_not_an_object(store: Store, resource: str) -> None:
+    name = RESOURCES[resource]
+
+    assert store("POST", resource, [1, 2], **name).status_code == 204
+    assert store("POST", resource, {"a": 1}, **name).status_code == 400
+    assert store("GET", resource, **name).json() == [1, 2]
+
+
 def test_merge_preserves_the_text_of_json_numbers(store: Store) -> None:
     for part in (b'{"pi":3.14159265358979323846}', b'{"far":[1E3]}'):
         store("POST", "activities/state", part, content_type="application/json", **STATE)

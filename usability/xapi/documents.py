@@ -148,21 +148,21 @@ def replace(
 def merge(owner: Owner, document_id: str, content_type: str, content: bytes, conditions: Conditions) -> None:
     """Create a document, or merge a JSON object into the existing one, replacing top-level keys.
 
-    Raises `ConditionFailed`, `ScopeFull`, `InvalidValue` if either is not a JSON object, and payload-too-large
-    if the result exceeds the limit for a request body.
+    Raises `ConditionFailed`, `ScopeFull`, `InvalidValue` if a merge involves anything but JSON objects, and
+    payload-too-large if the result exceeds the limit for a request body.
     """
-    posted = parse_object(content, "body") if _is_json(content_type) else None
     with transaction.atomic():
         known = _lock_and_find(owner, document_id)
         conditions.check(known.etag if known else None, is_replacing=False)
         if known is None:
             _check_scope_limit(owner)
         else:
-            if posted is None or not _is_json(known.content_type):
+            if not (_is_json(content_type) and _is_json(known.content_type)):
                 raise InvalidValue(
                     ("header", "content-type"),
                     "to merge, both this body and the stored document must be application/json",
                 )
+            posted = parse_object(content, "body")
             before = parse_object(bytes(known.content), "stored document")
             content = msgspec.json.encode(before | posted)
             if len(content) > LIMIT_BYTES:
