@@ -83,13 +83,15 @@
       || document.querySelector("html[data-gaia-off],body[data-gaia-off]");
   }
 
+  /** Add a row. A help request or its withdrawal gets a batch of its own, which is returned. */
   function add(type, value, given) {
+    const isHelp = type === "help_request";
     const kept = details(given);
     const chars = run.rowChars + JSON.stringify(kept).length;
-    if (rowChars + chars > BATCH_CHARS) seal();
+    if (isHelp || rowChars + chars > BATCH_CHARS) seal();
     rows.push([type, value, now(), kept]);
     rowChars += chars;
-    if (rows.length >= BATCH_ROWS) seal();
+    return (isHelp || rows.length >= BATCH_ROWS) && seal(isHelp);
   }
 
   // Add a row, unless tracking is off.
@@ -109,11 +111,17 @@
 
   function count(type, amount) { counts[type] = (counts[type] || 0) + amount; }
 
-  function seal() {
-    if (rows.length) enqueue({ rows });
+  /** Queue the rows as a batch, and return the batch if there were any. */
+  function seal(help) {
+    const batch = rows.length && enqueue({ rows, help });
     rows = [];
     rowChars = 0;
+    return batch;
   }
+
+  // Help requests and their withdrawals go first, and keep their order. A withdrawal that is delayed on its way gets too
+  // late a timestamp, and would cancel a later request that had passed it.
+  const byUrgency = (one, other) => !one.help - !other.help || one.at - other.at;
 
   function enqueue(what) {
     // Ids that begin with the minute are neighbours in the server's index, which makes them cheaper to store. A finer
@@ -121,7 +129,8 @@
     const batch = { id: (Date.now() / 60_000 | 0) + newId(), at: now(), lag: lag(), session: run.session, ...what };
     const text = JSON.stringify(batch);
     batch.chars = text.length;
-    queue[batch.help ? "unshift" : "push"](batch);
+    queue.push(batch);
+    queue.sort(byUrgency);
     try { localStorage.setItem(run.prefix + batch.id, text); } catch { /* storage is full or blocked: memory only */ }
     let chars = queue.reduce((sum, one) => sum + one.chars, 0);
     while (chars > QUEUE_CHARS) {
@@ -161,7 +170,7 @@
         else if (key.startsWith(run.prefix)) queue.push({ ...batch, chars: text.length });
       }
     } catch { /* storage is unavailable */ }
-    queue.sort((one, other) => !one.help - !other.help || one.at - other.at);
+    queue.sort(byUrgency);
   }
 
   // ---- sending
@@ -290,11 +299,10 @@
    * Send a help request in parallel with the request in flight, which may hang. The batch stays queued, and the server
    * ignores the later duplicate.
    *
-   * Skip this while the withdrawal of an earlier help request is queued. A delayed withdrawal gets too late a
-   * timestamp, and would cancel the new request.
+   * Skip this while the withdrawal of an earlier help request is queued, because the new request must not pass it.
    */
   async function overtake(batch) {
-    if (queue.some((one) => one.rows?.some(([type, value]) => type === "help_request" && !value))) return;
+    if (queue.some((one) => one.help && !one.rows[0][1])) return;
     try {
       const answer = await call("metrics", batch);
       settle(batch, (await answer.json()).help_requests[0]);
@@ -570,11 +578,7 @@
     if (!run) return Promise.resolve(null);
     return new Promise((resolve) => {
       fold();
-      seal();
-      add("help_request", 1, given);
-      const batch = enqueue({ rows, help: true });
-      rows = [];
-      rowChars = 0;
+      const batch = add("help_request", 1, given);
       run.asking.set(batch.id, (state) => {
         queueMicrotask(() => tell(state)); // so that an exception in the callback cannot stop the sending
         if (state !== "sent") resolve(state);

@@ -1051,6 +1051,36 @@ def test_help_request_waits_for_a_pending_withdrawal_of_an_earlier_one(
     assert page.evaluate("calls") == 0
 
 
+def test_slow_withdrawal_does_not_cancel_the_help_request_that_follows_it(
+    app: AppSite, context: BrowserContext, demo: Demo
+) -> None:
+    with demo.with_new_class() as own:
+        student = own.student_ids[0]
+        page = app.open(context, student, auto=False)
+        alerts = "SELECT state FROM teacher_dashboard_alerts WHERE student_id = %s AND closed_at IS NULL"
+        page.evaluate("void GAIA.helpPlease()")
+        eventually(lambda: app.query(alerts, student), "the first alert", STORED_S)
+
+        page.evaluate(
+            """() => {
+              const real = fetch;
+              window.fetch = async (to, request) => {
+                const isWithdrawal = request.body?.includes('"help_request","metric_value":0');
+                if (isWithdrawal) await new Promise((resume) => setTimeout(resume, 1500));
+                return real(to, request);
+              };
+              window.told = [];
+              GAIA.track("help_request", 0);
+              GAIA.helpPlease((state) => told.push(state));
+            }"""
+        )
+        settled(page)
+        page.wait_for_timeout(4_000)  # Detection acts, and the page polls the request's state twice.
+
+        assert page.evaluate("told") == ["sent"]
+        eventually(lambda: app.query(alerts, student) == [("new",)], "an open alert", STORED_S)
+
+
 def test_help_request_whose_response_is_cut_short_is_still_followed(
     app: AppSite, context: BrowserContext
 ) -> None:
