@@ -267,6 +267,25 @@ def test_count_just_after_a_right_answer_does_not_reopen_the_item(count):
     assert episode_changes(run(pupil.does(11.9, count), until_s=400)[1]) != []
 
 
+@pytest.mark.parametrize("delay_s", [5, 60])
+@pytest.mark.parametrize(("outcome", "value"), [("completion", 1), ("answer", 1), ("answer", 0)])
+def test_submission_overtaken_only_by_its_own_click_counts_as_the_last_activity(outcome, value, delay_s):
+    def lesson(delay_s):
+        pupil = typing(10).does(10, "answer", 1, delay_s=delay_s).does(10.1, outcome, value, delay_s=delay_s)
+        state, _ = run(pupil.does(10.9, "click"), until_s=100)
+        has_own_reason = state.desks["pupil-1", "maths"].unpacked().student.has_own_reason
+        return opened(pupil.does(200, "click"), 230), has_own_reason
+
+    assert lesson(delay_s) == lesson(0)
+
+
+@pytest.mark.parametrize(("at_s", "metric_type"), [(10.3, "navigation"), (11.9, "click")])
+def test_delayed_completion_does_not_close_an_item_that_was_opened_after_it(at_s, metric_type):
+    pupil = typing(10).does(10, "completion", delay_s=5).does(at_s, metric_type).does(10.9, "click")
+
+    assert opened(pupil, 200) == [(SignalFamily.PAUSE, "Nothing typed or tapped for 2 min")]
+
+
 def test_activity_strip_is_ordered_by_event_time():
     _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
 

@@ -14,7 +14,7 @@ from usability.detection import class_stuck, episodes, lull, strip
 from usability.detection.detector import ACTIVITY, COUNTS, NOT_COUNTED, OUTCOMES, Detector, Params
 from usability.detection.detectors.hesitation import REPORTED, Hesitation, without_pauses
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
-from usability.detection.kinds import ANSWER, COMPLETION, SignalFamily
+from usability.detection.kinds import ANSWER, BLUR, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.policy import EpisodePolicy, Profile
 from usability.detection.practice import Norms
@@ -162,8 +162,15 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
         student.notes.outcome_watermarks[kind] = order
     is_activity = audience.is_activity and (observation.value > 0 or kind in NOT_COUNTED)
     is_trailing = student.has_submitted and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
-    if is_activity and at_ms >= student.last_activity_ms and not is_trailing:
-        student.last_activity_ms = at_ms
+    # A late submission is still the last activity if only its own trailing counts have overtaken it.
+    is_overtaken = (
+        kind in SUBMISSIONS
+        and student.last_event_ms <= at_ms < student.last_activity_ms < at_ms + TRAILING_MS
+    )
+    if kind not in COUNTS and (is_activity or kind == BLUR):
+        student.last_event_ms = max(student.last_event_ms, at_ms)
+    if is_activity and (at_ms >= student.last_activity_ms or is_overtaken) and not is_trailing:
+        student.last_activity_ms = max(student.last_activity_ms, at_ms)
         student.has_submitted = kind in SUBMISSIONS
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
     _add_to_strip(student, observation)
@@ -173,7 +180,7 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     is_explained = is_trailing or at_ms < student.elsewhere_ms
     if is_explained or (student.lull_ms and _reports_long_lull(observation, student.lull_ms, plan)):
         listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_INITIAL_STATES)
-    signals = _run_detectors(student, listeners, observation)
+    signals = (_run_overtaken if is_overtaken else _run_detectors)(student, listeners, observation)
     if kind == ANSWER and observation.skill:
         signals += _run_skill_detectors(student, audience.of_practice, observation, norms)
     if signals:
@@ -367,6 +374,18 @@ def _run_detectors(
                 del dues[name]
         if emitted:
             signals += emitted
+    return signals
+
+
+def _run_overtaken(
+    student: StudentState, listeners: tuple[Listener, ...], submission: Observation
+) -> list[Signal]:
+    """Pass a submission to `listeners`. The absence detectors get it as of the counts that overtook it."""
+    moved = msgspec.structs.replace(submission, at_ms=student.last_activity_ms)
+    signals: list[Signal] = []
+    for listener in listeners:
+        is_absence = listener.detector.family in ABSENCE
+        signals += _run_detectors(student, (listener,), moved if is_absence else submission)
     return signals
 
 

@@ -83,7 +83,7 @@ def without_pauses(state: HesitationState) -> HesitationState:
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 7
+    version = 8
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState

@@ -45,7 +45,7 @@ class IdleState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 class Idle(Detector[IdleState, IdleParams]):
     name = "idle"
-    version = 2
+    version = 3
     family = SignalFamily.PAUSE
     listens = ACTIVITY | {BLUR}
     State = IdleState
