@@ -405,6 +405,35 @@ def test_only_newer_real_activity_in_another_app_ends_an_absence(there, closed_s
     ]
 
 
+@pytest.mark.parametrize("is_report_first", [True, False])
+@pytest.mark.parametrize(("back_s", "paused_s", "episodes"), [(700, 690, 0), (740, 40, 1)])
+def test_reported_pause_does_not_count_if_it_was_spent_in_another_app(
+    back_s, paused_s, episodes, is_report_first
+):
+    here, there = Pupil().does(10, "click"), Pupil(app_name="reading")
+    for at_s in range(20, 700, 10):
+        there.does(at_s, "keypress", 3)
+    here.does(700, "click").does(back_s + (-0.1 if is_report_first else 0.1), "pause", paused_s)
+
+    _, decisions = run(here, there, until_s=760)
+
+    assert sum(isinstance(each, EpisodeOpened) for each in decisions) == episodes
+
+
+@pytest.mark.parametrize(
+    "controls",
+    [
+        Controls(elsewhere={"pupil-1": [Interval(START_MS + 20_000, START_MS + 2_700_000)]}),
+        Controls(lesson_ends_ms=START_MS + 20_000),
+    ],
+    ids=["another class's lesson", "after the lesson"],
+)
+def test_reported_pause_does_not_count_if_the_student_had_left_the_lesson(controls):
+    pupil = Pupil().does(10, "click").does(2800, "pause", 2790).does(2800, "click")
+
+    assert episode_changes(run(pupil, until_s=2830, controls=controls)[1]) == []
+
+
 def test_work_in_another_app_ends_an_absence_restored_from_a_snapshot():
     missing, _ = run(Pupil().answers("-", item="1").does(20, "blur"), until_s=400)
     second = Pupil(app_name="reading").does(401, "keypress", 3)

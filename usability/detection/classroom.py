@@ -340,6 +340,7 @@ class _Room:
                 continue
             key = self.state.desks[key].key
             other = self.draft.edit_desk(key)
+            other.student.departed_ms = observation.at_ms
             self.alerting.emit(
                 other, engine.end_absence(other.student, observation.at_ms, self.plans[app_name])
             )
@@ -357,6 +358,7 @@ class _Room:
             if student.watermark_ms < interval.known_ms <= until_ms and not student.has_left:
                 outputs += engine.run_timers(student, interval.known_ms - 1, plan, classify_absence)
                 if student.due_ms <= min(until_ms, interval.until_ms):
+                    student.departed_ms = interval.known_ms
                     outputs += engine.leave(student, student.due_ms, plan)
         return outputs + engine.run_timers(student, until_ms, plan, classify_absence)
 

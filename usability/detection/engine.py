@@ -178,6 +178,8 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     # A trailing count, or activity from before the student moved elsewhere, must not start an absence timer:
     # the silence after it is already explained.
     is_explained = is_trailing or at_ms < student.elsewhere_ms
+    # An app cannot know that the student spent a pause in another app or lesson.
+    is_explained |= kind in REPORTED and at_ms - observation.value * 1000 < student.departed_ms
     if is_explained or (student.lull_ms and _reports_long_lull(observation, student.lull_ms, plan)):
         listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_INITIAL_STATES)
     signals = (_run_overtaken if is_overtaken else _run_detectors)(student, listeners, observation)

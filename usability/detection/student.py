@@ -96,6 +96,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
     elsewhere_ms: int = 0  # when the student was last seen in another app or session
     has_submitted: bool = False  # the last activity was an answer or a completion
     last_event_ms: int = 0  # the last blur, or the last activity other than a count
+    departed_ms: int = 0  # when the student last went to another app, or left with the timetable
 
     @property
     def notes(self) -> Notes:
