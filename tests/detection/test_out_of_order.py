@@ -60,6 +60,17 @@ def test_out_of_order_answer_ends_the_writing_of_a_text(overtaken, pauses):
     assert len(opened(pupil, 110)) == pauses
 
 
+@pytest.mark.parametrize("detour", [{"app_name": "dictionary"}, {"session_id": "tab"}])
+@pytest.mark.parametrize(("delay_s", "pauses"), [(None, 0), (0, 1), (12, 1)])
+def test_writing_of_a_text_outlasts_another_app_or_tab_until_it_is_answered(detour, delay_s, pauses):
+    pupil = typing(60).does(80, "keypress").does(120, "keypress")
+    if delay_s is not None:
+        pupil.does(62, "answer", 0, delay_s=delay_s)
+    pupil.observations += Pupil(**detour).does(70, "click").observations
+
+    assert len(opened(pupil, 130)) == pauses
+
+
 def test_error_streak_continues_in_a_new_session():
     pupil = Pupil()
     for number in range(3):

@@ -12,7 +12,7 @@ import msgspec
 
 from usability.detection import class_stuck, episodes, lull, strip
 from usability.detection.detector import ACTIVITY, COUNTS, NOT_COUNTED, OUTCOMES, Detector, Params
-from usability.detection.detectors.hesitation import REPORTED, Hesitation, without_pauses
+from usability.detection.detectors.hesitation import REPORTED, Hesitation, without_pauses, without_text
 from usability.detection.episodes import ClosedBy, EpisodeChange, FamilyState, Subject
 from usability.detection.kinds import ANSWER, BLUR, COMPLETION, SignalFamily
 from usability.detection.observations import Observation
@@ -39,9 +39,7 @@ SUBMISSIONS = frozenset({ANSWER, COMPLETION})
 WITHOUT_EPISODES = frozenset({SignalFamily.RECOVERY, SignalFamily.APP_HEALTH, SignalFamily.RATING})
 # The families that report inactivity in an app. They end when the student is active in another app.
 ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
-ABSENCE_INITIAL_STATES = {
-    detector.name: detector.start() for detector in DETECTORS if detector.family in ABSENCE
-}
+ABSENCE_DETECTORS = {detector.name: detector for detector in DETECTORS if detector.family in ABSENCE}
 
 Output = EpisodeChange | Signal
 ClassifyAbsence = Callable[[Signal, EpisodePolicy], lull.AbsenceContext]
@@ -181,7 +179,9 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     # An app cannot know that the student spent a pause in another app or lesson.
     is_explained |= kind in REPORTED and at_ms - observation.value * 1000 < student.departed_ms
     if is_explained or (student.lull_ms and _reports_long_lull(observation, student.lull_ms, plan)):
-        listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_INITIAL_STATES)
+        listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_DETECTORS)
+        if kind in SUBMISSIONS:  # it still ends the writing of a text
+            student.set_state(Hesitation.name, without_text(student.state_of(Hesitation.name)))
     signals = (_run_overtaken if is_overtaken else _run_detectors)(student, listeners, observation)
     if kind == ANSWER and observation.skill:
         signals += _run_skill_detectors(student, audience.of_practice, observation, norms)
@@ -202,7 +202,10 @@ def fold_at_once(student: StudentState, observation: Observation, plan: Plan) ->
 
 def is_absence_tracked(student: StudentState) -> bool:
     """Return whether any absence detector is tracking the student in this app."""
-    return any(student.state_of(name) != start for name, start in ABSENCE_INITIAL_STATES.items())
+    return any(
+        (state := student.state_of(name)) != detector.new_session(state)
+        for name, detector in ABSENCE_DETECTORS.items()
+    )
 
 
 def to_classmate(student: StudentState, plan: Plan) -> lull.Classmate:
@@ -214,7 +217,7 @@ def to_classmate(student: StudentState, plan: Plan) -> lull.Classmate:
     is_unfinished = student.has_left or any(
         listener.detector.due_ms(student.state_of(listener.name), listener.params) is not None
         for listener in plan.timers
-        if listener.name in ABSENCE_INITIAL_STATES
+        if listener.name in ABSENCE_DETECTORS
     )
     return lull.Classmate(student.last_activity_ms, is_unfinished, student.has_own_reason)
 
@@ -226,8 +229,8 @@ def end_absence(student: StudentState, at_ms: int, plan: Plan) -> list[Output]:
     """
     outputs = [] if student.plan is plan else _switch_plan(student, at_ms, plan)
     student.elsewhere_ms = at_ms
-    for name, start in ABSENCE_INITIAL_STATES.items():
-        student.set_state(name, start)
+    for name, detector in ABSENCE_DETECTORS.items():
+        student.set_state(name, detector.new_session(student.state_of(name)))
     obsolete = [signal for signal in raised_signals(student) if signal.family in ABSENCE]
     return outputs + _clear_signals(student, obsolete, at_ms, plan)
 

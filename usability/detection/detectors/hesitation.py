@@ -82,13 +82,22 @@ def without_pauses(state: HesitationState) -> HesitationState:
     return msgspec.structs.replace(state, pauses=(), since_ms=0)
 
 
+def without_text(state: HesitationState) -> HesitationState:
+    """Return `state` after the text that was being written has been submitted."""
+    return msgspec.structs.replace(state, typed=0)
+
+
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 9
+    version = 10
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
     Params = HesitationParams
+
+    def new_session(self, state: HesitationState) -> HesitationState:
+        """Keep the count of strokes: a text is still being written after a look at another app or tab."""
+        return HesitationState(typed=state.typed)
 
     def advance(
         self, state: HesitationState, observation: Observation, params: HesitationParams
@@ -109,7 +118,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         is_done = kind == COMPLETION or (kind == ANSWER and observation.correct is True)
         has_succeeded = is_done and not is_failed_completion(observation)
         if observation.at_ms < state.last_ms:  # it arrived out of order, so it ends no gap
-            state = msgspec.structs.replace(state, typed=0 if kind in SUBMISSIONS else state.typed)
+            state = without_text(state) if kind in SUBMISSIONS else state
             # A success also clears later pauses: if answers arrive this late, the ones that would clear those
             # pauses are still in transit.
             return self._reset(state, observation.at_ms) if has_succeeded else (state, NOTHING)
