@@ -354,6 +354,16 @@ def test_each_change_of_an_episode_increments_its_revision():
     assert [each.episode.revision for each in decisions] == [1, 2, 3, 4]
 
 
+def test_activity_strip_has_no_mark_for_a_report_of_no_errors_or_a_withdrawn_request():
+    pupil = Pupil().does(1, "hint", 0).does(2, "help_request", 0).answers("---")
+    for at_s in range(3, 60):
+        pupil.does(at_s + 0.5, "error", 0)
+
+    _, decisions = run(pupil, until_s=70)
+
+    assert [point.kind for point in decisions[-1].episode.strip] == ["hint", "wrong", "wrong", "wrong"]
+
+
 def test_activity_strip_has_one_mark_per_half_minute_of_typing():
     pupil = Pupil()
     for at_s in range(0, 90, 10):

@@ -5,6 +5,7 @@ from typing import Literal
 
 import msgspec
 
+from usability.detection.detector import NOT_COUNTED
 from usability.detection.kinds import ANSWER, BACKSPACE, MetricType
 from usability.detection.observations import Observation
 
@@ -51,11 +52,16 @@ def typed(typing: StripPoint | None, observation: Observation) -> StripPoint:
 
 
 def mark_of(observation: Observation) -> StripPoint | None:
-    """Return the mark for an observation other than a keystroke, or None if its type has no mark."""
+    """Return the mark for an observation other than a keystroke, or None if it has none.
+
+    A value of 0 reports that nothing happened, except as the level of a hint.
+    """
     kind = observation.metric_type
     if kind == ANSWER:
         return StripPoint(observation.at_ms, "right" if observation.correct else "wrong")
-    return StripPoint(observation.at_ms, _KINDS[kind], observation.value) if kind in _KINDS else None
+    if kind in _KINDS and (observation.value > 0 or kind in NOT_COUNTED):
+        return StripPoint(observation.at_ms, _KINDS[kind], observation.value)
+    return None
 
 
 def extended(strip: tuple[StripPoint, ...], *marks: StripPoint | None) -> tuple[StripPoint, ...]:
