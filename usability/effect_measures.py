@@ -15,7 +15,7 @@ from typing import Any
 from django.db import connection
 
 from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
-from usability.detection.detector import ACTIVITY
+from usability.detection.detector import ACTIVITY, NOT_COUNTED
 from usability.detection.lull import LESSON_SHARE
 from usability.proportions import Share, dispersion
 from usability.querysets import NEXT_TO_NOTHING
@@ -114,7 +114,8 @@ _ROWS = f"""
 # `|| ''` hides the metric type from the planner, which would otherwise search by type rather than through the
 # student's rows.
 _IS_WORK = (
-    "m.metric_type || '' = ANY(%(activity)s) AND (m.metric_value > 0 OR m.metric_type || '' = 'answer')"
+    "m.metric_type || '' = ANY(%(activity)s)"
+    " AND (m.metric_value > 0 OR m.metric_type || '' = ANY(%(not_counted)s))"
 )
 _COUNTS = {
     # The share of answers that are right.
@@ -191,6 +192,7 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
         "first": min(begins),
         "last": max(ends),
         "activity": sorted(str(name) for name in ACTIVITY),
+        "not_counted": sorted(str(name) for name in NOT_COUNTED),
     }
     # On TimescaleDB, a cached plan may scan the whole day, and a bitmap scan reads a whole bin where one row
     # would do.

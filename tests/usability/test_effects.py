@@ -92,6 +92,15 @@ def test_work_is_counted_in_half_minutes_and_no_metrics_means_no_data(room, noon
     assert found.after == Share(0, 0)
 
 
+@pytest.mark.parametrize(("metric_type", "worked"), [("hint", 1), ("answer", 1), ("keypress", 0)])
+def test_value_of_zero_is_work_unless_it_is_a_count(room, noon, metric_type, worked):
+    lesson = Lesson(room, noon)
+    lesson.does(10, "p1", metric_type, 0)
+    lesson.store()
+
+    assert around(Stretch(("p1",), APP, noon, "working")).after == Share(worked, 20)
+
+
 def at_work(room, pupils, begin: dt.datetime, minutes: int, *, every_s: int = 10) -> None:
     lesson = Lesson(room, begin)
     for second in range(0, minutes * 60, every_s):
