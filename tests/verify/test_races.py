@@ -33,7 +33,6 @@ def findings(told: dict[str, int | None], status: str | None, **changes: object)
         ({"complete": 200, "cancel": 200}, set()),
         ({"complete": 200, "cancel": 200, "delete": 204}, set()),
     ],
-    ids=str,
 )
 def test_only_the_ends_that_the_responses_allow_pass(told, possible):
     ends = ("pending", "completed", "cancelled", GONE)
