@@ -1068,8 +1068,10 @@ def zombie_groups() -> set[int]:
     with contextlib.suppress(OSError):
         for pid in filter(str.isdigit, (path.name for path in Path("/proc").iterdir())):
             with contextlib.suppress(OSError, ValueError):
-                state, _, group = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()[:3]
-                (dead if state == b"Z" else alive).add(int(group))
+                fields = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()
+                state, _, group, *_, threads = fields[:18]
+                # The state is that of the main thread, which may end before the others.
+                (dead if state == b"Z" and int(threads) <= 1 else alive).add(int(group))
     return dead - alive
 
 

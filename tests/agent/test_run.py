@@ -520,6 +520,22 @@ def test_stop_does_not_wait_for_an_orphan_that_nobody_reaps(tmp_path):
     subprocess.run([sys.executable, "-c", program, tmp_path / "started"], check=True, timeout=20)
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_process_whose_main_thread_has_ended_is_not_taken_for_a_zombie():
+    program = (
+        "import ctypes, threading, time; threading.Thread(target=time.sleep, args=[60]).start()\n"
+        "ctypes.CDLL(None).pthread_exit(None)"
+    )
+    with subprocess.Popen([sys.executable, "-c", program], start_new_session=True) as process:
+        try:
+            eventually(
+                lambda: ") Z " in Path(f"/proc/{process.pid}/stat").read_text(), "the main thread to end"
+            )
+            assert process.pid not in gaia_agent.zombie_groups()
+        finally:
+            process.kill()
+
+
 def test_subprocess_started_during_the_grace_period_is_also_stopped(tmp_path, monkeypatch, watchdog):
     def as_on_a_busy_machine(groups, number, tell=gaia_agent.signal_groups):
         time.sleep(0.2)  # long enough for the assistant to start another tool after the previous signal
