@@ -152,7 +152,7 @@ class NodeInterface:
             return _refused(400, f"not a list of commands: {error}")
         if protocol.weight_of(submission.commands) > protocol.COMMANDS_MAX:
             return _refused(413, f"more than {protocol.COMMANDS_MAX} commands")
-        if hang := self._member.hang:  # the proposer would queue them behind its unanswered entries
+        if hang := self._member.hang:  # before they wait at the throttle
             raise NotAvailable(hang)
         self._gate.check()
         outcomes = await self._outcomes(submission)

@@ -96,6 +96,8 @@ class Proposer:
         return await self._throttle.submit(commands, wait_s) if commands else []
 
     async def _submit(self, commands: Sequence[AnyCommand]) -> Outcomes:
+        if hang := self._member.hang:  # they would be queued behind entries that get no answer
+            raise NotAvailable(hang)
         weight = weight_of(commands)
         if self._waiting + weight > COMMANDS_WAITING_MAX:
             raise NotAvailable(f"{self._waiting} commands are already waiting")

@@ -16,7 +16,13 @@ from coordination.machine.commands import HeldTask, LockAcquire, LockRelease, Se
 from coordination.machine.policy import Policy
 from coordination.node import proposer as node_proposer
 from coordination.node import waiters
-from coordination.node.proposer import ENTRY_COMMANDS_MAX, HEARTBEAT_PERIOD_S, HEARTBEATS_AT_ONCE, Proposer
+from coordination.node.proposer import (
+    ENTRIES_IN_FLIGHT_MAX,
+    ENTRY_COMMANDS_MAX,
+    HEARTBEAT_PERIOD_S,
+    HEARTBEATS_AT_ONCE,
+    Proposer,
+)
 from coordination.node.replica import Replica
 from coordination.node.waiters import WaitingLocks
 from tests.coordination.duties import Log, heartbeat, register
@@ -30,6 +36,7 @@ class OneThread:
         self.payloads: list[bytes] = []
         self.answers: list[Callable[[], None]] = []
         self.outcome: Any = None
+        self.hang = ""
 
     def propose(self, payload: bytes, callback: Callable[[Any], None]) -> None:
         self.payloads.append(payload)
@@ -65,6 +72,23 @@ async def test_concurrent_commands_share_an_entry_and_get_their_own_outcomes():
     assert member.sizes() == [20]
     names = [[outcome.value.session_name for outcome in answer] for answer in answers]
     assert names == [[f"s{n}", f"t{n}"] for n in range(10)]
+
+
+async def test_command_is_refused_instead_of_queued_behind_the_entries_of_a_hung_member():
+    """That is how a claim that was already waiting at a busy node is sent to another."""
+    member = OneThread()
+    proposer = Proposer(member, asyncio.get_running_loop())
+    stuck = []
+    for n in range(ENTRIES_IN_FLIGHT_MAX):
+        stuck.append(asyncio.ensure_future(proposer.submit([register(f"s{n}")])))
+        await asyncio.sleep(0.005)
+    member.hang = "blocked"
+
+    with pytest.raises(NotAvailable, match="blocked"):
+        await asyncio.wait_for(proposer.submit([register("late")]), 5)
+
+    await settled(member, *stuck)
+    assert sum(member.sizes()) == len(stuck)
 
 
 async def test_first_heartbeat_is_proposed_at_once_and_the_next_share_an_entry():
