@@ -1608,6 +1608,12 @@ REFUSED = {
 }
 
 
+@pytest.mark.parametrize(("dates", "column"), [("1/9/2026,", "startDate"), (",1/7/2027", "endDate")])
+def test_malformed_date_of_a_term_is_refused(run: Any, dates: str, column: str) -> None:
+    with pytest.raises(CommandError, match=f"academicSessions.csv, line 2, column {column}: must be a date"):
+        run(zipped(BULK | {"academicSessions": f"sourcedId,startDate,endDate\ny1,{dates}\n"}))
+
+
 @pytest.mark.parametrize("name", REFUSED)
 def test_invalid_roster_reports_file_line_and_column_and_writes_nothing(run: Any, name: str) -> None:
     files, sentence = REFUSED[name]
