@@ -685,6 +685,28 @@ def test_bulk_file_with_an_enrollment_in_another_schools_class_leaves_that_schoo
     assert teachers() == taught
 
 
+@pytest.mark.parametrize(
+    ("user", "enrollment"),
+    [(",false", ","), ("tobedeleted,", ","), (",", "tobedeleted,"), (",", ",2020-01-01")],
+)
+def test_bulk_file_ends_the_teaching_that_it_lists_in_another_schools_class(
+    run: Any, user: str, enrollment: str
+) -> None:
+    def hill(user: str, enrollment: str) -> bytes:
+        users = f"sourcedId,username,givenName,familyName,status,enabledUser\nt9,guest,Gil,Est,{user}\n"
+        rows = f"sourcedId,classSourcedId,userSourcedId,role,status,endDate\nf9,c1,t9,teacher,{enrollment}\n"
+        return zipped(of_another_school() | {"users": users, "enrollments": rows})
+
+    run(zipped(BULK))
+    taught = teachers()
+    run(hill(",", ","))
+    assert teachers() == taught | {("c1", "guest", "co_teacher")}
+
+    run(hill(user, enrollment))
+
+    assert teachers() == taught
+
+
 def test_bulk_file_that_takes_over_a_class_leaves_the_rest_of_its_old_school_alone(run: Any) -> None:
     run(zipped(BULK | {"enrollments": BULK["enrollments"] + "e6,,,c2,o1,t1,teacher,true,,\n"}))
     files = of_another_school(classes="c")
@@ -1133,9 +1155,26 @@ def test_delta_ending_one_schools_record_of_a_teacher_keeps_the_classes_of_her_o
     run(zipped(files))
     header = BULK["users"].splitlines(keepends=True)[0]
 
-    run(zipped({"users": f"{header}t1,{state},ms.novak,Nina,Novak,,o1\n"}, "delta"))
+    delta = zipped({"users": f"{header}t1,{state},ms.novak,Nina,Novak,,o1\n"}, "delta")
+
+    run(delta)
 
     assert teachers() == {("c1", "mr.aide", "assistant"), ("k1", "ms.novak", "co_teacher")}
+    assert writes_nothing(run(delta))
+
+
+@pytest.mark.parametrize("org", ["", "d1"])
+def test_delta_ending_a_teachers_record_of_no_school_ends_her_classes_everywhere(run: Any, org: str) -> None:
+    run(zipped(BULK))
+    files = of_another_school()
+    files["users"] += "hill-t1,true,ms.novak,Nina,Novak\n"
+    files["enrollments"] += "f2,k1,hill-t1,teacher\n"
+    run(zipped(files))
+    header = BULK["users"].splitlines(keepends=True)[0]
+
+    run(zipped({"users": f"{header}t1,active,{NOW},false,ms.novak,Nina,Novak,,{org}\n"}, "delta"))
+
+    assert teachers() == {("c1", "mr.aide", "assistant")}
 
 
 def test_disabled_teacher_loses_all_classes(run: Any) -> None:

@@ -650,7 +650,9 @@ class _Planner:
             return True
         table = self.roster.enrollments
         if table.mode == "bulk":  # a bulk file may renumber all enrollments
-            return self._has_all_enrollments_of(assignment.classroom)
+            listed = table.rows.get(assignment.sourced_id or "")
+            is_named = listed is not None and listed.classroom == assignment.classroom.sourced_id
+            return is_named or self._has_all_enrollments_of(assignment.classroom)
         return assignment.sourced_id in table.rows
 
     def _ended_by_name(self, kept: set[str | None]) -> set[tuple[str, str]]:
@@ -751,22 +753,29 @@ class _Planner:
             for (key, username), assignment in stored.items()
             if username not in active
             and (username in usernames or assignment.user_sourced_id in gone)
-            and (assignment.classroom.school_id, username) not in staying
+            and (assignment.classroom.school.sourced_id, username) not in staying
         }
 
-    def _under_other_records(self, stored: Taught, gone: set[str]) -> set[tuple[Any, str]]:
-        """Return (school's primary key, username) where the teacher of a `gone` record still teaches under another.
+    def _under_other_records(self, stored: Taught, gone: set[str]) -> set[tuple[str, str]]:
+        """Return (school, username) where a teacher still teaches under a user record that is not `gone`.
 
-        A teacher of two schools may have a user record at each, and a delta lists only the one that changed.
+        A teacher of two schools may have a user record at each, and a delta lists only the one that changed. That
+        record must name its schools: its assignments cannot show them when the same file is imported again.
         """
-        left, teaching = set(), set()
+        users = self.roster.users.rows
+        orgs = {key: set(users[key].orgs) for key in gone}
+        for role in self.roster.roles.rows.values():
+            orgs.get(role.user, set()).add(role.org)
+        left = {(school, users[key].username) for key in gone for school in orgs[key]}
+        everywhere = {users[key].username for key in gone if orgs[key].isdisjoint(self.school_ids)}
+        teaching = set()
         for (key, username), assignment in stored.items():
+            pair = (assignment.classroom.school.sourced_id or "", username)
             if assignment.user_sourced_id in gone:
-                left.add((assignment.classroom.school_id, username))
-            elif assignment.user_sourced_id and key in self.live_classes:
-                teaching.add((assignment.classroom.school_id, username))
-        leavers = {username for _, username in left}
-        return {(school, username) for school, username in teaching - left if username in leavers}
+                left.add(pair)
+            elif assignment.user_sourced_id and key in self.live_classes and username not in everywhere:
+                teaching.add(pair)
+        return teaching - left
 
 
 _RANK: dict[str, int] = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}
