@@ -297,6 +297,13 @@ def test_delayed_completion_does_not_close_an_item_that_was_opened_after_it(at_s
     assert opened(pupil, 200) == [(SignalFamily.PAUSE, "Nothing typed or tapped for 2 min")]
 
 
+@pytest.mark.parametrize("delay_s", [0, 2.5])
+def test_click_that_overtakes_a_submission_does_not_extend_its_trailing_time(delay_s):
+    pupil = typing(10).does(10, "answer", 1, delay_s=delay_s).does(10.9, "click").does(12.2, "click")
+
+    assert opened(pupil, 200) == [(SignalFamily.PAUSE, "Nothing typed or tapped for 2 min")]
+
+
 def test_activity_strip_is_ordered_by_event_time():
     _, decisions = run(typing(100).answers("---", every_s=20, delay_s=30), until_s=100)
 

@@ -159,7 +159,7 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     if kind in OUTCOMES:
         student.notes.outcome_watermarks[kind] = order
     is_activity = audience.is_activity and (observation.value > 0 or kind in NOT_COUNTED)
-    is_trailing = student.has_submitted and kind in COUNTS and at_ms < student.last_activity_ms + TRAILING_MS
+    is_trailing = at_ms < student.trailing_until_ms and kind in COUNTS
     # A late submission is still the last activity if only its own trailing counts have overtaken it.
     is_overtaken = (
         kind in SUBMISSIONS
@@ -169,7 +169,7 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
         student.last_event_ms = max(student.last_event_ms, at_ms)
     if is_activity and (at_ms >= student.last_activity_ms or is_overtaken) and not is_trailing:
         student.last_activity_ms = max(student.last_activity_ms, at_ms)
-        student.has_submitted = kind in SUBMISSIONS
+        student.trailing_until_ms = at_ms + TRAILING_MS if kind in SUBMISSIONS else 0
         student.has_own_reason = not observation.correct if kind == ANSWER else kind == COMPLETION
     _add_to_strip(student, observation)
     listeners = audience.in_turn

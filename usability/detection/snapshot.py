@@ -9,7 +9,7 @@ from usability.detection.desk import PackedDesk
 from usability.detection.registry import DETECTORS
 from usability.detection.state import ClassroomState, add_desk
 
-FORMAT = 9  # snapshot format; snapshots in any other format are ignored
+FORMAT = 10  # snapshot format; snapshots in any other format are ignored
 
 
 class _Stored(msgspec.Struct):

@@ -94,7 +94,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
     # The last activity was a completion or a wrong answer, which explains a stop.
     has_own_reason: bool = False
     elsewhere_ms: int = 0  # when the student was last seen in another app or session
-    has_submitted: bool = False  # the last activity was an answer or a completion
+    trailing_until_ms: int = 0  # until then, counts belong to the submission that was the last activity
     last_event_ms: int = 0  # the last blur, or the last activity other than a count
     departed_ms: int = 0  # when the student last went to another app, or left with the timetable
 
