@@ -175,10 +175,11 @@ def fold(student: StudentState, observation: Observation, plan: Plan, norms: Nor
     listeners = audience.in_turn
     # A trailing count, or activity from before the student moved elsewhere, must not start an absence timer:
     # the silence after it is already explained.
-    is_explained = is_trailing or at_ms < student.elsewhere_ms
-    # An app cannot know that the student spent a pause in another app or lesson.
-    is_explained |= kind in REPORTED and at_ms - observation.value * 1000 < student.departed_ms
-    if is_explained or (student.lull_ms and _reports_long_lull(observation, student.lull_ms, plan)):
+    if (
+        is_trailing
+        or at_ms < student.elsewhere_ms
+        or (kind in REPORTED and _is_pause_explained(student, observation, plan))
+    ):
         listeners = tuple(listener for listener in listeners if listener.name not in ABSENCE_DETECTORS)
         if kind in SUBMISSIONS:  # it still ends the writing of a text
             student.set_state(Hesitation.name, without_text(student.state_of(Hesitation.name)))
@@ -456,13 +457,15 @@ def _since_lull(student: StudentState, signals: list[Signal]) -> list[Signal]:
     return kept
 
 
-def _reports_long_lull(observation: Observation, lull_ms: int, plan: Plan) -> bool:
-    """Return whether the app reports a pause that included a lull, and in which the student counted as gone.
+def _is_pause_explained(student: StudentState, report: Observation, plan: Plan) -> bool:
+    """Return whether a reported pause has a cause that the app cannot know.
 
-    Nothing checks for a lull once the student has left, so `lull_ms` does not tell when such a lull ended.
+    Either the student went to another app or lesson, or counted as gone during a lull. Nothing checks for a
+    lull once the student has left, so `_since_lull` cannot tell when such a lull ended.
     """
-    paused_ms = observation.value * 1000 if observation.metric_type in REPORTED else 0
-    return paused_ms >= plan.left_ms and observation.at_ms - paused_ms < lull_ms
+    paused_ms = report.value * 1000
+    began_ms = report.at_ms - paused_ms
+    return began_ms < student.departed_ms or (paused_ms >= plan.left_ms and began_ms < student.lull_ms)
 
 
 def _by_family(student: StudentState, signals: list[Signal]) -> dict[SignalFamily, list[Signal]]:
