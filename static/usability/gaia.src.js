@@ -83,15 +83,13 @@
       || document.querySelector("html[data-gaia-off],body[data-gaia-off]");
   }
 
-  /** Add a row. A help request or its withdrawal gets a batch of its own, which is returned. */
   function add(type, value, given) {
-    const isHelp = type === "help_request";
     const kept = details(given);
     const chars = run.rowChars + JSON.stringify(kept).length;
-    if (isHelp || rowChars + chars > BATCH_CHARS) seal();
+    if (rowChars + chars > BATCH_CHARS) seal();
     rows.push([type, value, now(), kept]);
     rowChars += chars;
-    return (isHelp || rows.length >= BATCH_ROWS) && seal(isHelp);
+    if (rows.length >= BATCH_ROWS) seal();
   }
 
   // Add a row, unless tracking is off.
@@ -99,9 +97,11 @@
     if (run && !isQuiet()) add(type, value, given);
   }
 
+  const queuedChars = () => queue.reduce((sum, batch) => sum + batch.chars, 0);
+
   /** Turn the counters into rows. Mouse movement and scrolling are dropped once the queue is half full. */
   function fold() {
-    const isCrowded = queue.reduce((sum, batch) => sum + batch.chars, 0) > QUEUE_CHARS / 2;
+    const isCrowded = queuedChars() > QUEUE_CHARS / 2;
     for (const [type, count] of Object.entries(counts)) {
       if (isCrowded && (type === "mouse_movement" || type === "scrolling")) continue;
       if (count >= 1) watched(type, Math.round(count), { bucket_ms: 1000 });
@@ -119,10 +119,6 @@
     return batch;
   }
 
-  // Help requests and their withdrawals go first, and keep their order. A withdrawal that is delayed on its way gets too
-  // late a timestamp, and would cancel a later request that had passed it.
-  const byUrgency = (one, other) => !one.help - !other.help || one.at - other.at;
-
   function enqueue(what) {
     // Ids that begin with the minute are neighbours in the server's index, which makes them cheaper to store. A finer
     // time would tell devices apart by their clocks.
@@ -131,23 +127,29 @@
     batch.chars = text.length;
     queue.push(batch);
     queue.sort(byUrgency);
-    try { localStorage.setItem(run.prefix + batch.id, text); } catch { /* storage is full or blocked: memory only */ }
-    let chars = queue.reduce((sum, one) => sum + one.chars, 0);
-    while (chars > QUEUE_CHARS) {
-      const oldest = queue.find((one) => !one.help) || batch;
-      chars -= oldest.chars;
-      lose(oldest);
-    }
+    try { localStorage.setItem(run.keyPrefix + batch.id, text); } catch { /* storage is full or blocked: memory only */ }
+    while (queuedChars() > QUEUE_CHARS) lose(queue.find((one) => !one.help) || batch);
     return batch;
   }
 
+  const hasWithdrawal = (batch) => batch.rows?.some(([type, value]) => type === "help_request" && !value);
+
+  /**
+   * Help requests go to the front of the queue, together with the withdrawals made before them. A withdrawal that is
+   * delayed on its way gets too late a timestamp, and would cancel a request that had passed it.
+   *
+   * Other withdrawals keep their place, because detection skips the metrics that one has passed.
+   */
+  const canWait = (batch) => !batch.help && !(hasWithdrawal(batch) && queue.some((one) => one.help && one.at >= batch.at));
+  const byUrgency = (one, other) => canWait(one) - canWait(other) || one.at - other.at;
+
   function forget(batch) {
     queue = queue.filter((one) => one !== batch);
-    try { localStorage.removeItem(run.prefix + batch.id); } catch { /* it was never stored */ }
+    try { localStorage.removeItem(run.keyPrefix + batch.id); } catch { /* it was never stored */ }
   }
 
   function lose(batch) {
-    status.dropped += batch.rows ? batch.rows.length : 1;
+    status.dropped += batch.rows?.length || 1;
     forget(batch);
     settle(batch, null);
   }
@@ -167,7 +169,7 @@
         try { batch = redated(JSON.parse(text)); } catch { /* corrupt: it is removed below */ }
         const isWhole = batch.id && (batch.rows || batch.rating);
         if (!isWhole || !(Math.abs(now() - batch.at) < KEPT_MS)) localStorage.removeItem(key);
-        else if (key.startsWith(run.prefix)) queue.push({ ...batch, chars: text.length });
+        else if (key.startsWith(run.keyPrefix)) queue.push({ ...batch, chars: text.length });
       }
     } catch { /* storage is unavailable */ }
     queue.sort(byUrgency);
@@ -251,7 +253,7 @@
   }
 
   function finish(batch, code, said) {
-    const size = batch.rows ? batch.rows.length : 1;
+    const size = batch.rows?.length || 1;
     const refused = code >= 300 ? size : (said?.rejected || []).length;
     status.sent += size - refused;
     status.rejected += refused;
@@ -302,7 +304,7 @@
    * Skip this while the withdrawal of an earlier help request is queued, because the new request must not pass it.
    */
   async function overtake(batch) {
-    if (queue.some((one) => one.help && !one.rows[0][1])) return;
+    if (queue.some(hasWithdrawal)) return;
     try {
       const answer = await call("metrics", batch);
       settle(batch, (await answer.json()).help_requests[0]);
@@ -505,16 +507,16 @@
     }
     if (!token && !key) throw new TypeError("GAIA.init: token or key is needed");
     stop();
-    const prefix = `gaia|${app}|${student}|`;
+    const keyPrefix = `gaia|${app}|${student}|`;
     let session = newId();
     try {
-      session = sessionStorage.getItem(prefix) || session;
+      session = sessionStorage.getItem(keyPrefix) || session;
       // End the session of any student who used this tab before.
       for (const name of Object.keys(sessionStorage)) if (name.startsWith(`gaia|${app}|`)) sessionStorage.removeItem(name);
-      sessionStorage.setItem(prefix, session);
+      sessionStorage.setItem(keyPrefix, session);
     } catch { /* storage is unavailable: each page is its own session */ }
     run = {
-      ...options, url: url.replace(/\/+$/, ""), prefix, session,
+      ...options, url: url.replace(/\/+$/, ""), keyPrefix, session,
       token: token || key, secret: typeof token === "function" ? "" : token || key,
       rowChars: 150 + app.length + student.length + session.length,
       ending: new AbortController(), asking: new Map(), waitUntil: 0, notBefore: 0, tries: 0, ticks: 0, isBusy: false,
@@ -578,7 +580,9 @@
     if (!run) return Promise.resolve(null);
     return new Promise((resolve) => {
       fold();
-      const batch = add("help_request", 1, given);
+      seal();
+      add("help_request", 1, given);
+      const batch = seal(true);
       run.asking.set(batch.id, (state) => {
         queueMicrotask(() => tell(state)); // so that an exception in the callback cannot stop the sending
         if (state !== "sent") resolve(state);

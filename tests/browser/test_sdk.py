@@ -1051,6 +1051,51 @@ def test_help_request_waits_for_a_pending_withdrawal_of_an_earlier_one(
     assert page.evaluate("calls") == 0
 
 
+@pytest.mark.parametrize("is_reloaded", [False, True])
+@pytest.mark.parametrize(
+    ("made", "sent"),
+    [
+        ("metric withdrawal", "metric withdrawal"),
+        ("metric request withdrawal", "request metric withdrawal"),
+        ("metric request withdrawal request", "request withdrawal request metric"),
+    ],
+)
+def test_withdrawal_passes_other_metrics_only_ahead_of_a_later_request(
+    app: AppSite, context: BrowserContext, made: str, sent: str, is_reloaded: bool
+) -> None:
+    student = pupil()
+    page = app.open(context, student, auto=False)
+    settled(page)
+
+    page.evaluate(
+        """async ([made, options]) => {
+          const pause = () => new Promise((resume) => setTimeout(resume, 20));
+          window.fetch = () => Promise.reject();
+          for (const what of made) {
+            if (what === "request") GAIA.helpPlease();
+            else if (what === "withdrawal") GAIA.track("help_request", 0);
+            else GAIA.hint();
+            GAIA.flush();
+            await pause();
+          }
+          if (options) GAIA.init(options);
+          await pause();
+          window.sent = [];
+          window.fetch = async (_, { body }) => {
+            for (const { metric_type, metric_value } of JSON.parse(body).metrics) {
+              if (metric_type === "hint") sent.push("metric");
+              if (metric_type === "help_request") sent.push(metric_value ? "request" : "withdrawal");
+            }
+            return new Response("{}");
+          };
+        }""",
+        [made.split(), is_reloaded and app.options(student, token=app.token(student), auto=False)],
+    )
+    settled(page)
+
+    assert page.evaluate("sent") == sent.split()
+
+
 def test_slow_withdrawal_does_not_cancel_the_help_request_that_follows_it(
     app: AppSite, context: BrowserContext, demo: Demo
 ) -> None:
