@@ -27,6 +27,14 @@ def state_of(alert):
     return alert.state
 
 
+@pytest.mark.parametrize("verb", ["dismiss", "helped"])
+def test_toasts_of_a_double_tap_and_its_undo_are_about_the_same_card(as_alice, classroom, alert, verb):
+    """The page keeps one toast per card."""
+    toasts = [tap(as_alice, classroom, alert, one, seen=alert.seq) for one in (verb, verb, "undo")]
+
+    assert [re.findall(r'data-about="(.*?)"', one.content.decode()) for one in toasts] == [["s-0"]] * 3
+
+
 def test_on_my_way_is_visible_to_co_teachers(as_alice, classroom, alert, bob, client):
     answer = tap(as_alice, classroom, alert, "on-my-way")
     client.force_login(bob)

@@ -26,13 +26,14 @@ class Card:
     also: tuple[Signal, ...] = ()
 
     @property
-    def key(self) -> str:
-        """The card's identity, normally the student's pseudonym.
+    def subject(self) -> str:
+        """The student's pseudonym, or the alert's id for a whole-class signal."""
+        return self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
 
-        A whole-class signal gets a card of its own, and so does a finished visit.
-        """
-        owner = self.signal.pupil.student_id if self.signal.pupil else str(self.signal.alert_id)
-        return f"{owner} visit" if self.signal.closed_at else owner
+    @property
+    def key(self) -> str:
+        """The card's identity, normally its subject. A finished visit gets a card of its own."""
+        return f"{self.subject} visit" if self.signal.closed_at else self.subject
 
     @property
     def version(self) -> str:

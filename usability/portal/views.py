@@ -226,10 +226,11 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     if verb not in TOASTS:
         raise Http404(verb)
     who, posted = request.user, request.POST
+    # Read before the alerts, so that they say who closed the signal if a concurrent tap did.
+    signal = selectors.live_signal(alert_id, who=who)
     alerts = [access.get_alert(who, raw_id) for raw_id in (alert_id, *posted.getlist("also")[:ALSO_MAX])]
     if any(alert.student_id != alerts[0].student_id for alert in alerts):
         raise Http404(str(alert_id))
-    signal = selectors.live_signal(alert_id, who=who)
     steps: list[AlertStep] = []
     if verb == "undo":
         # An invalid time is replaced by now, which matches no step.
@@ -249,7 +250,8 @@ def act(request: HttpRequest, classroom_id: UUID, alert_id: UUID, verb: str) -> 
     sentence = ALREADY_ON_THE_WAY if helper else TOASTS[verb]
     context = {
         "sentence": sentence % {"name": _name_on_toast(signal), "helper": name_of(helper)},
-        "about": Card(signal).key,
+        # An alert that a person has closed, as with the first tap of a double tap, has no card for a visit.
+        "about": Card(signal).subject if alerts[0].closed_by_id else Card(signal).key,
         "undo": steps and reverse("portal:act", args=[classroom_id, steps[0].alert_id, "undo"]),
         "of": [step.at for step in steps],
         "also": [step.alert_id for step in steps[1:]],
