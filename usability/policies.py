@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
-from django.db.models import OuterRef, Q, Subquery
+from django.db.models import Q
 
 from gaia_site.database.compiled import compiled_once
 from gaia_site.database.plans import without_prepared_statements
@@ -60,6 +60,7 @@ _CACHE_KEY_FIELDS = (
     "app_name",
     "version",
     "parameters",
+    "inherited_parameters",
     "alerts_per_10_min",
     "alert_burst",
     "quiet_hours",
@@ -163,7 +164,7 @@ def room_policies(
     since: dt.datetime | None = None,
     recent: Mapping[uuid.UUID, Controls] | None = None,
 ) -> dict[uuid.UUID, RoomPolicy]:
-    """Return the policy of each classroom, using at most seven queries however many there are.
+    """Return the policy of each classroom, using at most six queries however many there are.
 
     `trying` is a profile to treat as if it were active. `since` is how far back to load past lessons and
     dismissals, by default as far as a worker may have to catch up.
@@ -321,11 +322,8 @@ def _profiles_in(
     """Return the profiles of each classroom that has its own, and under None those of all other classrooms."""
     places = _by_scope([*_active_for(classroom_ids), *([trying] if trying else [])])
     own = {one: _cache_key_of(rows) for one, rows in places.items() if one}
-    common, copied = _cache_key_of(places.get(None, {})), _copied_parameters(own, places)
-    return {
-        one: _profiles_of(text, common, json.dumps(copied.get(one, {})))
-        for one, text in (own | {None: "{}"}).items()
-    }
+    common = _cache_key_of(places.get(None, {}))
+    return {one: _profiles_of(text, common) for one, text in (own | {None: "{}"}).items()}
 
 
 def _cache_key_of(rows: ByApp) -> str:
@@ -340,83 +338,72 @@ def _rows_from_cache_key(text: str) -> ByApp:
 
 
 @lru_cache(maxsize=CLASSES_KEPT)
-def _profiles_of(own_text: str, common_text: str, copied_text: str) -> Profiles:
-    """Build a classroom's profiles from JSON of its own rows, the common rows and the parameters it copied.
+def _profiles_of(own_text: str, common_text: str) -> Profiles:
+    """Build a classroom's profiles from JSON of its own rows and the common rows.
 
     The cache key holds every input, so an entry is never stale. The cache matters because profiles are
     requested every second, and validating a classroom's takes as long as running detection on one second of
     its lesson.
     """
-    own, common, copied = (
-        _rows_from_cache_key(own_text),
-        _rows_from_cache_key(common_text),
-        json.loads(copied_text),
-    )
+    own, common = _rows_from_cache_key(own_text), _rows_from_cache_key(common_text)
     found = {
-        app: _profile_or_default(_most_specific(own, common, app, copied))
-        for app in sorted({"", *own, *common})
+        app: _profile_or_default(_most_specific(own, common, app)) for app in sorted({"", *own, *common})
     }
     return found.pop(""), found
 
 
-def _copied_parameters(
-    classroom_ids: Collection[uuid.UUID], profiles: ByScope
-) -> dict[uuid.UUID | None, dict[str, Any]]:
-    """Return, by classroom, the global parameters that its first profile was copied from, if now retired.
-
-    They only matter for merging with an app's profile, so the query is skipped if `profiles` has none.
-    """
-    if not any(row.app_name for row in profiles.get(None, {}).values()):
-        return {}
-    then = DetectorProfile.objects.filter(
-        classroom=None,
-        app_name="",
-        state=ProfileState.RETIRED,
-        created_at__lte=OuterRef("created_at"),
-        state_at__gt=OuterRef("created_at"),
-    ).order_by("version")
-    firsts = DetectorProfile.objects.filter(classroom__in=classroom_ids, app_name="", version=1)
-    found = firsts.values_list("classroom", Subquery(then.values("parameters")[:1]))
-    return {classroom_id: parameters for classroom_id, parameters in found if parameters}
-
-
-def _most_specific(
-    here: ByApp, everywhere: ByApp, app_name: str, copied: Mapping[str, Any]
-) -> DetectorProfile | None:
+def _most_specific(here: ByApp, everywhere: ByApp, app_name: str) -> DetectorProfile | None:
     """Return the most specific profile: classroom and app, then classroom, then app, then global.
 
-    A classroom profile and an app profile are merged. A classroom gets its own profile as soon as its teacher
-    sets a budget, and that must not undo the app's tuning of parameters that the classroom has left at their
-    global values.
+    A classroom profile and an app profile are merged. A classroom gets a copy of the global profile as soon as
+    its teacher sets a budget, and the copied values must not undo the app's tuning.
     """
     of_both, of_class, of_app, of_all = (
         rows.get(app) for rows in (here, everywhere) for app in (app_name, "")
     )
     if of_both or not (of_class and of_app):
         return of_both or of_class or of_app or of_all
-    own, tuned, common = (parts_of(row.parameters if row else {}) for row in (of_class, of_app, of_all))
-    layers = own, tuned, common, parts_of(copied)
-    detectors = _merge_parameters(*(parts["detectors"] for parts in layers))
+    layers = of_class.parameters, of_app.parameters, _inherited(of_class, of_all)
     both = copy(of_class)
-    both.parameters = _merge_parameters(*layers) | {"detectors": detectors}
+    both.parameters = _merge_parameters(*map(parts_of, layers))
     return both
 
 
-def _merge_parameters(
-    own: Mapping[str, Any], tuned: Mapping[str, Any], common: Mapping[str, Any], copied: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Merge parameters: start from the app's (`tuned`) and apply the entries that the classroom (`own`) changed.
+def _inherited(of_class: DetectorProfile | None, of_all: DetectorProfile | None) -> dict[str, Any]:
+    if of_class and of_class.inherited_parameters is not None:
+        return of_class.inherited_parameters
+    return of_all.parameters if of_all else {}
 
-    An entry counts as changed if it differs from the global one (`common`). Entries are replaced whole,
-    because the numbers within one depend on each other. Two kinds of difference do not override the app's
-    tuning, since the classroom may not have caused them: an entry that `own` lacks, which may have been added
-    to `common` later, and an entry that still equals the global one it was `copied` from.
+
+def _merge_parameters(*layers: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply `_merge` to the sections, to the detectors' thresholds and to their switches.
+
+    A detector's thresholds are replaced together, because they depend on each other. Its switch is independent.
     """
-    untuned = {name for name in common if tuned.get(name) == common[name]}
-    changed = {name for name in {*own, *untuned} if own.get(name) != common.get(name)}
-    changed -= {name for name in own if own[name] == copied.get(name)}
-    kept = {name: value for name, value in tuned.items() if name not in changed}
-    return kept | {name: value for name, value in own.items() if name in changed}
+    thresholds, switches = zip(*(_split_switches(parts["detectors"]) for parts in layers), strict=True)
+    detectors = _merge(*thresholds)
+    for name, is_enabled in _merge(*switches).items():
+        if isinstance(entry := detectors.get(name, {}), dict):
+            detectors[name] = entry | {"enabled": is_enabled}
+    return _merge(*layers) | {"detectors": detectors}
+
+
+def _split_switches(detectors: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the thresholds and the switches that are set, by detector. A malformed entry is kept for validation."""
+    thresholds, switches = deepcopy(detectors), {}
+    for name, entry in thresholds.items():
+        if isinstance(entry, dict) and "enabled" in entry:
+            switches[name] = entry.pop("enabled")
+    return {name: entry for name, entry in thresholds.items() if entry != {}}, switches
+
+
+def _merge(own: Mapping[str, Any], tuned: Mapping[str, Any], inherited: Mapping[str, Any]) -> dict[str, Any]:
+    """Apply a classroom's changes, from `inherited` to `own`, to an app's entries (`tuned`): a three-way merge.
+
+    An entry that the classroom has removed stays if the app has a different value for it.
+    """
+    kept = {name: value for name, value in tuned.items() if name in own or value != inherited.get(name)}
+    return kept | {name: value for name, value in own.items() if value != inherited.get(name)}
 
 
 def _profile_or_default(row: DetectorProfile | None) -> Profile:
@@ -437,9 +424,19 @@ def _profile_or_default(row: DetectorProfile | None) -> Profile:
 def effective_profile(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """Return the profile that applies to this classroom and app, or an unsaved one with the defaults."""
     profiles = _by_scope(_active_for([classroom.pk] if classroom else []))
-    copied = _copied_parameters([classroom.pk], profiles).get(classroom.pk, {}) if classroom else {}
     own = profiles.get(classroom.pk, {}) if classroom else {}
-    return _most_specific(own, profiles.get(None, {}), app_name, copied) or DetectorProfile()
+    return _most_specific(own, profiles.get(None, {}), app_name) or DetectorProfile()
+
+
+def parameters_to_inherit(classroom: Classroom | None, app_name: str) -> dict[str, Any] | None:
+    """Return the `inherited_parameters` of a new version, or None if profiles of this scope are never merged.
+
+    They are those of the classroom's active version, or else the global parameters that apply there now.
+    """
+    if classroom is None or app_name:
+        return None
+    active = {row.classroom_id: row for row in _general_profiles(frozenset({classroom.pk}))}
+    return _inherited(active.get(classroom.pk), active.get(None))
 
 
 def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, DetectorProfile]:

@@ -373,7 +373,10 @@ def test_global_values_copied_into_a_class_profile_never_override_app_tuning(roo
     save_class_settings(room.pk, alice, off={"away"})
 
     row = effective_profile(room, "slides")
-    assert row.parameters["detectors"] == {"error_streak": {"warn": 2}, "away": {"enabled": False}}
+    assert row.parameters["detectors"] == {
+        "error_streak": {"warn": 2},
+        "away": {"away_s": 90, "enabled": False},
+    }
     assert room_policies([room.pk], timezone.now())[room.pk].app_profiles["slides"] == profile_of(row)
 
 

@@ -14,7 +14,15 @@ from django.utils import timezone
 from usability.detection.policy import InvalidProfile, Profile, from_dict, to_dict
 from usability.detection.registry import DETECTORS
 from usability.models import Classroom, DetectorProfile
-from usability.policies import PRESETS, WINDOW_S, effective_profile, profile_of, room_policies, with_preset
+from usability.policies import (
+    PRESETS,
+    WINDOW_S,
+    effective_profile,
+    parameters_to_inherit,
+    profile_of,
+    room_policies,
+    with_preset,
+)
 
 LONGEST = dt.timedelta(days=92)
 CLASSES_MAX = 500
@@ -252,6 +260,7 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
         classroom=classroom,
         app_name=spec.app_name,
         parameters=with_preset(source.parameters, spec.profile),
+        inherited_parameters=parameters_to_inherit(classroom, spec.app_name),
         alerts_per_10_min=source.alerts_per_10_min,
         alert_burst=source.alert_burst,
         quiet_hours=source.quiet_hours,

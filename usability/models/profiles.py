@@ -48,6 +48,9 @@ class DetectorProfile(Stamped):
         blank=True,
         help_text='The parameters that differ from the defaults, such as {"error_streak": {"warn": 4}}.',
     )
+    # In a class's profile for every app: the global parameters that it was copied from. Whatever differs from them
+    # was changed for the class. Null in other profiles, and in those that older code saves during an upgrade.
+    inherited_parameters = models.JSONField(null=True, editable=False)
     alerts_per_10_min = models.FloatField(
         default=1.0,
         help_text=(

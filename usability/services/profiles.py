@@ -21,7 +21,7 @@ from usability.detection.policy import InvalidProfile
 from usability.errors import Conflict, Invalid, NotFound
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile
-from usability.policies import profile_of
+from usability.policies import parameters_to_inherit, profile_of
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seq
 
@@ -60,6 +60,7 @@ def save_version(
             app_name=app_name,
             version=newest.version + 1 if newest else 1,
             created_by=person(who),
+            inherited_parameters=parameters_to_inherit(classroom, app_name),
             note=note[:200],
             **{name: getattr(source, name) for name in SETTING_FIELDS} | dict(changes),
         )
