@@ -21,7 +21,15 @@ from django.db.models import Q
 from gaia_site.database.compiled import compiled_once
 from gaia_site.database.plans import without_prepared_statements
 from usability.detection.budget import Controls, Interval, is_quiet
-from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, Profile, QuietHours, from_dict
+from usability.detection.policy import (
+    ALERTS_LIMIT,
+    DEFAULT,
+    InvalidProfile,
+    Profile,
+    QuietHours,
+    from_dict,
+    to_dict,
+)
 from usability.detection.student import NEVER
 from usability.kinds import AlertVerb, ProfileState
 from usability.models import Classroom, DetectorProfile, Enrollment
@@ -324,6 +332,17 @@ def _profiles_in(
     own = {one: _cache_key_of(rows) for one, rows in places.items() if one}
     common = _cache_key_of(places.get(None, {}))
     return {one: _profiles_of(text, common) for one, text in (own | {None: "{}"}).items()}
+
+
+def help_lifetimes(scopes: Collection[tuple[uuid.UUID, str]]) -> dict[tuple[uuid.UUID, str], dt.timedelta]:
+    """Return how long an unanswered help request lasts in each (classroom, app)."""
+    profiles = _profiles_in({classroom_id for classroom_id, _ in scopes}, None)
+    found = {}
+    for classroom_id, app_name in scopes:
+        general, by_app = profiles.get(classroom_id, profiles[None])
+        params = to_dict(by_app.get(app_name, general))["detectors"]["asked_for_help"]
+        found[classroom_id, app_name] = dt.timedelta(seconds=params["expire_s"])
+    return found
 
 
 def _cache_key_of(rows: ByApp) -> str:

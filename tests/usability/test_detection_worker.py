@@ -292,6 +292,25 @@ def test_help_card_runs_out_although_its_student_left_the_class_before_a_takeove
     assert not room.alerts.get().is_open
 
 
+def test_help_card_runs_out_although_its_student_was_out_of_the_class_during_a_rebuild(room):
+    lesson = Lesson(room, begin_of_lesson(20))
+    lesson.does(5, "p1", "help_request")
+    lesson.does(5, "p2", "keypress")
+    clock, place = Clock(lesson.begin), room.enrollments.filter(student="p1")
+    run_until(worker_at(clock, "first"), clock, lesson.at(120), step_s=6, before_step=arriving(lesson.rows))
+    place.update(ended_on=lesson.begin.date())
+    RoomCheckpoint.objects.all().delete()
+    let_leases_pass()
+    second = worker_at(clock, "second")
+    run_until(second, clock, lesson.at(130), step_s=2)
+    place.update(ended_on=None)
+
+    run_until(second, clock, lesson.at(960), step_s=240)
+    services.expire_alerts(now=timezone.now() + dt.timedelta(minutes=17))
+
+    assert not room.alerts.get(alert_type="help").is_open
+
+
 def test_help_request_gets_through_although_only_the_previous_worker_ended_the_last_one(room):
     """The wrong answer commits late, so the first worker sees three right in a row and its successor does not."""
     lesson = Lesson(room, begin_of_lesson()).answers("p1", "+++", begin_s=6, every_s=2)

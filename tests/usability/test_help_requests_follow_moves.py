@@ -10,7 +10,7 @@ from usability_lessons import APP, Clock, run_until, worker_at
 
 from tests.plans import execute, most_read
 from usability import selectors, services
-from usability.models import Classroom, Enrollment, HelpRequest, UsabilityMetric
+from usability.models import Classroom, DetectorProfile, Enrollment, HelpRequest, UsabilityMetric
 from usability.services.hands import pass_on_hands
 from usability.worker.duties import FIRST, Duties
 
@@ -186,10 +186,11 @@ def test_search_for_requests_to_move_is_not_quadratic_in_repeated_requests(other
     assert read < 10 * presses
 
 
-def test_help_card_of_a_student_who_has_left_runs_out_without_a_worker(other_room, hand):
+@pytest.mark.parametrize("minutes", [15, 60])
+def test_help_card_of_a_student_who_has_left_runs_out_without_a_worker(other_room, hand, minutes):
     """A worker that rebuilds the class reads only its current students, so it would never close the card."""
-    soon, later = (timezone.now() + dt.timedelta(minutes=minutes) for minutes in (14, 16))
-    assert services.expire_alerts(now=later) == 0
+    DetectorProfile.objects.create(app_name=APP, parameters={"asked_for_help": {"expire_s": minutes * 60}})
+    soon, later = (timezone.now() + dt.timedelta(minutes=minutes + more) for more in (0, 2))
 
     move(to=other_room)
 

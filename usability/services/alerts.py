@@ -16,7 +16,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from django.db import transaction
-from django.db.models import Exists, F, OuterRef, Q
+from django.db.models import F, Q
 from django.db.models.functions import Greatest
 from django.utils import timezone
 
@@ -33,6 +33,7 @@ from usability.models import (
     Student,
     TeacherDashboardAlert,
 )
+from usability.policies import help_lifetimes
 from usability.push import hint_after_commit
 from usability.services.numbering import take_seq
 from usability.services.routing import classroom_of
@@ -50,6 +51,8 @@ NOTE_LIMIT = 1000
 KIND_PATTERN = re.compile(r"[a-z0-9_-]{1,50}")
 EXPIRE_AFTER = dt.timedelta(minutes=60)
 RECOVERED_EXPIRES_AFTER = dt.timedelta(minutes=10)
+# Detection gets this long to close a help request that has run out, because it also ends the episode.
+RUN_OUT_GRACE = dt.timedelta(minutes=1)
 LOST_AFTER = dt.timedelta(hours=3)
 
 # The alert fields that a step may change, and that undo therefore restores.
@@ -347,22 +350,31 @@ def expire_alerts(*, now: dt.datetime | None = None, limit: int = 500) -> int:
     after ten minutes. A snoozed alert is never stale. An open episode that has not been updated for three
     hours, because detection lost its state, is first ended at the time of its last update.
 
-    The help request of a student who has left the class is stale once it has run out. Detection cannot close
-    it after a rebuild, which reads only the current students' metrics.
+    A help request is stale once it has run out. Detection normally closes it first, but cannot if a rebuild has
+    missed the request, as when the student was out of the class at the time.
     """
     now = now or timezone.now()
     _end_lost_episodes(now)
     is_over = Q(event__isnull=True) | Q(event__ended_at__isnull=False) | Q(event__resolved_at__isnull=False)
     is_old_news = Q(alert_type="recovered") & _not_updated_for(RECOVERED_EXPIRES_AFTER, now)
-    places = Enrollment.objects.current().filter(classroom=OuterRef("classroom"), student=OuterRef("student"))
-    has_left = Q(~Exists(places), student__isnull=False)
-    is_left_behind = has_left & Q(alert_type="help") & _not_updated_for(HELP_RUNS_OUT, now)
     stale = TeacherDashboardAlert.objects.open().filter(
-        is_old_news | is_left_behind | (is_over & _not_updated_for(EXPIRE_AFTER, now)),
+        is_old_news | _has_run_out(now) | (is_over & _not_updated_for(EXPIRE_AFTER, now)),
         Q(snoozed_until__isnull=True) | Q(snoozed_until__lt=now),
     )
     found = stale.order_by("classroom_id", "id").values_list("classroom_id", "pk")[:limit]
     return sum(_expire(classroom_id, alert_id, now) for classroom_id, alert_id in list(found))
+
+
+def _has_run_out(now: dt.datetime) -> Q:
+    """Match detection's help alerts that are older than their profile lets a request last, and `HELP_RUNS_OUT`."""
+    is_old = Q(alert_type="help", event__revision__gt=0) & _not_updated_for(HELP_RUNS_OUT, now)
+    scopes = set(TeacherDashboardAlert.objects.open().filter(is_old).values_list("classroom", "app_name"))
+    found = Q(pk__in=())
+    for (classroom_id, app_name), lifetime in help_lifetimes(scopes).items():
+        found |= Q(classroom=classroom_id, app_name=app_name) & _not_updated_for(
+            lifetime + RUN_OUT_GRACE, now
+        )
+    return is_old & found
 
 
 def _not_updated_for(length: dt.timedelta, now: dt.datetime) -> Q:
