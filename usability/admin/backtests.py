@@ -63,7 +63,7 @@ class BackTestForm(forms.ModelForm):
     classrooms = forms.ModelMultipleChoiceField(
         Classroom.objects.none(),
         label="Classes",
-        help_text="Hold Ctrl to select more than one.",
+        help_text="Hold Ctrl, or Command on a Mac, to select more than one.",
         widget=forms.SelectMultiple(attrs={"size": 6}),
     )
     app_name = forms.ChoiceField(label="App", required=False)

@@ -205,13 +205,13 @@ def beside_unhelped(effect: Effect) -> str:
     }
     templates = {
         "more_than_without_help": _(
-            "More than in %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
+            "More than in %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
         ),
         "less_than_without_help": _(
-            "Less than in %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
+            "Less than in %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
         ),
         "like_without_help": _(
-            "Not clearly different from %(n)d similar moments without help (%(before)d %% to %(after)d %%)."
+            "Not clearly different from %(n)d similar moments without help (%(before)d %% before, %(after)d %% after)."
         ),
     }
     template = templates.get(
