@@ -7,9 +7,10 @@ to reveal a busy machine. `cpu_ms` is the CPU time per call of each kind of proc
 the median over the runs.
 
 With --wait-s, claims are like the agent client's: long polls with a `request_id`, although they never have to
-wait. With --keyed, each call also carries an Idempotency-Key.
+wait. With --keyed, each call also carries an Idempotency-Key. With --nodes, the leader is the last node in
+the web process's list, so that the web process has to find it.
 
-Run: python -m bench.claims [--keyed] [--wait-s 0]
+Run: python -m bench.claims [--keyed] [--wait-s 0] [--nodes 1]
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ import argparse
 import asyncio
 import os
 import statistics
+import subprocess
+import sys
 import time
 from typing import Any
 
@@ -29,7 +32,7 @@ from bench.connection import Connection
 from bench.figures import percentile, report
 from bench.idle import cpu_s_by_role
 from bench.system import running_system
-from tests.running import Up
+from tests.running import ROOT, Up, inherited
 
 CONNECTIONS = (8, 64)
 TASKS = 4_000
@@ -179,18 +182,28 @@ async def measure(system: Up, url: str, key: str, *, is_keyed: bool, wait_s: flo
             connections=callers,
             keyed=is_keyed,
             wait_s=wait_s,
+            nodes=len(system.pids("node")),
             cpu_ms=cpu_ms,
         )
     for verb, values in latencies_ms.items():
         report("claims", f"{verb} p99 at {PACED_RATE}/s", values, "ms", load1=round(os.getloadavg()[0], 1))
 
 
+def make_leader(system: Up, node_id: str) -> None:
+    command = [sys.executable, "manage.py", "cluster", "transfer", node_id]
+    environment = inherited() | {"GAIA_DATA_DIR": str(system.data)}
+    subprocess.run(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL, check=True, timeout=60)
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keyed", action="store_true")
     parser.add_argument("--wait-s", type=float, default=0.0)
+    parser.add_argument("--nodes", type=int, default=1)
     options = parser.parse_args()
-    with running_system() as (system, demo):
+    with running_system(NODES=str(options.nodes)) as (system, demo):
+        if options.nodes > 1:
+            make_leader(system, f"node-{options.nodes}")
         uvloop.run(
             measure(system, demo["url"], demo["keys"]["agent"], is_keyed=options.keyed, wait_s=options.wait_s)
         )

@@ -85,9 +85,9 @@ def linearizable_revision() -> int:
     return node_client().read_index()
 
 
-def applied_revision() -> int:
-    """Return the revision of whichever node responds. This needs no leader. Raises NotAvailable."""
-    return int(node_client().status()["revision"])
+def latest_revision() -> int:
+    """Like `linearizable_revision`, but without a leader, return the revision of whichever node responds."""
+    return node_client().latest_revision()
 
 
 def _get_after_catching_up(read: Callable[[], Row], kind: str, name: object) -> Row:
@@ -100,7 +100,7 @@ def _get_after_catching_up(read: Callable[[], Row], kind: str, name: object) -> 
     except ObjectDoesNotExist:
         pass
     try:
-        wait_until_projected(applied_revision(), timeout_s=1.0)
+        wait_until_projected(latest_revision(), timeout_s=1.0)
     except NotAvailable:
         raise NotFound(kind, name) from None
     try:

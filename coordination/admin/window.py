@@ -94,7 +94,7 @@ def skip_regranted(
     seen = _form_watermark(request)
 
     def guarded(rows: list[Any], by: Caller) -> list[object]:
-        selectors.wait_until_projected(selectors.applied_revision())
+        selectors.wait_until_projected(selectors.latest_revision())
         newer = type(rows[0]).objects.filter(**{f"{granted}__gt": seen}).in_bulk([row.pk for row in rows])
         unchanged = [row for row in rows if row.pk not in newer]
         answers = iter(verb(unchanged, by) if unchanged else ())
@@ -178,7 +178,7 @@ class Window(window.Window):
             messages.warning(request, f"{len(not_shown)} more could not be changed.")
         if changed:
             with suppress(NotAvailable):  # the action succeeded even if the projection lags
-                selectors.wait_until_projected(selectors.applied_revision(), selectors.WRITE_SHOWN_S)
+                selectors.wait_until_projected(selectors.latest_revision(), selectors.WRITE_SHOWN_S)
             name = self.opts.verbose_name if changed == 1 else self.opts.verbose_name_plural
             messages.success(request, f"{changed} {name} {'was' if changed == 1 else 'were'} {done}.")
 

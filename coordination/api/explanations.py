@@ -90,7 +90,7 @@ class Explain(CoordinationEndpoint):
         task = selectors.task(task_id)
         live = services.explain_task(task_id)
         if live is None and not task.is_final():  # it may just have finished
-            task = self.read_after_write(selectors.applied_revision(), lambda: selectors.task(task_id))
+            task = self.read_after_write(selectors.latest_revision(), lambda: selectors.task(task_id))
         return self.answer(_explanation(task, live), revision=self.index_of_rows())
 
 

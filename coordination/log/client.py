@@ -1,7 +1,7 @@
 """The clients through which a web process sends commands to the nodes, with retries and failover.
 
 `NodeClient` is for threads (views, services, management commands). `AsyncNodeClient` is for the event loop of
-a hot route, and batches concurrent commands into one POST.
+a hot route. It batches concurrent commands into one POST, and moves to the leader when it can.
 
 Both retry a failed request on the next node with the same request ids, so a command is never applied twice. A
 command that is unsafe to retry and may have been applied raises OutcomeUnknown; a read never does. A node
@@ -63,6 +63,12 @@ NO_WORK_S = 0.1
 
 In an idle fleet, it would cost each of them one more request and log entry.
 """
+CONFIRM_S = 0.5
+"""How long a caller that can do without a leader waits for one to confirm the latest revision."""
+LEADER_SEARCH_S = 2.0
+"""The shortest time between two searches for the leader."""
+LEADER_FAILED_S = 30.0
+"""How long not to search after the leader has failed a request. It may report its status and still fail commands."""
 
 _IsAbandoned = Callable[[Exception], bool]
 """Called between attempts with the failure so far. It returns whether nobody is waiting for the response any more."""
@@ -73,16 +79,22 @@ class _Silent(OutcomeUnknown):
 
 
 class _Nodes:
-    """The nodes' URLs, tried in rotation starting with the one that last responded, until it fails."""
+    """The nodes' URLs, tried in rotation.
+
+    The rotation starts with `leader` if that is set, or else with the node that last responded, until it fails.
+    The two are kept apart because long polls go on responding from a node that the client has left.
+    """
 
     def __init__(self, urls: Sequence[str]) -> None:
         if not urls:
             raise ValueError("no node is known: set CLUSTER_NODE_URLS")
         self.urls = tuple(url.rstrip("/") for url in urls)
         self._preferred = 0
+        self.leader = ""
+        self.next_search_s = 0.0
 
     def in_turn(self) -> "itertools.cycle[str]":
-        first = self._preferred
+        first = self.urls.index(self.leader) if self.leader else self._preferred
         return itertools.cycle(self.urls[first:] + self.urls[:first])
 
     def prefer(self, url: str) -> None:
@@ -93,6 +105,8 @@ class _Nodes:
 
         A prompt refusal costs nothing, and the next node may be a hung one.
         """
+        if url == self.leader:
+            self.leader, self.next_search_s = "", time.monotonic() + LEADER_FAILED_S
         first = self._preferred
         if self.urls[first] == url and (isinstance(failure, OutcomeUnknown) or took_s >= SLOW_REFUSAL_S):
             self._preferred = (first + 1) % len(self.urls)
@@ -205,6 +219,16 @@ class NodeClient:
         """Return a revision that covers every write acknowledged before this call (linearizable)."""
         answer = self._ask("GET", "/read-index", deadline_s=deadline_s, may_leave=True)
         return protocol.decode_read_index(answer).revision
+
+    def latest_revision(self) -> int:
+        """Return `read_index`, or without a leader the revision of any node. Raises NotAvailable if none responds.
+
+        A node's own revision may not yet cover a write that another node has acknowledged.
+        """
+        try:
+            return self.read_index(CONFIRM_S)
+        except NotAvailable:
+            return int(self.status()["revision"])
 
     def explain(self, task_id: str) -> dict[str, Any] | None:
         """Return why a task is or is not assigned, or None if the state machine does not hold it."""
@@ -460,6 +484,13 @@ class AsyncNodeClient:
         answer = await self._ask("GET", "/read-index", may_repeat=True, deadline_s=deadline_s)
         return protocol.decode_read_index(answer).revision
 
+    async def latest_revision(self) -> int:
+        """Like `NodeClient.latest_revision`."""
+        try:
+            return await self.read_index(CONFIRM_S)
+        except NotAvailable:
+            return int((await self.status())["revision"])
+
     def _may_batch_first_attempt(self, claim: TaskClaim) -> bool:
         # Keep the lane to about one POST, or an idle fleet that polls all at once would delay a ready task.
         has_room = self._first_attempts.unanswered * claim.max_tasks < FOLD_GRANTS_MAX
@@ -596,7 +627,31 @@ class AsyncNodeClient:
             may_repeat=may_repeat,
             is_abandoned=is_abandoned,
         )
-        return protocol.decode_submitted(answer).outcomes
+        submitted = protocol.decode_submitted(answer)
+        if submitted.is_from_follower and time.monotonic() >= self._nodes.next_search_s:
+            self._nodes.next_search_s = time.monotonic() + LEADER_SEARCH_S
+            self._start(self._find_leader())
+        return submitted.outcomes
+
+    async def _find_leader(self) -> None:
+        """Send later requests to the leader of the node in use, if that leader responds at one of the URLs.
+
+        Nodes do not know each other's URLs, so each is asked who it is. No command waits for this.
+        """
+        urls = list(itertools.islice(self._nodes.in_turn(), len(self._nodes.urls)))
+        statuses = await asyncio.gather(*map(self._status_of, urls))
+        if current := statuses[0]:
+            wanted = current["cluster_id"], current["leader"]
+            for url, status in zip(urls, statuses, strict=True):
+                if status and (status["cluster_id"], status["node_id"]) == wanted and not status["stale"]:
+                    self._nodes.leader = url
+
+    async def _status_of(self, url: str) -> dict[str, Any] | None:
+        try:
+            answer = await self._ask_one(url, "GET", "/status", b"", LOOK_TIMEOUT_S, may_leave=False)
+            return protocol.decode_plain(answer)
+        except (NotAvailable, OutcomeUnknown, msgspec.MsgspecError):
+            return None
 
     async def _ask(
         self,

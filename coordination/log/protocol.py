@@ -130,9 +130,13 @@ def is_empty_claim(outcome: Accepted | Rejected) -> bool:
 
 
 class Submitted(msgspec.Struct, frozen=True, array_like=True):
-    """The response to `Submit`: one outcome per command, in the same order."""
+    """The response to `Submit`: one outcome per command, in the same order.
+
+    `is_from_follower` tells the client that it would save a round trip by sending its commands to the leader.
+    """
 
     outcomes: list[Accepted | Rejected]
+    is_from_follower: bool = False
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True):

@@ -18,7 +18,7 @@ from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from coordination.errors import NotAvailable, OutcomeUnknown, after_a_change
 from coordination.log import protocol
-from coordination.log.contract import BUSY, Answer, Committed, NotApplied, Outcome
+from coordination.log.contract import BUSY, LEADER, Answer, Committed, NotApplied, Outcome
 from coordination.log.raft import Member
 from coordination.machine.commands import AnyCommand, LockAcquire, TaskClaim
 from coordination.machine.kinds import SessionStatus
@@ -161,7 +161,7 @@ class NodeInterface:
         if any(type(outcome) is Accepted and type(outcome.value) in _GRANTING for outcome in outcomes):
             with self._replica.reading() as state:
                 outcomes = [_as_of_now(state, outcome) for outcome in outcomes]
-        return _packed(protocol.Submitted(outcomes))
+        return _packed(protocol.Submitted(outcomes, self._member.soft_state().role != LEADER))
 
     async def _outcomes(self, submission: protocol.Submit) -> list[Accepted | Rejected]:
         wait_ms = min(submission.wait_ms, protocol.WAIT_MS_MAX)

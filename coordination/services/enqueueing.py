@@ -312,7 +312,7 @@ def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
     """
     found = _sessions_with_rows(names)
     if len(found) < len(names):
-        wait_until_projected(node_client().status()["revision"], CATCH_UP_S)
+        wait_until_projected(node_client().latest_revision(), CATCH_UP_S)
         found = _sessions_with_rows(names)
     return found
 
@@ -455,7 +455,7 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
     except NotFound as missing:
         if missing.kind != "session":
             raise
-    await wait_until_projected_async((await async_node_client().status())["revision"], CATCH_UP_S)
+    await wait_until_projected_async(await async_node_client().latest_revision(), CATCH_UP_S)
     return await in_database_slow(store)
 
 

@@ -36,7 +36,7 @@ from coordination.machine.outcomes import ClaimAnswer, CompletedAnswer, Grant, R
 from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
 from coordination.projection import cancel_unqueued_dependants
-from coordination.selectors import applied_revision, projected_revision, wait_until_projected
+from coordination.selectors import latest_revision, projected_revision, wait_until_projected
 from coordination.services.cluster import OTHER_ROWS, has_other_rows
 from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
@@ -264,7 +264,7 @@ def _require_dependants_queued(task_id: uuid.UUID) -> None:
     unqueued = rows.values_list("pk", flat=True)
     if not unqueued.exists():
         return
-    wait_until_projected(applied_revision(), timeout_s=2.0)  # the dependant may just have been queued
+    wait_until_projected(latest_revision(), timeout_s=2.0)  # the dependant may just have been queued
     if dependant := unqueued.first():
         detail = f"task {dependant} depends on {task_id} and is not queued yet: delete it first, or try again shortly"
         raise RejectedError(RejectionCode.CONFLICT, detail, {"task_id": str(dependant)})
@@ -309,7 +309,7 @@ def _retry_commands(task_ids: Sequence[uuid.UUID], actor: str) -> dict[uuid.UUID
     Raises NotAvailable if the projection does not catch up.
     """
     # A retry rebuilds the task's spec from its row, so it would undo an update that is not projected yet.
-    wait_until_projected(applied_revision())
+    wait_until_projected(latest_revision())
     rows = DistributedTask.objects.filter(pk__in=task_ids)
     with transaction.atomic():
         if len(task_ids) > 1:  # the projection updates these rows in a different order, which could deadlock

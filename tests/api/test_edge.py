@@ -305,7 +305,7 @@ def test_explain_of_a_just_finished_task_does_not_use_its_stale_row(api, monkeyp
     """The stale row would be explained as still waiting to be enqueued."""
     task = rows.task()
     monkeypatch.setattr(services, "explain_task", Mock(return_value=None))
-    monkeypatch.setattr(NodeClient, "status", Mock(return_value={"revision": 2}))
+    monkeypatch.setattr(NodeClient, "read_index", Mock(return_value=2))
     monkeypatch.setattr(
         selectors, "wait_until_projected", lambda *_: DistributedTask.objects.update(status="cancelled")
     )

@@ -1,12 +1,12 @@
-"""Client failover: calls quickly leave a node that hangs, and no command is applied twice."""
+"""Which node a client uses: calls move to the leader, quickly leave a node that hangs, and apply nothing twice."""
 
 import asyncio
 import os
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import pytest
@@ -84,6 +84,22 @@ def wish() -> LockAcquire:
     return LockAcquire(lock_key=os.urandom(4).hex(), owner_id="me", ttl_ms=60_000, request_id=os.urandom(16))
 
 
+@asynccontextmanager
+async def async_client_of(urls: list[str]) -> AsyncIterator[AsyncNodeClient]:
+    client = AsyncNodeClient(urls, settings.GAIA.cluster_secret)
+    try:
+        yield client
+    finally:
+        await client.close()
+
+
+async def submit_until_at_the_leader(client: AsyncNodeClient) -> str:
+    async with asyncio.timeout(60):
+        while (status := await client.status())["role"] != "leader":
+            await client.submit([wish()])
+    return status["node_id"]
+
+
 @pytest.mark.parametrize("is_leader", [False, True], ids=["follower", "leader"])
 def test_client_fails_over_quickly_from_a_hung_node(cluster, is_leader):
     cluster.wait_until_ready()
@@ -154,7 +170,8 @@ async def test_async_calls_and_long_polls_fail_over_quickly_from_a_hung_node(clu
     node, _ = followers(cluster)
     client = AsyncNodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
     try:
-        (session,) = await client.submit(
+        await client.status()  # opens a connection; a command would also move the client to the leader
+        (session,) = cluster.client().submit(
             [SessionRegister(request_id=os.urandom(16), session_id="s", session_name=os.urandom(4).hex())]
         )
         assert isinstance(session, Accepted)
@@ -179,6 +196,61 @@ async def test_async_calls_and_long_polls_fail_over_quickly_from_a_hung_node(clu
     assert took_s < LEFT_S
     assert isinstance(polled, Accepted)
     assert polled_s < 1.0 + LEFT_S
+
+
+async def test_latest_revision_covers_a_write_that_the_first_node_has_not_applied(cluster):
+    """Otherwise a session that has just registered through another node would be reported as not found."""
+    cluster.wait_until_ready()
+    node, other = followers(cluster)
+    urls, secret = preferring(cluster, node), settings.GAIA.cluster_secret
+
+    with disk_hanging(node):
+        (written,) = cluster.client(other).submit([wish()])
+        async with async_client_of(urls) as client:
+            revisions = NodeClient(urls, secret).latest_revision(), await client.latest_revision()
+        lagging = cluster.client(node).status()["revision"]
+
+    assert lagging < written.revision <= min(revisions)
+
+
+async def test_latest_revision_needs_no_leader(cluster):
+    cluster.wait_until_ready()
+    last, *others = cluster.nodes
+    (written,) = cluster.client(last).submit([wish()])
+
+    with hanging(others[0]), hanging(others[1]):
+        async with async_client_of([last.url]) as client:
+            revisions = cluster.client(last).latest_revision(), await client.latest_revision()
+
+    assert min(revisions) >= written.revision
+
+
+async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, monkeypatch):
+    monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.05)
+    cluster.wait_until_ready()
+    node, successor = followers(cluster)
+
+    async with async_client_of(preferring(cluster, node)) as client:
+        await submit_until_at_the_leader(client)
+        cluster.client().transfer(successor.node_id)
+        leader_id = await submit_until_at_the_leader(client)
+        with hanging(next(one for one in cluster.nodes if one.node_id == leader_id)):
+            (outcome,) = await client.submit([wish()])
+            in_use = (await client.status())["node_id"]
+
+    assert isinstance(outcome, Accepted)
+    assert in_use != leader_id
+
+
+async def test_commands_stay_with_a_follower_if_the_leader_is_not_listed(cluster, monkeypatch):
+    monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.0)
+    cluster.wait_until_ready()
+    node, _ = followers(cluster)
+
+    async with async_client_of([node.url, "http://127.0.0.1:1"]) as client:
+        outcomes = [await client.submit([wish()]) for _ in range(20)]
+
+    assert all(isinstance(outcome, Accepted) for (outcome,) in outcomes)
 
 
 def test_membership_changes_succeed_while_the_first_node_hangs(cluster):

@@ -530,7 +530,7 @@ async def test_claim_retried_without_the_database_still_leaves_out_a_lost_task(
     (retried,) = (await poll()).tasks
 
     assert (retried.id, retried.claim_token, retried.task_data) == (intact.pk, first.claim_token, None)
-    revision = await in_database(selectors.applied_revision)
+    revision = await in_database(selectors.latest_revision)
     assert (await in_database(task_row, intact.pk, revision)).status == "assigned"
 
 

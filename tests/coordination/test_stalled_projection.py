@@ -31,7 +31,7 @@ def history(monkeypatch) -> History:
     history = History(Policy(remembered_finals=0))
     node = SimpleNamespace(submit=lambda commands, **_: history.submit(*commands))
     monkeypatch.setattr(submitting, "node_client", lambda: node)
-    monkeypatch.setattr(tasks, "applied_revision", lambda: history.state.revision)
+    monkeypatch.setattr(tasks, "latest_revision", lambda: history.state.revision)
     monkeypatch.setattr(
         tasks, "wait_until_projected", lambda revision, **_: wait_until_projected(revision, 0)
     )
