@@ -289,10 +289,11 @@ class MembershipChanges(Elections):
         elif max(len(node_id), len(address)) > members.NAME_LENGTH_MAX:
             reason = f"an id or address can have at most {members.NAME_LENGTH_MAX} characters"
             waiting.settle(NotApplied(reason, CONFLICT))
-        elif existing is not None and existing.address == address:
+        elif existing is not None and address in (existing.address, self._address_of(existing)):
             waiting.settle(Committed(membership))
         elif existing is not None:
-            waiting.settle(NotApplied(f"{node_id} is a member already, at another address", CONFLICT))
+            reason = f"{node_id} is a member already, at {self._address_of(existing)}"
+            waiting.settle(NotApplied(reason, CONFLICT))
         elif any(self._address_of(member) == address for member in membership.configs):
             waiting.settle(NotApplied(f"{address} is another member's address", CONFLICT))
         else:

@@ -245,12 +245,14 @@ def test_address_is_taken_only_by_the_member_that_listens_there_now(cluster) -> 
     role_once_greeted(cluster, "a", by="c")
     role_once_greeted(cluster, "b", by="c")
 
-    def add_at(address: str) -> object:
-        return outcome_of(lambda answer: cluster.leader().add_member("d", address, answer))
+    def add_at(address: str, name: str = "d") -> object:
+        return outcome_of(lambda answer: cluster.leader().add_member(name, address, answer))
 
     eventually(lambda: isinstance(outcome_of(cluster.leader().read_index), Committed), "a settled leader")
     taken = cluster.address("c")
     assert add_at(taken) == NotApplied(f"{taken} is another member's address", "conflict")
+    assert isinstance(add_at(taken, "c"), Committed)
+    assert add_at("127.0.0.1:1", "c") == NotApplied(f"c is a member already, at {taken}", "conflict")
     assert isinstance(add_at(vacated), Committed)
 
 
