@@ -64,6 +64,7 @@ UNEXPECTED_REPEATS_MAX = 3
 WORKER_PATIENCE_S = 30.0
 # Statuses that mean "try again later". 520-530 are Cloudflare's for an origin that it cannot reach.
 RETRYABLE_STATUSES = (408, 429, 502, 503, 504, *range(520, 531))
+BODY_BYTES_MAX = 5 * 2**20  # the API's limit for a request
 OUTPUT_BYTES_MAX = 4 * 2**20  # kept from both the start and the end of a command's standard output
 TEXT_RESULT_MAX = 64_000  # characters
 ERROR_TEXT_MAX = 4_000
@@ -257,6 +258,9 @@ class Client:
             headers.setdefault("Idempotency-Key", _new_idempotency_key())
         data = None if body is None else json.dumps(body).encode()
         if data is not None:
+            # The server hangs up on a slow upload that it has refused, which would be retried as an outage.
+            if len(data) > BODY_BYTES_MAX:
+                raise AgentError(INVALID, f"the request is larger than {BODY_BYTES_MAX // 2**20} MiB")
             headers["Content-Type"] = "application/json"
         backoff = Backoff(self._retry_s if retry_s is None else retry_s)
         unexpected_at: list[float] = []

@@ -302,6 +302,19 @@ def test_oversized_json_output_fails_the_task_instead_of_becoming_text(server, a
     assert (failures, lengths) == (([refused], []) if is_json else ([], [64_000]))
 
 
+def test_result_over_the_body_limit_fails_the_task_without_being_sent(server, agent):
+    """The server hangs up on a slow upload that it has refused, so its 413 may never be read."""
+    server.with_tasks(task(1))
+    program = "import sys; sys.stdout.buffer.write(b'\"' + chr(0x44F).encode() * 1_000_000 + b'\"')"
+
+    agent.begin("run", "--json", "--max-tasks", "1", "--", sys.executable, "-c", program).events()
+
+    assert len(server.received("POST tasks/t1/complete")) == 0
+    (failed,) = server.received("POST tasks/t1/fail")
+    assert "larger than 5 MiB" in failed.body["error_message"]
+    assert failed.body["retryable"] is False
+
+
 def test_task_is_skipped_if_its_claim_is_stale_at_start(server, agent):
     server.with_tasks(task(1)).on("POST tasks/t1/start", problem(412, "stale-token"))
 
