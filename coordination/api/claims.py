@@ -307,7 +307,8 @@ class Complete(CoordinationEndpoint):
         summary="Complete a task",
         about=(
             "Marks a claimed task as `completed` and stores its result. Repeating the request with "
-            "the same token returns 200 and keeps the first result."
+            "the same token returns 200 and keeps the first result. A result that is sent only with the "
+            "repetition may or may not be stored."
         ),
         request=CompleteSerializer,
         answers={200: TaskChangeSerializer},
