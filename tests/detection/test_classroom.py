@@ -25,6 +25,7 @@ from usability.detection.classroom import (
     Recovered,
 )
 from usability.detection.detectors.asked_for_help import AskedForHelp
+from usability.detection.explain import explain
 from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
 from usability.detection.observations import Observation
 from usability.detection.policy import DEFAULT, REFERENCE, from_dict
@@ -507,6 +508,34 @@ def test_card_opens_when_students_with_open_episodes_move_to_the_same_item():
 
     assert [each.episode.item for each in decisions if isinstance(each, EpisodeOpened)] == list("0123")
     assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
+
+
+def test_card_opens_on_an_item_that_the_headlines_of_the_episodes_do_not_name():
+    pupils = [
+        Pupil(f"stuck-{index}").answers("--+--+--+-+").answers("---", from_s=120, every_s=20, item="7")
+        for index in range(4)
+    ]
+
+    state, _ = run(*pupils, until_s=170)
+
+    assert {each.reason.text for each in classroom.open_episodes(state)} == {"3 of the last 10 answers right"}
+    assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
+
+
+@pytest.mark.parametrize("skill", ["", "fractions"])
+def test_card_still_stands_for_its_students_when_their_headlines_no_longer_name_its_item(skill):
+    pupils = [
+        Pupil(f"stuck-{index}")
+        .answers("-+", item="6", skill=skill)
+        .answers("-" * 8, from_s=30, every_s=7, item="7", skill=skill)
+        for index in range(4)
+    ]
+
+    state, decisions = run(*pupils, until_s=90)
+
+    assert [type(each) for each in decisions if getattr(each, "interrupts", False)] == [ClassStuckOpened]
+    reasons = explain(state, "stuck-0", now_ms=state.clock_ms)
+    assert ("low_recent_success", "class_card") in {(each.detector, each.held_back) for each in reasons}
 
 
 def test_card_opens_for_a_skill_when_the_items_differ():

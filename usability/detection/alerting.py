@@ -100,16 +100,17 @@ class Alerting:
             self.state.told.pop(episode.id, None)
             self.decisions.append(EpisodeClosed(episode))
             return
-        if change.change == "opened" or change.has_new_topic:
-            self._open_card(episode)
+        topics = class_stuck.topics_of(change.signals, episode.app_name)
+        if episode.family in STRUGGLE_FAMILIES and (change.change == "opened" or change.has_new_topic):
+            self._open_card(topics)
         alert = ALERT_SEVERITY[episode.severity]
-        verdict = self._verdict(episode, alert)
+        verdict = self._verdict(episode, alert, topics)
         if verdict.interrupts:
             self.state.told[episode.id] = alert
         kind = _DECISIONS[change.change]
         self.decisions.append(kind(episode, alert, verdict.interrupts, verdict.held_back))
 
-    def _verdict(self, episode: Episode, alert: AlertSeverity) -> Verdict:
+    def _verdict(self, episode: Episode, alert: AlertSeverity, topics: list[Topic]) -> Verdict:
         interrupted_with = self.state.told.get(episode.id)
         if interrupted_with is not None and ALERT_RANK[alert] <= ALERT_RANK[interrupted_with]:
             return Verdict(False, "already_told")
@@ -126,7 +127,7 @@ class Alerting:
             severity=alert,
             family=episode.family,
             student_id=episode.student_id,
-            is_in_class_card=any(topic in self.state.cards for topic in topics_of(episode)),
+            is_in_class_card=any(topic in self.state.cards for topic in topics),
             policy=self.profile.budget,
             quiet_hours=self.profile.quiet_hours,
             controls=self.controls,
@@ -138,14 +139,12 @@ class Alerting:
         response = self.controls.answered.get(alert_id)
         return response if response and response.since_ms <= self.state.clock_ms < response.until_ms else None
 
-    def _open_card(self, episode: Episode) -> None:
-        """Open a class card if, with this episode, enough students are stuck on the same topic."""
-        if episode.family not in STRUGGLE_FAMILIES or any(
-            topic in self.state.cards for topic in topics_of(episode)
-        ):
+    def _open_card(self, topics: list[Topic]) -> None:
+        """Open a class card on the first of an episode's topics on which enough students are stuck."""
+        if any(topic in self.state.cards for topic in topics):
             return
         active = self._active_pupils()
-        for topic in topics_of(episode):
+        for topic in topics:
             students = self._stuck_on(topic)
             closed_ms = self.state.cards_closed_ms.get(topic, 0)
             is_cooling = (
@@ -236,9 +235,3 @@ class Alerting:
             if self.draft.read_desk(key).student.last_activity_ms >= from_ms
         }
         return active & self.roster if self.roster else active
-
-
-def topics_of(episode: Episode) -> tuple[Topic, ...]:
-    """Return the episode's item and skill as topics, where it has them."""
-    item = (Topic("item", episode.item, episode.app_name),) if episode.item else ()
-    return (*item, Topic("skill", episode.skill, episode.app_name)) if episode.skill else item

@@ -63,6 +63,16 @@ def counts_for_card(signal: Signal) -> bool:
     return signal.family in STRUGGLE_FAMILIES and not is_one_pause
 
 
+def topics_of(signals: tuple[Signal, ...], app_name: str) -> list[Topic]:
+    """Return the items and then the skills that an episode's raised `signals` name.
+
+    The headline alone is not enough: low recent success spans several items, and often leads an error streak
+    that is on one.
+    """
+    items = {Topic("item", signal.item, app_name) for signal in signals if signal.item}
+    return sorted(items | {Topic("skill", signal.skill, app_name) for signal in signals if signal.skill})
+
+
 def topics_seen(raised: Iterable[Signal]) -> dict[int, int]:
     """Return the time of a student's latest counting signal on each topic, keyed by digest of kind and name."""
     return {

@@ -82,6 +82,7 @@ class EpisodeChange(msgspec.Struct, frozen=True):
 
     change: Change
     episode: Episode
+    signals: tuple[Signal, ...] = ()  # the family's signals that are raised afterwards
     # Whether its item or skill changed, or the student has only now begun to count towards a card on one.
     has_new_topic: bool = False
 
@@ -228,7 +229,7 @@ def _open_episode(
         profile_version=subject.profile_version,
         changed_ms=at_ms,
     )
-    return msgspec.structs.replace(state, episode=episode), (EpisodeChange("opened", episode),)
+    return msgspec.structs.replace(state, episode=episode), (EpisodeChange("opened", episode, state.active),)
 
 
 def _update_episode(
@@ -256,7 +257,8 @@ def _update_episode(
     )
     change: Change = "escalated" if severity != episode.severity else "updated"
     has_moved = (lead.item, lead.skill) != (episode.item, episode.skill)
-    return msgspec.structs.replace(state, episode=changed), (EpisodeChange(change, changed, has_moved),)
+    changes = (EpisodeChange(change, changed, state.active, has_moved),)
+    return msgspec.structs.replace(state, episode=changed), changes
 
 
 def headline(active: tuple[Signal, ...]) -> Signal:

@@ -9,8 +9,8 @@ from typing import Literal, cast
 import msgspec
 
 from usability.detection import engine, episodes, lull
-from usability.detection.alerting import topics_of
 from usability.detection.budget import Controls, HeldBack, decide, full
+from usability.detection.class_stuck import topics_of
 from usability.detection.desk import Desk
 from usability.detection.engine import Listener
 from usability.detection.episodes import FamilyState
@@ -157,7 +157,7 @@ def _explain_family(
             severity=ALERT_SEVERITY[episode.severity],
             family=family,
             student_id=desk.student.student_id,
-            is_in_class_card=any(topic in state.cards for topic in topics_of(episode)),
+            is_in_class_card=any(topic in state.cards for topic in topics_of(family_state.active, app_name)),
             policy=class_profile.budget,
             quiet_hours=class_profile.quiet_hours,
             controls=controls,
