@@ -67,3 +67,26 @@ def test_pauses_on_several_items_name_no_item():
         (40.0, "Paused for 35 s on item 1, then went on"),
         (90.0, "2 long pauses within 5 min, the longest 45 s"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("name", "metric_type", "text"),
+    [
+        ("hint_rush", "hint", "3 hints opened{}, each within 3 s"),
+        ("dead_click", "dead_click", "Clicked what does not answer{}, 3 times within 120 s"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("items", "item", "skill"), [("222", "2", "sums"), ("212", "", "sums"), ("322", "", "")]
+)
+def test_hints_and_clicks_name_only_the_item_and_skill_they_share(
+    name, metric_type, text, items, item, skill
+):
+    pupil = Pupil().does(0, metric_type, item="0", skill="long-ago")
+    for index, each in enumerate(items):
+        pupil.does(200 + index, metric_type, item=each, skill="ratios" if each == "3" else "sums")
+
+    signal = signals_of(BY_NAME[name], pupil)[-1]
+
+    assert signal.reason.text == text.format(f" on item {item}" if item else "")
+    assert (signal.item, signal.skill) == (item, skill)

@@ -33,13 +33,16 @@ class ClickState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The recent clicks of one student.
 
     `counts` holds (event time in ms, count) pairs, oldest first. `elements` were already reported as app
-    health. `since_ms` is the onset of the student signal, or 0 if it is not raised.
+    health. `since_ms` is the onset of the student signal, or 0 if it is not raised. `item` and `skill` are
+    those that all clicks have shared since the window was last empty, or "".
     """
 
     counts: tuple[tuple[int, int], ...] = ()
     elements: tuple[str, ...] = ()
     ids: tuple[str, ...] = ()
     since_ms: int = 0
+    item: str = ""
+    skill: str = ""
 
 
 class ClickDetector(Detector[ClickState, ClickParams]):
@@ -68,12 +71,14 @@ class ClickDetector(Detector[ClickState, ClickParams]):
             NOTHING if place in state.elements else (self._health(observation, count),)
         )
         total = sum(number for _, number in counts)
-        is_repeated = total >= params.repeated
+        is_first, is_repeated = len(counts) == 1, total >= params.repeated
         after = ClickState(
             counts=counts,
             elements=(*(element for element in state.elements if element != place), place)[-ELEMENTS:],
             ids=with_evidence_id(state.ids, observation.id),
             since_ms=(state.since_ms or counts[0][0]) if is_repeated else state.since_ms,
+            item=observation.item if is_first or state.item == observation.item else "",
+            skill=observation.skill if is_first or state.skill == observation.skill else "",
         )
         if is_repeated:
             signals = (*signals, self._repeated(after, observation, total, params))
@@ -130,18 +135,18 @@ class ClickDetector(Detector[ClickState, ClickParams]):
                 f"{self.name}_repeated",
                 "{what}{on_item}, {times} times within {window_s} s",
                 what=self.what,
-                on_item=on_item(observation.item),
+                on_item=on_item(state.item),
                 times=total,
                 window_s=params.window_s,
-                item=observation.item,
+                item=state.item,
             ),
             evidence=Evidence(
                 numbers={"count": total},
                 thresholds={"repeated": params.repeated, "window_s": params.window_s},
                 observations=state.ids,
             ),
-            item=observation.item,
-            skill=observation.skill,
+            item=state.item,
+            skill=state.skill,
             condition=REPEATED,
         )
         return msgspec.structs.replace(signal, family=SignalFamily.ACCURACY)

@@ -36,6 +36,8 @@ class HintRushState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ids: tuple[str, ...] = ()
     is_bottom: bool = False
     is_raised: bool = False
+    item: str = ""  # the item that all counted hints share, if any; likewise the skill
+    skill: str = ""
 
 
 class HintRush(Detector[HintRushState, HintRushParams]):
@@ -62,11 +64,13 @@ class HintRush(Detector[HintRushState, HintRushParams]):
             ids=with_evidence_id(state.ids if is_next else (), observation.id),
             is_bottom=observation.is_bottom is True,
             is_raised=state.is_raised,
+            item=observation.item if not is_next or state.item == observation.item else "",
+            skill=observation.skill if not is_next or state.skill == observation.skill else "",
         )
         if after.count < params.hints:
             return after, NOTHING
         after = msgspec.structs.replace(after, is_raised=True)
-        return after, (self._signal(after, observation, params),)
+        return after, (self._signal(after, params),)
 
     def near(self, state: HintRushState, now_ms: int, params: HintRushParams) -> Evidence:
         return Evidence({"hints": state.count}, {"hints": params.hints})
@@ -83,7 +87,7 @@ class HintRush(Detector[HintRushState, HintRushParams]):
     def _ended(self, state: HintRushState, at_ms: int) -> tuple[HintRushState, tuple[Signal, ...]]:
         return HintRushState(), (self.cleared(at_ms),) if state.is_raised else NOTHING
 
-    def _signal(self, state: HintRushState, observation: Observation, params: HintRushParams) -> Signal:
+    def _signal(self, state: HintRushState, params: HintRushParams) -> Signal:
         return self.raised(
             at_ms=state.last_ms,
             since_ms=state.since_ms,
@@ -93,16 +97,16 @@ class HintRush(Detector[HintRushState, HintRushParams]):
                 "{count} hints opened{on_item}, each within {fast_s:g} s",
                 count=state.count,
                 fast_s=params.fast_s,
-                on_item=on_item(observation.item),
-                item=observation.item,
+                on_item=on_item(state.item),
+                item=state.item,
             ),
             evidence=Evidence(
                 numbers={"hints": state.count, "last_hint_seen": int(state.is_bottom)},
                 thresholds={"hints": params.hints, "fast_s": params.fast_s},
                 observations=state.ids,
             ),
-            item=observation.item,
-            skill=observation.skill,
+            item=state.item,
+            skill=state.skill,
         )
 
 
