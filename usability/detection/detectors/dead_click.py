@@ -12,7 +12,7 @@ from usability.detection.kinds import MetricType
 
 class DeadClick(ClickDetector):
     name = "dead_click"
-    version = 1
+    version = 2
     listens = frozenset({MetricType.DEAD_CLICK, MetricType.COMPLETION})
     what = "Clicked what does not answer"
 

@@ -12,7 +12,7 @@ from usability.detection.kinds import MetricType
 
 class ErrorClick(ClickDetector):
     name = "error_click"
-    version = 1
+    version = 2
     listens = frozenset({MetricType.ERROR_CLICK, MetricType.COMPLETION})
     what = "Clicked and the app reported an error"
 

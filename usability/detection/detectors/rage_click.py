@@ -13,7 +13,7 @@ from usability.detection.kinds import MetricType
 
 class RageClick(ClickDetector):
     name = "rage_click"
-    version = 1
+    version = 2
     listens = frozenset({MetricType.RAGE_CLICK, MetricType.COMPLETION})
     what = "Clicked one place quickly"
 
