@@ -284,6 +284,26 @@ def test_stale_classroom_form_is_refused_if_the_seat_was_taken_meanwhile(operato
     assert classroom.enrollments.get(seat="F6").student_id == "s-1"
 
 
+@pytest.mark.parametrize(
+    ("field", "value", "seats_left"),
+    [("seat", "F1", ["F1"]), ("ended_on", "2020-01-01", ["F2"]), ("DELETE", "on", [])],
+    ids=["swapped", "ended", "deleted"],
+)
+def test_student_can_take_a_seat_that_the_same_form_frees(
+    operator, classroom, alice, field, value, seats_left
+):
+    first, later = classroom.enrollments.order_by("pk")[:2]
+    services.set_seats(classroom.pk, who=alice, seats={first.student_id: "F1", later.student_id: "F2"})
+    sent = as_opened(operator, classroom)
+
+    operator.post(
+        form_of(classroom), sent | {f"{row_of(sent, first)}seat": "F2", row_of(sent, later) + field: value}
+    )
+
+    assert classroom.enrollments.current().get(seat="F2") == first
+    assert [place.seat for place in classroom.enrollments.filter(pk=later.pk)] == seats_left
+
+
 @pytest.mark.django_db(transaction=True)
 def test_saving_a_role_does_not_restore_a_concurrently_removed_teacher(operator, classroom, alice):
     sent, teaching = as_opened(operator, classroom), classroom.teachers.get(user=alice)

@@ -26,7 +26,7 @@ from gaia_site.admin_site.row_page import RowPage
 from gaia_site.keys import principal_in_admin
 from usability import services
 from usability.admin.access_log import AccessLoggedAdmin
-from usability.admin.chosen import ChosenForm, ChosenInline, save_changed
+from usability.admin.chosen import ChosenForm, ChosenInline, NamedFormSet, save_changed
 from usability.errors import NotFound
 from usability.ingest.decode import LINK_RULE, can_be_linked
 from usability.models import (
@@ -173,9 +173,26 @@ class EnrollmentForm(ChosenForm):
         return ended_on
 
 
+class EnrollmentFormSet(NamedFormSet):
+    """The enrollments of a class, in which a student can take the seat of one who moves or leaves."""
+
+    def save_existing_objects(self, commit: bool = True) -> list[Enrollment]:  # noqa: FBT001, FBT002
+        """Free the seats that are given up first, because the database checks each row as it is saved."""
+        for form in self.initial_forms:
+            if not form.has_changed():  # This is also how Django ignores a user who may only view the rows.
+                continue
+            row = Enrollment.objects.filter(pk=form.instance.pk)
+            if "seat" in form.changed_data or form in self.deleted_forms:
+                row.update(seat="")
+            elif "ended_on" in form.changed_data and form.instance.ended_on:
+                row.update(ended_on=form.instance.ended_on)
+        return super().save_existing_objects(commit)
+
+
 class EnrollmentInline(ChosenInline):
     model = Enrollment
     form = EnrollmentForm
+    formset = EnrollmentFormSet
     fields = ["student", "seat", "ended_on"]
     autocomplete_fields = ["student"]
 
