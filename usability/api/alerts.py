@@ -306,7 +306,7 @@ class SnoozeAlert(AlertStep):
         SnoozeSerializer,
         about=(
             "Stops alerts about this pupil from interrupting in this class for `minutes`. Help "
-            "requests still interrupt, and the alert stays open."
+            "requests and critical alerts still interrupt, and the alert stays open."
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:

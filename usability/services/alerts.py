@@ -195,9 +195,9 @@ def resolve_alert(
 def snooze_alert(
     alert_id: Any, *, who: Any, minutes: float = 10, now: dt.datetime | None = None
 ) -> TeacherDashboardAlert:
-    """Stop alerts about this student from interrupting for `minutes`, except for help requests.
+    """Stop alerts about this student from interrupting for `minutes`.
 
-    The alert stays open.
+    Help requests and critical alerts still interrupt. The alert stays open.
     """
     if not 0 < minutes <= SNOOZE_LIMIT_MINUTES:
         raise Invalid("minutes", f"must be more than 0 and at most {SNOOZE_LIMIT_MINUTES}, not {minutes}")
