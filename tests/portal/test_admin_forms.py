@@ -14,7 +14,16 @@ from coordination.models import ClaudeSession, DistributedTask, Lesson, Project,
 from tests.locks import overtaken, run_concurrently, until_waited_for
 from tests.portal.test_admin_lists import queries_of
 from usability import services
-from usability.models import App, ClassroomTeacher, Enrollment, Intervention, Student, TeacherDashboardAlert
+from usability.models import (
+    App,
+    Classroom,
+    ClassroomTeacher,
+    Enrollment,
+    Intervention,
+    School,
+    Student,
+    TeacherDashboardAlert,
+)
 
 pytestmark = pytest.mark.django_db
 
@@ -340,3 +349,21 @@ def test_pseudonym_with_dot_path_segments_is_refused(operator, student_id):
 
     assert not Student.objects.exists()
     assert list(answer.context["adminform"].form.errors) == ["student_id"]
+
+
+def test_roster_id_of_another_student_is_refused_at_its_field(operator, classroom):
+    Student.objects.filter(student_id="s-0").update(sourced_id="r-1")
+
+    answer = operator.post("/admin/usability/student/add/", {"student_id": "new", "sourced_id": "r-1"})
+
+    assert answer.context["adminform"].form.errors == {"sourced_id": ["Another pupil has this id."]}
+
+
+@pytest.mark.parametrize("model", ["detectorprofile", "backtest"])
+def test_classes_of_one_name_are_offered_with_their_schools(operator, classroom, model):
+    Classroom.objects.create(name=classroom.name, school=School.objects.create(name="Uphill"))
+
+    page = operator.get(f"/admin/usability/{model}/add/").content.decode()
+
+    assert f">{classroom.name} ({classroom.school.name})</option>" in page
+    assert f">{classroom.name} (Uphill)</option>" in page

@@ -25,6 +25,7 @@ from django.views.decorators.http import require_POST
 
 from gaia_site.admin_site.window import Window
 from gaia_site.keys import principal_in_admin
+from usability.admin.class_choices import CLASSES, ClassChoices
 from usability.backtest import queue
 from usability.backtest.spec import SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
@@ -60,8 +61,8 @@ def moment_field(label: str) -> forms.DateTimeField:
 class BackTestForm(forms.ModelForm):
     """A request for a back-test: which metrics to replay, and with which parameters."""
 
-    classrooms = forms.ModelMultipleChoiceField(
-        Classroom.objects.none(),
+    classrooms = ClassChoices(
+        CLASSES.filter(is_archived=False),
         label="Classes",
         help_text="Hold Ctrl, or Command on a Mac, to select more than one.",
         widget=forms.SelectMultiple(attrs={"size": 6}),
@@ -87,7 +88,6 @@ class BackTestForm(forms.ModelForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self.fields["classrooms"].queryset = Classroom.objects.filter(is_archived=False).order_by("name")
         # Include the apps that only have a profile: an app need not be registered to report or to have one.
         tuned = DetectorProfile.objects.exclude(app_name="").order_by().values_list("app_name", flat=True)
         apps = sorted(App.objects.order_by().values_list("name", flat=True).union(tuned))

@@ -28,12 +28,13 @@ from gaia_site.admin_site.row_page import RelatedLink
 from gaia_site.admin_site.window import Window
 from gaia_site.keys import principal_in_admin
 from usability.admin.app_filter import AppFilter
+from usability.admin.class_choices import CLASSES, ClassChoice
 from usability.admin.quiet_hours import DAYS, QuietHoursField
 from usability.backtest.spec import Parameter, parameters
 from usability.detection.policy import ALERTS_LIMIT, DEFAULT, InvalidProfile, to_dict
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState
-from usability.models import Classroom, DetectorProfile, ShadowCount, valid_id
+from usability.models import DetectorProfile, ShadowCount, valid_id
 from usability.policies import profile_of
 from usability.selectors.settings import quiet_in_words
 from usability.selectors.signals import name_of
@@ -96,9 +97,8 @@ class ProfileForm(forms.ModelForm):
             named = str(self.data.get("classroom") or self.initial.get("classroom"))
             if re.fullmatch(UUIDConverter.regex, named):
                 offered |= Q(pk=named)
-            rooms = Classroom.objects.filter(offered).order_by("name")
-            self.fields["classroom"] = forms.ModelChoiceField(
-                rooms, required=False, label="Class", empty_label="every class"
+            self.fields["classroom"] = ClassChoice(
+                CLASSES.filter(offered), required=False, label="Class", empty_label="every class"
             )
         if "state" in self.fields:
             self.fields["state"].choices = [

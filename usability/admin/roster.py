@@ -286,6 +286,13 @@ class StudentForm(forms.ModelForm):
             raise forms.ValidationError(LINK_RULE)
         return student_id
 
+    def clean_sourced_id(self) -> str | None:
+        """Reject another student's id. For a partial index, Django's own message names only the constraint."""
+        sourced_id = self.cleaned_data["sourced_id"]
+        if sourced_id and Student.objects.filter(sourced_id=sourced_id).exclude(pk=self.instance.pk).exists():
+            raise forms.ValidationError("Another pupil has this id.")
+        return sourced_id
+
 
 @admin.register(Student)
 class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
