@@ -23,6 +23,7 @@ from usability import services
 from usability.backtest import queue
 from usability.ingest.copy import ids_from
 from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount, UsabilityMetric
+from usability.policies import effective_profile
 from usability.services.profiles import save_version
 from usability.storage.partitions import ensure_partitions
 
@@ -484,6 +485,25 @@ def test_new_version_form_copies_its_source_and_ignores_an_invalid_id(operator, 
         assert (
             operator.get(reverse("admin:usability_detectorprofile_add"), {"from": no_id}).status_code == 200
         )
+
+
+def test_new_version_from_a_classs_draft_keeps_an_apps_tuning(operator, classroom, alice):
+    def tune(warn, **scope):
+        changes = {"parameters": {"error_streak": {"warn": warn}}}
+        return save_version(who=alice, changes=changes, **{"classroom": None} | scope)
+
+    tune(4)
+    tune(2, app_name="piano")
+    draft = tune(4, classroom=classroom, state="draft")
+    tune(3)
+
+    operator.post(
+        f"{reverse('admin:usability_detectorprofile_add')}?from={draft.pk}",
+        a_profile(classroom=classroom.pk, state="active", alert_burst="1"),
+    )
+
+    found = effective_profile(classroom, "piano")
+    assert (found.alert_burst, found.parameters["detectors"]) == (1, {"error_streak": {"warn": 2}})
 
 
 # ---------------------------------------------------------------- pages of single rows

@@ -15,7 +15,7 @@ from usability.backtest.spec import make_spec, version_of
 from usability.detection.policy import DEFAULT, to_dict
 from usability.models import DetectorProfile
 from usability.policies import room_policies
-from usability.services.profiles import save_version, set_state
+from usability.services.profiles import save_candidate, save_version, set_state
 
 MIGRATION = "0036_inherited_parameters"
 
@@ -105,6 +105,26 @@ def test_back_test_candidate_keeps_the_apps_tuning(room, alice, tune):
     tried = profile_in_app(room, trying=version_of(spec, room))
 
     assert tried.detectors == profile_in_app(room).detectors
+
+
+@pytest.mark.parametrize("is_saved", [False, True], ids=["tried", "saved"])
+def test_back_test_of_a_classs_draft_keeps_what_the_draft_copied(room, alice, tune, is_saved):
+    tune(warn=4)
+    tune(APP, warn=2)
+    draft = tune(classroom=room, state="draft", warn=4)
+    tune(warn=3)
+    now = timezone.now()
+    spec = make_spec(
+        classrooms=[str(room.pk)], since=now - dt.timedelta(hours=1), until=now, profile=str(draft.pk)
+    )
+
+    candidate = (
+        save_candidate(spec, who=alice, classroom_id=room.pk, state="shadow")
+        if is_saved
+        else version_of(spec, room)
+    )
+
+    assert profile_in_app(room, trying=candidate).detectors == profile_in_app(room, trying=draft).detectors
 
 
 def test_malformed_detector_entry_falls_back_to_the_defaults(room, tune):

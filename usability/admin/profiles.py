@@ -194,10 +194,7 @@ class DetectorProfileAdmin(Window):
     def get_changeform_initial_data(self, request: HttpRequest) -> dict[str, Any]:
         """Prefill the form from the version named by the `from` query parameter."""
         initial = super().get_changeform_initial_data(request)
-        key = request.GET.get("from", "")
-        row = (
-            DetectorProfile.objects.filter(pk=key).first() if re.fullmatch(UUIDConverter.regex, key) else None
-        )
+        row = _copied_version(request)
         if row is None:
             return initial
         initial |= {
@@ -224,6 +221,7 @@ class DetectorProfileAdmin(Window):
             state=obj.state,
             note=obj.note,
             changes={name: getattr(obj, name) for name in names},
+            copied_from=_copied_version(request),
         )
         obj.pk, obj.version, obj.created_by = version.pk, version.version, version.created_by
         obj._state.adding = False
@@ -328,6 +326,12 @@ class DetectorProfileAdmin(Window):
             ),
         )
         return format_html("<ul>{}</ul>", lines)
+
+
+def _copied_version(request: HttpRequest) -> DetectorProfile | None:
+    """Return the version named by the `from` query parameter, which the form keeps when it is submitted."""
+    key = request.GET.get("from", "")
+    return DetectorProfile.objects.filter(pk=key).first() if re.fullmatch(UUIDConverter.regex, key) else None
 
 
 def _shadow_days(row: DetectorProfile) -> list[dict[str, Any]]:

@@ -260,7 +260,7 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
         classroom=classroom,
         app_name=spec.app_name,
         parameters=with_preset(source.parameters, spec.profile),
-        inherited_parameters=parameters_to_inherit(classroom, spec.app_name),
+        inherited_parameters=parameters_to_inherit(classroom, spec.app_name, source),
         alerts_per_10_min=source.alerts_per_10_min,
         alert_burst=source.alert_burst,
         quiet_hours=source.quiet_hours,

@@ -38,11 +38,14 @@ def save_version(
     state: str = ProfileState.ACTIVE,
     note: str = "",
     changes: Mapping[str, Any],
+    copied_from: DetectorProfile | None = None,
 ) -> DetectorProfile:
     """Create a new version for `classroom` and `app_name`, with `changes` applied.
 
     It starts from the scope's active version, else its newest version, else the active global profile. Raises
     `Invalid`, naming the parameter, if detection would not accept the result.
+
+    `copied_from` is the version that the parameters in `changes` were taken from, if any.
     """
     if state not in (ProfileState.DRAFT, ProfileState.SHADOW, ProfileState.ACTIVE):
         raise Invalid("state", f"must be draft, shadow or active, not {state!r}")
@@ -60,7 +63,7 @@ def save_version(
             app_name=app_name,
             version=newest.version + 1 if newest else 1,
             created_by=person(who),
-            inherited_parameters=parameters_to_inherit(classroom, app_name),
+            inherited_parameters=parameters_to_inherit(classroom, app_name, copied_from),
             note=note[:200],
             **{name: getattr(source, name) for name in SETTING_FIELDS} | dict(changes),
         )
@@ -164,4 +167,5 @@ def save_candidate(
         state=state,
         note=note or "from a back-test",
         changes={name: getattr(tried, name) for name in SETTING_FIELDS},
+        copied_from=tried,
     )
