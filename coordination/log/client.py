@@ -232,6 +232,8 @@ class NodeClient:
 
     def explain(self, task_id: str) -> dict[str, Any] | None:
         """Return why a task is or is not assigned, or None if the state machine does not hold it."""
+        with contextlib.suppress(NotAvailable):
+            self.read_index(CONFIRM_S)  # the node catches up with the leader, or is left for the next one
         answer = self._ask("GET", f"/explain/{quote(task_id, safe='')}", none_at_404=True)
         return protocol.decode_plain(answer) if answer else None
 

@@ -19,7 +19,15 @@ from coordination.api.cluster import _cluster
 from coordination.api.endpoint import CoordinationEndpoint
 from coordination.errors import NotAvailable, NotFound
 from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
-from coordination.machine.commands import LockAcquire, LockRelease, SessionRegister, TaskClaim
+from coordination.machine.commands import (
+    LockAcquire,
+    LockRelease,
+    SessionRegister,
+    TaskCancel,
+    TaskClaim,
+    TaskEnqueue,
+    TaskSpec,
+)
 from coordination.machine.outcomes import Accepted, SessionAnswer
 from tests.cluster import Cluster, NodeProcess, pointed_at
 from tests.polling import eventually
@@ -211,6 +219,20 @@ async def test_latest_revision_covers_a_write_that_the_first_node_has_not_applie
         lagging = cluster.client(node).status()["revision"]
 
     assert lagging < written.revision <= min(revisions)
+
+
+def test_explanation_covers_a_task_that_the_first_node_has_not_applied(cluster):
+    """The fast path enqueues at the leader, so the task would be explained as still waiting to be queued."""
+    cluster.wait_until_ready()
+    node, other = followers(cluster)
+    client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
+
+    with disk_hanging(node):
+        cluster.client(other).submit([TaskEnqueue(task_id="new", spec=TaskSpec(task_type="explained"))])
+        explained = client.explain("new")
+    cluster.client(other).submit([TaskCancel(task_id="new")])
+
+    assert explained is not None
 
 
 async def test_latest_revision_needs_no_leader(cluster):
