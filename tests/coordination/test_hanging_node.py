@@ -258,7 +258,7 @@ async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, mo
         leader_id = await submit_until_at_the_leader(client)
         with hanging(next(one for one in cluster.nodes if one.node_id == leader_id)):
             (outcome,) = await client.submit([wish()])
-            in_use = (await client.status())["node_id"]
+        in_use = (await client.status())["node_id"]  # the old leader would respond again by now
 
     assert isinstance(outcome, Accepted)
     assert in_use != leader_id
