@@ -67,6 +67,11 @@ CONFIRM_S = 0.5
 """How long a caller that can do without a leader waits for one to confirm the latest revision."""
 LEADER_SEARCH_S = 2.0
 """The shortest time between two searches for the leader."""
+LEADER_TIMEOUT_S = 1.0
+"""The timeout of an attempt at a leader that the client has moved to, if the request can be retried.
+
+A leader whose disk hangs still answers probes, long after the others have replaced it.
+"""
 LEADER_FAILED_S = 30.0
 """How long not to search after the leader has failed a request. It may report its status and still fail commands."""
 
@@ -674,15 +679,10 @@ class AsyncNodeClient:
             if left_s <= 0:
                 break
             body, began_s = body_for(url), time.monotonic()
+            is_brief = url == self._nodes.leader and may_repeat and wait_s <= 0
+            timeout_s = _attempt_s(left_s, LEADER_TIMEOUT_S if is_brief else ATTEMPT_TIMEOUT_S + wait_s)
             try:
-                answer = await self._ask_one(
-                    url,
-                    method,
-                    path,
-                    body,
-                    _attempt_s(left_s, ATTEMPT_TIMEOUT_S + wait_s),
-                    may_leave=may_repeat,
-                )
+                answer = await self._ask_one(url, method, path, body, timeout_s, may_leave=may_repeat)
             except (NotAvailable, OutcomeUnknown) as failure:
                 reasons.append(f"{url}: {failure.detail}")
                 self._nodes.note_failure(url, failure, time.monotonic() - began_s)

@@ -247,7 +247,8 @@ async def test_latest_revision_needs_no_leader(cluster):
     assert min(revisions) >= written.revision
 
 
-async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, monkeypatch):
+@pytest.mark.parametrize("fault", [hanging, disk_hanging])
+async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, monkeypatch, fault):
     monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.05)
     cluster.wait_until_ready()
     node, successor = followers(cluster)
@@ -256,12 +257,15 @@ async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, mo
         await submit_until_at_the_leader(client)
         cluster.client().transfer(successor.node_id)
         leader_id = await submit_until_at_the_leader(client)
-        with hanging(next(one for one in cluster.nodes if one.node_id == leader_id)):
+        with fault(next(one for one in cluster.nodes if one.node_id == leader_id)):
+            begun_s = time.monotonic()
             (outcome,) = await client.submit([wish()])
+            took_s = time.monotonic() - begun_s
         in_use = (await client.status())["node_id"]  # the old leader would respond again by now
 
     assert isinstance(outcome, Accepted)
     assert in_use != leader_id
+    assert took_s < ATTEMPT_TIMEOUT_S - 1
 
 
 async def test_commands_stay_with_a_follower_if_the_leader_is_not_listed(cluster, monkeypatch):
