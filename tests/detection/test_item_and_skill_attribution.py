@@ -70,6 +70,19 @@ def test_pauses_on_several_items_name_no_item():
 
 
 @pytest.mark.parametrize(
+    ("items", "item", "skill"), [("22", "2", "sums"), ("12", "", "sums"), ("32", "", "")]
+)
+def test_pauses_count_for_a_card_only_on_the_item_and_skill_they_share(items, item, skill):
+    pupil = Pupil()
+    for at_s, each in zip((40, 90), items, strict=True):
+        pupil.does(at_s, "pause", 35, item=each, skill="ratios" if each == "3" else "sums")
+
+    signal = signals_of(BY_NAME["hesitation"], pupil)[-1]
+
+    assert (signal.item, signal.skill) == (item, skill)
+
+
+@pytest.mark.parametrize(
     ("name", "metric_type", "text"),
     [
         ("hint_rush", "hint", "3 hints opened{}, each within 3 s"),

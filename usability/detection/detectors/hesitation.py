@@ -64,6 +64,7 @@ class Pause(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ended_ms: int
     id: str
     item: str
+    skill: str = ""
 
 
 class HesitationState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -89,7 +90,7 @@ def without_text(state: HesitationState) -> HesitationState:
 
 class Hesitation(Detector[HesitationState, HesitationParams]):
     name = "hesitation"
-    version = 10
+    version = 11
     family = SignalFamily.PAUSE
     listens = ACTIVITY | REPORTED | {BLUR}
     State = HesitationState
@@ -180,7 +181,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         until_ms = ended_ms - paused_ms // 2
         pauses = (
             *(pause for pause in state.pauses if from_ms <= pause.ended_ms <= until_ms),
-            Pause(ended_ms - paused_ms, ended_ms, observation.id, state.item),
+            Pause(ended_ms - paused_ms, ended_ms, observation.id, state.item, state.skill),
         )[-KEPT_PAUSES:]
         since_ms = state.since_ms or pauses[-1].started_ms
         state = msgspec.structs.replace(state, pauses=pauses, since_ms=since_ms)
@@ -196,6 +197,7 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
         else:
             strength = Strength.WEAK
         item = state.item if all(pause.item == state.item for pause in state.pauses) else ""
+        skill = state.skill if all(pause.skill == state.skill for pause in state.pauses) else ""
         template = "Paused for {duration}{on_item}, then went on"
         if count > 1:
             template = "{count} long pauses{on_item} within {window}, the longest {duration}"
@@ -217,8 +219,8 @@ class Hesitation(Detector[HesitationState, HesitationParams]):
                 thresholds={"pause_s": params.pause_s, "repeated": params.repeated, "long_s": params.long_s},
                 observations=tuple(pause.id for pause in state.pauses),
             ),
-            item=state.item,
-            skill=state.skill,
+            item=item,
+            skill=skill,
         )
 
 
