@@ -86,11 +86,19 @@ function cancelPick() {
   show();
 }
 
+// `show` replaces the buttons of the students who are not on the map, which takes their focus away.
+function refocus(button) {
+  const key = button.dataset.place ?? button.dataset.pupil;
+  const sameButton = [...editor.querySelectorAll("button")].find((one) => (one.dataset.place ?? one.dataset.pupil) === key);
+  (sameButton ?? places.find((one) => one.tabIndex === 0)).focus();
+}
+
 function onKeyDown(event) {
   const steps = { ArrowLeft: -1, ArrowRight: 1, ArrowUp: -columns, ArrowDown: columns };
   const index = places.indexOf(event.target);
   if (event.key === "Escape" && picked) {
     cancelPick();
+    refocus(event.target);
   } else if ((event.key === "Delete" || event.key === "Backspace") && index >= 0 && inputAt(places[index].dataset.place)) {
     const input = inputAt(places[index].dataset.place);
     input.value = "";
@@ -112,10 +120,8 @@ function onKeyDown(event) {
 editor.addEventListener("click", (event) => {
   const button = event.target.closest("button");
   if (!button) return;
-  const key = button.dataset.place ?? button.dataset.pupil;
   press(button);
-  const sameButton = [...editor.querySelectorAll("button")].find((one) => (one.dataset.place ?? one.dataset.pupil) === key);
-  (sameButton ?? places.find((one) => one.tabIndex === 0)).focus();
+  refocus(button);
 });
 editor.addEventListener("keydown", onKeyDown);
 editor.addEventListener("dragstart", (event) => {

@@ -213,6 +213,18 @@ def test_escape_cancels_a_seat_move_and_delete_unseats_the_student(teacher: Page
     expect(teacher.locator("#unseated button")).to_have_count(1)
 
 
+def test_escape_keeps_the_focus_on_a_student_who_is_not_on_the_map(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    teacher.locator("[data-place=B1]").press("Delete")
+    unseated = teacher.locator("#unseated button")
+    unseated.press("Enter")
+
+    teacher.keyboard.press("Escape")
+
+    expect(teacher.locator("#seat-status")).to_have_text("Put back.")
+    expect(unseated).to_be_focused()
+
+
 # ---------------------------------------------------------------- the operator's pages
 
 
