@@ -65,7 +65,7 @@ const chimedAt = new Map(); // by card: when its request for help last chimed
 const pendingHighlights = new Set(); // announced cards that cannot be highlighted until the list unfreezes
 let listPointerType = null; // the type of the pointer that is over the list, or that touched it last
 let movedAt = 0; // when a finger, the mouse or a key was last used
-let tapped = null; // the card whose button was pressed last: the only one that updates while the list is frozen
+const tapped = []; // the cards whose taps no picture shows yet: the only ones that update while the list is frozen
 let lastPress = { card: null, at: -Infinity }; // the last press of a button in a list, with its event timeStamp
 const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
@@ -124,8 +124,7 @@ async function refresh(isRoutine = false) {
   loading = true;
   requestedAt = Date.now();
   isBehind = false;
-  const card = tapped; // only a picture requested after the tap reflects it
-  tapped = null;
+  const cards = [...tapped]; // only a picture requested after a tap reflects it
   try {
     const response = await fetch(root.dataset.fragment, {
       headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
@@ -139,21 +138,21 @@ async function refresh(isRoutine = false) {
       return;
     }
     if (!response.ok) throw new Error(String(response.status));
-    if (response.status === 204) { isBehind = true; isOwed ||= !isRoutine; tapped ??= card; return; }
-    apply(await response.text(), card);
+    if (response.status === 204) { isBehind = true; isOwed ||= !isRoutine; return; }
+    apply(await response.text(), cards);
+    tapped.splice(0, cards.length);
     pictureAt = drawnAt = Date.now();
     isOwed = false;
     if (isOffline) connect();
     isOffline = false;
   } catch {
     isOffline = true;
-    tapped ??= card;
   } finally {
     loading = false;
     showFreshness();
     if (isRefreshQueued) {
       isRefreshQueued = false;
-      if (tapped === null) refreshSoon(); else refresh();
+      if (tapped.length === 0) refreshSoon(); else refresh();
     }
   }
 }
@@ -173,7 +172,7 @@ const mayReload = () => performance.getEntriesByType("navigation")[0]?.type !== 
 
 const isDrawn = (message) => message.cursor <= Number(cursor);
 
-function apply(html, card) {
+function apply(html, cards) {
   const fresh = parsed(html);
   // The login or the version has changed.
   if (fresh.dataset.login !== root.dataset.login && mayReload()) { location.reload(); return; }
@@ -183,7 +182,7 @@ function apply(html, card) {
   for (const [alert, message] of pushedAlerts) {
     if (isDrawn(message)) pushedAlerts.delete(alert); else addCard(message, fresh);
   }
-  show(fresh, ["halted", "archived", "pause", "tally", "snoozed", "map", "rest", "projected"], card);
+  show(fresh, ["halted", "archived", "pause", "tally", "snoozed", "map", "rest", "projected"], cards);
   calls = JSON.parse(fresh.dataset.calls);
   announce();
 }
@@ -192,7 +191,7 @@ function showPushed(message) {
   if (isDrawn(message)) return;
   pushedAlerts.set(message.alert.id, message);
   const fresh = (heldPicture ?? root).cloneNode(true);
-  if (addCard(message, fresh)) show(fresh, [], null);
+  if (addCard(message, fresh)) show(fresh, [], []);
   if (message.call) setTimeout(announce, GATHER_MS);
 }
 
@@ -213,13 +212,13 @@ function addCard(message, fresh) {
   return true;
 }
 
-function show(fresh, parts, card) {
+function show(fresh, parts, cards) {
   const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
   const before = topOf("rest");
   for (const id of parts) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
-  if (card !== null) replaceCard(card, fresh);
+  for (const card of cards) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
-  if (card !== null && document.activeElement === toasts) cardIn(root, card)?.focus({ preventScroll: true });
+  if (cards.length > 0 && document.activeElement === toasts) cardIn(root, cards.at(-1))?.focus({ preventScroll: true });
   showMinutes();
   moveSeatTabStop();
   // If the teacher has scrolled past the list, keep their position when its height changes.
@@ -423,7 +422,7 @@ pill.addEventListener("click", (event) => {
 });
 
 function releaseIfUnfrozen() {
-  if (heldPicture && !frozen()) show(heldPicture, [], null);
+  if (heldPicture && !frozen()) show(heldPicture, [], []);
 }
 
 // Ignore the second tap of a double tap, unless both are on one card. The first may close a card or its menu, or move
@@ -445,7 +444,8 @@ toasts.addEventListener("htmx:beforeRequest", () => { if (toasts.querySelector("
 document.body.addEventListener("htmx:afterRequest", (event) => {
   if (event.detail.requestConfig.verb === "get") return;
   const pressed = event.detail.requestConfig.elt; // an undo button has already been removed, with its toast
-  tapped = pressed.closest("[data-card]")?.dataset.card ?? pressed.closest("[data-about]")?.dataset.about ?? null;
+  const card = pressed.closest("[data-card]")?.dataset.card ?? pressed.closest("[data-about]")?.dataset.about;
+  if (card) tapped.push(card);
   const menu = event.target.closest?.("details");
   if (menu) shut(menu); // a choice has been made
   if (timer !== null) { clearTimeout(timer); timer = null; }

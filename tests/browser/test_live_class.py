@@ -163,7 +163,7 @@ def test_pushed_card_survives_an_older_fragment_after_a_second_update(teacher: P
     told(page, card, cursor=1000, rank=-1)
     told(page, card, cursor=1001, rank=-1)
 
-    page.evaluate("(html) => apply(html, null)", older)
+    page.evaluate("(html) => apply(html, [])", older)
 
     expect(card).to_be_visible()
 
@@ -267,6 +267,25 @@ def test_undo_updates_the_card_while_the_pointer_is_over_the_list(teacher: Page,
     page.locator("#toasts").get_by_role("button", name="Undo").dispatch_event("click")
 
     expect(card_of(page, name)).to_contain_text("Asked for help")
+
+
+def test_every_card_tapped_during_one_slow_refresh_updates_in_a_frozen_list(
+    teacher: Page, demo: Demo
+) -> None:
+    page = opened(teacher, demo)
+    names = [asking(page, demo, pupil) for pupil in demo.student_ids[:3]]
+    held: list[Route] | None = []
+    page.route("**/fragment/", lambda picture: picture.continue_() if held is None else held.append(picture))
+
+    for name in names:
+        card_of(page, name).press("w")
+        expect(page.locator("#toasts")).to_contain_text(name)
+    late, held = held, None
+    for picture in late:
+        picture.continue_()
+
+    expect(card_of(page, names[-1])).to_contain_text("Helping")
+    assert page.locator("#signals .signal-helping").count() == 3
 
 
 def test_help_can_be_recorded_after_the_signal_has_ended(teacher: Page, demo: Demo) -> None:
@@ -573,7 +592,7 @@ def test_note_above_the_list_is_held_back_while_the_list_is_frozen(teacher: Page
     page.route("**/fragment/", lambda one: one.fulfill(status=204))
     until(page, "!loading")
 
-    page.evaluate("(html) => apply(html, null)", noted)
+    page.evaluate("(html) => apply(html, [])", noted)
 
     assert card.bounding_box() == before
     page.mouse.move(0, 0)
@@ -1027,7 +1046,7 @@ def test_stale_fragment_does_not_announce_a_withdrawn_help_request_again(teacher
     demo.asks_for_help(pupil, takes_back=True)
     expect(page).not_to_have_title(re.compile(r"^\("))
 
-    page.evaluate("(html) => apply(html, null)", late)
+    page.evaluate("(html) => apply(html, [])", late)
 
     assert page.evaluate("[calls.length, lit, document.title === TITLE]") == [1, 1, True]
 

@@ -35,7 +35,7 @@ ANOTHER_VERSION_ANSWERS = """(isLive) => {
   const theirs = document.cloneNode(true);
   const marked = theirs.querySelector("[data-login]");
   marked.dataset.login = "another";
-  apply(isLive ? marked.outerHTML : theirs, null);
+  apply(isLive ? marked.outerHTML : theirs, []);
   return isLeaving;
 }"""
 SCREEN_IS_LOCKED = """
@@ -145,7 +145,7 @@ def test_offline_badge_shows_when_the_last_fragment_was_rendered(live: Page) -> 
     live.route("**/fragment/", lambda one: one.abort())
     until(live, "refresh().then(() => badge.dataset.state === 'offline')")
 
-    live.evaluate("(html) => { apply(html, null); window.passed = 15.5 * 3600000; }", picture)
+    live.evaluate("(html) => { apply(html, []); window.passed = 15.5 * 3600000; }", picture)
 
     expect(live.locator("#fresh")).to_have_text("offline since 3 Nov 15:40")
 
