@@ -178,14 +178,12 @@ class EnrollmentFormSet(NamedFormSet):
 
     def save_existing_objects(self, commit: bool = True) -> list[Enrollment]:  # noqa: FBT001, FBT002
         """Free the seats that are given up first, because the database checks each row as it is saved."""
-        for form in self.initial_forms:
-            if not form.has_changed():  # This is also how Django ignores a user who may only view the rows.
-                continue
-            row = Enrollment.objects.filter(pk=form.instance.pk)
+        # `has_changed` is also how Django ignores a user who may only view the rows.
+        for form in (form for form in self.initial_forms if form.has_changed()):
             if "seat" in form.changed_data or form in self.deleted_forms:
-                row.update(seat="")
-            elif "ended_on" in form.changed_data and form.instance.ended_on:
-                row.update(ended_on=form.instance.ended_on)
+                services.free_seats([form.instance])
+            elif form.instance.ended_on:
+                save_changed(form.instance, form, change=True)
         return super().save_existing_objects(commit)
 
 

@@ -208,13 +208,17 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
         plan = {student_id: seats.get(student_id, row.seat) for student_id, row in rows.items()}
         moved = [row for student_id, row in rows.items() if plan[student_id] != row.seat]
         _check_seats(plan, moved={row.student_id for row in moved})
-        # Clear the old seats first, so that two students can swap without violating uniqueness.
-        Enrollment.objects.filter(pk__in=[row.pk for row in moved]).update(seat="")
+        free_seats(moved)
         for row in moved:
             row.seat = plan[row.student_id]
         Enrollment.objects.bulk_update(moved, ["seat"])
         hint_after_commit(classroom.pk, seq, kind="class")
     return plan
+
+
+def free_seats(rows: Collection[Enrollment]) -> None:
+    """Clear the stored seats of `rows`, so that the same transaction can swap them without violating uniqueness."""
+    Enrollment.objects.filter(pk__in=[row.pk for row in rows]).update(seat="")
 
 
 def _check_seats(plan: Mapping[str, str], *, moved: set[str]) -> None:
