@@ -74,6 +74,9 @@ class Api:
         self._session = aiohttp.ClientSession(
             connector=connector, headers={"Authorization": f"Bearer {self._key}"}, trust_env=False
         )
+        # aiohttp silently repeats a PUT or DELETE whose connection breaks, which would hide that the first may
+        # have been applied. It has no public switch for that.
+        self._session._retry_connection = False  # noqa: SLF001
         return self
 
     async def __aexit__(self, *error: object) -> None:

@@ -1,13 +1,14 @@
 """The traffic of `verify`: it provokes the cases being checked, and reports a watcher that got no events."""
 
 import asyncio
+from contextlib import closing, suppress
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from coordination.verify import run, traffic
 from coordination.verify.history import read
-from coordination.verify.traffic import Load, Names, Recorder, Traffic
+from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
 from tests.verify.histories import seen
 
 
@@ -80,3 +81,24 @@ def test_completions_with_unknown_outcomes_do_not_stop_the_enqueuers(answer, goe
 
     assert (client.do.call_args.args[0] == "task.enqueue") is goes_on
     assert load.open_tasks == load.load.open_tasks_max
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_attempt_whose_connection_breaks_is_unknown_and_not_sent_again(method) -> None:
+    """The 404 of a silent retry would deny a deletion that a web process made just before it was killed."""
+    requests: list[bytes] = []
+
+    async def hang_up_on_the_second(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            while True:
+                requests.append(await reader.readuntil(b"\r\n\r\n"))
+                if len(requests) == 2:
+                    return
+                writer.write(b"HTTP/1.1 404 Not Found\r\nContent-Length: 0\r\n\r\n")
+
+    server = await asyncio.start_server(hang_up_on_the_second, "127.0.0.1", 0)
+    async with server, Api([f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"], "key") as api:
+        await api.attempt("GET", "tasks/t")
+        answer = await api.attempt(method, "tasks/t")
+
+    assert (answer, len(requests)) == (None, 2)
