@@ -33,7 +33,7 @@ from coordination.errors import (
     RejectedError,
     Stored,
 )
-from coordination.log.client import async_node_client, node_client
+from coordination.log.client import async_node_client
 from coordination.log.protocol import sub_id
 from coordination.machine.commands import TaskEnqueue
 from coordination.machine.kinds import DependencyPolicy, RejectionCode, TaskStatus, Tier
@@ -47,7 +47,7 @@ from coordination.models import (
     new_id,
 )
 from coordination.offers import cancelled_among, dependencies_of, offer_of
-from coordination.selectors import wait_until_projected, wait_until_projected_async
+from coordination.selectors import latest_revision, wait_until_projected, wait_until_projected_async
 from coordination.services.submitting import (
     accepted,
     as_json_text,
@@ -312,7 +312,7 @@ def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
     """
     found = _sessions_with_rows(names)
     if len(found) < len(names):
-        wait_until_projected(node_client().latest_revision(), CATCH_UP_S)
+        wait_until_projected(latest_revision(), CATCH_UP_S)
         found = _sessions_with_rows(names)
     return found
 

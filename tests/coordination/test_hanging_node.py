@@ -176,8 +176,7 @@ def test_status_from_an_isolated_node_is_marked_stale(cluster):
 async def test_async_calls_and_long_polls_fail_over_quickly_from_a_hung_node(cluster):
     cluster.wait_until_ready()
     node, _ = followers(cluster)
-    client = AsyncNodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
-    try:
+    async with async_client_of(preferring(cluster, node)) as client:
         await client.status()  # opens a connection; a command would also move the client to the leader
         (session,) = cluster.client().submit(
             [SessionRegister(request_id=os.urandom(16), session_id="s", session_name=os.urandom(4).hex())]
@@ -197,8 +196,6 @@ async def test_async_calls_and_long_polls_fail_over_quickly_from_a_hung_node(clu
             took_s = time.monotonic() - begun_s
             (polled,) = await polling
             polled_s = time.monotonic() - begun_s
-    finally:
-        await client.close()
 
     assert all(isinstance(outcome, Accepted) for (outcome,) in answers)
     assert took_s < LEFT_S

@@ -178,12 +178,14 @@ class EnrollmentFormSet(NamedFormSet):
 
     def save_existing_objects(self, commit: bool = True) -> list[Enrollment]:  # noqa: FBT001, FBT002
         """Free the seats that are given up first, because the database checks each row as it is saved."""
+        given_up = []
         # `has_changed` is also how Django ignores a user who may only view the rows.
         for form in (form for form in self.initial_forms if form.has_changed()):
             if "seat" in form.changed_data or form in self.deleted_forms:
-                services.free_seats([form.instance])
+                given_up.append(form.instance)
             elif form.instance.ended_on:
                 save_changed(form.instance, form, change=True)
+        services.free_seats(given_up)
         return super().save_existing_objects(commit)
 
 
