@@ -522,6 +522,19 @@ def test_card_opens_on_an_item_that_the_headlines_of_the_episodes_do_not_name():
     assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
 
 
+def test_card_opens_when_open_episodes_reach_an_item_that_a_held_signal_already_names():
+    pupils = [Pupil(f"stuck-{index}").answers("--+--+--+-+") for index in range(4)]
+    for pupil in pupils:
+        for second in (120, 121, 122):
+            pupil.does(second, "hint", item="7")
+        pupil.does(124, "error", 3, item="7")
+
+    state, _ = run(*pupils, until_s=130)
+
+    assert {each.family for each in classroom.open_episodes(state)} == {SignalFamily.ACCURACY}
+    assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
+
+
 @pytest.mark.parametrize("skill", ["", "fractions"])
 def test_card_still_stands_for_its_students_when_their_headlines_no_longer_name_its_item(skill):
     pupils = [

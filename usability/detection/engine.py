@@ -485,12 +485,11 @@ def _store_family(
     student: StudentState, family: SignalFamily, after: FamilyState, changes: episodes.Changes
 ) -> list[Output]:
     record = student.record
+    if changes and class_stuck.has_new_topic(record.families.get(family, FamilyState()).active, after.active):
+        changes = tuple(msgspec.structs.replace(change, has_new_topic=True) for change in changes)
     record.families[family] = after
     student.has_episode = any(state.episode for state in record.families.values())
-    topics = class_stuck.topics_seen(raised_signals(student))
-    if topics.keys() - student.topics_seen_ms:
-        changes = tuple(msgspec.structs.replace(change, has_new_topic=True) for change in changes)
-    student.topics_seen_ms = topics
+    student.topics_seen_ms = class_stuck.topics_seen(raised_signals(student))
     if family != SignalFamily.REFERENCE:  # a reference episode must not lead to a recovery card
         for change in changes:
             record.last_episode_ms = max(record.last_episode_ms, change.episode.changed_ms)

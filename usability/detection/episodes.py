@@ -83,8 +83,7 @@ class EpisodeChange(msgspec.Struct, frozen=True):
     change: Change
     episode: Episode
     signals: tuple[Signal, ...] = ()  # the family's signals that are raised afterwards
-    # Whether its item or skill changed, or the student has only now begun to count towards a card on one.
-    has_new_topic: bool = False
+    has_new_topic: bool = False  # see `class_stuck.has_new_topic`
 
 
 class FamilyState(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -256,9 +255,7 @@ def _update_episode(
         changed_ms=at_ms,
     )
     change: Change = "escalated" if severity != episode.severity else "updated"
-    has_moved = (lead.item, lead.skill) != (episode.item, episode.skill)
-    changes = (EpisodeChange(change, changed, state.active, has_moved),)
-    return msgspec.structs.replace(state, episode=changed), changes
+    return msgspec.structs.replace(state, episode=changed), (EpisodeChange(change, changed, state.active),)
 
 
 def headline(active: tuple[Signal, ...]) -> Signal:
