@@ -734,11 +734,11 @@ def test_sliding_answer_window_sets_the_strength_but_keeps_the_onset(detector, p
 
 
 def test_asked_for_help_raises_at_once_and_counts_repeats():
-    pupil = Pupil().does(10, "help_request", item="5").does(60, "help_request", item="5")
+    pupil = Pupil().does(10, "help_request", item="5").does(60, "help_request", item="9")
 
     assert timeline(signals_of(ASKED_FOR_HELP, pupil)) == [
         (10.0, "Asked for help on item 5"),
-        (60.0, "Asked for help 2 times on item 5"),
+        (60.0, "Asked for help 2 times, last on item 9"),
     ]
 
 

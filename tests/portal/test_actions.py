@@ -359,10 +359,10 @@ def test_help_card_shows_the_item_the_student_was_working_on(as_alice, classroom
         app_name="fractions-lab",
         alert_type="help",
         severity="critical",
-        details={"reason": "Asked for help 2 times on item 8"},
+        details={"reason": "Asked for help 2 times, last on item 8"},
     )
 
-    assert ">Asked for help 2 times on item 8. The pupil’s screen says" in live(as_alice, classroom)
+    assert ">Asked for help 2 times, last on item 8. The pupil’s screen says" in live(as_alice, classroom)
 
 
 def test_action_works_on_an_alert_from_another_class_of_the_same_teacher(as_alice, alice, classroom, alert):

@@ -90,9 +90,9 @@ class AskedForHelp(Detector[AskedForHelpState, AskedForHelpParams]):
             ids=with_evidence_id(state.ids, observation.id),
             item=observation.item,
         )
-        template = (
-            "Asked for help{on_item}" if after.requests == 1 else "Asked for help {times} times{on_item}"
-        )
+        template = "Asked for help{on_item}"
+        if after.requests > 1:
+            template = "Asked for help {times} times" + (", last{on_item}" if after.item else "")
         signal = self.raised(
             at_ms=observation.at_ms,
             since_ms=after.since_ms,
