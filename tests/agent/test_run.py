@@ -315,6 +315,10 @@ def test_result_over_the_body_limit_fails_the_task_without_being_sent(server, ag
     assert failed.body["retryable"] is False
 
 
+def test_body_limit_is_that_of_the_api(settings):
+    assert gaia_agent.BODY_BYTES_MAX == settings.DATA_UPLOAD_MAX_MEMORY_SIZE
+
+
 def test_task_is_skipped_if_its_claim_is_stale_at_start(server, agent):
     server.with_tasks(task(1)).on("POST tasks/t1/start", problem(412, "stale-token"))
 

@@ -265,6 +265,25 @@ async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, mo
     assert took_s < ATTEMPT_TIMEOUT_S - 1
 
 
+async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cluster, monkeypatch):
+    """A leader that reports its status but fails commands would otherwise delay one batch after each search."""
+    monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.0)
+    monkeypatch.setattr("coordination.log.client.LEADER_FAILED_S", 3600.0)
+    cluster.wait_until_ready()
+    node, _ = followers(cluster)
+
+    async with async_client_of(preferring(cluster, node)) as client:
+        leader_id = await submit_until_at_the_leader(client)
+        with hanging(next(one for one in cluster.nodes if one.node_id == leader_id)):
+            await client.submit([wish()])
+        cluster.wait_until_ready()
+        cluster.client().transfer(leader_id)  # the node in use is now a follower, which prompts a search
+        for _ in range(50):
+            await client.submit([wish()])
+
+    assert not client._nodes.leader
+
+
 async def test_commands_stay_with_a_follower_if_the_leader_is_not_listed(cluster, monkeypatch):
     monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.0)
     cluster.wait_until_ready()
