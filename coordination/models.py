@@ -570,6 +570,9 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         This is a repair. The state machine releases expired claims on its ticks, so a row that still shows
         one this late has drifted. The lost claim counts as a retry, and its attempt ends. Finished tasks are
         never touched.
+
+        Call it only while the projection has caught up with a cluster that has a leader. Otherwise the claim
+        may still be live, and its next renewal would not fit the reset row, which stops the projection.
         """
         due = (now or timezone.now()) - timedelta(seconds=grace_s)
         task_ids = list(self.expired_claims(due).select_for_update().values_list("pk", flat=True))
