@@ -102,6 +102,7 @@ class OpenFile:
 
     def __init__(self, path: Path, descriptor: int, size: int) -> None:
         self._path, self._descriptor, self.size, self._reserved = path, descriptor, size, size
+        self._synced = size
 
     def write(self, data: bytes) -> None:
         """Append `data`. On failure, truncate the file to its previous length."""
@@ -126,11 +127,16 @@ class OpenFile:
             self._reserved += step
 
     def sync(self) -> None:
-        """Make everything written durable, or raise DiskFailed."""
+        """Make everything written durable, or cut it off and raise DiskFailed."""
         try:
             os.fdatasync(self._descriptor)
         except OSError as error:
+            # Linux keeps the unwritten pages in its cache, marked as clean. A restart would read them back,
+            # sync without an error, and append after a hole.
+            with contextlib.suppress(OSError):
+                os.ftruncate(self._descriptor, self._synced)
             raise _disk_failed(error, f"syncing {self._path.name}") from error
+        self._synced = self.size
 
     def close(self) -> None:
         """Close the file."""

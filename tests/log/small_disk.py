@@ -1,4 +1,4 @@
-"""A small real file system (a tmpfs) for tests of a full disk."""
+"""Small real file systems for tests of a full disk, and of one whose writes fail."""
 
 from __future__ import annotations
 
@@ -48,5 +48,27 @@ def small_disk(path: Path, mebibytes: int = 12) -> Iterator[SmallDisk]:
         pytest.skip(f"the small file system cannot be mounted: {done.stderr.strip()}")
     try:
         yield SmallDisk(path)
+    finally:
+        subprocess.run(["umount", "--lazy", str(path)], check=False, timeout=10)
+
+
+@contextlib.contextmanager
+def thin_volume(path: Path, pool: SmallDisk) -> Iterator[None]:
+    """Mount an ext4 at `path` whose blocks come from `pool`, or skip the test if that is not possible.
+
+    While the pool is full, a write to new blocks succeeds and only its sync fails, as on a failing disk.
+    """
+    path.mkdir()
+    image = str(pool.path / "image")
+    try:
+        for command in (
+            ["mkfs.ext4", "-q", "-b", "4096", "-O", "^has_journal", image, "32m"],
+            ["mount", "-o", "loop", image, str(path)],
+        ):
+            subprocess.run(command, capture_output=True, timeout=30, check=True)
+    except (FileNotFoundError, subprocess.CalledProcessError) as error:
+        pytest.skip(f"the volume cannot be mounted: {error}")
+    try:
+        yield
     finally:
         subprocess.run(["umount", "--lazy", str(path)], check=False, timeout=10)

@@ -3,6 +3,7 @@
 import errno
 import itertools
 import random
+from contextlib import closing
 
 import pytest
 from hypothesis import example, given, settings
@@ -10,6 +11,7 @@ from hypothesis import strategies as st
 
 from coordination.log.disk import DataDirectory, DirectoryInUse, DiskFailed, DiskFull
 from coordination.log.journal import Journal, JournalDamaged, read_batches
+from tests.log.small_disk import small_disk, thin_volume
 from tests.log.world import PowerLost, SimDisk, SimFile
 
 State = tuple[list[tuple[bytes, int, int]], int, str | None]
@@ -462,6 +464,23 @@ def test_failed_fsync_raises_disk_failed(tmp_path, monkeypatch) -> None:
         with pytest.raises(DiskFailed, match="check the disk, then restart the node"):
             journal.sync()
     folder.close()
+
+
+def test_restart_after_a_failed_fsync_does_not_recover_the_batch_from_the_page_cache(tmp_path) -> None:
+    """The kernel keeps the pages that it could not write, and a later sync succeeds without them."""
+    data_dir = tmp_path / "volume" / "data"
+    with small_disk(tmp_path / "pool") as pool, thin_volume(data_dir.parent, pool):
+        with closing(DataDirectory(data_dir)) as folder, closing(Journal(folder)) as journal:
+            journal.add(b"\0kept", 1, 1)
+            journal.sync()
+            pool.fill()
+            journal.add(b"\0never on the disk" * 10_000, 2, 1)
+            with pytest.raises(DiskFailed):
+                journal.sync()
+        pool.free()
+
+        with closing(DataDirectory(data_dir)) as folder, closing(Journal(folder)) as journal:
+            assert journal.last_index == 1
 
 
 @pytest.mark.parametrize(
