@@ -398,22 +398,22 @@ class PeerLinks:
         return True
 
     def _accept(self) -> None:
+        """Accept one connection. Accepting until none is left would let a flood keep the member from its step."""
         assert self._listening is not None, "only a listening member accepts"
         try:
-            while True:
-                accepted, _ = self._listening.accept()
-                strangers = [link for link in self._links if link.session is None and not link.dialled]
-                if len(strangers) >= MAX_STRANGERS:
-                    # Evict the oldest. If we rejected the newest, a client that held every slot could lock
-                    # the members out.
-                    detail = f"{len(strangers)} connections have not authenticated yet"
-                    self._record_failure("too_many_strangers", "", detail)
-                    self._close(
-                        min(strangers, key=lambda link: link.number),
-                        "evicted for a newer unauthenticated connection",
-                    )
-                accepted.setblocking(False)
-                self._add(accepted, Handshake(self._secret, self._node_id), "", self._clock())
+            accepted, _ = self._listening.accept()
+            strangers = [link for link in self._links if link.session is None and not link.dialled]
+            if len(strangers) >= MAX_STRANGERS:
+                # Evict the oldest. If we rejected the newest, a client that held every slot could lock
+                # the members out.
+                detail = f"{len(strangers)} connections have not authenticated yet"
+                self._record_failure("too_many_strangers", "", detail)
+                self._close(
+                    min(strangers, key=lambda link: link.number),
+                    "evicted for a newer unauthenticated connection",
+                )
+            accepted.setblocking(False)
+            self._add(accepted, Handshake(self._secret, self._node_id), "", self._clock())
         except BlockingIOError:
             return
         except OSError as error:

@@ -407,6 +407,24 @@ def test_unauthenticated_connections_cannot_lock_out_a_member(monkeypatch) -> No
         poll_until(lambda: first.heard.up and second.heard.up, first, second, limit_s=5.0)
 
 
+def test_flood_of_connections_does_not_keep_a_member_from_its_step(monkeypatch) -> None:
+    with two() as (first, _), ExitStack() as strangers:
+        accepted = []
+
+        def connect_again(*args: str, **named: str) -> Handshake:
+            accepted.append(args)
+            if len(accepted) < 100:
+                strangers.enter_context(stranger(first))
+            return Handshake(*args, **named)
+
+        monkeypatch.setattr(transport, "Handshake", connect_again)
+        strangers.enter_context(stranger(first))
+
+        poll_until(lambda: accepted, first)
+
+        assert len(accepted) < transport.MAX_STRANGERS
+
+
 @pytest.mark.parametrize("address", ["nonsense", "a..b:7400", "127.0.0.1:99999", "127.0.0.1:²", ":7400"])
 def test_invalid_peer_address_counts_as_unreachable_without_crashing(address: str) -> None:
     # The smaller id dials, so n1 dials the invalid address of n9.
