@@ -541,10 +541,9 @@ class PeerLinks:
         """Count a failure. Logging is throttled, because a misconfigured peer retries constantly."""
         self.counters[reason] = self.counters.get(reason, 0) + 1
         now = self._clock()
-        if now - self._logged.get((reason, peer), float("-inf")) >= LOG_EVERY_S:
-            if len(self._logged) > 1000:
-                self._logged.clear()
-            self._logged[(reason, peer)] = now
+        key = reason, peer if peer in self._dials else ""  # a stranger can give a new name each time
+        if now - self._logged.get(key, float("-inf")) >= LOG_EVERY_S:
+            self._logged[key] = now
             log.warning("peer_refused", extra={"reason": reason, "peer": peer, "detail": detail})
 
     def _close(self, link: _Link, reason: str) -> None:

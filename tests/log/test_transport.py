@@ -425,6 +425,17 @@ def test_flood_of_connections_does_not_keep_a_member_from_its_step(monkeypatch) 
         assert len(accepted) < transport.MAX_STRANGERS
 
 
+def test_stranger_cannot_flood_the_log_by_changing_its_name(caplog) -> None:
+    with closing((end := End("n1", {"n1": free_ports(1)[0]})).links):
+        for number in range(5):
+            with stranger(end) as connection:
+                hello = Handshake("not the secret", f"name-{number}", dials="n1").hello()
+                connection.sendall(transport.LENGTH.pack(len(hello)) + hello)
+        poll_until(lambda: end.links.counters.get("unproved") == 5, end)
+
+    assert caplog.messages == ["peer_refused"]
+
+
 @pytest.mark.parametrize("address", ["nonsense", "a..b:7400", "127.0.0.1:99999", "127.0.0.1:²", ":7400"])
 def test_invalid_peer_address_counts_as_unreachable_without_crashing(address: str) -> None:
     # The smaller id dials, so n1 dials the invalid address of n9.
