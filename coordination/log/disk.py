@@ -210,6 +210,7 @@ class DataDirectory:
         """Replace a file's content atomically: write a temporary file, sync, rename, and sync the directory."""
         temporary = self._path / f"{name}{TEMPORARY_SUFFIX}"
         try:
+            temporary.touch(0o600)
             with temporary.open("wb") as file:
                 file.write(data)
                 file.flush()

@@ -451,6 +451,14 @@ def test_full_disk_raises_disk_full_and_keeps_synced_entries(tmp_path, monkeypat
     folder.close()
 
 
+def test_files_are_private_even_in_a_directory_that_is_not(tmp_path) -> None:
+    with closing(DataDirectory(tmp_path)) as folder:
+        folder.create("segment", b"entries").close()
+        folder.replace("snapshot", b"state")
+
+    assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
+
+
 def test_failed_fsync_raises_disk_failed(tmp_path, monkeypatch) -> None:
     folder = DataDirectory(tmp_path)
     journal = Journal(folder)
