@@ -28,7 +28,6 @@ ATTEMPT_TIMEOUT_S = 8.0
 OPERATION_DEADLINE_S = 20.0
 RETRY_PAUSE_S = 0.25
 PAGE = 500
-EVENTS_MAX = 2_000_000
 PAGES_MAX = 10_000
 WATCH_PAUSE_S = 0.3
 STREAM_READ_S = 40.0
@@ -890,7 +889,8 @@ def _has_seen_all(traffic: Traffic, name: str) -> bool:
 
 
 def _note(traffic: Traffic, name: str, events: list[dict[str, Any]]) -> None:
-    if len(traffic.seen) < EVENTS_MAX:
+    """Record the events, up to as many for each watcher as `all_events` can fetch to compare them with."""
+    if len(traffic.seen) < traffic.load.watchers * PAGES_MAX * PAGE:
         traffic.seen.extend(seen_of(name, event) for event in events)
 
 

@@ -121,6 +121,13 @@ print("127.0.0.1" in found.allowed_hosts, found.metrics_addr)
     assert said.split() == [b"True", b"None"]
 
 
+def test_run_whose_record_would_be_too_long_to_check_is_refused(monkeypatch) -> None:
+    monkeypatch.setattr("coordination.verify.run.on_ephemeral_system", Mock(side_effect=AssertionError))
+
+    with pytest.raises(CommandError, match=r"--minutes.*at most 240"):
+        call_command("verify", "--minutes=1440", "--network=proxies")
+
+
 def test_upgrade_from_a_checkout_without_a_venv_is_refused(tmp_path: Path) -> None:
     with pytest.raises(CommandError, match=r"--upgrade-from.*make venv"):
         call_command("verify", "--upgrade-from", str(tmp_path))

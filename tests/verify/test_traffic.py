@@ -102,3 +102,17 @@ async def test_attempt_whose_connection_breaks_is_unknown_and_not_sent_again(met
         answer = await api.attempt(method, "tasks/t")
 
     assert (answer, len(requests)) == (None, 2)
+
+
+def test_watchers_keep_as_many_events_as_the_history_can_have() -> None:
+    """An event that is dropped from the record would be reported as one that the watcher did not receive."""
+    load = quiet_traffic()
+    load.seen = [seen("w", 1, "lock_acquired", "l")] * (
+        load.load.watchers * traffic.PAGES_MAX * traffic.PAGE - 1
+    )
+
+    traffic._note(
+        load, "w", [{"index": 2, "sequence": 0, "kind": "lock_expired", "subject": "l", "data": {}}]
+    )
+
+    assert load.seen[-1].index == 2

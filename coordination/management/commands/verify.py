@@ -22,7 +22,8 @@ from gaia_site.arguments import HELP_COLUMNS, add_notes, site_url
 from gaia_site.embedded.binaries import EmbeddedServerError
 
 NODES_MAX = 9
-MINUTES_MAX = 24 * 60.0
+MINUTES_MAX = 4 * 60.0
+"""The clients' think time allows under 300 calls a second, so a run of this length fits `history.LINES_MAX`."""
 
 NOTES = f"""\
 kinds of fault:
@@ -62,7 +63,8 @@ class Command(BaseCommand):
             "--minutes",
             type=float,
             default=1.0,
-            help="how long the traffic lasts, not counting start-up and the final checks (default: 1)",
+            help="how long the traffic lasts, not counting start-up and the final checks; at most"
+            f" {MINUTES_MAX:.0f} (default: 1)",
         )
         parser.add_argument(
             "--seed", type=int, help="seed for the traffic and the faults, to repeat a run (default: random)"
