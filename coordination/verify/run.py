@@ -447,9 +447,10 @@ def _check_record(record: Record) -> list[Result]:
 
 
 def _save_record(folder: Path, record: Record, found: Verdict) -> None:
-    with (folder / "watchers.jsonl").open("wb") as lines:
-        for seen in (*(record.events or ()), *record.watched):
-            lines.write(msgspec.json.encode(seen) + b"\n")
+    if record.events is not None:  # an empty file would tell `recheck` that every event was lost
+        with (folder / "watchers.jsonl").open("wb") as lines:
+            for seen in (*record.events, *record.watched):
+                lines.write(msgspec.json.encode(seen) + b"\n")
     final = {"lease_s": record.lease_s, "slack_s": record.slack_s, "is_drained": record.is_drained}
     (folder / "final.json").write_bytes(
         msgspec.json.encode(

@@ -18,7 +18,7 @@ from coordination.verify.faults import Faults, PlannedFault
 from coordination.verify.history import OPS, encode, read
 from coordination.verify.network import Proxies
 from coordination.verify.promises import Finding, Record, Result
-from coordination.verify.run import recheck
+from coordination.verify.run import _save_record, recheck
 from coordination.verify.verdict import Verdict, as_json
 from tests.running import ROOT, inherited
 from tests.verify.histories import Script
@@ -166,6 +166,20 @@ def test_recheck_keeps_a_failed_convergence_result(tmp_path: Path) -> None:
 
     assert [result for result in again.results if not result.held] == [differ]
     assert (again.held, again.nodes) == (False, 3)
+
+
+@pytest.mark.parametrize(("events", "held"), [(None, True), ([], False)], ids=["not fetched", "empty"])
+def test_recheck_misses_events_only_if_they_were_fetched(tmp_path: Path, events, held: bool) -> None:
+    script = Script()
+    script.acquire(0, 1, "a", 5)
+    (tmp_path / "history.jsonl").write_bytes(b"".join(map(encode, script.operations)))
+    first = Verdict("run", 7, "throw-away", 3, "proxies", 1.0, str(tmp_path), {}, (), [])
+    _save_record(tmp_path, script.record(events=events), first)
+
+    again = {result.check: result for result in recheck(tmp_path).results}
+
+    assert again["facts"] == script.results(events=events)["facts"]
+    assert again["facts"].held is held
 
 
 def test_single_node_run_notes_the_faults_it_did_not_try(tmp_path: Path, monkeypatch) -> None:
