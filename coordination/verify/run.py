@@ -243,7 +243,7 @@ async def _drain_and_fetch(
     events: list[Seen] | None = None
     try:
         if not await traffic.drain(load, DRAIN_TIMEOUT_S):
-            troubles.append(f"{load.open_tasks} acknowledged tasks were not completed in time")
+            troubles.append(f"{load.open_tasks} tasks were not completed in time")
         final = await traffic.all_tasks(load.api, load.names.task_type, "status", "idempotency_key")
         events = await traffic.all_events(load.api, after)
         load.watch_until = events[-1].index if events else after

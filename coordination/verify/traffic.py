@@ -14,6 +14,7 @@ import time
 import uuid
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -337,7 +338,7 @@ class Traffic:
         return found
 
     def note_enqueued(self, task: str) -> None:
-        """Record that a task's enqueue was acknowledged."""
+        """Record that a task is known to exist."""
         if task not in self._completed:
             self._open.add(task)
 
@@ -357,7 +358,7 @@ class Traffic:
 
     @property
     def open_tasks(self) -> int:
-        """The number of acknowledged tasks that are not yet known to be completed."""
+        """The number of tasks that are known to exist, but not yet known to be completed."""
         return len(self._open)
 
 
@@ -773,7 +774,12 @@ async def _complete(client: Client, task: str, token: int) -> None:
 
 
 async def drain(traffic: Traffic, deadline_s: float) -> bool:
-    """Complete all remaining acknowledged tasks with one client; return whether that finished in time."""
+    """Complete all remaining tasks with one client; return whether that finished in time."""
+    # An enqueue with an unknown outcome may have stored its task, and no later session could claim it.
+    with suppress(Refused):
+        for task_id, row in (await all_tasks(traffic.api, traffic.names.task_type, "status")).items():
+            if row["status"] != "completed":
+                traffic.note_enqueued(task_id)
     client = traffic.client("drain")
     traffic.stopping.clear()
     ends_s = time.monotonic() + deadline_s

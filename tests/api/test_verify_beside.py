@@ -44,6 +44,26 @@ async def test_interrupted_verify_against_completes_its_own_tasks(site, tmp_path
     assert {task["status"] for task in found} == {"completed"}
 
 
+async def test_verify_against_completes_a_task_whose_enqueue_was_not_acknowledged(
+    site, tmp_path, monkeypatch
+):
+    def enqueue_unrecorded(load):
+        body = {
+            "idempotency_key": load.names.task(1),
+            "task_type": load.names.task_type,
+            "required_capabilities": [load.names.capability],
+        }
+        return [load.api.ask("POST", "tasks", body)]
+
+    monkeypatch.setattr(Traffic, "roles", enqueue_unrecorded)
+    options = run.Options(base=tmp_path, seed=7, seconds=0.2)
+
+    found = await run.on_running_system(site.url, site.secrets["agent"], options, lambda line: None)
+
+    path = f"tasks?task_type={Names(found.run).task_type}&consistency=linearizable"
+    assert [task["status"] for task in site.agent("GET", path).json()["results"]] == ["completed"]
+
+
 async def test_verify_against_paces_heartbeats_to_fit_a_short_run(site, tmp_path, monkeypatch):
     intervals_s = []
     monkeypatch.setattr(Traffic, "roles", lambda load: intervals_s.append(load.heartbeat_s) or [])
