@@ -125,6 +125,7 @@ async function refresh(isRoutine = false) {
   requestedAt = Date.now();
   isBehind = false;
   const cards = [...tapped]; // only a picture requested after a tap reflects it
+  const messages = [...pushedAlerts.values()];
   try {
     const response = await fetch(root.dataset.fragment, {
       headers: { "X-Requested-With": "fetch", ...(isRoutine && { Prefer: "wait=0" }) },
@@ -139,7 +140,10 @@ async function refresh(isRoutine = false) {
     }
     if (!response.ok) throw new Error(String(response.status));
     if (response.status === 204) { isBehind = true; isOwed ||= !isRoutine; return; }
-    apply(await response.text(), cards);
+    const html = await response.text();
+    // The picture was requested after these messages, so it includes them, except for any that a failover has lost.
+    for (const [alert, message] of pushedAlerts) if (messages.includes(message)) pushedAlerts.delete(alert);
+    apply(html, cards);
     tapped.splice(0, cards.length);
     pictureAt = drawnAt = Date.now();
     isOwed = false;
@@ -371,7 +375,6 @@ const cardsOf = (cardCalls) => new Set(cardCalls.flatMap((call) => call.card ?? 
 function connect() {
   clearTimeout(nextAttempt);
   socket?.close();
-  pushedAlerts.clear(); // the new socket replays these, except for any that a failover has lost
   socketCursor = Number(cursor);
   lastMessageAt = Date.now();
   const scheme = location.protocol === "https:" ? "wss" : "ws";

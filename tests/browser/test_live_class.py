@@ -1051,6 +1051,19 @@ def test_stale_fragment_does_not_announce_a_withdrawn_help_request_again(teacher
     assert page.evaluate("[calls.length, lit, document.title === TITLE]") == [1, 1, True]
 
 
+def test_pushed_help_request_is_not_announced_again_after_a_reconnect(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script(CALLS_ARE_COUNTED)
+    teacher.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    page = opened(teacher, demo)
+    asking(page, demo, demo.student_ids[0])
+    expect(page).to_have_title(re.compile(r"^\(1\) "))
+
+    page.evaluate("connect(); announce()")  # The page's timer may fire before the new socket has replayed.
+
+    until(page, "socketCursor > Number(cursor)")
+    assert page.evaluate("announce(); lit") == 1
+
+
 def test_repeated_help_requests_flash_each_time_but_chime_once_a_minute(teacher: Page, demo: Demo) -> None:
     teacher.add_init_script(CALLS_ARE_COUNTED)
     page, pupil = opened(teacher, demo), demo.student_ids[0]
