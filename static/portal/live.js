@@ -463,7 +463,7 @@ document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
   const key = event.key.toLowerCase();
   if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
-  if (key === "u") { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
+  if (key === "u" && !toasts.hidden) { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
   const card = event.target.closest("[data-card]");
   if (card) onCardKey(card, key, event);
   else if (event.target.closest("#map .seats")) onSeatKey(event);

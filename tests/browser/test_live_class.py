@@ -1295,6 +1295,18 @@ def test_projector_mode_hides_toasts_that_name_a_student(teacher: Page, demo: De
     assert name not in page.locator("body").inner_text()
 
 
+def test_u_key_does_nothing_in_projector_mode(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card_of(page, asking(page, demo, demo.student_ids[0])).press("w")
+    expect(page.locator("#toasts")).to_contain_text("You are on your way")
+    page.get_by_role("switch", name="Projector mode").click()
+    page.evaluate("window.taps = 0; addEventListener('click', () => { taps += 1; })")
+
+    page.keyboard.press("u")
+
+    assert page.evaluate("taps") == 0
+
+
 def test_live_page_of_another_teachers_class_returns_404(tablet, demo: Demo) -> None:
     page = signed_in(tablet, demo, "other_teacher")
 
