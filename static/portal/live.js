@@ -254,13 +254,23 @@ const cardIn = (picture, key) => picture.querySelector(`#signals [data-card="${C
 function replaceCard(key, fresh) {
   const current = cardIn(root, key);
   const incoming = cardIn(fresh, key);
-  if (!current) return;
+  if (!current) { if (incoming && !isTouched()) restoreCard(incoming); return; }
   if (incoming) { redraw(current, incoming); return; }
   const place = current.closest("li");
   const next = place.nextElementSibling ?? place.previousElementSibling;
   const focused = place.contains(document.activeElement);
   place.remove();
   if (focused) (next?.querySelector("[data-card]") ?? main).focus({ preventScroll: true });
+}
+
+// Put back a card whose closing was undone, ahead of the first of its successors that the page shows.
+function restoreCard(incoming) {
+  const cards = [...incoming.closest("#signals").querySelectorAll("[data-card]")];
+  const next = cards.slice(cards.indexOf(incoming)).map((card) => cardIn(root, card.dataset.card)).find(Boolean);
+  const place = incoming.closest("li").cloneNode(true);
+  root.querySelector("#signals .empty")?.closest("li").remove();
+  document.getElementById("signals").insertBefore(place, next?.closest("li") ?? null);
+  window.htmx?.process(place);
 }
 
 function release(fresh) {

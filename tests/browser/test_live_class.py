@@ -1122,6 +1122,42 @@ def test_undo_by_keyboard_returns_the_focus_to_the_card(teacher: Page, demo: Dem
     expect(card).to_be_focused()
 
 
+@pytest.mark.parametrize("place", [0, 1], ids=["first", "last"])
+def test_u_key_restores_a_closed_card_in_its_place_while_other_updates_wait(
+    teacher: Page, demo: Demo, place: int
+) -> None:
+    page = opened(teacher, demo)
+    names = [asking(page, demo, pupil) for pupil in demo.student_ids[:2]]
+    closed, other = card_of(page, names[place]), card_of(page, names[1 - place])
+    closed.press("h")
+    page.keyboard.press("Enter")
+    expect(other).to_be_focused()
+    demo.asks_for_help(demo.student_ids[2])
+    expect(page.locator("#updates")).to_have_text("1 update")
+
+    page.keyboard.press("u")
+
+    expect(page.locator("#signals .signal__name")).to_have_text(names, timeout=8 * SECONDS)
+    expect(page.locator("#updates")).to_have_text("1 update")
+    expect(other).to_be_focused()
+    closed.press("w")
+    expect(closed).to_contain_text("Helping")
+
+
+def test_u_key_does_not_push_a_card_under_the_pointer(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    closed, other = (card_of(page, asking(page, demo, pupil)) for pupil in demo.student_ids[:2])
+    closed.press("h")
+    page.keyboard.press("Enter")
+    expect(other).to_be_focused()
+    other.hover()
+
+    page.keyboard.press("u")
+
+    expect(page.locator("#updates")).to_have_text("1 update")
+    expect(closed).to_be_hidden()
+
+
 def test_toast_does_not_cover_the_focused_element_at_400_percent_zoom(teacher: Page, demo: Demo) -> None:
     teacher.set_viewport_size({"width": 320, "height": 200})
     page = opened(teacher, demo)
