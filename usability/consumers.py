@@ -36,6 +36,7 @@ from usability.kinds import AlertState
 from usability.policies import zone_of
 from usability.portal.card_markup import render_card
 from usability.portal.cards import Card, call_of
+from usability.selectors.live import is_snoozed
 from usability.selectors.signals import CHANGES_LIMIT
 
 if TYPE_CHECKING:
@@ -336,7 +337,7 @@ def snapshot_json(row: Any) -> dict[str, Any]:
 
 
 def _is_unattended(signal: Signal) -> bool:
-    return signal.state == AlertState.NEW and signal.snoozed_until is None
+    return signal.state == AlertState.NEW and not is_snoozed(signal, timezone.now())
 
 
 def _chime_fields(signal: Signal) -> dict[str, Any]:

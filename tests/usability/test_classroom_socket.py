@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import datetime as dt
 import json
 import threading
 from typing import Any, Self
@@ -628,6 +629,25 @@ async def test_card_is_rendered_again_only_if_more_than_its_wording_changed(
 
     assert message.keys() == {"type", "cursor", "alert", *besides}
     assert message["alert"]["reason"] == "6 wrong answers in a row"
+
+
+@pytest.mark.parametrize(
+    ("alert_type", "ago_minutes", "besides"),
+    [("help", 0, {"html", "call"}), ("accuracy", 11, {"html", "call"}), ("accuracy", 0, set())],
+    ids=["help request", "snooze over", "still snoozed"],
+)
+async def test_snoozed_alert_is_pushed_with_its_card_if_the_page_would_show_it(
+    room, raised, alice, alices_key, alert_type, ago_minutes, besides
+):
+    alert = await in_thread(lambda: raised(alert_type=alert_type))
+    at = timezone.now() - dt.timedelta(minutes=ago_minutes)
+    alert = await in_thread(lambda: services.snooze_alert(alert.pk, who=alice, minutes=10, now=at))
+    async with Socket(room.pk, alices_key, "?html=1") as socket:
+        await socket.next("hello")
+        await in_thread(lambda: change(alert, is_interrupting=True))
+        message = await socket.next("alert.updated")
+
+    assert message.keys() == {"type", "cursor", "alert", *besides}
 
 
 async def test_socket_opens_while_the_broker_is_down_and_gets_hints_once_it_is_back(

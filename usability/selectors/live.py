@@ -77,8 +77,8 @@ def live_class(classroom_id: Any, *, who: Any, now: dt.datetime | None = None) -
             name=classroom.name,
             at=now,
             cursor=classroom.alert_seq,
-            signals=tuple(signal for signal in signals if not _is_snoozed(signal, now)),
-            snoozed=tuple(signal for signal in signals if _is_snoozed(signal, now)),
+            signals=tuple(signal for signal in signals if not is_snoozed(signal, now)),
+            snoozed=tuple(signal for signal in signals if is_snoozed(signal, now)),
             tally=_tally(pupils, signals, present, now),
             present=sum(condition_of((), seen, now)[0] == "working" for seen in present.values()),
             seats=_seats(pupils, signals, present, now),
@@ -125,7 +125,7 @@ def _is_elsewhere(presence: Presence | None, classroom: Classroom, now: dt.datet
     return presence.classroom_id not in (None, classroom.pk)
 
 
-def _is_snoozed(signal: Signal, now: dt.datetime) -> bool:
+def is_snoozed(signal: Signal, now: dt.datetime) -> bool:
     """Return whether the signal is snoozed at `now`. A help request never is."""
     return signal.kind != "help" and signal.snoozed_until is not None and signal.snoozed_until > now
 
@@ -137,7 +137,7 @@ def condition_of(
 
     The state is any state of a `Seat` except "empty". A snoozed signal counts only if no other signal does.
     """
-    unsnoozed = [signal for signal in signals if not _is_snoozed(signal, now)]
+    unsnoozed = [signal for signal in signals if not is_snoozed(signal, now)]
     for state, matches in _CONDITIONS if unsnoozed else ():
         matching = in_order(signal for signal in unsnoozed if matches(signal))
         if matching:
@@ -146,7 +146,7 @@ def condition_of(
                 min(signal.since for signal in matching),
                 _STATE_WORDS.get(state, matching[0].reason),
             )
-    if any(_is_snoozed(signal, now) and signal.family != "recovery" for signal in signals):
+    if any(is_snoozed(signal, now) and signal.family != "recovery" for signal in signals):
         return "snoozed", None, _STATE_WORDS["snoozed"]
     if presence is None or now - presence.last_seen > SILENT_AFTER:
         # The time last seen is deliberately not part of the condition, which would otherwise keep changing.
