@@ -220,13 +220,23 @@ def test_new_version_retires_the_previous_one_in_the_same_state(operator, state)
         ("parameters", '{"episodes": {"hold_s": -1}}', "episodes.hold_s"),
         ("parameters", '{"episodes": {"hold_s": 40}, "budget": {"burst": 1}}', "fields above"),
         ("parameters", '{"episodes": {"hold_s": 40}, "quiet_hours": []}', "fields above"),
-        ("parameters", '{"detectors": {}, "preset": NaN}', "preset: is not a parameter"),
+        ("parameters", '{"detectors": {}, "preset": NaN}', "Enter a valid JSON"),
         ("parameters", '{"detectors": {}, "preset": "later"}', "preset: is not a parameter"),
-        ("parameters", '{"detectors": {}, "name": NaN}', "name: is not a parameter"),
+        ("parameters", '{"detectors": {}, "name": "ours"}', "name: is not a parameter"),
         ("parameters", '{"detectors": {}, "version": 7}', "version: is not a parameter"),
         ("app_name", "Fractions Lab", "Only letters, digits and"),
         ("parameters", "[1]", "Enter a JSON object, such as"),
         ("parameters", "{", "Enter a valid JSON"),
+        ("parameters", r'{"\ud800": {}}', "Enter a valid JSON"),
+        ("parameters", r'{"error_streak": {"\ud800": 4}}', "Enter a valid JSON"),
+        ("parameters", r'{"error_streak": {"warn": "\ud800"}}', "Enter a valid JSON"),
+        pytest.param("parameters", "[" * 5_000, "Enter a valid JSON", id="too deep to parse"),
+        pytest.param(
+            "parameters", '{"a":' * 600 + "1" + "}" * 600, "Enter a valid JSON", id="too deep to copy"
+        ),
+        pytest.param(
+            "parameters", f'{{"late_s": {"9" * 5_000}}}', "Enter a valid JSON", id="too long to parse"
+        ),
         ("alert_burst", "-1", "greater than or equal to 0"),
         ("alert_burst", "21", "less than or equal to 20"),
         ("alerts_per_10_min", "20.5", "less than or equal to 20"),

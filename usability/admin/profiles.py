@@ -26,7 +26,9 @@ from django.utils.safestring import SafeString
 
 from gaia_site.admin_site.row_page import RelatedLink
 from gaia_site.admin_site.window import Window
+from gaia_site.api.bodies import decode_json
 from gaia_site.keys import principal_in_admin
+from gaia_site.problems import Problem
 from usability.admin.app_filter import AppFilter
 from usability.admin.class_choices import CLASSES, ClassChoice
 from usability.admin.quiet_hours import DAYS, QuietHoursField
@@ -51,6 +53,17 @@ class PrettyJSON(json.JSONEncoder):
         super().__init__(*args, **kwargs)
 
 
+class StrictJSON(json.JSONDecoder):
+    """A JSON decoder with the API's limits, which raises the only error that Django's form field handles."""
+
+    def decode(self, s: str, *args: Any, **kwargs: Any) -> Any:
+        """Reject what could not be copied, shown again or stored, such as deep nesting or a lone surrogate."""
+        try:
+            return decode_json(s.encode())
+        except Problem as problem:
+            raise json.JSONDecodeError(problem.detail, s, 0) from problem
+
+
 class ProfileForm(forms.ModelForm):
     """A new profile version, validated as detection would validate it."""
 
@@ -70,6 +83,7 @@ class ProfileForm(forms.ModelForm):
     parameters = forms.JSONField(
         required=False,
         encoder=PrettyJSON,
+        decoder=StrictJSON,
         initial=dict,
         widget=forms.Textarea(attrs={"rows": 14, "class": "vLargeTextField mono", "spellcheck": "false"}),
         help_text=(
