@@ -452,13 +452,16 @@ def parameters_to_inherit(
 ) -> dict[str, Any] | None:
     """Return the `inherited_parameters` of a new version, or None if profiles of this scope are never merged.
 
-    They are those of `source`, the version that it is made from. If that has none, they are those of the
-    classroom's active version, or else the global parameters that apply there now.
+    They are those of `source`, the version that it is made from, or its own parameters if it is a global one.
+    Failing that, they are those of the classroom's active version, or else the global parameters that apply
+    there now.
     """
     if classroom is None or app_name:
         return None
     if source and source.inherited_parameters is not None:
         return source.inherited_parameters
+    if source and source.classroom_id is None and not source.app_name:
+        return source.parameters
     active = {row.classroom_id: row for row in _general_profiles(frozenset({classroom.pk}))}
     return _inherited(active.get(classroom.pk), active.get(None))
 

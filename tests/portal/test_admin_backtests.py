@@ -516,6 +516,25 @@ def test_new_version_from_a_classs_draft_keeps_an_apps_tuning(operator, classroo
     assert (found.alert_burst, found.parameters["detectors"]) == (1, {"error_streak": {"warn": 2}})
 
 
+def test_global_profile_copied_over_a_classs_own_keeps_an_apps_tuning(operator, classroom, alice):
+    def tune(warn, **scope):
+        changes = {"parameters": {"error_streak": {"warn": warn}}}
+        return save_version(who=alice, changes=changes, **{"classroom": None} | scope)
+
+    tune(3)
+    tune(2, app_name="piano")
+    tune(3, classroom=classroom)
+    for_everybody = tune(4)
+
+    operator.post(
+        f"{reverse('admin:usability_detectorprofile_add')}?from={for_everybody.pk}",
+        a_profile(classroom=classroom.pk, state="active", alert_burst="1"),
+    )
+
+    found = effective_profile(classroom, "piano")
+    assert (found.alert_burst, found.parameters["detectors"]) == (1, {"error_streak": {"warn": 2}})
+
+
 # ---------------------------------------------------------------- pages of single rows
 
 

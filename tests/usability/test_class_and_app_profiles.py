@@ -127,6 +127,21 @@ def test_back_test_of_a_classs_draft_keeps_what_the_draft_copied(room, alice, tu
     assert profile_in_app(room, trying=candidate).detectors == profile_in_app(room, trying=draft).detectors
 
 
+def test_back_test_of_a_global_draft_keeps_the_apps_tuning_as_activating_it_would(room, alice, tune):
+    tune(warn=4)
+    tune(APP, warn=2)
+    draft = tune(state="draft", warn=3)
+    now = timezone.now()
+    spec = make_spec(
+        classrooms=[str(room.pk)], since=now - dt.timedelta(hours=1), until=now, profile=str(draft.pk)
+    )
+
+    tried = profile_in_app(room, trying=version_of(spec, room))
+
+    set_state(draft.pk, "active", who=alice)
+    assert tried.detectors == profile_in_app(room).detectors
+
+
 def test_malformed_detector_entry_falls_back_to_the_defaults(room, tune):
     tune(APP, enabled=False)
 
