@@ -8,6 +8,8 @@ import threading
 import time
 import uuid
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -48,6 +50,7 @@ from usability.models import (
     UnhelpedMoment,
     UsabilityMetric,
 )
+from usability.selectors import activity
 from usability.snapshots import AGAIN_AFTER, Window, take_imported, window_before
 from usability.storage import hours, partitions
 from usability.storage.partitions import existing_days, partition_name
@@ -381,6 +384,25 @@ def test_upkeep_only_worker_expires_stale_alerts(raised, monkeypatch):
 
     alert.refresh_from_db()
     assert alert.state == "expired"
+
+
+def test_upkeep_only_worker_counts_a_late_metric_into_its_hour(room, settings, monkeypatch):
+    if hours.is_aggregate():
+        pytest.skip("TimescaleDB counts by itself")
+    settings.GAIA = replace(settings.GAIA, frustration_detection_enabled=False, metrics_addr=None)
+    now = timezone.now()
+    MetricHoursMark.objects.create(counted_until=now - dt.timedelta(minutes=10), step_s=3_600)
+    lesson = Lesson(room, now - dt.timedelta(hours=3))
+    lesson.does(0, "p1", "answer", delay_s=175 * 60)
+    lesson.store()
+    run_in_threads = AsyncMock()
+    monkeypatch.setattr(usability_worker, "_run_in_threads", run_in_threads)
+
+    call_command("usability_worker")
+    for loop in run_in_threads.call_args.args:
+        loop(UntilItRests())
+
+    assert activity.totals_of(["p1"], since=now - dt.timedelta(hours=6), until=now).attempts == 1
 
 
 def test_old_rows_are_deleted_in_limited_batches(room, monkeypatch):

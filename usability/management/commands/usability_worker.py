@@ -24,9 +24,11 @@ from gaia_site import monitor
 from gaia_site.runtime import tune_gc
 from usability.services.alerts import expire_alerts
 from usability.worker.duties import (
+    HOURS_EVERY,
     SNAPSHOTS_FOR_S,
     UPKEEP_EVERY,
     Duties,
+    count_hours,
     forget_batch_ids,
     forget_old_rows,
     upkeep,
@@ -59,10 +61,10 @@ class Command(BaseCommand):
         if not settings.GAIA.frustration_detection_enabled:
             self.stdout.write(
                 "FRUSTRATION_DETECTION_ENABLED is off: nothing is detected. This worker only maintains the daily"
-                " partitions and cleans up old data."
+                " partitions and the hourly rollup, and cleans up old data."
             )
             monitor.serve(settings.GAIA.metrics_addr)
-            asyncio.run(_run_in_threads(_run_upkeep))
+            asyncio.run(_run_in_threads(_run_upkeep, _run_rollup))
             return
         name = options["name"] or f"{socket.gethostname()}-{os.getpid()}"
         sweeper = ThreadPoolExecutor(1, "sweep")
@@ -120,6 +122,17 @@ def _run_upkeep(stopping: threading.Event) -> None:
             connections.close_all()
             rest_s = RETRY_S
         stopping.wait(rest_s)
+
+
+def _run_rollup(stopping: threading.Event) -> None:
+    """Advance the hourly rollup while detection is disabled, because class statistics still read it."""
+    while not stopping.is_set():
+        try:
+            count_hours(timezone.now())
+        except DatabaseError as error:
+            log.warning("upkeep_waits_for_database", extra={"error": type(error).__name__})
+            connections.close_all()
+        stopping.wait(HOURS_EVERY.total_seconds())
 
 
 def _run_detection(worker: Worker, watchdog: monitor.Watchdog, stopping: threading.Event) -> None:
