@@ -14,9 +14,11 @@ from usability_lessons import Clock, Lesson, arriving, publish_rows, run_until, 
 from usability.ingest.stream import KEEP_MS
 from usability.models import FrustrationEvent
 from usability.policies import from_ms
+from usability.push import SEND_TIMEOUT_S
 from usability.stream_partition import partition_of
 from usability.worker.loop import WATERMARK_EVERY_S, Worker
-from usability.worker.stored_stream import POLL_EVERY_S
+from usability.worker.ownership import LEASE, RENEW_EVERY_S
+from usability.worker.stored_stream import POLL_EVERY_S, REDIS_TIMEOUT_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -112,6 +114,12 @@ def test_stall_at_any_point_of_a_step_does_not_change_the_detected_events(
             break
         assert events == expected, answer
     assert answer > 10
+
+
+def test_step_that_waits_for_a_hanging_redis_ends_before_the_lease_does():
+    longest_s = RENEW_EVERY_S + REDIS_TIMEOUT_S + SEND_TIMEOUT_S
+
+    assert longest_s < LEASE.total_seconds()
 
 
 def test_without_redis_the_class_clock_does_not_pass_an_unpolled_row(lesson):

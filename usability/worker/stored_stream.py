@@ -51,7 +51,9 @@ log = logging.getLogger("gaia.detection")
 ENTRIES_A_READ = 200
 # Read the whole stream, because the fold would take unread rows for silence.
 PAGES_A_READ = KEEP_ENTRIES // ENTRIES_A_READ
-REDIS_TIMEOUT_S = 2.0
+# When Redis hangs, one step waits this long for the stream and then for a hint (usability.push), up to a second
+# after its last renewal. All of that must fit into a lease (usability.worker.ownership).
+REDIS_TIMEOUT_S = 1.0
 REDIS_RETRY_S = 2.0
 # Without the stream, the table is polled. A poll overlaps the previous one by POLL_BACK, whereas a sweep
 # looks back as far as a commit can lag.
