@@ -11,6 +11,7 @@ change is committed, the members of both the old and the new membership are serv
 """
 
 import logging
+from collections.abc import Callable
 
 import msgspec
 import pysyncobj.syncobj as core
@@ -306,17 +307,19 @@ class MembershipChanges(Elections):
         if not self._leads_changes(waiting):
             return
         membership = self.members
-        existing = membership.find(node_id)
+        existing, remaining = membership.find(node_id), membership.voters - {node_id}
         if existing is None:
             waiting.settle(NotApplied(f"there is no member {node_id}", MISSING))
-        elif existing.votes and len(membership.voters) == 1:
+        elif not remaining:
             waiting.settle(NotApplied(f"{node_id} is the only voting member", CONFLICT))
-        elif node_id == self.identity.node_id:
-            self._transfer_and_leave(waiting)
-        elif existing.votes and not self._would_have_majority(membership.voters - {node_id}):
+        elif existing.votes and not self._has_majority(remaining, self._may_be_reachable):
             waiting.settle(
                 NotApplied(f"without {node_id} too few of the voting members can be reached", CONFLICT)
             )
+        elif node_id == self.identity.node_id:
+            self._transfer_and_leave(waiting)
+        elif existing.votes and not self._has_majority(remaining, self._has_responded):
+            waiting.settle(NotApplied("too few of the remaining voting members have responded yet", BUSY))
         else:
             self._propose_members(membership.without(self.journal.last_index + 1, node_id), waiting)
 
@@ -333,14 +336,20 @@ class MembershipChanges(Elections):
             waiting.settle(NotApplied(reason, BUSY))
         return not reason
 
-    def _would_have_majority(self, voters: frozenset[str]) -> bool:
+    def _has_majority(self, voters: frozenset[str], is_with_us: Callable[[Node], bool]) -> bool:
+        found = sum(node_id == self.identity.node_id or is_with_us(self._node(node_id)) for node_id in voters)
+        return 2 * found > len(voters)
+
+    def _may_be_reachable(self, node: Node) -> bool:
+        """Return whether a voter is connected and not overdue. Our election and its promotion restart that wait."""
         since = core.monotonicTime() - 2 * self._settings.election_timeout_s
-        heard = sum(
-            node_id == self.identity.node_id
-            or (self._node(node_id) in self._greeted and self._last_response[self._node(node_id)] > since)
-            for node_id in voters
+        return bool(node in self._greeted and self._last_response[node] > since)
+
+    def _has_responded(self, node: Node) -> bool:
+        """Return whether a reachable voter has really responded in this term, and still counts."""
+        return bool(
+            self._may_be_reachable(node) and self.counts(node) and node in self._leader_state.acked_round
         )
-        return 2 * heard > len(voters)
 
     def _transfer_and_leave(self, waiting: PendingRequest) -> None:
         def handed_over(outcome: object) -> None:

@@ -613,6 +613,27 @@ def leader_removed(world: World) -> None:
     world.until(lambda: len(world.acked) == 15)
 
 
+def removal_beside_a_wiped_voter(world: World) -> None:
+    """A new leader must not remove the only other voter that has data, while the third is still catching up.
+
+    It would step down for lack of a majority. Nobody could be elected then, so nobody could admit the third.
+    """
+    begin(world)
+    elect(world, "n1")
+    world.wipe("n3")
+    backlogs = [world.members[name].links.backlogs for name in ("n1", "n2")]
+    for backlog in backlogs:
+        backlog["n3"] = FEED_BYTES
+    world.restart("n3")
+    world.until(lambda: world.members["n3"].live.identity.cluster_id != "")
+    elect(world, "n2", 0.1)
+    world.members["n2"].live.conf.leaderFallbackTimeout = 0.6
+    world.change("remove", "n1")
+    world.run(1.0)
+    for backlog in backlogs:
+        backlog.clear()
+
+
 def two_changes_raced(world: World) -> None:
     """An old leader's uncommitted membership change races with a change by the new leader.
 
@@ -630,6 +651,7 @@ def two_changes_raced(world: World) -> None:
     world.cut("n1", "n2", "n3", "n4")
     world.cut("n5", "n2", "n3", "n4")
     elect(world, "n2", 0.0, silent=("n4",))
+    world.until(lambda: world.members["n2"].live._leader_state.acked_round != {})  # from n3 alone
     world.change("remove", "n1")
     propose(world, "n2", 5)
     world.run(0.5)
@@ -945,6 +967,7 @@ DIRECTED: dict[str, tuple[Callable[[World], None], int]] = {
     "replaced_entry": (replaced_entry, 5),
     "member_added_during_partition": (member_added_during_partition, 3),
     "leader_removed": (leader_removed, 3),
+    "removal_beside_a_wiped_voter": (removal_beside_a_wiped_voter, 3),
     "two_changes_raced": (two_changes_raced, 4),
     "changes_at_once": (changes_at_once, 5),
     "learners_alone": (learners_alone, 3),

@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 
 from coordination.log import identity, members, wire
-from coordination.log.contract import FOLLOWER, LEADER, Committed, NotApplied
+from coordination.log.contract import BUSY, FOLLOWER, LEADER, Committed, NotApplied
 from tests.log.test_refusals import FOUNDERS
 from tests.log.test_step import LAST, Elected, Following, Leading
 
@@ -215,6 +215,7 @@ def test_learner_wiped_before_its_promotion_must_catch_up_again(monkeypatch) -> 
 
 def test_member_being_removed_gets_heartbeats_but_not_the_removal_entry(monkeypatch) -> None:
     leading = Leading(monkeypatch)
+    leading.greeted("n2")
     leading.wire.sent.clear()
 
     leading.ask(partial(leading.replica.remove_member, "n3"))
@@ -225,8 +226,9 @@ def test_member_being_removed_gets_heartbeats_but_not_the_removal_entry(monkeypa
 
 
 @pytest.mark.parametrize("is_connected", [True, False], ids=["silent", "gone"])
+@pytest.mark.parametrize("removed", ["n2", "n1"], ids=["follower", "leader"])
 def test_removal_is_refused_if_the_remaining_voters_have_no_reachable_majority(
-    monkeypatch, is_connected
+    monkeypatch, is_connected, removed
 ) -> None:
     leading = Leading(monkeypatch)
     if is_connected:
@@ -235,9 +237,33 @@ def test_removal_is_refused_if_the_remaining_voters_have_no_reachable_majority(
         leading.replica.link_down("n3")
     leading.answered("n2")
 
-    (refusal,) = leading.ask(partial(leading.replica.remove_member, "n2"))
+    (refusal,) = leading.ask(partial(leading.replica.remove_member, removed))
 
     assert "too few of the voting members" in refusal.reason
+
+
+def test_new_leader_removes_a_voter_only_once_a_majority_of_the_rest_has_responded(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    leading.greeted("n3")
+
+    (refusal,) = leading.ask(partial(leading.replica.remove_member, "n2"))
+    assert refusal.code == BUSY
+
+    leading.answered("n3")
+    leading.ask(partial(leading.replica.remove_member, "n2"))
+    assert leading.replica.members.voters == {"n1", "n3"}
+
+
+def test_removal_does_not_rely_on_a_voter_that_was_wiped_since_its_last_response(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    leading.greeted("n3")
+    leading.answered("n3")
+    leading.replica.link_down("n3")
+    leading.greeted("n3", identity.JOINING)
+
+    (refusal,) = leading.ask(partial(leading.replica.remove_member, "n2"))
+
+    assert refusal.code == BUSY
 
 
 # ---- leadership transfer
