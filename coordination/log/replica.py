@@ -170,7 +170,9 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stal
         if self._compact_after > now:
             compaction = self._compact_after
         if self._state != LEADER:
-            return min(self._deadline, compaction)
+            # A pause is noticed only by waking up late. Sleeping until the deadline would hide one that ends there.
+            check = now + self._settings.heartbeat_timeout_s / 2 if self._leader else math.inf
+            return min(self._deadline, compaction, check)
         return min(self._append_time, compaction) if self._nodes else max(now + 0.01, compaction)
 
     # ---- links

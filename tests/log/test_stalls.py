@@ -67,6 +67,23 @@ def test_follower_neither_asks_for_nor_grants_a_pre_vote_after_its_own_slow_sync
     assert [type(message) for message in following.pass_time(SYNC_S)] == [wire.PreVote]
 
 
+def test_follower_asks_for_no_pre_vote_after_a_pause_that_ends_just_past_its_timeout(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    following.replica.next_wakeup()
+
+    assert following.pass_time(following.replica._deadline - following.now + 0.001) == []
+
+
+def test_follower_that_wakes_up_on_time_gives_up_on_a_silent_leader_at_its_timeout(monkeypatch) -> None:
+    following = Following(monkeypatch)
+    deadline, sent = following.replica._deadline, []
+
+    while following.now <= deadline:
+        sent += following.pass_time(following.replica.next_wakeup() - following.now + 0.001)
+
+    assert sent == [wire.PreVote(2, LAST, 1)]
+
+
 def test_pause_does_not_cancel_a_transfer_of_leadership(monkeypatch) -> None:
     following = Following(monkeypatch)
     following.now = following.replica.next_wakeup() + following.settings.heartbeat_timeout_s
