@@ -160,7 +160,7 @@ class Elections(ReplicaState):
             )
         elif node_id == self.identity.node_id:
             waiting.settle(Committed(node_id))
-        elif target is None or target not in self._connected:
+        elif target is None or not self.counts(target):
             waiting.settle(NotApplied(f"{node_id} is not a connected voting member"))
         elif self._transfer is not None:
             waiting.settle(NotApplied("a transfer is already under way"))

@@ -271,6 +271,7 @@ def test_removal_does_not_rely_on_a_voter_that_was_wiped_since_its_last_response
 
 def test_transfer_waits_for_the_target_to_catch_up_and_holds_back_proposals(monkeypatch) -> None:
     elected = Elected(monkeypatch)
+    elected.greeted("n3")
     last = elected.replica.journal.last_index
     outcomes = elected.ask(partial(elected.replica.transfer, "n3"))
     elected.ask(partial(elected.replica.propose, b"waits"))
@@ -284,8 +285,18 @@ def test_transfer_waits_for_the_target_to_catch_up_and_holds_back_proposals(monk
     assert outcomes == [Committed("n3")]
 
 
+def test_transfer_to_a_joining_voter_is_refused_instead_of_holding_back_proposals(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    leading.greeted("n3", identity.JOINING)
+
+    outcomes = leading.ask(partial(leading.replica.transfer, "n3"))
+
+    assert outcomes == [NotApplied("n3 is not a connected voting member")]
+
+
 def test_leader_resumes_proposals_when_a_transfer_times_out(monkeypatch) -> None:
     leading = Leading(monkeypatch)
+    leading.greeted("n3")
     handed = leading.ask(partial(leading.replica.transfer, "n3"))
     proposed = leading.ask(partial(leading.replica.propose, b"waits"))
 
