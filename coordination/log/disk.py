@@ -9,6 +9,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Protocol
@@ -29,7 +30,14 @@ class DirectoryUnusable(OSError):
 
 
 class DiskFull(RuntimeError):
-    """The disk is full. Synced data is intact and the failed write was rolled back, so it can be retried."""
+    """The disk is full. Synced data is intact and the failed write was rolled back, so it can be retried.
+
+    `size_bytes` is the size of the file that `replace` could not write, or else 0.
+    """
+
+    def __init__(self, message: str, size_bytes: int = 0) -> None:
+        super().__init__(message)
+        self.size_bytes = size_bytes
 
 
 class DiskFailed(RuntimeError):
@@ -72,13 +80,18 @@ class Disk(Protocol):
     def remove(self, *names: str) -> None:
         """Delete the files in order, ignoring missing ones."""
 
+    def has_room(self, size_bytes: int) -> bool:
+        """Return whether a file of this size would fit, and a new journal segment beside it."""
+
     def close(self) -> None:
         """Release the directory for other processes."""
 
 
-def _failure(error: OSError, what: str) -> RuntimeError:
+def _failure(error: OSError, what: str, size_bytes: int = 0) -> RuntimeError:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
-        return DiskFull(f"{what}: the disk is full; free some space and the node resumes by itself")
+        return DiskFull(
+            f"{what}: the disk is full; free some space and the node resumes by itself", size_bytes
+        )
     return _disk_failed(error, what)
 
 
@@ -219,7 +232,7 @@ class DataDirectory:
         except OSError as error:
             with contextlib.suppress(OSError):
                 temporary.unlink()
-            raise _failure(error, f"replacing {name}") from error
+            raise _failure(error, f"replacing {name}", len(data)) from error
         self._sync_names()
 
     def remove(self, *names: str) -> None:
@@ -229,6 +242,14 @@ class DataDirectory:
                 (self._path / name).unlink(missing_ok=True)
         if names:
             self._sync_names()
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Return whether a file of this size would fit, and a new journal segment beside it.
+
+        It does not see a user's quota. Writing a file to find out would fill the disk for other programs.
+        """
+        with _or_disk_failed(f"measuring the free space of {self._path}"):
+            return shutil.disk_usage(self._path).free >= size_bytes + RESERVE_BYTES
 
     def _sync_names(self) -> None:
         with _or_disk_failed(f"syncing the folder {self._path}"):

@@ -26,13 +26,14 @@ class DiskFullHandling(ReplicaState):
     full = ""
     """The error message while the disk is full, otherwise empty."""
     _full_retry_at = math.inf
+    _wanted_bytes = 0
 
     def _on_disk_full(self, error: DiskFull) -> None:
         """Step down, ask the best follower to take over, and fail all pending requests."""
         if not self.full:
             self._count("disk_full")
             log.error("disk_full", extra={"node": self.identity.node_id, "reason": str(error)})
-        self.full = str(error)
+        self.full, self._wanted_bytes = str(error), error.size_bytes
         self._full_retry_at = core.monotonicTime() + RETRY_S
         successor = self._successor() if self._state == LEADER else None
         self._SyncObj__setState(FOLLOWER)
@@ -55,9 +56,13 @@ class DiskFullHandling(ReplicaState):
             return False
         self._full_retry_at = now + RETRY_S
         try:
-            self.journal.sync()
+            had_batch = self.journal.sync()
         except DiskFull as error:
             self.full = str(error)
+            return False
+        # Without a batch, the sync proves nothing. A member that resumed without room for the leader's snapshot
+        # would be sent it again and again, and its responses would keep in office a leader that cannot commit.
+        if not had_batch and not self._disk.has_room(self._wanted_bytes):
             return False
         log.info("disk_has_room", extra={"node": self.identity.node_id})
         self.full, self._full_retry_at = "", math.inf

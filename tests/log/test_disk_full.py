@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,29 @@ def test_member_with_a_full_disk_learns_of_its_removal() -> None:
         world.members["n3"].disk.full = 0.0
 
         world.until(lambda: world.members["n3"].live.role == REMOVED)
+        world.judge()
+
+
+def test_member_without_room_for_the_leaders_snapshot_stays_silent_until_it_has_room() -> None:
+    """It has no batch to retry. If it resumed anyway, it would be sent the whole snapshot twice a second."""
+    with World(1, quiet=True, retain=1) as world:
+        begin(world)
+        elect(world, "n1")
+        world.kill("n3")
+        propose(world, "n1", 10)
+        world.until(lambda: len(world.acked) == 10)
+        world.members["n1"].live.forceLogCompaction()
+        world.run(0.3)
+        world.restart("n3")
+        behind = world.members["n3"]
+        behind.disk.full = 1.0
+        world.until(lambda: bool(behind.live.full))
+
+        world.run(3.0)
+        assert behind.live.counters["disk_full"] == 1
+
+        behind.disk.full = 0.0
+        world.until(lambda: behind.live.counters.get("snapshots_installed") == 1)
         world.judge()
 
 
@@ -176,6 +200,20 @@ def test_journal_stays_in_its_segment_while_there_is_no_space_for_a_new_one(tmp_
     journal.close()
     assert Journal(folder, segment_bytes=200).last_index == 20
     folder.close()
+
+
+def test_file_that_did_not_fit_has_room_only_beside_a_new_segment(tmp_path) -> None:
+    with small_disk(tmp_path / "disk", mebibytes=4) as disk, closing(DataDirectory(disk.path)) as folder:
+        folder.replace("other", bytes(2 * 2**20))
+        with pytest.raises(DiskFull) as raised:
+            folder.replace("snapshot", bytes(5 * 2**19))
+        assert not folder.has_room(raised.value.size_bytes)
+
+        folder.replace("other", bytes(2**20))
+        assert not folder.has_room(raised.value.size_bytes)
+
+        folder.remove("other")
+        assert folder.has_room(raised.value.size_bytes)
 
 
 def test_create_on_a_full_disk_leaves_no_file_behind(tmp_path, monkeypatch) -> None:

@@ -136,6 +136,9 @@ class SimDisk:
         if self.full and self._rng.random() < self.full:
             raise DiskFull("the simulated disk is full")
 
+    def has_room(self, size_bytes: int) -> bool:
+        return self.full < 1
+
     def operation(self, half_done: Callable[[], None] = lambda: None) -> None:
         """Count one durable operation. If the power fails now, apply `half_done` and raise `PowerLost`."""
         if self.crash_in is None:
