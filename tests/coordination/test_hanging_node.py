@@ -274,9 +274,10 @@ async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cl
 
     async with async_client_of(preferring(cluster, node)) as client:
         leader_id = await submit_until_at_the_leader(client)
-        with hanging(next(one for one in cluster.nodes if one.node_id == leader_id)):
+        failed = next(one for one in cluster.nodes if one.node_id == leader_id)
+        with hanging(failed):
             await client.submit([wish()])
-        cluster.wait_until_ready()
+        eventually(lambda: cluster.client(failed).status()["leader"] not in ("", leader_id), "it to follow")
         cluster.client().transfer(leader_id)  # the node in use is now a follower, which prompts a search
         for _ in range(50):
             await client.submit([wish()])
