@@ -535,6 +535,17 @@ def test_card_opens_when_open_episodes_reach_an_item_that_a_held_signal_already_
     assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
 
 
+def test_card_opens_at_the_next_error_once_a_held_signal_completes_the_group():
+    first = [Pupil(f"stuck-{index}").answers("---", from_s=10, every_s=20, item="7") for index in range(3)]
+    last = Pupil("last").answers("---", from_s=60, every_s=2, item="7")
+    first[0].does(70, "error", item="7")
+
+    state, _ = run(*first, last, until_s=75)
+
+    assert "last" not in {each.student_id for each in classroom.open_episodes(state)}
+    assert [(card.topic.name, len(card.students)) for card in state.cards.values()] == [("7", 4)]
+
+
 @pytest.mark.parametrize("skill", ["", "fractions"])
 def test_card_still_stands_for_its_students_when_their_headlines_no_longer_name_its_item(skill):
     pupils = [

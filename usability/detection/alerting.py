@@ -101,7 +101,7 @@ class Alerting:
             self.decisions.append(EpisodeClosed(episode))
             return
         topics = class_stuck.topics_of(change.signals, episode.app_name)
-        if episode.family in STRUGGLE_FAMILIES and (change.change == "opened" or change.has_new_topic):
+        if episode.family in STRUGGLE_FAMILIES and topics:
             self._open_card(topics)
         alert = ALERT_SEVERITY[episode.severity]
         verdict = self._verdict(episode, alert, topics)

@@ -83,11 +83,6 @@ def topics_seen(raised: Iterable[Signal]) -> dict[int, int]:
     }
 
 
-def has_new_topic(before: Iterable[Signal], after: Iterable[Signal]) -> bool:
-    """Return whether the signals `after` count towards a card on a topic on which those `before` did not."""
-    return bool(topics_seen(after).keys() - topics_seen(before))
-
-
 def stuck_on(
     topic: Topic, seen_by_pupil: Mapping[str, dict[int, int]], now_ms: int, policy: ClassStuckPolicy
 ) -> tuple[str, ...]:

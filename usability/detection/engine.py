@@ -485,8 +485,6 @@ def _store_family(
     student: StudentState, family: SignalFamily, after: FamilyState, changes: episodes.Changes
 ) -> list[Output]:
     record = student.record
-    if changes and class_stuck.has_new_topic(record.families.get(family, FamilyState()).active, after.active):
-        changes = tuple(msgspec.structs.replace(change, has_new_topic=True) for change in changes)
     record.families[family] = after
     student.has_episode = any(state.episode for state in record.families.values())
     student.topics_seen_ms = class_stuck.topics_seen(raised_signals(student))

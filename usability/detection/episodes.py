@@ -83,7 +83,6 @@ class EpisodeChange(msgspec.Struct, frozen=True):
     change: Change
     episode: Episode
     signals: tuple[Signal, ...] = ()  # the family's signals that are raised afterwards
-    has_new_topic: bool = False  # see `class_stuck.has_new_topic`
 
 
 class FamilyState(msgspec.Struct, frozen=True, array_like=True, gc=False):
