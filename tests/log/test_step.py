@@ -242,7 +242,7 @@ def test_member_waiting_to_join_does_not_busy_loop_after_the_snapshot_interval(m
 def test_timed_snapshot_that_hit_a_full_disk_is_retried_after_a_pause(leading, monkeypatch) -> None:
     """The retry must also happen if the snapshot was triggered by the interval or by an operator."""
     with monkeypatch.context() as patch:
-        patch.setattr(leading.disk, "replace", Mock(side_effect=DiskFull))
+        patch.setattr(leading.disk, "replace", Mock(side_effect=DiskFull("no room")))
         leading.pass_time(leading.settings.snapshot_interval_s)
 
     leading.pass_time(RETRY_S - 1)
