@@ -571,8 +571,8 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         one this late has drifted. The lost claim counts as a retry, and its attempt ends. Finished tasks are
         never touched.
 
-        Call it only while the projection has caught up with a cluster that has a leader. Otherwise the claim
-        may still be live, and its next renewal would not fit the reset row, which stops the projection.
+        Only rows change. While the projection lags or the cluster has no leader, the claim may still be live.
+        Its next renewal then shows the task as assigned again, and its end corrects the attempt and the count.
         """
         due = (now or timezone.now()) - timedelta(seconds=grace_s)
         task_ids = list(self.expired_claims(due).select_for_update().values_list("pk", flat=True))

@@ -118,7 +118,10 @@ TASKS = Table(
         "id": _plain("uuid", "id"),
         "priority": _plain("int", "priority"),
         "target_session_id": _session("target_session_id"),
-        "status": _plain("text", "status"),
+        # None means "claimed": a renewal does not say whether the task has been started.
+        "status": Column(
+            "text", "coalesce(v.status, CASE t.status WHEN 'in_progress' THEN t.status ELSE 'assigned' END)"
+        ),
         "claimed_by_id": _session("claimed_by_id"),
         "claimed_at": _timestamp("claimed_at"),
         "claim_expires_at": _timestamp("claim_expires_at"),

@@ -34,8 +34,10 @@ from coordination.machine.commands import (
     TaskDelete,
     TaskEnqueue,
     TaskFail,
+    TaskRenew,
     TaskRetry,
     TaskSpec,
+    TaskStart,
 )
 from coordination.machine.events import LessonDeleted
 from coordination.machine.kinds import SessionStatus, Tier
@@ -314,6 +316,47 @@ def test_revision_gap_raises_and_writes_nothing():
 
     assert gap.value.watermark.revision == 3
     assert all_rows() == before
+
+
+def claim_of_new_task(history: History) -> int:
+    """Have a new session claim the first task, and return the claim token."""
+    history.tick(0)
+    history.submit(
+        SessionRegister(session_id=str(uuid.uuid4()), session_name="ann"),
+        TaskEnqueue(task_id=TASKS[0], spec=TaskSpec(task_type="t")),
+    )
+    history.submit(TaskClaim(session_name="ann", lease_token=history.lease_of("ann")))
+    return history.token_of(TASKS[0])
+
+
+def test_renewal_restores_a_live_claim_that_was_released_in_the_rows_alone():
+    base_rows()
+    history = History()
+    token = claim_of_new_task(history)
+    project(history.events, US)
+    expires_at = DistributedTask.objects.get(pk=TASKS[0]).claim_expires_at
+    assert DistributedTask.objects.release_expired_claims(expires_at, grace_s=0) == 1
+    history.submit(TaskRenew(task_id=TASKS[0], claim_token=token))
+
+    assert project(history.events, US) == history.state.revision
+
+    row = DistributedTask.objects.get(pk=TASKS[0])
+    assert (row.status, row.claimed_by.session_name, row.claim_expires_at) == ("assigned", "ann", expires_at)
+
+
+@pytest.mark.parametrize("is_start_projected", [True, False])
+def test_renewal_leaves_a_started_task_in_progress(is_start_projected):
+    base_rows()
+    history = History()
+    token = claim_of_new_task(history)
+    history.submit(TaskStart(task_id=TASKS[0], claim_token=token))
+    if is_start_projected:
+        project(history.events, US)
+    history.submit(TaskRenew(task_id=TASKS[0], claim_token=token))
+
+    project(history.events, US)
+
+    assert DistributedTask.objects.get(pk=TASKS[0]).status == "in_progress"
 
 
 def test_reconciling_closes_a_gap_and_records_it_in_the_history():
