@@ -154,7 +154,8 @@ def _write(cursor: CursorWrapper, changes: Changes) -> None:
         [patch for name, patch in changes.sessions.items() if name not in changes.registered],
     )
     tables.update(cursor, tables.LESSONS, changes.lessons.values())
-    tables.upsert(cursor, tables.ATTEMPTS, changes.attempts.values(), only_if=_TASK_EXISTS, keep=True)
+    # An existing attempt is overwritten, because a restored backup can revive a claim that had ended.
+    tables.upsert(cursor, tables.ATTEMPTS, changes.attempts.values(), only_if=_TASK_EXISTS)
     tables.update(cursor, tables.ATTEMPTS, changes.ended.values())
     tables.update(cursor, tables.TASKS, changes.tasks.values())
     _delete_submitted_results(cursor, changes.completed)

@@ -498,6 +498,21 @@ def test_completed_task_that_a_restored_backup_runs_again_loses_its_old_result()
     assert again.result is None
 
 
+def test_restored_claim_does_not_show_the_outcome_that_it_had_after_the_backup():
+    base_rows()
+    old, new = History(), History()
+    token = claim_of_new_task(old)
+    new.machine.restore(old.machine.snapshot())
+    old.submit(TaskFail(task_id=TASKS[0], claim_token=token, error="after the backup"))
+    project(old.events, US)
+    ProjectionState.objects.update(reserved_by=OTHERS.cluster_id)
+    new.submit(RevisionRaise(revision=old.state.revision + writer.REVISION_MARGIN))
+
+    reconcile(new.state, OTHERS)
+
+    assert TaskAttempt.objects.values_list("outcome", "ended_at", "error").get() == ("running", None, "")
+
+
 def test_restored_backup_resets_the_rows_of_its_lessons_and_affinities():
     """Or a lesson would show as completed while its tasks run again, and could never be reopened if archived."""
     base_rows()
