@@ -129,6 +129,10 @@ class NodeInterface:
             response.headers = {protocol.STALE_HEADER: "true"}
         return response
 
+    def is_authenticated(self, request: Request) -> bool:
+        """Return whether the request has a valid signature that has not expired."""
+        return self._refusal(request) is None
+
     def _refusal(self, request: Request) -> Response | None:
         """Return a 401 response if the signature is invalid or expired, else None.
 
@@ -384,7 +388,7 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
 
 async def serve(interface: NodeInterface, address: str) -> Server:
     """Start a server on `address` (`host:port`) and return it. A client that disconnects cancels its long poll."""
-    server = Server(interface.answer, protocol.BODY_BYTES_MAX)
+    server = Server(interface.answer, protocol.BODY_BYTES_MAX, interface.is_authenticated)
     await server.listen(*split_address(address))
     log.info("node_listening", extra={"address": address})
     return server

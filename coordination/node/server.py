@@ -5,12 +5,15 @@ A general-purpose server spent more time on a command than the state machine doe
 
 import asyncio
 import logging
-from collections import deque
+import resource
+from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 
 import httptools
 import msgspec
+
+from coordination.node import meters
 
 log = logging.getLogger("gaia.node")
 
@@ -21,6 +24,13 @@ ARRIVING_BYTES_MAX = 256 * 1024 * 1024
 
 A request can be authenticated only once its body is complete. Legitimate bodies arrive almost at once.
 """
+STRANGERS_MAX = 20_000
+"""The most connections that have not sent an authenticated request yet.
+
+It allows one for each session, because the long polls of a failed node all connect to the next before any sends.
+"""
+STRANGERS_SHARE = 0.5
+"""Their largest share of what the authenticated connections leave of the process's open-file limit."""
 IDLE_S = 75.0
 """How long a connection may be idle between requests, and how long a request may take to arrive."""
 SWEEP_S = 5.0
@@ -49,12 +59,21 @@ Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Server:
-    """A server that passes each request to `handler`, and responds with 500 if the handler raises."""
+    """A server that passes each request to `handler`, and responds with 500 if the handler raises.
 
-    def __init__(self, handler: Handler, body_bytes_max: int) -> None:
+    A connection is a stranger until one of its requests passes `is_authenticated`. Only strangers are limited
+    in number. Refusing their requests is left to the handler.
+    """
+
+    def __init__(
+        self, handler: Handler, body_bytes_max: int, is_authenticated: Callable[[Request], bool]
+    ) -> None:
         self.handler = handler
         self.body_bytes_max = body_bytes_max
+        self.is_authenticated = is_authenticated
         self.connections: set[_Connection] = set()
+        self.strangers: OrderedDict[_Connection, None] = OrderedDict()  # oldest first
+        self._files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
         self.arriving_bytes = 0
         self._loop = asyncio.get_running_loop()
         self._listening: asyncio.Server | None = None
@@ -81,6 +100,19 @@ class Server:
                 task.cancel()
         for connection in tuple(self.connections):
             connection.end()
+
+    def admit(self, connection: "_Connection") -> None:
+        """Register a new connection as a stranger, and drop the oldest stranger if there are too many.
+
+        If the newest were refused instead, a client that held every slot could lock the web processes out.
+        """
+        self.connections.add(connection)
+        self.strangers[connection] = None
+        files_left = self._files_max - (len(self.connections) - len(self.strangers))
+        if len(self.strangers) > min(STRANGERS_MAX, files_left * STRANGERS_SHARE):
+            oldest, _ = self.strangers.popitem(last=False)
+            oldest.drop()
+            meters.REQUESTS_REFUSED.labels("too_many_strangers").inc()
 
     def make_room(self) -> None:
         """Drop connections with incomplete bodies, oldest first, until they fit in ARRIVING_BYTES_MAX."""
@@ -160,7 +192,7 @@ class _Connection(asyncio.Protocol):
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Register the connection with the server."""
         self._transport = transport
-        self._server.connections.add(self)
+        self._server.admit(self)
 
     def data_received(self, data: bytes) -> None:
         """Parse request data, and reject the request if it is malformed or too large."""
@@ -187,6 +219,7 @@ class _Connection(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the request in progress, and drop the queued ones."""
         self._server.connections.discard(self)
+        self._server.strangers.pop(self, None)
         self._forget_body()
         self._is_ending = True
         self._waiting.clear()
@@ -243,6 +276,8 @@ class _Connection(asyncio.Protocol):
         self._forget_body()
         method = self._parser.get_method().decode("ascii")
         request = Request(method, self._target.decode("latin-1"), self._authorization, body)
+        if self in self._server.strangers and self._server.is_authenticated(request):
+            del self._server.strangers[self]
         self._waiting.append((request, self._parser.should_keep_alive()))
         if self._answering is None:
             self._answering = self._loop.create_task(self._answer_waiting())

@@ -42,6 +42,10 @@ class Answers:
         return Response(request.body or request.target.encode(), headers={"X-Method": request.method})
 
 
+def has_authorization(request: Request) -> bool:
+    return bool(request.authorization)
+
+
 class Client:
     def __init__(self, port: int) -> None:
         self.port = port
@@ -73,7 +77,7 @@ async def answers() -> Answers:
 @pytest.fixture
 async def server(answers: Answers) -> AsyncIterator[Server]:
     (port,) = free_ports(1)
-    server = Server(answers, BODY_BYTES_MAX)
+    server = Server(answers, BODY_BYTES_MAX, has_authorization)
     await server.listen("127.0.0.1", port)
     server.port = port
     yield server
@@ -189,7 +193,11 @@ def test_response_to_a_client_that_just_disconnected_logs_no_error():
             is_over.set()
             return Response(b"late")
 
-        server, (port,), is_over = Server(after_the_end, 1_000), free_ports(1), asyncio.Event()
+        server, (port,), is_over = (
+            Server(after_the_end, 1_000, has_authorization),
+            free_ports(1),
+            asyncio.Event(),
+        )
         await server.listen("127.0.0.1", port)
         client = await Client(port).open()
         client.send("GET", "/")
@@ -233,6 +241,23 @@ async def test_unfinished_bodies_are_evicted_to_bound_memory_and_admit_new_reque
     strangers[3].writer.write(bytes(100))
     assert await strangers[3].answer() == (200, bytes(1_000))
     assert server.arriving_bytes == 0
+
+
+async def test_oldest_stranger_is_dropped_but_not_an_authenticated_long_poll(
+    client, server, answers, monkeypatch
+):
+    monkeypatch.setattr(node_server, "STRANGERS_MAX", 1)
+    client.send("GET", "/wait", more="Authorization: signed\r\n")
+    await asyncio.wait_for(answers.begun.wait(), 5)
+
+    older, newer = await Client(server.port).open(), await Client(server.port).open()
+
+    assert await older.is_ended()
+    answers.may_go_on.set()
+    newer.send("GET", "/new")
+    assert (await client.answer(), await newer.answer()) == ((200, b"/wait"), (200, b"/new"))
+    older.writer.close()
+    newer.writer.close()
 
 
 async def test_idle_connection_is_closed(client, server, monkeypatch):
