@@ -1,6 +1,10 @@
 """`manage.py verify --against` on a system in use: it leaves other work alone and cleans up its own."""
 
 import asyncio
+import os
+import signal
+import subprocess
+import sys
 from contextlib import closing
 from urllib.parse import quote
 
@@ -9,6 +13,8 @@ from django.core.management import CommandError, call_command
 
 from coordination.verify import run, verdict
 from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
+from tests.polling import eventually
+from tests.running import ROOT
 
 
 async def test_verify_against_leaves_other_tasks_alone(site, name, tmp_path):
@@ -42,6 +48,31 @@ async def test_interrupted_verify_against_completes_its_own_tasks(site, tmp_path
 
     found = site.agent("GET", f"tasks?task_type={task_type}&consistency=linearizable").json()["results"]
     assert {task["status"] for task in found} == {"completed"}
+
+
+def test_sigterm_lets_verify_against_finish_its_tasks(site, tmp_path):
+    """SIGINT is ignored, as in a script's background job. SIGTERM comes twice, as it can from `timeout`."""
+    command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", sys.executable, "-u", "manage.py", "verify"]
+    command += ["--against", site.url, f"--key={site.secrets['agent']}", "--minutes", "10"]
+    environment = {**os.environ, "GAIA_DATA_DIR": str(tmp_path)}
+
+    def statuses(names: Names) -> set[str]:
+        path = f"tasks?task_type={names.task_type}&limit=500&consistency=linearizable"
+        return {task["status"] for task in site.agent("GET", path).json()["results"]}
+
+    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as verify:
+        try:
+            names = Names(verify.stdout.readline().removeprefix("run ").partition(":")[0])
+            eventually(lambda: statuses(names), "a task of the run", 60)
+            verify.terminate()
+            said = verify.stdout.readline()
+            verify.terminate()
+            code = verify.wait(run.DRAIN_TIMEOUT_S)
+        finally:
+            verify.kill()
+
+    assert statuses(names) == {"completed"}
+    assert (code, said.partition(":")[0]) == (128 + signal.SIGTERM, "interrupted")
 
 
 async def test_verify_against_completes_a_task_whose_enqueue_was_not_acknowledged(

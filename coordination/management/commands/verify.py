@@ -5,6 +5,7 @@ import asyncio
 import random
 import signal
 import sys
+from collections.abc import Awaitable
 from pathlib import Path
 from textwrap import fill
 from typing import Any
@@ -34,6 +35,7 @@ exit status:
   1    a check failed (the verdict is BROKEN), or the test could not be run
   2    incorrect usage
   130  interrupted, without a verdict
+  143  ended by SIGTERM, without a verdict
 
 Each run is recorded in GAIA_DATA_DIR/verify/RUN/. docs/verify.md describes
 the faults and the checks.
@@ -118,6 +120,8 @@ class Command(BaseCommand):
             raise CommandError(str(error)) from error
         except KeyboardInterrupt:
             raise CommandError("interrupted: no verdict", returncode=128 + signal.SIGINT) from None
+        except asyncio.CancelledError:
+            raise CommandError("terminated: no verdict", returncode=128 + signal.SIGTERM) from None
         self.stdout.write(verdict.as_json(found) if options["json"] else verdict.as_text(found))
         sys.exit(0 if found.held else 1)
 
@@ -128,11 +132,10 @@ class Command(BaseCommand):
         if options["against"]:
             if not options["key"]:
                 raise CommandError("--against needs --key: an API key with the scope agent")
-            return asyncio.run(
-                run.on_running_system(
-                    options["against"], options["key"], run_options, self._progress_printer(options)
-                )
+            checking = run.on_running_system(
+                options["against"], options["key"], run_options, self._progress_printer(options)
             )
+            return asyncio.run(_cancelled_by_sigterm(checking))
         return asyncio.run(run.on_ephemeral_system(run_options, self._progress_printer(options)))
 
     def _progress_printer(self, options: dict[str, Any]) -> run.ProgressCallback:
@@ -168,6 +171,17 @@ class Command(BaseCommand):
             version=version,
             keep=options["keep"],
         )
+
+
+async def _cancelled_by_sigterm(checking: Awaitable[verdict.Verdict]) -> verdict.Verdict:
+    """Await `checking`, and cancel it on SIGTERM, as asyncio does on Ctrl-C.
+
+    A second SIGTERM does not cut the clean-up short, because `timeout` signals both the process and its group.
+    """
+    task = asyncio.current_task()
+    assert task is not None, "a coroutine runs in a task"
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: task.cancelling() or task.cancel())
+    return await checking
 
 
 def _version_in(checkout: Path) -> Version:
