@@ -388,7 +388,7 @@ def claim(
     a receive from Amazon SQS with a `ReceiveRequestAttemptId`. It replaces `by.request_id`.
 
     Raises RejectedError `lease-expired` if the lease has expired or has a different token. With a `request_id`
-    it raises django.db.Error if PostgreSQL is down or read-only when it begins.
+    it raises django.db.Error if PostgreSQL is down, read-only or known to be full when it begins.
     """
     if request_id:
         require_writable()

@@ -10,30 +10,51 @@ from django.db import Error as DatabaseError
 
 from gaia_site.database.background import Batcher
 from gaia_site.database.statements import Statement
+from gaia_site.database.watched import disk_was_full
 
 TRUSTED_S = 1.0
 """How long an event loop relies on a successful check."""
 
 # It writes nothing to the table or the write-ahead log, but a read-only server refuses it.
 _WRITE_NOTHING = Statement("DELETE FROM coordination_taskresult WHERE false")
+# The same, but the series exceeds `work_mem` and spills into a temporary file of 1 MB, which a full disk refuses.
+# A trial row would prove nothing, because it may fit into a page that exists already.
+_WRITE_TEMPORARY_FILE = Statement(
+    "DELETE FROM coordination_taskresult WHERE 0 = (SELECT count(*)"
+    " FROM set_config('work_mem', '64kB', true) AS first, generate_series(length(first), 75000))"
+)
 _trusted_until_s = float("-inf")
 
 
 def require_writable() -> None:
-    """Raise django.db.Error if PostgreSQL cannot be reached or is read-only."""
-    _WRITE_NOTHING.run([])
+    """Raise django.db.Error if PostgreSQL cannot be reached, is read-only, or is still out of disk space."""
+    _next_check().run([])
 
 
 async def require_writable_async() -> None:
     """Run `require_writable` on an event loop, unless it has just succeeded. Concurrent callers share a check."""
-    if time.monotonic() >= _trusted_until_s and (error := await _check_batched(None)):
+    is_due = time.monotonic() >= _trusted_until_s or disk_was_full.is_set()
+    if is_due and (error := await _check_batched(None)):
         raise error
+
+
+def _next_check() -> Statement:
+    """Return the check to run. The costly one runs only after a statement has found the disk full.
+
+    That includes the costly check itself, which therefore repeats until there is room.
+    """
+    global _trusted_until_s  # noqa: PLW0603  per-process state
+    if not disk_was_full.is_set():
+        return _WRITE_NOTHING
+    _trusted_until_s = float("-inf")
+    disk_was_full.clear()
+    return _WRITE_TEMPORARY_FILE
 
 
 async def _check_for_all(callers: list[None]) -> list[DatabaseError | None]:
     global _trusted_until_s  # noqa: PLW0603  per-process state
     try:
-        await _WRITE_NOTHING.run_async([])
+        await _next_check().run_async([])
     except DatabaseError as error:
         return [error] * len(callers)  # if this raised, the batcher would check again for each caller
     _trusted_until_s = time.monotonic() + TRUSTED_S

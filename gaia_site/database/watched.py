@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import select
+import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -26,6 +27,8 @@ from gaia_site.database.probe import Prober, prober_of
 log = logging.getLogger("gaia.database")
 
 DISK_FULL = Counter("gaia_database_disk_full_total", "Statements for which PostgreSQL had no room")
+disk_was_full = threading.Event()
+"""Set whenever PostgreSQL has no room for a statement of this process. The check before a claim clears it."""
 
 SILENT_S = 2.0
 """How long a connection may receive nothing before the server is probed, and the interval between probes."""
@@ -131,6 +134,7 @@ class WatchedConnection(_Watching, psycopg.Connection):
         except psycopg.errors.DiskFull:
             # Counted here because every statement passes through. The connection itself is fine.
             DISK_FULL.inc()
+            disk_was_full.set()
             raise
         except psycopg.errors.ReadOnlySqlTransaction as error:
             log.error("database_read_only")  # noqa: TRY400  not a bug of ours

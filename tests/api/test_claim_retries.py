@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import os
 import signal
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from pathlib import Path
 
 import pytest
+from django.db import connection
 from urllib3.exceptions import HTTPError
 
 from gaia_site.models import IdempotencyRecord
 from tests.api.live import Caller, Web, waiting
 from tests.cluster import test_database_url
+from tests.folders import server_folder
+from tests.log.small_disk import small_disk
 from tests.polling import eventually
 
 
@@ -93,6 +98,42 @@ def test_no_task_is_granted_while_its_result_could_not_be_stored(site, claim, ki
     assert (refused.status, refused.json()["missing"]) == (503, ["database"])
     (task,) = site.agent("POST", "tasks/claim", claim | {"request_id": "second"}).json()["tasks"]
     assert (task["id"], task["attempt"]) == (made["id"], 1)
+
+
+@pytest.fixture
+def results_disk(site):
+    """A small disk that holds the submitted results, as the tablespace `small`."""
+    with server_folder() as folder, small_disk(folder / "disk") as disk, connection.cursor() as cursor:
+        found = cursor.execute("SELECT setting FROM pg_settings WHERE name = 'data_directory'").fetchone()
+        if not found or not Path(found[0]).is_dir():
+            pytest.skip("needs a superuser of a PostgreSQL on this machine")
+        os.chown(disk.path, Path(found[0]).stat().st_uid, -1)
+        cursor.execute(f"CREATE TABLESPACE small LOCATION '{disk.path}'")
+        cursor.execute("ALTER TABLE coordination_taskresult SET TABLESPACE small")
+        yield disk
+        cursor.execute("ALTER TABLE coordination_taskresult SET TABLESPACE pg_default")
+        cursor.execute("DROP TABLESPACE small")
+
+
+def test_no_task_is_granted_after_a_result_found_the_disk_full_until_there_is_room(
+    site, claim, kind, results_disk
+):
+    site.task(kind)
+    on_that_disk = f"{test_database_url()}?options=-c%20temp_tablespaces%3Dsmall"
+    with closing(Web(site.cluster, DATABASE_URL=on_that_disk).start()) as web:
+        agent = Caller(web.url, site.secrets["agent"])
+        (held,) = site.agent("POST", "tasks/claim", claim).json()["tasks"]
+        waiting_task = site.task(kind, idempotency_key=f"{kind}-waiting")
+        completion = {"claim_token": held["claim_token"], "result": {"text": os.urandom(20_000).hex()}}
+        results_disk.fill()
+        assert agent("POST", f"tasks/{held['id']}/complete", completion).status == 503
+
+        refused = [agent("POST", "tasks/claim", claim | {"request_id": one}).status for one in "ab"]
+        results_disk.free()
+        granted = agent("POST", "tasks/claim", claim | {"request_id": "c"}).json()["tasks"]
+
+    assert refused == [503, 503]
+    assert [(task["id"], task["attempt"]) for task in granted] == [(waiting_task["id"], 1)]
 
 
 def test_django_view_recognises_a_retry_too(site, claim, kind):
