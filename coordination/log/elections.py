@@ -16,6 +16,8 @@ from coordination.log.waiting import PendingRequest
 
 QUIET_SHARE = 0.8
 """The leader counts as alive, and candidates are ignored, for this fraction of the heartbeat timeout."""
+TRANSFER_SHARE = 0.8
+"""A transfer lasts at most this fraction of the command timeout, so that the commands it holds can still commit."""
 
 
 class Elections(ReplicaState):
@@ -165,8 +167,9 @@ class Elections(ReplicaState):
         elif self._transfer is not None:
             waiting.settle(NotApplied("a transfer is already under way"))
         else:
-            limit = core.monotonicTime() + 4 * self._settings.election_timeout_s
-            self._transfer = Transfer(target, waiting, limit)
+            settings = self._settings
+            limit_s = min(4 * settings.election_timeout_s, TRANSFER_SHARE * settings.command_timeout_s)
+            self._transfer = Transfer(target, waiting, core.monotonicTime() + limit_s)
 
     def transfer_to_best(self, waiting: PendingRequest) -> None:
         """Start a leadership transfer to the connected voter with the highest match index."""
@@ -187,11 +190,13 @@ class Elections(ReplicaState):
         transfer = self._transfer
         if transfer is None:
             return
+        # A leader sleeps until its next heartbeat, which may be due long after the transfer's deadline.
+        self._append_time = min(self._append_time, transfer.deadline)
         last = self.journal.last_index
         if self._leader == transfer.target:
             transfer.waiting.settle(Committed(transfer.target.id))
             self._transfer = None
-        elif core.monotonicTime() > transfer.deadline:
+        elif core.monotonicTime() >= transfer.deadline:
             transfer.waiting.settle(NotApplied("the member did not take over in time"))
             self._transfer = None
         elif (

@@ -65,11 +65,13 @@ def greeting(
 class ReplicaHarness:
     """The replica n1, whose peers the test plays. It founds a cluster with them unless `are_silent` is set."""
 
-    def __init__(self, *, are_silent: bool = False, others: tuple[str, ...] = ("n2", "n3")) -> None:
+    def __init__(
+        self, *, are_silent: bool = False, others: tuple[str, ...] = ("n2", "n3"), **settings: float
+    ) -> None:
         self.wire, self.machine, self.disk = Wire(), Items(), SimDisk(random.Random(1))
         founders = members.configured("n1", "n1", tuple((peer, peer) for peer in others))
         peers = tuple(Peer(peer, peer) for peer in others)
-        self.settings = MemberSettings("n1", Path("/nowhere"), peers=peers)
+        self.settings = MemberSettings("n1", Path("/nowhere"), peers=peers, **settings)
         self.replica = Replica(self.settings, self.disk, self.wire, self.machine, lambda *_: None)
         for peer in others:
             self.replica.link_up(peer)

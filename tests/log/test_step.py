@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from coordination.log import identity, wire
 from coordination.log.compaction import RETRY_S
-from coordination.log.contract import LEADER, Committed, Outcome
+from coordination.log.contract import LEADER, Committed, NotApplied, Outcome
 from coordination.log.disk import DiskFull
 from coordination.log.journal import Journal
 from coordination.log.replica import Replica
@@ -25,12 +25,12 @@ LAST = 3
 class Following(ReplicaHarness):
     """A harness whose replica follows n2 in term 1. The clock is frozen unless the test advances it."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3, **settings: float) -> None:
         self.now = 1000.0
         monkeypatch.setattr(core, "monotonicTime", lambda: self.now)
         others = tuple(f"n{number}" for number in range(2, size + 1))
         self.majority = others[: size // 2]
-        super().__init__(others=others)
+        super().__init__(others=others, **settings)
         self.fill(LAST)
 
     def ask(self, wish: Callable[[PendingRequest], None]) -> list[Outcome]:
@@ -64,8 +64,8 @@ class Following(ReplicaHarness):
 class Elected(Following):
     """A harness whose replica leads term 2 and has committed nothing in that term."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
-        super().__init__(monkeypatch, size)
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3, **settings: float) -> None:
+        super().__init__(monkeypatch, size, **settings)
         self.hear("n2", 1, wire.TimeoutNow(1))
         for peer in self.majority:
             self.hear(peer, 2, wire.VoteGranted(2))
@@ -83,8 +83,8 @@ class Elected(Following):
 class Leading(Elected):
     """A harness whose replica leads term 2 and has committed all its entries."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3) -> None:
-        super().__init__(monkeypatch, size)
+    def __init__(self, monkeypatch: pytest.MonkeyPatch, size: int = 3, **settings: float) -> None:
+        super().__init__(monkeypatch, size, **settings)
         for peer in self.majority:
             self.answered(peer)
         self.pass_time(COMMIT_NOTIFY_DELAY_S * 2)
@@ -114,6 +114,29 @@ def propose(leading: Leading) -> list[Outcome]:
     leading.replica.propose(b"ours", PendingRequest(outcomes.append, leading.now + 1))
     leading.replica.step()
     return outcomes
+
+
+@pytest.mark.parametrize("election_timeout_s", [1.3, 20.0])
+def test_command_held_by_a_failing_transfer_commits_before_its_caller_gives_up(
+    monkeypatch, election_timeout_s
+) -> None:
+    leading = Leading(
+        monkeypatch, heartbeat_timeout_s=election_timeout_s / 2, election_timeout_s=election_timeout_s
+    )
+    leading.greeted("n3")
+    leading.answered("n3")
+    gives_up_at = leading.now + leading.settings.command_timeout_s
+    transfer = leading.ask(lambda waiting: leading.replica.transfer("n3", waiting))
+    outcomes = propose(leading)
+
+    while not outcomes and leading.now < gives_up_at:
+        leading.pass_time(leading.replica.next_wakeup() - leading.now + 0.001)
+        while leading.sent_to("n2"):
+            leading.answered("n2")
+
+    assert leading.now < gives_up_at
+    assert transfer == [NotApplied("the member did not take over in time")]
+    assert [type(outcome) for outcome in outcomes] == [Committed]
 
 
 def test_leader_sends_entries_before_its_own_fsync(leading, monkeypatch) -> None:
