@@ -555,7 +555,7 @@ AnyEvent = (
 )
 
 
-class Recorded(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
+class Recorded(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """An event with its position in the history. Every revision has at least one event.
 
     `sequence` counts from 0 within the revision. `stamp_ms` is unix time for display, `clock_ms` is the

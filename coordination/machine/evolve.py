@@ -12,7 +12,20 @@ from . import events as e
 from .events import ClockMoved
 from .kinds import Health, SessionStatus, TaskStatus
 from .outcomes import Accepted, LockAnswer
-from .state import Affinity, Claim, Final, Lesson, Lock, Session, State, Task, Waiter, drop, forget_oldest
+from .state import (
+    Affinity,
+    Claim,
+    Final,
+    Lesson,
+    Lock,
+    Session,
+    State,
+    Task,
+    Waiter,
+    drop,
+    forget_oldest,
+    shared,
+)
 
 # Sessions
 
@@ -159,7 +172,7 @@ def _assignments_delivered(state: State, event: e.AssignmentsDelivered) -> None:
 def _task_enqueued(state: State, event: e.TaskEnqueued) -> None:
     task = Task(
         task_id=event.task_id,
-        spec=event.spec,
+        spec=shared(event.spec),
         status=TaskStatus.PENDING,
         order_ms=event.order_ms,
         order_seq=event.order_seq,
@@ -279,7 +292,7 @@ def _task_retried(state: State, event: e.TaskRetried) -> None:
     state.finals.pop(event.task_id, None)
     task = Task(
         task_id=event.task_id,
-        spec=event.spec,
+        spec=shared(event.spec),
         status=TaskStatus.PENDING,
         order_ms=event.order_ms,
         order_seq=event.order_seq,
@@ -505,7 +518,7 @@ def _policy_changed(state: State, event: e.PolicyChanged) -> None:
 
 
 def _revision_raised(state: State, event: e.RevisionRaised) -> None:
-    state.revision = event.revision - 1
+    state.set_revision(event.revision - 1)
 
 
 def _stamp_corrected(state: State, event: e.StampCorrected) -> None:

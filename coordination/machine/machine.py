@@ -204,17 +204,9 @@ class _BatchRunner:
         if not self._pending:
             return
         state, actor = self._state, self._actor
-        revision = state.revision = state.revision + 1
+        revision = state.next_revision
+        state.set_revision(revision)
         stamp_ms, clock_ms, fresh = state.stamp_ms, state.clock_ms, state.ring.fresh
         for sequence, event in enumerate(self._pending):
-            fresh.append(
-                Recorded(
-                    revision=revision,
-                    sequence=sequence,
-                    stamp_ms=stamp_ms,
-                    clock_ms=clock_ms,
-                    event=event,
-                    actor=actor,
-                )
-            )
+            fresh.append(Recorded(revision, sequence, stamp_ms, clock_ms, event, actor))
         self._pending.clear()

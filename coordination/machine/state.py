@@ -6,6 +6,7 @@ over time, so no rule may depend on an index's insertion order. Only `evolve` ch
 """
 
 from collections.abc import Hashable
+from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Protocol, TypeVar
@@ -23,6 +24,9 @@ from .ring import Ring
 
 Key = TypeVar("Key", bound=Hashable)
 Record = TypeVar("Record")
+
+SHARED_SPECS = 4_096
+"""How many of the most recently used task specs can be shared."""
 
 
 class Session(msgspec.Struct, gc=False, array_like=True, kw_only=True):
@@ -120,6 +124,16 @@ class Task(msgspec.Struct, gc=False, array_like=True, kw_only=True):
         if self.claim is not None:
             return self.claim.expires_ms
         return self.run_after_ms or None
+
+
+@lru_cache(maxsize=SHARED_SPECS)
+def shared(spec: TaskSpec) -> TaskSpec:
+    """Return an equal spec that other tasks already use, if there is one. No rule may depend on which it gets.
+
+    Most tasks have the spec of many others. A copy for each would take a quarter of the queue's memory, and be
+    out of the CPU cache by the time the task is claimed.
+    """
+    return spec
 
 
 class Final(msgspec.Struct, frozen=True, gc=False, array_like=True, kw_only=True):
@@ -242,6 +256,7 @@ class State:
         "lessons",
         "locks",
         "names_index",
+        "next_revision",
         "offline_index",
         "owned_locks_index",
         "policy",
@@ -260,7 +275,7 @@ class State:
     )
 
     def __init__(self, policy: Policy) -> None:
-        self.revision = 0
+        self.set_revision(0)
         self.clock_ms = 0
         self.stamp_ms = 0
         self.term = 0
@@ -284,6 +299,13 @@ class State:
         self.captures: list[Captured] = []  # snapshots in progress
         self._reset_indices()
 
+    def set_revision(self, revision: int) -> None:
+        """Set the latest revision, and with it `next_revision`.
+
+        That is the revision of the current command if it changes anything, and the token of its grants.
+        """
+        self.revision, self.next_revision = revision, revision + 1
+
     @property
     def has_begun(self) -> bool:
         """Whether a leader has ticked in this log. Before that, a new token could repeat one already issued."""
@@ -302,11 +324,6 @@ class State:
         self.deadlines = Deadlines()
 
     # Queries
-
-    @property
-    def next_revision(self) -> int:
-        """The revision that the current command gets if it changes anything; also the token of its grants."""
-        return self.revision + 1
 
     def session_named(self, session_name: str) -> Session | None:
         """Return the session with this name, or None."""
@@ -475,7 +492,7 @@ def forget_oldest(records: dict[Key, Record], bound: int) -> list[Record]:
     evicting one record per command would cost more than the command itself.
     """
     oldest = list(islice(records, len(records) - bound + bound // FORGET_SHARE))
-    return [records.pop(key) for key in oldest]
+    return list(map(records.pop, oldest))
 
 
 def drop(index: dict[str, set[str]], key: str, member: str) -> None:
@@ -541,13 +558,15 @@ def _remembered_records(remembered: dict[bytes, Outcome]) -> list[Remembered]:
 def state_of(snapshot: Snapshot) -> State:
     """Return the state of a snapshot, with its indices rebuilt."""
     state = State(snapshot.policy)
-    state.revision = snapshot.revision
+    state.set_revision(snapshot.revision)
     state.clock_ms = snapshot.clock_ms
     state.stamp_ms = snapshot.stamp_ms
     state.term = snapshot.term
     state.extended_until_ms = snapshot.extended_until_ms
     state.sessions = {session.session_id: session for session in snapshot.sessions}
-    state.tasks = {task.task_id: task for task in snapshot.tasks}
+    for task in snapshot.tasks:
+        task.spec = shared(task.spec)
+        state.tasks[task.task_id] = task
     state.finals = {final.task_id: final for final in snapshot.finals}
     state.deleted = dict(snapshot.deleted)
     state.forgotten_revision = snapshot.forgotten_revision

@@ -1443,3 +1443,15 @@ def test_deleting_a_lesson_without_tasks_clears_it_from_sessions_and_affinities(
 
     state = driver.machine.state
     assert (state.sessions["id-ann"].lesson_id, state.affinities) == ("", {})
+
+
+def test_tasks_with_equal_specs_share_one_copy_also_after_a_restore():
+    driver, restored = MachineDriver(), Machine()
+    for task_id, priority in (("a", 1), ("b", 2), ("c", 1)):
+        driver.enqueue(task_id, priority=priority, lesson_id="lesson", required_capabilities=("gpu",))
+
+    restored.restore(driver.machine.snapshot())
+
+    for tasks in (driver.machine.state.tasks, restored.state.tasks):
+        assert tasks["a"].spec is tasks["c"].spec
+        assert [task.spec.priority for task in tasks.values()] == [1, 2, 1]
