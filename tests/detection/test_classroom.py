@@ -575,6 +575,32 @@ def test_card_opens_for_a_skill_when_the_items_differ():
 
 
 @pytest.mark.parametrize(
+    ("elsewhere", "cards", "held_back"),
+    [(1, [("item", 4)], ""), (3, [("item", 4)], ""), (4, [("item", 4), ("skill", 8)], "class_card")],
+)
+def test_skill_card_opens_beside_an_item_card_only_if_enough_other_students_are_stuck(
+    elsewhere, cards, held_back
+):
+    on_one_item = [
+        Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=3, item="7", skill="fractions")
+        for index in range(4)
+    ]
+    others = [
+        Pupil(f"other-{index}").answers("---", from_s=130, every_s=3, item=f"{index}", skill="fractions")
+        for index in range(elsewhere)
+    ]
+
+    _, decisions = run(*on_one_item, *others, until_s=160)
+
+    opened = [each.card for each in decisions if isinstance(each, ClassStuckOpened)]
+    assert [(card.topic.kind, len(card.students)) for card in opened] == cards
+    first_other = next(
+        each for each in decisions if isinstance(each, EpisodeOpened) and each.episode.student_id == "other-0"
+    )
+    assert first_other.held_back == held_back
+
+
+@pytest.mark.parametrize(
     "pupils",
     [
         stuck(3),

@@ -144,16 +144,14 @@ class Alerting:
         if any(topic in self.state.cards for topic in topics):
             return
         active = self._active_pupils()
+        needed = class_stuck.students_needed(len(active), self.profile.class_stuck)
         for topic in topics:
             students = self._stuck_on(topic)
             closed_ms = self.state.cards_closed_ms.get(topic, 0)
             is_cooling = (
                 closed_ms and self.state.clock_ms < closed_ms + self.profile.episodes.cooldown_s * 1000
             )
-            if (
-                len(students) < class_stuck.students_needed(len(active), self.profile.class_stuck)
-                or is_cooling
-            ):
+            if is_cooling or len(set(students) - self._on_item_cards(topic)) < needed:
                 continue
             card = class_stuck.card(
                 self.state.classroom_id,
@@ -166,6 +164,18 @@ class Alerting:
             verdict = self._verdict_on_card(card)
             self.decisions.append(ClassStuckOpened(card, verdict.interrupts, verdict.held_back))
             return
+
+    def _on_item_cards(self, topic: Topic) -> set[str]:
+        """Return the students who do not count towards opening a skill's card, because an item's card has them.
+
+        Otherwise one student on another item would repeat that card under the name of its skill.
+        """
+        return {
+            student_id
+            for other in self.state.cards
+            if (topic.kind, other.kind) == ("skill", "item") and other.app_name == topic.app_name
+            for student_id in self._stuck_on(other)
+        }
 
     def _verdict_on_card(self, card: ClassCard) -> Verdict:
         """Decide whether `card` interrupts now.
