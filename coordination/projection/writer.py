@@ -466,7 +466,7 @@ def _settle_unknown_tasks(
     was_restored = state.revision >= min(watermark.revision + REVISION_MARGIN, CLOCK_REVISION_MIN)
     condition = (
         " WHERE status IN ('pending', 'assigned', 'in_progress') AND NOT id::text = ANY(%s::text[])"
-        " AND (enqueued_revision IS NOT NULL OR created_at < to_timestamp(%s / 1000.0))"
+        " AND (enqueued_revision IS NOT NULL OR status <> 'pending' OR created_at < to_timestamp(%s / 1000.0))"
     )
     maybe_queued_before_ms = state.stamp_ms - OFFERED_WITHIN_MS if has_forgotten else 0
     if is_lost or (was_restored and not has_forgotten):

@@ -344,6 +344,23 @@ def test_renewal_restores_a_live_claim_that_was_released_in_the_rows_alone():
     assert (row.status, row.claimed_by.session_name, row.claim_expires_at) == ("assigned", "ann", expires_at)
 
 
+def test_claim_that_a_renewal_restored_is_queued_again_if_the_cluster_is_lost():
+    base_rows()
+    old, new = History(), History()
+    token = claim_of_new_task(old)
+    project(old.events, US)
+    expires_at = DistributedTask.objects.get(pk=TASKS[0]).claim_expires_at
+    DistributedTask.objects.release_expired_claims(expires_at, grace_s=0)
+    old.submit(TaskRenew(task_id=TASKS[0], claim_token=token))
+    project(old.events, US)
+    ProjectionState.objects.update(reserved_by=OTHERS.cluster_id)
+    new.submit(RevisionRaise(revision=old.state.revision + writer.REVISION_MARGIN))
+
+    reconcile(new.state, OTHERS)
+
+    assert DistributedTask.objects.unqueued().filter(pk=TASKS[0]).exists()
+
+
 @pytest.mark.parametrize("is_start_projected", [True, False])
 def test_renewal_leaves_a_started_task_in_progress(is_start_projected):
     base_rows()
