@@ -50,8 +50,9 @@ async def test_interrupted_verify_against_completes_its_own_tasks(site, tmp_path
     assert {task["status"] for task in found} == {"completed"}
 
 
-def test_sigterm_lets_verify_against_finish_its_tasks(site, tmp_path):
-    """SIGINT is ignored, as in a script's background job. SIGTERM comes twice, as it can from `timeout`."""
+@pytest.mark.parametrize("is_output_read", [True, False])
+def test_sigterm_lets_verify_against_finish_its_tasks(site, tmp_path, is_output_read):
+    """SIGINT is ignored, as in a script's background job. SIGTERM can come twice, and can kill a `tee` too."""
     command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", sys.executable, "-u", "manage.py", "verify"]
     command += ["--against", site.url, f"--key={site.secrets['agent']}", "--minutes", "10"]
     environment = {**os.environ, "GAIA_DATA_DIR": str(tmp_path)}
@@ -64,15 +65,18 @@ def test_sigterm_lets_verify_against_finish_its_tasks(site, tmp_path):
         try:
             names = Names(verify.stdout.readline().removeprefix("run ").partition(":")[0])
             eventually(lambda: statuses(names), "a task of the run", 60)
-            verify.terminate()
-            said = verify.stdout.readline()
+            if is_output_read:
+                verify.terminate()
+                assert verify.stdout.readline().startswith("interrupted:")
+            else:
+                verify.stdout.close()
             verify.terminate()
             code = verify.wait(run.DRAIN_TIMEOUT_S)
         finally:
             verify.kill()
 
     assert statuses(names) == {"completed"}
-    assert (code, said.partition(":")[0]) == (128 + signal.SIGTERM, "interrupted")
+    assert code == 128 + signal.SIGTERM
 
 
 async def test_verify_against_completes_a_task_whose_enqueue_was_not_acknowledged(
