@@ -132,9 +132,8 @@ class WatchedConnection(_Watching, psycopg.Connection):
         try:
             yield
         except psycopg.errors.DiskFull:
-            # Counted here because every statement passes through. The connection itself is fine.
-            DISK_FULL.inc()
-            disk_was_full.set()
+            # Noted here because every statement but ingest's passes through. The connection itself is fine.
+            _note_disk_full()
             raise
         except psycopg.errors.ReadOnlySqlTransaction as error:
             log.error("database_read_only")  # noqa: TRY400  not a bug of ours
@@ -168,3 +167,11 @@ class AsyncWatchedConnection(_Watching, psycopg.AsyncConnection):
         except DatabaseUnresponsive:
             self.pgconn.finish()
             raise
+        except psycopg.errors.DiskFull:
+            _note_disk_full()
+            raise
+
+
+def _note_disk_full() -> None:
+    DISK_FULL.inc()
+    disk_was_full.set()
