@@ -5,8 +5,11 @@ turns at a task in an outage, and one with a time limit would use up all its att
 """
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from django.db import Error as DatabaseError
+from psycopg.errors import ConfigurationLimitExceeded
 
 from gaia_site.database.background import Batcher
 from gaia_site.database.statements import Statement
@@ -28,7 +31,8 @@ _trusted_until_s = float("-inf")
 
 def require_writable() -> None:
     """Raise django.db.Error if PostgreSQL cannot be reached, is read-only, or is still out of disk space."""
-    _next_check().run([])
+    with _checking() as check:
+        check.run([])
 
 
 async def require_writable_async() -> None:
@@ -38,23 +42,26 @@ async def require_writable_async() -> None:
         raise error
 
 
-def _next_check() -> Statement:
-    """Return the check to run. The costly one runs only after a statement has found the disk full.
-
-    That includes the costly check itself, which therefore repeats until there is room.
-    """
-    global _trusted_until_s  # noqa: PLW0603  per-process state
+@contextmanager
+def _checking() -> Iterator[Statement]:
+    """Yield the check to run. After a statement has found the disk full, that is the costly one until it passes."""
     if not disk_was_full.is_set():
-        return _WRITE_NOTHING
-    _trusted_until_s = float("-inf")
+        yield _WRITE_NOTHING
+        return
+    try:
+        yield _WRITE_TEMPORARY_FILE
+    except DatabaseError as error:
+        # With a `temp_file_limit` below its size the check would never pass.
+        if not isinstance(error.__cause__, ConfigurationLimitExceeded):
+            raise
     disk_was_full.clear()
-    return _WRITE_TEMPORARY_FILE
 
 
 async def _check_for_all(callers: list[None]) -> list[DatabaseError | None]:
     global _trusted_until_s  # noqa: PLW0603  per-process state
     try:
-        await _next_check().run_async([])
+        with _checking() as check:
+            await check.run_async([])
     except DatabaseError as error:
         return [error] * len(callers)  # if this raised, the batcher would check again for each caller
     _trusted_until_s = time.monotonic() + TRUSTED_S

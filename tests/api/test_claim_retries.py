@@ -9,9 +9,11 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from django.db import connection
+from django.db import OperationalError, connection, transaction
 from urllib3.exceptions import HTTPError
 
+from coordination.services.writable import require_writable
+from gaia_site.database.watched import disk_was_full
 from gaia_site.models import IdempotencyRecord
 from tests.api.live import Caller, Web, waiting
 from tests.cluster import test_database_url
@@ -134,6 +136,35 @@ def test_no_task_is_granted_after_a_result_found_the_disk_full_until_there_is_ro
 
     assert refused == [503, 503]
     assert [(task["id"], task["attempt"]) for task in granted] == [(waiting_task["id"], 1)]
+
+
+def check_with(setting: str) -> None:
+    """Run the check before a claim under this PostgreSQL setting."""
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute(f"SET LOCAL {setting}")
+        require_writable()
+
+
+def test_disk_counts_as_full_until_a_check_has_found_room(results_disk):
+    results_disk.fill()
+    disk_was_full.set()
+    with pytest.raises(OperationalError, match="statement timeout"):
+        check_with("statement_timeout = 1")
+
+    with pytest.raises(OperationalError, match="No space"):
+        check_with("temp_tablespaces = small")
+    results_disk.free()
+    check_with("temp_tablespaces = small")
+
+    assert not disk_was_full.is_set()
+
+
+def test_limit_on_temporary_files_does_not_stop_claims_for_good(site):
+    disk_was_full.set()
+
+    check_with("temp_file_limit = 0")
+
+    assert not disk_was_full.is_set()
 
 
 def test_django_view_recognises_a_retry_too(site, claim, kind):
