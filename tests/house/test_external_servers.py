@@ -24,10 +24,8 @@ from prometheus_client import REGISTRY
 from gaia_site import env, health, problems
 from gaia_site.api import throttling
 from gaia_site.database.statements import Statement
-from gaia_site.database.watched import AsyncWatchedConnection
 from gaia_site.env import SettingError
 from tests.broker import OwnRedis
-from tests.cluster import test_database_url
 from tests.polling import eventually
 from tests.relay import RedisRelay
 from usability.worker.stored_stream import StreamReader
@@ -162,16 +160,6 @@ def test_disk_full_error_increments_its_metric() -> None:
 
     with database_with() as own, pytest.raises(OperationalError):
         query_value(own, "DO $$ BEGIN RAISE disk_full; END $$")
-
-    assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
-
-
-async def test_disk_full_error_of_ingest_increments_the_metric_too() -> None:
-    before = REGISTRY.get_sample_value("gaia_database_disk_full_total")
-
-    async with await AsyncWatchedConnection.connect(test_database_url()) as own:
-        with pytest.raises(psycopg.errors.DiskFull):
-            await own.execute("DO $$ BEGIN RAISE disk_full; END $$")
 
     assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
 

@@ -496,6 +496,31 @@ async def test_read_only_standby_fails_the_batch_as_unavailable_and_is_disconnec
 
 
 @pytest.fixture
+def no_room_for_metrics() -> Iterator[None]:
+    """Fail each COPY after its data has been sent, as a full disk does."""
+    with psycopg.connect(_conninfo(), autocommit=True) as own:
+        own.execute(
+            "CREATE FUNCTION no_room() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE disk_full; END';"
+            " CREATE TRIGGER no_room BEFORE INSERT ON usability_metrics FOR EACH ROW EXECUTE FUNCTION no_room()"
+        )
+        yield
+        own.execute("DROP FUNCTION no_room CASCADE")
+
+
+@pytest.mark.usefixtures("no_room_for_metrics")
+@pytest.mark.parametrize("key", [None, "first"])
+async def test_full_disk_fails_the_batch_as_unavailable_and_is_counted(
+    commits: buffer.WriteBuffer, key: str | None
+) -> None:
+    before = REGISTRY.get_sample_value("gaia_database_disk_full_total") or 0
+
+    with pytest.raises(buffer.Unavailable):
+        await commits.store(batch(1, 2, key=key))
+
+    assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
+
+
+@pytest.fixture
 def role_with_one_connection(stored: None) -> Iterator[str]:
     role = f"one_{uuid7().hex}"
     with psycopg.connect(_conninfo(), autocommit=True) as admin:

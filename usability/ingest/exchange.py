@@ -21,8 +21,8 @@ async def copy(connection: AsyncConnection, statements: str, data: bytes) -> Non
     PostgreSQL logs statements that fail, so `statements` must not contain data from a request.
     """
     connection.pgconn.send_query(statements.encode())
-    _check(connection, await connection.wait(execute(connection.pgconn)))
-    _check(connection, await connection.wait(_send_all(connection.pgconn, data)))
+    await connection.wait(_checked(connection, execute(connection.pgconn)))
+    await connection.wait(_checked(connection, _send_all(connection.pgconn, data)))
 
 
 def _send_all(pgconn: PGconn, data: bytes) -> PQGen[list[PGresult]]:
@@ -37,8 +37,8 @@ def _send_all(pgconn: PGconn, data: bytes) -> PQGen[list[PGresult]]:
     return (yield from fetch_many(pgconn))
 
 
-def _check(connection: AsyncConnection, results: list[PGresult]) -> None:
-    """Raise the `psycopg.Error` of the first failed result, if there is one."""
-    for result in results:
+def _checked(connection: AsyncConnection, exchange: PQGen[list[PGresult]]) -> PQGen[None]:
+    """Run `exchange` and raise its first error, inside `wait`, where a watched connection notes a full disk."""
+    for result in (yield from exchange):
         if result.status == ExecStatus.FATAL_ERROR:
             raise error_from_result(result, encoding=connection.info.encoding)
