@@ -600,6 +600,34 @@ def test_skill_card_opens_beside_an_item_card_only_if_enough_other_students_are_
     assert first_other.held_back == held_back
 
 
+def test_skill_card_takes_over_when_the_class_spreads_from_an_item_over_its_skill():
+    pupils = [
+        Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=8, item="7", skill="fractions")
+        for index in range(4)
+    ]
+    for index, pupil in enumerate(pupils[:3]):
+        pupil.does(160 + 10 * index, "answer", 0, item=f"other-{index}", skill="fractions")
+
+    state, _ = run(*pupils, until_s=190)
+
+    assert [(topic.name, len(card.students)) for topic, card in state.cards.items()] == [("fractions", 4)]
+
+
+def test_card_on_an_item_of_another_skill_does_not_hold_back_a_skill_card():
+    at_geometry = [
+        Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=8, item="7", skill="geometry")
+        for index in range(4)
+    ]
+    others = [Pupil(f"other-{index}") for index in range(3)]
+    for index, pupil in enumerate([at_geometry[0], *others]):
+        for at_s in range(160, 165):
+            pupil.does(at_s, "hint", item=f"other-{index}", skill="fractions")
+
+    state, _ = run(*at_geometry, *others, until_s=215)
+
+    assert {topic.name: len(card.students) for topic, card in state.cards.items()} == {"7": 4, "fractions": 4}
+
+
 @pytest.mark.parametrize(
     "pupils",
     [

@@ -18,7 +18,7 @@ from usability.detection.decisions import (
     Recovered,
 )
 from usability.detection.desk import Desk
-from usability.detection.engine import Output
+from usability.detection.engine import Output, raised_signals
 from usability.detection.episodes import Episode, EpisodeChange
 from usability.detection.kinds import (
     ALERT_RANK,
@@ -140,7 +140,7 @@ class Alerting:
         return response if response and response.since_ms <= self.state.clock_ms < response.until_ms else None
 
     def _open_card(self, topics: list[Topic]) -> None:
-        """Open a class card on the first of an episode's topics on which enough students are stuck."""
+        """Open a class card on the first of `topics` on which enough students are stuck."""
         if any(topic in self.state.cards for topic in topics):
             return
         active = self._active_pupils()
@@ -166,7 +166,7 @@ class Alerting:
             return
 
     def _on_item_cards(self, topic: Topic) -> set[str]:
-        """Return the students who do not count towards opening a skill's card, because an item's card has them.
+        """Return the students on the card of an item of this skill, who do not count towards opening its card.
 
         Otherwise one student on another item would repeat that card under the name of its skill.
         """
@@ -175,7 +175,14 @@ class Alerting:
             for other in self.state.cards
             if (topic.kind, other.kind) == ("skill", "item") and other.app_name == topic.app_name
             for student_id in self._stuck_on(other)
+            if topic in self._skills_of(other, student_id)
         }
+
+    def _skills_of(self, item: Topic, student_id: str) -> list[Topic]:
+        """Return the skills that a student's raised signals name together with `item`."""
+        signals = raised_signals(self.draft.read_desk((student_id, item.app_name)).student)
+        skills = {signal.skill for signal in signals if signal.item == item.name and signal.skill}
+        return [Topic("skill", skill, item.app_name) for skill in sorted(skills)]
 
     def _verdict_on_card(self, card: ClassCard) -> Verdict:
         """Decide whether `card` interrupts now.
@@ -210,6 +217,9 @@ class Alerting:
                 self.state.told.pop(card.id, None)
                 self.state.cards_closed_ms[topic] = self.state.clock_ms
                 self.decisions.append(ClassStuckClosed(card, self.state.clock_ms))
+                if topic.kind == "item":  # its last students now count towards their skill's card
+                    for student_id in students:
+                        self._open_card(self._skills_of(topic, student_id))
             else:
                 self._update_card(class_stuck.with_students(card, students, len(active.union(students))))
         self._forget_closed_cards()

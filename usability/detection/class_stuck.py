@@ -2,7 +2,7 @@
 
 Rule: at least `max(minimum, share x active students)` (4, 25 %) students have a struggle signal on the same
 item, or else on the same skill, of one app, with evidence at most `window_s` (300 s) old. The card closes
-when fewer than half that number remain.
+when fewer than half that number remain. Students on an item's card do not count towards opening its skill's.
 Source: the reporting protocol of MATHia's live view first asks whether the whole class needs re-teaching.
 """
 
