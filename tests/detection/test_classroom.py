@@ -613,6 +613,20 @@ def test_skill_card_takes_over_when_the_class_spreads_from_an_item_over_its_skil
     assert [(topic.name, len(card.students)) for topic, card in state.cards.items()] == [("fractions", 4)]
 
 
+def test_skill_card_takes_over_when_all_evidence_on_the_item_leaves_the_window_at_once():
+    pupils = [
+        Pupil(f"stuck-{index}").answers("---", from_s=100 + index, every_s=8, item="7", skill="fractions")
+        for index in range(4)
+    ]
+    for index, pupil in enumerate(pupils):
+        for at_s in range(375, 380):
+            pupil.does(at_s, "hint", item=f"other-{index}", skill="fractions")
+
+    state, _ = run(*pupils, until_s=430)
+
+    assert [(topic.name, len(card.students)) for topic, card in state.cards.items()] == [("fractions", 4)]
+
+
 def test_card_on_an_item_of_another_skill_does_not_hold_back_a_skill_card():
     at_geometry = [
         Pupil(f"stuck-{index}").answers("---", from_s=100, every_s=8, item="7", skill="geometry")

@@ -217,12 +217,17 @@ class Alerting:
                 self.state.told.pop(card.id, None)
                 self.state.cards_closed_ms[topic] = self.state.clock_ms
                 self.decisions.append(ClassStuckClosed(card, self.state.clock_ms))
-                if topic.kind == "item":  # its last students now count towards their skill's card
-                    for student_id in students:
-                        self._open_card(self._skills_of(topic, student_id))
+                if topic.kind == "item":
+                    self._hand_over(topic, {*card.students, *students})
             else:
                 self._update_card(class_stuck.with_students(card, students, len(active.union(students))))
         self._forget_closed_cards()
+
+    def _hand_over(self, item: Topic, students: set[str]) -> None:
+        """Open a card on the skill of an item whose card has closed, now that its last `students` count again."""
+        for student_id in sorted(students):
+            if (student_id, item.app_name) in self.state.desks:
+                self._open_card(self._skills_of(item, student_id))
 
     def _update_card(self, card: ClassCard) -> None:
         verdict, now_ms = self._verdict_on_card(card), self.state.clock_ms
