@@ -360,10 +360,9 @@ async def on_running_system(url: str, key: str, options: Options, on_progress: P
                 seconds, record, troubles = await asyncio.shield(working)
             except asyncio.CancelledError:
                 # No other session can claim the run's tasks, so they would stay in the queue forever.
-                with contextlib.suppress(BrokenPipeError):  # the same signal may have ended a `tee`
-                    on_progress(
-                        "interrupted: finishing the run's tasks; press Ctrl-C again to leave them in the queue"
-                    )
+                on_progress(
+                    "interrupted: finishing the run's tasks; press Ctrl-C again to leave them in the queue"
+                )
                 timer.cancel()
                 await working
                 raise

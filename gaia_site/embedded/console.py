@@ -1,23 +1,24 @@
-"""The combined log that `up` prints, with each line prefixed by the name of its process."""
+"""The output of long-running commands, such as the combined log of the processes that `up` starts."""
 
 from __future__ import annotations
 
 import os
 import sys
 from contextlib import suppress
+from typing import TextIO
 
 _COLOURS = {"web": 36, "node": 35, "worker": 33, "postgres": 34, "redis": 31, "demo": 32, "up": 1}
 _NAME_WIDTH = 9
 
 
 class Console:
-    """A log on standard output, in colour on a terminal unless NO_COLOR is set.
+    """A log on `stream` or standard output, in colour on a terminal unless NO_COLOR is set.
 
     A line that cannot be written is dropped, so a full disk or a closed pipe does not stop the system.
     """
 
-    def __init__(self) -> None:
-        self._stream = sys.stdout
+    def __init__(self, stream: TextIO | None = None) -> None:
+        self._stream = stream or sys.stdout
         self._is_coloured = self._stream.isatty() and "NO_COLOR" not in os.environ
 
     def write(self, source: str, line: str) -> None:

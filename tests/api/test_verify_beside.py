@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+import select
 import signal
 import subprocess
 import sys
@@ -9,7 +10,7 @@ from contextlib import closing
 from urllib.parse import quote
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import call_command
 
 from coordination.verify import run, verdict
 from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
@@ -53,16 +54,21 @@ async def test_interrupted_verify_against_completes_its_own_tasks(site, tmp_path
 @pytest.mark.parametrize("is_output_read", [True, False])
 def test_sigterm_lets_verify_against_finish_its_tasks(site, tmp_path, is_output_read):
     """SIGINT is ignored, as in a script's background job. SIGTERM can come twice, and can kill a `tee` too."""
-    command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", sys.executable, "-u", "manage.py", "verify"]
+    command = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", sys.executable, "manage.py", "verify"]
     command += ["--against", site.url, f"--key={site.secrets['agent']}", "--minutes", "10"]
-    environment = {**os.environ, "GAIA_DATA_DIR": str(tmp_path)}
+    environment = {**os.environ, "GAIA_DATA_DIR": str(tmp_path), "PYTHONUNBUFFERED": ""}
 
     def statuses(names: Names) -> set[str]:
         path = f"tasks?task_type={names.task_type}&limit=500&consistency=linearizable"
         return {task["status"] for task in site.agent("GET", path).json()["results"]}
 
-    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as verify:
+    with subprocess.Popen(
+        command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+    ) as verify:
         try:
+            assert select.select([verify.stdout], [], [], 60)[0], (
+                "the first progress line is still in a buffer"
+            )
             names = Names(verify.stdout.readline().removeprefix("run ").partition(":")[0])
             eventually(lambda: statuses(names), "a task of the run", 60)
             if is_output_read:
@@ -148,13 +154,13 @@ async def test_verify_against_leaves_none_of_its_sessions_online(site, tmp_path)
     assert {one["status"] for one in newest["results"] if found.run in one["session_name"]} == {"offline"}
 
 
-def test_ctrl_c_ends_verify_with_exit_code_130_and_no_traceback(monkeypatch):
+def test_ctrl_c_ends_verify_with_exit_code_130_and_no_traceback(monkeypatch, capfd):
     def interrupted(folder):
         raise KeyboardInterrupt
 
     monkeypatch.setattr(run, "recheck", interrupted)
 
-    with pytest.raises((CommandError, KeyboardInterrupt), match="no verdict") as ended:
+    with pytest.raises((SystemExit, KeyboardInterrupt)) as ended:
         call_command("verify", "--check", "anywhere")
 
-    assert ended.value.returncode == 130
+    assert (ended.value.code, capfd.readouterr().err) == (130, "interrupted: no verdict\n")

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable
 from pathlib import Path
 from textwrap import fill
-from typing import Any
+from typing import Any, NoReturn
 
 from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
@@ -21,6 +21,7 @@ from coordination.verify.network import NetworkFailed, enter_namespaces
 from coordination.verify.traffic import Refused
 from gaia_site.arguments import HELP_COLUMNS, add_notes, site_url
 from gaia_site.embedded.binaries import EmbeddedServerError
+from gaia_site.embedded.console import Console
 
 NODES_MAX = 9
 MINUTES_MAX = 4 * 60.0
@@ -119,9 +120,9 @@ class Command(BaseCommand):
         except (NotStarted, NetworkFailed, EmbeddedServerError, Refused, HistoryDamaged, OSError) as error:
             raise CommandError(str(error)) from error
         except KeyboardInterrupt:
-            raise CommandError("interrupted: no verdict", returncode=128 + signal.SIGINT) from None
+            _exit_on(signal.SIGINT, "interrupted: no verdict")
         except asyncio.CancelledError:
-            raise CommandError("terminated: no verdict", returncode=128 + signal.SIGTERM) from None
+            _exit_on(signal.SIGTERM, "terminated: no verdict")
         self.stdout.write(verdict.as_json(found) if options["json"] else verdict.as_text(found))
         sys.exit(0 if found.held else 1)
 
@@ -139,7 +140,7 @@ class Command(BaseCommand):
         return asyncio.run(run.on_ephemeral_system(run_options, self._progress_printer(options)))
 
     def _progress_printer(self, options: dict[str, Any]) -> run.ProgressCallback:
-        return _say_nothing if options["json"] else self.stdout.write
+        return _say_nothing if options["json"] else Console().print_line
 
     def _options(self, options: dict[str, Any]) -> run.Options:
         nodes, minutes = options["nodes"], options["minutes"]
@@ -182,6 +183,12 @@ async def _cancelled_by_sigterm(checking: Awaitable[verdict.Verdict]) -> verdict
     assert task is not None, "a coroutine runs in a task"
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: task.cancelling() or task.cancel())
     return await checking
+
+
+def _exit_on(received: signal.Signals, message: str) -> NoReturn:
+    """Exit with the signal's status, even if the same signal has ended the `tee` that would show `message`."""
+    Console(sys.stderr).print_line(message)
+    sys.exit(128 + received)
 
 
 def _version_in(checkout: Path) -> Version:
