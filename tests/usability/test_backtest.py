@@ -10,6 +10,7 @@ import pickle
 import signal
 import subprocess
 import sys
+from collections import Counter
 from contextlib import suppress
 from io import StringIO
 from types import SimpleNamespace
@@ -221,6 +222,21 @@ def test_backtest_can_be_limited_to_one_app(room, lesson):
     of_app = run(spec_for(room, lesson, app_name="other-app"))
 
     assert of_app["metrics"] == 9
+
+
+def test_backtest_of_one_app_does_not_take_a_student_in_another_app_for_idle(room, begin):
+    written = Lesson(room, begin).answers("p0", "+-").answers("p1", "-----+")
+    written.answers("p0", "+" * 30, begin_s=30, every_s=20, app_name="other-app")
+    written.answers("p2", "-" * 30, every_s=20, app_name="other-app").store()
+    clock = Clock(begin)
+    run_until(worker_at(clock), clock, begin + 10 * MINUTE)
+
+    found = run(spec_for(room, written, app_name=APP))
+
+    raised = TeacherDashboardAlert.objects.filter(app_name=APP).values_list("alert_type", flat=True)
+    assert found[PRESENT]["by_family"] == Counter(raised) == {"accuracy": 1}
+    assert found["metrics"] == 8
+    assert found["class_hours"] < 0.2
 
 
 def test_backtest_that_ends_in_the_future_does_not_take_a_working_student_for_idle(room, begin):

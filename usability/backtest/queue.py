@@ -51,9 +51,7 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
         return False
     try:
         spec = from_json(row.wish)
-        total = 2 * sum(
-            rows.count_of(one, spec.since, spec.until, spec.app_name) for one in spec.classroom_ids
-        )
+        total = 2 * sum(rows.count_of(one, spec.since, spec.until) for one in spec.classroom_ids)
         BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
         result = run(spec, processes=processes, limit_s=limit_s, on_progress=_ProgressWriter(row))
     except TooLongError:

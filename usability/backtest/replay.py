@@ -70,18 +70,22 @@ class Replay:
     """An incremental replay under one policy: call `take` for each chunk, and then `outcome`.
 
     Teachers' snoozes, pauses and dismissals are not replayed.
+
+    With `app_name`, the outcome has only that app's alerts and metrics. The chunks must still hold every app's
+    metrics, because work in another app ends a student's idle and away signals, and all apps share the budget.
     """
 
-    def __init__(self, classroom_id: str, policy: RoomPolicy, time_zone: str) -> None:
+    def __init__(self, classroom_id: str, policy: RoomPolicy, time_zone: str, app_name: str = "") -> None:
         self._policy = policy
         self._time_zone = time_zone
+        self._app_name = app_name
         self._state = fold.start(classroom_id)
         self._raised: dict[str, Raised] = {}
         self._metrics = 0
 
     def take(self, chunk: list[Observation]) -> None:
         """Run detection on the next chunk, which must start where the previous one ended."""
-        self._metrics += len(chunk)
+        self._metrics += sum(map(self._is_reported, chunk))
         self._advance(chunk, max(one.received_ms for one in chunk))
 
     def outcome(self, until: dt.datetime) -> Outcome:
@@ -90,8 +94,11 @@ class Replay:
         self._advance([], max(until_ms, self._state.clock_ms))
         # A metric that was received late takes the clock past `until`, where everybody seems to have stopped.
         in_time = (one for one in self._raised.values() if one.opened_ms <= until_ms)
-        raised = sorted(in_time, key=lambda one: (one.opened_ms, one.key))
+        raised = sorted(filter(self._is_reported, in_time), key=lambda one: (one.opened_ms, one.key))
         return Outcome(raised, self._metrics)
+
+    def _is_reported(self, one: Observation | Raised) -> bool:
+        return self._app_name in ("", one.app_name)
 
     def _advance(self, chunk: list[Observation], now_ms: int) -> None:
         """Run detection up to `now_ms`, starting a new step wherever the school's UTC offset changes."""
@@ -178,9 +185,10 @@ def replay(
     *,
     time_zone: str,
     until: dt.datetime,
+    app_name: str = "",
 ) -> Iterator[int | list[Outcome]]:
     """Replay the same chunks under several policies. Yield the size of each chunk, and finally the outcomes."""
-    replays = [Replay(classroom_id, policy, time_zone) for policy in policies]
+    replays = [Replay(classroom_id, policy, time_zone, app_name) for policy in policies]
     for chunk in chunks:
         for policy_replay in replays:
             policy_replay.take(chunk)

@@ -22,7 +22,7 @@ CHUNK = 20_000
 # the classroom.
 _WHERE = (
     ' FROM usability_metrics WHERE student_id = ANY(%s) AND "timestamp" >= %s AND "timestamp" < %s'
-    " AND classroom_id = %s AND (app_name = %s OR %s = '')"
+    " AND classroom_id = %s"
 )
 # A double holds microseconds since 1970 exactly, so the integer division rounds down just as the worker does.
 _SELECT = (
@@ -33,29 +33,27 @@ _SELECT = (
 _decode_json = msgspec.json.Decoder(dict).decode
 
 
-def _parameters(
-    classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str
-) -> list[object]:
+def _parameters(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> list[object]:
     ever_enrolled = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
-    return [sorted(set(ever_enrolled)), since, until, classroom_id, app_name, app_name]
+    return [sorted(set(ever_enrolled)), since, until, classroom_id]
 
 
-def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str = "") -> int:
+def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> int:
     """Return the number of the classroom's metrics in the period."""
     with connection.cursor() as cursor:
-        cursor.execute(f"SELECT count(*){_WHERE}", _parameters(classroom_id, since, until, app_name))
+        cursor.execute(f"SELECT count(*){_WHERE}", _parameters(classroom_id, since, until))
         return cursor.fetchone()[0]
 
 
 def observations(
-    classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, app_name: str = ""
+    classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
 ) -> Generator[list[Observation], None, None]:
     """Yield the metrics with timestamps in [`since`, `until`), in chunks of about `CHUNK`.
 
     A chunk never splits rows with the same receipt time, so chunking does not affect detection. The thread's
     database connection cannot be used for anything else until the generator is exhausted or closed.
     """
-    parameters = _parameters(classroom_id, since, until, app_name)
+    parameters = _parameters(classroom_id, since, until)
     chunk: list[Observation] = []
     # One transaction keeps a pooler from running the COPY on a different connection than the SETs. It is
     # psycopg's rather than Django's, because the generator may be abandoned at any `yield`.

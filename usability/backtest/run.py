@@ -83,7 +83,7 @@ def _is_small(spec: BackTestSpec) -> bool:
     """Return whether the back-test would finish in less time than it takes to start child processes."""
     count = 0
     for classroom_id in spec.classroom_ids:
-        count += rows.count_of(classroom_id, spec.since, spec.until, spec.app_name)
+        count += rows.count_of(classroom_id, spec.since, spec.until)
         if count > SERIAL_METRICS_MAX:
             return False
     return True
@@ -162,13 +162,14 @@ def replay_unit(spec: BackTestSpec, unit: Unit, deadline_s: float, add: Progress
     policies = policies_of(spec, classroom_id)
     outcomes: list[Outcome] = []
     bins: set[int] = set()
-    chunks = rows.observations(classroom_id, spec.since, spec.until, spec.app_name)
+    chunks = rows.observations(classroom_id, spec.since, spec.until)
     found = replay(
         str(classroom_id),
-        _collect_bins(chunks, bins),
+        _collect_bins(chunks, bins, spec.app_name),
         [policies[side] for side in sides],
         time_zone=Classroom.objects.get(pk=classroom_id).school.time_zone,
         until=spec.until,
+        app_name=spec.app_name,
     )
     with closing(chunks):  # free the connection, which is needed to record a failure
         for step in found:
@@ -198,9 +199,9 @@ def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPo
     }
 
 
-def _collect_bins(chunks: Iterator[Any], bins: set[int]) -> Iterator[Any]:
+def _collect_bins(chunks: Iterator[Any], bins: set[int], app_name: str) -> Iterator[Any]:
     for chunk in chunks:
-        bins |= bins_with_work(one.at_ms for one in chunk)
+        bins |= bins_with_work(one.at_ms for one in chunk if app_name in ("", one.app_name))
         yield chunk
 
 

@@ -53,7 +53,7 @@ class Command(BaseCommand):
             " with --work",
         )
         parser.add_argument(
-            "--app", type=not_empty, help="replay only this app's metrics (default: every app's)"
+            "--app", type=not_empty, help="test the candidate for this app only (default: every app)"
         )
         parser.add_argument(
             "--since",
