@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import suppress
+from dataclasses import replace
 from io import StringIO
 from types import SimpleNamespace
 
@@ -19,6 +20,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
 
 from tests.detection.lesson import START_MS, Pupil
@@ -615,6 +617,27 @@ def test_abandoned_backtest_is_marked_failed_and_the_next_one_runs(room, lesson,
     assert queue.run_next(processes=1)
     waiting.refresh_from_db()
     assert waiting.state == RunState.DONE
+
+
+def test_backtest_that_is_still_counting_its_metrics_is_not_abandoned(
+    room, other_room, lesson, operator, monkeypatch
+):
+    clock, count_of, states = Clock(timezone.now()), rows.count_of, set()
+
+    def count_slowly(*which):
+        clock.now += queue.SILENT * 0.6
+        queue.is_waiting(clock.now)
+        states.add(BackTest.objects.get().state)
+        return count_of(*which)
+
+    queue.ask(replace(spec_for(room, lesson), classroom_ids=(room.pk, other_room.pk)), who=operator)
+    monkeypatch.setattr(timezone, "now", clock)
+    monkeypatch.setattr(rows, "count_of", count_slowly)
+    monkeypatch.setattr("usability.backtest.run._is_small", lambda _spec: True)
+
+    queue.run_next(processes=1)
+
+    assert states == {RunState.RUNNING}
 
 
 def test_the_limit_applies_to_queued_back_tests_and_shadow_counts(room, lesson, operator, monkeypatch):

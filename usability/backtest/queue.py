@@ -51,8 +51,7 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
         return False
     try:
         spec = from_json(row.wish)
-        total = 2 * sum(rows.count_of(one, spec.since, spec.until) for one in spec.classroom_ids)
-        BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
+        total = _count_metrics(row, spec)
         result = run(spec, processes=processes, limit_s=limit_s, on_progress=_ProgressWriter(row))
     except TooLongError:
         late = f"The back-test took more than {limit_s:g} s. Choose a shorter period or fewer classes."
@@ -67,6 +66,18 @@ def run_next(*, processes: int, limit_s: float = LIMIT_S) -> bool:
         _finish(row, RunState.DONE, result=result, metrics_total=total, metrics_done=total)
         erase_late_examples(result)
     return True
+
+
+def _count_metrics(row: BackTest, spec: BackTestSpec) -> int:
+    """Store and return the number of metrics to replay, counted once per policy.
+
+    The row is updated after each classroom, because counting all of them can take longer than `SILENT`.
+    """
+    total = 0
+    for classroom_id in spec.classroom_ids:
+        total += 2 * rows.count_of(classroom_id, spec.since, spec.until)
+        BackTest.objects.filter(pk=row.pk).update(metrics_total=total, updated_at=timezone.now())
+    return total
 
 
 def _claim_next() -> BackTest | None:
