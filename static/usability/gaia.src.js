@@ -70,7 +70,8 @@
   /** Return the details that have a known name and a valid value. Nothing else from the app leaves the page. */
   function details(given) {
     const kept = {};
-    for (const [name, value] of Object.entries({ ...place, ...given })) {
+    // A detail that is given as `undefined` counts as not given.
+    for (const [name, value = place[name]] of Object.entries({ ...place, ...given })) {
       if (SHAPES[name]?.(value)) kept[name] = value;
       else if (run.debug && value !== undefined) warn(`${name} is left out: unknown, or not of its shape`);
     }
@@ -234,7 +235,7 @@
       try {
         const answer = await call(batch.rating ? "ratings" : "metrics", batch);
         code = answer.status;
-        atLeastMs = Number(answer.headers.get("Retry-After")) * 1000 || 0;
+        atLeastMs = answer.headers.get("Retry-After") * 1000 || 0;
         said = await answer.json();
       } catch { /* a network error (`code` is still 0), or a body that is not JSON */ }
       if (mine !== run) break;

@@ -353,6 +353,22 @@ def test_app_events_are_stored_with_valid_known_metadata_only(app: AppSite, cont
     }
 
 
+def test_undefined_item_and_skill_leave_the_current_ones(app: AppSite, context: BrowserContext) -> None:
+    """An app's wrapper passes on its optional arguments as `{ correct, item, skill }`."""
+    student = pupil()
+    page = app.open(context, student, auto=False)
+
+    page.evaluate("GAIA.item('item-9', 'ratios')")
+    page.evaluate("GAIA.attempt({ correct: true, item: undefined, skill: undefined })")
+    settled(page)
+
+    assert app.query(
+        "SELECT metadata->>'item', metadata->>'skill' FROM usability_metrics"
+        " WHERE student_id = %s AND metric_type = 'answer'",
+        student,
+    ) == [("item-9", "ratios")]
+
+
 @pytest.mark.parametrize(
     "wish",
     [
