@@ -75,6 +75,7 @@ LOCK_GRANTS_MAX = 3  # how many grants may arrive already expired before `acquir
 RELEASE_HURRIED_S = 5.0  # how long a release is retried after a signal, or once the lock may have expired
 PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
+SIGN_OFF_WAIT_S = 10.0  # ample for a keep-alive to notice that its process has exited, and to say goodbye
 SHARED_SIGNAL_WAIT_S = 1.0  # how long after its command the worker may get a signal that was sent to both
 HOOK_TIMEOUT_S = 3.0  # short, because the assistant blocks on its hooks
 REGISTRATION_REPEAT_S = 30.0  # a default lease; after that, a repeated response would hold an expired one
@@ -586,6 +587,39 @@ class StateFile:
                 raise AgentError(REFUSED, detail) from None
             yield
 
+    @property
+    def is_kept_alive(self) -> bool:
+        """Whether another process renews the lease. Do not ask within `kept_alive`, which that would release."""
+        try:
+            with self.kept_alive():
+                return False
+        except AgentError:
+            return True
+
+    @contextlib.contextmanager
+    def ending_with(self, pid: int) -> Iterator[None]:
+        """Record for `await_sign_off` that the session will be ended when process `pid` exits.
+
+        This has a file of its own, because a goodbye removes the state file.
+        """
+        with contextlib.suppress(OSError):  # a full disk must not cost the session its lease
+            self._pid_path.write_text(str(pid))
+        try:
+            yield
+        finally:
+            with contextlib.suppress(OSError):
+                self._pid_path.unlink()
+
+    def await_sign_off(self, wait_s: float) -> None:
+        """Wait up to `wait_s` for the keep-alive of a process that has exited, or it would end the next lease."""
+        with contextlib.suppress(OSError, ValueError):
+            if not is_running(int(self._pid_path.read_text())):
+                _sleep(wait_s, lambda: not self.is_kept_alive)
+
+    @property
+    def _pid_path(self) -> Path:
+        return self.path.with_suffix(".pid")
+
     @contextlib.contextmanager
     def _locked(self) -> Iterator[None]:
         """Lock the state files against other threads and processes: a hook may run alongside a command."""
@@ -637,6 +671,7 @@ class StateFile:
                 if is_old and other.read().keys() & {"hook_options", "untold"}:
                     with other.kept_alive():
                         path.unlink()
+                        path.with_suffix(".pid").unlink()  # left behind if the keep-alive was killed
 
 
 # One session ---------------------------------------------------------------------------------------------
@@ -1874,7 +1909,7 @@ def run_locked(
 
 def heartbeat_while_running(session: Session, pid: int) -> None:
     """Renew the lease, but not the claims, until process `pid` exits; then end the session."""
-    with session.state_file.kept_alive():
+    with session.state_file.kept_alive(), session.state_file.ending_with(pid):
         interval_s = session.state_file.read().get("heartbeat_interval_s", 10.0)
         # With the usual timeout, one heartbeat on a dead connection would outlast the lease.
         timeout_s = max(interval_s, HEARTBEAT_TIMEOUT_MIN_S)
@@ -2052,11 +2087,8 @@ def keep_alive(session: Session, arguments: argparse.Namespace) -> None:
 
     No hook runs while the assistant is thinking or a tool is working, and either can outlast a lease.
     """
-    try:
-        with session.state_file.kept_alive():
-            pass
-    except AgentError:
-        return  # another process is already renewing it
+    if session.state_file.is_kept_alive:
+        return
     subprocess.Popen(
         [sys.executable, __file__, "heartbeat", "--while", str(os.getppid())],
         env={
@@ -2683,6 +2715,8 @@ def perform(arguments: argparse.Namespace, printer: Printer) -> int:
     if arguments.verb == "mcp":
         return perform_mcp(client, printer)
     session = Session(client, StateFile(state_folder(), client.url, name), name)
+    if arguments.verb in ("register", "run"):
+        session.state_file.await_sign_off(SIGN_OFF_WAIT_S)
     if arguments.verb == "run":
         if not arguments.command:
             raise AgentError(USAGE, "give the command to run after --")
@@ -2884,6 +2918,8 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
             timeout_s=HOOK_TIMEOUT_S,
         )
         session = Session(client, StateFile(state_folder(), client.url, name), name)
+        if arguments.event == "SessionStart":
+            session.state_file.await_sign_off(HOOK_TIMEOUT_S)
         ended = on_hook(session, arguments.event, arguments)
         if arguments.event in ("SessionStart", *POST_TOOL_EVENTS):
             report_ended_claims(session.state_file, ended, arguments.event, hook_input)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
+import subprocess
 import sys
 import time
 import uuid
@@ -126,6 +128,21 @@ def test_register_suggests_another_name_only_if_the_name_is_taken(live, tmp_path
     assert "has 2 tasks" in smaller.stderr
     assert "--name" not in smaller.stderr
     assert "a different --name" in taken.stderr
+
+
+@pytest.mark.parametrize("ending", ["true", "agent goodbye"])
+def test_script_that_is_run_again_at_once_is_not_signed_off_by_its_earlier_run(live, ending):
+    """A keep-alive takes up to a second to notice that its script has ended."""
+    task_id = enqueue(live, 1)
+    begin = f"""agent() {{ {shlex.join([sys.executable, str(CLIENT)])} "$@"; }}
+        agent register; agent heartbeat --while $$ >/dev/null 2>&1 &"""
+    work = f"agent claim --wait 10 --task-type {live.task_type}; sleep 1.5; agent complete {task_id}"
+
+    for rest in (f"sleep 0.4; {ending}", work):
+        subprocess.run(["sh", "-c", f"{begin}\n{rest}"], env=live.environment, timeout=40, check=False)
+
+    task = seen(live, task_id)
+    assert (task["status"], len(task["attempts"])) == ("completed", 1)
 
 
 def test_heartbeat_while_without_a_lease_is_a_usage_error(live):

@@ -1998,6 +1998,21 @@ def test_keep_alive_outlasts_a_burst_of_500s_but_not_its_lease(server, clock, tm
         gaia_agent.heartbeat_while_running(session, os.getpid())
 
 
+@pytest.mark.parametrize("call", ["register", "hook SessionStart", "run --idle-exit 0 -- true"])
+def test_session_begins_only_after_the_keep_alive_of_an_exited_process_has_signed_off(server, agent, call):
+    server.with_tasks().on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 10.0}))
+    agent.register()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as script:
+        keep_alive = agent.begin("heartbeat", "--while", str(script.pid))
+        eventually(lambda: server.received("POST sessions/ann/heartbeat"), what="a heartbeat")
+
+    converse(agent, call)
+    keep_alive.end()
+
+    calls = [one.verb for one in server.requests if one.verb in ("POST sessions", "DELETE sessions/ann")]
+    assert calls[:3] == ["POST sessions", "DELETE sessions/ann", "POST sessions"]
+
+
 def test_keep_alive_signs_off_if_the_assistant_exits_between_two_attempts(server, agent):
     server.with_tasks().on("POST sessions/ann/heartbeat", problem(503, "overloaded", Retry_After="5"))
     agent.register()
