@@ -76,6 +76,9 @@ RELEASE_HURRIED_S = 5.0  # how long a release is retried after a signal, or once
 PROCESS_ID_MAX = 2**31 - 1  # the largest pid_t
 GOODBYE_RETRY_S = 5.0  # short, because the lease expires anyway if the goodbye fails
 SIGN_OFF_WAIT_S = 10.0  # ample for a keep-alive to notice that its process has exited, and to say goodbye
+# How many heartbeat intervals a worker waits for its name after a lost lease. By default that is four leases, and a
+# restored lease lasts for one, plus one for each election.
+NAME_WAIT_INTERVALS = 12
 SHARED_SIGNAL_WAIT_S = 1.0  # how long after its command the worker may get a signal that was sent to both
 HOOK_TIMEOUT_S = 3.0  # short, because the assistant blocks on its hooks
 REGISTRATION_REPEAT_S = 30.0  # a default lease; after that, a repeated response would hold an expired one
@@ -1502,11 +1505,25 @@ class Worker:
             if self._stop_claiming.is_set():
                 return
             try:
-                self._register()
+                self._register_when_free()
             except AgentError as refused:
                 if refused.code != UNREACHED:
                     self._fatal = refused
                     self._stop_claiming.set()
+
+    def _register_when_free(self) -> None:
+        """Register, waiting a while if the name is taken: a restored backup may have revived an old lease on it."""
+        backoff = Backoff(NAME_WAIT_INTERVALS * self._interval_s)
+        while not self._needs_no_lease():
+            try:
+                self._register()
+            except AgentError as error:
+                if error.code != REFUSED or (pause_s := backoff.next_pause_s(0)) is None:
+                    raise
+                _sleep(pause_s, self._needs_no_lease)
+            else:
+                return
+        self._stop_claiming.set()
 
     def _work_on(self, work: Work) -> None:
         """Run a claimed task, even if claiming has stopped: only the goodbye could hand it back."""

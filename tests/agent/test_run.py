@@ -1244,6 +1244,27 @@ def test_worker_exits_if_its_name_was_taken_after_a_lost_lease(server, agent):
     assert "conflict it is" in err
 
 
+def test_worker_outlasts_its_own_earlier_lease_that_a_restored_backup_brought_back(server, agent):
+    taken = [problem(409, "conflict")] * 2
+    server.with_tasks(task(1)).on("POST tasks/claim", problem(409, "lease-expired"), {"tasks": [task(1)]})
+    server.on("POST sessions", (201, {}, GRANTED), *taken, (201, {}, GRANTED | {"lease_token": 99}))
+
+    events = agent.begin("run", "--json", "--max-tasks", "1", "--", *ECHO).events()
+
+    assert kinds(events) == ["registered", "lease_lost", "registered", "claimed", "completed", "goodbye"]
+
+
+def test_worker_that_waits_for_its_name_obeys_a_signal(server, agent):
+    server.with_tasks().on("POST tasks/claim", problem(409, "lease-expired"))
+    server.on("POST sessions", (201, {}, GRANTED | {"heartbeat_interval_s": 60}), problem(409, "conflict"))
+    worker = agent.begin("run", "--json", "--", *ECHO)
+    eventually(lambda: server.received("POST sessions")[1:], "a second registration")
+
+    worker.signal()
+
+    assert kinds(worker.events())[:2] == ["registered", "lease_lost"]
+
+
 def test_run_retries_claim_and_complete_through_an_outage(server, agent):
     later = problem(503, "no-leader", Retry_After="1")
     server.with_tasks().on("POST tasks/claim", later, {"tasks": [task(1)]}).on(
