@@ -67,6 +67,7 @@ class Capture:
             "extended_until_ms": state.extended_until_ms,
             "policy": state.policy,
             "forgotten_revision": state.forgotten_revision,
+            "outdated_revision": state.outdated_revision,
         }
         self._pieces = self._encoded()
         state.captures.append(self)

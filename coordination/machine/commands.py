@@ -408,10 +408,12 @@ class RevisionRaise(Command, frozen=True, array_like=True, kw_only=True, tag=72)
     """Raise the revision to at least `revision`.
 
     A cluster that lost all its data uses this to start above the watermark in PostgreSQL, so that fencing
-    tokens never go back.
+    tokens never go back. With `outdates_locks`, an owner who acquires a lock that it has held since before the
+    jump gets a new token. Older logs lack that field.
     """
 
     revision: int
+    outdates_locks: bool = False
 
 
 class StampCorrect(Command, frozen=True, array_like=True, kw_only=True, tag=73):

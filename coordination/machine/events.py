@@ -375,7 +375,7 @@ class LessonDeleted(LessonEvent, frozen=True, array_like=True, kw_only=True, tag
 
 
 class LockAcquired(LockEvent, frozen=True, array_like=True, kw_only=True, tag=60):
-    """A lock has a new holder.
+    """A lock has a new holder, or its holder has a new token in place of an outdated one.
 
     If `waited` is set, the holder came from the wait queue, and `request_id` identifies the command that
     queued it, whose caller is waiting for this event.
@@ -495,6 +495,7 @@ class RevisionRaised(Event, frozen=True, array_like=True, kw_only=True, tag=82):
     """The revision jumped: this event's revision does not follow the previous one."""
 
     revision: int
+    outdates_locks: bool = False
 
 
 class StampCorrected(Event, frozen=True, array_like=True, kw_only=True, tag=83):

@@ -518,6 +518,8 @@ def _policy_changed(state: State, event: e.PolicyChanged) -> None:
 
 
 def _revision_raised(state: State, event: e.RevisionRaised) -> None:
+    if event.outdates_locks:
+        state.outdated_revision = state.revision
     state.set_revision(event.revision - 1)
 
 

@@ -258,6 +258,7 @@ class State:
         "names_index",
         "next_revision",
         "offline_index",
+        "outdated_revision",
         "owned_locks_index",
         "policy",
         "queue",
@@ -291,6 +292,8 @@ class State:
         self.forgotten_revision = 0  # finals and deletions up to this revision may have been evicted
         self.lessons: dict[str, Lesson] = {}
         self.locks: dict[str, Lock] = {}
+        # Another cluster may have superseded the locks' tokens up to this revision.
+        self.outdated_revision = 0
         self.affinities: dict[str, dict[str, Affinity]] = {}  # by session id, then lesson id
         self.remembered: dict[bytes, Outcome] = {}  # outcomes that changed the state, oldest first
         # Outcomes that changed nothing. They have a smaller bound of their own and cannot evict the others.
@@ -526,6 +529,7 @@ class Snapshot(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     remembered_idle: list[Remembered] = []
     extended_until_ms: int = 0
     deleted: list[tuple[str, int]] = []
+    outdated_revision: int = 0
 
 
 def snapshot_of(state: State) -> Snapshot:
@@ -548,6 +552,7 @@ def snapshot_of(state: State) -> Snapshot:
         remembered_idle=_remembered_records(state.remembered_idle),
         extended_until_ms=state.extended_until_ms,
         deleted=list(state.deleted.items()),
+        outdated_revision=state.outdated_revision,
     )
 
 
@@ -570,6 +575,7 @@ def state_of(snapshot: Snapshot) -> State:
     state.finals = {final.task_id: final for final in snapshot.finals}
     state.deleted = dict(snapshot.deleted)
     state.forgotten_revision = snapshot.forgotten_revision
+    state.outdated_revision = snapshot.outdated_revision
     state.lessons = {lesson.lesson_id: lesson for lesson in snapshot.lessons}
     state.locks = {lock.lock_key: lock for lock in snapshot.locks}
     for affinity in snapshot.affinities:

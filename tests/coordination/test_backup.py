@@ -12,7 +12,15 @@ from coordination.errors import NotAvailable
 from coordination.log.contract import MemberSettings
 from coordination.log.raft import Member
 from coordination.machine import codec
-from coordination.machine.commands import LockAcquire, SessionRegister, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.commands import (
+    LockAcquire,
+    LockRelease,
+    LockRenew,
+    SessionRegister,
+    TaskEnqueue,
+    TaskSpec,
+    Tick,
+)
 from coordination.machine.outcomes import Accepted
 from coordination.machine.policy import Policy
 from coordination.models import ClaudeSession, DistributedLock, ProjectionState
@@ -102,6 +110,44 @@ def test_backup_restored_on_an_empty_database_gets_rows_for_its_sessions_and_loc
 
     assert ClaudeSession.objects.filter(session_name="restored").exists()
     assert DistributedLock.objects.filter(lock_key="restored").exists()
+
+
+ACQUIRE = LockAcquire(lock_key="k", owner_id="o", ttl_ms=60_000, metadata="")
+
+
+def test_owner_who_acquires_a_restored_lock_gets_a_token_above_those_since_the_backup(tmp_path):
+    """Or it would renew for ever a lock whose token the protected resource rejects."""
+    old, new = Log(), Log()
+    begun(old)
+    old.submit([ACQUIRE])
+    new.replica = restored(tmp_path / "data", old)
+    _, since_backup = old.submit([LockRelease(lock_key="k", force=True, reason="moved"), ACQUIRE])
+    begun(new)
+    new.replica.restore(new.replica.encoded())
+
+    first, again = new.submit([ACQUIRE, ACQUIRE])
+
+    assert again.value.fencing_token == first.value.fencing_token > since_backup.value.fencing_token
+
+
+def test_restored_lock_stays_with_its_holder_and_keeps_its_queue_and_metadata(tmp_path):
+    old, new = Log(), Log()
+    begun(old)
+    (held,) = old.submit([LockAcquire(lock_key="k", owner_id="o", ttl_ms=60_000, metadata='{"a":1}')])
+    new.replica = restored(tmp_path / "data", old)
+    begun(new)
+
+    renewed, other, acquired = new.submit(
+        [
+            LockRenew(lock_key="k", owner_id="o", fencing_token=held.value.fencing_token),
+            LockAcquire(lock_key="k", owner_id="p", ttl_ms=60_000, wait_ms=1_000),
+            ACQUIRE,
+        ]
+    )
+
+    lock = new.replica.read(lambda state: state.locks["k"])
+    assert [one.value.state for one in (renewed, other, acquired)] == ["held", "queued", "held"]
+    assert (lock.metadata, [waiter.owner_id for waiter in lock.waiters]) == ('{"a":1}', ["p"])
 
 
 def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:

@@ -138,6 +138,17 @@ def test_batch_of_an_earlier_version_replays_to_the_same_bytes():
     assert machine.snapshot().hex() == fixed["snapshot"]
 
 
+def test_raised_revision_of_an_earlier_version_leaves_a_lock_its_token():
+    acquire = commands.LockAcquire(lock_key="k", owner_id="o", ttl_ms=1_000)
+    earlier_raise = msgspec.msgpack.decode(msgspec.msgpack.encode(commands.RevisionRaise(revision=1_000)))[:4]
+
+    first, _, again = (
+        Machine().apply(msgspec.msgpack.encode([2, STAMP_MS, [acquire, earlier_raise, acquire]])).outcomes
+    )
+
+    assert (again.revision, again.value.fencing_token) == (1_001, first.value.fencing_token)
+
+
 def test_snapshot_of_an_earlier_version_is_restored():
     """That version did not remember requests that changed nothing, and had no custom leases."""
     machine, fixed = Machine(), json.loads((FOLDER / "golden.json").read_text())

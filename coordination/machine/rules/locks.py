@@ -25,11 +25,11 @@ def acquire(state: State, command: LockAcquire) -> Decision:
         yield from expire_lock(state, lock)
         lock = None
     if lock is None:
-        yield _acquired(state, command)
+        yield _acquired(state, command, command.metadata or "{}")
         return held_answer(state, state.locks[command.lock_key])
     if lock.owner_id == command.owner_id:
-        yield _renewed(state, lock, command.ttl_ms, command.metadata or lock.metadata)
-        return held_answer(state, lock)
+        yield _acquired_again(state, command, lock)
+        return held_answer(state, state.locks[command.lock_key])
     if not command.wait_ms:
         return _held_by_another(state, lock)
     return (yield from _wait(state, command, lock))
@@ -108,14 +108,22 @@ def _is_holder(lock: Lock, owner_id: str, fencing_token: int) -> bool:
     return lock.owner_id == owner_id and lock.fencing_token == fencing_token
 
 
-def _acquired(state: State, command: LockAcquire) -> LockAcquired:
+def _acquired_again(state: State, command: LockAcquire, lock: Lock) -> LockAcquired | LockRenewed:
+    """Return a renewal, or a new grant if the lock's token may have been superseded since it was backed up."""
+    metadata = command.metadata or lock.metadata
+    if lock.fencing_token <= state.outdated_revision:
+        return _acquired(state, command, metadata)
+    return _renewed(state, lock, command.ttl_ms, metadata)
+
+
+def _acquired(state: State, command: LockAcquire, metadata: str) -> LockAcquired:
     return LockAcquired(
         lock_key=command.lock_key,
         owner_id=command.owner_id,
         fencing_token=state.next_revision,
         expires_ms=state.deadline_ms(command.ttl_ms),
         ttl_ms=command.ttl_ms,
-        metadata=command.metadata or "{}",
+        metadata=metadata,
         waited=False,
         request_id=command.request_id,
     )

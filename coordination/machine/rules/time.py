@@ -130,7 +130,7 @@ def raise_revision(state: State, command: RevisionRaise) -> Decision:
     if command.revision > MAX_REVISION:
         return invalid(f"a revision must be at most {MAX_REVISION}")
     if command.revision > state.next_revision:
-        yield RevisionRaised(revision=command.revision)
+        yield RevisionRaised(revision=command.revision, outdates_locks=command.outdates_locks)
     return Done()
 
 

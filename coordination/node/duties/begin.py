@@ -122,7 +122,7 @@ class BeginDuty:
         commands: list[AnyCommand] = []
         if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
             begin_at = _first_revision(max(revision, projected_revision))
-            commands.append(RevisionRaise(revision=begin_at, actor=ACTOR))
+            commands.append(RevisionRaise(revision=begin_at, outdates_locks=True, actor=ACTOR))
             log.warning("revision_raised", extra={"to": begin_at, "rows_showed": projected_revision})
         # Until the log has a policy, each member uses its own configured one.
         if policy != self._policy or not has_begun:
