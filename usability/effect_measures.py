@@ -44,8 +44,8 @@ def measure_of(family: str) -> str:
 class Stretch:
     """A period to measure for some students, from `WINDOW` before `start` to `WINDOW` after `start + length_s`.
 
-    An empty `app_name` means any app. The activity of `classroom_id` determines when a lesson was running,
-    and metrics attributed to another classroom are excluded.
+    An empty `app_name` means any app, and `WORKING` always counts every app. The activity of `classroom_id`
+    determines when a lesson was running, and metrics attributed to another classroom are excluded.
     """
 
     students: tuple[str, ...]
@@ -184,7 +184,8 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
     params = {
         "keys": [key for key, _, _ in lines],
         "students": [student for _, student, _ in lines],
-        "apps": [one.app_name for _, _, one in lines],
+        # As in detection, a student who has gone on in another app is not idle.
+        "apps": ["" if measure == WORKING else one.app_name for _, _, one in lines],
         "rooms": [one.classroom_id for _, _, one in lines],
         "starts": [one.start for _, _, one in lines],
         "begins": begins,

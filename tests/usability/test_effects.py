@@ -124,6 +124,21 @@ def test_time_outside_the_lesson_does_not_count_as_student_inactivity(room, alic
     assert helped.effect["verdict"] == "unclear"
 
 
+def test_going_on_with_the_class_in_another_app_counts_as_working(room, alice, noon):
+    lesson = Lesson(room, noon - 10 * MINUTE)
+    for second in range(0, 1200, 10):
+        for pupil in ("p0", "p1", "p2"):
+            lesson.does(second, pupil, "keypress", 5, app_name=APP if second < 720 else "other-app")
+    lesson.store()
+    alert = alert_of(episode(room, "p0", noon, event_type="pause"))
+    helped = services.record_intervention(alert.pk, who=alice, kind="explained", now=noon)
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+
+    helped.refresh_from_db()
+    assert (helped.effect["verdict"], Share.from_json(helped.effect["after"])) == ("unclear", Share(20, 20))
+
+
 def test_inactivity_counts_only_while_a_quarter_of_the_classmates_work(room, noon):
     at_work(room, ("p0",), noon - 2 * MINUTE, 3)
     at_work(room, ("p1",), noon - 10 * MINUTE, 20)
