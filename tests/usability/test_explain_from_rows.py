@@ -471,6 +471,20 @@ def test_archived_classes_do_not_crowd_the_current_one_out_of_the_explanation(ro
     assert found.classes[0].classroom_id == room.pk
 
 
+def test_older_classes_do_not_crowd_out_the_one_in_which_the_student_worked(lesson, operator):
+    room = lesson.classroom
+    for number in range(explaining.CLASSES_LIMIT):
+        subject = Classroom.objects.create(school=room.school, name=f"Subject {number}")
+        Enrollment.objects.create(student_id="p1", classroom=subject)
+    Classroom.objects.exclude(pk=room.pk).update(created_at=room.created_at - dt.timedelta(days=1))
+    streak(lesson)
+
+    found = selectors.student_why("p1", who=operator, at=lesson.at(60), now=lesson.at(900))
+
+    assert found.classes[0].classroom_id == room.pk
+    assert accuracy(found.classes[0]).status == "interrupted"
+
+
 @pytest.mark.parametrize(
     ("zone", "at", "classes"),
     [("America/Los_Angeles", "2026-07-01T00:30Z", 1), ("Pacific/Auckland", "2026-06-30T21:00Z", 0)],

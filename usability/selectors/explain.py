@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 from django.db import OperationalError, connection, transaction
-from django.db.models import Q
+from django.db.models import Exists, OuterRef, Q
 from django.utils import timezone
 
 from gaia_site.database.background import release_connection
@@ -143,7 +143,8 @@ def student_why(
 ) -> StudentWhy:
     """Explain the moment `at` (by default now) for each visible class that the student was in.
 
-    `classroom_id` and `app_name` restrict the result to one class and one app.
+    `classroom_id` and `app_name` restrict the result to one class and one app. It has at most `CLASSES_LIMIT`
+    classes, starting with those in which the student had worked.
 
     Raise `NotFound` if `who` may not see the student, and `Invalid` if `at` is in the future. Raise the
     problem `overloaded` if a class cannot be read and replayed within a few seconds, or if `AT_ONCE` other
@@ -162,14 +163,14 @@ def student_why(
     rooms = access.visible_classrooms(who).filter(pk__in=classroom_ids).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
+    recent = UsabilityMetric.objects.for_student(student_id, app_name, since=at - LOOK_BACK)
+    has_work = Exists(recent.filter(classroom=OuterRef("pk"), timestamp__lte=at))
+    rooms = rooms.order_by(has_work.desc(), "is_archived", "created_at", "pk")[:CLASSES_LIMIT]
     release_connection()
     if not _replay_slots.acquire(timeout=TURN_WAIT_S):
         raise UsabilityError("overloaded", "Too many explanations are being computed; try again.")
     try:
-        found = [
-            _explain_in_class(room, student_id, who, at, now, app_name)
-            for room in rooms.order_by("is_archived", "created_at", "pk")[:CLASSES_LIMIT]
-        ]
+        found = [_explain_in_class(room, student_id, who, at, now, app_name) for room in rooms]
     finally:
         _replay_slots.release()
     return StudentWhy(student_id, at, tuple(found))
