@@ -80,6 +80,27 @@ def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classr
     assert f'value="{lesson:%Y-%m-%dT%H:%M}"' in page
 
 
+def test_student_who_went_on_in_another_app_is_said_to_have_left_only_the_first(as_alice, classroom, lesson):
+    earlier = lesson - dt.timedelta(minutes=30)
+    ensure_partitions(earlier.date())
+    UsabilityMetric.objects.create(
+        id=uuid.UUID(int=ids_from(int(earlier.timestamp() * 1e6), 1)[0]),
+        timestamp=earlier,
+        received_at=earlier,
+        metric_value=1.0,
+        classroom=classroom,
+        student_id="s-0",
+        app_name="warm-up",
+        metric_type="answer",
+    )
+
+    said = words_of(asked(as_alice, classroom, lesson).context["why"]["answers"])
+
+    assert "5 wrong answers in a row" in said
+    assert "Not working in warm-up" in said
+    assert "assumed the pupil had left that app" in said
+
+
 def test_why_parameter_accepts_a_time_with_a_utc_offset(as_alice, classroom, lesson):
     page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}Z").content.decode()
 
@@ -271,6 +292,14 @@ def explained(status: str, **changed) -> why.Answers:
 )
 def test_every_status_and_held_back_reason_has_a_sentence(status, held_back, said):
     assert said in words_of(explained(status, held_back=held_back))
+
+
+def test_another_lesson_is_mentioned_once_however_many_apps_the_student_used():
+    in_apps = tuple(Why("elsewhere", app, "", "", "", MOMENT, None, "", {}, {}) for app in ("one", "two"))
+
+    found = why.answers_of(ClassWhy(uuid.uuid4(), MOMENT, 0, (), (), in_apps))
+
+    assert [one.title for one in found.answers] == ["In another lesson"]
 
 
 def test_minute_with_deleted_metrics_gives_no_guessed_answer():

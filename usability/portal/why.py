@@ -184,7 +184,8 @@ def answers_of(class_why: ClassWhy) -> Answers:
     ]
     ordered = sorted(shown, key=lambda why: _ORDER.index(why.status))
     return Answers(
-        answers=tuple(_answer(why) for why in ordered if why.status != "below"),
+        # Each of the student's apps reports a lesson in another class, in the same words.
+        answers=tuple(dict.fromkeys(_answer(why) for why in ordered if why.status != "below")),
         below=tuple(
             Below(words.detector(why.detector), _describe_numbers(why), why.app_name)
             for why in ordered
@@ -206,10 +207,10 @@ def _answer(why: Why) -> Answer:
             ),
         )
     if why.status == "gone":
-        last = {"since": _format_time(why.since)}
+        sentence = _("No activity after %(since)s had arrived, so GAIA assumed the pupil had left that app.")
         return Answer(
-            _("Not working"),
-            (_("No activity after %(since)s had arrived, so GAIA assumed the pupil had left.") % last,),
+            _("Not working in %(app)s") % {"app": why.app_name},
+            (sentence % {"since": _format_time(why.since)},),
         )
     if why.status == "elsewhere":
         return Answer(
