@@ -126,6 +126,19 @@ def test_explanation_for_the_unix_epoch_returns_200(as_alice, classroom):
     assert asked(as_alice, classroom, "1970-01-01T00:00").status_code == 200
 
 
+def test_page_does_not_call_a_minute_with_deleted_metrics_uneventful(as_alice, classroom):
+    page = asked(as_alice, classroom, timezone.now() - dt.timedelta(days=120)).text
+
+    assert "has been deleted" in page
+    assert "Nothing stood out" not in page
+
+
+def test_page_says_that_nothing_stood_out_if_every_rule_was_below_its_threshold(as_alice, classroom, lesson):
+    page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}:10Z").text
+
+    assert "Nothing stood out" in page
+
+
 def test_current_minute_can_be_explained(as_alice, classroom, lesson):
     page = asked(as_alice, classroom, timezone.now()).content.decode()
 
