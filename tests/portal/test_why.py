@@ -19,6 +19,7 @@ from usability.ingest.copy import ids_from
 from usability.models import Classroom, Enrollment, FrustrationEvent, StudentAccess, UsabilityMetric
 from usability.portal import why
 from usability.selectors.explain import ClassWhy, Recorded, Why
+from usability.services.profiles import save_version
 from usability.storage.partitions import ensure_partitions
 
 pytestmark = pytest.mark.django_db
@@ -137,6 +138,15 @@ def test_page_says_that_nothing_stood_out_if_every_rule_was_below_its_threshold(
     page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}:10Z").text
 
     assert "Nothing stood out" in page
+
+
+def test_page_does_not_claim_that_a_rule_that_is_off_was_below_its_threshold(as_alice, classroom, lesson):
+    parameters = {"detectors": {"error_streak": {"enabled": False}}}
+    save_version(who=None, classroom=classroom, changes={"parameters": parameters})
+
+    page = asked(as_alice, classroom, f"{lesson:%Y-%m-%dT%H:%M}:25Z").text
+
+    assert "every rule that is turned on was below its threshold" in page
 
 
 def test_current_minute_can_be_explained(as_alice, classroom, lesson):
