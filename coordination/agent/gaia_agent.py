@@ -1110,11 +1110,17 @@ def zombie_groups() -> set[int]:
     with contextlib.suppress(OSError):
         for pid in filter(str.isdigit, (path.name for path in Path("/proc").iterdir())):
             with contextlib.suppress(OSError, ValueError):
-                fields = Path("/proc", pid, "stat").read_bytes().rpartition(b")")[2].split()
-                state, _, group, *_, threads = fields[:18]
-                # The state is that of the main thread, which may end before the others.
-                (dead if state == b"Z" and int(threads) <= 1 else alive).add(int(group))
+                group, is_zombie = _process_status(int(pid))
+                (dead if is_zombie else alive).add(group)
     return dead - alive
+
+
+def _process_status(pid: int) -> tuple[int, bool]:
+    """Return a process's group, and whether it is a zombie, from `/proc`. Raises OSError and ValueError."""
+    fields = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()
+    state, _, group, *_, threads = fields[:18]
+    # The state is that of the main thread, which may end before the others.
+    return int(group), state == b"Z" and int(threads) <= 1
 
 
 def signal_groups(groups: set[int], number: int) -> set[int]:
@@ -1961,7 +1967,11 @@ def hand_back(session: Session, **kwargs: Any) -> None:
 
 
 def is_running(pid: int) -> bool:
-    """Return whether a process with this id exists."""
+    """Return whether a process with this id exists. Where `/proc` tells, one that has exited unreaped does not."""
+    with contextlib.suppress(OSError, ValueError):
+        _, is_zombie = _process_status(pid)
+        if is_zombie:
+            return False
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -2034,6 +2034,20 @@ def test_session_begins_only_after_the_keep_alive_of_an_exited_process_has_signe
     assert calls[:3] == ["POST sessions", "DELETE sessions/ann", "POST sessions"]
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_keep_alive_signs_off_before_its_script_is_reaped(server, agent):
+    """A caller that captures the script's output reaps it only after the keep-alive has closed that output."""
+    server.with_tasks()
+    agent.register()
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as script:
+        keep_alive = agent.begin("heartbeat", "--while", str(script.pid))
+
+        script.stdin.close()
+
+        eventually(lambda: server.received("DELETE sessions/ann"), "a goodbye")
+    keep_alive.end()
+
+
 def test_keep_alive_signs_off_if_the_assistant_exits_between_two_attempts(server, agent):
     server.with_tasks().on("POST sessions/ann/heartbeat", problem(503, "overloaded", Retry_After="5"))
     agent.register()
