@@ -1791,17 +1791,19 @@ class HeldLock:
         """Queue for the lock until the monotonic time `until`, and return the grant.
 
         One request waits at most LONG_POLL_S. The next is sent shortly before it ends, because an owner keeps
-        its place in the queue only while it has a request waiting.
+        its place in the queue only while it has a request waiting. The earlier one is then no longer retried,
+        because the grant goes to the request that arrived last.
         """
-        self.fencing_token = 0
         while True:
             self._since_request = Stopwatch()
             poll_s = max(0.0, min(LONG_POLL_S, until - time.monotonic()))
             answer: list[dict[str, Any] | Exception] = []
-            call = threading.Thread(target=self._request_lock, args=(poll_s, answer), daemon=True)
+            abandoned = threading.Event()
+            call = threading.Thread(target=self._request_lock, args=(poll_s, answer, abandoned), daemon=True)
             call.start()
             call.join(poll_s - LOCK_OVERLAP_S if poll_s == LONG_POLL_S else None)
             if not answer:
+                abandoned.set()
                 continue
             if isinstance(answer[0], dict):
                 self.fencing_token = answer[0]["fencing_token"]
@@ -1810,13 +1812,13 @@ class HeldLock:
             if not is_taken or time.monotonic() >= until:
                 raise answer[0]
 
-    def _request_lock(self, poll_s: float, answer: list[dict[str, Any] | Exception]) -> None:
+    def _request_lock(
+        self, poll_s: float, answer: list[dict[str, Any] | Exception], abandoned: threading.Event
+    ) -> None:
         body = {"owner_id": self._owner, "ttl_s": self._ttl_s, "wait_s": poll_s}
         path, timeout_s = f"{self._path}/acquire", poll_s + CALL_TIMEOUT_S
         try:
-            answer.append(
-                self._client("POST", path, body, timeout_s=timeout_s, stop=lambda: self.fencing_token > 0)
-            )
+            answer.append(self._client("POST", path, body, timeout_s=timeout_s, stop=abandoned.is_set))
         except Exception as error:  # noqa: BLE001  `_queue` raises it; without an answer it would ask for ever
             answer.append(error)
 

@@ -1539,6 +1539,28 @@ def test_lock_wait_requests_overlap_to_keep_the_place_in_the_queue(server, monke
     eventually(lambda: asked == [2], "the end of the first wait")
 
 
+def test_lock_wait_request_is_not_retried_once_the_next_one_has_been_sent(server, monkeypatch):
+    """After an outage it would take over the place in the queue, and nobody would be waiting for its grant."""
+    monkeypatch.setattr(gaia_agent, "LONG_POLL_S", 3.0)
+    monkeypatch.setattr(gaia_agent, "LOCK_OVERLAP_S", 1.5)
+
+    def outage(request):
+        eventually(lambda: server.received("POST locks/k/acquire")[1:], "the next request")
+        return problem(503, "no-leader")
+
+    def grant(request):
+        time.sleep(3 * gaia_agent.BACKOFF_FIRST_S)
+        return 200, {}, HELD
+
+    server.on("POST locks/k/acquire", outage, grant)
+    client = gaia_agent.Client(server.url, "secret", retry_s=60.0, log=lambda *_, **__: None)
+
+    gaia_agent.HeldLock(client, "k", "ann", 60.0).acquire(60.0)
+
+    first, *later = [request.key for request in server.received("POST locks/k/acquire")]
+    assert first not in later
+
+
 STALE = problem(412, "stale-token")
 LOST_ANSWER = problem(504, "timeout", Retry_After="1")
 
