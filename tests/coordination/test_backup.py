@@ -202,6 +202,23 @@ def test_restore_under_a_wrong_clock_starts_above_the_dump_and_within_the_intege
     assert 10**15 + REVISION_MARGIN <= revision < 2**53 - 10**15
 
 
+@pytest.mark.django_db
+def test_delay_in_a_backup_shrinks_by_its_age_and_not_by_the_clock_of_an_unrelated_cluster(tmp_path):
+    old, new, hour_ms = Log(), Log(), 3_600_000
+    begun(old)
+    delayed = TaskEnqueue(task_id="t", spec=TaskSpec(task_type="x"), delay_ms=73 * hour_ms)
+    backed_up_ms = int(time.time() * 1000) - 3 * hour_ms
+    old.replica.apply(codec.encode_batch(codec.Batch(stamp_ms=backed_up_ms, commands=[delayed])))
+    new.replica = restored(tmp_path / "data", old)
+    rows_of_another(revision=1_000, age_s=60)
+    ProjectionState.objects.update(clock_ms=50 * hour_ms)
+
+    BeginDuty(new.replica, status, new.submit, lambda: None, Policy(), has_database=True).step()
+
+    wait_ms = new.replica.read(lambda state: state.tasks["t"].run_after_ms - state.clock_ms)
+    assert round(wait_ms / hour_ms) == 70
+
+
 def test_ticks_advance_the_clock_after_restoring_a_backup_of_a_high_term(tmp_path):
     old, new = Log(), Log()
     begun(old, term=40)

@@ -84,10 +84,19 @@ class BeginDuty:
                 with self._reservation.noting_outages():
                     watermark = read_watermark()
                     self._reservation.acquire(watermark, term)
-                # Unless we were restored from its backup, another cluster's clock is unrelated to ours.
-                clock_ms = 0 if self._reservation.is_replaced(watermark) else uncounted_ms(0)
-                self._rows_before = RowsBefore(term, watermark.revision, clock_ms)
+                self._rows_before = RowsBefore(term, watermark.revision, self._running_clock_ms(watermark))
             return self._rows_before
+
+    def _running_clock_ms(self, watermark: Watermark) -> int:
+        """Return `RowsBefore.clock_ms`. Another cluster's clock is ours only if we were restored from its backup."""
+        if not watermark.is_foreign_to(self._status().cluster_id):
+            return uncounted_ms(0)
+        if self._reservation.is_replaced(watermark):
+            return 0
+        # A backup does not say which cluster it is from, but no more time can have passed than since its last command.
+        now_ms = int(time.time() * 1000)
+        latest_ms = self._replica.read(lambda state: state.clock_ms + now_ms - state.stamp_ms)
+        return min(uncounted_ms(0), latest_ms)
 
     def _is_overtaken(self, cluster_id: str) -> bool:
         return _is_above(read_watermark(), cluster_id, self._replica.read(lambda state: state.revision))
