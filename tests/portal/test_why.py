@@ -263,10 +263,21 @@ def test_explanation_works_after_the_student_has_left_the_class(classroom, admin
     assert "5 wrong answers in a row" in page.content.decode()
 
 
+def test_work_in_the_class_is_explained_although_the_enrollment_was_ended_with_an_earlier_date(
+    classroom, admin_client, lesson
+):
+    Enrollment.objects.filter(student_id="s-0").update(ended_on=lesson.date() - dt.timedelta(days=2))
+
+    page = asked(admin_client, classroom, lesson).text
+
+    assert "had left this class" not in page
+    assert "it would have interrupted you" in page
+
+
 def test_minute_after_the_student_left_the_class_is_explained_as_such(classroom, admin_client, lesson):
     Enrollment.objects.filter(student_id="s-0").update(ended_on=lesson.date() - dt.timedelta(days=2))
 
-    page = asked(admin_client, classroom, lesson)
+    page = asked(admin_client, classroom, lesson - dt.timedelta(days=1))
 
     assert "had left this class" in page.content.decode()
 

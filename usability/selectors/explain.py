@@ -157,14 +157,15 @@ def student_why(
         raise Invalid("at", f"must not be after now ({now.isoformat(timespec='seconds')})")
     student = access.get_student(who, student_id)
     places = Enrollment.objects.filter(student=student).select_related("classroom__school")
-    classroom_ids = [
-        one.classroom_id for one in places if (one.ended_on or date.max) >= day_of(one.classroom, at)
-    ]
-    rooms = access.visible_classrooms(who).filter(pk__in=classroom_ids).select_related("school")
+    ever_in = [one.classroom_id for one in places]
+    not_left = [one.classroom_id for one in places if (one.ended_on or date.max) >= day_of(one.classroom, at)]
+    rooms = access.visible_classrooms(who).filter(pk__in=ever_in).select_related("school")
     if classroom_id is not None:
         rooms = rooms.filter(pk=classroom_id)
     recent = UsabilityMetric.objects.for_student(student_id, app_name, since=at - LOOK_BACK)
     has_work = Exists(recent.filter(classroom=OuterRef("pk"), timestamp__lte=at))
+    # An enrollment can be ended with a past date. The student's work has counted in the class since then.
+    rooms = rooms.filter(Q(pk__in=not_left) | has_work)
     rooms = rooms.order_by(has_work.desc(), "is_archived", "created_at", "pk")[:CLASSES_LIMIT]
     release_connection()
     if not _replay_slots.acquire(timeout=TURN_WAIT_S):
@@ -182,6 +183,8 @@ def _explain_in_class(
     is_present = now - at <= PRESENT
     policy = _policy_at(room, student_id, at, is_present=is_present)
     observations, is_cut = _observations(room.pk, policy, at)
+    # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
+    policy = replace(policy, roster=policy.roster | {one.student_id for one in observations})
     alerts = _alerts_at(room.pk, student_id, who, at)
     state = _replay(room, observations, policy, to_ms(at))
     found = explain(
