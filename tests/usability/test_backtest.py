@@ -856,6 +856,17 @@ def test_shadow_profile_is_counted_without_raising_alerts(room, alice, lesson):
     assert not TeacherDashboardAlert.objects.exists()
 
 
+def test_shadow_profile_of_one_app_counts_only_that_apps_alerts(room, alice, begin):
+    profile = save_version(who=alice, classroom=None, app_name=APP, state="shadow", changes={})
+    DetectorProfile.objects.filter(pk=profile.pk).update(state_at=begin)
+    Lesson(room, begin).answers("p0", "-----+").answers("p1", "-----+", app_name="other-app").store()
+
+    shadow.count_due(begin + 45 * MINUTE)
+
+    counts = ShadowCount.objects.filter(profile=profile)
+    assert (sum(one.raised for one in counts), sum(one.present_raised for one in counts)) == (1, 1)
+
+
 def test_shadow_counting_stores_one_row_for_consecutive_empty_windows(room, alice, begin):
     profile = save_version(who=alice, classroom=None, state="shadow", changes={})
     DetectorProfile.objects.filter(pk=profile.pk).update(state_at=begin)

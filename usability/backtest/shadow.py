@@ -96,7 +96,12 @@ def _count_windows(
         for trying in (None, profile)
     ]
     *_, outcomes = replay(
-        str(classroom.pk), chunks, policies, time_zone=classroom.school.time_zone, until=until
+        str(classroom.pk),
+        chunks,
+        policies,
+        time_zone=classroom.school.time_zone,
+        until=until,
+        app_name=profile.app_name,
     )
     assert isinstance(outcomes, list)
     raised = [outcome.raised for outcome in outcomes]
