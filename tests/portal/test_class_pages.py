@@ -516,6 +516,19 @@ def test_history_compares_with_the_last_active_version_and_not_a_draft_or_shadow
     assert told(as_alice, classroom)[0] == ["Signals: Earlier"]
 
 
+@pytest.mark.parametrize(("state", "is_named"), [("active", True), ("shadow", False)])
+def test_settings_name_an_app_that_the_classs_choice_of_signals_does_not_reach(
+    as_alice, bob, classroom, state, is_named
+):
+    save_version(who=bob, classroom=classroom, app_name="fractions-lab", state=state, changes={})
+    save_version(who=bob, classroom=None, app_name="essay-pad", changes={})
+
+    page = page_of(as_alice, classroom, "settings").text
+
+    assert ("do not apply in fractions-lab," in page) is is_named
+    assert "essay-pad" not in page
+
+
 def test_history_entry_is_unaffected_by_later_global_profile_changes(as_alice, bob, classroom):
     services.profiles.save_version(
         who=bob, classroom=None, changes={"alerts_per_10_min": 2, "alert_burst": 4}

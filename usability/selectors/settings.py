@@ -45,12 +45,14 @@ class ClassSettings:
 
     `active_version` is 0 if the class has no profile of its own and uses the one for all classes. `preset` is
     "custom" if an admin has set episode parameters that match no preset. `off` names the disabled detectors.
+    Neither applies in `tuned_apps`, which have a profile of their own in this class.
     """
 
     classroom: Classroom
     active_version: int
     preset: str
     off: frozenset[str]
+    tuned_apps: tuple[str, ...]
     alerts_per_10_min: float
     alert_burst: int
     quiet_hours: tuple[Mapping[str, Any], ...]
@@ -68,6 +70,9 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
     )
     own = [one for one in versions if one.classroom_id]
     row = active_profiles([classroom]).get(classroom.pk) or DetectorProfile()
+    of_apps = DetectorProfile.objects.filter(classroom=classroom, state=ProfileState.ACTIVE).exclude(
+        app_name=""
+    )
     return ClassSettings(
         classroom=classroom,
         active_version=row.version if row.classroom_id else 0,
@@ -75,6 +80,7 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
         off=frozenset(
             name for name, one in detectors_of(row.parameters).items() if one.get("enabled") is False
         ),
+        tuned_apps=tuple(of_apps.order_by("app_name").values_list("app_name", flat=True)),
         alerts_per_10_min=row.alerts_per_10_min,
         alert_burst=row.alert_burst,
         quiet_hours=tuple(row.quiet_hours),
