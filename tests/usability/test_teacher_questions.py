@@ -12,12 +12,14 @@ from usability_lessons import APP, Lesson, quiet, save_class_settings
 from usability import effects, selectors, services, snapshots
 from usability.effects import verdict_of
 from usability.errors import Invalid, NotFound
+from usability.kinds import AlertVerb
 from usability.models import (
     AppHealthCount,
     Classroom,
     ClassroomMetricsSnapshot,
     ClassroomTeacher,
     DetectorProfile,
+    FrustrationEvent,
     Intervention,
     School,
     Student,
@@ -529,6 +531,25 @@ def test_trends_ignore_low_severity_signals(room, alice):
 
     assert [week.with_signal for week in found.spans] == [1]
     assert [one.family for one in found.families] == ["accuracy"]
+
+
+def test_one_visit_counts_for_each_kind_of_signal_on_the_students_card(room, alice, raised, now):
+    def alert_about(student_id: str, family: str) -> TeacherDashboardAlert:
+        fields = {"student_id": student_id, "app_name": APP, "event_type": family, "severity": "high"}
+        event = FrustrationEvent.objects.create(classroom=room, detected_at=now, **fields)
+        return raised(student_id, alert_type=family, event=event)
+
+    services.dismiss_alert(alert_about("p0", "pace").pk, who=alice)
+    alert_about("p1", "typing")
+    card = {alert: alert.seq for alert in (alert_about("p0", "help"), alert_about("p0", "accuracy"))}
+    services.take_tap(card, AlertVerb.HELPED, who=alice, category="explained")
+    alert_about("p0", "pause")
+
+    found = selectors.trends(room.pk, who=alice, since=now - MINUTE, until=now + 10 * MINUTE)
+
+    visits = {one.family: one.visits for one in found.families}
+    assert visits == {"help": 1, "accuracy": 1, "pace": 0, "typing": 0, "pause": 0}
+    assert found.help_times == 1
 
 
 def test_weekly_trend_does_not_grow_with_the_number_of_lessons(room, alice):

@@ -10,7 +10,8 @@ from math import ceil
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, F, Max, Q, Sum
+from django.db.models import Count, Exists, F, Max, OuterRef, Q, Sum
+from django.db.models.functions import Coalesce, Greatest
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -390,12 +391,23 @@ def _families(
     alerts = access.visible_alerts(who).filter(
         classroom_id=classroom_id, created_at__gte=since, created_at__lt=until, event__isnull=False
     )
+    # A visit is recorded on the first alert of a card, but the teacher came for the card's other alerts too.
+    # After *On my way*, it can still be recorded once the alerts have closed.
+    shown_until = Greatest(Coalesce(OuterRef("closed_at"), until), OuterRef("helping_at") + WINDOW)
+    helped_meanwhile = Intervention.objects.filter(
+        classroom_id=classroom_id,
+        student_id=OuterRef("student_id"),
+        at__gte=OuterRef("created_at"),
+        at__lte=shown_until,
+    )
+    shares_a_visit = Q(Exists(helped_meanwhile), interventions=None)
     counted = {
         row["alert_type"]: row
         for row in alerts.exclude(event__severity=Severity.LOW)
         .values("alert_type")
         .annotate(
-            visits=Count("interventions"), dismissed=Count("id", filter=Q(state="dismissed"), distinct=True)
+            visits=Count("interventions") + Count("id", filter=shares_a_visit),
+            dismissed=Count("id", filter=Q(state="dismissed"), distinct=True),
         )
     }
     with connection.cursor() as cursor:
