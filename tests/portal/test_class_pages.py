@@ -529,6 +529,12 @@ def test_settings_name_an_app_that_the_classs_choice_of_signals_does_not_reach(
     assert "essay-pad" not in page
 
 
+def test_saving_does_not_promise_that_open_signals_of_a_kind_turned_off_stay(as_alice, classroom):
+    page = as_alice.get(save(as_alice, classroom)["Location"]).text
+
+    assert "Open signals stay, unless you have turned their kind off." in page
+
+
 def test_history_entry_is_unaffected_by_later_global_profile_changes(as_alice, bob, classroom):
     services.profiles.save_version(
         who=bob, classroom=None, changes={"alerts_per_10_min": 2, "alert_burst": 4}
