@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 
 import pytest
+from django.db.models import F
 from hypothesis import given
 from hypothesis import strategies as st
 from usability_lessons import APP, Lesson, quiet, save_class_settings
@@ -533,12 +534,29 @@ def test_trends_ignore_low_severity_signals(room, alice):
     assert [one.family for one in found.families] == ["accuracy"]
 
 
-def test_one_visit_counts_for_each_kind_of_signal_on_the_students_card(room, alice, raised, now):
-    def alert_about(student_id: str, family: str) -> TeacherDashboardAlert:
-        fields = {"student_id": student_id, "app_name": APP, "event_type": family, "severity": "high"}
+@pytest.fixture
+def alert_about(room, raised, now):
+    """Return a function that raises an alert with its event."""
+
+    def make(student_id: str, family: str, app_name: str = APP) -> TeacherDashboardAlert:
+        fields = {"student_id": student_id, "app_name": app_name, "event_type": family, "severity": "high"}
         event = FrustrationEvent.objects.create(classroom=room, detected_at=now, **fields)
         return raised(student_id, alert_type=family, event=event)
 
+    return make
+
+
+def tap(verb: AlertVerb, *card: TeacherDashboardAlert, who) -> None:
+    seqs = dict(TeacherDashboardAlert.objects.values_list("pk", "seq"))
+    services.take_tap({alert: seqs[alert.pk] for alert in card}, verb, who=who, category="explained")
+
+
+def visits_by_kind(room, who, now) -> dict[str, int]:
+    found = selectors.trends(room.pk, who=who, since=now - MINUTE, until=now + 10 * MINUTE)
+    return {one.family: one.visits for one in found.families}
+
+
+def test_one_visit_counts_for_each_kind_of_signal_on_the_students_card(room, alice, alert_about, now):
     services.dismiss_alert(alert_about("p0", "pace").pk, who=alice)
     alert_about("p1", "typing")
     card = {alert: alert.seq for alert in (alert_about("p0", "help"), alert_about("p0", "accuracy"))}
@@ -550,6 +568,40 @@ def test_one_visit_counts_for_each_kind_of_signal_on_the_students_card(room, ali
     visits = {one.family: one.visits for one in found.families}
     assert visits == {"help": 1, "accuracy": 1, "pace": 0, "typing": 0, "pause": 0}
     assert found.help_times == 1
+
+
+def test_one_visit_counts_once_for_a_kind_of_signal_in_two_apps(room, alice, alert_about, now):
+    tap(AlertVerb.HELPED, alert_about("p0", "accuracy"), alert_about("p0", "accuracy", "other"), who=alice)
+
+    assert visits_by_kind(room, alice, now) == {"accuracy": 1}
+
+
+def test_second_visit_counts_for_each_kind_of_signal_that_has_reopened(room, alice, alert_about, now):
+    card = alert_about("p0", "help"), alert_about("p0", "accuracy")
+    tap(AlertVerb.HELPED, *card, who=alice)
+    TeacherDashboardAlert.objects.update(state="new", closed_at=None, closed_by=None, seq=F("seq") + 10)
+    tap(AlertVerb.HELPED, *card, who=alice)
+
+    assert visits_by_kind(room, alice, now) == {"help": 2, "accuracy": 2}
+
+
+def test_later_visit_does_not_count_for_a_signal_dismissed_on_the_way(room, alice, alert_about, now):
+    pace = alert_about("p0", "pace")
+    tap(AlertVerb.ON_MY_WAY, pace, who=alice)
+    tap(AlertVerb.DISMISS, pace, who=alice)
+    tap(AlertVerb.HELPED, alert_about("p0", "help"), who=alice)
+
+    assert visits_by_kind(room, alice, now) == {"pace": 0, "help": 1}
+
+
+def test_only_the_next_visit_counts_for_signals_that_ended_on_the_way(room, alice, alert_about, now):
+    card = alert_about("p0", "accuracy"), alert_about("p0", "pace")
+    tap(AlertVerb.ON_MY_WAY, *card, who=alice)
+    TeacherDashboardAlert.objects.update(state="resolved", closed_at=F("helping_at"))
+    tap(AlertVerb.HELPED, *card, who=alice)
+    tap(AlertVerb.HELPED, alert_about("p0", "help"), who=alice)
+
+    assert visits_by_kind(room, alice, now) == {"accuracy": 1, "pace": 1, "help": 1}
 
 
 def test_weekly_trend_does_not_grow_with_the_number_of_lessons(room, alice):

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import datetime as dt
 import uuid
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from math import ceil
+from operator import attrgetter
 from typing import Any
 
 from django.db import connection
-from django.db.models import Count, Exists, F, Max, OuterRef, Q, Sum
-from django.db.models.functions import Coalesce, Greatest
+from django.db.models import Count, F, Max, Q, Sum
 
 from usability import access
 from usability.detection.kinds import Severity
@@ -24,6 +25,7 @@ from usability.effects import (
     match_criteria_of,
     verdict_of_visits,
 )
+from usability.kinds import AlertState
 from usability.models import (
     Classroom,
     ClassroomMetricsSnapshot,
@@ -160,7 +162,7 @@ def trends(
         help_kinds=help_kinds,
         help_times=len(helped),
         unhelped=unhelped,
-        families=tuple(_families(who, classroom.pk, since, until)),
+        families=tuple(_families(who, classroom.pk, since, until, helped)),
         ratings=tuple(_ratings(classroom, since, until)),
         is_archived=classroom.is_archived,
     )
@@ -385,31 +387,37 @@ def _pooled_effect(
 # ---------------------------------------------------------------- kinds of signals, ratings
 
 
+def _visits_for(alert: Any, to_student: list[Intervention]) -> set[uuid.UUID]:
+    """Return the ids of the visits that count for `alert`, among those to its student, which are in time order.
+
+    A visit is recorded on the first alert of a card, but the teacher came for the card's other alerts too.
+    After *On my way*, it can still be recorded once the alerts have ended by themselves.
+    """
+    found = [
+        one
+        for one in to_student
+        if one.alert_id == alert.id or alert.created_at <= one.at <= (alert.closed_at or one.at)
+    ]
+    if alert.helping_at and alert.closed_by is None:
+        found += [one for one in to_student if alert.helping_at <= one.at <= alert.helping_at + WINDOW][:1]
+    return {one.pk for one in found}
+
+
 def _families(
-    who: Any, classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
+    who: Any, classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, helped: list[Intervention]
 ) -> list[SignalFamily]:
     alerts = access.visible_alerts(who).filter(
         classroom_id=classroom_id, created_at__gte=since, created_at__lt=until, event__isnull=False
     )
-    # A visit is recorded on the first alert of a card, but the teacher came for the card's other alerts too.
-    # After *On my way*, it can still be recorded once the alerts have closed.
-    shown_until = Greatest(Coalesce(OuterRef("closed_at"), until), OuterRef("helping_at") + WINDOW)
-    helped_meanwhile = Intervention.objects.filter(
-        classroom_id=classroom_id,
-        student_id=OuterRef("student_id"),
-        at__gte=OuterRef("created_at"),
-        at__lte=shown_until,
-    )
-    shares_a_visit = Q(Exists(helped_meanwhile), interventions=None)
-    counted = {
-        row["alert_type"]: row
-        for row in alerts.exclude(event__severity=Severity.LOW)
-        .values("alert_type")
-        .annotate(
-            visits=Count("interventions") + Count("id", filter=shares_a_visit),
-            dismissed=Count("id", filter=Q(state="dismissed"), distinct=True),
-        )
-    }
+    to_student: dict[str | None, list[Intervention]] = defaultdict(list)
+    for visit in sorted(helped, key=attrgetter("at")):
+        to_student[visit.alert.student_id].append(visit)
+    visits: dict[str, set[uuid.UUID]] = defaultdict(set)
+    dismissed: Counter[str] = Counter()
+    fields = ("id", "student_id", "alert_type", "state", "created_at", "helping_at", "closed_at", "closed_by")
+    for alert in alerts.exclude(event__severity=Severity.LOW).values_list(*fields, named=True):
+        visits[alert.alert_type] |= _visits_for(alert, to_student[alert.student_id])
+        dismissed[alert.alert_type] += alert.state == AlertState.DISMISSED
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT event_type, count(*), sum(extract(epoch FROM coalesce(ended_at, resolved_at, least(%s, now()))"  # noqa: S608
@@ -424,8 +432,8 @@ def _families(
             family=family,
             signals=signals,
             minutes=max(0.0, minutes or 0.0),
-            visits=counted.get(family, {}).get("visits", 0),
-            dismissed=counted.get(family, {}).get("dismissed", 0),
+            visits=len(visits[family]),
+            dismissed=dismissed[family],
         )
         for family, signals, minutes in rows
     ]
