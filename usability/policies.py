@@ -447,6 +447,13 @@ def effective_profile(classroom: Classroom | None, app_name: str) -> DetectorPro
     return _most_specific(own, profiles.get(None, {}), app_name) or DetectorProfile()
 
 
+def app_profiles_in(classroom: Classroom) -> ByApp:
+    """Return, by app, the profile that applies in this classroom to each app that has one for everybody."""
+    profiles = _by_scope(_active_for([classroom.pk]))
+    own, common = profiles.get(classroom.pk, {}), profiles.get(None, {})
+    return {app: row for app in sorted(common) if app and (row := _most_specific(own, common, app))}
+
+
 def parameters_to_inherit(
     classroom: Classroom | None, app_name: str, source: DetectorProfile | None
 ) -> dict[str, Any] | None:

@@ -529,6 +529,19 @@ def test_settings_name_an_app_that_the_classs_choice_of_signals_does_not_reach(
     assert "essay-pad" not in page
 
 
+@pytest.mark.parametrize(("is_ticked", "is_named"), [(True, True), (False, False)])
+def test_settings_name_a_ticked_signal_that_an_apps_profile_for_everybody_turns_off(
+    as_alice, bob, classroom, is_ticked, is_named
+):
+    off = {"parameters": {"detectors": {"idle": {"enabled": False}}}}
+    save_version(who=bob, classroom=None, app_name="essay-pad", changes=off)
+    save_version(who=bob, classroom=classroom, changes={} if is_ticked else off)
+
+    page = page_of(as_alice, classroom, "settings").text
+
+    assert ("In essay-pad, an admin has turned off: Nothing typed or tapped for a while." in page) is is_named
+
+
 def test_saving_does_not_promise_that_open_signals_of_a_kind_turned_off_stay(as_alice, classroom):
     page = as_alice.get(save(as_alice, classroom)["Location"]).text
 

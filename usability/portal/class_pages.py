@@ -21,7 +21,7 @@ from usability.errors import Conflict, Invalid
 from usability.models import TeacherDashboardAlert
 from usability.portal import trend_charts, words
 from usability.portal.decorators import teacher_page
-from usability.portal.forms import CUSTOM, BudgetForm, RulesForm, initial_data
+from usability.portal.forms import CUSTOM, OFFERED, BudgetForm, RulesForm, initial_data
 from usability.selectors.live import MAP_ROWS, map_size_of, seat_names
 from usability.selectors.settings import ClassSettings, quiet_in_words
 from usability.selectors.trends import EXPORTED_MAX, end_of
@@ -159,6 +159,10 @@ def _render_settings(
             if name in words.PRESETS
             else (name, _("As set by an admin"), _("These match none of the choices above, and are kept."))
             for name, _label in form.fields["preset"].choices
+        ],
+        "off_in_apps": [
+            (app, [words.detector(name) for name in OFFERED if name in off - current.off])
+            for app, off in current.off_in_apps.items()
         ],
         "more_quiet_hours": quiet_in_words(current.quiet_hours[1:]),
         "preview": _preview(request, current.classroom.pk, current.alerts_per_10_min, current.alert_burst),

@@ -16,7 +16,15 @@ from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.detection.policy import InvalidProfile, Profile
 from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, TeacherDashboardAlert
-from usability.policies import PRESETS, active_profiles, parts_of, profile_of, to_ms, utc_offset_minutes
+from usability.policies import (
+    PRESETS,
+    active_profiles,
+    app_profiles_in,
+    parts_of,
+    profile_of,
+    to_ms,
+    utc_offset_minutes,
+)
 from usability.selectors.shapes import Pupil
 from usability.selectors.signals import name_of, roster_of
 from usability.selectors.trends import class_hours
@@ -45,7 +53,8 @@ class ClassSettings:
 
     `active_version` is 0 if the class has no profile of its own and uses the one for all classes. `preset` is
     "custom" if an admin has set episode parameters that match no preset. `off` names the disabled detectors.
-    Neither applies in `tuned_apps`, which have a profile of their own in this class.
+    Neither applies in `tuned_apps`, which have a profile of their own in this class. `off_in_apps` names the
+    detectors that are disabled in each app that has a profile for everybody.
     """
 
     classroom: Classroom
@@ -53,6 +62,7 @@ class ClassSettings:
     preset: str
     off: frozenset[str]
     tuned_apps: tuple[str, ...]
+    off_in_apps: Mapping[str, frozenset[str]]
     alerts_per_10_min: float
     alert_burst: int
     quiet_hours: tuple[Mapping[str, Any], ...]
@@ -77,10 +87,9 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
         classroom=classroom,
         active_version=row.version if row.classroom_id else 0,
         preset=preset_of(row.parameters),
-        off=frozenset(
-            name for name, one in detectors_of(row.parameters).items() if one.get("enabled") is False
-        ),
+        off=_turned_off(row),
         tuned_apps=tuple(of_apps.order_by("app_name").values_list("app_name", flat=True)),
+        off_in_apps={app: _turned_off(one) for app, one in app_profiles_in(classroom).items()},
         alerts_per_10_min=row.alerts_per_10_min,
         alert_burst=row.alert_burst,
         quiet_hours=tuple(row.quiet_hours),
@@ -92,6 +101,11 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
 def detectors_of(parameters: Mapping[str, Any]) -> dict[str, Mapping[str, Any]]:
     """Return the per-detector part of a profile's stored parameters."""
     return {name: one for name, one in parts_of(parameters)["detectors"].items() if isinstance(one, Mapping)}
+
+
+def _turned_off(row: DetectorProfile) -> frozenset[str]:
+    detectors = detectors_of(row.parameters)
+    return frozenset(name for name, one in detectors.items() if one.get("enabled") is False)
 
 
 def preset_of(parameters: Mapping[str, Any]) -> str:
@@ -154,10 +168,7 @@ def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str,
         found.append(("preset", preset_of(before.parameters), "custom"))
     elif preset_of(before.parameters) != preset_of(after.parameters):
         found.append(("preset", preset_of(before.parameters), preset_of(after.parameters)))
-    off = [
-        {name for name, one in detectors_of(row.parameters).items() if one.get("enabled") is False}
-        for row in (before, after)
-    ]
+    off = _turned_off(before), _turned_off(after)
     found += [("off", name, "") for name in sorted(off[1] - off[0])]
     found += [("on", name, "") for name in sorted(off[0] - off[1])]
     return found
