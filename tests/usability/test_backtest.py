@@ -517,7 +517,7 @@ def test_command_prints_a_readable_summary_by_default(room, lesson):
     said = command("--classroom", "all", "--since", lesson.begin.isoformat(), "--profile", "later")
 
     assert "alerts per class-hour" in said
-    assert "44 metrics of 1 classes" in said
+    assert "44 metrics of 1 class in" in said
     assert "pauses and snoozes are not replayed" in said
 
 

@@ -9,6 +9,7 @@ from argparse import ArgumentParser
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
+from django.template.defaultfilters import pluralize
 from django.utils import timezone
 from django.utils.dateparse import parse_date, parse_datetime
 
@@ -192,8 +193,9 @@ def _moment(field: str, text: str | None, errors: list[tuple[str, str]]) -> dt.d
 
 def in_words(result: dict[str, Any]) -> str:
     """Format the result for a terminal."""
+    classes = len(result["classes"])
     lines = [
-        f"{result['metrics']} metrics of {len(result['classes'])} classes in {result['elapsed_s']:g} s",
+        f"{result['metrics']} metrics of {classes} class{pluralize(classes, 'es')} in {result['elapsed_s']:g} s",
         f"{result['class_hours']:g} class-hours",
         "",
         f"{'':24}{'present':>12}{'candidate':>12}",
