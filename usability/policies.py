@@ -447,11 +447,12 @@ def effective_profile(classroom: Classroom | None, app_name: str) -> DetectorPro
     return _most_specific(own, profiles.get(None, {}), app_name) or DetectorProfile()
 
 
-def app_profiles_in(classroom: Classroom) -> ByApp:
-    """Return, by app, the profile that applies in this classroom to each app that has one for everybody."""
+def app_profiles_in(classroom: Classroom) -> tuple[tuple[str, ...], ByApp]:
+    """Return the apps with a profile in this classroom, and what applies here to those with one for everybody."""
     profiles = _by_scope(_active_for([classroom.pk]))
     own, common = profiles.get(classroom.pk, {}), profiles.get(None, {})
-    return {app: row for app in sorted(common) if app and (row := _most_specific(own, common, app))}
+    applied = {app: row for app in sorted(common) if app and (row := _most_specific(own, common, app))}
+    return tuple(sorted(own.keys() - {""})), applied
 
 
 def parameters_to_inherit(

@@ -80,16 +80,14 @@ def class_settings(classroom_id: Any, *, who: Any) -> ClassSettings:
     )
     own = [one for one in versions if one.classroom_id]
     row = active_profiles([classroom]).get(classroom.pk) or DetectorProfile()
-    of_apps = DetectorProfile.objects.filter(classroom=classroom, state=ProfileState.ACTIVE).exclude(
-        app_name=""
-    )
+    tuned_apps, of_apps = app_profiles_in(classroom)
     return ClassSettings(
         classroom=classroom,
         active_version=row.version if row.classroom_id else 0,
         preset=preset_of(row.parameters),
         off=_turned_off(row),
-        tuned_apps=tuple(of_apps.order_by("app_name").values_list("app_name", flat=True)),
-        off_in_apps={app: _turned_off(one) for app, one in app_profiles_in(classroom).items()},
+        tuned_apps=tuned_apps,
+        off_in_apps={app: _turned_off(one) for app, one in of_apps.items()},
         alerts_per_10_min=row.alerts_per_10_min,
         alert_burst=row.alert_burst,
         quiet_hours=tuple(row.quiet_hours),
