@@ -606,21 +606,22 @@ class StateFile:
         This has a file of its own, because a goodbye removes the state file.
         """
         with contextlib.suppress(OSError):  # a full disk must not cost the session its lease
-            self._pid_path.write_text(str(pid))
+            self.pid_path.write_text(str(pid))
         try:
             yield
         finally:
             with contextlib.suppress(OSError):
-                self._pid_path.unlink()
+                self.pid_path.unlink()
 
     def await_sign_off(self, wait_s: float) -> None:
         """Wait up to `wait_s` for the keep-alive of a process that has exited, or it would end the next lease."""
         with contextlib.suppress(OSError, ValueError):
-            if not is_running(int(self._pid_path.read_text())):
+            if not is_running(int(self.pid_path.read_text())):
                 _sleep(wait_s, lambda: not self.is_kept_alive)
 
     @property
-    def _pid_path(self) -> Path:
+    def pid_path(self) -> Path:
+        """The file in which `ending_with` records its process."""
         return self.path.with_suffix(".pid")
 
     @contextlib.contextmanager
@@ -674,7 +675,7 @@ class StateFile:
                 if is_old and other.read().keys() & {"hook_options", "untold"}:
                     with other.kept_alive():
                         path.unlink()
-                        path.with_suffix(".pid").unlink()  # left behind if the keep-alive was killed
+                        other.pid_path.unlink()  # left behind if the keep-alive was killed
 
 
 # One session ---------------------------------------------------------------------------------------------
