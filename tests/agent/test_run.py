@@ -1549,7 +1549,7 @@ def test_lock_wait_request_is_not_retried_once_the_next_one_has_been_sent(server
         return problem(503, "no-leader")
 
     def grant(request):
-        time.sleep(3 * gaia_agent.BACKOFF_FIRST_S)
+        time.sleep(3 * gaia_agent.BACKOFF_FIRST_S)  # a retry of the first request would be due by then
         return 200, {}, HELD
 
     server.on("POST locks/k/acquire", outage, grant)

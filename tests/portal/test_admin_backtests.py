@@ -7,7 +7,6 @@ import html
 import json
 import re
 import runpy
-import uuid
 from dataclasses import replace
 from types import ModuleType
 
@@ -19,13 +18,12 @@ from django.utils import timezone
 
 from gaia_site import urls
 from tests.losing import lost_at
+from tests.portal.answers import store_answers
 from usability import services
 from usability.backtest import queue
-from usability.ingest.copy import ids_from
-from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount, UsabilityMetric
+from usability.models import App, BackTest, DetectorProfile, FrustrationEvent, ShadowCount
 from usability.policies import effective_profile
 from usability.services.profiles import save_version
-from usability.storage.partitions import ensure_partitions
 
 pytestmark = pytest.mark.django_db
 ADD = "admin:usability_backtest_add"
@@ -35,21 +33,8 @@ ADD = "admin:usability_backtest_add"
 def wrong_answers(classroom):
     """Store ten wrong answers by one student in the last four minutes, and return the current time."""
     now = timezone.now()
-    ensure_partitions(now.date())
     begin = now - dt.timedelta(minutes=4)
-    UsabilityMetric.objects.bulk_create(
-        UsabilityMetric(
-            id=uuid.UUID(int=ids_from(int(at.timestamp() * 1_000_000), 1)[0]),
-            timestamp=at,
-            received_at=at,
-            metric_value=0.0,
-            classroom=classroom,
-            student_id="s-0",
-            app_name="fractions-lab",
-            metric_type="answer",
-        )
-        for at in (begin + dt.timedelta(seconds=15 * number) for number in range(10))
-    )
+    store_answers(classroom, [begin + dt.timedelta(seconds=15 * number) for number in range(10)])
     return now
 
 

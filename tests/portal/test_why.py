@@ -12,15 +12,14 @@ from django.urls import reverse
 from django.utils import timezone
 
 from tests.detection.lesson import START_MS, Pupil, run
+from tests.portal.answers import store_answers
 from usability import services
 from usability.detection.explain import explain
 from usability.errors import UsabilityError
-from usability.ingest.copy import ids_from
 from usability.models import Classroom, Enrollment, FrustrationEvent, StudentAccess, UsabilityMetric
 from usability.portal import why
 from usability.selectors.explain import ClassWhy, Recorded, Why
 from usability.services.profiles import save_version
-from usability.storage.partitions import ensure_partitions
 
 pytestmark = pytest.mark.django_db
 
@@ -31,20 +30,8 @@ MOMENT = dt.datetime(2026, 3, 2, 10, 42, tzinfo=dt.UTC)
 def lesson(classroom) -> dt.datetime:
     """Store five wrong answers by s-0 within one minute, ten minutes ago, and return the start of that minute."""
     begin = (timezone.now() - dt.timedelta(minutes=10)).replace(second=0, microsecond=0)
-    ensure_partitions(begin.date())
-    for number in range(5):
-        received = begin + dt.timedelta(seconds=5 + 8 * number)
-        UsabilityMetric.objects.create(
-            id=uuid.UUID(int=ids_from(int(received.timestamp() * 1e6), 1)[0]),
-            timestamp=received,
-            received_at=received,
-            metric_value=0.0,
-            classroom=classroom,
-            student_id="s-0",
-            app_name="fractions-lab",
-            metric_type="answer",
-            metadata={"item": "8"},
-        )
+    times = [begin + dt.timedelta(seconds=5 + 8 * number) for number in range(5)]
+    store_answers(classroom, times, metadata={"item": "8"})
     return begin
 
 
@@ -82,18 +69,7 @@ def test_explanation_shows_the_rules_and_numbers_for_the_minute(as_alice, classr
 
 
 def test_student_who_went_on_in_another_app_is_said_to_have_left_only_the_first(as_alice, classroom, lesson):
-    earlier = lesson - dt.timedelta(minutes=30)
-    ensure_partitions(earlier.date())
-    UsabilityMetric.objects.create(
-        id=uuid.UUID(int=ids_from(int(earlier.timestamp() * 1e6), 1)[0]),
-        timestamp=earlier,
-        received_at=earlier,
-        metric_value=1.0,
-        classroom=classroom,
-        student_id="s-0",
-        app_name="warm-up",
-        metric_type="answer",
-    )
+    store_answers(classroom, [lesson - dt.timedelta(minutes=30)], app_name="warm-up", metric_value=1.0)
 
     said = words_of(asked(as_alice, classroom, lesson).context["why"]["answers"])
 

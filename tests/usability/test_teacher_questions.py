@@ -559,8 +559,7 @@ def visits_by_kind(room, who, now) -> dict[str, int]:
 def test_one_visit_counts_for_each_kind_of_signal_on_the_students_card(room, alice, alert_about, now):
     services.dismiss_alert(alert_about("p0", "pace").pk, who=alice)
     alert_about("p1", "typing")
-    card = {alert: alert.seq for alert in (alert_about("p0", "help"), alert_about("p0", "accuracy"))}
-    services.take_tap(card, AlertVerb.HELPED, who=alice, category="explained")
+    tap(AlertVerb.HELPED, alert_about("p0", "help"), alert_about("p0", "accuracy"), who=alice)
     alert_about("p0", "pause")
 
     found = selectors.trends(room.pk, who=alice, since=now - MINUTE, until=now + 10 * MINUTE)
