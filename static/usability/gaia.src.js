@@ -432,7 +432,7 @@
     }
 
     function failed() {
-      if (!latest || latest.hasFailed || performance.now() - latest.at > ERROR_MS) return;
+      if (!latest || latest.hasFailed || now() - latest.at > ERROR_MS) return;
       latest.hasFailed = true;
       clearTimeout(latest.timer);
       waiting.delete(latest);
@@ -446,14 +446,14 @@
       const where = { element: of("element") };
       if (of("item")) where.item = of("item");
       count("click", 1);
-      latest = { at: performance.now(), where };
+      latest = { at: now(), where };
       rage(event, target, where);
       // Changes inside a shadow tree cannot be observed from here, so a click in one is never judged dead.
       if (event.composedPath()[0] === target) dead(target, where, latest);
     });
     listen(document, "scroll", () => { recent = []; }); // paging through a list by its arrow is not rage clicking
     listen(document, "scroll submit play", answered);
-    listen(document, "focusin", () => { if (latest && performance.now() - latest.at < ERROR_MS) answered(); });
+    listen(document, "focusin", () => { if (latest && now() - latest.at < ERROR_MS) answered(); });
     listen(document, "selectionchange", () => { if (getSelection().type === "Range") answered(); });
     listen(window, "popstate hashchange pagehide", answered);
     window.addEventListener("error", failed, { signal: run.ending.signal });
@@ -465,7 +465,7 @@
     let isHere = null;
     let coming;
     const look = () => {
-      const is = document.visibilityState === "visible" && document.hasFocus();
+      const is = !document.hidden && document.hasFocus();
       if (is === isHere) return;
       clearTimeout(coming);
       fold(); // counts dated after a blur would look as if the student had returned
@@ -478,8 +478,14 @@
     listen(window, "focus blur", (event) => { if (event.target === window) look(); });
     listen(document, "visibilitychange", () => {
       look();
-      if (document.visibilityState === "hidden") leave();
+      if (document.hidden) leave();
       else hurry();
+    });
+    // A pointer that crosses an unfocused page counts as activity, so the absence begins again when it leaves.
+    listen(document, "mouseout", (event) => {
+      if (isHere || event.relatedTarget) return;
+      fold();
+      watched("blur", 1);
     });
   }
 

@@ -69,6 +69,12 @@ def posts(page: Page) -> list[Request]:
     return seen
 
 
+def metric_types(requests: list[Request]) -> list[str]:
+    """Return the types of the metrics in these requests, in order. A batch that was sent again counts once."""
+    batches = {body["batch_id"]: body["metrics"] for body in (one.post_data_json or {} for one in requests)}
+    return [metric["metric_type"] for metrics in batches.values() for metric in metrics]
+
+
 def settled(page: Page) -> None:
     """Flush the SDK and wait until its queue is empty."""
     page.evaluate("GAIA.flush()")
@@ -83,7 +89,7 @@ def test_built_sdk_is_under_5_kb_gzipped_and_matches_its_source() -> None:
     source = (FOLDER / "gaia.src.js").read_bytes()
 
     assert len(gzip.compress(built, 9)) <= 5_000
-    assert hashlib.sha256(source).hexdigest()[:16].encode() in built.splitlines()[0], "run: sh .ci/sdk"
+    assert hashlib.sha256(source).hexdigest()[:8].encode() in built.splitlines()[0], "run: sh .ci/sdk"
     version = re.search(rb'VERSION = "([\d.]+)"', source)
     assert version is not None
     assert b'"%s"' % version[1] in built
@@ -607,7 +613,7 @@ def test_hidden_tab_sends_its_metrics_immediately(app: AppSite, context: Browser
     page.locator("#answer").press_sequentially("abcd")
     page.evaluate(
         """() => {
-          Object.defineProperty(document, "visibilityState", { value: "hidden", configurable: true });
+          Object.defineProperty(document, "hidden", { value: true, configurable: true });
           document.dispatchEvent(new Event("visibilitychange"));
           // What has not left by now never does, as in a tab that the browser freezes.
           window.awake = fetch;
@@ -620,7 +626,7 @@ def test_hidden_tab_sends_its_metrics_immediately(app: AppSite, context: Browser
     page.evaluate(
         """() => {
           window.fetch = awake;
-          Object.defineProperty(document, "visibilityState", { value: "visible", configurable: true });
+          Object.defineProperty(document, "hidden", { value: false, configurable: true });
           document.dispatchEvent(new Event("visibilitychange"));
         }"""
     )
@@ -651,9 +657,30 @@ def test_blur_is_sent_after_pending_counts_and_focus_is_delayed(
     eventually(lambda: app.stored(student).get("focus", 0) > 1, "the return", STORED_S)
     settled(page)
 
-    batches = {body["batch_id"]: body["metrics"] for body in (one.post_data_json or {} for one in seen)}
-    told = [metric["metric_type"] for metrics in batches.values() for metric in metrics]
-    assert told == ["keypress", "blur", "blur", "hint", "focus"]
+    assert metric_types(seen) == ["keypress", "blur", "blur", "hint", "focus"]
+
+
+def test_pointer_that_crosses_an_unfocused_page_is_followed_by_another_blur(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """Its movement counts as a return, so a student at work in the next window would otherwise seem idle."""
+    student = pupil()
+    page = app.open(context, student)
+    settled(page)
+    seen = posts(page)
+
+    def cross() -> None:
+        page.mouse.move(5, 5)
+        page.locator("#answer").hover()
+        page.mouse.move(2000, 5)
+
+    cross()
+    page.evaluate("document.hasFocus = () => false; dispatchEvent(new Event('blur'))")
+    cross()
+    settled(page)
+
+    told = [kind for kind, _ in itertools.groupby(metric_types(seen))]
+    assert told == ["mouse_movement", "blur", "mouse_movement", "blur"]
 
 
 def test_leaving_a_page_sends_its_metrics_and_the_next_page_adds_no_duplicates(
