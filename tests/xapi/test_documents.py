@@ -169,9 +169,23 @@ def test_document_limit_spans_registrations_but_not_other_scopes(
     assert status(other) == 204
 
 
-def test_document_declared_as_json_must_be_valid_json(store: Store) -> None:
-    assert store("PUT", "activities/state", b"{", **STATE).status_code == 400
-    assert store("PUT", "activities/state", [1, 2], **STATE).status_code == 204
+@pytest.mark.parametrize("content", [b"index.html#/lessons/3", b"2m2~271a9101", b"", b'{"cut": "\\ud83d"}'])
+def test_put_stores_a_document_that_is_only_labelled_as_json(store: Store, content: bytes) -> None:
+    """Rise, Storyline and Captivate save a pupil's place as plain text with the type application/json."""
+    headers = {"Content-Type": "application/json"}
+
+    saved = store("PUT", "activities/state", content, headers=headers, **STATE)
+
+    assert saved.status_code == 204
+    assert store("GET", "activities/state", **STATE).content == content
+
+
+def test_post_needs_valid_json_in_the_body_and_in_the_stored_document(store: Store) -> None:
+    assert store("POST", "activities/state", b"{", **STATE).status_code == 400
+    store("PUT", "activities/state", b"{", **STATE)
+
+    assert store("POST", "activities/state", {"page": 3}, **STATE).status_code == 400
+    assert store("GET", "activities/state", **STATE).content == b"{"
 
 
 def test_deleting_a_profile_requires_a_profile_id(store: Store) -> None:

@@ -78,7 +78,7 @@ def check_call(pupil: Principal, *, resource: str, method: str, content_type: st
         )
     if len(body) > BODY_LIMIT_BYTES:
         raise too_large(limit=f"{BODY_LIMIT_BYTES // 1024} KiB")
-    # Other document types are stored without being parsed.
+    # Other document types are never parsed, not even for a merge.
     if body and (resource == "statements" or content_type == JSON):
         StudentBudget("store", app_name=pupil.app_name, student_id=pupil.student_id).spend(
             values=values_in(body)

@@ -71,11 +71,16 @@ class Documents(Resource):
         )
 
     def do_put(self, call: Call) -> HttpResponse:
-        """Create or replace the document."""
+        """Create or replace the document, without parsing it.
+
+        Authoring tools label plain text as application/json (LearningLocker/learninglocker, issue 1022).
+        """
         return self._write_document(documents.replace, call)
 
     def do_post(self, call: Call) -> HttpResponse:
         """Create the document, or merge it into the existing JSON object."""
+        if call.content_type == documents.JSON:
+            decode_json(call.body)
         return self._write_document(documents.merge, call)
 
     def do_delete(self, call: Call) -> HttpResponse:
@@ -96,8 +101,6 @@ class Documents(Resource):
             raise InvalidValue(
                 ("header", "content-type"), f"must have at most {CONTENT_TYPE_LIMIT} characters"
             )
-        if call.content_type == documents.JSON:
-            decode_json(call.body)
         with pupils.within_document_quota(call.caller) if call.caller.is_pupil else nullcontext():
             return self._apply(write, owner, name, content_type, call.body, self.conditions(call))
 
