@@ -6,6 +6,8 @@ import json
 from typing import Any
 
 from django.contrib import admin
+from django.contrib.admin.options import IncorrectLookupParameters
+from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import ValidationError
 from django.db import connection
 from django.db.models import Q, QuerySet
@@ -53,11 +55,32 @@ def _values_of(table: str, column: str, most: int) -> list[Any]:
         return [value for (value,) in cursor.fetchall()]
 
 
+class ShrinkingList(ChangeList):
+    """A list that shows its last page in place of one that it no longer has.
+
+    Rows leave a filter at any time. Django would redirect to the unfiltered list, and silently drop an action
+    that was posted from that page.
+    """
+
+    def get_results(self, request: HttpRequest) -> None:
+        """Read the rows of the page."""
+        try:
+            super().get_results(request)
+        except IncorrectLookupParameters:
+            paginator = self.model_admin.get_paginator(request, self.queryset, self.list_per_page)
+            self.page_num = paginator.num_pages
+            super().get_results(request)
+
+
 class Window(RowPage):
     """A read-only admin for rows that the system maintains. Changes go through actions, which call the services."""
 
     show_full_result_count = False
     list_per_page = 50
+
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
+        """Return the class of the list."""
+        return ShrinkingList
 
     def has_add_permission(self, request: HttpRequest) -> bool:
         """Forbid adding rows by hand."""

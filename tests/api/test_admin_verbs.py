@@ -14,6 +14,7 @@ from django.contrib.auth import get_user_model
 from django.urls import reverse
 
 from coordination import services
+from coordination.admin.tasks import TaskAdmin
 from coordination.errors import NotAvailable
 from coordination.log.client import NodeClient
 from gaia_site.admin_site.needs_now import OLDEST_TASK_FIRST
@@ -196,6 +197,25 @@ def test_action_applies_to_selected_rows_that_no_longer_match_the_list_filter(si
     )
 
     assert "2 tasks were cancelled" in answer.text
+
+
+def test_action_on_a_page_that_the_list_no_longer_has_is_done_and_keeps_the_filter(
+    site, operator, name, monkeypatch
+):
+    monkeypatch.setattr(TaskAdmin, "list_per_page", 1)
+    kind = name("batch")
+    oldest, *_, newest = (site.task(name("t"), task_type=kind)["id"] for _ in range(4))
+    site.admin("POST", f"tasks/{newest}/cancel", {})
+    projected(site)
+
+    answer = operator.post(
+        f"{reverse('admin:coordination_distributedtask_changelist')}?status__exact=pending&q={kind}&p=4",
+        {"action": "cancel", "_selected_action": oldest, "confirmed": "1", "reason": "stuck"},
+        follow=True,
+    )
+
+    assert "1 task was cancelled" in answer.text
+    assert (answer.context["cl"].result_count, answer.context["cl"].page_num) == (2, 2)
 
 
 def test_bulk_cancel_and_requeue_of_tasks_each_make_one_submission(site, operator, name, posts):
