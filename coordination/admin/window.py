@@ -77,7 +77,7 @@ def badge(state: str) -> SafeString:
 
 
 def _form_watermark(request: HttpRequest) -> int:
-    """Return the watermark at the time `Window.ask` showed its form, or 0 if it has not shown it yet."""
+    """Return the watermark of the page on which the operator chose the action, or 0 if the form has none."""
     seen = request.POST.get("seen", "")
     return int(seen) if re.fullmatch(r"[0-9]{1,19}", seen) else 0
 
@@ -85,11 +85,11 @@ def _form_watermark(request: HttpRequest) -> int:
 def skip_regranted(
     request: HttpRequest, verb: BatchAction, *, granted: str, news: Callable[[Any], str]
 ) -> BatchAction:
-    """Wrap `verb` to skip rows that were granted anew after `Window.ask` showed its form.
+    """Wrap `verb` to skip rows that were granted anew after the operator opened the page that showed them.
 
     `granted` names the row's token field. Tokens are revisions, so a token above the form's watermark was
-    granted while the operator typed the reason, or as a result of submitting the same form before. `news`
-    describes what happened to such a row, given its current state.
+    granted while that page stood open or the operator typed the reason, or as a result of submitting the same
+    form before. `news` describes what happened to such a row, given its current state.
     """
     seen = _form_watermark(request)
 
@@ -99,7 +99,7 @@ def skip_regranted(
         unchanged = [row for row in rows if row.pk not in newer]
         answers = iter(verb(unchanged, by) if unchanged else ())
         return [
-            CoordinationError(f"{news(newer[row.pk])} after this form was opened, so it was left unchanged")
+            CoordinationError(f"{news(newer[row.pk])} after you opened the page, so it was left unchanged")
             if row.pk in newer
             else next(answers)
             for row in rows
@@ -127,6 +127,24 @@ def related_link_to_history(request: HttpRequest, subject: object) -> list[Relat
 
 class Window(window.Window):
     """A read-only model admin whose actions call coordination services."""
+
+    def changelist_view(
+        self, request: HttpRequest, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show the list. Its form carries the watermark from before the rows were read, for `skip_regranted`."""
+        seen = {"seen": selectors.projected_revision()}
+        return super().changelist_view(request, seen | (extra_context or {}))
+
+    def changeform_view(
+        self,
+        request: HttpRequest,
+        object_id: str | None = None,
+        form_url: str = "",
+        extra_context: dict[str, Any] | None = None,
+    ) -> HttpResponse:
+        """Show a row's page, whose form carries the watermark as the list's does."""
+        seen = {"seen": selectors.projected_revision()}
+        return super().changeform_view(request, object_id, form_url, seen | (extra_context or {}))
 
     def perform(
         self, request: HttpRequest, rows: Sequence[Model], verb: Callable[[Any, Caller], object], *, done: str

@@ -290,8 +290,49 @@ def test_force_release_skips_a_lock_reacquired_since_the_confirmation_page(site,
     text = act(operator, "distributedlock", "force_release", kept, passed, reason="a hangs", **form)
 
     assert "1 lock was released" in text
-    assert ": it was acquired by b after this form was opened, so it was left unchanged." in text
+    assert ": it was acquired by b after you opened the page, so it was left unchanged." in text
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
+
+
+def watermark_in(text):
+    """Return the field in which a page's form carries the revision that the page shows."""
+    return dict(re.findall(r'type="hidden" name="(seen)" value="(\d+)"', text))
+
+
+@pytest.mark.parametrize("is_list", [True, False])
+def test_force_release_from_a_stale_page_leaves_the_next_holder_alone(site, operator, name, is_list):
+    key, listed = name("lock"), reverse("admin:coordination_distributedlock_changelist")
+    address = listed if is_list else f"{listed}{admin_quote(key)}/change/"
+    site.agent("POST", f"locks/{key}/acquire", {"owner_id": "a", "ttl_s": 600})
+    projected(site)
+    stale = operator.get(address).text
+    act(operator, "distributedlock", "force_release", key, confirmed="1", reason="a colleague was faster")
+    site.agent("POST", f"locks/{key}/acquire", {"owner_id": "b", "ttl_s": 600})
+    projected(site)
+    wish = {"action": "force_release", "_selected_action": key}
+
+    asked = operator.post(address, wish | watermark_in(stale)).text
+    why = {"confirmed": "1", "reason": "a hangs"}
+    answer = operator.post(address, wish | why | watermark_in(asked), follow=True)
+
+    assert ": it was acquired by b after" in answer.text
+    assert site.agent("GET", f"locks/{key}?consistency=linearizable").json()["owner_id"] == "b"
+
+
+def test_mark_failed_from_a_stale_list_leaves_a_restarted_session_alone(site, operator, name):
+    stuck = site.session(name("s"))
+    address = f"sessions/{stuck['session_name']}"
+    projected(site)
+    stale = operator.get(reverse("admin:coordination_claudesession_changelist")).text
+    site.agent("DELETE", address, {"lease_token": stuck["lease_token"]})
+    site.agent("POST", "sessions", {key: stuck[key] for key in ("session_name", "tier", "provider")})
+    projected(site)
+
+    asked = act(operator, "claudesession", "mark_failed", stuck["id"], **watermark_in(stale))
+    why = {"confirmed": "1", "reason": "it hangs"}
+    act(operator, "claudesession", "mark_failed", stuck["id"], **why, **watermark_in(asked))
+
+    assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
 
 def test_mark_failed_skips_a_session_reregistered_since_the_confirmation_page(site, operator, name):
@@ -309,7 +350,7 @@ def test_mark_failed_skips_a_session_reregistered_since_the_confirmation_page(si
     text = act(operator, "claudesession", "mark_failed", *ticked, reason="they hang", **form)
 
     assert "1 session was marked as failed" in text
-    assert ": it registered again after this form was opened, so it was left unchanged." in text
+    assert ": it registered again after you opened the page, so it was left unchanged." in text
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
 
