@@ -80,7 +80,11 @@ class RowPage(admin.ModelAdmin):
         """Run an action on the selected rows, even those that no longer match the filter, like a claimed task."""
         is_from_list = "object_id" not in request.resolver_match.kwargs
         if is_from_list and request.POST.get("select_across", "") in ("", "0"):
-            queryset = self.get_queryset(request)  # Django narrows this to the selected rows
+            queryset = self.get_queryset(request).filter(pk__in=request.POST.getlist(ACTION_CHECKBOX_NAME))
+            if not queryset.exists():
+                gone = f"The selected {self.opts.verbose_name_plural} no longer exist."
+                messages.warning(request, f"{gone} Nothing was changed.")
+                return None
         return super().response_action(request, queryset)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:

@@ -463,6 +463,17 @@ def test_action_on_a_lock_that_is_already_gone_changes_nothing(client, operator,
     assert "That lock no longer exists. Nothing was changed." in answer.content.decode()
 
 
+@pytest.mark.parametrize("form", [{"index": "0"}, {"confirmed": "1", "reason": "it hangs"}])
+def test_list_action_on_locks_that_are_all_gone_says_so(client, operator, fleet, form):
+    address = reverse("admin:coordination_distributedlock_changelist")
+
+    answer = client.post(
+        address, {"action": "force_release", "_selected_action": "released", **form}, follow=True
+    )
+
+    assert "The selected locks no longer exist. Nothing was changed." in answer.text
+
+
 def test_lesson_page_links_to_its_tasks(client, operator, fleet):
     DistributedTask.objects.create(idempotency_key="of-no-lesson", task_type="survey")
     lesson = client.get(reverse("admin:coordination_lesson_change", args=[fleet[0].lesson_id]))
