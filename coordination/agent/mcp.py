@@ -61,6 +61,12 @@ Keep the lease_token and each claim_token: later calls need them to prove that t
 Before you change something that other agents may also change, such as a file, call acquire_lock. Call release_lock when you are done.
 """
 
+PAUSED_SESSION_ADVICE = (
+    "An operator has paused your session. Finish any tasks that you hold, and tell your user. Call claim_tasks again when "
+    "they tell you to continue. Until then, do not register a new session, even if this one expires."
+)
+"""Advice for a paused session. A model learns of a resume only by claiming, and a new lease would end the pause."""
+
 FAILED_SESSION_ADVICE = (
     "Your session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. Waiting will not "
     "help. Tell your user. Only when they tell you to continue, call leave, and then register_session without a lease_token."
@@ -245,8 +251,8 @@ async def claim_tasks(
 ) -> Answer:
     """Claim the next tasks in the queue. No other agent gets a task while your claim on it lasts.
 
-    Follow any `directives` in the result: pause (claim nothing until resumed), drain (finish your tasks and
-    claim no more) or cancel_task (stop working on that task).
+    Follow any `directives` in the result: pause (finish your tasks; claim_tasks gives you no more until you
+    are resumed), drain (finish your tasks and claim no more) or cancel_task (stop working on that task).
     """
     lease = {"lease_token": lease_token}
     heartbeat = await _call("POST", f"sessions/{session_name}/heartbeat", lease, is_repeatable=True)
@@ -268,10 +274,10 @@ async def claim_tasks(
         for directive in heartbeat["directives"]
         if directive["kind"] != "cancel_task" or directive["task_id"] not in taken
     ]
-    advice = {"advice": FAILED_SESSION_ADVICE} if claimed.get("reason") == "failed" else {}
+    advice = {"paused": PAUSED_SESSION_ADVICE, "failed": FAILED_SESSION_ADVICE}.get(claimed.get("reason", ""))
     if any(task["task_data"] is None for task in claimed["tasks"]):
-        advice = {"advice": MISSING_DATA_ADVICE}
-    return claimed | {"directives": directives} | advice
+        advice = MISSING_DATA_ADVICE
+    return claimed | {"directives": directives} | ({"advice": advice} if advice else {})
 
 
 async def report_progress(
@@ -284,8 +290,8 @@ async def report_progress(
 ) -> Answer:
     """Report progress on a task, which renews your claim and your session. Call this every few minutes.
 
-    Follow any `directives` in the result: pause (claim nothing until resumed), drain (finish your tasks and
-    claim no more) or cancel_task (stop working on that task).
+    Follow any `directives` in the result: pause (finish your tasks; claim_tasks gives you no more until you
+    are resumed), drain (finish your tasks and claim no more) or cancel_task (stop working on that task).
     """
     progress = {"task_id": str(task_id), "claim_token": claim_token, "percent": percent, "note": note}
     body = {"lease_token": lease_token, "progress": [progress]}

@@ -214,6 +214,27 @@ def test_claim_by_a_failed_session_explains_how_to_recover(site, name):
     assert "advice" not in again
 
 
+def test_claim_by_a_paused_session_explains_how_to_continue(site, name):
+    kind, me = name("later"), name("mcp")
+    made = site.task(name("t"), task_type=kind)
+
+    async def conversation(call, _):
+        lease = await call("register_session", session_name=me, provider="claude")
+        held = {"session_name": me, "lease_token": lease["lease_token"]}
+        claims = []
+        for verb in ("pause", "resume"):
+            assert site.admin("POST", f"sessions/{me}/{verb}", {}).status == 200
+            claims.append(await call("claim_tasks", **held, task_types=[kind]))
+        await call("leave", **held)
+        return claims
+
+    paused, resumed = converse(site, conversation)
+
+    assert paused["tasks"] == []
+    assert "Call claim_tasks again" in paused["advice"]
+    assert [task["id"] for task in resumed["tasks"]] == [made["id"]]
+
+
 async def test_claim_without_task_data_advises_calling_get_task(monkeypatch):
     answers = [{"directives": []}, {"tasks": [{"id": "t1", "task_data": None}]}]
     monkeypatch.setattr("coordination.agent.mcp._call", AsyncMock(side_effect=answers))
