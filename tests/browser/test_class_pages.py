@@ -85,6 +85,18 @@ def test_chosen_trends_period_keeps_the_keyboard_focus(teacher: Page, demo: Demo
     expect(year).to_be_focused()
 
 
+def test_back_to_the_previous_trends_period_shows_the_whole_page(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    year = teacher.get_by_role("link", name="School year")
+    year.click()
+    expect(year).to_have_attribute("aria-current", "page")
+
+    teacher.go_back()
+
+    expect(teacher.get_by_role("link", name="8 weeks")).to_have_attribute("aria-current", "page")
+    expect(teacher.get_by_role("link", name="Live class")).to_be_visible()
+
+
 def a_full_year() -> str:
     """Render the trends of a class that has data for every chart, with the longest labels."""
     effect = Effect("better", 0.3, 50, 0.2, 0.45, 0.9, 50, 0.8, 1.0, 600)
