@@ -449,6 +449,13 @@ root.addEventListener("click", (event) => {
   else lastPress = { card, at: event.timeStamp };
 }, { capture: true });
 
+// The buttons for a pause and a lesson load the page anew, which leaves their opposite under the finger. The new page's
+// timestamps count from the first tap.
+main.addEventListener("click", (event) => {
+  const isAfterTap = performance.getEntriesByType("navigation")[0]?.redirectCount > 0 && event.timeStamp < DOUBLE_TAP_MS;
+  if (isAfterTap && event.target.closest(".begin-pause, .end-pause, [form=lesson-form]")) event.preventDefault();
+});
+
 // ---- actions: htmx posts the form and shows the response as a toast; then the picture is fetched at once
 
 // An undo button disappears with its toast. Park the keyboard focus on the container until the card is back.
