@@ -334,6 +334,23 @@ def test_double_tap_on_i_helped_does_not_also_mark_the_next_student(teacher: Pag
     assert sum("/helped/" in url for url in asked) == 2  # One request is the tap, and the other is its undo.
 
 
+def test_one_undo_reverts_i_helped_that_was_tapped_again_on_a_slow_network(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    names = page.locator("#rest .strong")
+    name = names.first.inner_text()
+    button = page.get_by_role("button", name=f"I helped {name}")
+    tap = on_its_way(button, "**/helped/*/")
+    page.route("**/helped/*/", lambda later: later.continue_())
+    until(page, "performance.now() - lastPress.at > DOUBLE_TAP_MS")
+
+    button.click()
+    tap.continue_()
+    expect(names.last).to_have_text(name)
+    page.get_by_role("button", name="Undo").click()
+
+    expect(names.first).to_have_text(name)
+
+
 @pytest.mark.parametrize(("apart_s", "taps"), [(0.3, 1), (0.6, 2)])
 def test_double_tap_that_closes_a_card_does_not_act_on_the_next(
     teacher: Page, demo: Demo, apart_s: float, taps: int
