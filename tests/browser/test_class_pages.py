@@ -172,6 +172,20 @@ def test_budget_preview_updates_while_typing(teacher: Page, demo: Demo) -> None:
     expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
 
 
+def test_back_to_the_settings_shows_what_a_co_teacher_has_saved_since(teacher: Page, demo: Demo) -> None:
+    with demo.with_new_class() as own:
+        for page, burst in ((teacher, "5"), (teacher.context.new_page(), "9")):
+            page.goto(f"{own.live_path}settings/")
+            page.get_by_label("at most at once").fill(burst)
+            page.get_by_role("button", name="Save changes").click()
+            page.wait_for_url("**/?saved=rules")
+
+        teacher.go_back()
+
+        expect(teacher.locator("[name=version]")).to_have_value("2")
+        expect(teacher.get_by_label("at most at once")).to_have_value("9")
+
+
 def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=A1]")
