@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import replace
+from datetime import datetime, timedelta
 from typing import Any
 
 import pytest
@@ -162,6 +163,18 @@ def test_settings_page_with_errors_has_no_axe_violations(as_teacher: Page, demo:
 
     expect(as_teacher.get_by_text("Enter a number from 0 to 20.").first).to_be_visible()
     assert broken_rules(as_teacher) == []
+
+
+def test_why_no_alert_accepts_a_minute_after_the_page_was_loaded(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}students/{demo.student_ids[0]}/")
+    field = teacher.get_by_label("Date and time")
+    later = datetime.fromisoformat(field.input_value()) + timedelta(minutes=10)
+
+    field.fill(later.isoformat(timespec="minutes"))
+    teacher.get_by_role("button", name="Explain").click()
+
+    # Only the server knows how long the page has been open.
+    expect(teacher.locator("#why-error")).to_contain_text("in the future")
 
 
 def test_budget_preview_updates_while_typing(teacher: Page, demo: Demo) -> None:

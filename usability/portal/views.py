@@ -366,7 +366,6 @@ def _why_context(request: HttpRequest, classroom_id: UUID, student_id: str, now:
         "at": at and min(at, now),
         "is_exact": is_exact,
         "value": why.field_value(at or now, is_exact=is_exact),
-        "latest": why.field_value(now.replace(second=59), is_exact=is_exact),
         "error": "",
         "answers": None,
     }
