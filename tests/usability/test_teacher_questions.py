@@ -534,6 +534,29 @@ def test_trends_ignore_low_severity_signals(room, alice):
     assert [one.family for one in found.families] == ["accuracy"]
 
 
+def test_minute_with_one_kind_of_signal_in_two_apps_counts_once(room, alice):
+    since = dt.datetime(2026, 9, 7, tzinfo=dt.UTC)
+    for student_id, app_name, start, end in (
+        ("p0", APP, 0, 10),
+        ("p0", "other", 5, 12),
+        ("p0", APP, 20, 23),
+        ("p1", APP, 0, 10),
+    ):
+        FrustrationEvent.objects.create(
+            classroom=room,
+            student_id=student_id,
+            app_name=app_name,
+            event_type="accuracy",
+            severity="high",
+            detected_at=since + start * MINUTE,
+            ended_at=since + end * MINUTE,
+        )
+
+    found = selectors.trends(room.pk, who=alice, since=since, until=since + 60 * MINUTE)
+
+    assert [(one.signals, one.minutes) for one in found.families] == [(4, 12 + 3 + 10)]
+
+
 @pytest.fixture
 def alert_about(room, raised, now):
     """Return a function that raises an alert with its event."""

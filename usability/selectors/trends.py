@@ -403,6 +403,20 @@ def _visits_for(alert: Any, to_student: list[Intervention]) -> set[uuid.UUID]:
     return {one.pk for one in found}
 
 
+# A student can have the same kind of signal in two apps at once, so the episodes are merged before they are timed.
+_FAMILIES = f"""
+WITH of_students AS (
+  SELECT event_type, count(*) AS signals, range_agg(tstzrange(detected_at, greatest(detected_at, ends_at))) AS times
+  FROM frustration_events, coalesce(ended_at, resolved_at, least(%(until)s, now())) AS ends_at
+  WHERE classroom_id = %(room)s AND detected_at >= %(since)s AND detected_at < %(until)s AND {_IS_MEDIUM_OR_WORSE}
+  GROUP BY event_type, student_id
+)
+SELECT event_type, sum(signals)::int, coalesce(sum(seconds), 0)::float / 60
+FROM of_students, LATERAL (SELECT sum(extract(epoch FROM upper(one) - lower(one))) AS seconds FROM unnest(times) one) t
+GROUP BY 1 ORDER BY 3 DESC, 1
+"""  # noqa: S608 - constants alone
+
+
 def _families(
     who: Any, classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime, helped: list[Intervention]
 ) -> list[SignalFamily]:
@@ -419,19 +433,13 @@ def _families(
         visits[alert.alert_type] |= _visits_for(alert, to_student[alert.student_id])
         dismissed[alert.alert_type] += alert.state == AlertState.DISMISSED
     with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT event_type, count(*), sum(extract(epoch FROM coalesce(ended_at, resolved_at, least(%s, now()))"  # noqa: S608
-            " - detected_at))::float / 60 FROM frustration_events"
-            f" WHERE classroom_id = %s AND detected_at >= %s AND detected_at < %s AND {_IS_MEDIUM_OR_WORSE}"
-            " GROUP BY 1 ORDER BY 3 DESC, 1",
-            [until, classroom_id, since, until],
-        )
+        cursor.execute(_FAMILIES, {"room": classroom_id, "since": since, "until": until})
         rows = cursor.fetchall()
     return [
         SignalFamily(
             family=family,
             signals=signals,
-            minutes=max(0.0, minutes or 0.0),
+            minutes=minutes,
             visits=len(visits[family]),
             dismissed=dismissed[family],
         )
