@@ -171,6 +171,17 @@ def test_backtest_uses_the_roster_at_the_time_of_the_lesson(room, begin):
     assert run(spec_for(room, written))[PRESENT]["alerts"] == 0
 
 
+def test_backtest_counts_a_student_whose_leaving_was_backdated_past_their_work(room, lesson):
+    before = run(spec_for(room, lesson))[PRESENT]
+
+    room.enrollments.filter(student_id__in=["p1", "p5"]).update(
+        ended_on=lesson.begin.date() - dt.timedelta(days=3)
+    )
+
+    assert run(spec_for(room, lesson))[PRESENT] == before
+    assert policies_of(spec_for(room, lesson), room.pk)[PRESENT].roster == {"p0", "p1", "p2", "p3", "p4"}
+
+
 def test_backtest_stores_no_events_or_alerts(room, lesson):
     run(spec_for(room, lesson, "error_streak.warn=2", "error_streak.strong=3"))
 

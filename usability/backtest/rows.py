@@ -33,9 +33,11 @@ _SELECT = (
 _decode_json = msgspec.json.Decoder(dict).decode
 
 
-def _parameters(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> list[object]:
+def _parameters(
+    classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
+) -> tuple[list[str], dt.datetime, dt.datetime, uuid.UUID]:
     ever_enrolled = Enrollment.objects.filter(classroom=classroom_id).values_list("student_id", flat=True)
-    return [sorted(set(ever_enrolled)), since, until, classroom_id]
+    return sorted(set(ever_enrolled)), since, until, classroom_id
 
 
 def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -> int:
@@ -43,6 +45,17 @@ def count_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) ->
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT count(*){_WHERE}", _parameters(classroom_id, since, until))
         return cursor.fetchone()[0]
+
+
+def active_besides(
+    roster: frozenset[str], classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
+) -> set[str]:
+    """Return the students who are not on `roster` but have metrics in the classroom in the period."""
+    ever_enrolled, *others = _parameters(classroom_id, since, until)
+    not_listed = [one for one in ever_enrolled if one not in roster]
+    with connection.cursor() as cursor:
+        cursor.execute(f"SELECT DISTINCT student_id{_WHERE}", [not_listed, *others])
+        return {student_id for (student_id,) in cursor.fetchall()}
 
 
 def observations(

@@ -191,6 +191,8 @@ def policies_of(spec: BackTestSpec, classroom_id: uuid.UUID) -> dict[str, RoomPo
     """Return the classroom's present and candidate policies, both with the roster at the start of the period."""
     now, classroom = timezone.now(), Classroom.objects.get(pk=classroom_id)
     roster = roster_at(classroom, spec.since)
+    # Whoever's work counted in the class was on its roster, whatever date of leaving was recorded later.
+    roster |= rows.active_besides(roster, classroom_id, spec.since, spec.until)
     return {
         side: replace(
             room_policies([classroom_id], now, trying=trying, since=spec.since)[classroom_id], roster=roster
