@@ -30,7 +30,7 @@ from usability.backtest import queue, rows, shadow
 from usability.backtest.compare import Label, difference, matched
 from usability.backtest.replay import Raised, Replay
 from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, policies_of, run
-from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
+from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters, version_of
 from usability.detection.policy import from_dict, to_dict
 from usability.errors import Conflict, Invalid
 from usability.ingest.rows import rows_of_class
@@ -800,6 +800,45 @@ def test_saved_candidate_gives_the_same_policy_as_the_backtest_used(
     save_candidate(spec, who=alice, classroom_id=room.pk, state="active")
 
     assert nameless(tried) == nameless(policies_of(spec, room.pk)[PRESENT])
+
+
+@pytest.mark.parametrize(
+    ("written_for", "saved_for", "burst"),
+    [
+        ("7B", "7B", 9),
+        ("everybody", "7B", 1),
+        ("the app", "7B", 1),
+        ("everybody", "8C", 9),
+        ("7B", "8C", 2),
+        ("everybody", "everybody", 9),
+        ("7B", "everybody", 2),
+        ("the app", "everybody", 2),
+    ],
+)
+def test_stored_profile_brings_its_budget_and_quiet_hours_only_where_they_would_apply(
+    room, other_room, alice, lesson, written_for, saved_for, burst
+):
+    """Checks "Each class keeps its budget and quiet hours, unless those are what you are changing"."""
+
+    def settings(number):
+        quiet = [{"days": [1], "from": f"0{number}:00", "until": "10:00"}]
+        return {"alerts_per_10_min": number, "alert_burst": number, "quiet_hours": quiet}
+
+    classes = {"7B": room, "8C": other_room}
+    save_version(who=alice, classroom=None, changes=settings(2))
+    save_version(who=alice, classroom=room, changes=settings(1))
+    draft = save_version(
+        who=alice,
+        classroom=classes.get(written_for),
+        app_name=APP if written_for == "the app" else "",
+        state="draft",
+        changes=settings(9) | {"parameters": {"error_streak": {"warn": 4}}},
+    )
+
+    tried = version_of(spec_for(room, lesson, profile=str(draft.pk)), classes.get(saved_for))
+
+    assert {name: getattr(tried, name) for name in settings(burst)} == settings(burst)
+    assert tried.parameters == {"detectors": {"error_streak": {"warn": 4}}}
 
 
 def test_run_fails_with_a_picklable_error_if_the_class_profile_now_conflicts(room, alice, lesson):

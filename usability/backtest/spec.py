@@ -62,6 +62,11 @@ class BackTestSpec:
     profile: str = ""
     changes: tuple[Change, ...] = ()
 
+    @property
+    def has_stored_profile(self) -> bool:
+        """Whether `profile` is the id of a stored profile."""
+        return bool(self.profile) and self.profile not in PRESETS
+
     def as_json(self) -> dict[str, Any]:
         """Return the stored form, which `from_json` reads."""
         return {
@@ -250,20 +255,19 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
     Raises `SpecError` if the changes are not valid on top of the profile that applies there.
     """
     errors: list[tuple[str, str]] = []
-    is_stored = spec.profile and spec.profile not in PRESETS
-    source = (
-        _stored_profile(spec.profile, errors) if is_stored else effective_profile(classroom, spec.app_name)
-    )
+    current = effective_profile(classroom, spec.app_name)
+    source = _stored_profile(spec.profile, errors) if spec.has_stored_profile else current
     if source is None:
         raise SpecError(errors)
+    limits = source if _would_set_budget(source, classroom, current) else current
     row = DetectorProfile(
         classroom=classroom,
         app_name=spec.app_name,
         parameters=with_preset(source.parameters, spec.profile),
         inherited_parameters=parameters_to_inherit(classroom, spec.app_name, source),
-        alerts_per_10_min=source.alerts_per_10_min,
-        alert_burst=source.alert_burst,
-        quiet_hours=source.quiet_hours,
+        alerts_per_10_min=limits.alerts_per_10_min,
+        alert_burst=limits.alert_burst,
+        quiet_hours=limits.quiet_hours,
     )
     for name, value in spec.changes:
         _set_parameter(row, name, value)
@@ -274,6 +278,11 @@ def version_of(spec: BackTestSpec, classroom: Classroom | None) -> DetectorProfi
             [("set", _error_text(place, message, spec.changes)) for place, message in invalid.errors]
         ) from invalid
     return row
+
+
+def _would_set_budget(row: DetectorProfile, classroom: Classroom | None, current: DetectorProfile) -> bool:
+    """Return whether activating `row` would set the budget and quiet hours of `classroom`, where `current` applies."""
+    return not row.app_name and row.classroom_id in (classroom and classroom.pk, current.classroom_id)
 
 
 def _set_parameter(row: DetectorProfile, name: str, value: Any) -> None:
