@@ -465,6 +465,36 @@ def test_activating_a_draft_warns_if_it_retires_a_newer_version(operator, classr
     assert ("The linked version is retired now" in page.text) is (states[0] == "draft")
 
 
+@pytest.mark.parametrize(
+    ("based_on", "state", "is_warned"),
+    [
+        ("draft", "active", True),
+        ("draft", "shadow", False),
+        ("active", "active", False),
+        ("", "active", False),
+    ],
+)
+def test_saving_a_backtest_of_a_draft_warns_if_it_retires_a_newer_version(
+    operator, classroom, alice, wrong_answers, based_on, state, is_warned
+):
+    rows = {
+        one: save_version(who=alice, classroom=classroom, state=one, changes={})
+        for one in ("draft", "active")
+    }
+    operator.post(
+        reverse(ADD), asked(classroom, wrong_answers, profile=rows[based_on].pk if based_on else "")
+    )
+
+    page = operator.post(
+        reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk]),
+        {"classroom": classroom.pk, "state": state},
+        follow=True,
+    )
+
+    assert "Saved: " in page.text
+    assert ("The linked version is retired now" in page.text) is is_warned
+
+
 def test_new_version_form_copies_its_source_and_ignores_an_invalid_id(operator, classroom, alice):
     row = save_version(
         who=alice,

@@ -26,14 +26,15 @@ from django.views.decorators.http import require_POST
 from gaia_site.admin_site.window import Window
 from gaia_site.keys import principal_in_admin
 from usability.admin.class_choices import CLASSES, ClassChoices
+from usability.admin.profiles import warn_of_lost_changes
 from usability.backtest import queue
-from usability.backtest.spec import SpecError, from_json, make_spec, parameters
+from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState, RunState
 from usability.models import App, BackTest, Classroom, DetectorProfile
 from usability.policies import PRESETS
 from usability.portal import why, words
-from usability.services.profiles import save_candidate
+from usability.services.profiles import made_active_since, save_candidate
 
 MOMENT = "%Y-%m-%dT%H:%M"
 # By this long after an episode has opened, its metrics have usually arrived. Closing takes longer (10 s by
@@ -232,12 +233,15 @@ class BackTestAdmin(Window):
         if not request.user.has_perm("usability.add_detectorprofile"):
             messages.error(request, "You do not have permission to create profiles.")
             return back
+        spec, classroom_id = from_json(row.wish), request.POST.get("classroom", "")
+        base = _base_version(spec, classroom_id)
         try:
             with transaction.atomic():
+                newer = base and made_active_since(base.created_at, base.classroom, base.app_name)
                 version = save_candidate(
-                    from_json(row.wish),
+                    spec,
                     who=principal_in_admin(request.user),
-                    classroom_id=request.POST.get("classroom") or None,
+                    classroom_id=classroom_id or None,
                     state=request.POST.get("state", ProfileState.DRAFT),
                     note=request.POST.get("note", "").replace("\0", ""),
                 )
@@ -246,6 +250,8 @@ class BackTestAdmin(Window):
             messages.error(request, refusal.detail)
             return back
         messages.success(request, f"Saved: {version}, {version.get_state_display()}.")
+        if base and version.is_active:
+            warn_of_lost_changes(request, retired=newer, written=base)
         return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[version.pk]))
 
     def _row(self, request: HttpRequest, key: UUID) -> BackTest:
@@ -270,6 +276,14 @@ class BackTestAdmin(Window):
             return row.error or "–"
         found = row.result["difference"]
         return f"{found['new']} new, {found['lost']} lost, {found['moved']} moved"
+
+
+def _base_version(spec: BackTestSpec, classroom_id: str) -> DetectorProfile | None:
+    """Return the stored version that `spec` is based on, if it is for the same app and this class ("" for all)."""
+    if not spec.has_stored_profile:
+        return None
+    row = DetectorProfile.objects.filter(pk=spec.profile, app_name=spec.app_name).first()
+    return row if row and str(row.classroom_id or "") == classroom_id else None
 
 
 FAMILY_ORDER = tuple(words.FAMILIES)

@@ -287,9 +287,8 @@ class DetectorProfileAdmin(Window):
                 messages.error(request, refusal.detail)
                 continue
             messages.success(request, f"{moved}: {moved.get_state_display()}.")
-            if moved.is_active and newer not in (None, moved):
-                words = "{} after version {} was written. The linked version is retired now, so its changes no longer apply."
-                messages.warning(request, format_html(words, _activation_link(newer), moved.version))
+            if moved.is_active:
+                warn_of_lost_changes(request, retired=newer, written=moved)
 
     # ------------------------------------------------------------ displayed fields
 
@@ -367,6 +366,15 @@ def _shadow_days(row: DetectorProfile) -> list[dict[str, Any]]:
         )
         .order_by("-day")
     )
+
+
+def warn_of_lost_changes(
+    request: HttpRequest, *, retired: DetectorProfile | None, written: DetectorProfile
+) -> None:
+    """Warn that the settings of `written` have replaced `retired`, if that is another version activated since."""
+    if retired not in (None, written):
+        words = "{} after version {} was written. The linked version is retired now, so its changes no longer apply."
+        messages.warning(request, format_html(words, _activation_link(retired), written.version))
 
 
 def _activation_link(row: DetectorProfile) -> SafeString:
