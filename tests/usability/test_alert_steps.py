@@ -199,6 +199,16 @@ def test_undoing_another_teachers_step_is_a_conflict(alice, bob, raised, now):
         services.undo(alert.pk, who=bob, now=now)
 
 
+def test_undo_keeps_a_recorded_intervention_and_reverts_the_step_before_it(alice, raised, now):
+    alert = raised()
+    services.acknowledge_alert(alert.pk, who=alice, now=now)
+    services.record_intervention(alert.pk, who=alice, kind="talked", now=now)
+
+    undone = services.undo(alert.pk, who=alice, now=now)
+
+    assert (undone.state, undone.interventions.count()) == ("new", 1)
+
+
 def test_repeated_undo_reverts_steps_in_reverse_order(alice, raised, now):
     alert = raised()
     services.on_my_way(alert.pk, who=alice, now=now)

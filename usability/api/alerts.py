@@ -283,7 +283,10 @@ class UndoAlert(AlertStep):
         about=(
             "Reverses your last action on the alert, within ten seconds of it. After that, it can "
             "still withdraw your `on-my-way`, until you record an intervention or someone closes the "
-            "alert."
+            "alert.\n\n"
+            "Recording an intervention is not such an action: it stays, and the action before it is "
+            "reversed. Each request goes one action further back, so retry it only with an "
+            "`Idempotency-Key`."
         ),
         conflict=(
             "`conflict`: you have no action to undo, it is too old, or someone else has acted since. "
