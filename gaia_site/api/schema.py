@@ -26,6 +26,7 @@ from drf_spectacular.utils import (
 from rest_framework import serializers
 
 from gaia_site.api.endpoint import UNSAFE
+from gaia_site.api.fields import Flag
 from gaia_site.api.pagination import LIMIT_DEFAULT, LIMIT_MAX
 from gaia_site.problems import KINDS, MEDIA_TYPE
 
@@ -386,6 +387,8 @@ def one_or_lines(serializer: type[serializers.Serializer]) -> Any:
 
 
 def _filter_type(filter_: django_filters.Filter) -> Any:
+    if isinstance(filter_, Flag):
+        return OpenApiTypes.BOOL
     if isinstance(filter_, django_filters.UUIDFilter):
         return OpenApiTypes.UUID
     if isinstance(filter_, django_filters.NumberFilter):
@@ -404,7 +407,7 @@ def _renamed(filter_: django_filters.Filter, **names: str) -> dict[str, Any]:
 
 def _filter_values(filter_: django_filters.Filter) -> list[str] | None:
     choices = filter_.extra.get("choices")
-    return [value for value, _ in choices] if choices else None
+    return [value for value, _ in choices] if choices and not isinstance(filter_, Flag) else None
 
 
 class EndpointSchema(AutoSchema):

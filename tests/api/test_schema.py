@@ -176,6 +176,7 @@ def test_schema_parameters_declare_their_constraints():
     assert (key["minLength"], key["maxLength"], key["pattern"]) == (1, 255, "^[!-~]+$")
     assert parameter("list_tasks", "task_type")["minLength"] == 1
     assert parameter("list_alerts", "app_name")["maxLength"] == 100
+    assert parameter("list_alerts", "open") == {"type": "boolean"}
     assert parameter("list_ratings", "rating") == {"type": "integer", "minimum": 1, "maximum": 5}
     assert parameter("acquire_lock", "key")["pattern"] == r"^[^\x00-\x1f\x7f-\x9f\ufffd]+$"
 

@@ -235,8 +235,7 @@ class Metrics(UsabilityEndpoint):
         parameters=[
             OpenApiParameter(
                 "validate_only",
-                OpenApiTypes.STR,
-                enum=["1", "true", "0", "false"],
+                OpenApiTypes.BOOL,
                 description="If true, validates the batch without storing it, and returns 200.",
             ),
             OpenApiParameter(
