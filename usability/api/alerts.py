@@ -69,7 +69,7 @@ class AlertFilter(django_filters.FilterSet):
         max_value=2**63 - 1,
         help_text=(
             "Only alerts whose `seq` is greater than this. Each class has its own sequence, so send "
-            "`classroom_id` too."
+            "`classroom_id` too. Measuring an intervention's `effect` does not change `seq`."
         ),
     )
 
