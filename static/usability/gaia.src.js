@@ -463,6 +463,7 @@
 
   function listenToAttention() {
     let isHere = null;
+    let wasHere; // a frame is in front without the focus until the student first clicks in it
     let coming;
     const look = () => {
       const is = !document.hidden && document.hasFocus();
@@ -473,6 +474,7 @@
       else if (isHere === false) coming = setTimeout(watched, SWAP_MS, "focus", 1);
       else if (is) watched("focus", 1);
       isHere = is;
+      wasHere ||= is;
     };
     look();
     listen(window, "focus blur", (event) => { if (event.target === window) look(); });
@@ -483,7 +485,7 @@
     });
     // A pointer that crosses an unfocused page counts as activity, so the absence begins again when it leaves.
     listen(document, "mouseout", (event) => {
-      if (isHere || event.relatedTarget) return;
+      if (isHere || !wasHere || event.relatedTarget) return;
       fold();
       watched("blur", 1);
     });
@@ -564,7 +566,7 @@
 
   /** Report an answer: {correct, item, skill, attempt, similar, duration_ms}. */
   function attempt(given) {
-    if (!given || !isFlag(given.correct)) return warn("attempt needs correct: true or false");
+    if (!isFlag(given?.correct)) return warn("attempt needs correct: true or false");
     return track("answer", given.correct ? 1 : 0, given);
   }
 

@@ -683,6 +683,25 @@ def test_pointer_that_crosses_an_unfocused_page_is_followed_by_another_blur(
     assert told == ["mouse_movement", "blur", "mouse_movement", "blur"]
 
 
+def test_pointer_that_leaves_a_frame_that_never_had_the_focus_sends_no_blur(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """A student who only reads and scrolls in a learning platform's frame has not left the app."""
+    page = app.open(context, pupil())
+    framed = f'<iframe src="{page.url}"></iframe>'
+    page.goto(f"{app.origin}/platform")  # The error page has no policy against frames.
+    page.set_content(framed)
+    frame = page.frames[1]
+    settled(frame)
+    seen = posts(page)
+
+    for x in (50, 150, 600):
+        page.mouse.move(x, 50)
+    settled(frame)
+
+    assert set(metric_types(seen)) == {"mouse_movement"}
+
+
 def test_leaving_a_page_sends_its_metrics_and_the_next_page_adds_no_duplicates(
     app: AppSite, context: BrowserContext
 ) -> None:
