@@ -296,6 +296,25 @@ def test_operator_force_releases_a_lock_with_a_reason(desk: Page, demo: Demo) ->
     eventually(lambda: answer(demo, f"locks/{key}")[0] == 404)
 
 
+def test_back_to_a_user_does_not_tick_what_a_colleague_has_revoked_since(desk: Page) -> None:
+    desk.goto("/admin/auth/user/add/")
+    desk.get_by_label("Username").fill(a_name())
+    for field in desk.locator("[type=password]").all():
+        field.fill("a long phrase for nobody")
+    desk.get_by_role("button", name="Save and continue editing").click()
+    desk.wait_for_url("**/change/")
+    colleague, address = desk.context.new_page(), desk.url
+    for page, is_staff in ((desk, True), (colleague, False)):
+        page.goto(address)
+        page.get_by_label("Staff status").set_checked(is_staff)
+        page.get_by_role("button", name="Save", exact=True).click()
+        page.wait_for_url("**/auth/user/")
+
+    desk.go_back()
+
+    expect(desk.get_by_label("Staff status")).not_to_be_checked()
+
+
 def test_search_icon_does_not_touch_its_label(desk: Page) -> None:
     desk.goto("/admin/usability/student/")
 
