@@ -123,6 +123,20 @@ def test_single_pause_is_headed_worth_a_look_instead_of_needs_you_now(teacher: P
     expect(heading).to_have_accessible_name("Needs you now")
 
 
+def test_card_names_the_apps_only_of_a_signal_that_is_in_several(teacher: Page, demo: Demo) -> None:
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    card = card_of(page, asking(page, demo, pupil))
+    ended = datetime.now(UTC) - timedelta(seconds=25)
+    pause = {"metric_type": "hesitation", "metric_value": 40, "timestamp": ended.isoformat()}
+
+    for app in ("fractions-lab", "reader"):
+        demo.post("usability/metrics", {"student_id": pupil, "app_name": app} | pause)
+
+    expect(card).to_contain_text("then went on (in fractions-lab)")
+    expect(card).to_contain_text("then went on (in reader)")
+    expect(card).not_to_contain_text("Asked for help (in")
+
+
 def test_pushed_card_shows_at_once_and_survives_an_older_fragment(teacher: Page, demo: Demo) -> None:
     pictures: list[Route] = []
     teacher.route("**/fragment/", lambda one: pictures.append(one))  # noqa: PLW0108  a builtin cannot be a handler

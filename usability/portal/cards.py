@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 
 from django.utils.translation import gettext as _
@@ -57,7 +57,9 @@ def cards_of(signals: Iterable[Signal]) -> list[Card]:
     for signal in signals:
         cards.setdefault(Card(signal).key, []).append(signal)
     return [
-        _build_card([signal for signal in grouped if signal.family != "recovery"] or grouped)
+        _build_card(
+            _with_apps_named([signal for signal in grouped if signal.family != "recovery"] or grouped)
+        )
         for grouped in cards.values()
     ]
 
@@ -79,6 +81,16 @@ def _spoken_text(signal: Signal) -> str:
     if signal.pupil.seat:
         who = _("%(name)s, seat %(seat)s") % {"name": who, "seat": signal.pupil.seat}
     return f"{who}: {signal.reason}."
+
+
+def _with_apps_named(signals: list[Signal]) -> list[Signal]:
+    """Add the app to the reason of each signal that the student also has in another app."""
+    return [
+        replace(one, reason=_("%(reason)s (in %(app)s)") % {"reason": one.reason, "app": one.app_name})
+        if any(other.alert_type == one.alert_type and other.app_name != one.app_name for other in signals)
+        else one
+        for one in signals
+    ]
 
 
 def _build_card(signals: list[Signal]) -> Card:
