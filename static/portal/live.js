@@ -24,7 +24,6 @@ const DEAD_MS = 60000; // only after this long is a silent socket replaced, whic
 const LIVE_AGE_S = 5;
 const INACTIVE_MS = 15000; // after this long without input the tablet has been put down, and the list unfreezes
 const TAPPED_MS = 2000; // the list stays frozen this long after a touch, since another may follow
-const DOUBLE_TAP_MS = 500; // two taps this close together count as one
 const ANNOUNCE_EVERY_MS = 10000; // the shortest interval between announcements, except for help requests
 const CHIME_EVERY_MS = 60000; // the shortest interval between chimes for one student's help requests
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];

@@ -4,10 +4,23 @@
 
 const TOAST_MS = 10000;
 const STEP_MS = 250;
+const DOUBLE_TAP_MS = 500; // two taps this close together count as one
+const DOUBLE_TAP_PX = 30;
 // On a touch screen an element stays hovered until the next tap, so hovering does not count there.
 const PAUSED_SELECTOR = matchMedia("(hover: hover)").matches ? ":hover, :focus-within" : ":focus-within";
 
 const toasts = document.getElementById("toasts");
+let lastTap = { at: -Infinity };
+
+// Ignore the second tap of a double tap if either is on a toast. The first may bring up an undo button under the finger,
+// or be on one and uncover another student's button.
+document.addEventListener("click", (event) => {
+  if (event.detail === 0) return; // keys follow the focus, not a position
+  const tap = { at: event.timeStamp, x: event.clientX, y: event.clientY, isOnToast: toasts.contains(event.target) };
+  const isSecond = tap.at - lastTap.at < DOUBLE_TAP_MS && Math.hypot(tap.x - lastTap.x, tap.y - lastTap.y) < DOUBLE_TAP_PX;
+  if (isSecond && (tap.isOnToast || lastTap.isOnToast)) { event.preventDefault(); event.stopPropagation(); }
+  else lastTap = tap;
+}, { capture: true });
 
 // Listen on the XHR itself. The card that sent it may be gone when it ends, and htmx's events then do not bubble up.
 document.body.addEventListener("htmx:beforeSend", ({ detail: { xhr, requestConfig: { verb, path } } }) => {

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterator
 
 import pytest
 from playwright.sync_api import Browser, BrowserContext, Page, Route, expect
 
 from tests.browser.conftest import Demo, signed_in
-from tests.browser.pages import until
+from tests.browser.pages import click_in_time, until
 from tests.browser.test_live_class import asking, card_of, opened
 
 # A socket marked `isDead` stays open but delivers no messages. Sockets opened later work normally.
@@ -332,6 +333,43 @@ def test_touch_below_a_frozen_list_hits_the_student_it_was_aimed_at(live: Page, 
     browser.send("Input.dispatchTouchEvent", {"type": "touchEnd", "touchPoints": []})
 
     expect(live.locator("#toasts")).to_contain_text(f"you helped {name}")
+
+
+@pytest.mark.parametrize(("apart_s", "taps"), [(0.3, 1), (0.6, 2)])
+def test_double_tap_does_not_hit_the_undo_that_appears_under_the_finger(
+    live: Page, apart_s: float, taps: int
+) -> None:
+    button, undo = live.locator("#rest button").nth(1), live.get_by_role("button", name="Undo")
+    button.evaluate("(one) => scrollBy(0, one.getBoundingClientRect().y - (innerHeight - 68))")
+    live.evaluate("window.taps = 0; addEventListener('htmx:beforeSend', () => { taps += 1; })")
+    box, began_s = button.bounding_box(), time.time()
+    x, y = box["x"] + 40, box["y"] + 20
+
+    click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s)
+    expect(undo).to_be_visible()
+    assert live.evaluate("([x, y]) => document.elementFromPoint(x, y).dataset.verb", [x, y]) == "undo"
+    click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s + apart_s)
+
+    assert live.evaluate("taps") == taps
+
+
+def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live: Page) -> None:
+    live.route("**/fragment/", lambda picture: picture.fulfill(status=204))
+    live.locator("#rest button").first.dispatch_event("click")
+    box = live.get_by_role("button", name="Undo").bounding_box()
+    until(live, "performance.now() - lastPress.at > DOUBLE_TAP_MS")
+    live.locator("#rest button").nth(1).evaluate(
+        f"(one) => scrollBy(0, one.getBoundingClientRect().y - {box['y']})"
+    )
+    live.evaluate("window.taps = 0; addEventListener('htmx:beforeSend', () => { taps += 1; })")
+    x, y, began_s = box["x"] + box["width"] - 10, box["y"] + 20, time.time()
+
+    click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s)
+    expect(live.locator("#toasts")).to_contain_text("Undone")
+    assert live.evaluate("([x, y]) => document.elementFromPoint(x, y).matches('#rest button')", [x, y])
+    click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s + 0.3)
+
+    assert live.evaluate("taps") == 1
 
 
 def test_held_card_does_not_move_a_page_that_is_scrolled_past_the_list(chromium: Browser, demo: Demo) -> None:
