@@ -24,6 +24,7 @@ const DEAD_MS = 60000; // only after this long is a silent socket replaced, whic
 const LIVE_AGE_S = 5;
 const INACTIVE_MS = 15000; // after this long without input the tablet has been put down, and the list unfreezes
 const TAPPED_MS = 2000; // the list stays frozen this long after a touch, since another may follow
+const AIMING_MS = 500; // a tap this soon after a button has moved was aimed at what stood there before
 const ANNOUNCE_EVERY_MS = 10000; // the shortest interval between announcements, except for help requests
 const CHIME_EVERY_MS = 60000; // the shortest interval between chimes for one student's help requests
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
@@ -66,6 +67,7 @@ let listPointerType = null; // the type of the pointer that is over the list, or
 let movedAt = 0; // when a finger, the mouse or a key was last used
 const tapped = []; // the cards whose taps no picture shows yet: the only ones that update while the list is frozen
 let lastPress = { card: null, at: -Infinity }; // the last press of a button in a list, with its event timeStamp
+const shiftedAt = new WeakMap(); // by button under "Without a signal": when it last moved, as an event timeStamp
 const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
 // ---- freshness: the age keeps counting up, so that a stalled page is noticed
@@ -218,6 +220,7 @@ function addCard(message, fresh) {
 function show(fresh, parts, cards) {
   const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
   const before = topOf("rest");
+  const boxes = helpedButtonBoxes();
   for (const id of parts) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
   for (const card of cards) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
@@ -226,6 +229,18 @@ function show(fresh, parts, cards) {
   moveSeatTabStop();
   // If the teacher has scrolled past the list, keep their position when its height changes.
   if (isPast) scrollBy({ top: topOf("rest") - before, behavior: "instant" });
+  noteShifts(boxes);
+}
+
+function helpedButtonBoxes() {
+  return new Map([...root.querySelectorAll("#rest button")].map((button) => [button, button.getBoundingClientRect()]));
+}
+
+function noteShifts(before) {
+  for (const [button, box] of helpedButtonBoxes()) {
+    const old = before.get(button);
+    if (!old || Math.hypot(box.x - old.x, box.y - old.y) > box.height / 2) shiftedAt.set(button, performance.now());
+  }
 }
 
 function hold(fresh) {
@@ -446,6 +461,13 @@ root.addEventListener("click", (event) => {
   const isSameCard = card && card === lastPress.card;
   if (!isSameCard && event.timeStamp - lastPress.at < DOUBLE_TAP_MS) { event.preventDefault(); event.stopPropagation(); }
   else lastPress = { card, at: event.timeStamp };
+}, { capture: true });
+
+// Rows under "Without a signal" shift whenever a signal comes or goes, and a finger on its way cannot freeze them. So
+// ignore a tap on a button that has only just moved under it.
+root.addEventListener("click", (event) => {
+  const isJustShifted = event.timeStamp - (shiftedAt.get(event.target) ?? -Infinity) < AIMING_MS;
+  if (isJustShifted && event.detail > 0) { event.preventDefault(); event.stopPropagation(); }
 }, { capture: true });
 
 // The buttons for a pause and a lesson load the page anew, which leaves their opposite under the finger. The new page's

@@ -58,6 +58,11 @@ def opened(page: Page, demo: Demo) -> Page:
     return page
 
 
+def take_aim(page: Page) -> None:
+    """Wait until "I helped" accepts taps on the rows that have just moved."""
+    until(page, f"performance.now() > {page.evaluate('performance.now()')} + AIMING_MS")
+
+
 def test_help_request_appears_within_four_seconds_without_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     asking(page, demo, demo.student_ids[1])  # Warm up, so that the worker has found the class.
@@ -395,6 +400,7 @@ def test_double_tap_on_i_helped_does_not_act_on_a_card(teacher: Page, demo: Demo
     page.evaluate(
         "window.taps = 0; addEventListener('htmx:confirm', (e) => { taps += 1; e.preventDefault(); })"
     )
+    take_aim(page)
     began_s = time.time()
 
     for after_s, button in ((0, "#rest button"), (0.2, "#signals [data-verb=on-my-way]")):

@@ -11,7 +11,7 @@ from playwright.sync_api import Browser, BrowserContext, Page, Route, expect
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import click_in_time, until
-from tests.browser.test_live_class import asking, card_of, opened
+from tests.browser.test_live_class import asking, card_of, opened, take_aim
 
 # A socket marked `isDead` stays open but delivers no messages. Sockets opened later work normally.
 SOCKETS_CAN_DIE = """
@@ -325,6 +325,7 @@ def test_touch_below_a_frozen_list_hits_the_student_it_was_aimed_at(live: Page, 
     demo.asks_for_help(demo.student_ids[1])
     expect(live.locator("#rest li")).to_have_count(len(demo.student_ids) - 2)
     expect(live.locator("#updates")).to_be_visible()
+    take_aim(live)
     row = live.locator("#rest li").last
     name, box = row.locator(".strong").inner_text(), row.get_by_role("button").bounding_box()
     browser, finger = live.context.new_cdp_session(live), {"x": box["x"] + 20, "y": box["y"] + 20}
@@ -370,6 +371,28 @@ def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live:
     click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s + 0.3)
 
     assert live.evaluate("taps") == 1
+
+
+@pytest.mark.parametrize(("row", "after_s", "taps"), [(5, 0.1, 0), (5, 0.6, 1), (1, 0.1, 1)])
+def test_i_helped_ignores_a_tap_only_if_its_row_has_just_moved(
+    live: Page, demo: Demo, row: int, after_s: float, taps: int
+) -> None:
+    rows = live.locator("#rest li")
+    live.evaluate("document.body.style.paddingBottom = '100vh'; scrollBy(0, topOf('rest'))")
+    live.evaluate(
+        """window.taps = 0; addEventListener("htmx:beforeSend", () => { taps += 1; });
+        new MutationObserver(() => { window.redrawnAt ??= performance.timeOrigin + performance.now(); })
+          .observe(document.querySelector(".rest"), { childList: true })"""
+    )
+    box = rows.nth(row).get_by_role("button").bounding_box()
+    demo.asks_for_help(rows.nth(3).get_by_role("link").get_attribute("href").split("/")[-2])
+    expect(rows).to_have_count(len(demo.student_ids) - 1)
+    began_s = live.evaluate("redrawnAt") / 1000 + after_s
+    until(live, f"Date.now() > {began_s * 1000}")
+
+    click_in_time(live, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s)
+
+    assert live.evaluate("taps") == taps
 
 
 def test_held_card_does_not_move_a_page_that_is_scrolled_past_the_list(chromium: Browser, demo: Demo) -> None:
