@@ -130,12 +130,12 @@ def test_single_pause_is_headed_worth_a_look_instead_of_needs_you_now(teacher: P
 
 def test_card_names_the_apps_only_of_a_signal_that_is_in_several(teacher: Page, demo: Demo) -> None:
     page, pupil = opened(teacher, demo), demo.student_ids[0]
-    card = card_of(page, asking(page, demo, pupil))
     ended = datetime.now(UTC) - timedelta(seconds=25)
     pause = {"metric_type": "hesitation", "metric_value": 40, "timestamp": ended.isoformat()}
 
     for app in ("fractions-lab", "reader"):
         demo.post("usability/metrics", {"student_id": pupil, "app_name": app} | pause)
+    card = card_of(page, asking(page, demo, pupil))  # last, or detection may skip the older pause as late
 
     expect(card).to_contain_text("then went on (in fractions-lab)")
     expect(card).to_contain_text("then went on (in reader)")
