@@ -45,7 +45,8 @@ class PersonForm(UserChangeForm):
         self.initial["opened"] = hashlib.sha256(repr(values).encode()).hexdigest()
         # After Back, a browser would refill the old entries beside the new value of `opened`.
         for field in self.fields.values():
-            field.widget.attrs["autocomplete"] = "off"
+            widget = getattr(field.widget, "widget", field.widget)  # the admin wraps those of relations
+            widget.attrs["autocomplete"] = "off"
 
     def clean(self) -> dict[str, Any]:
         """Reject the form if the user has changed since the page was opened."""

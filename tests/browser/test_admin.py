@@ -307,12 +307,15 @@ def test_back_to_a_user_does_not_tick_what_a_colleague_has_revoked_since(desk: P
     for page, is_staff in ((desk, True), (colleague, False)):
         page.goto(address)
         page.get_by_label("Staff status").set_checked(is_staff)
+        page.locator(f"#id_user_permissions_{'from' if is_staff else 'to'} option").first.dblclick()
         page.get_by_role("button", name="Save", exact=True).click()
         page.wait_for_url("**/auth/user/")
 
     desk.go_back()
 
     expect(desk.get_by_label("Staff status")).not_to_be_checked()
+    expect(desk.locator("#id_user_permissions_from option").first).to_be_attached()
+    expect(desk.locator("#id_user_permissions_to option")).to_have_count(0)
 
 
 def test_search_icon_does_not_touch_its_label(desk: Page) -> None:
