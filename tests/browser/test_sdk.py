@@ -89,7 +89,7 @@ def test_built_sdk_is_under_5_kb_gzipped_and_matches_its_source() -> None:
     source = (FOLDER / "gaia.src.js").read_bytes()
 
     assert len(gzip.compress(built, 9)) <= 5_000
-    assert hashlib.sha256(source).hexdigest()[:8].encode() in built.splitlines()[0], "run: sh .ci/sdk"
+    assert hashlib.sha256(source).hexdigest()[:16].encode() in built.splitlines()[0], "run: sh .ci/sdk"
     version = re.search(rb'VERSION = "([\d.]+)"', source)
     assert version is not None
     assert b'"%s"' % version[1] in built
