@@ -52,6 +52,11 @@ def act(client, model, action, *keys, **more):
     return answer.content.decode()
 
 
+def carried_by(page):
+    """Return the hidden fields that a page passes on: its watermark and, on the form for a reason, the confirmation."""
+    return dict(re.findall(r'type="hidden" name="(confirmed|seen)" value="(\d+)"', page))
+
+
 def projected(site):
     site.agent("GET", "tasks?limit=1&consistency=linearizable")
 
@@ -282,7 +287,7 @@ def test_force_release_skips_a_lock_reacquired_since_the_confirmation_page(site,
     held = site.agent("POST", f"locks/{passed}/acquire", {"owner_id": "a", "ttl_s": 600}).json()
     projected(site)
     asked = act(operator, "distributedlock", "force_release", kept, passed)
-    form = dict(re.findall(r'type="hidden" name="(confirmed|seen)" value="(\d+)"', asked))
+    form = carried_by(asked)
     site.agent("POST", f"locks/{passed}/release", {"owner_id": "a", "fencing_token": held["fencing_token"]})
     site.agent("POST", f"locks/{passed}/acquire", {"owner_id": "b", "ttl_s": 600})
     projected(site)
@@ -292,11 +297,6 @@ def test_force_release_skips_a_lock_reacquired_since_the_confirmation_page(site,
     assert "1 lock was released" in text
     assert ": it was acquired by b after you opened the page, so it was left unchanged." in text
     assert site.agent("GET", f"locks/{passed}?consistency=linearizable").json()["owner_id"] == "b"
-
-
-def watermark_in(text):
-    """Return the field in which a page's form carries the revision that the page shows."""
-    return dict(re.findall(r'type="hidden" name="(seen)" value="(\d+)"', text))
 
 
 @pytest.mark.parametrize("is_list", [True, False])
@@ -311,9 +311,8 @@ def test_force_release_from_a_stale_page_leaves_the_next_holder_alone(site, oper
     projected(site)
     wish = {"action": "force_release", "_selected_action": key}
 
-    asked = operator.post(address, wish | watermark_in(stale)).text
-    why = {"confirmed": "1", "reason": "a hangs"}
-    answer = operator.post(address, wish | why | watermark_in(asked), follow=True)
+    asked = operator.post(address, wish | carried_by(stale)).text
+    answer = operator.post(address, wish | {"reason": "a hangs"} | carried_by(asked), follow=True)
 
     assert ": it was acquired by b after" in answer.text
     assert site.agent("GET", f"locks/{key}?consistency=linearizable").json()["owner_id"] == "b"
@@ -328,9 +327,8 @@ def test_mark_failed_from_a_stale_list_leaves_a_restarted_session_alone(site, op
     site.agent("POST", "sessions", {key: stuck[key] for key in ("session_name", "tier", "provider")})
     projected(site)
 
-    asked = act(operator, "claudesession", "mark_failed", stuck["id"], **watermark_in(stale))
-    why = {"confirmed": "1", "reason": "it hangs"}
-    act(operator, "claudesession", "mark_failed", stuck["id"], **why, **watermark_in(asked))
+    asked = act(operator, "claudesession", "mark_failed", stuck["id"], **carried_by(stale))
+    act(operator, "claudesession", "mark_failed", stuck["id"], reason="it hangs", **carried_by(asked))
 
     assert site.agent("GET", f"{address}?consistency=linearizable").json()["status"] == "idle"
 
@@ -340,7 +338,7 @@ def test_mark_failed_skips_a_session_reregistered_since_the_confirmation_page(si
     projected(site)
     ticked, address = (stuck["id"], restarted["id"]), f"sessions/{restarted['session_name']}"
     asked = act(operator, "claudesession", "mark_failed", *ticked)
-    form = dict(re.findall(r'type="hidden" name="(confirmed|seen)" value="(\d+)"', asked))
+    form = carried_by(asked)
     site.agent("DELETE", address, {"lease_token": restarted["lease_token"]})
     anew = site.agent(
         "POST", "sessions", {key: restarted[key] for key in ("session_name", "tier", "provider")}
