@@ -32,7 +32,7 @@ from usability.models import (
 from usability.policies import LONGEST_INTERVAL_S, profile_of
 from usability.portal.forms import OFFERED
 from usability.selectors.settings import BudgetPreview
-from usability.services.profiles import save_version
+from usability.services.profiles import save_version, set_state
 
 pytestmark = pytest.mark.django_db
 HTMX = {"HX-Request": "true"}
@@ -349,6 +349,19 @@ def test_saving_settings_creates_one_version_and_shows_its_changes(as_alice, ali
     assert "Budget: 2 in 10 min, 4 at once (was 1 in 10 min, 3 at once)" in page
     assert "Off: Nothing typed or tapped for a while" in page
     assert "Saved at" in page
+
+
+@pytest.mark.parametrize("later", ["retired", "active"])
+@pytest.mark.parametrize("state", ["draft", "shadow"])
+def test_history_compares_with_what_was_in_force_and_not_with_a_trial(
+    as_alice, alice, classroom, state, later
+):
+    trial = save_version(who=alice, classroom=classroom, state=state, changes={"alert_burst": 9})
+    address = save(as_alice, classroom)["Location"]
+
+    set_state(trial.pk, later, who=alice)
+
+    assert "Budget: 2 in 10 min, 4 at once (was 1 in 10 min, 3 at once)" in as_alice.get(address).text
 
 
 def test_resent_settings_save_is_idempotent(as_alice, classroom):

@@ -23,7 +23,7 @@ from usability.models import (
     TeacherDashboardAlert,
 )
 from usability.selectors import explain as explaining
-from usability.services.profiles import save_version
+from usability.services.profiles import save_version, set_state
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("days")]
 
@@ -326,6 +326,17 @@ def test_profile_changed_since_the_requested_time_is_reported_as_not_known(lesso
     streak(lesson)
 
     assert in_class(lesson, 60, who=alice).not_known == ("pauses", "profile")
+
+
+@pytest.mark.parametrize("state", ["draft", "shadow", "active"])
+def test_retiring_a_profile_is_a_change_only_if_it_was_active(lesson, alice, room, state):
+    version = save_version(who=alice, classroom=room, state=state, changes={"alert_burst": 1})
+    DetectorProfile.objects.update(state_at=lesson.begin)
+    streak(lesson)
+
+    set_state(version.pk, "retired", who=alice)
+
+    assert ("profile" in in_class(lesson, 60, who=alice).not_known) is (state == "active")
 
 
 def test_row_limit_keeps_the_newest_rows_and_reports_the_truncation(lesson, alice, monkeypatch):

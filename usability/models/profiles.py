@@ -43,6 +43,8 @@ class DetectorProfile(Stamped):
         default=timezone.now, help_text="When this version entered its current state."
     )
     state_by = models.ForeignKey(USER, null=True, blank=True, on_delete=models.SET_NULL, related_name="+")
+    # When this version last stopped being active. Null if it never has: a retired draft was never in force.
+    active_until = models.DateTimeField(null=True, editable=False)
     parameters = models.JSONField(
         default=dict,
         blank=True,

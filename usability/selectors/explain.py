@@ -270,11 +270,10 @@ def _snooze_end(step: AlertStep) -> datetime | None:
 
 
 def _has_profile_changed(room: Classroom, at: datetime) -> bool:
-    """Return whether a detector profile for the class has been activated or retired since `at`."""
+    """Return whether a detector profile for the class has become active, or stopped being so, since `at`."""
     return DetectorProfile.objects.filter(
         Q(classroom=room) | Q(classroom__isnull=True),
-        state__in=(ProfileState.ACTIVE, ProfileState.RETIRED),
-        state_at__gt=at,
+        Q(state=ProfileState.ACTIVE, state_at__gt=at) | Q(active_until__gt=at),
     ).exists()
 
 

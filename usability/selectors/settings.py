@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 from typing import Any
 
 from django.db.models import Q
@@ -14,7 +15,6 @@ from usability import access
 from usability.detection.budget import Controls, decide, full
 from usability.detection.kinds import AlertSeverity, SignalFamily
 from usability.detection.policy import InvalidProfile, Profile
-from usability.kinds import ProfileState
 from usability.models import Classroom, DetectorProfile, TeacherDashboardAlert
 from usability.policies import (
     PRESETS,
@@ -140,20 +140,14 @@ def _version(row: DetectorProfile, versions: Sequence[DetectorProfile]) -> Versi
 def _profile_at(at: dt.datetime, versions: Sequence[DetectorProfile]) -> DetectorProfile:
     """Return the profile that was in force at `at`.
 
-    A row stores only its latest state, so this is inferred. Among the versions that existed then, it is the
-    first to have been retired since, or else the active one. The class's own versions take precedence.
+    A row does not store every period in which it was active, so this is inferred. It is the version that has been
+    active ever since, or else the first to have stopped being active. The class's own versions take precedence.
     """
-    possible = [
-        one
-        for one in versions
-        if one.created_at < at
-        and (one.is_active or (one.state == ProfileState.RETIRED and one.state_at >= at))
-    ]
-    return min(
-        possible,
-        key=lambda one: (one.classroom_id is None, one.is_active, one.state_at),
-        default=DetectorProfile(),
-    )
+    existing = [one for one in versions if one.created_at < at]
+    still = [one for one in existing if one.is_active and one.state_at < at]
+    ended = [one for one in existing if one.active_until and one.active_until >= at]
+    possible = [*still, *sorted(ended, key=attrgetter("active_until"))]
+    return min(possible, key=lambda one: one.classroom_id is None, default=DetectorProfile())
 
 
 def _changes(before: DetectorProfile, after: DetectorProfile) -> list[tuple[str, str, str]]:

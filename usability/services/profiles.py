@@ -94,8 +94,11 @@ def set_state(profile_id: Any, state: str, *, who: Any) -> DetectorProfile:
         # be retired.
         if state != ProfileState.RETIRED:
             validate_profile(row)
-        _enter_state(row, state, who, timezone.now())
-        row.save(update_fields=["state", "state_at", "state_by", "updated_at"])
+        now = timezone.now()
+        if row.is_active:
+            row.active_until = now
+        _enter_state(row, state, who, now)
+        row.save(update_fields=["state", "state_at", "state_by", "active_until", "updated_at"])
     return row
 
 
@@ -131,7 +134,10 @@ def _enter_state(row: DetectorProfile, state: str, who: Any, now: dt.datetime) -
         others = DetectorProfile.objects.filter(
             classroom=row.classroom, app_name=row.app_name, state=state
         ).exclude(pk=row.pk)
-        others.update(state=ProfileState.RETIRED, state_at=now, state_by=row.state_by, updated_at=now)
+        ended = {"active_until": now} if row.is_active else {}
+        others.update(
+            state=ProfileState.RETIRED, state_at=now, state_by=row.state_by, updated_at=now, **ended
+        )
     if state != ProfileState.DRAFT and row.classroom is not None:
         hint_after_commit(row.classroom.pk, take_seq(row.classroom.pk), kind="class")
 
