@@ -452,6 +452,31 @@ def test_earlier_or_unrelated_versions_cause_no_concurrent_change_warning(operat
     assert saved_from(operator, page, classroom=classroom.pk, state="active").status_code == 302
 
 
+@pytest.mark.parametrize(
+    ("copied", "state", "app_name", "is_warned"),
+    [
+        (0, "active", "", True),
+        (1, "active", "", False),
+        (0, "draft", "", False),
+        (0, "active", "piano", False),
+    ],
+)
+def test_copy_of_a_replaced_version_warns_if_it_retires_the_newer_one(
+    operator, classroom, alice, copied, state, app_name, is_warned
+):
+    """This is where Back leads after a save: the form is opened anew, but filled from the old version."""
+    rows = [save_version(who=alice, classroom=classroom, changes={}) for _ in range(2)]
+
+    page = operator.post(
+        f"{reverse('admin:usability_detectorprofile_add')}?from={rows[copied].pk}",
+        a_profile(classroom=classroom.pk, state=state, app_name=app_name),
+        follow=True,
+    )
+
+    assert classroom.profiles.count() == 3
+    assert ("The linked version is retired now" in page.text) is is_warned
+
+
 @pytest.mark.parametrize("states", [("draft", "active"), ("active", "draft")])
 def test_activating_a_draft_warns_if_it_retires_a_newer_version(operator, classroom, alice, states):
     rows = {state: save_version(who=alice, classroom=classroom, state=state, changes={}) for state in states}

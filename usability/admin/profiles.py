@@ -228,6 +228,13 @@ class DetectorProfileAdmin(Window):
     def save_model(self, request: HttpRequest, obj: DetectorProfile, form: Any, change: bool) -> None:  # noqa: FBT001
         """Save through the service, which assigns the next version number for the class and app."""
         names = ("alerts_per_10_min", "alert_burst", "quiet_hours", "parameters")
+        copied = _copied_version(request)
+        base = (
+            copied
+            if copied and (copied.classroom, copied.app_name) == (obj.classroom, obj.app_name)
+            else None
+        )
+        newer = base and made_active_since(base.created_at, base.classroom, base.app_name)
         version = save_version(
             who=principal_in_admin(request.user),
             classroom=obj.classroom,
@@ -235,8 +242,10 @@ class DetectorProfileAdmin(Window):
             state=obj.state,
             note=obj.note,
             changes={name: getattr(obj, name) for name in names},
-            copied_from=_copied_version(request),
+            copied_from=copied,
         )
+        if base and version.is_active:
+            warn_of_lost_changes(request, retired=newer, written=base)
         obj.pk, obj.version, obj.created_by = version.pk, version.version, version.created_by
         obj._state.adding = False
 
