@@ -199,6 +199,47 @@ def test_back_to_the_settings_shows_what_a_co_teacher_has_saved_since(teacher: P
         expect(teacher.get_by_label("at most at once")).to_have_value("9")
 
 
+def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
+    teacher: Page, demo: Demo
+) -> None:
+    burst, preset = teacher.get_by_label("at most at once"), teacher.get_by_label("Later and surer")
+    reminders = teacher.locator("[data-unsaved]:visible")
+
+    def save(button: str, part: str) -> None:
+        teacher.get_by_role("button", name=button).click()
+        teacher.wait_for_url(f"**/?saved={part}")
+
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        burst.fill("7")
+        preset.check()
+        teacher.get_by_label("in every").select_option(index=0)
+        teacher.get_by_label("Monday").uncheck()
+        teacher.locator("[data-place]:not(.seat-empty)").first.press("Delete")
+        entered = entries(teacher)
+
+        save("Pause alerts", "pause")
+        assert entries(teacher) == entered
+        expect(reminders).to_have_count(2)
+        save("Save changes", "rules")
+        expect(reminders).to_have_text("Your changes to the seats are not saved yet.")
+        expect(teacher.locator("#seat-changes")).to_contain_text("changes not saved")
+        save("Save seats", "seats")
+
+        expect(reminders).to_have_count(0)
+        expect(burst).to_have_value("7")
+        expect(preset).to_be_checked()
+        assert entries(teacher)["seats"] == entered["seats"]
+
+
+def entries(page: Page) -> dict[str, list[str]]:
+    """Return what the settings page shows in its form of rules, and on its seat map."""
+    return page.evaluate("""() => ({
+        rules: [...new FormData(document.forms["rules-form"])].filter(([name]) => !name.startsWith("csrf")).map(String),
+        seats: [...document.querySelectorAll("[data-place]")].map((seat) => seat.ariaLabel),
+    })""")
+
+
 def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=A1]")
