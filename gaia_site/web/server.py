@@ -129,11 +129,11 @@ class Http(HttpToolsProtocol):
             self._running.message_event.set()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse `data`, and keep a deadline running while a request is incomplete."""
         self._unset_keepalive_if_required()
         self._unparsed_bytes += len(data)
-        self._parse(data)
+        self._parse(bytes(data))
         # The parser buffers a header or trailer field until it ends, and skips blank lines without limit.
         if self._unparsed_bytes > 2 * HEAD_BYTES_MAX and not self.transport.is_closing():
             self.send_400_response("The head of the request is too large.")

@@ -237,6 +237,7 @@ def test_chunked_body_reaches_the_application(port: int) -> None:
         b"Content-Length: -1\r\n",
         b"Content-Length: 3x\r\n",
         b"No colon\r\n",
+        b"Host: another\r\nContent-Length: 3\r\n",
         b"Transfer-Encoding: chunked, identity\r\n",
     ],
 )
@@ -248,7 +249,7 @@ def test_oversized_request_head_gets_400(port: int) -> None:
     for head in (
         HEAD + b"X: " + b"x" * 40_000 + b"\r\n\r\n",
         HEAD + b"".join(b"X%d: x\r\n" % number for number in range(1100)) + b"\r\n",
-        b"GET /" + b"x" * 40_000 + b" HTTP/1.1\r\n\r\n",
+        b"GET /" + b"x" * 40_000 + b" HTTP/1.1\r\nHost: x\r\n\r\n",
     ):
         assert exchange(port, head).startswith(b"HTTP/1.1 400")
 
@@ -389,7 +390,7 @@ def test_pipelined_requests_are_answered_in_order(port: int) -> None:
 def test_excess_pipelined_requests_close_the_connection_after_the_limit(
     port: int,
 ) -> None:
-    answer = exchange(port, b"GET / HTTP/1.1\r\n\r\n" * 500)
+    answer = exchange(port, b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 500)
 
     assert answer.count(b"HTTP/1.1 ") == answer.count(b"HTTP/1.1 200") == 101
     assert b"connection: close" in answer.rpartition(b"HTTP/1.1 ")[2]
