@@ -171,9 +171,9 @@ class Http(HttpToolsProtocol):
         """Start the application."""
         if self._offers_another_protocol():
             return
-        self._has_head = True
         earlier = self.cycle
-        super().on_headers_complete()
+        super().on_headers_complete()  # raises if the URL or the Host header is invalid
+        self._has_head = True
         if self.cycle is not earlier:
             if self.expect_100_continue:
                 # Disable keep-alive until the body has arrived. A client that gets an early response may send

@@ -422,7 +422,16 @@ def test_a_trailer_that_says_close_ends_the_connection_instead_of_leaving_it_dea
         assert answers.read().startswith(b"HTTP/1.1 413" if is_answered_first else b"HTTP/1.1 200")
 
 
-@pytest.mark.parametrize("next_one", [b"no request\r\n\r\n", b"GET / HTTP/9.9\r\n\r\n", UPGRADE])
+@pytest.mark.parametrize(
+    "next_one",
+    [
+        b"no request\r\n\r\n",
+        b"GET / HTTP/9.9\r\n\r\n",
+        HEAD + b"Host: another\r\n\r\n",
+        b"GET http://x:99999/ HTTP/1.1\r\nHost: x\r\n\r\n",
+        UPGRADE,
+    ],
+)
 def test_bad_pipelined_request_does_not_affect_the_previous_response(port: int, next_one: bytes) -> None:
     answer = exchange(port, HEAD + b"Content-Length: 3\r\n\r\nabc" + next_one)
 
