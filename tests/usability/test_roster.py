@@ -1784,6 +1784,27 @@ def test_text_output_lists_the_changes_next_steps_and_outcome(db: None, written:
     ]
 
 
+def test_text_output_shows_each_kind_of_warning_however_many_other_rows_are_skipped(
+    run: Any, written: Any
+) -> None:
+    def roster(prefix: str) -> dict[str, str]:
+        users = "".join(f"v{n},,,true,,Ann,Other,{prefix}-{n},o1\n" for n in range(21))
+        rows = "".join(
+            f"f{n},,,c1,o1,v{n},student,,,\ng{n},,,c2,o1,v{n},student,,,2020-01-01\n" for n in range(21)
+        )
+        return BULK | {"users": BULK["users"] + users, "enrollments": BULK["enrollments"] + rows}
+
+    get_user_model().objects.create(username="ms.novak", first_name="Olga", last_name="Novak")
+    run(zipped(roster("A")))
+    out = io.StringIO()
+
+    call_command("import_roster", str(written(zipped(roster("B")))), stdout=out)
+
+    assert out.getvalue().count("the account ms.novak has a different person's name") == 1
+    assert out.getvalue().count("the pupil keeps the pseudonym") == 20
+    assert out.getvalue().count("ended on 2020-01-01") == 20
+
+
 def test_import_of_500_students_takes_a_bounded_number_of_queries(
     db: None, written: Any, django_assert_max_num_queries: Any
 ) -> None:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import datetime as dt
 from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 T = TypeVar("T")
+# What a skipped row asks the admin to look at, most urgent first. A routine row, such as an enrollment that has
+# ended, asks for nothing.
+Concern = Literal["access", "account", "pseudonym", "class", "routine"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,6 +110,7 @@ class IgnoredRow:
     line: int
     sourced_id: str
     reason: str
+    concern: Concern = "routine"
 
     def __str__(self) -> str:
         return f"{self.file}, line {self.line}, {self.sourced_id}: {self.reason}"

@@ -43,6 +43,7 @@ from usability.roster.plan import (
     AccountRow,
     Change,
     ClassRow,
+    Concern,
     Diff,
     Ending,
     IgnoredRow,
@@ -127,8 +128,8 @@ class _Planner:
     def _report_orphan(self, file: str, row: Any, reason: str) -> None:
         self.plan.orphans.append(IgnoredRow(file, row.line, row.sourced_id, reason))
 
-    def _skip(self, file: str, row: Any, reason: str) -> None:
-        self.plan.skipped.append(IgnoredRow(file, row.line, row.sourced_id, reason))
+    def _skip(self, file: str, row: Any, reason: str, concern: Concern = "routine") -> None:
+        self.plan.skipped.append(IgnoredRow(file, row.line, row.sourced_id, reason, concern))
 
     # ------------------------------------------------------------ schools and classes
 
@@ -163,9 +164,8 @@ class _Planner:
                 self._report_orphan("classes.csv", row, f"no school has the sourcedId {row.school}")
                 # The class's school is unknown, so any stored class is left unchanged.
             elif row.sourced_id in staying_archived:
-                self._skip(
-                    "classes.csv", row, "stays archived: the delta lacks its terms and enrols nobody in it"
-                )
+                why = "stays archived: the delta lacks its terms and enrols nobody in it"
+                self._skip("classes.csv", row, why, "class")
             else:
                 self._plan_class(row)
         fully_listed = self.gone_schools | (self.scope if table.mode == "bulk" else set())
@@ -325,7 +325,7 @@ class _Planner:
                     f"the pupil keeps the pseudonym {row.student_id}; "
                     f"what an app sends as {ids[0]} will not count for this pupil"
                 )
-                self._skip("users.csv", user, why)
+                self._skip("users.csv", user, why, "pseudonym")
         return student_ids
 
     def _check_newcomers(
@@ -562,7 +562,7 @@ class _Planner:
                     f"the account {user.username} has a different person's name; "
                     "correct the name in the admin, or use another username"
                 )
-                self._skip("enrollments.csv", row, why)
+                self._skip("enrollments.csv", row, why, "account")
                 continue
             else:
                 username, is_aide = user.username, row.user in aides
@@ -691,7 +691,7 @@ class _Planner:
                     f"the account {user.username} has a different person's name, and loses its archived classes; "
                     "if it is the same person, correct the name in the admin and add any lost class there"
                 )
-                self._skip("users.csv", user, why)
+                self._skip("users.csv", user, why, "access")
 
     def _school_memberships(self, newcomers: set[str]) -> set[tuple[str | None, str]]:
         """Return (school, username) for each school that a user still belongs to, except for `newcomers`.

@@ -3,7 +3,7 @@
 import json
 from argparse import ArgumentParser
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from django.core.management.base import BaseCommand, CommandError
 from django.db import IntegrityError, InterfaceError, OperationalError
@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from usability.roster.apply import import_roster
 from usability.roster.parse import RosterError, read_roster
-from usability.roster.plan import Diff, Plan
+from usability.roster.plan import Concern, Diff, Plan
 
 LINES_SHOWN = 20
 
@@ -73,7 +73,8 @@ def _as_text(plan: Plan, *, is_dry_run: bool) -> list[str]:
     for table, diff in plan.tables().items():
         lines += _truncate_lines([f"  {verb} {table}: {what}" for verb, what in _changes(diff)])
     lines += _truncate_lines([f"  orphan {row}" for row in plan.orphans])
-    lines += _truncate_lines([f"  skipped {row}" for row in plan.skipped])
+    for concern in get_args(Concern):  # separately, or the many routine rows would hide the others
+        lines += _truncate_lines([f"  skipped {row}" for row in plan.skipped if row.concern == concern])
     if plan.schools.added:
         lines.append("A roster names no time zone: new schools have UTC until it is set in the admin.")
     if plan.accounts.added:
