@@ -16,6 +16,7 @@ from django.core.management import call_command
 from django.core.management.base import CommandError
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -26,6 +27,7 @@ from usability.models import Classroom, ClassroomTeacher, Enrollment, School, St
 from usability.roster import parse
 from usability.roster.apply import import_roster, pseudonym_of
 from usability.services.numbering import take_seq
+from usability.services.pupil_data import erase_gone
 from usability.services.routing import classroom_of
 
 if TYPE_CHECKING:
@@ -568,6 +570,50 @@ def test_new_student_with_a_renumbered_students_old_sourced_id_gets_another_pseu
 
     assert Student.objects.get(student_id=pseudonym_of("u3")).display_name == "Chiyo Sato"
     assert ("c2", Student.objects.get(display_name="Zara Quist").student_id) in places()
+    assert writes_nothing(run(zipped(files)))
+
+
+def with_disabled_record(files: dict[str, str]) -> dict[str, str]:
+    """Add the record that a school system keeps of u1 after she has left."""
+    return files | {
+        "users": files["users"] + "u1,,,false,x11,Amara,Obi,S-001,o1\n",
+        "roles": files["roles"] + "r9,,,u1,primary,student,o1\n",
+        "enrollments": files["enrollments"] + "e9,,,c2,o1,u1,student,,,2020-01-01\n",
+    }
+
+
+def test_leaver_whom_retention_deleted_is_not_created_again_from_a_disabled_record(run: Any) -> None:
+    run(zipped(BULK))
+    files = with_disabled_record(
+        without("users", "u1") | {"enrollments": without("enrollments", "e1")["enrollments"]}
+    )
+    run(zipped(files))
+    assert erase_gone(since=timezone.now() + dt.timedelta(days=1)) == 1
+
+    assert writes_nothing(run(zipped(files)))
+
+
+def test_disabled_student_who_is_enrolled_is_imported(run: Any) -> None:
+    """Schools disable the users of pupils who have no login."""
+    run(zipped(edited("users", "u1,,,true", "u1,,,false")))
+
+    assert ("c1", "S-001") in places()
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+def test_returning_student_gets_the_identifier_that_her_disabled_record_has_too(
+    run: Any, *, is_stored: bool
+) -> None:
+    if is_stored:
+        run(zipped(BULK))
+    files = with_disabled_record(renumbered())
+
+    run(zipped(files))
+
+    assert list(Student.objects.filter(display_name="Amara Obi").values_list("sourced_id", "student_id")) == [
+        ("u7", "S-001")
+    ]
+    assert ("c1", "S-001") in places()
     assert writes_nothing(run(zipped(files)))
 
 

@@ -308,9 +308,11 @@ class _Planner:
             if not user.is_deleted and (user.sourced_id in named or (user.sourced_id, "student") in at_school)
         ]
         check_sourced_ids(pupils, known)
+        leavers = self._leavers(enrolled)
+        pupils = [user for user in pupils if user.sourced_id not in leavers]
         self._check_newcomers(pupils, known, at_school)
         student_ids = {key: row.student_id for key, row in known.items()}
-        student_ids |= self._choose_pseudonyms(pupils, known)
+        student_ids |= self._choose_pseudonyms(pupils, known, leavers)
         by_pseudonym = {
             row.student_id: row
             for row in Student.objects.filter(student_id__any=student_ids.values()).select_related("school")
@@ -327,6 +329,19 @@ class _Planner:
                 )
                 self._skip("users.csv", user, why, "pseudonym")
         return student_ids
+
+    def _leavers(self, enrolled: set[str]) -> set[str]:
+        """Return the sourcedIds of the users who are deleted, or disabled and known to be in no class.
+
+        School systems keep a leaver's disabled record for years. Importing it would bring back the name that
+        retention has deleted.
+        """
+        is_complete = self.roster.users.mode == self.roster.enrollments.mode == "bulk"
+        return {
+            key
+            for key, user in self.roster.users.rows.items()
+            if user.is_deleted or (is_complete and not user.is_enabled and key not in enrolled)
+        }
 
     def _check_newcomers(
         self, pupils: list[User], known: dict[str, Student], at_school: dict[tuple[str, str], str]
@@ -384,7 +399,9 @@ class _Planner:
             row for row in rows if not row.is_deleted and not _is_past(row.end_date, self._today(row.org))
         ]
 
-    def _choose_pseudonyms(self, pupils: list[User], known: dict[str, Student]) -> dict[str, str]:
+    def _choose_pseudonyms(
+        self, pupils: list[User], known: dict[str, Student], leavers: set[str]
+    ) -> dict[str, str]:
         """Choose pseudonyms for new sourcedIds: the identifier, else the username, else the keyed hash.
 
         A renumbered student keeps the stored pseudonym, even one that would no longer be chosen.
@@ -400,7 +417,7 @@ class _Planner:
         attended = _schools_attended_by(taken)
 
         def is_own(value: str, user: User) -> bool:
-            return value in taken and self._is_renumbered(taken[value], user, attended[value])
+            return value in taken and self._is_renumbered(taken[value], user, attended[value], leavers)
 
         def hashed(user: User) -> str:
             value = hashes[user.sourced_id]
@@ -421,7 +438,9 @@ class _Planner:
 
         return {user.sourced_id: choose(user) for user in users}
 
-    def _is_renumbered(self, stored: Student, user: User, attended: set[str | None]) -> bool:
+    def _is_renumbered(
+        self, stored: Student, user: User, attended: set[str | None], leavers: set[str]
+    ) -> bool:
         """Return whether `user` is the stored student `stored` under a new sourcedId.
 
         The old sourcedId must be gone and the names must match. A matching id is not enough, because the id
@@ -430,7 +449,7 @@ class _Planner:
         """
         old = self.roster.users.rows.get(stored.sourced_id or "")
         schools = {stored.school.sourced_id} if stored.school else attended
-        is_gone = old.is_deleted if old else any(map(self._has_all_users_of, schools))
+        is_gone = old.sourced_id in leavers if old else any(map(self._has_all_users_of, schools))
         return is_gone and stored.display_name == name_of(user) != ""
 
     def _has_all_users_of(self, school: str | None) -> bool:
