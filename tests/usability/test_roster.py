@@ -617,6 +617,31 @@ def test_returning_student_gets_the_identifier_that_her_disabled_record_has_too(
     assert writes_nothing(run(zipped(files)))
 
 
+@pytest.mark.parametrize(
+    ("has_left", "school", "is_recognised"), [(True, "o1", True), (False, "o1", False), (True, "o2", False)]
+)
+def test_delta_recognises_a_student_who_returns_to_her_school_under_a_new_sourced_id(
+    run: Any, school: str, *, has_left: bool, is_recognised: bool
+) -> None:
+    run(zipped(BULK | {"orgs": BULK["orgs"] + "o2,,,Hill School,school\n"}))
+    header = BULK["users"].splitlines(keepends=True)[0]
+    if has_left:
+        run(zipped({"users": f"{header}u1,tobedeleted,{NOW},,,,,,\n"}, "delta"))
+
+    run(
+        zipped(
+            {
+                "users": f"{header}u7,active,{NOW},true,x11,Amara,Obi,S-001,{school}\n",
+                "classes": f"sourcedId,status,dateLastModified,title,schoolSourcedId\nk1,active,{NOW},9A,{school}\n",
+                "enrollments": f"{DELTA_ENROLLMENTS}e9,active,{NOW},k1,u7,student\n",
+            },
+            "delta",
+        )
+    )
+
+    assert (("k1", "S-001") in places()) == is_recognised
+
+
 def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any) -> None:
     run(zipped(BULK))
 

@@ -414,10 +414,11 @@ class _Planner:
             sourced_id=None
         )
         taken = {row.student_id: row for row in rostered.select_related("school")}
-        attended = _schools_attended_by(taken)
+        vacated = self._vacated(taken, leavers)
 
         def is_own(value: str, user: User) -> bool:
-            return value in taken and self._is_renumbered(taken[value], user, attended[value], leavers)
+            # The id alone is not enough, because that of a student who has left may be reissued.
+            return value in vacated and taken[value].display_name == name_of(user) != ""
 
         def hashed(user: User) -> str:
             value = hashes[user.sourced_id]
@@ -438,19 +439,29 @@ class _Planner:
 
         return {user.sourced_id: choose(user) for user in users}
 
-    def _is_renumbered(
-        self, stored: Student, user: User, attended: set[str | None], leavers: set[str]
-    ) -> bool:
-        """Return whether `user` is the stored student `stored` under a new sourcedId.
+    def _vacated(self, students: dict[str, Student], leavers: set[str]) -> set[str]:
+        """Return the pseudonyms of those `students` whose stored sourcedId is no longer in use.
 
-        The old sourcedId must be gone and the names must match. A matching id is not enough, because the id
-        of a student who has left may be reissued. The schools in `attended` stand in for the student's own, if
-        the roster gave none.
+        A delta does not repeat that a student has left, so it goes by their having no class. The schools that a
+        student attended stand in for their own, if the roster gave none.
         """
-        old = self.roster.users.rows.get(stored.sourced_id or "")
-        schools = {stored.school.sourced_id} if stored.school else attended
-        is_gone = old.sourced_id in leavers if old else any(map(self._has_all_users_of, schools))
-        return is_gone and stored.display_name == name_of(user) != ""
+        users = self.roster.users
+        attended = _schools_attended_by(students)
+        places = (
+            Enrollment.objects.current().filter(student__student_id__any=students).exclude(sourced_id=None)
+        )
+        placed = set(places.values_list("student_id", flat=True))
+        named = self.scope | {org for user in users.rows.values() for org in user.orgs}
+
+        def is_vacated(stored: Student) -> bool:
+            if stored.sourced_id in users.rows:
+                return stored.sourced_id in leavers
+            schools = {stored.school.sourced_id} if stored.school else attended[stored.student_id]
+            if users.mode == "delta":
+                return stored.student_id not in placed and not schools.isdisjoint(named)
+            return any(map(self._has_all_users_of, schools))
+
+        return {key for key, stored in students.items() if is_vacated(stored)}
 
     def _has_all_users_of(self, school: str | None) -> bool:
         return self.roster.users.mode == "bulk" and school in self.scope
