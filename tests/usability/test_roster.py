@@ -508,11 +508,12 @@ def renumbered(name: str = "Amara,Obi") -> dict[str, str]:
     return {file: text.replace("u1,", "u7,").replace("Amara,Obi", name) for file, text in BULK.items()}
 
 
-def test_student_with_a_new_sourced_id_is_matched_by_identifier_and_name(run: Any) -> None:
+@pytest.mark.parametrize("name", ["Amara,Obi", "AMARA,OBI", "Amara Ada,Obí"])
+def test_student_with_a_new_sourced_id_is_matched_by_identifier_and_name(run: Any, name: str) -> None:
     run(zipped(BULK))
     before = places()
 
-    run(zipped(renumbered()))
+    run(zipped(renumbered(name)))
 
     assert Student.objects.get(sourced_id="u7").student_id == "S-001"
     assert places() == before
@@ -642,10 +643,11 @@ def test_delta_recognises_a_student_who_returns_to_her_school_under_a_new_source
     assert (("k1", "S-001") in places()) == is_recognised
 
 
-def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any) -> None:
+@pytest.mark.parametrize("name", ["Zara,Quist", "Zara,Obi", ",Obi", ","])
+def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any, name: str) -> None:
     run(zipped(BULK))
 
-    run(zipped(renumbered("Zara,Quist")))
+    run(zipped(renumbered(name)))
 
     assert Student.objects.get(student_id="S-001").display_name == "Amara Obi"
     assert ("c1", "S-001") not in places()
@@ -659,10 +661,11 @@ def test_students_without_names_are_not_matched_by_identifier_alone(run: Any) ->
     assert Student.objects.get(student_id="S-001").sourced_id == "u1"
 
 
-def test_file_that_reassigns_a_students_sourced_id_is_refused(run: Any) -> None:
+@pytest.mark.parametrize("name", ["Amara,Obi", "AMARA,OBI"])
+def test_file_that_reassigns_a_students_sourced_id_is_refused(run: Any, name: str) -> None:
     run(zipped(BULK))
     before = everything()
-    shifted = {file: text.replace("u2,", "u1,") for file, text in renumbered().items()}
+    shifted = {file: text.replace("u2,", "u1,") for file, text in renumbered(name).items()}
 
     with pytest.raises(CommandError, match=r"line 3.*previously belonged to the pupil on line 2"):
         run(zipped(shifted))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import unicodedata
+from collections import defaultdict
 from collections.abc import Collection
 from itertools import permutations
 
@@ -70,6 +71,15 @@ def matches_name(user: User, name: str) -> bool:
     )
 
 
+def is_named(user: User, name: str) -> bool:
+    """Return whether `name` is the user's. If they are not identical, both must be complete and match."""
+    if name == name_of(user):
+        return bool(name)
+    given, _, family = name.partition(" ")
+    is_whole = all(map(_normalised_words, (user.given_name, user.family_name, given, family)))
+    return is_whole and matches_name(user, name)
+
+
 def _all_names_of(user: User) -> set[str]:
     return _normalised_words(f"{name_of(user)} {user.official_name}")
 
@@ -86,14 +96,24 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
 
     This is detected when the stored student's pseudonym and name appear together on another line of the file.
     """
-    lines = {(one, name_of(user)): user.line for user in pupils for one in all_ids_of(user)}
+    holders = defaultdict(list)
+    for user in pupils:
+        for one in all_ids_of(user):
+            holders[one].append(user)
     issues = []
     for user in pupils:
         stored = known.get(user.sourced_id)
         if stored is None or stored.display_name in ("", name_of(user)):
             continue
-        if line := lines.get((stored.student_id, stored.display_name)):
-            msg = f"previously belonged to the pupil on line {line}, whose data would go to this pupil"
+        name = stored.display_name
+        # If this user's name is close too, only the exact name shows that another is meant.
+        owners = [
+            other
+            for other in holders[stored.student_id]
+            if name_of(other) == name or (is_named(other, name) and not is_named(user, name))
+        ]
+        if owners:
+            msg = f"previously belonged to the pupil on line {owners[0].line}, whose data would go to this pupil"
             issues.append(Issue("users.csv", user.line, "sourcedId", msg))
     if issues:
         raise RosterError(issues)

@@ -32,6 +32,7 @@ from usability.policies import zone_of
 from usability.roster.identities import (
     all_ids_of,
     check_sourced_ids,
+    is_named,
     is_other_name,
     matches_name,
     name_of,
@@ -418,7 +419,7 @@ class _Planner:
 
         def is_own(value: str, user: User) -> bool:
             # The id alone is not enough, because that of a student who has left may be reissued.
-            return value in vacated and taken[value].display_name == name_of(user) != ""
+            return value in vacated and is_named(user, taken[value].display_name)
 
         def hashed(user: User) -> str:
             value = hashes[user.sourced_id]
