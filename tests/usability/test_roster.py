@@ -653,6 +653,16 @@ def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any, name: 
     assert ("c1", "S-001") not in places()
 
 
+def test_new_student_whose_identifier_is_taken_is_reported_although_the_username_serves(run: Any) -> None:
+    run(zipped(BULK))
+
+    told = run(zipped(renumbered("Zara,Quist")))
+
+    assert [(row["sourced_id"], row["reason"]) for row in told["skipped"]] == [
+        ("u7", "the pupil gets the pseudonym x11; what an app sends as S-001 will not count for this pupil")
+    ]
+
+
 def test_students_without_names_are_not_matched_by_identifier_alone(run: Any) -> None:
     run(zipped(edited("users", "Amara,Obi", ",")))
 

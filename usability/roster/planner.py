@@ -323,13 +323,18 @@ class _Planner:
             school = next((org for org in orgs if org in self.school_ids), "")
             row = PupilRow(user.sourced_id, student_ids[user.sourced_id], name_of(user), school)
             self._plan_pupil(row, by_pseudonym.get(row.student_id))
-            if (ids := usable_ids_of(user)) and row.student_id not in ids:
-                why = (
-                    f"the pupil keeps the pseudonym {row.student_id}; "
-                    f"what an app sends as {ids[0]} will not count for this pupil"
-                )
-                self._skip("users.csv", user, why, "pseudonym")
+            self._report_unused_id(user, row.student_id, is_new=row.student_id not in by_pseudonym)
         return student_ids
+
+    def _report_unused_id(self, user: User, student_id: str, *, is_new: bool) -> None:
+        """Report a pseudonym that is not among the file's ids, or for a new student not the first of them."""
+        ids = usable_ids_of(user)
+        if ids and student_id not in (ids[:1] if is_new else ids):
+            why = (
+                f"the pupil {'gets' if is_new else 'keeps'} the pseudonym {student_id}; "
+                f"what an app sends as {ids[0]} will not count for this pupil"
+            )
+            self._skip("users.csv", user, why, "pseudonym")
 
     def _leavers(self, enrolled: set[str]) -> set[str]:
         """Return the sourcedIds of the users who are deleted, or disabled and known to be in no class.
