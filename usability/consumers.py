@@ -157,6 +157,10 @@ class ClassroomConsumer(Socket):
     async def _send_update(self, result: PollResult) -> None:
         await self._send_changes(result.changes, self._cursor)
         self._cursor = max(self._cursor, result.baseline.cursor)
+        for student_id in result.removed_ids:  # first, because somebody else may have the seat now
+            await self.send_message(
+                {"type": "student.removed", "cursor": self._cursor, "student_id": student_id}
+            )
         for seat in result.seats:
             await self.send_message({"type": "student", "cursor": self._cursor, "student": seat_json(seat)})
         for row in result.snapshots:

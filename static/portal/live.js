@@ -411,7 +411,7 @@ function connect() {
     socketCursor = message.cursor;
     // These changes wait for the next poll, so that alerts do not queue behind their fetches. They come in floods: all
     // seats of a school change when a lesson begins, and a stuck class's cards are reworded with every answer.
-    if (message.type === "student" || message.reworded) isBehind = true;
+    if (message.type.startsWith("student") || message.reworded) isBehind = true;
     else if (message.type === "delivery") { isSocketLate = message.polling; showFreshness(); }
     else if (message.type.startsWith("alert")) { showPushed(message); refreshSoon(); }
   });

@@ -253,6 +253,24 @@ async def test_first_hint_delivers_the_alert_and_then_its_seat_update(room, rais
     assert alert["alert"]["student_id"] == seat["student"]["student_id"] == "p1"
 
 
+async def test_socket_announces_students_who_leave_and_one_who_joins_the_emptied_class(room, alices_key):
+    def end(places: Any, on: dt.date | None) -> int:
+        count = places.update(ended_on=on)
+        push.send_hint(room.pk, 0)  # only to spare the wait for the next poll
+        return count
+
+    async with Socket(room.pk, alices_key) as socket:
+        await socket.next("hello")
+        count = await in_thread(end, room.enrollments.all(), timezone.localdate())
+        removed = [await socket.next() for _ in range(count)]
+        await in_thread(end, room.enrollments.filter(student="p1"), None)
+        joined = await socket.next()
+
+    assert {"type": "student.removed", "cursor": 0, "student_id": "p1"} in removed
+    assert len({message["student_id"] for message in removed}) == count
+    assert (joined["type"], joined["student"]["student_id"]) == ("student", "p1")
+
+
 async def test_watch_keeps_polling_after_an_unexpected_exception(room, raised, alices_key, monkeypatch):
     failing = iter([RuntimeError("not a matter of the database"), ValueError("nor this")])
 

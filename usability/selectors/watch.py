@@ -50,17 +50,21 @@ class Baseline:
 
 @dataclass(frozen=True, slots=True)
 class PollResult:
-    """The changes that one poll found. `baseline` is the baseline for the next poll."""
+    """The changes that one poll found. `baseline` is the baseline for the next poll.
+
+    `removed_ids` holds the pseudonyms of the students who are no longer in the class.
+    """
 
     baseline: Baseline
     changes: tuple[AlertChange, ...] = ()
     seats: tuple[Seat, ...] = ()
+    removed_ids: tuple[str, ...] = ()
     snapshots: tuple[ClassroomMetricsSnapshot, ...] = ()
 
     @property
     def is_empty(self) -> bool:
         """Whether nothing has changed."""
-        return not (self.changes or self.seats or self.snapshots)
+        return not (self.changes or self.seats or self.removed_ids or self.snapshots)
 
 
 def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
@@ -91,10 +95,7 @@ def poll_alerts(classes: Sequence[Baseline]) -> list[PollResult]:
 
 
 def poll_seats(classes: Sequence[Baseline], *, now: dt.datetime | None = None) -> list[PollResult]:
-    """Return the changed seats and new snapshots of each class, in four queries.
-
-    The first poll of a class only sets the baseline and reports nothing.
-    """
+    """Return the changed seats, removed students and new snapshots of each class, in four queries."""
     now = now or timezone.now()
     keys = list({baseline.classroom_id for baseline in classes})
     seats = _seats(keys, now)
@@ -138,10 +139,9 @@ def _changed_seats(
 ) -> PollResult:
     return PollResult(
         baseline=replace(baseline, seats=seats, snapshot_ids=frozenset(row.pk for row in snapshots)),
-        seats=tuple(
-            seat for key, seat in seats.items() if baseline.seats and baseline.seats.get(key) != seat
-        ),
-        snapshots=tuple(row for row in snapshots if baseline.seats and row.pk not in baseline.snapshot_ids),
+        seats=tuple(seat for key, seat in seats.items() if baseline.seats.get(key) != seat),
+        removed_ids=tuple(key for key in baseline.seats if key not in seats),
+        snapshots=tuple(row for row in snapshots if row.pk not in baseline.snapshot_ids),
     )
 
 
