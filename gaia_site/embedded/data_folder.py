@@ -116,13 +116,20 @@ class DataFolder:
         (self.path / name).unlink(missing_ok=True)
 
     def secrets(self) -> Secrets:
-        """Return the system's secrets, generating them on first use."""
+        """Return the system's secrets, generating them on first use.
+
+        A copied folder gets a new cluster secret. Its nodes have the ids of the original's nodes and remember
+        their addresses, so with the same secret the two clusters could exchange members.
+        """
         found = self.read("secrets.json")
+        folder = str(self.path.resolve())
+        if found.pop("folder", None) != folder:
+            found.pop("cluster_secret", None)
         wanted = {
             name: found.get(name) or secrets.token_urlsafe(48) for name in ("secret_key", "cluster_secret")
         }
         if wanted != found:
-            self.write("secrets.json", wanted)
+            self.write("secrets.json", wanted | {"folder": folder})
         return Secrets(**wanted)
 
     def node_addresses(self, count: int) -> list[NodeAddresses]:

@@ -176,6 +176,20 @@ def test_copied_data_folder_does_not_affect_the_running_original(
     assert env.load(data.parent).database_url == running.run_file()["database_url"]
 
 
+def test_copied_data_folder_gets_a_cluster_secret_of_its_own(tmp_path: Path) -> None:
+    """The copy's nodes remember the original's addresses, and must not be able to join its cluster."""
+    original, copy = DataFolder(tmp_path / "original"), DataFolder(tmp_path / "copy")
+    original.make()
+    before = original.secrets()
+    shutil.copytree(original.path, copy.path)
+
+    copied = copy.secrets()
+
+    assert copied.cluster_secret != before.cluster_secret
+    assert copied.secret_key == before.secret_key
+    assert (original.secrets(), copy.secrets()) == (before, copied)
+
+
 @pytest.fixture
 def demonstration(running: Up, tmp_path: Path) -> Iterator[Path]:
     """Run `manage.py demo`, as `up` does for DEMO=1, and give the file that receives its output.
