@@ -175,8 +175,8 @@ class Postgres:
         if not processes.is_alive(pid):
             self._remove_lock_after_crash()
             return None
-        if processes.executable(pid) is None:
-            return None  # another user's process, so PostgreSQL ignores the lock file
+        if processes.executable(pid) is None and processes.name(pid) == "postgres":
+            return None  # it may be working on our data, so leave the decision to PostgreSQL
         if not self._is_ours(pid):
             # The pid has been reused. If that process has the same user, PostgreSQL would refuse to start.
             self._remove_lock()

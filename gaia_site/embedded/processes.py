@@ -92,6 +92,14 @@ def is_alive(pid: int) -> bool:
     return start_id(pid) is not None
 
 
+def name(pid: int) -> str | None:
+    """Return a process's short name, which is readable even if its executable is not; None if it is gone."""
+    try:
+        return Path(f"/proc/{pid}/comm").read_text(errors="replace").rstrip("\n")
+    except OSError:
+        return None
+
+
 def executable(pid: int) -> str | None:
     """Return the path of a process's executable, without a " (deleted)" suffix; None if it is unreadable."""
     return _link(f"/proc/{pid}/exe")

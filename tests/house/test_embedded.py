@@ -215,6 +215,31 @@ def test_stale_pid_file_does_not_block_a_start(
     assert processes.is_alive(os.getpid())
 
 
+def test_stale_pid_file_is_removed_if_its_pid_now_belongs_to_a_process_that_hides_its_program(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Kernel threads and ssh-agent hide theirs, even from the same user, and PostgreSQL takes them for a server."""
+    server = servers_in(folder).postgres
+    server.data.mkdir()
+    lock_file = server.data / "postmaster.pid"
+    lock_file.write_text(f"{os.getpid()}\n{server.data}\n1\n")
+    monkeypatch.setattr(processes, "executable", lambda _: None)
+
+    assert server.end_orphan() is None
+    assert not lock_file.exists()
+
+
+def test_pid_file_of_a_running_postgres_that_we_may_not_inspect_is_kept(
+    start_servers: Callable[[], Servers], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """By default, root in a container cannot see the program of another user's process."""
+    server = start_servers().postgres
+    monkeypatch.setattr(processes, "executable", lambda _: None)
+
+    assert server.end_orphan() is None
+    assert server.answers()
+
+
 def test_data_of_another_postgres_major_version_is_refused_with_advice(folder: Path) -> None:
     servers = servers_in(folder)
     servers.postgres.prepare()
