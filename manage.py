@@ -5,10 +5,16 @@ import os
 import signal
 import sys
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management import execute_from_command_line
 from django.db import InterfaceError, OperationalError
 
 from gaia_site.env import SettingError
+
+NO_DATABASE = (
+    "This command needs the database. Start `make run` in another terminal, with the same GAIA_DATA_DIR if you set"
+    " one, and leave it running. Or set DATABASE_URL."
+)
 
 if __name__ == "__main__":
     os.environ.setdefault("DJANGO_SETTINGS_MODULE", "gaia_site.settings")
@@ -19,6 +25,10 @@ if __name__ == "__main__":
         execute_from_command_line(sys.argv)
     except SettingError as error:
         sys.exit(str(error))
+    except ImproperlyConfigured as error:
+        if "settings.DATABASES" not in str(error):
+            raise
+        sys.exit(NO_DATABASE)
     except (OperationalError, InterfaceError) as error:
         if "--traceback" in sys.argv:
             raise

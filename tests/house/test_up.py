@@ -382,6 +382,19 @@ def test_command_that_loses_its_database_shows_a_traceback_only_on_request(optio
     assert "terminating connection" in done.stderr
 
 
+def test_command_without_a_database_says_to_start_the_system(data: Path) -> None:
+    """`up` advises this command, and people stop `up` to get their terminal back for it."""
+    command = [sys.executable, "manage.py", "createsuperuser", "--noinput", "--username=ada"]
+    environment = inherited() | {"GAIA_DATA_DIR": str(data)}
+
+    done = subprocess.run(
+        command, cwd=ROOT, env=environment, capture_output=True, text=True, timeout=120, check=False
+    )
+
+    assert (done.returncode, "Traceback" in done.stderr) == (1, False)
+    assert "`make run` in another terminal" in done.stderr
+
+
 def test_up_reports_a_port_in_use_and_suggests_another(up: Callable[..., Up]) -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
