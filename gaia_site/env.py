@@ -229,6 +229,8 @@ def _matching(pattern: str) -> Callable[[str], str]:
 BOOLEAN = Kind(_boolean, "true or false")
 ADDRESS = Kind(_address, "HOST:PORT")
 WORDS = Kind(_words, "words separated by commas")
+# Only a shell expands `~`. Taken literally, it would put the data into a folder named `~` inside the checkout.
+FOLDER = Kind(lambda text: Path(_matching(r"(?s)[^~].*")(text)), "a folder, written without `~`")
 SECRET = Kind(_matching(r"[^\s]{32,}"), "at least 32 characters without a space")
 DATABASE = Kind(_database_url, "postgresql://USER:PASSWORD@HOST:PORT/NAME, percent-encoded")
 BROKER = Kind(_broker_url, "redis://HOST:PORT/0, rediss://… or unix:///SOCKET?db=0, percent-encoded")
@@ -345,7 +347,7 @@ class Environment:
 
     # `up`
     data_dir: Path = _variable(
-        "GAIA_DATA_DIR", Kind(Path, "a folder"), ".gaia", "Where `up` keeps all data of the embedded system."
+        "GAIA_DATA_DIR", FOLDER, ".gaia", "Where `up` keeps all data of the embedded system."
     )
     nodes: int = _variable("NODES", _whole_number(1, 7), "1", "How many Raft nodes `up` runs.")
     web_processes: int = _variable(
@@ -390,7 +392,7 @@ class Environment:
     )
     cluster_data_dir: Path = _variable(
         "CLUSTER_DATA_DIR",
-        Kind(Path, "a folder"),
+        FOLDER,
         None,
         "This node's journal and snapshots; GAIA_DATA_DIR/nodes/ID where unset.",
     )

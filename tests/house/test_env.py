@@ -83,6 +83,7 @@ INVALID_VALUES = {
     "DATABASE_POOL_MAX": "2",
     "DATABASE_PREPARE": "sometimes",
     "REDIS_URL": "localhost:6379",
+    "GAIA_DATA_DIR": "~/gaia",
     "NODES": "0",
     "WEB_PROCESSES": "5",
     "DEMO": "loud",
@@ -93,6 +94,7 @@ INVALID_VALUES = {
     "CLUSTER_ADVERTISE_ADDR": ":7400",
     "CLUSTER_HTTP_ADDR": "127.0.0.1:99999",
     "CLUSTER_NODE_URLS": "ftp://node-1",
+    "CLUSTER_DATA_DIR": "~gaia/node",
     "CLUSTER_DISCOVERY_TYPE": "magic",
     "CLUSTER_DISCOVERY_NODES": "node 1=127.0.0.1:7400",
     "CLUSTER_BOOTSTRAP": "",
@@ -112,7 +114,7 @@ INVALID_VALUES = {
     "XAPI_LRS_ENABLED": "sometimes",
     "XAPI_KEPT": "for ever",
 }
-UNVALIDATED = {"ALLOWED_HOSTS", "GAIA_DATA_DIR", "CLUSTER_DATA_DIR"}
+UNVALIDATED = {"ALLOWED_HOSTS"}
 REFUSED = {name: value for name, value in INVALID_VALUES.items() if value}
 
 
