@@ -272,7 +272,9 @@ class NodeClient:
         change was in progress until the deadline) or OutcomeUnknown (safe to retry).
         """
         # Quote before signing, because the node verifies the signature against the path as sent.
-        self._change("DELETE", f"/members/{quote(node_id, safe='')}", b"", deadline_s)
+        # That includes dots, or urllib3 would resolve the ids `.` and `..` as parts of the path.
+        segment = quote(node_id, safe="").replace(".", "%2E")
+        self._change("DELETE", f"/members/{segment}", b"", deadline_s)
 
     def snapshot(self) -> list[dict[str, Any]]:
         """Ask every node to take a snapshot, and return the responses. Raises NotAvailable if there are none."""

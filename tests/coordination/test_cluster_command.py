@@ -119,6 +119,15 @@ def test_restored_backup_keeps_leases_tasks_and_locks(tmp_path):
 
 
 @pytest.mark.usefixtures("live_node")
+@pytest.mark.parametrize("node_id", [".", ".."])
+def test_removing_an_id_of_dots_reports_that_there_is_no_such_member(node_id):
+    with pytest.raises(CommandError) as raised:
+        run_cluster_command("remove", node_id)
+
+    assert str(raised.value) == f"there is no member {node_id}"
+
+
+@pytest.mark.usefixtures("live_node")
 def test_wrong_secret_is_reported_as_such_and_not_as_an_outage(settings, tmp_path):
     settings.GAIA = dataclasses.replace(settings.GAIA, cluster_secret="another" * 6)
 
