@@ -21,7 +21,8 @@ RUN python manage.py collectstatic --noinput \
 
 USER 10001:10001
 EXPOSE 7400 7500 8000
+# The empty ProxyHandler ignores http_proxy, which Docker sets in every container if it is configured with a proxy.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
-    CMD ["python", "-c", "import urllib.request; urllib.request.urlopen('http://127.0.0.1:7500/healthz')"]
+    CMD ["python", "-c", "from urllib.request import ProxyHandler, build_opener; build_opener(ProxyHandler({})).open('http://127.0.0.1:7500/healthz')"]
 ENTRYPOINT ["python", "manage.py"]
 CMD ["web"]

@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import importlib
+import json
+import os
 import re
 import runpy
+import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 from string import Template
@@ -16,8 +20,9 @@ from dotenv import dotenv_values
 from prometheus_client import REGISTRY
 
 from coordination.node.runner import settings_of
-from gaia_site import env
+from gaia_site import env, monitor
 from tests import monitoring
+from tests.log.net import free_ports
 from tests.running import ROOT
 from usability.stream_partition import PARTITIONS
 
@@ -119,6 +124,22 @@ def test_deployment_requires_a_second_factor_for_staff(processes: list[Process],
     assert all(
         load_settings(one, tmp_path).staff_second_factor for one in processes if one.arguments[0] == "web"
     )
+
+
+def test_health_check_of_the_image_ignores_an_http_proxy() -> None:
+    """If Docker is configured with a proxy, it sets `http_proxy` in every container."""
+    (command,) = re.findall(r"^ +CMD (.*)", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
+    port, unused = free_ports(2)
+    _, *arguments = json.loads(command.replace(":7500", f":{port}"))
+    environment = os.environ | {"http_proxy": f"http://127.0.0.1:{unused}", "no_proxy": "127.0.0.0/8"}
+    server = monitor.serve(f"127.0.0.1:{port}")
+    assert server is not None
+
+    with server:
+        done = subprocess.run([sys.executable, *arguments], env=environment, timeout=60, check=False)
+        server.shutdown()
+
+    assert done.returncode == 0
 
 
 def test_https_only_restricts_the_session_cookie_to_its_host(monkeypatch: pytest.MonkeyPatch) -> None:
