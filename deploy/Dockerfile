@@ -14,8 +14,10 @@ ENV PYTHONUNBUFFERED=1 \
     CLUSTER_HTTP_ADDR=0.0.0.0:7500 \
     CLUSTER_BIND_ADDR=0.0.0.0:7400 \
     CLUSTER_DATA_DIR=/data/node
+# COPY keeps the modes of the checkout, which a strict umask makes unreadable for the image's user.
 RUN python manage.py collectstatic --noinput \
     && python -m compileall -q . \
+    && chmod -R a+rX . \
     && useradd --uid 10001 --no-create-home gaia \
     && install -d -o gaia -g gaia -m 700 /data
 
