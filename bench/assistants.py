@@ -19,6 +19,7 @@ import re
 import subprocess
 import sys
 import tempfile
+import time
 import uuid
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -211,6 +212,22 @@ def its_hooks_complete_what_it_claimed(trial: Trial) -> None:
     assert trial.task()["result"] == {"completed_by": "hook"}, trial.task()
 
 
+def its_hooks_wait_until_it_has_seen_a_background_claim(trial: Trial) -> None:
+    def script() -> Script:
+        claim = f"until [ -e answering ]; do sleep 0.1; done; {AGENT} claim --task-type {trial.kind}"
+        yield "Bash", {"command": claim, "run_in_background": True}
+        (trial.project / "answering").touch()
+        eventually(lambda: trial.task()["claimed_by"], "a claim")
+        time.sleep(2)  # a model takes its time to answer
+        yield "I am waiting for a task."
+        yield trial.shell(f"{AGENT} complete {trial.task_id} --result 3")
+
+    settings = f"mkdir .claude; {AGENT} hook settings > {trial.assistant.hooks_file}"
+    trial.run(f"{settings}; {trial.assistant.unattended}", script())
+
+    assert trial.task()["result"] == 3, trial.task()
+
+
 CHECKS = (
     it_works_off_a_task_by_tools,
     its_answer_is_the_result_of_a_worker,
@@ -244,6 +261,8 @@ def main(arguments: list[str]) -> int:
     with running_system() as (_, facts):
         for assistant in ASSISTANTS:
             checks = [*CHECKS, its_hooks_complete_what_it_claimed] if assistant.hooks_file else CHECKS
+            if assistant.name == "claude":
+                checks = [*checks, its_hooks_wait_until_it_has_seen_a_background_claim]
             passed = sum(run_check(check, assistant, programs, facts) for check in checks)
             report("assistants", f"checks passed by {assistant.name}", [passed], f"of {len(checks)}")
             all_passed &= passed == len(checks)

@@ -86,6 +86,7 @@ MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
 HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
 CONVERSATION_KEPT_S = 30 * 86_400.0  # as long as Claude Code keeps one by default (`cleanupPeriodDays`)
+TRANSCRIPT_TAIL_BYTES = 2**20  # ample for what a transcript gains during the model's last answer
 FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
@@ -2065,7 +2066,25 @@ def _register_conversation(session: Session, arguments: argparse.Namespace) -> N
 def will_resume(hook_input: dict[str, Any]) -> bool:
     """Return whether the assistant will resume after this Stop, for background work or a wake-up."""
     wakes_up = any(not cron.get("recurring") for cron in hook_input.get("session_crons") or ())
-    return wakes_up or bool(hook_input.get("background_tasks"))
+    transcript = Path(hook_input.get("transcript_path") or os.devnull)
+    return wakes_up or bool(hook_input.get("background_tasks")) or _has_unread_notification(transcript)
+
+
+def _has_unread_notification(transcript: Path) -> bool:
+    """Return whether background work ended while the model wrote its last answer.
+
+    Claude Code omits such work from `background_tasks`, and tells the model only after the Stop hook. The one
+    sign of it is an entry in the transcript. Its format is not documented, so `bench.assistants` checks it.
+    """
+    with contextlib.suppress(OSError), transcript.open("rb") as file:
+        file.seek(max(0, transcript.stat().st_size - TRANSCRIPT_TAIL_BYTES))
+        for entry, _ in map(_parse, reversed(file.readlines())):
+            operation, content = entry.get("operation"), str(entry.get("content"))
+            if entry.get("type") == "user" or operation in ("dequeue", "remove"):
+                return False
+            if operation == "enqueue" and content.startswith("<task-notification>"):
+                return True
+    return False
 
 
 def report_ended_claims(

@@ -2545,6 +2545,33 @@ def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
     assert server.received("POST tasks/t1/complete")
 
 
+TOOL_RESULT = {"type": "user", "message": {"role": "user", "content": [{"type": "tool_result"}]}}
+QUEUED = {"type": "queue-operation", "operation": "enqueue", "content": "<task-notification>\n<task-id>b1"}
+
+
+@pytest.mark.parametrize(
+    ("entries", "completions"),
+    [
+        pytest.param([TOOL_RESULT, QUEUED], 0, id="ended during the answer"),
+        pytest.param([TOOL_RESULT, QUEUED, QUEUED | {"operation": "remove"}], 1, id="delivered"),
+        pytest.param([QUEUED, TOOL_RESULT], 1, id="lost earlier"),
+        pytest.param([TOOL_RESULT, QUEUED | {"content": "/exit"}], 1, id="typed by the user"),
+    ],
+)
+def test_stop_hook_completes_nothing_before_the_assistant_hears_that_background_work_ended(
+    server, agent, tmp_path, entries, completions
+):
+    """That work may be a failed build, or the very `claim` that took the task."""
+    state_file = gaia_agent.StateFile(agent.folder / "state", server.url, "ann")
+    state_file.change(lease_token=7, claims={"t1": 101})
+    transcript = tmp_path / "transcript.jsonl"
+    transcript.write_text("".join(json.dumps(entry) + "\n" for entry in [*entries, {"type": "assistant"}]))
+
+    agent("hook", "Stop", given=json.dumps({"background_tasks": [], "transcript_path": str(transcript)}))
+
+    assert len(server.received("POST tasks/t1/complete")) == completions
+
+
 @pytest.mark.parametrize(("is_recurring", "completions"), [(False, 0), (True, 1)])
 def test_stop_hook_completes_nothing_before_a_one_off_wake_up(server, agent, is_recurring, completions):
     """A recurring wake-up is always listed, so it says nothing about this turn."""
