@@ -91,6 +91,10 @@ FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
     "Fix the cause, then have the session resumed, or start a new one with `goodbye` and `register`"
 )
+FORK_NOTICE = (
+    "GAIA: this conversation is a fork, and holds no claims. "
+    "Stop working on any GAIA task that was claimed before the fork, unless you claim it again."
+)
 SANDBOX_ADVICE = (
     "Codex's sandbox has no network: use GAIA's MCP tools instead, or ask the user to enable "
     "sandbox_workspace_write.network_access"
@@ -2098,9 +2102,12 @@ def report_ended_claims(
     state = state_file.read()
     untold = [] if "agent_id" in hook_input else state.get("untold", [])
     lost = sorted(set(untold).difference(state.get("claims", {})).union(ended))
+    notices = [f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in lost]
+    # A fork remembers the tasks of the original, but its input does not say which conversation that was.
+    if hook_input.get("source") == "fork" and not state.get("claims"):
+        notices.append(FORK_NOTICE)
     # A new conversation with a fixed session name knows nothing of its predecessor's tasks.
-    if lost and hook_input.get("source") not in ("startup", "clear"):
-        notices = [f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in lost]
+    if notices and hook_input.get("source") not in ("startup", "clear"):
         output = {"hookEventName": event, "additionalContext": "\n".join(notices)}
         sys.stdout.write(json.dumps({"hookSpecificOutput": output}) + "\n")  # `Printer` would hide a failure
         sys.stdout.flush()

@@ -2145,6 +2145,20 @@ def test_new_conversation_is_not_told_of_the_claims_of_an_earlier_one_with_its_n
     assert told == ["", ""]
 
 
+def test_forked_conversation_is_told_that_it_holds_none_of_the_earlier_claims(server, agent):
+    """`/bg` ends the conversation in the middle of its work, and carries on with that work under a new id."""
+    server.with_tasks()
+    agent.environment["GAIA_SESSION"] = ""
+
+    (told,) = converse(agent, "hook SessionStart", given='{"session_id": "abcdef01", "source": "fork"}')
+
+    assert "claimed before the fork" in json.loads(told)["hookSpecificOutput"]["additionalContext"]
+
+
+def test_fork_that_shares_a_named_session_is_not_told_to_drop_its_claims(agent, cancelled):
+    assert converse(agent, "hook SessionStart", given='{"source": "fork"}') == [""]
+
+
 def test_conversation_resumed_after_it_was_killed_is_told_of_its_lost_claims(server, agent):
     server.with_tasks(task(1))
     state_file = gaia_agent.StateFile(agent.folder / "state", server.url, "ann")
