@@ -86,6 +86,7 @@ MCP_CALLS_MAX = 16  # concurrent calls
 MCP_TIMEOUT_S = 60.0  # twice the longest `wait_s` that a tool accepts
 HOOK_PAUSE_S = 60.0  # how long the tool hooks leave the server alone after a failed request
 CONVERSATION_KEPT_S = 30 * 86_400.0  # as long as Claude Code keeps one by default (`cleanupPeriodDays`)
+CONVERSATION_KEYS = frozenset({"hook_options", "untold"})  # either marks a state file as a conversation's
 TRANSCRIPT_TAIL_BYTES = 2**20  # ample for what a transcript gains during the model's last answer
 FAILED_SESSION_ADVICE = (
     "this session gets no more tasks: too many in a row failed or timed out, or an operator stopped it. "
@@ -659,11 +660,12 @@ class StateFile:
         temporary.replace(self.path)
 
     def forget(self) -> None:
-        """Remove the file, or all of it but the ended claims of which a conversation has yet to be told."""
+        """Remove the file, or all of it but a conversation's name and the ended claims it has yet to be told of."""
         with contextlib.suppress(OSError), self._locked():
-            if untold := self.read().get("untold"):
+            state = self.read()
+            if untold := state.get("untold"):
                 with contextlib.suppress(OSError):  # on a full disk, the lease must go even so
-                    self._write({"untold": untold})
+                    self._write({"untold": untold, "session_name": state.get("session_name")})
                     return
             self.path.unlink()
 
@@ -677,7 +679,7 @@ class StateFile:
             other.path = path
             with contextlib.suppress(AgentError, OSError), self._locked():
                 is_old = time.time() - path.stat().st_mtime > CONVERSATION_KEPT_S
-                if is_old and other.read().keys() & {"hook_options", "untold"}:
+                if is_old and other.read().keys() & CONVERSATION_KEYS:
                     with other.kept_alive():
                         path.unlink()
                         other.pid_path.unlink()  # left behind if the keep-alive was killed
@@ -2063,7 +2065,7 @@ def next_renewal_at(heartbeat_interval_s: float) -> float:
 def _register_conversation(session: Session, arguments: argparse.Namespace) -> None:
     """Register, and store the options for a later `register` by the assistant, which lacks them."""
     options = session_options(arguments)
-    session.state_file.change(hook_options=options, has_ended=False)
+    session.state_file.change(hook_options=options, session_name=session.name, has_ended=False)
     session.register(options)
 
 
@@ -2126,7 +2128,23 @@ def conversation_name(conversation: str, given: str) -> str:
     That is `given`, unless it is empty or was inherited from a parent conversation that started this one.
     """
     is_inherited = os.environ.get("GAIA_CONVERSATION", conversation) != conversation
-    return given if given and not is_inherited else f"{default_name()}/{conversation}"
+    if given and not is_inherited:
+        return given
+    return _earlier_name_of(conversation) or f"{default_name()}/{conversation}"
+
+
+def _earlier_name_of(conversation: str) -> str:
+    """Return the name under which a conversation has stored its state; empty if there is none.
+
+    The host name may have changed since: a Mac takes it from its network, unless one was set.
+    """
+    for path in state_folder().glob("*.json"):
+        with contextlib.suppress(OSError):
+            state, _ = _parse(path.read_bytes())
+            name = str(state.get("session_name"))
+            if name.endswith(f"/{conversation}") and state.keys() & CONVERSATION_KEYS:
+                return name
+    return ""
 
 
 def export_session_name(conversation: str, name: str) -> None:
@@ -2889,7 +2907,7 @@ def perform_goodbye(session: Session, arguments: argparse.Namespace, printer: Pr
         answer = session.goodbye()
     finally:
         if hook_options:
-            session.state_file.change(hook_options=hook_options)
+            session.state_file.change(hook_options=hook_options, session_name=session.name)
     printer.answer(answer, f"{session.name}: offline")
     return DONE
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import json
 import os
 import re
@@ -1973,6 +1974,34 @@ def test_hooks_register_heartbeat_complete_and_sign_off_a_conversation(server, a
     assert [{"task_id": "t1", "claim_token": 101}] in beats
     assert server.received("POST tasks/t1/complete")[0].body["claim_token"] == 101
     assert server.received(f"DELETE sessions/{name}")[0].body == {"lease_token": 7}
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        ([], ["register", "claim"]),
+        (["register", "claim"], []),
+        (["register", "goodbye"], ["register", "claim"]),
+        (["register", "claim", "hook SessionEnd"], ["hook SessionStart", "claim"]),
+    ],
+    ids=str,
+)
+def test_conversation_keeps_its_session_when_the_host_name_changes(server, agent, monkeypatch, before, after):
+    """A Mac takes its host name from its network. This conversation begins offline, so it registers late."""
+    server.with_tasks(task(1), task(1)).on("POST sessions", page(502), (201, {}, GRANTED))
+    for name, value in (agent.environment | {"GAIA_SESSION": "", "CODEX_SESSION_ID": "abcdef01"}).items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(gaia_agent, "keep_alive", Mock())
+    steps = {"home": ["hook SessionStart --retry-s 0", *before], "campus": [*after, "hook Stop"]}
+
+    for host, calls in steps.items():
+        monkeypatch.setattr(gaia_agent.socket, "gethostname", Mock(return_value=host))
+        for call in calls:
+            monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(b'{"session_id": "abcdef01"}')))
+            gaia_agent.main(call.split())
+
+    assert {request.body["session_name"] for request in server.received("POST sessions")} == {"home/abcdef01"}
+    assert server.received("POST tasks/t1/complete")
 
 
 def test_session_start_hook_exports_the_session_name_to_commands(server, agent, tmp_path):
