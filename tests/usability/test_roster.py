@@ -618,6 +618,23 @@ def test_returning_student_gets_the_identifier_that_her_disabled_record_has_too(
     assert writes_nothing(run(zipped(files)))
 
 
+def test_returned_student_can_be_renamed_although_her_disabled_record_keeps_the_old_name(run: Any) -> None:
+    run(zipped(with_disabled_record(renumbered())))
+
+    run(zipped(with_disabled_record(renumbered("Amara,Okafor"))))
+
+    assert Student.objects.get(student_id="S-001").display_name == "Amara Okafor"
+
+
+def test_file_that_reassigns_a_sourced_id_is_refused_although_its_owner_has_left(run: Any) -> None:
+    run(zipped(BULK))
+    files = without("users", "u1") | {"enrollments": without("enrollments", "e1")["enrollments"]}
+    files = {file: text.replace("u1,", "u7,") for file, text in with_disabled_record(files).items()}
+
+    with pytest.raises(CommandError, match="previously belonged to the pupil"):
+        run(zipped({file: text.replace("u2,", "u1,") for file, text in files.items()}))
+
+
 @pytest.mark.parametrize(
     ("has_left", "school", "is_recognised"), [(True, "o1", True), (False, "o1", False), (True, "o2", False)]
 )

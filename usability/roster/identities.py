@@ -91,7 +91,7 @@ def _normalised_words(name: str) -> set[str]:
     return set(re.findall(r"\w+", without_accents(both)))
 
 
-def check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
+def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: set[str]) -> None:
     """Raise `RosterError` if a stored student's sourcedId has been given to a different student.
 
     This is detected when the stored student's pseudonym and name appear together on another line of the file.
@@ -105,11 +105,13 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student]) -> None:
         stored = known.get(user.sourced_id)
         if stored is None or stored.display_name in ("", name_of(user)):
             continue
-        name = stored.display_name
+        name, others = stored.display_name, holders[stored.student_id]
+        if user in others:  # a student who has returned shares the id with their old record
+            others = [other for other in others if other.sourced_id not in leavers]
         # If this user's name is close too, only the exact name shows that another is meant.
         owners = [
             other
-            for other in holders[stored.student_id]
+            for other in others
             if name_of(other) == name or (is_named(other, name) and not is_named(user, name))
         ]
         if owners:

@@ -308,8 +308,8 @@ class _Planner:
             for user in users.values()
             if not user.is_deleted and (user.sourced_id in named or (user.sourced_id, "student") in at_school)
         ]
-        check_sourced_ids(pupils, known)
         leavers = self._leavers(enrolled)
+        check_sourced_ids(pupils, known, leavers)
         pupils = [user for user in pupils if user.sourced_id not in leavers]
         self._check_newcomers(pupils, known, at_school)
         student_ids = {key: row.student_id for key, row in known.items()}
