@@ -660,7 +660,10 @@ def test_delta_recognises_a_student_who_returns_to_her_school_under_a_new_source
     assert (("k1", "S-001") in places()) == is_recognised
 
 
-@pytest.mark.parametrize("name", ["Zara,Quist", "Zara,Obi", ",Obi", ","])
+@pytest.mark.parametrize(
+    "name",
+    ["Zara,Quist", "Zara,Obi", ",Obi", ",", "Zara Amara,Obi", "Amara,Obi Quist", "Obi,Amara", "Obi,Obi"],
+)
 def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any, name: str) -> None:
     run(zipped(BULK))
 
@@ -668,6 +671,46 @@ def test_new_student_with_a_leavers_identifier_inherits_nothing(run: Any, name: 
 
     assert Student.objects.get(student_id="S-001").display_name == "Amara Obi"
     assert ("c1", "S-001") not in places()
+
+
+def twins(*records: str) -> dict[str, str]:
+    """Return a roster with two pupils, given as `sourcedId,givenName,familyName,identifier`."""
+    rows = "".join(f"e{n},active,,c1,{record.split(',')[0]},student\n" for n, record in enumerate(records))
+    return {
+        "orgs": BULK["orgs"],
+        "classes": BULK["classes"],
+        "users": "\n".join(
+            [
+                "sourcedId,givenName,familyName,identifier,enabledUser,username",
+                *(f"{one},true," for one in records),
+            ]
+        ),
+        "enrollments": DELTA_ENROLLMENTS + rows,
+    }
+
+
+def test_renumbered_student_does_not_inherit_from_a_twin_whose_identifier_he_gets(run: Any) -> None:
+    run(zipped(twins("u1,Muhammad,Khan,S-1", "u2,Muhammad Ali,Khan,S-2")))
+
+    run(zipped(twins("u7,Muhammad,Khan,S-0", "u8,Muhammad Ali,Khan,S-1")))
+
+    assert Student.objects.get(student_id="S-1").display_name == "Muhammad Khan"
+
+
+def test_renumbered_namesakes_are_recognised_although_only_one_gains_a_middle_name(run: Any) -> None:
+    run(zipped(twins("u1,Muhammad,Khan,S-1", "u2,Muhammad,Khan,S-2")))
+
+    run(zipped(twins("u7,Muhammad,Khan,S-1", "u8,Muhammad Ali,Khan,S-2")))
+
+    assert set(Student.objects.values_list("sourced_id", "student_id")) == {("u7", "S-1"), ("u8", "S-2")}
+
+
+@pytest.mark.parametrize("name", ["MUHAMMAD,KHAN", "KHAN,MUHAMMAD"])
+def test_file_that_gives_a_students_sourced_id_to_his_twin_is_refused(run: Any, name: str) -> None:
+    run(zipped(twins("u1,Muhammad,Khan,S-1", "u2,Muhammad Ali,Khan,S-2")))
+
+    with pytest.raises(CommandError, match="previously belonged to the pupil on line 2"):
+        run(zipped(twins(f"u7,{name},S-1", "u1,MUHAMMAD ALI,KHAN,S-2")))
 
 
 def test_new_student_whose_identifier_is_taken_is_reported_although_the_username_serves(run: Any) -> None:

@@ -72,12 +72,20 @@ def matches_name(user: User, name: str) -> bool:
 
 
 def is_named(user: User, name: str) -> bool:
-    """Return whether `name` is the user's. If they are not identical, both must be complete and match."""
+    """Return whether `name` is the user's. Only spelling and middle names may differ.
+
+    Sharing words is not enough: Omar Ahmed Mohamed and Mohamed Ahmed are not Ahmed Mohamed.
+    """
     if name == name_of(user):
         return bool(name)
-    given, _, family = name.partition(" ")
-    is_whole = all(map(_normalised_words, (user.given_name, user.family_name, given, family)))
-    return is_whole and matches_name(user, name)
+    own = _outer_words(name_of(user)) | _outer_words(user.official_name)
+    is_whole = bool(user.given_name and user.family_name)
+    return is_whole and not own.isdisjoint(_outer_words(name)) and matches_name(user, name)
+
+
+def _outer_words(name: str) -> set[tuple[str, str]]:
+    """Return the first and last word of each spelling of a name, if it has two."""
+    return {(words[0], words[-1]) for words in _spellings(name) if len(words) > 1}
 
 
 def _all_names_of(user: User) -> set[str]:
@@ -85,10 +93,14 @@ def _all_names_of(user: User) -> set[str]:
 
 
 def _normalised_words(name: str) -> set[str]:
-    """Return the words of a name as ids would spell them: Müller gives muller and mueller."""
+    return {word for words in _spellings(name) for word in words}
+
+
+def _spellings(name: str) -> list[list[str]]:
+    """Return the words of a name in each way that ids would spell them: Müller gives muller and mueller."""
     lower = unicodedata.normalize("NFC", name.casefold())
-    both = f"{lower} {lower.translate(_SPELT_OUT)}".translate(_PLAIN)
-    return set(re.findall(r"\w+", without_accents(both)))
+    both = (lower, lower.translate(_SPELT_OUT))
+    return [re.findall(r"\w+", without_accents(one.translate(_PLAIN))) for one in both]
 
 
 def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: set[str]) -> None:
@@ -106,14 +118,17 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
         if stored is None or stored.display_name in ("", name_of(user)):
             continue
         name, others = stored.display_name, holders[stored.student_id]
-        if user in others:  # a student who has returned shares the id with their old record
-            others = [other for other in others if other.sourced_id not in leavers]
-        # If this user's name is close too, only the exact name shows that another is meant.
-        owners = [
-            other
-            for other in others
-            if name_of(other) == name or (is_named(other, name) and not is_named(user, name))
-        ]
+        if user in others:
+            # A student who has returned shares the id with their old record. If this user's name is close too,
+            # only the exact name shows that another is meant.
+            owners = [
+                other
+                for other in others
+                if other.sourced_id not in leavers
+                and (name_of(other) == name or (is_named(other, name) and not is_named(user, name)))
+            ]
+        else:
+            owners = [other for other in others if name_of(other) and matches_name(other, name)]
         if owners:
             msg = f"previously belonged to the pupil on line {owners[0].line}, whose data would go to this pupil"
             issues.append(Issue("users.csv", user.line, "sourcedId", msg))

@@ -421,10 +421,17 @@ class _Planner:
         )
         taken = {row.student_id: row for row in rostered.select_related("school")}
         vacated = self._vacated(taken, leavers)
+        unmatched_names = {
+            name_of(user)
+            for user in users
+            if not any(one in taken and is_named(user, taken[one].display_name) for one in all_ids_of(user))
+        }
 
         def is_own(value: str, user: User) -> bool:
-            # The id alone is not enough, because that of a student who has left may be reissued.
-            return value in vacated and is_named(user, taken[value].display_name)
+            # The id alone is not enough, because that of a student who has left may be reissued. Nor is a close
+            # name, which may be a twin's, if the file has the exact one under another id.
+            name = taken[value].display_name if value in vacated else ""
+            return is_named(user, name) and (name == name_of(user) or name not in unmatched_names)
 
         def hashed(user: User) -> str:
             value = hashes[user.sourced_id]
