@@ -601,6 +601,15 @@ def test_disabled_student_who_is_enrolled_is_imported(run: Any) -> None:
     assert ("c1", "S-001") in places()
 
 
+def test_disabled_student_whose_enrollment_has_not_begun_is_known_to_a_later_delta(run: Any) -> None:
+    future = edited("enrollments", "u1,student,,,", "u1,student,,2999-01-01,")["enrollments"]
+    run(zipped(edited("users", "u1,,,true", "u1,,,false") | {"enrollments": future}))
+
+    run(zipped({"enrollments": f"{DELTA_ENROLLMENTS}e1,active,{NOW},c1,u1,student\n"}, "delta"))
+
+    assert ("c1", "S-001") in places()
+
+
 @pytest.mark.parametrize("is_stored", [True, False])
 def test_returning_student_gets_the_identifier_that_her_disabled_record_has_too(
     run: Any, *, is_stored: bool

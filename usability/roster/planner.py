@@ -337,16 +337,21 @@ class _Planner:
             self._skip("users.csv", user, why, "pseudonym")
 
     def _leavers(self, enrolled: set[str]) -> set[str]:
-        """Return the sourcedIds of the users who are deleted, or disabled and known to be in no class.
+        """Return the sourcedIds of the users who are deleted, or disabled and known to have no class, now or later.
 
         School systems keep a leaver's disabled record for years. Importing it would bring back the name that
         retention has deleted.
         """
         is_complete = self.roster.users.mode == self.roster.enrollments.mode == "bulk"
+        staying = enrolled | {
+            row.user
+            for row in self.roster.enrollments.rows.values()
+            if not row.is_deleted and (begin := self._begin_of(row)) and begin > self._today_in(row.classroom)
+        }
         return {
             key
             for key, user in self.roster.users.rows.items()
-            if user.is_deleted or (is_complete and not user.is_enabled and key not in enrolled)
+            if user.is_deleted or (is_complete and not user.is_enabled and key not in staying)
         }
 
     def _check_newcomers(
