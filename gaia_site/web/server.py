@@ -248,6 +248,13 @@ class Http(HttpToolsProtocol):
         """Send a 400, or, if an earlier request is still unanswered, close after its response instead."""
         if self._is_answer_owed():
             self._end_after_answers()
+        elif (
+            not self._is_complete
+            and self.cycle
+            and self.cycle.scope is self.scope
+            and self.cycle.response_complete
+        ):
+            self.transport.close()  # a second answer to this request would be taken for that to the next
         else:
             super().send_400_response(msg)
 

@@ -422,6 +422,17 @@ def test_a_trailer_that_says_close_ends_the_connection_instead_of_leaving_it_dea
         assert answers.read().startswith(b"HTTP/1.1 413" if is_answered_first else b"HTTP/1.1 200")
 
 
+def test_request_that_is_already_answered_gets_no_second_answer_for_a_bad_body(port: int) -> None:
+    """The client would take it for the answer to its next request."""
+    with socket.create_connection(("127.0.0.1", port), 5) as client, client.makefile("rb") as answers:
+        client.sendall(HEAD.replace(b"/any", b"/refused") + b"Transfer-Encoding: chunked\r\n\r\n")
+        answers.peek()
+
+        client.sendall(b"no size\r\n")
+
+        assert answers.read().count(b"HTTP/1.1 ") == 1
+
+
 @pytest.mark.parametrize(
     "next_one",
     [
