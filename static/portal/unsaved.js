@@ -1,13 +1,18 @@
 // Submitting one form of the settings page loads the page anew. This carries over what was entered in its other forms,
-// and shows a reminder for each. Only edited fields are carried, so that a co-teacher's changes to the rest appear.
+// and shows a reminder for each. A form is carried whole: its hidden fields say what it was filled from, which is how the
+// server notices a co-teacher's changes.
 "use strict";
 
 const STORED_AS = `unsaved ${location.pathname}`;
+const CARRIED = "input:not([name=csrfmiddlewaretoken], [name=part]), select";
 const reminders = [...document.querySelectorAll("[data-unsaved]")];
 
 const isTick = (field) => field.type === "checkbox" || field.type === "radio";
 const keyOf = (field) => isTick(field) ? `${field.name}=${field.value}` : field.name;
-const fieldsOf = (reminder) => [...document.getElementById(reminder.dataset.unsaved).querySelectorAll("input, select")];
+const formOf = (reminder) => document.getElementById(reminder.dataset.unsaved);
+const fieldsOf = (reminder) => [...formOf(reminder).querySelectorAll(CARRIED)];
+// A form that the server refused comes back with the entries as its defaults.
+const isUnsaved = (reminder) => "refused" in reminder.dataset || fieldsOf(reminder).some(isEdited);
 
 function isEdited(field) {
   if (field.options) return [...field.options].some((option) => option.defaultSelected && !option.selected);
@@ -24,7 +29,7 @@ function restore(edits) {
 }
 
 document.getElementById("main").addEventListener("submit", ({ target: submitted }) => {
-  const edited = reminders.flatMap(fieldsOf).filter((field) => field.form !== submitted && isEdited(field));
+  const edited = reminders.filter((reminder) => formOf(reminder) !== submitted && isUnsaved(reminder)).flatMap(fieldsOf);
   const edits = Object.fromEntries(edited.map((field) => [keyOf(field), isTick(field) ? field.checked : field.value]));
   try {
     sessionStorage.setItem(STORED_AS, JSON.stringify(edits));

@@ -205,10 +205,6 @@ def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
     burst, preset = teacher.get_by_label("at most at once"), teacher.get_by_label("Later and surer")
     reminders = teacher.locator("[data-unsaved]:visible")
 
-    def save(button: str, part: str) -> None:
-        teacher.get_by_role("button", name=button).click()
-        teacher.wait_for_url(f"**/?saved={part}")
-
     with demo.with_new_class() as own:
         teacher.goto(f"{own.live_path}settings/")
         burst.fill("7")
@@ -218,18 +214,55 @@ def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
         teacher.locator("[data-place]:not(.seat-empty)").first.press("Delete")
         entered = entries(teacher)
 
-        save("Pause alerts", "pause")
+        save(teacher, "Pause alerts", "pause")
         assert entries(teacher) == entered
         expect(reminders).to_have_count(2)
-        save("Save changes", "rules")
+        save(teacher, "Save changes", "rules")
         expect(reminders).to_have_text("Your changes to the seats are not saved yet.")
         expect(teacher.locator("#seat-changes")).to_contain_text("changes not saved")
-        save("Save seats", "seats")
+        save(teacher, "Save seats", "seats")
 
         expect(reminders).to_have_count(0)
         expect(burst).to_have_value("7")
         expect(preset).to_be_checked()
         assert entries(teacher)["seats"] == entered["seats"]
+
+
+def test_entries_kept_over_a_pause_do_not_overwrite_a_co_teachers_changes(teacher: Page, demo: Demo) -> None:
+    with demo.with_new_class() as own:
+        other = teacher.context.new_page()
+        for page, burst in ((teacher, "5"), (other, "9")):
+            page.goto(f"{own.live_path}settings/")
+            page.get_by_label("at most at once").fill(burst)
+        save(other, "Save changes", "rules")
+        save(teacher, "Pause alerts", "pause")
+
+        teacher.get_by_role("button", name="Save changes").click()
+
+        expect(teacher.get_by_text("The current settings are shown below.")).to_be_visible()
+        expect(teacher.get_by_label("at most at once")).to_have_value("9")
+
+
+@pytest.mark.parametrize(("field", "button"), [("#id_alerts", "Save changes"), ("[data-seat]", "Save seats")])
+def test_entries_that_were_refused_are_kept_when_another_part_is_saved(
+    teacher: Page, demo: Demo, field: str, button: str
+) -> None:
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        teacher.get_by_text("Seats as a table").click()
+        teacher.locator(field).first.fill("99")
+        with teacher.expect_navigation():
+            teacher.get_by_role("button", name=button).click()
+
+        save(teacher, "Pause alerts", "pause")
+
+        expect(teacher.locator("[data-unsaved]:visible")).to_have_count(1)
+        expect(teacher.locator(field).first).to_have_value("99")
+
+
+def save(page: Page, button: str, part: str) -> None:
+    page.get_by_role("button", name=button).click()
+    page.wait_for_url(f"**/?saved={part}")
 
 
 def entries(page: Page) -> dict[str, list[str]]:
