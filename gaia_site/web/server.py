@@ -248,12 +248,7 @@ class Http(HttpToolsProtocol):
         """Send a 400, or, if an earlier request is still unanswered, close after its response instead."""
         if self._is_answer_owed():
             self._end_after_answers()
-        elif (
-            not self._is_complete
-            and self.cycle
-            and self.cycle.scope is self.scope
-            and self.cycle.response_complete
-        ):
+        elif self._is_answered_early():
             self.transport.close()  # a second answer to this request would be taken for that to the next
         else:
             super().send_400_response(msg)
@@ -302,6 +297,10 @@ class Http(HttpToolsProtocol):
             return False
         is_earlier = self._is_complete or not self._has_head or self.parser.should_upgrade()
         return is_earlier or bool(self.pipeline) or self.cycle.response_started
+
+    def _is_answered_early(self) -> bool:
+        is_current = self.cycle is not None and self.cycle.scope is self.scope
+        return is_current and self.cycle.response_complete and not self._is_complete
 
     def _end_after_answers(self) -> None:
         if self.cycle.response_started:  # the response may be endless
