@@ -29,6 +29,7 @@ from coordination.machine.policy import Policy
 from coordination.node.backlog import Backlog
 from coordination.node.duties.begin import BeginDuty
 from coordination.node.duties.clocks import STAMP_PAUSE_S, TICK_COUNTED_MS_MAX, TICK_MS, StampDuty, TickDuty
+from coordination.node.duties.delays import DELAY_PAUSE_S, DelayDuty
 from coordination.node.duties.feed import FEED_PAUSE_S, FeedDuty
 from coordination.node.duties.forget import RetentionDuty
 from coordination.node.duties.project import ProjectDuty
@@ -237,6 +238,10 @@ class Node:
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
             stamp = StampDuty(replica, member.soft_state, self._submit)
             self._start("stamp", stamp.step, lambda: self._pause(STAMP_PAUSE_S))
+            delay = DelayDuty(replica, member.soft_state, self._submit, self._barrier)
+            self._start(
+                "delay", lambda: projection.has_rows and delay.step(), lambda: self._pause(DELAY_PAUSE_S)
+            )
             retention = RetentionDuty(replica, member.soft_state, self._settings.kept)
             self._start(
                 "forget",

@@ -16,6 +16,7 @@ from coordination.machine.policy import Policy
 from coordination.models import ProjectionState
 from coordination.node.backlog import Backlog
 from coordination.node.duties.begin import BeginDuty
+from coordination.node.duties.delays import shorten_waits
 from coordination.node.duties.project import ProjectDuty
 from coordination.projection import WATERMARK_LIVE_S, reserve_database
 from tests.coordination.duties import Log, begun, projected_days_ago, register, rows_of_another, status
@@ -125,14 +126,13 @@ def test_downtime_does_not_shorten_the_delay_of_a_task_of_unknown_age():
 @pytest.mark.django_db
 def test_downtime_is_subtracted_once_if_the_response_was_lost(monkeypatch):
     log = AfterDays()
-    shorten = log.begin._shorten
 
     def unanswered(*arguments) -> None:
-        shorten(*arguments)
+        shorten_waits(*arguments)
         raise OutcomeUnknown("no answer in time")
 
     with monkeypatch.context() as patch:
-        patch.setattr(log.begin, "_shorten", unanswered)
+        patch.setattr("coordination.node.duties.begin.shorten_waits", unanswered)
         with pytest.raises(OutcomeUnknown):
             log.begin.step()
     log.begin.step()
@@ -145,7 +145,10 @@ def test_downtime_is_still_subtracted_if_the_command_was_lost(monkeypatch):
     log = AfterDays()
 
     with monkeypatch.context() as patch:
-        patch.setattr(log.begin, "_shorten", Mock(side_effect=OutcomeUnknown("no answer in time")))
+        patch.setattr(
+            "coordination.node.duties.begin.shorten_waits",
+            Mock(side_effect=OutcomeUnknown("no answer in time")),
+        )
         with pytest.raises(OutcomeUnknown):
             log.begin.step()
     log.begin.step()

@@ -5,6 +5,7 @@ Each duty runs in its own thread, which calls its `step()` repeatedly and pauses
     begin      propose the first commands of a new cluster, and of each leader's term
     tick       advance the logical clock
     stamp      correct the state machine's wall-clock time (its stamp) if it is ahead
+    delay      shorten the waits of delayed tasks after the leader was suspended
     feed       enqueue pending task rows that the state machine has not received
     schedule   assign tasks to sessions that accept pushed tasks
     project    write events to PostgreSQL

@@ -6,10 +6,14 @@ import time
 from dataclasses import dataclass
 
 from coordination.log.contract import SoftState
-from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, TaskUpdate, Tick
-from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
+from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, Tick
 from coordination.machine.policy import Policy
-from coordination.machine.state import State
+from coordination.node.duties.delays import (
+    UNCOUNTED_MS_MIN,
+    remaining_waits_ms,
+    shorten_waits,
+    waits_unchanged_by,
+)
 from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
 from coordination.node.duties.reservation import Reservation
 from coordination.node.replica import Replica
@@ -23,10 +27,6 @@ from coordination.projection import (
 
 log = logging.getLogger("gaia.node")
 
-UNCOUNTED_MS_MIN = 5_000
-"""Delayed tasks are adjusted only after an outage this long. A normal election is not worth a command for each."""
-UPDATES_MAX = 1_000
-"""How many delayed tasks one proposal adjusts."""
 REVISION_FLOOR_MAX = 2**52
 """The year 2112 in microseconds. However wrong a clock is, tokens stay below 2^53, exact for JSON clients."""
 
@@ -122,8 +122,8 @@ class BeginDuty:
         with self._replica.reading() as state:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
             passed_ms = rows.clock_ms - state.clock_ms
-            waits_ms = _waits_ms(state)
-        waits_ms = _waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
+            waits_ms = remaining_waits_ms(state)
+        waits_ms = waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
         if watermark is not None and (not has_begun or watermark.is_foreign_to(status.cluster_id)):
             self._reservation.acquire(watermark, status.term)  # it may have lapsed since an earlier attempt
         projected_revision = watermark.revision if watermark is not None else 0
@@ -139,17 +139,9 @@ class BeginDuty:
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)
         if passed_ms >= UNCOUNTED_MS_MIN:
-            self._shorten(waits_ms, passed_ms)
+            shorten_waits(self._submit, waits_ms, passed_ms)
         self._done_in_term = status.term
         log.info("term_begun", extra={"term": status.term, "node": status.node_id})
-
-    def _shorten(self, waits_ms: dict[str, int], passed_ms: int) -> None:
-        updates = [
-            TaskUpdate(task_id=task_id, delay_ms=max(0, wait_ms - passed_ms), actor=ACTOR)
-            for task_id, wait_ms in waits_ms.items()
-        ]
-        for start in range(0, len(updates), UPDATES_MAX):
-            self._submit(updates[start : start + UPDATES_MAX])
 
 
 def _first_revision(known: int) -> int:
@@ -161,29 +153,6 @@ def _first_revision(known: int) -> int:
     """
     now_us = min(int(time.time() * 1_000_000), REVISION_FLOOR_MAX)
     return now_us if now_us > known >= CLOCK_REVISION_MIN else max(now_us, known + REVISION_MARGIN)
-
-
-def _waits_ms(state: State) -> dict[str, int]:
-    """Return the remaining wait of each delayed task, by task id."""
-    return {
-        task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values() if task.run_after_ms
-    }
-
-
-def _waits_unchanged_by(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
-    """Return the waits that no event in `later` has set, since those may be new or already shortened.
-
-    If the events are no longer available (`later` is None), return none: a task may run late, but never
-    early.
-    """
-    if later is None:
-        return {}
-    set_later = {
-        recorded.event.task_id
-        for recorded in later
-        if isinstance(recorded.event, TaskEnqueued | TaskRequeued | TaskUpdated)
-    }
-    return {task_id: wait_ms for task_id, wait_ms in waits_ms.items() if task_id not in set_later}
 
 
 def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:

@@ -1,0 +1,101 @@
+"""Keeping delayed tasks on wall-clock time, although their waits run on the logical clock, which can stop."""
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from coordination.machine.commands import TaskUpdate
+from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
+from coordination.machine.state import State, has_outstanding
+from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
+from coordination.node.replica import Replica
+from coordination.projection import database_now
+
+UNCOUNTED_MS_MIN = 5_000
+"""Delayed tasks are adjusted only after an outage this long. A normal election is not worth a command for each."""
+UPDATES_MAX = 1_000
+"""How many delayed tasks one proposal adjusts."""
+DELAY_PAUSE_S = 1.0
+
+
+@dataclass(frozen=True, slots=True)
+class _Reading:
+    """PostgreSQL's time, and the state as the leader of `term` saw it just before."""
+
+    term: int
+    revision: int
+    clock_ms: int
+    at: datetime
+
+
+class DelayDuty:
+    """The duty that shortens the waits of delayed tasks after the leader was suspended, as a laptop is overnight.
+
+    A leader that wakes up still leads, so there is no new term in which `BeginDuty` would do this.
+    """
+
+    def __init__(self, replica: Replica, status: Status, submit: Submit, barrier: ReadBarrier) -> None:
+        self._replica = replica
+        self._status = status
+        self._submit = submit
+        self._barrier = barrier
+        self._last: _Reading | None = None
+
+    def step(self) -> bool:
+        """Make up for the time that the logical clock has missed since the last step. Always return False."""
+        status = self._status()
+        if not leads(status) or not self._replica.read(has_outstanding):
+            self._last = None
+            return False
+        revision, clock_ms = self._replica.read(lambda state: (state.revision, state.clock_ms))
+        reading = _Reading(status.term, revision, clock_ms, database_now())
+        last = self._last
+        if last and last.term == status.term and _missed_ms(last, reading.at, clock_ms) >= UNCOUNTED_MS_MIN:
+            self._make_up(last, reading.at)
+        self._last = reading
+        return False
+
+    def _make_up(self, last: _Reading, now: datetime) -> None:
+        # Read the clock again: it runs on while PostgreSQL is slow to answer, or another node leads.
+        self._barrier()
+        with self._replica.reading() as state:
+            missed_ms, waits_ms = _missed_ms(last, now, state.clock_ms), remaining_waits_ms(state)
+        if missed_ms >= UNCOUNTED_MS_MIN:
+            waits_ms = waits_unchanged_by(waits_ms, self._replica.events_after(last.revision))
+            shorten_waits(self._submit, waits_ms, missed_ms)
+
+
+def _missed_ms(last: _Reading, now: datetime, clock_ms: int) -> int:
+    return (now - last.at) // timedelta(milliseconds=1) - (clock_ms - last.clock_ms)
+
+
+def shorten_waits(submit: Submit, waits_ms: dict[str, int], passed_ms: int) -> None:
+    """Take `passed_ms` off each of these waits."""
+    updates = [
+        TaskUpdate(task_id=task_id, delay_ms=max(0, wait_ms - passed_ms), actor=ACTOR)
+        for task_id, wait_ms in waits_ms.items()
+    ]
+    for start in range(0, len(updates), UPDATES_MAX):
+        submit(updates[start : start + UPDATES_MAX])
+
+
+def remaining_waits_ms(state: State) -> dict[str, int]:
+    """Return the remaining wait of each delayed task, by task id."""
+    return {
+        task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values() if task.run_after_ms
+    }
+
+
+def waits_unchanged_by(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
+    """Return the waits that no event in `later` has set, since those may be new or already shortened.
+
+    If the events are no longer available (`later` is None), return none: a task may run late, but never
+    early.
+    """
+    if later is None:
+        return {}
+    set_later = {
+        recorded.event.task_id
+        for recorded in later
+        if isinstance(recorded.event, TaskEnqueued | TaskRequeued | TaskUpdated)
+    }
+    return {task_id: wait_ms for task_id, wait_ms in waits_ms.items() if task_id not in set_later}

@@ -1,0 +1,88 @@
+"""Delayed tasks after the leader was suspended, and woke up in the same term."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from coordination.errors import OutcomeUnknown
+from coordination.machine.commands import PolicySet, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.policy import Policy
+from coordination.node.duties.delays import DelayDuty
+from tests.coordination.duties import Log, begun, status
+
+HOUR_MS = 3_600_000
+
+
+class Leader(Log):
+    """A leader whose duty has seen the tasks "tonight" and "tomorrow", which wait for 2 and 24 hours."""
+
+    def __init__(self, monkeypatch) -> None:
+        super().__init__()
+        self.now, self.term = datetime(2026, 1, 1, tzinfo=UTC), 1
+        monkeypatch.setattr("coordination.node.duties.delays.database_now", lambda: self.now)
+        begun(self)
+        self.submit([PolicySet(policy=Policy(max_elapsed_ms=24 * HOUR_MS))])
+        self.delay("tonight", hours=2)
+        self.delay("tomorrow", hours=24)
+        self.unapplied: list[Tick] = []
+        self.duty = DelayDuty(
+            self.replica, lambda: status(term=self.term), self.submit, lambda: self.submit(self.unapplied)
+        )
+        self.duty.step()
+
+    def delay(self, task_id: str, *, hours: int) -> None:
+        self.submit([TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="x"), delay_ms=hours * HOUR_MS)])
+
+    def hours_left(self) -> dict[str, float]:
+        with self.replica.reading() as state:
+            return {
+                task_id: max(0, task.run_after_ms - state.clock_ms) / HOUR_MS
+                for task_id, task in state.tasks.items()
+            }
+
+
+@pytest.fixture
+def leader(monkeypatch) -> Leader:
+    return Leader(monkeypatch)
+
+
+def test_suspension_is_taken_off_earlier_delays_once(leader):
+    leader.now += timedelta(hours=8)
+    leader.delay("enqueued after waking", hours=5)
+
+    leader.duty.step()
+    leader.duty.step()
+
+    assert leader.hours_left() == {"tonight": 0, "tomorrow": 16, "enqueued after waking": 5}
+
+
+def test_suspension_is_made_up_for_by_the_next_step_if_the_log_fails(leader):
+    leader.now += timedelta(hours=8)
+    leader.failure = OutcomeUnknown("no answer in time")
+    with pytest.raises(OutcomeUnknown):
+        leader.duty.step()
+    leader.failure = None
+
+    leader.duty.step()
+
+    assert leader.hours_left() == {"tonight": 0, "tomorrow": 16}
+
+
+def test_time_that_the_logical_clock_has_counted_is_not_taken_off_again(leader):
+    """The node hears of the ticks only when it catches up, because another has led meanwhile."""
+    leader.now += timedelta(hours=1)
+    leader.unapplied = [Tick(elapsed_ms=HOUR_MS, term=2)]
+
+    leader.duty.step()
+
+    assert leader.hours_left() == {"tonight": 1, "tomorrow": 23}
+
+
+@pytest.mark.parametrize(("seconds", "term"), [(4, 1), (3_600, 2)], ids=["a short stall", "a new term"])
+def test_short_stall_and_time_between_terms_are_left_alone(leader, seconds, term):
+    leader.now += timedelta(seconds=seconds)
+    leader.term = term
+
+    leader.duty.step()
+
+    assert leader.hours_left() == {"tonight": 2, "tomorrow": 24}
