@@ -150,6 +150,21 @@ def test_restored_lock_stays_with_its_holder_and_keeps_its_queue_and_metadata(tm
     assert (lock.metadata, [waiter.owner_id for waiter in lock.waiters]) == ('{"a":1}', ["p"])
 
 
+def test_restored_lock_does_not_pass_to_a_request_that_waited_at_the_time_of_the_backup(tmp_path):
+    """Nobody would release it, so the others would wait for its whole TTL."""
+    old, new = Log(), Log()
+    begun(old)
+    held, _ = old.submit([ACQUIRE, LockAcquire(lock_key="k", owner_id="gone", ttl_ms=60_000, wait_ms=60_000)])
+    new.replica = restored(tmp_path / "data", old)
+    begun(new)
+    new.submit([LockAcquire(lock_key="k", owner_id="here", ttl_ms=60_000, wait_ms=60_000)])
+    begun(new, term=2)
+
+    new.submit([LockRelease(lock_key="k", owner_id="o", fencing_token=held.value.fencing_token)])
+
+    assert new.replica.read(lambda state: state.locks["k"].owner_id) == "here"
+
+
 def first_revision(monkeypatch, new: Log, *, dumped_revision: int, unix_s: float) -> int:
     """Begin the cluster `new` at the time `unix_s`, on a dump of another cluster, and return its revision."""
     rows_of_another(revision=dumped_revision, age_s=60)

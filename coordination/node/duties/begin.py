@@ -4,10 +4,12 @@ import logging
 import threading
 import time
 from dataclasses import dataclass
+from itertools import islice
 
 from coordination.log.contract import SoftState
-from coordination.machine.commands import AnyCommand, PolicySet, RevisionRaise, Tick
+from coordination.machine.commands import AnyCommand, LockWaitCancel, PolicySet, RevisionRaise, Tick
 from coordination.machine.policy import Policy
+from coordination.machine.state import State
 from coordination.node.duties.delays import (
     UNCOUNTED_MS_MIN,
     remaining_waits_ms,
@@ -27,6 +29,8 @@ from coordination.projection import (
 
 log = logging.getLogger("gaia.node")
 
+WAITS_CANCELLED_MAX = 2_000
+"""How many waits for locks a restore ends. They share one entry, which must not take long to apply."""
 REVISION_FLOOR_MAX = 2**52
 """The year 2112 in microseconds. However wrong a clock is, tokens stay below 2^53, exact for JSON clients."""
 
@@ -132,6 +136,7 @@ class BeginDuty:
         if is_restored or (watermark is not None and _is_above(watermark, status.cluster_id, revision)):
             begin_at = _first_revision(max(revision, projected_revision))
             commands.append(RevisionRaise(revision=begin_at, outdates_locks=True, actor=ACTOR))
+            commands += self._replica.read(_cancellations_of_waits)
             log.warning("revision_raised", extra={"to": begin_at, "rows_showed": projected_revision})
         # Until the log has a policy, each member uses its own configured one.
         if policy != self._policy or not has_begun:
@@ -153,6 +158,16 @@ def _first_revision(known: int) -> int:
     """
     now_us = min(int(time.time() * 1_000_000), REVISION_FLOOR_MAX)
     return now_us if now_us > known >= CLOCK_REVISION_MIN else max(now_us, known + REVISION_MARGIN)
+
+
+def _cancellations_of_waits(state: State) -> list[LockWaitCancel]:
+    """Return the commands that empty the locks' queues. Those requests are long over, and would never release."""
+    cancellations = (
+        LockWaitCancel(lock_key=lock.lock_key, owner_id=waiter.owner_id, actor=ACTOR)
+        for lock in state.locks.values()
+        for waiter in lock.waiters
+    )
+    return list(islice(cancellations, WAITS_CANCELLED_MAX))
 
 
 def _is_above(watermark: Watermark, cluster_id: str, revision: int) -> bool:
