@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import closing
 from typing import Any
+from uuid import UUID
 
 from django.contrib import admin, messages
-from django.db.models import QuerySet
+from django.contrib.postgres.expressions import ArraySubquery
+from django.db.models import OuterRef, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse
 from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html, format_html_join
@@ -17,8 +20,10 @@ from coordination import selectors, services
 from coordination.access import Caller
 from coordination.admin.window import ROWS_MAX, Window, badge, related_link_to_history
 from coordination.errors import CoordinationError, NotAvailable, NotFound
+from coordination.machine.kinds import DependencyPolicy
 from coordination.machine.scoring import MAX_CANDIDATES
 from coordination.models import DistributedTask, TaskAttempt
+from coordination.offers import FAILED_OR_CANCELLED
 from gaia_site.admin_site.row_page import RelatedLink
 from gaia_site.admin_site.window import StepFilter, as_text
 
@@ -276,11 +281,16 @@ class TaskAdmin(Window):
         For a task that is claimed, the message tells the operator how to free it.
         """
         count = tasks.count()
-        oldest = tasks.select_related("claimed_by").order_by("created_at", "id")[:ROWS_MAX]
+        tasks = tasks.select_related("claimed_by").order_by("created_at", "id")
+        # Otherwise tasks that are always rejected could take up the whole limit, however often this is chosen.
+        if count > ROWS_MAX and (retryable := _first_retryable(tasks)):
+            tasks = tasks.filter(pk__in=retryable)
+        oldest = list(tasks[:ROWS_MAX])
         self.perform_in_batches(request, oldest, _requeue, done="requeued")
         if count > ROWS_MAX:
             message = (
-                f"Only the oldest {ROWS_MAX} of {count} were processed. Filter by status and select the rest."
+                f"Only the oldest {len(oldest)} of {count} were processed, starting with those that can be requeued."
+                " Filter by status and select the rest."
             )
             messages.warning(request, message)
 
@@ -310,6 +320,24 @@ class TaskAdmin(Window):
             done="cancelled",
         )
         return None
+
+
+def _first_retryable(tasks: QuerySet[DistributedTask]) -> set[UUID]:
+    """Return the ids of the first ROWS_MAX of `tasks` that can be retried in this order, as far as the rows show."""
+    failed_dependencies = DistributedTask.depends_on.through.objects.filter(
+        from_distributedtask_id=OuterRef("pk"), to_distributedtask__status__in=FAILED_OR_CANCELLED
+    ).values("to_distributedtask_id")
+    rows = tasks.filter(status__in=FAILED_OR_CANCELLED).values_list(
+        "pk", "on_dependency_failure", ArraySubquery(failed_dependencies)
+    )
+    found: set[UUID] = set()
+    with closing(rows.iterator()) as remaining:
+        for task_id, policy, failed in remaining:
+            if policy == DependencyPolicy.RELEASE or found.issuperset(failed):
+                found.add(task_id)
+            if len(found) == ROWS_MAX:
+                break
+    return found
 
 
 def _requeue(tasks: list[DistributedTask], by: Caller) -> list[object]:

@@ -172,6 +172,27 @@ def test_failed_dependency_chain_is_requeued_in_one_action_and_runs_in_order(sit
         site.agent("POST", f"tasks/{task_id}/complete", {"claim_token": tasks[0]["claim_token"]})
 
 
+def test_requeuing_too_many_tasks_passes_over_those_that_would_be_rejected(site, operator, name, monkeypatch):
+    """Cancelling a bad batch fails its dependants for good, and they stay the oldest of the failed tasks."""
+    monkeypatch.setattr("coordination.admin.tasks.ROWS_MAX", 3)
+    doomed, chain = [site.task(name("bad"))["id"]], [site.task(name("good"))["id"]]
+    for _ in range(3):
+        doomed.append(site.task(name("t"), depends_on=doomed[-1:])["id"])
+    lenient = site.task(name("t"), depends_on=doomed[:1], on_dependency_failure="release")["id"]
+    for _ in range(2):
+        chain.append(site.task(name("t"), depends_on=chain[-1:])["id"])
+    for task_id in (lenient, doomed[0], chain[0]):
+        site.admin("POST", f"tasks/{task_id}/cancel", {})
+    projected(site)
+    selected = [*doomed[1:], lenient, *chain]
+
+    texts = [act(operator, "distributedtask", "requeue", *selected) for _ in range(3)]
+
+    assert "3 tasks were requeued" in texts[0]
+    assert "1 task was requeued" in texts[1]
+    assert "retry that first" in texts[2]
+
+
 def test_dependency_chain_is_fully_cancelled_from_an_oldest_first_list(site, operator, name):
     chain: list[str] = []
     for step in ("build", "test", "deploy"):
