@@ -228,6 +228,8 @@ class Node:
         )
         # A fenced cluster refuses heartbeats, so its leases and claims must not run out.
         self._start("tick", lambda: not self._fence() and tick.step(), lambda: self._pause(TICK_MS / 1000))
+        delay = DelayDuty(replica, member.soft_state, self._submit, self._barrier)
+        self._start("delay", lambda: not self._fence() and delay.step(), lambda: self._pause(DELAY_PAUSE_S))
         self._start("schedule", schedule.step, lambda: schedule.await_change(SCHEDULE_WAIT_S))
         self._start("fingerprint", replica.take_fingerprint, lambda: self._pause(FINGERPRINT_PAUSE_S))
         if self._settings.has_database:
@@ -238,10 +240,6 @@ class Node:
             self._start("project", projection.step, lambda: self._await_events(backlog, projection))
             stamp = StampDuty(replica, member.soft_state, self._submit)
             self._start("stamp", stamp.step, lambda: self._pause(STAMP_PAUSE_S))
-            delay = DelayDuty(replica, member.soft_state, self._submit, self._barrier)
-            self._start(
-                "delay", lambda: projection.has_rows and delay.step(), lambda: self._pause(DELAY_PAUSE_S)
-            )
             retention = RetentionDuty(replica, member.soft_state, self._settings.kept)
             self._start(
                 "forget",

@@ -14,6 +14,7 @@ from coordination.log.client import NodeClient
 from coordination.machine import codec, commands
 from coordination.machine.commands import Tick
 from coordination.machine.outcomes import Accepted
+from coordination.node.duties.delays import DELAY_PAUSE_S, UNCOUNTED_MS_MIN
 from tests.cluster import Cluster
 from tests.machine.driver import STAMP_MS, MachineDriver
 from tests.polling import eventually
@@ -124,6 +125,31 @@ def test_whole_cluster_paused_for_longer_than_a_lease_expires_no_session(cluster
         eventually(lambda: heartbeater.accepted >= 2 or heartbeater.refused, "heartbeats after the pause", 30)
         eventually(lambda: status_of(cluster.client(), name) == "idle", what="its session")
         assert heartbeater.refused == []
+
+
+def test_pause_of_a_leader_that_keeps_its_term_is_taken_off_a_delayed_task():
+    lone = Cluster(1, database_url=None)
+
+    def clock_and_due_ms() -> tuple[int, int]:
+        snapshot = codec.decode_snapshot(lone.client().state())
+        return snapshot.clock_ms, snapshot.tasks[0].run_after_ms
+
+    try:
+        lone.start()
+        spec = commands.TaskSpec(task_type="nightly")
+        lone.client().submit([commands.TaskEnqueue(task_id="t", spec=spec, delay_ms=HOUR_MS)])
+        enqueued_ms, due_ms = clock_and_due_ms()
+        eventually(lambda: clock_and_due_ms()[0] > enqueued_ms + 3_000 * DELAY_PAUSE_S, "the duty's reading")
+        lone.leader().signal(signal.SIGSTOP)
+        until = time.monotonic() + UNCOUNTED_MS_MIN / 1000 + 2
+        try:
+            eventually(lambda: time.monotonic() > until, "the end of the stop", 20)
+        finally:
+            lone.nodes[0].signal(signal.SIGCONT)
+
+        eventually(lambda: clock_and_due_ms()[1] <= due_ms - UNCOUNTED_MS_MIN, "a shorter wait")
+    finally:
+        lone.close()
 
 
 def test_session_without_heartbeats_expires(cluster):

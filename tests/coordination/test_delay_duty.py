@@ -1,7 +1,5 @@
 """Delayed tasks after the leader was suspended, and woke up in the same term."""
 
-from datetime import UTC, datetime, timedelta
-
 import pytest
 
 from coordination.errors import OutcomeUnknown
@@ -16,17 +14,20 @@ HOUR_MS = 3_600_000
 class Leader(Log):
     """A leader whose duty has seen the tasks "tonight" and "tomorrow", which wait for 2 and 24 hours."""
 
-    def __init__(self, monkeypatch) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.now, self.term = datetime(2026, 1, 1, tzinfo=UTC), 1
-        monkeypatch.setattr("coordination.node.duties.delays.database_now", lambda: self.now)
+        self.uptime_ms, self.term = 0, 1
         begun(self)
         self.submit([PolicySet(policy=Policy(max_elapsed_ms=24 * HOUR_MS))])
         self.delay("tonight", hours=2)
         self.delay("tomorrow", hours=24)
         self.unapplied: list[Tick] = []
         self.duty = DelayDuty(
-            self.replica, lambda: status(term=self.term), self.submit, lambda: self.submit(self.unapplied)
+            self.replica,
+            lambda: status(term=self.term),
+            self.submit,
+            lambda: self.submit(self.unapplied),
+            lambda: self.uptime_ms,
         )
         self.duty.step()
 
@@ -42,12 +43,12 @@ class Leader(Log):
 
 
 @pytest.fixture
-def leader(monkeypatch) -> Leader:
-    return Leader(monkeypatch)
+def leader() -> Leader:
+    return Leader()
 
 
 def test_suspension_is_taken_off_earlier_delays_once(leader):
-    leader.now += timedelta(hours=8)
+    leader.uptime_ms += 8 * HOUR_MS
     leader.delay("enqueued after waking", hours=5)
 
     leader.duty.step()
@@ -57,7 +58,7 @@ def test_suspension_is_taken_off_earlier_delays_once(leader):
 
 
 def test_suspension_is_made_up_for_by_the_next_step_if_the_log_fails(leader):
-    leader.now += timedelta(hours=8)
+    leader.uptime_ms += 8 * HOUR_MS
     leader.failure = OutcomeUnknown("no answer in time")
     with pytest.raises(OutcomeUnknown):
         leader.duty.step()
@@ -70,7 +71,7 @@ def test_suspension_is_made_up_for_by_the_next_step_if_the_log_fails(leader):
 
 def test_time_that_the_logical_clock_has_counted_is_not_taken_off_again(leader):
     """The node hears of the ticks only when it catches up, because another has led meanwhile."""
-    leader.now += timedelta(hours=1)
+    leader.uptime_ms += HOUR_MS
     leader.unapplied = [Tick(elapsed_ms=HOUR_MS, term=2)]
 
     leader.duty.step()
@@ -80,7 +81,7 @@ def test_time_that_the_logical_clock_has_counted_is_not_taken_off_again(leader):
 
 @pytest.mark.parametrize(("seconds", "term"), [(4, 1), (3_600, 2)], ids=["a short stall", "a new term"])
 def test_short_stall_and_time_between_terms_are_left_alone(leader, seconds, term):
-    leader.now += timedelta(seconds=seconds)
+    leader.uptime_ms += seconds * 1000
     leader.term = term
 
     leader.duty.step()

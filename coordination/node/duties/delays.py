@@ -1,43 +1,58 @@
 """Keeping delayed tasks on wall-clock time, although their waits run on the logical clock, which can stop."""
 
+import time
+from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import datetime, timedelta
 
 from coordination.machine.commands import TaskUpdate
 from coordination.machine.events import Recorded, TaskEnqueued, TaskRequeued, TaskUpdated
 from coordination.machine.state import State, has_outstanding
 from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
 from coordination.node.replica import Replica
-from coordination.projection import database_now
 
 UNCOUNTED_MS_MIN = 5_000
 """Delayed tasks are adjusted only after an outage this long. A normal election is not worth a command for each."""
 UPDATES_MAX = 1_000
 """How many delayed tasks one proposal adjusts."""
 DELAY_PAUSE_S = 1.0
+# Linux leaves a suspension out of its monotonic clock, and has another that includes it. macOS includes it.
+_UPTIME_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def _uptime_ms() -> int:
+    return time.clock_gettime_ns(_UPTIME_CLOCK) // 1_000_000
 
 
 @dataclass(frozen=True, slots=True)
 class _Reading:
-    """PostgreSQL's time, and the state as the leader of `term` saw it just before."""
+    """The machine's uptime, and the state as the leader of `term` saw it just before."""
 
     term: int
     revision: int
     clock_ms: int
-    at: datetime
+    uptime_ms: int
 
 
 class DelayDuty:
     """The duty that shortens the waits of delayed tasks after the leader was suspended, as a laptop is overnight.
 
-    A leader that wakes up still leads, so there is no new term in which `BeginDuty` would do this.
+    A leader that wakes up still leads, so there is no new term in which `BeginDuty` would do this. The
+    time is measured by the machine's uptime, so that a jump of the wall clock cannot make a task run early.
     """
 
-    def __init__(self, replica: Replica, status: Status, submit: Submit, barrier: ReadBarrier) -> None:
+    def __init__(
+        self,
+        replica: Replica,
+        status: Status,
+        submit: Submit,
+        barrier: ReadBarrier,
+        uptime_ms: Callable[[], int] = _uptime_ms,
+    ) -> None:
         self._replica = replica
         self._status = status
         self._submit = submit
         self._barrier = barrier
+        self._uptime_ms = uptime_ms
         self._last: _Reading | None = None
 
     def step(self) -> bool:
@@ -47,25 +62,24 @@ class DelayDuty:
             self._last = None
             return False
         revision, clock_ms = self._replica.read(lambda state: (state.revision, state.clock_ms))
-        reading = _Reading(status.term, revision, clock_ms, database_now())
-        last = self._last
-        if last and last.term == status.term and _missed_ms(last, reading.at, clock_ms) >= UNCOUNTED_MS_MIN:
-            self._make_up(last, reading.at)
-        self._last = reading
+        last, uptime_ms = self._last, self._uptime_ms()
+        if last and last.term == status.term and _missed_ms(last, uptime_ms, clock_ms) >= UNCOUNTED_MS_MIN:
+            self._make_up(last, uptime_ms)
+        self._last = _Reading(status.term, revision, clock_ms, uptime_ms)
         return False
 
-    def _make_up(self, last: _Reading, now: datetime) -> None:
-        # Read the clock again: it runs on while PostgreSQL is slow to answer, or another node leads.
+    def _make_up(self, last: _Reading, uptime_ms: int) -> None:
+        # Catch up first, because another node may have led and advanced the logical clock meanwhile.
         self._barrier()
         with self._replica.reading() as state:
-            missed_ms, waits_ms = _missed_ms(last, now, state.clock_ms), remaining_waits_ms(state)
+            missed_ms, waits_ms = _missed_ms(last, uptime_ms, state.clock_ms), remaining_waits_ms(state)
         if missed_ms >= UNCOUNTED_MS_MIN:
             waits_ms = waits_unchanged_by(waits_ms, self._replica.events_after(last.revision))
             shorten_waits(self._submit, waits_ms, missed_ms)
 
 
-def _missed_ms(last: _Reading, now: datetime, clock_ms: int) -> int:
-    return (now - last.at) // timedelta(milliseconds=1) - (clock_ms - last.clock_ms)
+def _missed_ms(last: _Reading, uptime_ms: int, clock_ms: int) -> int:
+    return (uptime_ms - last.uptime_ms) - (clock_ms - last.clock_ms)
 
 
 def shorten_waits(submit: Submit, waits_ms: dict[str, int], passed_ms: int) -> None:
