@@ -2081,16 +2081,24 @@ def _has_unread_notification(transcript: Path) -> bool:
 
     Claude Code omits such work from `background_tasks`, and tells the model only after the Stop hook. The one
     sign of it is an entry in the transcript. Its format is not documented, so `bench.assistants` checks it.
+
+    The entry waits in a queue, possibly behind a message that the user typed. Any input that is not from the
+    front of that queue counts as emptying it, so that a lost notification cannot hold up later turns.
     """
+    queue: list[str] = []
+    taken: list[str] = []
     with contextlib.suppress(OSError), transcript.open("rb") as file:
         file.seek(max(0, transcript.stat().st_size - TRANSCRIPT_TAIL_BYTES))
-        for entry, _ in map(_parse, reversed(file.readlines())):
-            operation, content = entry.get("operation"), str(entry.get("content"))
-            if entry.get("type") == "user" or operation in ("dequeue", "remove"):
-                return False
-            if operation == "enqueue" and content.startswith("<task-notification>"):
-                return True
-    return False
+        for entry, _ in map(_parse, file):
+            operation, message = entry.get("operation"), entry.get("message")
+            text = message.get("content") if isinstance(message, dict) else None
+            if operation == "enqueue":
+                queue.append(str(entry.get("content")))
+            elif operation == "dequeue":
+                taken, queue = queue[:1], queue[1:]
+            elif operation == "remove" or (entry.get("type") == "user" and text not in taken):
+                queue = []
+    return any(content.startswith("<task-notification>") for content in queue)
 
 
 def report_ended_claims(

@@ -2590,6 +2590,12 @@ def test_stop_hook_completes_nothing_while_background_tasks_run(server, agent):
 
 TOOL_RESULT = {"type": "user", "message": {"role": "user", "content": [{"type": "tool_result"}]}}
 QUEUED = {"type": "queue-operation", "operation": "enqueue", "content": "<task-notification>\n<task-id>b1"}
+TYPED = QUEUED | {"content": "How is it going?"}
+
+
+def delivery_of(queued):
+    message = {"role": "user", "content": queued["content"]}
+    return [{"type": "queue-operation", "operation": "dequeue"}, {"type": "user", "message": message}]
 
 
 @pytest.mark.parametrize(
@@ -2599,6 +2605,9 @@ QUEUED = {"type": "queue-operation", "operation": "enqueue", "content": "<task-n
         pytest.param([TOOL_RESULT, QUEUED, QUEUED | {"operation": "remove"}], 1, id="delivered"),
         pytest.param([QUEUED, TOOL_RESULT], 1, id="lost earlier"),
         pytest.param([TOOL_RESULT, QUEUED | {"content": "/exit"}], 1, id="typed by the user"),
+        pytest.param([TYPED, QUEUED, *delivery_of(TYPED)], 0, id="behind a question"),
+        pytest.param([TYPED, QUEUED, *delivery_of(TYPED), *delivery_of(QUEUED)], 1, id="after a question"),
+        pytest.param([QUEUED, QUEUED, TYPED, *delivery_of(TYPED)], 1, id="lost before a question"),
     ],
 )
 def test_stop_hook_completes_nothing_before_the_assistant_hears_that_background_work_ended(
