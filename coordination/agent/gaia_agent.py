@@ -2113,16 +2113,25 @@ def report_ended_claims(
     untold = [] if "agent_id" in hook_input else state.get("untold", [])
     lost = sorted(set(untold).difference(state.get("claims", {})).union(ended))
     notices = [f"GAIA: your claim on task {task_id} has ended. Stop working on it." for task_id in lost]
-    # A fork remembers the tasks of the original, but its input does not say which conversation that was.
-    if hook_input.get("source") == "fork" and not state.get("claims"):
-        notices.append(FORK_NOTICE)
+    notices += fork_notices(state, hook_input)
     # A new conversation with a fixed session name knows nothing of its predecessor's tasks.
     if notices and hook_input.get("source") not in ("startup", "clear"):
-        output = {"hookEventName": event, "additionalContext": "\n".join(notices)}
-        sys.stdout.write(json.dumps({"hookSpecificOutput": output}) + "\n")  # `Printer` would hide a failure
+        output = output_for_model(event, notices)
+        sys.stdout.write(json.dumps(output) + "\n")  # `Printer` would hide a failure
         sys.stdout.flush()
     if untold:
         state_file.mark_told(untold)
+
+
+def fork_notices(state: dict[str, Any], hook_input: dict[str, Any]) -> list[str]:
+    """Return the notice for a fork, which remembers the tasks of a conversation that its input does not name."""
+    return [FORK_NOTICE] if hook_input.get("source") == "fork" and not state.get("claims") else []
+
+
+def output_for_model(event: str, notices: list[str]) -> dict[str, Any]:
+    """Return the part of a hook's output that shows `notices` to the model; empty if there are none."""
+    output = {"hookEventName": event, "additionalContext": "\n".join(notices)}
+    return {"hookSpecificOutput": output} if notices else {}
 
 
 def conversation_of(session_id: str) -> str:
@@ -2985,6 +2994,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         return DONE  # `run` started this assistant, and manages its session and task
     if not arguments.url and arguments.event != "SessionStart":
         return DONE  # the missing URL was already reported at SessionStart
+    despite_failure: dict[str, Any] = {}
     try:
         hook_input, _ = _parse(b"" if sys.stdin.isatty() else sys.stdin.buffer.read())
         if arguments.event == "Stop" and will_resume(hook_input):
@@ -3002,6 +3012,9 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         session = Session(client, StateFile(state_folder(), client.url, name), name)
         if arguments.event == "SessionStart":
             session.state_file.await_sign_off(HOOK_TIMEOUT_S)
+            # No later hook knows that the conversation is a fork.
+            notices = fork_notices(session.state_file.read(), hook_input)
+            despite_failure = output_for_model(arguments.event, notices)
         ended = on_hook(session, arguments.event, arguments)
         if arguments.event in ("SessionStart", *POST_TOOL_EVENTS):
             report_ended_claims(session.state_file, ended, arguments.event, hook_input)
@@ -3010,7 +3023,7 @@ def perform_hook(arguments: argparse.Namespace, printer: Printer) -> int:
         # Tool hooks run too often to show a failure that may pass by itself.
         needs_the_user = isinstance(error, AgentError) and error.code in (DENIED, REFUSED)
         if needs_the_user or arguments.event not in POST_TOOL_EVENTS:
-            printer.line(json.dumps({"systemMessage": f"GAIA: {error}"}))
+            printer.line(json.dumps({"systemMessage": f"GAIA: {error}", **despite_failure}))
     return DONE
 
 

@@ -2184,6 +2184,16 @@ def test_forked_conversation_is_told_that_it_holds_none_of_the_earlier_claims(se
     assert "claimed before the fork" in json.loads(told)["hookSpecificOutput"]["additionalContext"]
 
 
+def test_fork_is_told_that_it_holds_no_claims_even_if_it_cannot_register(server, agent):
+    """No later hook knows that the conversation is a fork."""
+    server.on("POST sessions", page(502))
+
+    (told,) = converse(agent, "hook SessionStart --retry-s 0", given='{"source": "fork"}')
+
+    assert "claimed before the fork" in json.loads(told)["hookSpecificOutput"]["additionalContext"]
+    assert json.loads(told)["systemMessage"].startswith("GAIA: ")
+
+
 def test_fork_that_shares_a_named_session_is_not_told_to_drop_its_claims(agent, cancelled):
     assert converse(agent, "hook SessionStart", given='{"source": "fork"}') == [""]
 
