@@ -3,7 +3,7 @@
 import pytest
 
 from coordination.errors import OutcomeUnknown
-from coordination.machine.commands import PolicySet, TaskEnqueue, TaskSpec, Tick
+from coordination.machine.commands import PolicySet, TaskEnqueue, TaskSpec, TaskUpdate, Tick
 from coordination.machine.policy import Policy
 from coordination.node.duties.delays import DelayDuty
 from tests.coordination.duties import Log, begun, status
@@ -22,14 +22,22 @@ class Leader(Log):
         self.delay("tonight", hours=2)
         self.delay("tomorrow", hours=24)
         self.unapplied: list[Tick] = []
+        self.meanwhile: list[TaskUpdate] = []
         self.duty = DelayDuty(
             self.replica,
             lambda: status(term=self.term),
-            self.submit,
+            self.submit_for_duty,
             lambda: self.submit(self.unapplied),
             lambda: self.uptime_ms,
         )
         self.duty.step()
+
+    def submit_for_duty(self, commands):
+        """Apply the duty's commands, and after its first ones those that a client has sent `meanwhile`."""
+        outcomes = self.submit(commands)
+        while self.meanwhile:
+            self.submit([self.meanwhile.pop()])
+        return outcomes
 
     def delay(self, task_id: str, *, hours: int) -> None:
         self.submit([TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="x"), delay_ms=hours * HOUR_MS)])
@@ -67,6 +75,19 @@ def test_suspension_is_made_up_for_by_the_next_step_if_the_log_fails(leader):
     leader.duty.step()
 
     assert leader.hours_left() == {"tonight": 0, "tomorrow": 16}
+
+
+@pytest.mark.parametrize("hours", [48, 0], ids=["postponed", "run now"])
+def test_delay_that_is_changed_while_others_are_being_shortened_stays_as_it_was_set(
+    leader, monkeypatch, hours
+):
+    monkeypatch.setattr("coordination.node.duties.delays.UPDATES_MAX", 1)
+    leader.uptime_ms += HOUR_MS
+    leader.meanwhile = [TaskUpdate(task_id="tomorrow", delay_ms=hours * HOUR_MS)]
+
+    leader.duty.step()
+
+    assert leader.hours_left() == {"tonight": 1, "tomorrow": hours}
 
 
 def test_time_that_the_logical_clock_has_counted_is_not_taken_off_again(leader):

@@ -12,8 +12,8 @@ from coordination.machine.policy import Policy
 from coordination.machine.state import State
 from coordination.node.duties.delays import (
     UNCOUNTED_MS_MIN,
-    remaining_waits_ms,
     shorten_waits,
+    wait_ends_ms,
     waits_unchanged_by,
 )
 from coordination.node.duties.leading import ACTOR, ReadBarrier, Status, Submit, leads
@@ -126,8 +126,8 @@ class BeginDuty:
         with self._replica.reading() as state:
             revision, policy, has_begun = state.revision, state.policy, state.has_begun
             passed_ms = rows.clock_ms - state.clock_ms
-            waits_ms = remaining_waits_ms(state)
-        waits_ms = waits_unchanged_by(waits_ms, self._replica.events_after(rows.revision))
+            ends_ms = wait_ends_ms(state)
+        ends_ms = waits_unchanged_by(ends_ms, self._replica.events_after(rows.revision))
         if watermark is not None and (not has_begun or watermark.is_foreign_to(status.cluster_id)):
             self._reservation.acquire(watermark, status.term)  # it may have lapsed since an earlier attempt
         projected_revision = watermark.revision if watermark is not None else 0
@@ -144,7 +144,7 @@ class BeginDuty:
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)
         if passed_ms >= UNCOUNTED_MS_MIN:
-            shorten_waits(self._submit, waits_ms, passed_ms)
+            shorten_waits(self._replica, self._submit, ends_ms, rows.clock_ms)
         self._done_in_term = status.term
         log.info("term_begun", extra={"term": status.term, "node": status.node_id})
 

@@ -72,34 +72,39 @@ class DelayDuty:
         # Catch up first, because another node may have led and advanced the logical clock meanwhile.
         self._barrier()
         with self._replica.reading() as state:
-            missed_ms, waits_ms = _missed_ms(last, uptime_ms, state.clock_ms), remaining_waits_ms(state)
+            clock_ms, ends_ms = state.clock_ms, wait_ends_ms(state)
+        missed_ms = _missed_ms(last, uptime_ms, clock_ms)
         if missed_ms >= UNCOUNTED_MS_MIN:
-            waits_ms = waits_unchanged_by(waits_ms, self._replica.events_after(last.revision))
-            shorten_waits(self._submit, waits_ms, missed_ms)
+            ends_ms = waits_unchanged_by(ends_ms, self._replica.events_after(last.revision))
+            shorten_waits(self._replica, self._submit, ends_ms, clock_ms + missed_ms)
 
 
 def _missed_ms(last: _Reading, uptime_ms: int, clock_ms: int) -> int:
     return (uptime_ms - last.uptime_ms) - (clock_ms - last.clock_ms)
 
 
-def shorten_waits(submit: Submit, waits_ms: dict[str, int], passed_ms: int) -> None:
-    """Take `passed_ms` off each of these waits."""
-    updates = [
-        TaskUpdate(task_id=task_id, delay_ms=max(0, wait_ms - passed_ms), actor=ACTOR)
-        for task_id, wait_ms in waits_ms.items()
-    ]
-    for start in range(0, len(updates), UPDATES_MAX):
-        submit(updates[start : start + UPDATES_MAX])
+def shorten_waits(replica: Replica, submit: Submit, ends_ms: dict[str, int], now_ms: int) -> None:
+    """Shorten each wait to what would be left of it if the logical clock showed `now_ms`.
+
+    `ends_ms` is from `wait_ends_ms`. A wait that has been changed since, perhaps by a client, is left alone.
+    """
+    waits = list(ends_ms.items())
+    for start in range(0, len(waits), UPDATES_MAX):
+        with replica.reading() as state:
+            updates = [
+                TaskUpdate(task_id=task_id, delay_ms=max(0, end_ms - now_ms), actor=ACTOR)
+                for task_id, end_ms in waits[start : start + UPDATES_MAX]
+                if task_id in state.tasks and state.tasks[task_id].run_after_ms == end_ms
+            ]
+        submit(updates)
 
 
-def remaining_waits_ms(state: State) -> dict[str, int]:
-    """Return the remaining wait of each delayed task, by task id."""
-    return {
-        task.task_id: task.run_after_ms - state.clock_ms for task in state.tasks.values() if task.run_after_ms
-    }
+def wait_ends_ms(state: State) -> dict[str, int]:
+    """Return when the wait of each delayed task ends on the logical clock, by task id."""
+    return {task.task_id: task.run_after_ms for task in state.tasks.values() if task.run_after_ms}
 
 
-def waits_unchanged_by(waits_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
+def waits_unchanged_by(ends_ms: dict[str, int], later: list[Recorded] | None) -> dict[str, int]:
     """Return the waits that no event in `later` has set, since those may be new or already shortened.
 
     If the events are no longer available (`later` is None), return none: a task may run late, but never
@@ -112,4 +117,4 @@ def waits_unchanged_by(waits_ms: dict[str, int], later: list[Recorded] | None) -
         for recorded in later
         if isinstance(recorded.event, TaskEnqueued | TaskRequeued | TaskUpdated)
     }
-    return {task_id: wait_ms for task_id, wait_ms in waits_ms.items() if task_id not in set_later}
+    return {task_id: end_ms for task_id, end_ms in ends_ms.items() if task_id not in set_later}
