@@ -193,6 +193,33 @@ def test_idle_alert_is_still_raised_after_a_mistaken_lesson_is_overridden(room, 
     assert alerts_of(room) == [("p1", "pause", "new")]
 
 
+@pytest.mark.parametrize("is_helped", [False, True])
+def test_card_keeps_up_with_a_struggle_that_a_mistaken_lesson_took_away_for_a_minute(
+    room, science, alice, charlie, is_helped
+):
+    """The event in science ends the one in 7B, where the same episode goes on once the student is back."""
+    begin = ago(minutes=30)
+    maths = Lesson(room, begin).answers("p1", "-" * 8, every_s=10, item="8")
+    mistaken = Lesson(science, begin).answers("p1", "-" * 6, begin_s=85, every_s=10, item="8")
+    maths.answers("p1", "-" * 28, begin_s=145, every_s=10, item="8")
+    clock = Clock(begin)
+    worker, store = worker_at(clock), arriving(maths.rows + mistaken.rows)
+    run_until(worker, clock, maths.at(80), step_s=20, before_step=store)
+    alert = room.alerts.get(alert_type="accuracy")
+    if is_helped:
+        services.helped(alert.pk, who=alice, category="explained", now=clock.now)
+    services.begin_lesson(science.pk, who=charlie, now=clock.now)
+    run_until(worker, clock, maths.at(140), step_s=20, before_step=store)
+    assert science.alerts.filter(alert_type="accuracy").exists()
+
+    services.begin_lesson(room.pk, who=alice, now=clock.now)
+    run_until(worker, clock, maths.at(420), step_s=40, before_step=store)
+
+    alert = room.alerts.get(alert_type="accuracy")
+    assert (alert.state, alert.severity) == ("new", "critical")
+    assert alert.details["reason"] == "36 wrong answers in a row on item 8"
+
+
 @pytest.mark.parametrize("since", ["it was ended", "the next one began"])
 def test_why_no_alert_explains_that_the_student_was_in_another_lesson(room, science, alice, charlie, since):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))

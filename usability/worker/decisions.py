@@ -321,10 +321,7 @@ def _write_episode(
     closed = (
         _resume_event(rows, event, decision) if event is not None and isinstance(decision, Held) else None
     )
-    # An event in the student's other classroom may have ended this one. A repeated help request must get
-    # through even so.
-    is_over = event is not None and event.ended_at is not None and episode.family != SignalFamily.HELP
-    if is_over or (event is not None and _is_written(episode, event)):
+    if event is not None and (_is_over(rows, episode, event) or _is_written(episode, event)):
         return False
     details = details_of(decision)
     if event is None:
@@ -339,6 +336,20 @@ def _write_episode(
     if closed is not None:
         _close_like(rows.alerts[_alert_id(decision)], closed)
     return True
+
+
+def _is_over(rows: DecidedRows, episode: Episode, event: FrustrationEvent) -> bool:
+    """Return whether the event has ended, and the episode's changes must no longer reach its alert.
+
+    An event in the student's other classroom may have ended this one. A repeated help request must get through
+    even so, and so must a struggle that goes on here after the student has come back.
+    """
+    if event.ended_at is None or episode.family == SignalFamily.HELP:
+        return False
+    alert = rows.alerts.get(alert_id_of(episode.id))
+    if alert is None or alert.how_it_ended is not None:
+        return True
+    return all(moment_of(uuid.UUID(one)) <= event.ended_at for one in _observation_ids(episode))
 
 
 def _is_written(episode: Episode, event: FrustrationEvent) -> bool:
