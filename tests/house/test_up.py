@@ -382,9 +382,10 @@ def test_command_that_loses_its_database_shows_a_traceback_only_on_request(optio
     assert "terminating connection" in done.stderr
 
 
-def test_command_without_a_database_says_to_start_the_system(data: Path) -> None:
-    """`up` advises this command, and people stop `up` to get their terminal back for it."""
-    command = [sys.executable, "manage.py", "createsuperuser", "--noinput", "--username=ada"]
+@pytest.mark.parametrize("arguments", ["createsuperuser --noinput --username=ada", "migrate"])
+def test_command_without_a_database_says_to_start_the_system(data: Path, arguments: str) -> None:
+    """`up` advises `createsuperuser`, and people stop `up` to get their terminal back for it."""
+    command = [sys.executable, "manage.py", *arguments.split()]
     environment = inherited() | {"GAIA_DATA_DIR": str(data)}
 
     done = subprocess.run(
