@@ -512,6 +512,7 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     an earlier run. Raises SettingError.
     """
     _load_file(folder / ".env")
+    clear_libpq_variables()
     data_dir = folder / (os.environ.get("GAIA_DATA_DIR") or ".gaia")
     left_by_up = _settings_from_up(data_dir) if after_up else {}
     values: dict[str, Any] = {}

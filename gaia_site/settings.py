@@ -12,7 +12,6 @@ from gaia_site.database.watched import WatchedConnection
 BASE_DIR = Path(__file__).resolve().parent.parent
 GAIA = env.load(BASE_DIR)
 """The typed settings that came from the environment, such as `settings.GAIA.session_lease_timeout_ms`."""
-env.clear_libpq_variables()
 
 SECRET_KEY = GAIA.secret_key or ""  # Django raises if an empty key is ever used
 DEBUG = GAIA.debug

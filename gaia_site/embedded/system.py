@@ -232,6 +232,8 @@ class System:
         own = self._data.secrets()
         return {
             **os.environ,
+            # We have read .env already. A child that read it again would take its PGPORT for our server's.
+            "PYTHON_DOTENV_DISABLED": "1",
             "PYTHONUNBUFFERED": "1",
             "DJANGO_SETTINGS_MODULE": "gaia_site.settings",
             "GAIA_DATA_DIR": str(self._data.path),

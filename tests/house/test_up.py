@@ -334,6 +334,28 @@ def test_up_ignores_inherited_libpq_variables(up: Callable[..., Up]) -> None:
     assert status_of(f"{system.url}/readyz") == 200
 
 
+def test_libpq_variables_in_the_env_file_reach_neither_up_nor_its_children(tmp_path: Path) -> None:
+    """The children are given the embedded server's address as DATABASE_URL, which makes such variables apply."""
+    (tmp_path / ".env").write_text("PGPORT=5433\nXAPI_KEPT=2d\n")
+    load = f"""
+import os, pathlib, gaia_site.env
+found = gaia_site.env.load(pathlib.Path({str(tmp_path)!r}))
+print(os.environ.get("PGPORT"), found.xapi_kept_ms // 86_400_000, flush=True)
+"""
+    start_a_child = f"""
+import subprocess, sys
+from gaia_site.embedded import system
+up = system.System(found, folder=pathlib.Path.cwd(), console=None)
+up._data.make()
+up._addresses = system._Addresses("postgresql:///gaia", "redis://127.0.0.1:9/0")
+subprocess.run([sys.executable, "-c", {load!r}], env=up._child_environment("web"), check=True)
+"""
+
+    said = subprocess.check_output([sys.executable, "-c", load + start_a_child], cwd=ROOT, env=inherited())
+
+    assert said.splitlines() == [b"None 2", b"None 2"]
+
+
 def test_up_waits_as_long_as_postgres_is_recovering(data: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Replaying the log after a power cut can take minutes, and an interrupted replay starts over."""
     DataFolder(data).make()
