@@ -160,7 +160,7 @@ class DataFolder:
         return {name: remembered[name] for name in names}
 
     def members(self) -> set[str]:
-        """Return the ids of the nodes stored here that are cluster members.
+        """Return the ids of the nodes stored here that are cluster members, or were until they were removed.
 
         The cluster needs a majority of them, whatever NODES says.
         """

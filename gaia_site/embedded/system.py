@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 import urllib3
 
+from coordination.log.client import NodeClient
 from gaia_site.embedded import given, postgres, redis
 from gaia_site.embedded.account import Account, choose_account, socket_folder
 from gaia_site.embedded.binaries import EmbeddedServerError
@@ -315,16 +316,30 @@ class System:
         print_line()
 
     def _membership_advice(self) -> Iterator[str]:
-        """Yield instructions for the operator if the stored cluster's members do not match NODES."""
+        """Yield instructions for the operator if the cluster's members do not match NODES."""
+        members = self._members()
+        if not members:
+            return
         command = ".venv/bin/python manage.py cluster"
-        if len(self._nodes) > self._settings.nodes:
-            yield f"{len(self._nodes)} nodes are running, not {self._settings.nodes}: the existing cluster has that many"
-            last = self._nodes[-1].node_id
+        if len(members) > self._settings.nodes:
+            yield f"{len(self._nodes)} nodes are running, not {self._settings.nodes}: the existing cluster has {len(members)} members"
+            last = max(members)
             yield f"    to remove one: run `{command} remove {last}`, stop GAIA, and delete {self._data.path / 'nodes' / last}"
-        members = self._old_members | self._data.members()
-        for node in self._nodes if self._old_members else ():
+        for node in self._nodes:
             if node.node_id not in members:
-                yield f"{node.node_id} is running but is not a member yet; to add it: `{command} add {node.node_id} {node.raft}`"
+                was_member = node.node_id in self._old_members
+                why = "was removed from the cluster" if was_member else "is running but is not a member yet"
+                yield f"{node.node_id} {why}; to add it: `{command} add {node.node_id} {node.raft}`"
+
+    def _members(self) -> set[str]:
+        """Return the ids of the members as the leader knows them, or nothing if no leader responds.
+
+        The data folders cannot tell, because a removed node's folder still looks like a member's.
+        """
+        secret = self._settings.cluster_secret or self._data.secrets().cluster_secret
+        statuses = NodeClient([node.url for node in self._nodes], secret).status_of_each().values()
+        leaders = [status for status in statuses if status and status["role"] == "leader"]
+        return {member["id"] for leader in leaders for member in leader["members"]}
 
     def _write_run_file(self) -> None:
         """Write `run.json`, which lists the running parts for operators, tests and the next start."""

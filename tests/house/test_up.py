@@ -314,6 +314,15 @@ def test_second_system_runs_alongside_and_keeps_its_three_nodes_on_restart(
     assert len(other.pids("node")) == 3
     eventually(lambda: "3 nodes are running, not 1" in "\n".join(other.lines), "that", 5, other.lines)
 
+    remove = [sys.executable, "manage.py", "cluster", "remove", "node-1"]
+    subprocess.run(remove, cwd=ROOT, env=inherited() | {"GAIA_DATA_DIR": str(other.data)}, check=True)
+    other.send(signal.SIGTERM)
+    assert other.wait_for_end() == 0
+    other = up(NODES="2").wait_until_ready()
+    eventually(lambda: "Ctrl-C stops it" in "\n".join(other.lines), "the banner's end", 5, other.lines)
+    assert "node-1 was removed from the cluster" in "\n".join(other.lines)
+    assert "to remove one" not in "\n".join(other.lines)
+
 
 def test_up_becomes_ready_with_custom_allowed_hosts(up: Callable[..., Up]) -> None:
     system = up(ALLOWED_HOSTS="gaia.example").wait_until_ready()
