@@ -308,10 +308,17 @@ def _cached_entry(prefix: str) -> _CacheEntry | None:
     return _cache.get(prefix) or _negative_cache.get(prefix)
 
 
+class KeysUnavailable(Problem):
+    """A key cannot be checked, because the database is away and the cache has nothing recent enough."""
+
+    def __init__(self) -> None:
+        super().__init__("overloaded", "Keys cannot be checked: the database is not available.")
+
+
 def _stale_entry(prefix: str, error: Exception) -> _CacheEntry:
     entry = _cached_entry(prefix)
     if entry is None or entry.is_too_stale(time.monotonic()):
-        raise Problem("overloaded", "Keys cannot be checked: the database is not available.") from error
+        raise KeysUnavailable from error
     return entry
 
 

@@ -19,6 +19,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 from django.conf import settings
+from django.db import Error as DatabaseError
 from django.http import HttpResponse
 from django.http.request import split_domain_port, validate_host
 from django.template.loader import render_to_string
@@ -39,7 +40,7 @@ from gaia_site.api.bodies import (
     unreadable,
 )
 from gaia_site.api.endpoint import shared_serializer
-from gaia_site.keys import Principal, bearer, end_of_key, principal_of_async
+from gaia_site.keys import KeysUnavailable, Principal, bearer, end_of_key, principal_of_async
 from gaia_site.models import Scope as KeyScope
 from gaia_site.problems import (
     API_PREFIXES,
@@ -142,6 +143,7 @@ class Route:
       client. If so, it is cancelled when the client disconnects.
     - `only_short`: it handles only a single JSON object of up to SHORT_BYTES, and the Django view handles
       other bodies.
+    - `on_database_error`: called when a database error ends a request, even one in the check of its key.
     """
 
     method: str
@@ -155,6 +157,7 @@ class Route:
     waits: Callable[[bytes], bool] = lambda _: False
     grants: Callable[[bytes], bool] = lambda _: False
     only_short: bool = False
+    on_database_error: Callable[[], None] = lambda: None
 
     @property
     def pattern(self) -> re.Pattern[str]:
@@ -266,6 +269,8 @@ class Hot:
         except ClientGone:
             return
         except Exception as error:  # noqa: BLE001  any error must become a response
+            if isinstance(error, DatabaseError | KeysUnavailable):
+                route.on_database_error()
             problem = from_exception(error)
             if problem.status == 401 and route.is_open_to_pages:
                 extra |= await cors.refusal_headers_async(headers.get("origin"))

@@ -23,8 +23,9 @@ from gaia_site.database.watched import DatabaseUnresponsive, WatchedConnection
 from gaia_site.embedded import processes
 from gaia_site.embedded.servers import servers_in
 from gaia_site.keys import revoke_key
-from tests.api.live import Caller, Web
+from tests.api.live import Caller, Web, gauge
 from tests.folders import server_folder
+from tests.ingest.senders import metric
 from tests.polling import eventually
 from tests.relay import Relay
 
@@ -148,6 +149,7 @@ def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(
     session = site.session(name("s"))
     beat = f"sessions/{session['session_name']}/heartbeat", {"lease_token": session["lease_token"]}
     _, of_app = site.disposable_key("metrics:write", app_name="fractions")
+    _, not_cached = site.disposable_key("metrics:write", app_name="fractions")
     with closing(Web(site.cluster, DATABASE_URL=relay.url).start()) as web, ThreadPoolExecutor(40) as pool:
         admin, writer = Caller(web.url, site.secrets["admin"]), Caller(web.url, of_app)
         calls = [
@@ -170,6 +172,10 @@ def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(
         assert all("Retry-After" in answer.headers for answer in answers)
         assert admin("GET", "/readyz", timeout_s=4).json()["missing"] == ["database"]
         assert admin("POST", *beat).status == 200
+        # GaiaIngestFails depends on this count, although these batches are refused before any commit is tried.
+        for sender in (writer, Caller(web.url, not_cached)):
+            assert sender("POST", "usability/metrics", [metric(app_name="fractions")]).status == 503
+        assert gauge(web.url, 'gaia_ingest_failures_total{why="lookup"}') == 2
 
         relay.flowing.set()
         eventually(lambda: all(call().status < 500 for call in calls[:6]), what="answers again")

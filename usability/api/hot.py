@@ -9,7 +9,7 @@ from gaia_site.database.background import in_database
 from gaia_site.models import Scope
 from usability import selectors, services
 from usability.api.apps import HelpRequestState, NewSessionTokenSerializer, SessionTokens
-from usability.ingest import endpoint
+from usability.ingest import buffer, endpoint
 
 
 def routes() -> tuple[Route, ...]:
@@ -29,6 +29,8 @@ def routes() -> tuple[Route, ...]:
             is_open_to_pages=True,
             yields_to_django=False,
             keeps_answers=False,
+            # In an outage, a batch fails when its key, types or classes are looked up, and never reaches a commit.
+            on_database_error=buffer.FAILURES.labels("lookup").inc,
         ),
         Route(
             method="GET",
