@@ -28,6 +28,17 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])', eval_time: 40m, exp_samples: []}
 
+  - name: a burst of server errors that is over within two minutes fires no alert
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="200"}', values: 0+100x9 900+100x10}
+      - {series: 'gaia_http_requests_total{job="gaia-web", status="503"}', values: 0+0x9 150 300+0x9}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
+
   - name: no process is running
     interval: 1m
     promql_expr_test:

@@ -27,9 +27,9 @@ groups:
         annotations: {summary: No web process answers.}
       - alert: GaiaServerErrors
         expr: >-
-          sum(rate(gaia_http_requests_total{job="gaia-web", status=~"5.."}[5m]))
-          / sum(rate(gaia_http_requests_total{job="gaia-web"}[5m])) > 0.05
-        for: 5m
+          sum(rate(gaia_http_requests_total{job="gaia-web", status=~"5.."}[2m]))
+          / sum(rate(gaia_http_requests_total{job="gaia-web"}[2m])) > 0.05
+        for: 5m # well above the window, or a short burst would fire this minutes after it has ended
         labels: {severity: critical}
         annotations: {summary: More than 5 % of HTTP responses are server errors (5xx).}
       - alert: GaiaIngestFails
