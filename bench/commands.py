@@ -1,10 +1,10 @@
-"""Throughput of each agent command over HTTP, one command per request, against one durable node.
+"""Throughput of each agent command over HTTP, one command per request, against durable nodes.
 
 Sessions register and send heartbeats, and tasks and locks go through their life cycles. Failing a task is not
 measured, because a session that reports several failures in a row loses its tasks. Goal: 2,000/s from 8 to 64
 connections.
 
-Run: python -m bench.commands [--keyed] [--connections 64] [--calls 2000] [--runs 3]
+Run: python -m bench.commands [--keyed] [--connections 64] [--nodes 1] [--calls 2000] [--runs 3]
 """
 
 from __future__ import annotations
@@ -91,17 +91,26 @@ async def measure(url: str, key: str, options: argparse.Namespace) -> None:
     for connection in connections:
         connection.close()
     for verb, values in rates.items():
-        report("commands", verb.replace("_", " "), values, "1/s", connections=callers, keyed=options.keyed)
+        report(
+            "commands",
+            verb.replace("_", " "),
+            values,
+            "1/s",
+            connections=callers,
+            keyed=options.keyed,
+            nodes=options.nodes,
+        )
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--keyed", action="store_true")
     parser.add_argument("--connections", type=int, default=64)
+    parser.add_argument("--nodes", type=int, default=1)
     parser.add_argument("--calls", type=int, default=2_000)
     parser.add_argument("--runs", type=int, default=3)
     options = parser.parse_args()
-    with running_system() as (_, demo):
+    with running_system(NODES=str(options.nodes)) as (_, demo):
         uvloop.run(measure(demo["url"], demo["keys"]["agent"], options))
 
 
