@@ -342,17 +342,18 @@ class _Planner:
         School systems keep a leaver's disabled record for years. Importing it would bring back the name that
         retention has deleted.
         """
-        is_complete = self.roster.users.mode == self.roster.enrollments.mode == "bulk"
-        staying = enrolled | {
+        users, enrollments = self.roster.users, self.roster.enrollments
+        deleted = {key for key, user in users.rows.items() if user.is_deleted}
+        if not users.mode == enrollments.mode == "bulk":
+            return deleted
+        disabled = {key for key, user in users.rows.items() if not user.is_enabled} - enrolled
+        rows = (row for row in enrollments.rows.values() if row.user in disabled and not row.is_deleted)
+        starting_later = {
             row.user
-            for row in self.roster.enrollments.rows.values()
-            if not row.is_deleted and (begin := self._begin_of(row)) and begin > self._today_in(row.classroom)
+            for row in rows
+            if (begin := self._begin_of(row)) and begin > self._today_in(row.classroom)
         }
-        return {
-            key
-            for key, user in self.roster.users.rows.items()
-            if user.is_deleted or (is_complete and not user.is_enabled and key not in staying)
-        }
+        return deleted | (disabled - starting_later)
 
     def _check_newcomers(
         self, pupils: list[User], known: dict[str, Student], at_school: dict[tuple[str, str], str]
@@ -468,7 +469,7 @@ class _Planner:
         places = (
             Enrollment.objects.current().filter(student__student_id__any=students).exclude(sourced_id=None)
         )
-        placed = set(places.values_list("student_id", flat=True))
+        placed = set(places.values_list("student_id", flat=True)) if users.mode == "delta" else set()
         named = self.scope | {org for user in users.rows.values() for org in user.orgs}
 
         def is_vacated(stored: Student) -> bool:
