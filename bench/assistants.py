@@ -218,7 +218,7 @@ def its_hooks_wait_until_it_has_seen_a_background_claim(trial: Trial) -> None:
         yield "Bash", {"command": claim, "run_in_background": True}
         (trial.project / "answering").touch()
         eventually(lambda: trial.task()["claimed_by"], "a claim")
-        time.sleep(2)  # a model takes its time to answer
+        time.sleep(2)  # the command must also exit, and Claude Code notice that, before the model answers
         yield "I am waiting for a task."
         yield trial.shell(f"{AGENT} complete {trial.task_id} --result 3")
 
