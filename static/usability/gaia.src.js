@@ -557,9 +557,8 @@
     place = {};
   }
 
-  /** Set the current item and skill, to which later metrics are attributed. */
+  /** Set the current item and skill, to which later metrics are attributed. This may come before `init`. */
   function item(id, skill) {
-    if (!run) return;
     fold();
     place = { item: id, skill };
   }

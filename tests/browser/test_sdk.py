@@ -359,6 +359,31 @@ def test_app_events_are_stored_with_valid_known_metadata_only(app: AppSite, cont
     }
 
 
+def test_item_that_is_set_before_init_applies_until_stop(app: AppSite, context: BrowserContext) -> None:
+    """React runs the effect of an exercise before that of the app around it."""
+    student = pupil()
+    page = app.open(context, pupil(), auto=False)
+
+    page.evaluate(
+        """(options) => {
+          GAIA.stop();
+          GAIA.item("item-9", "decimals");
+          GAIA.init(options);
+          GAIA.attempt({ correct: true });
+          GAIA.init(options);
+          GAIA.attempt({ correct: false });
+        }""",
+        app.options(student, token=app.token(student), auto=False),
+    )
+    settled(page)
+
+    assert app.query(
+        "SELECT metadata->>'item', metadata->>'skill' FROM usability_metrics"
+        " WHERE student_id = %s AND metric_type = 'answer' ORDER BY metric_value DESC",
+        student,
+    ) == [("item-9", "decimals"), (None, None)]
+
+
 def test_undefined_item_and_skill_leave_the_current_ones(app: AppSite, context: BrowserContext) -> None:
     """An app's wrapper passes on its optional arguments as `{ correct, item, skill }`."""
     student = pupil()
