@@ -199,7 +199,8 @@
     throw warn("token() gave no token");
   }
 
-  // Call the API. After a 401, get a new token and try a second time, if the app gave a token function.
+  // Call the API. After a 401, get a new token and try a second time, if the app gave a token function. A second 401 is
+  // thrown, like a network error.
   async function call(path, batch, isSecond) {
     const mine = run;
     if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await newToken(mine.token);
@@ -214,8 +215,10 @@
       body,
       signal: patience.signal,
     });
-    const isOver = answer.status === 401 && typeof mine.token === "function" && !isSecond && mine === run;
-    return isOver ? call(path, batch, true) : answer;
+    if (answer.status !== 401 || typeof mine.token !== "function" || mine !== run) return answer;
+    // The app may have cached a token whose key is revoked. The batch is not at fault, so it waits for a better one.
+    if (isSecond) throw answer;
+    return call(path, batch, true);
   }
 
   /** Send the queued batches in order, one at a time. After a failure, back off exponentially with full jitter. */
@@ -528,7 +531,7 @@
       ...options, url: url.replace(/\/+$/, ""), keyPrefix, session,
       token: token || key, secret: typeof token === "function" ? "" : token || key,
       rowChars: 150 + app.length + student.length + session.length,
-      ending: new AbortController(), asking: new Map(), waitUntil: 0, notBefore: 0, tries: 0, ticks: 0, isBusy: false,
+      ending: new AbortController(), asking: new Map(), waitUntil: 0, notBefore: 0, tries: 0, ticks: 0,
     };
     status = { sent: 0, rejected: 0, dropped: 0 };
     recall();

@@ -998,6 +998,29 @@ def test_expired_token_is_replaced_through_the_callback(app: AppSite, context: B
     assert page.evaluate("GAIA.status().rejected") == 0
 
 
+def test_backlog_is_kept_while_the_callback_repeats_a_refused_token(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """An app that caches its tokens does so after their key has been revoked."""
+    student = pupil()
+    page = app.open(context, student, auto=False)
+    page.evaluate(
+        """(options) => {
+          window.asked = 0;
+          GAIA.init({ ...options, token: () => (asked += 1, window.fresh ?? "gaiat_000000000000_revoked") });
+          for (const correct of [true, true, true]) { GAIA.attempt({ correct }); GAIA.flush(); }
+        }""",
+        app.options(student, auto=False),
+    )
+    until(page, "GAIA.flush(), asked > 2")
+
+    page.evaluate("(token) => { window.fresh = token; }", app.token(student))
+    settled(page)
+
+    assert page.evaluate("GAIA.status().rejected") == 0
+    comes_to(app, student, {"answer": 3})
+
+
 def test_waiting_for_a_token_does_not_make_metrics_younger(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
     page = app.open(context, student, auto=False)
