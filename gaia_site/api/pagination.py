@@ -12,6 +12,7 @@ import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -111,12 +112,16 @@ def page(
     *,
     orderings: Sequence[str],
     large: Sequence[str] = (),
+    until: datetime | None = None,
 ) -> Page:
     """Return the page of `rows` that the query's `limit`, `ordering` and `cursor` select.
 
     `orderings` lists the allowed sort fields, none of which may be nullable. The first is the default, and
     may have a minus sign. The primary key breaks ties. `large` names JSON columns that may be large: the page
     is cut short to keep them within PAGE_CHARACTERS.
+
+    Pass `until` for a list whose period ends now by default. The links repeat it, or the period would move on
+    between pages and leave out the rows at its start.
     """
     limit = _limit(request.query_params)
     ordering = _ordering(request.query_params, orderings)
@@ -135,10 +140,11 @@ def page(
         found.reverse()
     has_next = bool(found) and (has_more or is_backward)
     has_previous = bool(found) and (has_more if is_backward else cursor is not None)
+    link = partial(_link, request, until)
     return Page(
         found,
-        _link(request, _cursor_at(found[-1], ordering, field, is_backward=False)) if has_next else None,
-        _link(request, _cursor_at(found[0], ordering, field, is_backward=True)) if has_previous else None,
+        link(_cursor_at(found[-1], ordering, field, is_backward=False)) if has_next else None,
+        link(_cursor_at(found[0], ordering, field, is_backward=True)) if has_previous else None,
     )
 
 
@@ -240,8 +246,10 @@ def _typed(model: type[models.Model], name: str, text: str) -> Any:
     return value
 
 
-def _link(request: Request, cursor: _Cursor) -> str:
+def _link(request: Request, until: datetime | None, cursor: _Cursor) -> str:
     query = request.query_params.copy()
+    if until is not None:
+        query.setdefault("until", until.isoformat().replace("+00:00", "Z"))
     query["cursor"] = base64.urlsafe_b64encode(msgspec.json.encode(cursor)).rstrip(b"=").decode()
     return request.build_absolute_uri(f"{request.path}?{query.urlencode()}")
 

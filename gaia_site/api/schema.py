@@ -49,7 +49,9 @@ To make a write safe to retry, give it a new `Idempotency-Key` header, and send 
 For 24 hours, a retry returns the first response with `Idempotent-Replayed: true`, even a rejection such as 409.
 A 401, 403, 408, 413, 415, 429 or 5xx is not stored, so its retry can succeed.
 
-Lists return `{"next", "previous", "results"}`. Follow the URL in `next` until it is null.
+Lists return `{"next", "previous", "results"}`. Follow the URL in `next` until it is null. A page begins
+after the last row of the one before, so rows that come or go in between displace no others. A row whose sort
+field changes in between, as `updated_at` or an affinity's score can, may be listed twice or not at all.
 
 Coordination reads can lag slightly behind writes. To read your own write, pass its `X-Raft-Index` response
 header as `min_index`.

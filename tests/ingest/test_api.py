@@ -332,6 +332,19 @@ def test_student_metrics_are_paginated_oldest_first(world: World) -> None:
     assert second["next"] is None
 
 
+def test_default_period_does_not_move_between_pages(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Yesterday's lesson at the same hour lies at the very start of the default period."""
+    began = timezone.now() - dt.timedelta(days=1)
+    for number in (1, 2, 3):
+        recorded(timestamp=(began + dt.timedelta(minutes=number)).isoformat(), metric_value=number)
+    first = world.rosa("GET", "students/ada/metrics?limit=1").json()
+
+    monkeypatch.setattr(timezone, "now", lambda: began + dt.timedelta(days=1, minutes=2.5))
+    second = Client().get(first["next"], headers={"Authorization": f"Bearer {world.rosa._secret}"}).json()
+
+    assert [row["metric_value"] for row in first["results"] + second["results"]] == [1, 2]
+
+
 def test_student_metrics_can_be_aggregated_into_time_buckets(world: World) -> None:
     recorded(metric_type="keypress", metric_value=7)
     recorded(metric_type="backspace", metric_value=3)

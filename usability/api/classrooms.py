@@ -173,7 +173,7 @@ class ClassroomSnapshots(ClassroomEndpoint):
         rows = selectors.snapshots(
             classroom_id, who=self.caller, since=since, until=until, app_name=self.text("app_name")
         )
-        found = page(request, rows, orderings=SNAPSHOT_ORDERINGS)
+        found = page(request, rows, orderings=SNAPSHOT_ORDERINGS, until=until)
         return Response(found.as_json(SnapshotSerializer(found.rows, many=True).data))
 
 

@@ -114,7 +114,7 @@ class StudentMetrics(StudentEndpoint):
         rows = rows.filter(timestamp__lt=until)
         if metric_type is not None:
             rows = rows.filter(metric_type=metric_type)
-        found = page(request, rows, orderings=METRIC_ORDERINGS)
+        found = page(request, rows, orderings=METRIC_ORDERINGS, until=until)
         return Response(found.as_json(MetricSerializer(found.rows, many=True).data))
 
     def _buckets(
@@ -157,7 +157,7 @@ class StudentFrustration(StudentEndpoint):
         rows = rows.filter(detected_at__gte=since).without_reference()
         if (app_name := self.text("app_name")) is not None:
             rows = rows.filter(app_name=app_name)
-        found = page(request, rows, orderings=EVENT_ORDERINGS)
+        found = page(request, rows, orderings=EVENT_ORDERINGS, until=until)
         answer = found.as_json(FrustrationEventSerializer(found.rows, many=True).data)
         return Response(
             answer | {"open_count": rows.open().count(), "last_metric_at": self._last_metric_at(student_id)}
@@ -194,7 +194,7 @@ class StudentRatings(StudentEndpoint):
         rows = rows.filter(created_at__gte=since, created_at__lt=until)
         if (app_name := self.text("app_name")) is not None:
             rows = rows.filter(app_name=app_name)
-        found = page(request, rows, orderings=RATING_ORDERINGS)
+        found = page(request, rows, orderings=RATING_ORDERINGS, until=until)
         return Response(found.as_json(RatingSerializer(found.rows, many=True).data))
 
 
