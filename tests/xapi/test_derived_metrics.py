@@ -688,6 +688,19 @@ def test_envelope_with_its_members_in_another_order_is_a_duplicate(key: Callable
 
 
 @pytest.mark.django_db
+@pytest.mark.parametrize("app_name", ["maths", ""])
+def test_envelope_that_is_retried_with_a_new_key_is_a_duplicate(
+    key: Callable[..., str], app_name: str
+) -> None:
+    sent = envelope(graded())
+
+    answers = [posted("caliper", sent, key(app_name=app_name)) for _ in ("old", "new")]
+
+    assert [answer.json()["duplicate"] for answer in answers] == [False, True]
+    assert UsabilityMetric.objects.count() == 1
+
+
+@pytest.mark.django_db
 def test_same_envelope_from_another_app_is_not_a_duplicate(key: Callable[..., str]) -> None:
     sent = envelope(graded())
 

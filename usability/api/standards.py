@@ -147,12 +147,10 @@ class CaliperEvents(UsabilityEndpoint):
     def post(self, request: Request) -> Response:
         """Store the envelope's events, and return 202 once they are durable."""
         self.only()
-        app_name = self.caller.app_name
         try:
             recorded = record_envelope(
                 request.data,
-                app_name=app_name,
-                owner=f"app:{app_name}" if app_name else self.caller.subject,
+                app_name=self.caller.app_name,
                 received_at=dt.datetime.now(tz=dt.UTC),
                 committed=receiving.publisher_for(request._request),  # noqa: SLF001  DRF has no other name for it
             )

@@ -44,27 +44,24 @@ def record_envelope(
     value: Any,
     *,
     app_name: str,
-    owner: str,
     received_at: dt.datetime,
     committed: direct.Committed | None = None,
 ) -> Recorded:
     """Store an envelope's events atomically. An event that was stored before is accepted, but not stored again.
 
-    `owner` identifies the sender, and duplicates are detected per owner. The envelope is a `duplicate` if all its
-    accepted events are. Raises `values.InvalidValue` if `value` is not an envelope.
+    Duplicates are detected per `app_name`, which is "" for all keys without an app. The envelope is a `duplicate`
+    if all its accepted events are. Raises `values.InvalidValue` if `value` is not an envelope.
     """
     envelope = adapter.envelope(value)
     parts = _split_events(envelope.data, app_name, received_at - envelope.sent_at, received_at)
     # Whole events are compared, because a careless sensor may omit or reuse ids.
     events = [msgspec.json.encode(event, order="sorted") for event in envelope.data]
     read = _Envelope([hashlib.blake2b(event, digest_size=16).hexdigest() for event in events], *parts)
-    return _record(read, app_name, owner, committed, size_bytes=sum(map(len, events)))
+    return _record(read, app_name, committed, size_bytes=sum(map(len, events)))
 
 
 @GroupCommit
-def _record(
-    envelopes: list[_Envelope], app_name: str, owner: str, committed: direct.Committed | None
-) -> list[Recorded]:
+def _record(envelopes: list[_Envelope], app_name: str, committed: direct.Committed | None) -> list[Recorded]:
     received_at, rules = timezone.now(), Rules(app_name, "", own_types)
     with transaction_of(envelopes):
         batches = [
@@ -72,7 +69,7 @@ def _record(
             for one in envelopes
         ]
         accepted = list(map(_accepted_digests, envelopes, batches))
-        claims = iter(direct.claim(f"c:{owner}", list(chain.from_iterable(accepted))))
+        claims = iter(direct.claim(f"c:app:{app_name}", list(chain.from_iterable(accepted))))
         results, new_batches, ratings, left_out = [], [], [], Counter[str]()
         for one, validated, digests in zip(envelopes, batches, accepted, strict=True):
             are_new = list(islice(claims, len(digests)))
