@@ -143,7 +143,11 @@ def test_missing_version_header_gets_400_in_the_version_the_key_last_used(store:
     assert answer.headers["X-Experience-API-Version"] == "2.0.0"
 
 
-def test_alternate_syntax_takes_headers_parameters_and_body_from_the_form(key: Callable[..., str]) -> None:
+@pytest.mark.parametrize("told", ["application/x-www-form-urlencoded", "text/plain;charset=UTF-8", ""])
+def test_alternate_syntax_takes_headers_parameters_and_body_from_the_form(
+    key: Callable[..., str], told: str
+) -> None:
+    """The form's content type is only recommended (xAPI 1.0.3, part three, section 1.3)."""
     secret, statement_id = key(), str(uuid.uuid4())
 
     form = {
@@ -156,12 +160,18 @@ def test_alternate_syntax_takes_headers_parameters_and_body_from_the_form(key: C
         "POST",
         "/xapi/statements?method=PUT",
         urlencode(form).encode(),
-        content_type="application/x-www-form-urlencoded",
+        content_type=told,
         headers={"Authorization": "", "X-Experience-API-Version": ""},
     )
 
     assert answer.status_code == 204
     assert Store(secret)("GET", "statements", statementId=statement_id).status_code == 200
+
+
+def test_alternate_syntax_refuses_a_body_that_is_declared_as_json(store: Store) -> None:
+    answer = store("POST", "/xapi/statements?method=GET", b"limit=1", content_type="application/json")
+
+    assert answer.json()["errors"][0]["loc"] == ["header", "content-type"]
 
 
 def test_alternate_syntax_refuses_a_header_field_with_a_line_break(store: Store) -> None:

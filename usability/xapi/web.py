@@ -46,6 +46,9 @@ READING = frozenset({"GET", "HEAD"})
 WRITING = frozenset({"PUT", "POST", "DELETE"})
 
 _STRAY = re.compile(r"%(?![0-9A-Fa-f]{2})")
+# The alternate request syntax only recommends the first type. A page that cannot set headers sends one of the
+# others, as `sendBeacon` does with a string.
+_FORM_TYPES = frozenset({"application/x-www-form-urlencoded", "text/plain", ""})
 # In the alternate request syntax, form fields with these names stand for headers (xAPI 1.0.3, part three,
 # section 1.3).
 _FORM_HEADERS = {
@@ -270,9 +273,9 @@ def _from_alternate_syntax(call: Call) -> Call:
         raise _validation_problem(
             ("query",), "the alternate request syntax allows only `method` in the URL", call
         )
-    if call.content_type != "application/x-www-form-urlencoded" and call.body:
+    if call.content_type not in _FORM_TYPES and call.body:
         raise _validation_problem(
-            ("header", "content-type"), "must be application/x-www-form-urlencoded here", call
+            ("header", "content-type"), "must be application/x-www-form-urlencoded or text/plain here", call
         )
     try:
         pairs = fields_of(call.body.decode())
