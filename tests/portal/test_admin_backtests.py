@@ -123,6 +123,37 @@ def test_backtest_candidate_is_saved_as_a_profile_version(operator, classroom, w
     assert made.parameters["detectors"]["error_streak"] == {"enabled": False}
 
 
+@pytest.mark.parametrize("state", ["draft", "shadow", "active"])
+@pytest.mark.parametrize("based_on", ["", "later", "stored"])
+def test_saving_a_candidate_twice_creates_one_version(
+    operator, classroom, alice, wrong_answers, based_on, state
+):
+    stored = save_version(who=alice, classroom=classroom, changes={})
+    profile = stored.pk if based_on == "stored" else based_on
+    operator.post(reverse(ADD), asked(classroom, wrong_answers, profile=profile))
+    address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    for _ in range(2):
+        page = operator.post(address, {"classroom": classroom.pk, "state": state}, follow=True)
+
+    assert list(DetectorProfile.objects.exclude(pk=stored.pk).values_list("state", flat=True)) == [state]
+    assert "Saved: " in page.text
+    assert "The linked version is retired now" not in page.text
+
+
+@pytest.mark.parametrize("changed", [{"state": "active"}, {"note": "for the test week"}])
+def test_saving_a_candidate_again_in_another_way_creates_another_version(
+    operator, classroom, wrong_answers, changed
+):
+    operator.post(reverse(ADD), asked(classroom, wrong_answers))
+    address = reverse("admin:usability_backtest_save", args=[BackTest.objects.get().pk])
+
+    for more in ({}, changed):
+        operator.post(address, {"classroom": classroom.pk, "state": "draft"} | more)
+
+    assert DetectorProfile.objects.count() == 2
+
+
 @pytest.mark.parametrize("given", [" ", "7b"])
 def test_saving_a_candidate_for_an_invalid_class_creates_no_version(
     operator, classroom, wrong_answers, given

@@ -250,7 +250,7 @@ class BackTestAdmin(Window):
             messages.error(request, refusal.detail)
             return back
         messages.success(request, f"Saved: {version}, {version.get_state_display()}.")
-        if base and version.is_active:
+        if base and version.is_active and version != newer:
             warn_of_lost_changes(request, retired=newer, written=base)
         return HttpResponseRedirect(reverse("admin:usability_detectorprofile_change", args=[version.pk]))
 

@@ -156,22 +156,35 @@ def save_candidate(
 ) -> DetectorProfile:
     """Save the parameters that a back-test tried as a new version for its app.
 
-    A `classroom_id` of None saves them for all classrooms.
+    A `classroom_id` of None saves them for all classrooms. If the newest version there already has these
+    settings, this state and this note, as after a double click, it is returned instead.
     """
     try:
         classroom = Classroom.objects.get(pk=classroom_id) if classroom_id else None
     except (Classroom.DoesNotExist, ValidationError) as error:
         raise NotFound from error
-    try:
-        tried = version_of(spec, classroom)
-    except SpecError as wrong:
-        raise Conflict(str(wrong)) from wrong
-    return save_version(
-        who=who,
-        classroom=classroom,
-        app_name=spec.app_name,
-        state=state,
-        note=note or "from a back-test",
-        changes={name: getattr(tried, name) for name in SETTING_FIELDS},
-        copied_from=tried,
-    )
+    note = (note or "from a back-test")[:200]
+    with transaction.atomic():
+        _lock(classroom)
+        try:
+            tried = version_of(spec, classroom)
+        except SpecError as wrong:
+            raise Conflict(str(wrong)) from wrong
+        here = DetectorProfile.objects.filter(classroom=classroom, app_name=spec.app_name)
+        newest = here.order_by("-version").first()
+        if newest and (newest.state, newest.note) == (state, note) and _has_same_settings(newest, tried):
+            return newest
+        return save_version(
+            who=who,
+            classroom=classroom,
+            app_name=spec.app_name,
+            state=state,
+            note=note,
+            changes={name: getattr(tried, name) for name in SETTING_FIELDS},
+            copied_from=tried,
+        )
+
+
+def _has_same_settings(one: DetectorProfile, other: DetectorProfile) -> bool:
+    names = (*SETTING_FIELDS, "inherited_parameters")
+    return all(getattr(one, name) == getattr(other, name) for name in names)
