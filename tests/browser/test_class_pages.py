@@ -12,6 +12,7 @@ from django.template.loader import render_to_string
 from playwright.sync_api import Browser, Page, expect
 
 from tests.browser.conftest import Demo, signed_in
+from tests.browser.pages import click_in_time, until
 from tests.browser.test_accessibility import broken_rules
 from tests.portal.test_charts import trends
 from usability.portal.trend_charts import charts_of
@@ -258,6 +259,23 @@ def test_entries_that_were_refused_are_kept_when_another_part_is_saved(
 
         expect(teacher.locator("[data-unsaved]:visible")).to_have_count(1)
         expect(teacher.locator(field).first).to_have_value("99")
+
+
+@pytest.mark.parametrize(("apart_s", "taps"), [(0.3, 0), (0.6, 1)])
+def test_double_tap_on_pause_alerts_does_not_resume_them(
+    teacher: Page, demo: Demo, apart_s: float, taps: int
+) -> None:
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        save(teacher, "Pause alerts", "pause")
+        box = teacher.get_by_role("button", name="Resume alerts").bounding_box()
+        teacher.evaluate("taps = 0; addEventListener('submit', (e) => { taps += 1; e.preventDefault(); })")
+        began_s = teacher.evaluate("performance.timeOrigin") / 1000
+        until(teacher, f"performance.now() > {apart_s * 1000}")
+
+        click_in_time(teacher, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s + apart_s)
+
+        assert teacher.evaluate("taps") == taps
 
 
 def save(page: Page, button: str, part: str) -> None:
