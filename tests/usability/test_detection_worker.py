@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import itertools
+import math
 from unittest.mock import Mock
 
 import pytest
@@ -403,6 +404,19 @@ def test_worker_gauges_show_held_partitions_and_rooms_and_reset_on_forget(room):
     worker.forget()
 
     assert told() == [0, 0]
+
+
+def test_backlog_gauge_is_unknown_until_a_worker_that_forgot_has_measured_again(room):
+    """A value left from before a database outage would keep GaiaDetectionBehind firing throughout it."""
+    clock = Clock(begin_of_lesson())
+    worker = worker_at(clock)
+    worker.step()
+
+    worker.forget()
+    assert math.isnan(REGISTRY.get_sample_value("gaia_detection_backlog_seconds"))
+
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=3))
+    assert REGISTRY.get_sample_value("gaia_detection_backlog_seconds") < 2
 
 
 def test_worker_survives_a_class_being_deleted_during_its_lesson(room, other_room):

@@ -28,6 +28,7 @@ from __future__ import annotations
 import contextlib
 import datetime as dt
 import logging
+import math
 import time
 import uuid
 from dataclasses import dataclass
@@ -194,6 +195,7 @@ class Worker:
         self.held, self.rooms, self._to_set_up = {}, {}, {}
         for gauge in (HELD, ROOMS, WAITING):
             gauge.set(0)
+        BACKLOG.set(math.nan)  # zero would say that detection keeps up while the database is away
         self._stream.follow(())
         self._renewals.last_s, self._read_s = float("-inf"), self._monotonic_s()
 
