@@ -288,6 +288,7 @@ class NodeInterface:
 
     async def _metrics(self, rest: str, body: bytes) -> Response:
         observe(self._member, self._replica, self._projected_revision())
+        meters.READY.set(0 if self._member.status().stale or self._gate.why_closed() else 1)
         return Response(generate_latest(), content_type=CONTENT_TYPE_LATEST)
 
 

@@ -56,6 +56,12 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: Fewer nodes answer than the cluster has members.}
+      # A node that is cut off or has a full disk still answers, and in a quiet cluster it hardly falls behind.
+      - alert: GaiaNodeNotReady
+        expr: gaia_node_ready{job="gaia-node"} == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "The node at {{ $labels.instance }} is running but not ready. Its /readyz says why."}
       - alert: GaiaMemberBehind
         expr: max by (member) (gaia_raft_member_lag{job="gaia-node"}) > 1000
         for: 5m

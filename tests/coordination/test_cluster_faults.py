@@ -22,6 +22,7 @@ from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskSpec
 from coordination.machine.outcomes import Accepted, ClaimAnswer, SessionAnswer
 from gaia_site.embedded.servers import Servers, servers_in
+from tests.api.live import gauge
 from tests.cluster import ROOT, Cluster
 from tests.folders import server_folder
 from tests.polling import eventually
@@ -345,6 +346,7 @@ def test_replaced_cluster_grants_nothing_until_it_has_its_database_back(servers,
         for node in cluster.nodes:
             readiness = urllib3.request("GET", f"{node.url}/readyz", timeout=10)
             assert (readiness.status, readiness.json()["status"]) == (503, "missing")
+            assert gauge(node.url, "gaia_node_ready") == 0
         assert "stop it" in take_over(cluster)
     assert cluster.client().status()["clock_ms"] == clock_ms, "nothing expires while it cannot be renewed"
     query(servers, LAPSE)

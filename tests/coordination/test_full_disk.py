@@ -12,6 +12,7 @@ from django.conf import settings
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
 from coordination.machine.commands import SessionRegister
+from tests.api.live import gauge
 from tests.cluster import Cluster
 from tests.log.small_disk import small_disk
 from tests.polling import eventually
@@ -43,6 +44,7 @@ def test_node_on_a_full_disk_refuses_writes_serves_reads_and_recovers() -> None:
             client, url = cluster.client(), cluster.urls[0]
             client.submit([register("kept")])
             assert answer_of(url, "/readyz")[0] == 200
+            assert gauge(url, "gaia_node_ready") == 1
             disk.fill()
 
             def is_refused() -> bool:
@@ -58,6 +60,7 @@ def test_node_on_a_full_disk_refuses_writes_serves_reads_and_recovers() -> None:
             status, body, _ = answer_of(url, "/readyz")
             assert (status, body["status"]) == (503, "stale")
             assert "the disk is full" in body["reason"]
+            assert gauge(url, "gaia_node_ready") == 0
             seen = client.status()
             assert seen["revision"] >= 1
             assert "the disk is full" in seen["stale"]

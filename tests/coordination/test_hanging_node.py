@@ -29,6 +29,7 @@ from coordination.machine.commands import (
     TaskSpec,
 )
 from coordination.machine.outcomes import Accepted, SessionAnswer
+from tests.api.live import gauge
 from tests.cluster import Cluster, NodeProcess, pointed_at
 from tests.polling import eventually
 
@@ -148,6 +149,7 @@ def test_node_whose_disk_hangs_is_not_ready_and_sends_its_waiters_elsewhere(clus
             others.submit([release], deadline_s=30)
             (granted,) = waiting.result(timeout=30)
             readiness = urllib3.request("GET", f"{node.url}/readyz", retries=False)
+            assert gauge(node.url, "gaia_node_ready") == 0
             with pytest.raises(NotAvailable, match="blocked"):
                 cluster.client(node).submit([wish()], deadline_s=1)
 
