@@ -178,6 +178,17 @@ def test_documented_systemd_run_command_uses_the_nodes_data_dir() -> None:
     assert set(re.findall(r"^(?:Environment|StateDirectory).*", unit, re.MULTILINE)) <= set(command.split())
 
 
+def test_documented_nginx_block_skips_a_lost_machine_but_never_the_last_web_process() -> None:
+    """By default nginx tries to connect for 60 s, which is twice an agent's lease."""
+    (block,) = re.findall(r"```nginx\n(.*?)```", (ROOT / "docs/deploying.md").read_text(), re.DOTALL)
+
+    skipped_after_a_failure = re.findall(r"server (\S+);", block)
+    never_skipped = re.findall(r"server (\S+) backup max_fails=0;", block)
+
+    assert "proxy_connect_timeout 1s;" in block
+    assert skipped_after_a_failure == never_skipped != []
+
+
 def test_every_monitoring_query_selects_a_scraped_job() -> None:
     scraped = yaml.safe_load((monitoring.FOLDER / "prometheus.yml").read_text())["scrape_configs"]
 
