@@ -722,6 +722,64 @@ def test_file_that_gives_a_students_sourced_id_to_his_twin_is_refused(run: Any, 
         run(zipped(twins(f"u7,{name},S-1", "u1,MUHAMMAD ALI,KHAN,S-2")))
 
 
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (["u1,Amara,Obi,S-1"], ["u1,Zara,Quist,S-2"]),
+        (["u1,Amara,Obi,", "u2,Zara,Quist,"], ["u1,Zara,Quist,", "u2,Amara,Obi,"]),
+        (["u1,Amara,Obi,S-1", "u2,Zara,Obi,S-2"], ["u1,Zara,Obi,S-2"]),
+    ],
+    ids=["to a newcomer", "among students without ids", "to a sister"],
+)
+def test_file_that_reassigns_a_sourced_id_is_refused_although_no_line_has_its_owners_pseudonym(
+    run: Any, before: list[str], after: list[str]
+) -> None:
+    run(zipped(twins(*before)))
+
+    with pytest.raises(CommandError, match=r"line 2.*previously belonged to a pupil with another name"):
+        run(zipped(twins(*after)))
+
+
+@pytest.mark.parametrize("record", ["u1,Zara,Quist,S-1", "u1,Amara,Quist,S-2", "u1,Zara,Obi,", "u1,,,"])
+def test_student_who_keeps_the_pseudonym_or_part_of_the_name_is_renamed(run: Any, record: str) -> None:
+    run(zipped(twins("u1,Amara,Obi,S-1")))
+
+    told = run(zipped(twins(record)))
+
+    assert (len(told["pupils"]["changed"]), places()) == (1, {("c1", "S-1")})
+
+
+def test_leavers_disabled_record_may_be_made_anonymous(run: Any) -> None:
+    run(zipped(BULK))
+    files = without("enrollments", "e1") | {
+        "users": BULK["users"].replace("true,x11,Amara,Obi,S-001", "false,,Former,Pupil,")
+    }
+
+    run(zipped(files))
+
+    assert ("c1", "S-001") not in places()
+
+
+@pytest.mark.parametrize("correction", [{"display_name": "Amara Okafor"}, {"sourced_id": "u1"}], ids=str)
+def test_refused_sourced_id_is_accepted_after_either_correction_that_the_message_names(
+    run: Any, correction: dict[str, str]
+) -> None:
+    """The file does not say whether u7 has changed both name and ids, or was given to somebody else."""
+    run(zipped(with_disabled_record(renumbered())))
+    files = renumbered("Amara,Okafor")
+    files = with_disabled_record(
+        files | {"users": files["users"].replace("x11", "x21").replace("S-001", "S-021")}
+    )
+    with pytest.raises(CommandError, match=r"name of S-001 in the admin.*Sourced id of S-001"):
+        run(zipped(files))
+
+    Student.objects.filter(student_id="S-001").update(**correction)
+    run(zipped(files))
+
+    expected = "S-001" if "display_name" in correction else "S-021"
+    assert Student.objects.get(sourced_id="u7").student_id == expected
+
+
 def test_new_student_whose_identifier_is_taken_is_reported_although_the_username_serves(run: Any) -> None:
     run(zipped(BULK))
 

@@ -24,6 +24,10 @@ _SPELT_OUT = str.maketrans({"ä": "ae", "å": "aa", "ö": "oe", "ø": "oe", "ü"
 _PLAIN = str.maketrans(
     {"æ": "ae", "đ": "d", "ð": "d", "\u0131": "i", "ł": "l", "ø": "o", "œ": "oe", "þ": "th"}
 )
+_REASSIGNED = (
+    "previously belonged to {0}, whose data would go to this pupil; if this is the same pupil, "
+    "correct the name of {1} in the admin, and otherwise the Sourced id of {1}"
+)
 
 
 def name_of(user: User) -> str:
@@ -104,19 +108,24 @@ def _spellings(name: str) -> list[list[str]]:
 
 
 def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: set[str]) -> None:
-    """Raise `RosterError` if a stored student's sourcedId has been given to a different student.
+    """Raise `RosterError` if a stored student's sourcedId seems to have been given to a different student.
 
-    This is detected when the stored student's pseudonym and name appear together on another line of the file.
+    Only a sourcedId whose name changes is in doubt. It has been given away if the stored student is on another line
+    of the file, or if its own line describes somebody else.
     """
     holders = defaultdict(list)
     for user in pupils:
         for one in all_ids_of(user):
             holders[one].append(user)
+    renamed = [
+        (user, stored)
+        for user in pupils
+        if (stored := known.get(user.sourced_id)) and stored.display_name not in ("", name_of(user))
+    ]
+    rostered = Student.objects.exclude(sourced_id=None).values_list("student_id", "display_name")
+    names = dict(rostered.filter(student_id__any={one for user, _ in renamed for one in all_ids_of(user)}))
     issues = []
-    for user in pupils:
-        stored = known.get(user.sourced_id)
-        if stored is None or stored.display_name in ("", name_of(user)):
-            continue
+    for user, stored in renamed:
         name, others = stored.display_name, holders[stored.student_id]
         if user in others:
             # A student who has returned shares the id with their old record. If this user's name is close too,
@@ -129,11 +138,23 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
             ]
         else:
             owners = [other for other in others if name_of(other) and matches_name(other, name)]
-        if owners:
-            msg = f"previously belonged to the pupil on line {owners[0].line}, whose data would go to this pupil"
-            issues.append(Issue("users.csv", user.line, "sourcedId", msg))
+        # A leaver's line is not imported, and a school system may have made it anonymous.
+        if owners or (
+            user not in others and user.sourced_id not in leavers and _is_stranger(user, name, names)
+        ):
+            whose = f"the pupil on line {owners[0].line}" if owners else "a pupil with another name"
+            issues.append(
+                Issue("users.csv", user.line, "sourcedId", _REASSIGNED.format(whose, stored.student_id))
+            )
     if issues:
         raise RosterError(issues)
+
+
+def _is_stranger(user: User, name: str, names: dict[str, str]) -> bool:
+    """Return whether the user keeps no word of `name`, or has both a pseudonym in `names` and the name it maps to."""
+    words = _all_names_of(user)
+    is_other_student = any(is_named(user, names.get(one, "")) for one in all_ids_of(user))
+    return is_other_student or (bool(words) and words.isdisjoint(_normalised_words(name)))
 
 
 def username_error(user: User, accounts: dict[str, User]) -> str:

@@ -309,9 +309,9 @@ class _Planner:
             if not user.is_deleted and (user.sourced_id in named or (user.sourced_id, "student") in at_school)
         ]
         leavers = self._leavers(enrolled)
-        check_sourced_ids(pupils, known, leavers)
-        pupils = [user for user in pupils if user.sourced_id not in leavers]
+        listed, pupils = pupils, [user for user in pupils if user.sourced_id not in leavers]
         self._check_newcomers(pupils, known, at_school)
+        check_sourced_ids(listed, known, leavers)
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._choose_pseudonyms(pupils, known, leavers)
         by_pseudonym = {
