@@ -220,6 +220,24 @@ def test_card_keeps_up_with_a_struggle_that_a_mistaken_lesson_took_away_for_a_mi
     assert alert.details["reason"] == "36 wrong answers in a row on item 8"
 
 
+@pytest.mark.parametrize("marks", ["-" * 30, "-" * 8 + "+" * 22], ids=["going on", "over"])
+def test_snapshot_counts_the_rest_of_a_struggle_that_a_mistaken_lesson_took_away(
+    room, science, alice, charlie, marks
+):
+    begin = ago(minutes=30)
+    maths = Lesson(room, begin).answers("p1", "-" * 8, every_s=10, item="8")
+    mistaken = Lesson(science, begin).answers("p1", "-" * 6, begin_s=85, every_s=10, item="8")
+    maths.answers("p1", marks, begin_s=145, every_s=10, item="8")
+    services.begin_lesson(science.pk, who=charlie, now=maths.at(80))
+    services.begin_lesson(room.pk, who=alice, now=maths.at(140))
+    clock, store = Clock(begin), arriving(maths.rows + mistaken.rows)
+
+    run_until(worker_at(clock), clock, maths.at(420), step_s=20, before_step=store)
+
+    assert services.take_snapshot(room, APP, maths.at(210), maths.at(420)).struggling_student_count == 1
+    assert room.frustration_events.get(event_type="accuracy").is_open == marks.endswith("-")
+
+
 @pytest.mark.parametrize("since", ["it was ended", "the next one began"])
 def test_why_no_alert_explains_that_the_student_was_in_another_lesson(room, science, alice, charlie, since):
     lesson = Lesson(room, ago(minutes=20).replace(microsecond=0))

@@ -13,7 +13,6 @@ from django.db import connection
 from usability.detection.episodes import Episode
 from usability.models import FrustrationEvent, TeacherDashboardAlert
 
-LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 ROWS_A_STATEMENT = 500
 
 # The fields that detection may update in an existing row.
@@ -139,9 +138,8 @@ def _event_ids_to_lock(episodes: Collection[Episode]) -> list[uuid.UUID]:
     open_events = FrustrationEvent.objects.open().filter(
         student_id__in={episode.student_id for episode in episodes}
     )
-    # A lost event may open again, so it counts as new.
-    rows = FrustrationEvent.objects.filter(pk__in=named).exclude(details__contains={"closed_by": LOST})
-    rows |= open_events
+    # An event that has ended may open again, so it counts as new.
+    rows = FrustrationEvent.objects.filter(pk__in=named, ended_at=None) | open_events
     stored = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
     new_kinds = {kind for key, kind in named.items() if key not in stored}
     return [*named, *(key for key, kind in stored.items() if kind in new_kinds)]

@@ -48,7 +48,7 @@ from usability.policies import REOPEN_AFTER, from_ms, to_ms
 from usability.push import hint_after_commit
 from usability.querysets import moment_of
 from usability.services.numbering import take_seqs_of_free
-from usability.worker.decided_rows import LOST, DecidedRows
+from usability.worker.decided_rows import DecidedRows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -59,6 +59,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("gaia.detection")
 
+LOST = "lost"  # the `closed_by` value written for a `Lost` decision
 RETRACTED = say("taken_back", "Taken back: what the pupil did meanwhile arrived late")
 NAMESPACE = uuid.UUID("6f6d7c5e-64d5-4a3e-8f5b-5f0f3b6b7d11")
 # The version of name-based UUIDs. Only alerts raised by detection have one. Those created by apps or people
@@ -329,6 +330,10 @@ def _write_episode(
         closed = _closed_alert_of(event, rows.displaced_by(event), AlertState.DISMISSED)
         rows.open_event(event)
     else:
+        # Only one event of a kind may be open, so this one waits until the other classroom's has ended.
+        if _has_come_back(rows, episode, event) and not rows.displaced_by(event):
+            event.ended_at = None
+            rows.open_event(event)
         event.severity, event.details, event.revision = str(episode.severity), details, episode.revision
         rows.put_event(event)
     if episode.family != SignalFamily.REFERENCE:
@@ -346,10 +351,15 @@ def _is_over(rows: DecidedRows, episode: Episode, event: FrustrationEvent) -> bo
     """
     if event.ended_at is None or episode.family == SignalFamily.HELP:
         return False
+    return not _has_come_back(rows, episode, event)
+
+
+def _has_come_back(rows: DecidedRows, episode: Episode, event: FrustrationEvent) -> bool:
+    """Return whether the episode has new evidence since an event in another classroom ended `event`."""
     alert = rows.alerts.get(alert_id_of(episode.id))
-    if alert is None or alert.how_it_ended is not None:
-        return True
-    return all(moment_of(uuid.UUID(one)) <= event.ended_at for one in _observation_ids(episode))
+    if event.ended_at is None or alert is None or alert.how_it_ended is not None:
+        return False
+    return any(moment_of(uuid.UUID(one)) > event.ended_at for one in _observation_ids(episode))
 
 
 def _is_written(episode: Episode, event: FrustrationEvent) -> bool:
@@ -574,12 +584,12 @@ def _close_episode(rows: DecidedRows, episode: Episode, seq: int, now: dt.dateti
         return False
     ending = _closing_details(episode)
     # An event in the student's other classroom may already have ended this event. Its alert must still be
-    # closed here.
-    was_open = event.ended_at is None
-    if was_open:
+    # closed here. If the student came back, the episode has lasted until now.
+    has_lasted = event.ended_at is None or _has_come_back(rows, episode, event)
+    if has_lasted:
         _end_event(event, episode, ending)
         rows.put_event(event)
-    return _close_alert(rows, alert_id_of(episode.id), seq, now, ending) or was_open
+    return _close_alert(rows, alert_id_of(episode.id), seq, now, ending) or has_lasted
 
 
 def _closing_details(episode: Episode) -> dict[str, Any]:
