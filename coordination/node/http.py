@@ -365,6 +365,7 @@ def observe(member: Member, replica: Replica, projected_revision: int) -> None:
     meters.RAFT_COMMIT_INDEX.set(status.commit_index)
     meters.RAFT_APPLIED_INDEX.set(status.applied_index)
     meters.RAFT_IS_LEADER.set(1 if status.leader == status.node_id else 0)
+    meters.RAFT_IS_JOINING.set(1 if status.role == "joining" else 0)
     meters.RAFT_MEMBER_LAG.clear()  # otherwise a removed member would report its last lag forever
     for view in status.members:
         meters.RAFT_MEMBER_LAG.labels(view.id).set(view.lag or 0)

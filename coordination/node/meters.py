@@ -24,6 +24,7 @@ RAFT_TERM = Gauge("gaia_raft_term", "The term this node is in")
 RAFT_COMMIT_INDEX = Gauge("gaia_raft_commit_index", "The last committed index of the log")
 RAFT_APPLIED_INDEX = Gauge("gaia_raft_applied_index", "The last index applied here")
 RAFT_IS_LEADER = Gauge("gaia_raft_is_leader", "1 on the leader, 0 elsewhere")
+RAFT_IS_JOINING = Gauge("gaia_raft_is_joining", "1 while this node waits to be added or readmitted")
 RAFT_EVENTS = Gauge(
     "gaia_raft_events",
     "Raft events since this node started, such as refused peers and elections",

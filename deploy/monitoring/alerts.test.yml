@@ -12,6 +12,7 @@ tests:
       - {series: 'up{job="gaia-node", instance="a"}', values: 1+0x18 0 0 1+0x20}
       - {series: 'gaia_raft_member_lag{job="gaia-node", instance="a", member="a"}', values: 0+0x17 5000+0x2 3+0x20}
       - {series: 'gaia_node_ready{job="gaia-node", instance="a"}', values: 1+0x15 0 0 1+0x22}
+      - {series: 'gaia_raft_is_joining{job="gaia-node", instance="a"}', values: 1+0x4 0+0x35}
       - {series: 'gaia_raft_term{job="gaia-node", instance="a"}', values: 1+0x15 2 3 4+0x20}
       - {series: 'gaia_machine_revision{job="gaia-node", instance="a"}', values: 50+1000x40}
       - {series: 'gaia_projection_revision{job="gaia-node", instance="a"}', values: 0+1000x40}
@@ -84,6 +85,17 @@ tests:
       - {series: 'gaia_node_ready{job="gaia-node", instance="b"}', values: 1+0x4 0+0x15}
     promql_expr_test:
       - {expr: *firing, eval_time: 8m, exp_samples: [{labels: '{alertname="GaiaNodeNotReady"}', value: 1}]}
+
+  - name: a node with a new data directory follows the log, but is never readmitted
+    interval: 1m
+    input_series:
+      - *web
+      - *leader
+      - *partitions
+      - {series: 'gaia_raft_is_joining{job="gaia-node", instance="a"}', values: 0+0x20}
+      - {series: 'gaia_raft_is_joining{job="gaia-node", instance="b"}', values: 1+0x20}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 11m, exp_samples: [{labels: '{alertname="GaiaNodeStillJoining"}', value: 1}]}
 
   - name: one node is late with its fingerprints, one runs another version, and from minute 20 on one differs
     interval: 1m

@@ -62,6 +62,12 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "The node at {{ $labels.instance }} is running but not ready. Its /readyz says why."}
+      # A node that waits to be readmitted follows the log and is ready, but it does not count towards a majority.
+      - alert: GaiaNodeStillJoining
+        expr: gaia_raft_is_joining{job="gaia-node"} == 1
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "The node at {{ $labels.instance }} has not been admitted, so it does not vote."}
       - alert: GaiaMemberBehind
         expr: max by (member) (gaia_raft_member_lag{job="gaia-node"}) > 1000
         for: 5m

@@ -13,6 +13,7 @@ from coordination.errors import NotFound, RejectedError
 from coordination.log.client import NodeClient
 from coordination.machine import commands
 from coordination.machine.codec import decode_snapshot
+from tests.api.live import gauge
 from tests.cluster import Cluster, NodeProcess, pointed_at
 from tests.coordination.test_cluster_command import run_cluster_command
 from tests.log.net import free_ports
@@ -78,11 +79,13 @@ def test_added_member_becomes_a_voter_and_counts_towards_the_majority(cluster):
     new = newcomer(cluster, "a-new-one")
     eventually(lambda: status_of(cluster, new).get("role") == "joining", "it waits", 60)
     eventually(lambda: "not_a_member_yet" in new.log, "it says what is to be done", 20)
+    assert gauge(new.url, "gaia_raft_is_joining") == 1
 
     added = {member["id"]: member for member in run_cluster_command("add", "a-new-one", new.raft)}
 
     assert added["a-new-one"]["role"] in ("learner", "follower", "joining")
     eventually(lambda: roles(cluster, cluster.leader()).get("a-new-one") == "follower", what="it votes")
+    eventually(lambda: gauge(new.url, "gaia_raft_is_joining") == 0, "its metrics say that it has joined")
     assert run_cluster_command("add", "a-new-one", new.raft)  # adding is idempotent
     with pytest.raises(CommandError, match="is a member already"):
         run_cluster_command("add", "a-new-one", "127.0.0.1:9")
