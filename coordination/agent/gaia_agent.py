@@ -2004,7 +2004,8 @@ def hook_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     to that parent. If this file is missing, `cat` says so and exits with 1. Python would exit with 2, which
     assistants take for an objection that the model must deal with.
     """
-    path = shlex.quote(str(Path(__file__).resolve()))
+    # A symbolic link is not resolved, because an upgrade may point it elsewhere and delete its old target.
+    path = shlex.quote(str(Path(__file__).absolute()))
     command = f"cat {path} >/dev/null && exec python3 {path}"
     timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _session_option_words(arguments)
     if arguments.provider == "codex":

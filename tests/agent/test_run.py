@@ -1855,6 +1855,15 @@ def test_hook_settings_quote_a_path_with_special_characters(tmp_path):
     assert run == ["exec", "python3", str(copy), "hook", "Stop"]
 
 
+def test_hook_settings_keep_a_symbolic_link_that_an_upgrade_may_retarget(tmp_path):
+    link = tmp_path / "gaia-agent"
+    link.symlink_to(gaia_agent.__file__)
+
+    told = subprocess.run([sys.executable, link, "hook", "settings"], capture_output=True, check=True).stdout
+
+    assert json.loads(told)["hooks"]["Stop"][0]["hooks"][0]["command"].endswith(f"python3 {link} hook Stop")
+
+
 def test_hooks_name_a_missing_client_without_blocking_the_assistant(tmp_path):
     """The settings may be committed, and then be used on a machine that has no such file."""
     copy = Path(shutil.copy(gaia_agent.__file__, tmp_path))
