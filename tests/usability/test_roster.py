@@ -728,8 +728,9 @@ def test_file_that_gives_a_students_sourced_id_to_his_twin_is_refused(run: Any, 
         (["u1,Amara,Obi,S-1"], ["u1,Zara,Quist,S-2"]),
         (["u1,Amara,Obi,", "u2,Zara,Quist,"], ["u1,Zara,Quist,", "u2,Amara,Obi,"]),
         (["u1,Amara,Obi,S-1", "u2,Zara,Obi,S-2"], ["u1,Zara,Obi,S-2"]),
+        (["u1,Muhammad,Khan,S-1", "u2,Muhammad Ali,Khan,S-2"], ["u1,Muhammad Ali,Khan,S-2"]),
     ],
-    ids=["to a newcomer", "among students without ids", "to a sister"],
+    ids=["to a newcomer", "among students without ids", "to a sister", "to a twin"],
 )
 def test_file_that_reassigns_a_sourced_id_is_refused_although_no_line_has_its_owners_pseudonym(
     run: Any, before: list[str], after: list[str]
@@ -758,6 +759,47 @@ def test_leavers_disabled_record_may_be_made_anonymous(run: Any) -> None:
     run(zipped(files))
 
     assert ("c1", "S-001") not in places()
+
+
+def test_delta_may_make_a_leavers_disabled_record_anonymous(run: Any) -> None:
+    run(zipped(BULK))
+    files = {
+        "users": BULK["users"].splitlines()[0] + f"\nu1,active,{NOW},false,,Former,Pupil,,o1\n",
+        "enrollments": DELTA_ENROLLMENTS + f"e1,tobedeleted,{NOW},c1,u1,student\n",
+    }
+
+    run(zipped(files, "delta"))
+
+    assert ("c1", "S-001") not in places()
+
+
+def test_name_that_an_export_had_turned_into_question_marks_is_corrected(run: Any) -> None:
+    run(zipped(twins("u1,??,?,")))
+
+    run(zipped(twins("u1,小明,王,")))
+
+    assert Student.objects.get().display_name == "小明 王"
+
+
+def test_student_with_a_record_at_each_of_two_schools_may_gain_a_middle_name(run: Any) -> None:
+    run(zipped(twins("u1,Amara,Obi,S-1")))
+    run(zipped(twins("u1,Amara,Obi,S-1", "u2,Amara,Obi,S-1")))
+
+    told = run(zipped(twins("u1,Amara Ngozi,Obi,S-1", "u2,Amara Ngozi,Obi,S-1")))
+
+    assert len(told["pupils"]["changed"]) == 2
+
+
+def test_all_names_may_change_after_a_file_without_names(run: Any) -> None:
+    run(zipped(twins("u1,小明,王,")))
+    respelt = zipped(twins("u1,Xiaoming,Wang,"))
+    with pytest.raises(CommandError, match="previously belonged"):
+        run(respelt)
+
+    run(zipped(twins("u1,,,")))
+    run(respelt)
+
+    assert Student.objects.get().display_name == "Xiaoming Wang"
 
 
 @pytest.mark.parametrize("correction", [{"display_name": "Amara Okafor"}, {"sourced_id": "u1"}], ids=str)

@@ -138,7 +138,7 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
             ]
         else:
             owners = [other for other in others if name_of(other) and matches_name(other, name)]
-        # A leaver's line is not imported, and a school system may have made it anonymous.
+        # A school system may have made a leaver's line anonymous.
         if owners or (
             user not in others and user.sourced_id not in leavers and _is_stranger(user, name, names)
         ):
@@ -152,9 +152,15 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
 
 def _is_stranger(user: User, name: str, names: dict[str, str]) -> bool:
     """Return whether the user keeps no word of `name`, or has both a pseudonym in `names` and the name it maps to."""
-    words = _all_names_of(user)
-    is_other_student = any(is_named(user, names.get(one, "")) for one in all_ids_of(user))
-    return is_other_student or (bool(words) and words.isdisjoint(_normalised_words(name)))
+    if any(_fits_better(user, names[one], than=name) for one in all_ids_of(user) if one in names):
+        return True
+    new, old = _all_names_of(user), _normalised_words(name)
+    return bool(new and old) and new.isdisjoint(old)
+
+
+def _fits_better(user: User, name: str, *, than: str) -> bool:
+    """Return whether `name` is the user's, rather than the other. If both are close, only the exact one counts."""
+    return is_named(user, name) and (name == name_of(user) or not is_named(user, than))
 
 
 def username_error(user: User, accounts: dict[str, User]) -> str:

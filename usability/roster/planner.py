@@ -311,7 +311,8 @@ class _Planner:
         leavers = self._leavers(enrolled)
         listed, pupils = pupils, [user for user in pupils if user.sourced_id not in leavers]
         self._check_newcomers(pupils, known, at_school)
-        check_sourced_ids(listed, known, leavers)
+        # A delta does not prove that a disabled student has left, but it may be about just that.
+        check_sourced_ids(listed, known, leavers | self._disabled_without_class(enrolled))
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._choose_pseudonyms(pupils, known, leavers)
         by_pseudonym = {
@@ -346,6 +347,11 @@ class _Planner:
         deleted = {key for key, user in users.rows.items() if user.is_deleted}
         if not users.mode == enrollments.mode == "bulk":
             return deleted
+        return deleted | self._disabled_without_class(enrolled)
+
+    def _disabled_without_class(self, enrolled: set[str]) -> set[str]:
+        """Return the sourcedIds of the disabled users to whom the file gives no class, now or later."""
+        users, enrollments = self.roster.users, self.roster.enrollments
         disabled = {key for key, user in users.rows.items() if not user.is_enabled} - enrolled
         rows = (row for row in enrollments.rows.values() if row.user in disabled and not row.is_deleted)
         starting_later = {
@@ -353,7 +359,7 @@ class _Planner:
             for row in rows
             if (begin := self._begin_of(row)) and begin > self._today_in(row.classroom)
         }
-        return deleted | (disabled - starting_later)
+        return disabled - starting_later
 
     def _check_newcomers(
         self, pupils: list[User], known: dict[str, Student], at_school: dict[tuple[str, str], str]
