@@ -2005,7 +2005,7 @@ def hook_settings(arguments: argparse.Namespace) -> dict[str, Any]:
     assistants take for an objection that the model must deal with.
     """
     # A symbolic link is not resolved, because an upgrade may point it elsewhere and delete its old target.
-    path = shlex.quote(str(Path(__file__).absolute()))
+    path = shlex.quote(os.path.abspath(__file__))  # noqa: PTH100  Path.absolute() would keep ".."
     command = f"cat {path} >/dev/null && exec python3 {path}"
     timeouts_s, options = dict.fromkeys(HOOK_EVENTS, 10), _session_option_words(arguments)
     if arguments.provider == "codex":

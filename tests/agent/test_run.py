@@ -1864,6 +1864,16 @@ def test_hook_settings_keep_a_symbolic_link_that_an_upgrade_may_retarget(tmp_pat
     assert json.loads(told)["hooks"]["Stop"][0]["hooks"][0]["command"].endswith(f"python3 {link} hook Stop")
 
 
+def test_hook_settings_do_not_depend_on_the_folder_that_they_were_made_in(tmp_path):
+    """It may be a work tree that is deleted later."""
+    copy, folder = shutil.copy(gaia_agent.__file__, tmp_path / "client.py"), tmp_path / "work"
+    folder.mkdir()
+
+    told = subprocess.check_output([sys.executable, "../client.py", "hook", "settings"], cwd=folder)
+
+    assert json.loads(told)["hooks"]["Stop"][0]["hooks"][0]["command"].endswith(f"python3 {copy} hook Stop")
+
+
 def test_hooks_name_a_missing_client_without_blocking_the_assistant(tmp_path):
     """The settings may be committed, and then be used on a machine that has no such file."""
     copy = Path(shutil.copy(gaia_agent.__file__, tmp_path))
