@@ -511,7 +511,9 @@ def load(folder: Path, *, after_up: bool = True) -> Environment:
     `after_up=False` ignores the files written by `up`. `up` itself uses this to avoid the stale addresses of
     an earlier run. Raises SettingError.
     """
-    _load_file(folder / ".env")
+    # `up` sets dotenv's own switch for its children, which must restart even if the file is broken by then.
+    if os.environ.get("PYTHON_DOTENV_DISABLED") != "1":
+        _load_file(folder / ".env")
     clear_libpq_variables()
     data_dir = folder / (os.environ.get("GAIA_DATA_DIR") or ".gaia")
     left_by_up = _settings_from_up(data_dir) if after_up else {}

@@ -249,6 +249,15 @@ def test_malformed_dotenv_line_is_rejected_by_number_without_its_content(folder:
     assert "hush" not in str(refused.value)
 
 
+def test_dotenv_is_not_read_by_a_process_that_has_inherited_its_settings(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (folder / ".env").write_text('PORT=8123\nSECRET_KEY="half\n')
+    monkeypatch.setenv("PYTHON_DOTENV_DISABLED", "1")
+
+    assert load(folder).port == 8000
+
+
 def test_dotenv_that_is_a_directory_or_symlink_loop_is_ignored(folder: Path) -> None:
     (folder / ".env").symlink_to(".env")
     assert load(folder).port == 8000
