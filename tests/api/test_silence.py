@@ -176,6 +176,19 @@ def test_web_answers_503_in_time_while_the_database_is_frozen_and_then_recovers(
         for sender in (writer, Caller(web.url, not_cached)):
             assert sender("POST", "usability/metrics", [metric(app_name="fractions")]).status == 503
         assert gauge(web.url, 'gaia_ingest_failures_total{why="lookup"}') == 2
+        statement = {
+            "actor": {"mbox": "mailto:a@example.org"},
+            "verb": {"id": "a:b"},
+            "object": {"id": "a:c"},
+        }
+        version = {"X_Experience_API_Version": "1.0.3"}
+        assert writer("POST", "/xapi/statements", statement, **version).status == 503
+        assert writer("POST", "usability/xapi/statements", statement).status == 503
+        assert Caller(web.url, not_cached)("POST", "usability/caliper", {}).status == 503
+        assert (
+            Caller(web.url, not_cached)("GET", "/xapi/statements", **version).status == 503
+        )  # stores nothing
+        assert gauge(web.url, 'gaia_ingest_failures_total{why="xapi_or_caliper"}') == 3
 
         relay.flowing.set()
         eventually(lambda: all(call().status < 500 for call in calls[:6]), what="answers again")

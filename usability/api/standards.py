@@ -52,10 +52,20 @@ class TakenEventsSerializer(serializers.Serializer):
     )
 
 
-class XapiStatements(UsabilityEndpoint):
-    """An alias of /xapi/statements at which a POST with a Bearer key follows the API's conventions."""
+class StandardEndpoint(UsabilityEndpoint):
+    """The base view for an endpoint that takes metrics in a standard format."""
 
     scopes = {"POST": ("metrics:write",)}
+
+    def handle_exception(self, exc: Exception) -> HttpResponseBase:
+        """Count a failure to store the request, even one in the check of the key."""
+        receiving.count_failure(exc)
+        return super().handle_exception(exc)
+
+
+class XapiStatements(StandardEndpoint):
+    """An alias of /xapi/statements at which a POST with a Bearer key follows the API's conventions."""
+
     parser_classes: ClassVar[list[type[BaseParser]]] = [BytesParser]
     content_negotiation_class = AnyBody
 
@@ -127,10 +137,8 @@ class XapiStatements(UsabilityEndpoint):
         return Response(found.ids, headers=headers)
 
 
-class CaliperEvents(UsabilityEndpoint):
+class CaliperEvents(StandardEndpoint):
     """The endpoint to which Caliper sensors send events."""
-
-    scopes = {"POST": ("metrics:write",)}
 
     @describes(
         tag="metrics",

@@ -82,9 +82,7 @@ COMMIT_ROWS = Histogram(
     buckets=(1, 10, 100, 500, 1000, 2500, 5000, 10000),
 )
 WAITING = Gauge("gaia_ingest_waiting_bytes", "Memory of metrics that wait for their commit")
-FAILURES = Total(
-    "gaia_ingest_failures_total", "Group commits that failed, and batches whose lookups failed", ["why"]
-)
+FAILURES = Total("gaia_ingest_failures_total", "Commits and requests that failed to store metrics", ["why"])
 
 
 class Overloaded(Exception):

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from asgiref.sync import async_to_sync
 from django.core.handlers.asgi import ASGIRequest
+from django.db import DataError
+from django.db import Error as DatabaseError
 from django.http import HttpRequest
 
-from gaia_site.keys import Principal
+from gaia_site.keys import KeysUnavailable, Principal
 from gaia_site.problems import FieldError, Problem, validation
+from usability.ingest.buffer import FAILURES
 from usability.ingest.copy import Encoded
 from usability.ingest.direct import Committed
 from usability.ingest.endpoint import hand_over
@@ -20,6 +23,8 @@ from usability.xapi.values import InvalidValue
 from usability.xapi.versions import Version
 
 METRICS = "X-Gaia-Metrics"
+
+_FAILED = FAILURES.labels("xapi_or_caliper")
 
 
 def sender_of(caller: Principal, base_url: str, version: Version) -> Sender:
@@ -48,6 +53,15 @@ def receive(body: Body, sender: Sender, request: HttpRequest) -> Receipt:
             "A different statement with this id already exists. Nothing in this request was stored.",
             errors=[FieldError(place, "already used by a different statement")],
         ) from conflict
+
+
+def count_failure(error: Exception) -> None:
+    """Count the error that ended a request with statements or events, if the database is to blame.
+
+    A `DataError` is the sender's fault, and must not let a sender raise the alarm.
+    """
+    if isinstance(error, DatabaseError | KeysUnavailable) and not isinstance(error, DataError):
+        _FAILED.inc()
 
 
 def publisher_for(request: HttpRequest) -> Committed | None:

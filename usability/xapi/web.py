@@ -127,6 +127,7 @@ class Resource(View):
         except InvalidValue as error:
             answer = response(validation([FieldError(error.loc or ("body",), error.msg)]), request.path)
         except Exception as error:  # noqa: BLE001  the edge of the request: whatever it is becomes an answer
+            self.note_error(call, error)
             answer = response(from_exception(error), request.path)
         if answer.status_code == 401:
             answer.headers["WWW-Authenticate"] = 'Basic realm="gaia", charset="UTF-8"'
@@ -143,6 +144,9 @@ class Resource(View):
             answer.headers["Content-Length"] = str(len(answer.content))
             answer.content = b""
         return answer
+
+    def note_error(self, call: Call | None, error: Exception) -> None:
+        """Take note of the error that ends a request. `call` is None if the request was unparsable."""
 
     def finish(self, call: Call | None, answer: HttpResponse) -> None:
         """Add this resource's own headers to any response. `call` is None if the request was unparsable."""

@@ -19,7 +19,7 @@ from usability.xapi.multipart import Part
 from usability.xapi.query import Filter, StoredStatement
 from usability.xapi.references import Role, activities_in, key
 from usability.xapi.values import InvalidValue
-from usability.xapi.web import Allowed, Call, Resource, json_response, no_content
+from usability.xapi.web import WRITING, Allowed, Call, Resource, json_response, no_content
 
 CONSISTENT_THROUGH = "X-Experience-API-Consistent-Through"
 
@@ -54,6 +54,11 @@ class Statements(Resource):
         "POST": Allowed(),
         "GET": Allowed(_ID_PARAMETERS | _QUERY_PARAMETERS),
     }
+
+    def note_error(self, call: Call | None, error: Exception) -> None:
+        """Count a failure to store statements, even one in the check of the key."""
+        if call is not None and call.method in WRITING:
+            receiving.count_failure(error)
 
     def finish(self, call: Call | None, answer: HttpResponse) -> None:
         """Add the Consistent-Through header to a response for an authenticated caller, if it is missing.
