@@ -57,7 +57,9 @@ def read(stream: IO[bytes], request: Request) -> bytes:
 
 
 def _pupil_of(request: Request) -> Principal | None:
-    return request.auth if isinstance(request.auth, Principal) and request.auth.is_pupil else None
+    # Not `request.auth`: the CSRF check of a login parses the body, and would start authenticating again.
+    caller = getattr(request, "_auth", None)
+    return caller if isinstance(caller, Principal) and caller.is_pupil else None
 
 
 def _plain(value: Any) -> Any:

@@ -147,6 +147,19 @@ def test_browser_login_can_read_but_needs_a_csrf_token_to_write(owner, client):
     is_problem(client.post("/api/v1/tasks", "{}", content_type="application/json"), 403, "permission-denied")
 
 
+@pytest.mark.parametrize(("token", "status"), [("c" * 32, 201), ("d" * 32, 403)], ids=["right", "wrong"])
+def test_browser_login_can_post_json_with_its_csrf_token(admin_client, token, status):
+    admin_client.cookies["csrftoken"] = "c" * 32
+    admin_client.handler.enforce_csrf_checks = True
+
+    answer = admin_client.post(
+        "/api/v1/lessons", {"title": "Fractions"}, "application/json", headers={"X-CSRFToken": token}
+    )
+
+    assert answer.status_code == status, answer.content
+    assert Lesson.objects.exists() == (status == 201)
+
+
 @pytest.mark.parametrize("path", ["tasks", "usability/metrics", "usability/xapi/statements"])
 def test_a_form_from_a_signed_in_browser_is_415(owner, client, path):
     client.force_login(owner)
