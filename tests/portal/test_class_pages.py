@@ -29,7 +29,7 @@ from usability.models import (
     StudentAccess,
     UnhelpedMoment,
 )
-from usability.policies import LONGEST_INTERVAL_S, profile_of
+from usability.policies import LONGEST_INTERVAL_S, profile_of, quiet_until
 from usability.portal.forms import OFFERED
 from usability.selectors.settings import BudgetPreview
 from usability.services.profiles import save_version, set_state
@@ -613,6 +613,16 @@ def test_quiet_hours_are_described_with_their_days(as_alice, operator, classroom
     assert newer == ["Quiet hours: 15:30–07:45"]
     assert "Quiet hours: 15:30–07:45 (Mon, Fri)" in older
     assert "15:30–07:45 (Mon, Fri)" in in_admin.content.decode()
+
+
+def test_advice_for_whole_quiet_days_silences_only_the_ticked_days(as_alice, classroom):
+    page = as_alice.get(reverse("portal:settings", args=[classroom.pk])).content.decode()
+    (clock,) = re.findall(r"For whole days, enter (\d\d:\d\d) twice", page)
+    saturday = dt.datetime(2027, 2, 6, tzinfo=dt.UTC)
+
+    save(as_alice, classroom, quiet_from=clock, quiet_until=clock, days=["6", "7"])
+
+    assert quiet_until(DetectorProfile.objects.get(), "UTC", saturday) == saturday + dt.timedelta(days=2)
 
 
 @pytest.mark.parametrize("days", [{}, {"days": []}, {"days": None}])

@@ -95,8 +95,8 @@ class ProfileForm(forms.ModelForm):
         required=False,
         label="No interruptions",
         help_text=(
-            "In the school’s time zone. If “until” is the earlier time, it is on the next day. Equal times mean"
-            " a whole day. A line without times is ignored."
+            "In the school’s time zone. If “until” is not later than “From”, it is on the next day. For whole"
+            " days, enter 00:00 twice. A line without times is ignored."
         ),
     )
     opened_at = forms.DateTimeField(required=False, widget=forms.HiddenInput)
