@@ -131,22 +131,37 @@ def renamed(classroom) -> dict[str, object]:
     return {"name": "7C Maths", "school": classroom.school_id, "app_names": "", **inlines}
 
 
-@pytest.mark.parametrize(("days", "status"), [(0, 302), (1, 200)])
-def test_enrollment_cannot_end_on_a_future_date(operator, classroom, days, status):
-    place = classroom.enrollments.get(student_id="s-0")
-    last = timezone.localdate() + dt.timedelta(days=days)
-    row = {"id": place.pk, "classroom": classroom.pk, "student": "s-0", "seat": "B3", "ended_on": last}
-
-    answer = operator.post(
-        form_of(classroom),
-        renamed(classroom)
+def end_enrollment(operator, place, last):
+    row = {"id": place.pk, "classroom": place.classroom_id, "student": "s-0", "seat": "B3", "ended_on": last}
+    return operator.post(
+        form_of(place.classroom),
+        renamed(place.classroom)
         | {"enrollments-TOTAL_FORMS": 1, "enrollments-INITIAL_FORMS": 1}
         | {f"enrollments-0-{name}": value for name, value in row.items()},
     )
 
+
+@pytest.mark.parametrize(("days", "status"), [(0, 302), (1, 200)])
+def test_enrollment_cannot_end_on_a_future_date(operator, classroom, days, status):
+    place = classroom.enrollments.get(student_id="s-0")
+    last = timezone.localdate() + dt.timedelta(days=days)
+
+    answer = end_enrollment(operator, place, last)
+
     assert answer.status_code == status
     place.refresh_from_db()
     assert place.ended_on == (last if status == 302 else None)
+
+
+def test_end_date_that_is_today_only_in_utc_is_rejected_with_the_schools_date(
+    operator, classroom, monkeypatch
+):
+    School.objects.update(time_zone="Pacific/Honolulu")
+    monkeypatch.setattr(timezone, "now", lambda: dt.datetime(2026, 6, 2, 1, tzinfo=dt.UTC))
+
+    answer = end_enrollment(operator, classroom.enrollments.get(student_id="s-0"), "2026-06-02")
+
+    assert "At this school, today is 2026-06-01." in answer.content.decode()
 
 
 def test_classroom_can_be_added_with_its_students(operator, classroom):

@@ -169,6 +169,7 @@ class EnrollmentForm(ChosenForm):
             if ended_on > today:
                 raise forms.ValidationError(
                     "This ends the enrollment immediately, so it cannot be a future date."
+                    f" At this school, today is {today}."
                 )
         return ended_on
 
