@@ -218,6 +218,25 @@ def test_last_period_of_an_archived_class_is_shown_as_complete(as_alice, classro
     assert "not final" not in page.text
 
 
+def test_trends_of_an_archived_class_do_not_add_a_day_for_work_until_midnight(as_alice, classroom):
+    midnight = dt.datetime(2026, 6, 8, tzinfo=dt.UTC)
+    ClassroomMetricsSnapshot.objects.create(
+        classroom=classroom,
+        app_name="fractions-lab",
+        window_start=midnight - dt.timedelta(minutes=5),
+        window_end=midnight,
+        student_count=3,
+        active_count=1,
+        struggling_student_count=0,
+    )
+    classroom.is_archived = True
+    classroom.save()
+
+    found = page_of(as_alice, classroom, "trends", period="days").context["found"]
+
+    assert found.spans[-1].starts_on == dt.date(2026, 6, 7)
+
+
 def test_ratings_are_shown_only_when_there_are_enough(as_alice, classroom, history):
     assert "3.3 of 5 on average, 15 ratings" in page_of(as_alice, classroom, "trends").content.decode()
 

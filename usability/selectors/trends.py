@@ -287,7 +287,7 @@ def _span(
 def end_of(classroom: Classroom, now: dt.datetime) -> dt.datetime:
     """Return where the class's trend periods end: now or, if it is archived, the end of its last lesson's day."""
     lessons = ClassroomMetricsSnapshot.objects.filter(classroom=classroom, active_count__gt=0)
-    last = lessons.aggregate(last=Max("window_end"))["last"] if classroom.is_archived else None
+    last = lessons.aggregate(last=Max("window_start"))["last"] if classroom.is_archived else None
     if last is None:
         return now
     zone = zone_of(classroom.school.time_zone)
