@@ -26,7 +26,7 @@ ENTRIES_IN_FLIGHT_MAX = 4
 HEARTBEAT_ENTRIES_IN_FLIGHT_MAX = 2
 ENTRY_COMMANDS_MAX = 2_000
 COMMANDS_WAITING_MAX = 50_000
-HEARTBEAT_PERIOD_S = 0.003
+HEARTBEAT_PERIOD_S = 0.001
 """The average minimum interval between heartbeat entries. An entry costs as much as a hundred heartbeats in it."""
 HEARTBEATS_AT_ONCE = 10
 """The burst size of that rate limit: each quiet period saves up one entry, up to this many."""

@@ -117,7 +117,7 @@ async def test_steady_heartbeats_are_rate_limited_into_shared_entries():
     began, beats = time.monotonic(), []
     while time.monotonic() - began < 0.3:
         beats.append(asyncio.ensure_future(proposer.submit([heartbeat(f"b{len(beats)}")])))
-        await asyncio.sleep(0.001)
+        await asyncio.sleep(0)
         member.answer_all()
     took_s = time.monotonic() - began
     await settled(member, *beats)
