@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Self
 
 from django.contrib.postgres.aggregates import ArrayAgg
-from django.db import models
+from django.db import connection, models
 from django.db.models import Avg, Case, Exists, IntegerField, OuterRef, Q, Value, When
 from django.utils import timezone
 
@@ -101,6 +101,20 @@ class StudentQuerySet(models.QuerySet):
         missing = sorted(apps.keys() - set(existing))
         rows = [self.model(student_id=name, first_seen_app=apps[name]) for name in missing]
         self.bulk_create(rows, ignore_conflicts=True)
+
+    def hold(self, apps: Mapping[str, str]) -> None:
+        """Like `ensure`, but an erasure of these students then waits until the transaction has ended.
+
+        Call it before inserting rows that refer to them. A foreign key takes the same lock, but only at the
+        commit, which fails if the student is gone by then. Django has no way to ask for this weakest row lock.
+        """
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT student_id FROM usability_student WHERE student_id = ANY(%s) FOR KEY SHARE",
+                [list(apps)],
+            )
+            held = {student_id for (student_id,) in cursor.fetchall()}
+        self.ensure({student_id: apps[student_id] for student_id in apps.keys() - held})
 
 
 class EnrollmentQuerySet(models.QuerySet):

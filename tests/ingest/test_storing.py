@@ -16,6 +16,7 @@ from uuid_utils.compat import uuid7
 from gaia_site.api.hot import HotResponse
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, send_batch
+from tests.polling import eventually
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.health import CLICKS_A_METRIC
 from usability.models import (
@@ -440,6 +441,20 @@ async def test_help_request_does_not_wait_for_an_import_that_locks_the_student(i
         )
 
         assert answer.status == 202
+
+
+async def test_help_request_during_the_last_erasure_step_creates_the_student_again(ingest: Ingest) -> None:
+    await Student.objects.acreate(student_id="ada")
+
+    with psycopg.connect(_conninfo()) as erasing:
+        erasing.execute("DELETE FROM usability_student")
+        asked = metric(student_id="ada", metric_type="help_request", metric_value=1)
+        sending = asyncio.create_task(send_batch(ingest, asked))
+        waiting = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        await asyncio.to_thread(eventually, lambda: erasing.execute(waiting).fetchone())
+
+    assert (await sending).status == 202
+    assert (await HelpRequest.objects.aget()).student_id == "ada"
 
 
 async def test_metrics_do_not_wait_for_an_import_that_is_inserting_the_student(ingest: Ingest) -> None:

@@ -20,8 +20,10 @@ from usability.backtest.spec import make_spec
 from usability.detection.classroom import EpisodeClosed, rebuild
 from usability.detection.observations import Observation
 from usability.errors import NotFound
+from usability.ingest import direct
 from usability.ingest.copy import ids_from
-from usability.models import Enrollment, FrustrationEvent, HelpRequest, Student
+from usability.ingest.decode import Rules, validate_values
+from usability.models import Enrollment, FrustrationEvent, HelpRequest, SatisfactionRating, Student
 from usability.policies import to_ms
 from usability.services import pupil_data
 from usability.worker import decisions
@@ -111,6 +113,50 @@ def test_unhelped_moment_committed_during_erasure_is_erased_too(room):
 
     erasing.result(20)
     assert not pupil_data.is_known("p1")
+
+
+def rate(rating=3):
+    return services.record_rating(student_id="p1", app_name=APP, session_id="s", rating=rating)
+
+
+def ask_for_help():
+    now = timezone.now()
+    asked = {"student_id": "p1", "app_name": APP, "metric_type": "help_request", "metric_value": 1}
+    return direct.store(validate_values([asked], received_at=now, rules=Rules()), received_at=now)
+
+
+@pytest.mark.parametrize(("send", "model"), [(rate, SatisfactionRating), (ask_for_help, HelpRequest)])
+def test_what_is_sent_during_the_last_erasure_step_creates_the_student_again(room, send, model):
+    steps = services.erase_pupil("p1", who=None)
+    next(kind for kind, _ in steps if kind == "enrollment")
+
+    with transaction.atomic():
+        list(steps)
+        sending = run_concurrently(send)
+        until_waited_for()
+
+    sending.result(20)
+    assert model.objects.get().student.first_seen_app == APP
+
+
+def test_erasure_waits_for_a_rating_that_is_being_replaced(room):
+    rate(1)
+    steps = services.erase_pupil("p1", who=None)
+    next(kind for kind, _ in steps if kind == "log_name")
+    erasing = []
+
+    def erase_after_the_insert(execute, sql, *rest):
+        result = execute(sql, *rest)
+        if not erasing and 'INTO "satisfaction_ratings"' in sql:
+            erasing.append(run_concurrently(next, (kind for kind, _ in steps if kind == "rating")))
+            until_waited_for()
+        return result
+
+    with connection.execute_wrapper(erase_after_the_insert):
+        assert rate(5).rating == 5
+
+    erasing[0].result(20)
+    assert not SatisfactionRating.objects.exists()
 
 
 def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):

@@ -546,11 +546,12 @@ class WriteBuffer:
             return
         # The roster is cached, so a student's row may have been deleted since the lookup. Existing rows are
         # filtered out before the insert: ON CONFLICT would wait for an import that is updating the row, and
-        # block the whole group.
+        # block the whole group. The lock is that of `Student.objects.hold`.
         await connection.execute(
             "INSERT INTO usability_student (id, student_id, display_name, first_seen_app, updated_at)"
             " SELECT c.id, c.student, '', c.app, now() FROM unnest(%s::uuid[], %s::text[], %s::text[])"
-            "   AS c (id, student, app) WHERE NOT EXISTS (SELECT FROM usability_student s WHERE s.student_id = c.student)"
+            "   AS c (id, student, app)"
+            " WHERE NOT EXISTS (SELECT FROM usability_student s WHERE s.student_id = c.student FOR KEY SHARE)"
             " ORDER BY c.student ON CONFLICT (student_id) DO NOTHING",
             [
                 [call.id.hex() for call in calls],

@@ -17,7 +17,7 @@ from usability.ingest import roster
 from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, HelpCall, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric, Rejection
 from usability.ingest.repeats import codes_of
-from usability.models import HelpRequest, IngestBatch
+from usability.models import HelpRequest, IngestBatch, Student
 from usability.storage import partitions
 
 Committed = Callable[[Encoded], None]
@@ -110,6 +110,9 @@ def claim(scope: str, batch_ids: Sequence[str | None]) -> list[bool]:
 
 
 def _insert_help_requests(calls: list[HelpCall]) -> None:
+    if not calls:
+        return
+    Student.objects.hold({call.student_id: call.app_name for call in calls})
     HelpRequest.objects.bulk_create(
         HelpRequest(
             id=call.uuid,

@@ -303,6 +303,8 @@ def _erase_rows(kind: str, student_id: str, classrooms: list[uuid.UUID]) -> Iter
     while keys := list(rows.values_list("pk", flat=True)[:ROWS_A_STEP]):
         with transaction.atomic():
             list(Classroom.objects.select_for_update(no_key=True).filter(pk__in=classrooms).order_by("pk"))
+            if rows.model is SatisfactionRating:  # wait for a request that is replacing one of them
+                list(Student.objects.select_for_update().filter(student_id=student_id).values("pk"))
             step = rows.model.objects.filter(pk__in=keys)
             # Lock the rows too. Other writers add rows that reference them, and one added after Django has
             # collected the cascade would fail the commit.

@@ -16,7 +16,7 @@ from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted
 from usability.ingest import direct, roster
 from usability.ingest.decode import Rules, validate_values
-from usability.models import SatisfactionRating
+from usability.models import SatisfactionRating, Student
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -87,8 +87,10 @@ def record_ratings(
     A row carries the time of its current rating.
     """
     ratings = sorted(ratings, key=lambda rating: rating.created_at)
+    apps = {rating.student_id: rating.app_name for rating in ratings}
     with transaction.atomic():
-        places = roster.Roster(roster.look_up({rating.student_id: rating.app_name for rating in ratings}))
+        Student.objects.hold(apps)
+        places = roster.Roster(roster.places_of(apps))
         for rating in ratings:
             rating.classroom_id = places.classroom_of(rating.student_id, rating.app_name)
         # Insert in a fixed order, so that two requests cannot deadlock.
