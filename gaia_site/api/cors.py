@@ -21,6 +21,8 @@ ALLOWED_HEADERS = "Authorization, Content-Type, Content-Encoding, Idempotency-Ke
 EXPOSED_HEADERS = "RateLimit, RateLimit-Policy, Retry-After, Idempotent-Replayed"
 MAX_AGE_S = 600
 KNOWN_FOR_S = 1.0
+REFUSALS = frozenset({401, 429})
+"""The statuses that a wrong key gets: 401, or 429 once its address has sent too many."""
 
 _known: tuple[float, frozenset[str]] = (float("-inf"), frozenset())
 _refresh_ahead = RefreshAhead()
@@ -41,9 +43,10 @@ def headers(principal: Principal, origin: str | None) -> dict[str, str]:
 
 
 def refusal_headers(origin: str | None) -> dict[str, str]:
-    """Return the CORS headers for a 401. The key is unknown, so any origin that a usable key lists is allowed.
+    """Return the CORS headers for a wrong key. It has no origins, so any that a usable key lists is allowed.
 
-    Without them the browser reports a network error, and the page cannot tell that it needs a new token.
+    Without them the browser reports a network error, and the page cannot tell that it needs a new token, or
+    how long to wait.
     """
     return _refusal(origin, _origins())
 

@@ -197,7 +197,7 @@ class Endpoint(APIView):
         if self.is_open_to_pages and isinstance(caller, Principal):
             for name, value in cors.headers(caller, request.headers.get("Origin")).items():
                 response.headers[name] = value
-        elif self.is_open_to_pages and response.status_code == 401:
+        elif self.is_open_to_pages and response.status_code in cors.REFUSALS:
             for name, value in cors.refusal_headers(request.headers.get("Origin")).items():
                 response.headers[name] = value
         if self._started is not None:

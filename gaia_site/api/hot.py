@@ -272,7 +272,7 @@ class Hot:
             if isinstance(error, DatabaseError | KeysUnavailable):
                 route.on_database_error()
             problem = from_exception(error)
-            if problem.status == 401 and route.is_open_to_pages:
+            if problem.status in cors.REFUSALS and route.is_open_to_pages and not extra:
                 extra |= await cors.refusal_headers_async(headers.get("origin"))
             await _send_problem(send, problem, scope["path"], extra)
             # Break the cycle through its traceback, which would keep the body alive until the next GC.

@@ -12,7 +12,7 @@ from coordination import selectors, services
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log.client import NodeClient
 from coordination.models import DistributedTask, Lesson
-from gaia_site.api import docs
+from gaia_site.api import cors, docs
 from gaia_site.api.bodies import LIMIT_BYTES
 from gaia_site.api.docs import schema
 from tests.coordination import rows
@@ -264,6 +264,21 @@ def test_exceeding_the_rate_limit_is_429_with_retry_after(api, settings):
     is_problem(answer, 429, "rate-limited")
     assert 1 <= int(answer["Retry-After"]) <= 60
     assert answer["RateLimit"].startswith('"default";r=0')
+
+
+@pytest.mark.parametrize(
+    ("origin", "is_listed"), [("https://app.example", True), ("https://evil.example", False)]
+)
+def test_429_for_wrong_keys_has_cors_headers_only_for_a_listed_origin(
+    api, settings, monkeypatch, origin, is_listed
+):
+    settings.RATE_LIMITS = {"anonymous": (0, 60)}
+    monkeypatch.setattr(cors, "_origins", lambda: frozenset({"https://app.example"}))
+
+    answer = api()("POST", "usability/ratings", {}, Authorization="Bearer wrong", Origin=origin)
+
+    is_problem(answer, 429, "rate-limited")
+    assert answer.get("Access-Control-Allow-Origin") == (origin if is_listed else None)
 
 
 def test_rate_limit_is_counted_per_key(api, settings):

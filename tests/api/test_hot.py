@@ -27,7 +27,7 @@ from coordination.log.client import node_client
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.commands import TaskClaim, TaskEnqueue, TaskSpec
 from coordination.projection.watermark import lock_watermark
-from gaia_site.api import hot, throttling
+from gaia_site.api import cors, hot, throttling
 from gaia_site.api.bodies import LIMIT_BYTES
 from gaia_site.keys import revoke_key
 from gaia_site.problems import Problem
@@ -683,6 +683,25 @@ async def test_hot_route_is_429_over_the_rate_limit(one_a_window):
 
 async def test_query_key_on_a_non_cors_route_is_401_and_rate_limited_as_anonymous(one_a_window, name):
     assert await statuses("/hot", b"", b"", query=b"key=k", client=name("address")) == [401, 429]
+
+
+@pytest.mark.parametrize(
+    ("origin", "is_listed"), [(b"https://app.example", True), (b"https://evil.example", False)]
+)
+async def test_429_for_wrong_keys_has_cors_headers_only_for_a_listed_origin(
+    one_a_window, settings, monkeypatch, origin, is_listed
+):
+    settings.RATE_LIMITS = {"anonymous": (0, 60)}
+    monkeypatch.setattr(cors, "_origins_async", AsyncMock(return_value=frozenset({"https://app.example"})))
+    route = hot.Route("POST", "/hot", AsyncMock(), ("metrics:write",), is_open_to_pages=True)
+    scope = {"method": "POST", "path": "/hot", "query_string": b""}
+    scope["headers"] = [(b"host", b"localhost"), (b"authorization", b"wrong"), (b"origin", origin)]
+    call = ApplicationCommunicator(hot.Hot(AsyncMock(), (route,), asyncio.Event()), scope)
+
+    head = await call.receive_output(10)
+
+    assert head["status"] == 429
+    assert dict(head["headers"]).get(b"access-control-allow-origin") == (origin if is_listed else None)
 
 
 async def test_refused_body_is_freed_without_the_garbage_collector(one_a_window, monkeypatch):
