@@ -76,6 +76,8 @@ _CACHE_KEY_FIELDS = (
 # How many classrooms with their own settings have their profiles cached. This is more than one worker can
 # have active.
 CLASSES_KEPT = 2_048
+# How many time zones are cached. The IANA database has about 600 names.
+ZONES_KEPT = 1_024
 
 # The query of `_muted_periods`. It runs every second, so it returns one row per classroom, and it starts from the
 # alert steps, which are far fewer than the alerts.
@@ -489,11 +491,13 @@ def _general_profiles(classroom_ids: frozenset[uuid.UUID]) -> QuerySet[DetectorP
     return _active_for(classroom_ids).filter(app_name="")
 
 
+@lru_cache(maxsize=ZONES_KEPT)
 def zone_of(name: str) -> dt.tzinfo:
-    """Return the time zone with this IANA name, or UTC if the name is unknown."""
+    """Return the time zone with this IANA name. An unknown name gives UTC, and is logged once per process."""
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError):
+        log.warning("time_zone_unknown", extra={"time_zone": name})
         return dt.UTC
 
 

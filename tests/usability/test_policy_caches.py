@@ -14,7 +14,7 @@ from usability import services
 from usability.detection import engine
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Interval
 from usability.detection.policy import DEFAULT, Profile
-from usability.models import DetectorProfile, Enrollment
+from usability.models import DetectorProfile, Enrollment, School
 from usability.policies import CLASSES_KEPT, effective_profile, profile_of, room_policies, to_ms
 from usability.worker.loop import LESSONS_EVERY_S
 
@@ -77,6 +77,14 @@ def test_unusable_profile_falls_back_to_the_default_and_is_logged_once(room, cap
 
     assert [policy_of(room).profile for _ in range(3)] == [DEFAULT] * 3
     assert [one.profile for one in caplog.records if one.msg == "profile_unusable"] == [str(row.pk)]
+
+
+def test_unknown_time_zone_falls_back_to_utc_and_is_logged_once(room, caplog):
+    name = f"Mars/{room.pk}"
+    School.objects.update(time_zone=name)
+
+    assert [policy_of(room).controls.utc_offset_minutes for _ in range(3)] == [0] * 3
+    assert [one.time_zone for one in caplog.records if one.msg == "time_zone_unknown"] == [name]
 
 
 def test_plan_cache_holds_a_plan_for_each_class_of_a_full_worker():
