@@ -2,8 +2,10 @@
 
 import errno
 import itertools
+import os
 import random
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 from hypothesis import example, given, settings
@@ -457,6 +459,34 @@ def test_files_are_private_even_in_a_directory_that_is_not(tmp_path) -> None:
         folder.replace("snapshot", b"state")
 
     assert {path.stat().st_mode & 0o777 for path in tmp_path.iterdir()} == {0o600}
+
+
+@pytest.mark.parametrize(
+    ("operation", "expected"),
+    [
+        pytest.param(lambda folder: folder.create("new", b"x").close(), ["new", "data"], id="create"),
+        pytest.param(lambda folder: folder.replace("old", b"x"), ["old.new", "data"], id="replace"),
+        pytest.param(lambda folder: folder.append("old", 1).close(), ["old"], id="append"),
+        pytest.param(lambda folder: folder.remove("old"), ["data"], id="remove"),
+    ],
+)
+def test_real_directory_syncs_the_file_and_then_the_changed_names(
+    tmp_path, monkeypatch, operation, expected
+) -> None:
+    """The simulated disk takes these operations to be durable, and `kill -9` cannot show that they are not."""
+    synced = []
+
+    def note(descriptor: int) -> None:
+        synced.append(Path(f"/proc/self/fd/{descriptor}").readlink().name)
+
+    with closing(DataDirectory(tmp_path / "data")) as folder:
+        folder.replace("old", b"content")
+        monkeypatch.setattr(os, "fsync", note)
+        monkeypatch.setattr(os, "fdatasync", note)
+
+        operation(folder)
+
+    assert synced == expected
 
 
 def test_failed_fsync_raises_disk_failed(tmp_path, monkeypatch) -> None:
