@@ -109,6 +109,35 @@ def test_member_restarts_from_a_snapshot_and_the_entries_after_it(started) -> No
     assert machine.items == [b"%d" % number for number in range(110)]
 
 
+def test_member_commits_while_its_snapshot_is_being_encoded(started, monkeypatch) -> None:
+    machine, has_begun, may_end = Items(), threading.Event(), threading.Event()
+
+    def pieces(state: bytes) -> Iterator[bytes]:
+        has_begun.set()
+        may_end.wait(30)
+        yield state
+
+    monkeypatch.setattr(machine, "snapshot", lambda: pieces(Items.snapshot(machine)))
+    member = started(machine)
+    member.take_snapshot(lambda _: None)
+    assert has_begun.wait(10)
+
+    try:
+        assert propose(member, b"meanwhile") == Committed(1)
+        assert member.status().snapshot_index == 0
+    finally:
+        may_end.set()
+    eventually(lambda: member.status().snapshot_index, "the snapshot")
+
+
+def test_proposal_that_is_never_answered_times_out_as_unknown(started, monkeypatch) -> None:
+    """Pysyncobj never calls back if a command that it has forwarded is lost while the leader stays."""
+    member = started(Items(), command_timeout_s=1.0)
+    monkeypatch.setattr(member._replica, "_applyCommand", lambda *_: None)
+
+    assert propose(member, b"lost") == Unknown("no answer within the time limit")
+
+
 def test_concurrent_proposals_share_an_fsync(started, monkeypatch) -> None:
     import os
 
