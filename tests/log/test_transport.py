@@ -1,5 +1,6 @@
 """The peer transport over real sockets: authentication, limits and message order across connections."""
 
+import errno
 import os
 import pickle
 import socket
@@ -8,6 +9,7 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
+from unittest.mock import Mock
 
 import pytest
 
@@ -423,6 +425,15 @@ def test_flood_of_connections_does_not_keep_a_member_from_its_step(monkeypatch) 
         poll_until(lambda: accepted, first)
 
         assert len(accepted) < transport.MAX_STRANGERS
+
+
+def test_member_accepts_connections_again_after_running_out_of_descriptors(monkeypatch) -> None:
+    with closing((end := End("n1", {"n1": free_ports(1)[0]})).links), stranger(end):
+        with monkeypatch.context() as patch:
+            patch.setattr(socket.socket, "accept", Mock(side_effect=OSError(errno.EMFILE, "Too many files")))
+            poll_until(lambda: "accept_failed" in end.links.counters, end)
+
+        poll_until(lambda: end.links._links, end)
 
 
 def test_stranger_cannot_flood_the_log_by_changing_its_name(caplog) -> None:
