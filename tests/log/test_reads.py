@@ -7,6 +7,7 @@ from pysyncobj import FAIL_REASON
 
 from coordination.log import wire
 from coordination.log.contract import Committed, NotApplied
+from coordination.log.waiting import PendingRequest
 from tests.log.test_step import LAST, Elected, Following, Leading
 
 
@@ -28,6 +29,19 @@ def test_read_waits_for_a_majority_to_ack_a_round_sent_after_it(monkeypatch, siz
         assert outcomes == []
         leading.answered(peer)
     assert outcomes == [Committed(leading.replica.raftCommitIndex)]
+
+
+def test_reads_that_arrive_together_share_one_round(monkeypatch) -> None:
+    leading = Leading(monkeypatch)
+    before, outcomes = leading.replica._round, []
+
+    for _ in range(10):
+        leading.replica.read(PendingRequest(outcomes.append, leading.now + 1))
+    leading.replica.step()
+    leading.answered("n2")
+
+    assert leading.replica._round == before + 1
+    assert outcomes == 10 * [Committed(leading.replica.raftCommitIndex)]
 
 
 def test_follower_gets_its_read_index_only_after_a_new_round_is_acked(monkeypatch) -> None:
