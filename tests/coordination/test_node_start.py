@@ -11,6 +11,7 @@ import pytest
 from coordination import checks
 from coordination.log.contract import Peer
 from coordination.node.membership import NotAMember, require_member, static_members
+from coordination.node.runner import settings_of
 from gaia_site import env
 from tests.cluster import ROOT
 from tests.coordination.scripted_node import SECRET
@@ -36,6 +37,22 @@ def test_founder_whose_list_gives_no_id_for_another_member_is_told_to_add_it():
 
     with pytest.raises(NotAMember, match=r"no id for 10\.0\.0\.2:7400\. "):
         require_member(static_members(found.cluster_discovery_nodes, found), found)
+
+
+def test_raft_settings_reach_the_member():
+    found = environment(
+        cluster_secret=SECRET,
+        raft_heartbeat_timeout_ms=700,
+        raft_election_timeout_ms=1_500,
+        raft_snapshot_interval_ms=9_000,
+        raft_snapshot_retain=5,
+    )
+
+    member = settings_of(found).member
+
+    assert (member.heartbeat_timeout_s, member.election_timeout_s) == (0.7, 1.5)
+    assert (member.snapshot_interval_s, member.snapshot_retain) == (9.0, 5)
+    assert (member.bind, member.advertise) == ("0.0.0.0:7400", "10.0.0.1:7400")
 
 
 def test_static_members_are_parsed_into_ids_and_addresses():
