@@ -5,6 +5,7 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Self
 
 import pytest
@@ -14,6 +15,7 @@ from coordination.log.client import NodeClient
 from coordination.machine import codec, commands
 from coordination.machine.commands import Tick
 from coordination.machine.outcomes import Accepted
+from coordination.machine.state import Snapshot
 from coordination.node.duties.delays import DELAY_PAUSE_S, UNCOUNTED_MS_MIN
 from tests.cluster import Cluster
 from tests.machine.driver import STAMP_MS, MachineDriver
@@ -23,6 +25,16 @@ HOUR_MS = 3_600_000
 LEASE_S = 3.0
 STOPPED_S = float(os.environ.get("GAIA_STOPPED_S", 2 * LEASE_S))
 """How long nodes are paused. `make soak` sets it to a minute."""
+NODE_WITH_SETTABLE_CLOCK = """
+import os, pathlib, runpy, sys, time
+
+def set_time_ns(time_ns=time.time_ns):
+    return time_ns() + int(pathlib.Path(os.environ["OFFSET_MS_FILE"]).read_text()) * 1_000_000
+
+time.time_ns, time.time = set_time_ns, lambda: set_time_ns() / 1e9
+sys.argv = ["manage.py", "raft_node"]
+runpy.run_path("manage.py", run_name="__main__")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -157,6 +169,31 @@ def test_session_without_heartbeats_expires(cluster):
     register(cluster.client(), name)
 
     eventually(lambda: status_of(cluster.client(), name) == "offline", "its end", 10 * LEASE_S)
+
+
+def test_leader_whose_wall_clock_jumps_by_hours_keeps_logical_time_at_its_pace(tmp_path: Path):
+    offset = tmp_path / "offset"
+    offset.write_text("0")
+    lone = Cluster(1, database_url=None, extra={"OFFSET_MS_FILE": str(offset), "SESSION_LEASE_TIMEOUT": "5m"})
+    lone.nodes[0].arguments = ("-c", NODE_WITH_SETTABLE_CLOCK)
+
+    def state() -> Snapshot:
+        return codec.decode_snapshot(lone.client().state())
+
+    try:
+        lone.start()
+        register(lone.client(), "ann")
+        for offset_ms in (5 * HOUR_MS, -9 * HOUR_MS):
+            before_ms = state().clock_ms
+            (tmp_path / "next").write_text(str(offset_ms))
+            (tmp_path / "next").rename(offset)
+
+            eventually(lambda since_ms=before_ms: state().clock_ms > since_ms + 1_500, "further ticks", 30)
+
+        assert state().stamp_ms > time.time() * 1000 + 4 * HOUR_MS, "the node has read the clock that was set"
+        assert status_of(lone.client(), "ann") == "idle"
+    finally:
+        lone.close()
 
 
 def test_wall_clock_jumps_of_hours_change_no_deadline():
