@@ -16,7 +16,7 @@ from rest_framework.response import Response
 
 from coordination import access, selectors
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
-from coordination.errors import NotAvailable, OutcomeUnknown
+from coordination.errors import NotAvailable, NotFound, OutcomeUnknown
 from gaia_site.api.endpoint import Endpoint, shared_serializer
 from gaia_site.api.pagination import READ_PARAMETERS, filtered, page, whole_number
 from gaia_site.problems import Problem, field_errors, invalid, validation
@@ -31,6 +31,8 @@ Row = TypeVar("Row")
 class CoordinationEndpoint(Endpoint):
     """The base class of all coordination views."""
 
+    _read_revision: int | None = None
+
     @property
     def by(self) -> access.Caller:
         """The caller to pass to services for this request."""
@@ -40,10 +42,14 @@ class CoordinationEndpoint(Endpoint):
         """Convert coordination errors to problems.
 
         Reads get a message of their own, because they change nothing and need no idempotency key to retry.
+        A read that finds nothing may be out of date like any other, so it also gives its revision.
         """
         if self.request.method in SAFE_METHODS and isinstance(exc, NotAvailable | OutcomeUnknown):
             exc = Problem("no-leader", f"The cluster did not answer: {exc.detail}.")
-        return super().handle_exception(problem_of(exc))
+        response = super().handle_exception(problem_of(exc))
+        if isinstance(exc, NotFound) and self._read_revision is not None:
+            response.headers[INDEX_HEADER] = str(self._read_revision)
+        return response
 
     def read_index(self) -> int:
         """Wait until the projection satisfies `consistency` and `min_index`, and return its revision.
@@ -51,6 +57,10 @@ class CoordinationEndpoint(Endpoint):
         The request fails with `no-leader` if a linearizable read is impossible, and with `overloaded` if the
         projection does not catch up in time.
         """
+        self._read_revision = self._wait_for_consistency()
+        return self._read_revision
+
+    def _wait_for_consistency(self) -> int:
         query = self.request.query_params
         min_index = whole_number(query, "min_index") or 0
         consistency = query.get("consistency", "replica")

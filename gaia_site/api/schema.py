@@ -533,7 +533,7 @@ def _add_headers(path: str, verb: str, operation: dict[str, Any]) -> None:
                 "description": "`true` if this is the stored response to an earlier request.",
                 "schema": {"type": "string"},
             }
-        if not path.startswith("/api/v1/usability") and is_outcome:
+        if not path.startswith("/api/v1/usability") and (is_outcome or status == "404"):
             headers["X-Raft-Index"] = {
                 "description": "The revision that this response reflects. Pass it as `min_index`.",
                 "schema": {"type": "integer"},

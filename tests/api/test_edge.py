@@ -2,6 +2,7 @@
 
 import gzip
 import re
+import uuid
 from unittest.mock import Mock
 
 import pytest
@@ -51,6 +52,16 @@ def test_503_for_a_read_does_not_mention_changes(api, monkeypatch, error):
 
     assert is_problem(answer, 503, "no-leader")["detail"] == f"The cluster did not answer: {error.detail}."
     assert answer["Retry-After"] == "1"
+
+
+@pytest.mark.parametrize("path", ["locks/free", "sessions/nobody", f"tasks/{uuid.UUID(int=1)}"])
+def test_read_that_finds_nothing_gives_the_revision_at_which_that_was_true(api, monkeypatch, path):
+    monkeypatch.setattr(selectors, "projected_revision", lambda: 41)
+
+    answer = api("agent")("GET", path)
+
+    is_problem(answer, 404, "not-found")
+    assert answer["X-Raft-Index"] == "41"
 
 
 def test_lesson_patch_changes_nothing_if_archiving_fails(api, monkeypatch):
