@@ -25,7 +25,7 @@ from tests.log.directed import DIRECTED, play
 from tests.log.faults import changing_history, hurt_disks, random_history
 from tests.log.mutations import MUTATIONS
 from tests.log.swarm import play_swarm
-from tests.log.world import Call, World, out_of_order
+from tests.log.world import Call, Violation, World, out_of_order
 
 FRESH_SEEDS = 300
 SEEDS_THAT_FAILED = (
@@ -214,6 +214,13 @@ def is_caught(name: str) -> bool:
     except (AssertionError, JournalDamaged):  # any other error means that the mutation itself is broken
         return True
     return False
+
+
+def test_leader_that_lacks_a_committed_entry_is_caught_when_it_is_elected(monkeypatch) -> None:
+    MUTATIONS["vote_without_log_check"](monkeypatch)
+
+    with pytest.raises(Violation, match="leads without entry"):
+        play("compaction_window")
 
 
 def test_out_of_order_detects_non_linearizable_calls() -> None:

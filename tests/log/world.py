@@ -313,6 +313,7 @@ class World:
         self.acked: dict[int, str] = {}
         self.not_applied: set[int] = set()
         self.leaders: dict[int, str] = {}
+        self.committed: dict[int, tuple[int, int]] = {}  # by term, its last committed entry's index and term
         self.recorded_voters: frozenset[str] = frozenset()  # what a leader last wrote to PostgreSQL
         self.waiting: list[PendingRequest] = []
         self.stale_reads: list[set[int]] = []
@@ -510,10 +511,22 @@ class World:
         if not replica._isLeader():
             return
         self.recorded_voters = replica.members.voters
+        self._check_completeness(name)
         if self.leaders.setdefault(replica.raftCurrentTerm, name) != name:
             raise Violation(
                 f"two leaders in term {replica.raftCurrentTerm}: {self.leaders[replica.raftCurrentTerm]}, {name}"
             )
+
+    def _check_completeness(self, leader: str) -> None:
+        """Check that a leader has every entry that was committed in an earlier term (Raft paper, 5.4.3)."""
+        replica = self.members[leader].live
+        journal, commit = replica.journal, replica.raftCommitIndex
+        for in_term, (index, term) in self.committed.items():
+            is_due = in_term < replica.raftCurrentTerm and index >= journal.first_index
+            if is_due and journal.term_at(index) != term:
+                raise Violation(f"{leader} leads without entry {index}, committed in term {in_term}")
+        if (term := journal.term_at(commit)) is not None:
+            self.committed[replica.raftCurrentTerm] = commit, term
 
     # ---- network
 
