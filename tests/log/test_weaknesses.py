@@ -58,6 +58,7 @@ OF_PYSYNCOBJ: dict[str, tuple[str, ...]] = {
         f"{CAUGHT}[skip_sync]",
         f"{CAUGHT}[answer_before_sync]",
         "log/test_member.py::test_proposal_is_not_acknowledged_before_its_fsync",
+        "log/test_journal.py::test_real_directory_syncs_the_file_and_then_the_changed_names",
     ),
     "there is no checksum and no rule for torn writes": (
         "log/test_journal.py::test_bit_flip_before_the_last_batch_is_refused_with_its_offset",
@@ -93,6 +94,7 @@ OF_PYSYNCOBJ: dict[str, tuple[str, ...]] = {
     ),
     "callbacks never come": (
         "log/test_member.py::test_stop_is_idempotent_and_settles_every_pending_proposal",
+        "log/test_member.py::test_proposal_that_is_never_answered_times_out_as_unknown",
         f"{HISTORY}[replaced_entry]",
     ),
     "idle links die, so that the first election fails": (
@@ -128,6 +130,7 @@ OF_PYSYNCOBJ: dict[str, tuple[str, ...]] = {
     ),
     "a dump stalls the tick and takes all entries a laggard needs": (
         "machine/test_machine.py::test_incremental_snapshot_is_unaffected_by_concurrent_commands",
+        "log/test_member.py::test_member_commits_while_its_snapshot_is_being_encoded",
         f"{SEEDS}",
     ),
     "entries near the size of a batch are cut by wrong arithmetic": (
@@ -138,6 +141,7 @@ OF_PYSYNCOBJ: dict[str, tuple[str, ...]] = {
         "log/test_transport.py::test_new_connection_from_a_peer_replaces_its_old_one",
         "log/test_transport.py::test_peer_that_does_not_read_is_dropped_when_the_send_buffer_fills",
         "log/test_transport.py::test_oversized_frame_is_refused_by_its_length_prefix",
+        "log/test_transport.py::test_member_accepts_connections_again_after_running_out_of_descriptors",
     ),
     "refusals chase each other, and a member never catches up": (
         "log/test_refusals.py::test_append_rejections_all_give_the_same_next_index_hint",
@@ -160,6 +164,16 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
     ),
     "every server gets the same address, three form no cluster": (
         "coordination/test_node_start.py::test_static_members_are_parsed_into_ids_and_addresses",
+        "log/test_founding.py::test_founding_a_cluster_waits_for_all_founders",
+    ),
+    "ids follow the position in the list, IPv6 is refused, a bad port becomes 0": (
+        "coordination/test_node_start.py::test_static_members_are_parsed_into_ids_and_addresses",
+        "house/test_env.py::test_split_address_returns_an_unbracketed_host_and_a_port",
+        "house/test_env.py::test_malformed_host_port_setting_is_rejected",
+    ),
+    "discovery by DNS looks nothing up, and a changed address goes unnoticed": (
+        "coordination/test_cluster_discovery.py::test_srv_records_resolve_to_members_with_their_ports",
+        "log/test_founding.py::test_member_restarted_on_another_port_is_found_at_its_new_address",
     ),
     "a node is not in its own configuration": (
         "coordination/test_node_start.py::test_node_missing_from_its_member_list_does_not_start",
@@ -219,6 +233,7 @@ OF_THE_PREDECESSOR: dict[str, tuple[str, ...]] = {
     ),
     "processes judge liveness by clocks of their own": (
         "coordination/test_cluster_time.py::test_wall_clock_jumps_of_hours_change_no_deadline",
+        "coordination/test_cluster_time.py::test_leader_whose_wall_clock_jumps_by_hours_keeps_logical_time_at_its_pace",
         "coordination/test_cluster_time.py::test_leader_paused_for_longer_than_a_lease_expires_no_healthy_session",
     ),
     "an assignment replaces another, whatever the session has": (
