@@ -26,7 +26,7 @@ from usability.ingest.decode import Rules, validate_values
 from usability.models import Enrollment, FrustrationEvent, HelpRequest, SatisfactionRating, Student
 from usability.policies import to_ms
 from usability.services import pupil_data
-from usability.worker import decisions
+from usability.worker import decisions, duties
 
 pytestmark = pytest.mark.usefixtures("committed")
 
@@ -157,6 +157,16 @@ def test_erasure_waits_for_a_rating_that_is_being_replaced(room):
 
     erasing[0].result(20)
     assert not SatisfactionRating.objects.exists()
+
+
+def test_rating_is_kept_if_the_one_that_it_replaces_expires_meanwhile(room):
+    rate(1)
+    SatisfactionRating.objects.update(created_at=timezone.now() - 2 * duties.CONCLUSIONS_KEPT)
+
+    with overtaken(partial(duties.forget_old_rows, timezone.now()), after='INTO "satisfaction_ratings"'):
+        stored = rate(5)
+
+    assert SatisfactionRating.objects.get(rating=5) == stored
 
 
 def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):

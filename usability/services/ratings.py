@@ -93,13 +93,10 @@ def record_ratings(
         places = roster.Roster(roster.places_of(apps))
         for rating in ratings:
             rating.classroom_id = places.classroom_of(rating.student_id, rating.app_name)
-        # Insert in a fixed order, so that two requests cannot deadlock.
-        SatisfactionRating.objects.bulk_create(sorted(ratings, key=_session_key), ignore_conflicts=True)
-        stored = SatisfactionRating.objects.select_for_update().filter(
-            student_id__in={rating.student_id for rating in ratings},
-            session_id__in={rating.session_id for rating in ratings},
-        )
-        rows = {_session_key(row): row for row in stored.order_by("student_id", "app_name", "session_id")}
+        rows = _insert_and_lock(ratings)
+        # Retention may have deleted a session's earlier rating between the insert and the lock.
+        if missing := [rating for rating in ratings if _session_key(rating) not in rows]:
+            rows |= _insert_and_lock(missing)
         changed, replaced = {}, {}
         for rating in ratings:
             row = rows[_session_key(rating)]
@@ -123,6 +120,17 @@ def record_ratings(
         )
         _store_as_metrics(list(changed.values()), now, committed)
     return [rows[_session_key(rating)] for rating in ratings]
+
+
+def _insert_and_lock(ratings: list[SatisfactionRating]) -> dict[tuple[str, str, str], SatisfactionRating]:
+    """Insert the ratings of sessions that have none, and return the locked rows by `_session_key`."""
+    # Insert in a fixed order, so that two requests cannot deadlock.
+    SatisfactionRating.objects.bulk_create(sorted(ratings, key=_session_key), ignore_conflicts=True)
+    stored = SatisfactionRating.objects.select_for_update().filter(
+        student_id__in={rating.student_id for rating in ratings},
+        session_id__in={rating.session_id for rating in ratings},
+    )
+    return {_session_key(row): row for row in stored.order_by("student_id", "app_name", "session_id")}
 
 
 def _session_key(rating: SatisfactionRating) -> tuple[str, str, str]:
