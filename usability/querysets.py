@@ -148,6 +148,18 @@ class ClassroomQuerySet(models.QuerySet):
         """Return the classrooms that `teacher` teaches."""
         return self.filter(teachers__user=teacher)
 
+    def hold(self, keys: Iterable[uuid.UUID | None]) -> set[uuid.UUID]:
+        """Return the classrooms among `keys` that still exist. They cannot be deleted until the transaction ends.
+
+        The lock is that of `StudentQuerySet.hold`, so it does not wait for teachers, workers or an import.
+        """
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SELECT id FROM usability_classroom WHERE id = ANY(%s::uuid[]) ORDER BY id FOR KEY SHARE",
+                [list(set(keys))],
+            )
+            return {key for (key,) in cursor.fetchall()}
+
 
 class UsabilityMetricQuerySet(models.QuerySet):
     """Queries on reported metrics."""

@@ -457,6 +457,23 @@ async def test_help_request_during_the_last_erasure_step_creates_the_student_aga
     assert (await HelpRequest.objects.aget()).student_id == "ada"
 
 
+async def test_help_request_while_its_class_is_being_deleted_is_stored_without_a_class(
+    ingest: Ingest,
+) -> None:
+    room = await Classroom.objects.acreate(school=await School.objects.acreate(name="A school"), name="7b")
+    await Enrollment.objects.acreate(student=await Student.objects.acreate(student_id="ada"), classroom=room)
+
+    with psycopg.connect(_conninfo()) as deleting:
+        deleting.execute("DELETE FROM usability_enrollment; DELETE FROM usability_classroom")
+        asked = metric(student_id="ada", metric_type="help_request", metric_value=1)
+        sending = asyncio.create_task(send_batch(ingest, asked))
+        waiting = "SELECT 1 FROM pg_locks WHERE pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        await asyncio.to_thread(eventually, lambda: deleting.execute(waiting).fetchone())
+
+    assert (await sending).status == 202
+    assert (await HelpRequest.objects.aget()).classroom_id is None
+
+
 async def test_metrics_do_not_wait_for_an_import_that_is_inserting_the_student(ingest: Ingest) -> None:
     with psycopg.connect(_conninfo()) as importing:
         importing.execute(

@@ -169,6 +169,17 @@ def test_rating_is_kept_if_the_one_that_it_replaces_expires_meanwhile(room):
     assert SatisfactionRating.objects.get(rating=5) == stored
 
 
+@pytest.mark.parametrize(("send", "model"), [(rate, SatisfactionRating), (ask_for_help, HelpRequest)])
+def test_what_is_sent_while_its_class_is_being_deleted_is_stored_without_a_class(room, send, model):
+    with transaction.atomic():
+        room.delete()
+        sending = run_concurrently(send)
+        until_waited_for()
+
+    sending.result(20)
+    assert model.objects.get().classroom is None
+
+
 def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):
     steps = services.erase_pupil("p1", who=None)
     next(kind for kind, _ in steps if kind == "enrollment")

@@ -559,12 +559,13 @@ class WriteBuffer:
                 [call.app_name for call in calls],
             ],
         )
+        # The class may have been deleted too. The lock is that of `Classroom.objects.hold`.
         await connection.execute(
             "INSERT INTO usability_helprequest (id, student_id, app_name, classroom_id, requested_at, done_at)"
             " SELECT c.id, c.student, c.app, r.id, to_timestamp(c.at_us / 1e6), CASE WHEN c.is_back THEN now() END"
             " FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::uuid[], %s::bigint[], %s::bool[])"
             "   AS c (id, student, app, classroom, at_us, is_back)"
-            " LEFT JOIN usability_classroom r ON r.id = c.classroom",
+            " LEFT JOIN LATERAL (SELECT id FROM usability_classroom WHERE id = c.classroom FOR KEY SHARE) r ON true",
             [
                 [call.id.hex() for call in calls],
                 [call.student_id for call in calls],

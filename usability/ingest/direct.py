@@ -17,7 +17,7 @@ from usability.ingest import roster
 from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, HelpCall, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric, Rejection
 from usability.ingest.repeats import codes_of
-from usability.models import HelpRequest, IngestBatch, Student
+from usability.models import Classroom, HelpRequest, IngestBatch, Student
 from usability.storage import partitions
 
 Committed = Callable[[Encoded], None]
@@ -113,12 +113,13 @@ def _insert_help_requests(calls: list[HelpCall]) -> None:
     if not calls:
         return
     Student.objects.hold({call.student_id: call.app_name for call in calls})
+    classrooms = Classroom.objects.hold(call.classroom_uuid for call in calls)
     HelpRequest.objects.bulk_create(
         HelpRequest(
             id=call.uuid,
             student_id=call.student_id,
             app_name=call.app_name,
-            classroom_id=call.classroom_uuid,
+            classroom_id=call.classroom_uuid if call.classroom_uuid in classrooms else None,
             requested_at=dt.datetime.fromtimestamp(call.at_us / 1e6, tz=dt.UTC),
             done_at=Now() if call.is_taking_back else None,
         )

@@ -16,7 +16,7 @@ from usability.detection.kinds import MetricType
 from usability.errors import Invalid, NotPermitted
 from usability.ingest import direct, roster
 from usability.ingest.decode import Rules, validate_values
-from usability.models import SatisfactionRating, Student
+from usability.models import Classroom, SatisfactionRating, Student
 
 if TYPE_CHECKING:
     import datetime as dt
@@ -93,6 +93,10 @@ def record_ratings(
         places = roster.Roster(roster.places_of(apps))
         for rating in ratings:
             rating.classroom_id = places.classroom_of(rating.student_id, rating.app_name)
+        classrooms = Classroom.objects.hold(rating.classroom_id for rating in ratings)
+        for rating in ratings:
+            if rating.classroom_id not in classrooms:
+                rating.classroom_id = None
         rows = _insert_and_lock(ratings)
         # Retention may have deleted a session's earlier rating between the insert and the lock.
         if missing := [rating for rating in ratings if _session_key(rating) not in rows]:
