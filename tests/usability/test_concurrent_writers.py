@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import connection, transaction
+from django.urls import reverse
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, worker_at
 
@@ -23,7 +24,7 @@ from usability.errors import NotFound
 from usability.ingest import direct
 from usability.ingest.copy import ids_from
 from usability.ingest.decode import Rules, validate_values
-from usability.models import Enrollment, FrustrationEvent, HelpRequest, SatisfactionRating, Student
+from usability.models import Classroom, Enrollment, FrustrationEvent, HelpRequest, SatisfactionRating, Student
 from usability.policies import to_ms
 from usability.services import pupil_data
 from usability.worker import decisions, duties
@@ -178,6 +179,33 @@ def test_what_is_sent_while_its_class_is_being_deleted_is_stored_without_a_class
 
     sending.result(20)
     assert model.objects.get().classroom is None
+
+
+@pytest.fixture(params=["own page", "list"])
+def delete_room(request, admin_client, room):
+    """Return a function that confirms the deletion of 7B in the admin."""
+    if request.param == "own page":
+        url, selection = reverse("admin:usability_classroom_delete", args=[room.pk]), {}
+    else:
+        url = reverse("admin:usability_classroom_changelist")
+        selection = {"action": "delete_selected", "_selected_action": room.pk}
+    return partial(admin_client.post, url, {"post": "yes", **selection})
+
+
+def test_deleting_a_class_is_refused_if_its_first_alert_is_committed_meanwhile(delete_room, raised):
+    with transaction.atomic():
+        raised()
+        deleting = run_concurrently(delete_room)
+        until_waited_for()
+
+    assert "Is archived" in deleting.result(20).text
+
+
+def test_deleting_a_class_does_not_deadlock_with_a_teacher_who_saves_seats(delete_room, room, alice):
+    with met_by(delete_room, after_locking="usability_classroom"):
+        services.set_seats(room.pk, who=alice, seats={"p1": "D4"})
+
+    assert not Classroom.objects.exists()
 
 
 def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):

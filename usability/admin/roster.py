@@ -12,7 +12,7 @@ from zoneinfo import available_timezones
 from asgiref.sync import sync_to_async
 from django import forms
 from django.contrib import admin, messages
-from django.db import DatabaseError, IntegrityError
+from django.db import DatabaseError, IntegrityError, transaction
 from django.db.models import Count, OuterRef, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
@@ -248,12 +248,22 @@ class ClassroomAdmin(RosterAdmin):
             .prefetch_related("teachers__user")
         )
 
+    def response_action(self, request: HttpRequest, queryset: QuerySet) -> HttpResponseBase | None:
+        """Delete the selected classes in one transaction, as Django does for a single class."""
+        with transaction.atomic():
+            return super().response_action(request, queryset)
+
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> tuple[Any, Any, set[str], list[str]]:
         """Present undeletable related rows, such as alerts, as protected.
 
         Nobody may delete them by hand, and Django's own message would send the admin looking for a
         permission.
         """
+        if request.POST.get("post"):
+            # The deletion is confirmed, and no row may be added after this check. Django would lock a class
+            # only after its rows, whereas teachers and workers lock the class first.
+            classrooms = Classroom.objects.filter(pk__in=[one.pk for one in objs])
+            list(classrooms.select_for_update().order_by("pk").values("pk"))
         deleted, counts, kept, protected = super().get_deleted_objects(objs, request)
         # These would stay without a class, and so become visible to their students' other teachers.
         for model in (FrustrationEvent, HelpRequest, SatisfactionRating):
