@@ -12,7 +12,7 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import connection, transaction
 from django.urls import reverse
 from django.utils import timezone
-from usability_lessons import APP, Clock, Lesson, run_until, worker_at
+from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
 
 from tests.locks import overtaken, run_concurrently, until_waited_for
 from usability import services
@@ -206,6 +206,16 @@ def test_deleting_a_class_does_not_deadlock_with_a_teacher_who_saves_seats(delet
         services.set_seats(room.pk, who=alice, seats={"p1": "D4"})
 
     assert not Classroom.objects.exists()
+
+
+def test_settings_saved_while_the_class_is_being_deleted_are_not_found(room, alice):
+    with transaction.atomic():
+        Classroom.objects.all().delete()
+        saving = run_concurrently(save_class_settings, room.pk, alice, burst=1)
+        until_waited_for()
+
+    with pytest.raises(NotFound):
+        saving.result(20)
 
 
 def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):

@@ -157,7 +157,8 @@ def save_settings(
         raise Invalid("preset", f"must be one of {', '.join(PRESETS)}, not {wanted.preset!r}")
     classroom = get_classroom(who, classroom_id)
     with transaction.atomic():
-        Classroom.objects.select_for_update(no_key=True).get(pk=classroom.pk)
+        if not Classroom.objects.select_for_update(no_key=True).filter(pk=classroom.pk).exists():
+            raise NotFound
         base = effective_profile(classroom, "")
         changes["parameters"] = _parameters(base.parameters, wanted, offered)
         current = {name: getattr(base, name) for name in changes} | {"parameters": parts_of(base.parameters)}
