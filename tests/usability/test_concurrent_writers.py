@@ -218,6 +218,18 @@ def test_settings_saved_while_the_class_is_being_deleted_are_not_found(room, ali
         saving.result(20)
 
 
+def test_help_noted_in_the_portal_just_before_the_erasure_is_not_found(room, alice, client, monkeypatch):
+    note_help = services.note_help
+    monkeypatch.setattr(
+        services, "note_help", lambda *args, **kwargs: (note_help(*args, **kwargs), erase())[0]
+    )
+    client.force_login(alice)
+
+    answer = client.post(reverse("portal:helped", args=[room.pk, "p1"]), headers={"HX-Request": "true"})
+
+    assert answer.status_code == 404
+
+
 def test_admin_log_entry_written_during_erasure_is_pseudonymised(room, operator):
     steps = services.erase_pupil("p1", who=None)
     next(kind for kind, _ in steps if kind == "enrollment")

@@ -32,7 +32,7 @@ from django.views.decorators.http import require_GET, require_POST
 
 from gaia_site.account.sign_in import PasswordStep, SignInForm
 from usability import access, selectors, services
-from usability.errors import UsabilityError
+from usability.errors import NotFound, UsabilityError
 from usability.kinds import AlertState, AlertVerb, InterventionKind
 from usability.models import AlertStep
 from usability.policies import zone_of
@@ -275,7 +275,10 @@ def helped(request: HttpRequest, classroom_id: UUID, student_id: str) -> HttpRes
     )
     if not request.htmx:
         return redirect("portal:live", classroom_id)
-    name = roster_of(classroom_id)[student_id].short_name
+    pupil = roster_of(classroom_id).get(student_id)
+    if pupil is None:  # an import or an erasure was waiting for the enrollment
+        raise NotFound
+    name = pupil.short_name
     context = {"about": student_id, "sentence": TOASTS["undo"] % {"name": name}}
     if back_to is None:
         context["sentence"] = TOASTS["helped"] % {"name": name}
