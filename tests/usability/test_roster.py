@@ -232,6 +232,32 @@ def test_import_locks_classes_in_the_same_order_as_detection(run: Any) -> None:
 
 
 @pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("writer", ["import", "teacher"])
+def test_import_and_teacher_lock_enrollments_in_the_same_order(run: Any, operator: Any, writer: str) -> None:
+    run(zipped(BULK))
+    room = Classroom.objects.get(sourced_id="c1")
+    first, second = (Enrollment.objects.filter(pk=row.pk) for row in room.enrollments.order_by("pk"))
+    first.update(seat="C3")
+    with connection.cursor() as cursor:
+        # The planner now uses no index, and a scan finds the updated first enrollment last.
+        cursor.execute("ANALYZE usability_enrollment")
+
+    with transaction.atomic():
+        first.select_for_update().get()
+        if writer == "import":
+            writing = run_concurrently(run, zipped(without("enrollments", "e1", "e2")))
+        else:
+            writing = run_concurrently(
+                services.set_seats, room.pk, who=operator, seats={"S-001": "A1", "x12": "A2"}
+            )
+        until_waited_for()
+
+        second.select_for_update(nowait=True).get()
+
+    assert writing.result(20)
+
+
+@pytest.mark.django_db(transaction=True)
 def test_returning_student_loses_the_seat_that_a_teacher_gives_away_during_the_import(
     run: Any, operator: Any
 ) -> None:
