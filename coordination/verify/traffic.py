@@ -580,16 +580,19 @@ async def hold_locks(client: Client, number: int) -> None:
 
 
 async def can_acquire(api: Api, key: str, deadline_s: float) -> bool:
-    """Return whether a new owner gets the lock in time. It holds it for a moment, and is not recorded."""
-    path, body = f"locks/{quote(key, safe='')}/acquire", {"owner_id": "probe", "ttl_s": 1.0}
+    """Return whether two new owners in turn get the lock in time. Neither releases it, and neither is recorded.
+
+    The second shows that a lock expires. The traffic may not, because its owners come back for their locks.
+    """
+    path = f"locks/{quote(key, safe='')}/acquire"
     try:
         async with asyncio.timeout(deadline_s):
-            while True:
-                if (await api.ask("POST", path, body)).is_ok:
-                    return True
-                await asyncio.sleep(RETRY_PAUSE_S)
+            for owner in ("probe-1", "probe-2"):
+                while not (await api.ask("POST", path, {"owner_id": owner, "ttl_s": 1.0})).is_ok:  # noqa: ASYNC110  polls a server
+                    await asyncio.sleep(RETRY_PAUSE_S)
     except (Refused, TimeoutError):
         return False
+    return True
 
 
 # --- sessions ------------------------------------------------------------------------------------

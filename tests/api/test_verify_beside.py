@@ -132,7 +132,7 @@ async def test_verify_seed_can_be_reused_against_the_same_system(site, tmp_path)
 async def test_lock_that_stays_held_is_reported_but_one_that_expires_is_not(
     site, name, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(run, "HEAL_TIMEOUT_S", 3.0)
+    monkeypatch.setattr(run, "HEAL_TIMEOUT_S", 6.0)
     names = Names(name("stuck"))
     async with Api([site.url], site.secrets["agent"]) as api:
         for number, ttl_s in enumerate([0.3, 60.0]):
@@ -142,7 +142,7 @@ async def test_lock_that_stays_held_is_reported_but_one_that_expires_is_not(
         with closing(Recorder(tmp_path / "history.jsonl")) as recorder:
             troubles = await run._stuck_locks(Traffic(api, recorder, names, Load(), seed=6))
 
-    assert troubles == [f"{names.lock(1)} could not be acquired within 3 s"]
+    assert troubles == [f"{names.lock(1)} could not be acquired within 6 s"]
 
 
 async def test_verify_against_leaves_none_of_its_sessions_online(site, tmp_path):
