@@ -141,6 +141,26 @@ def end_enrollment(operator, place, last):
     )
 
 
+@pytest.mark.django_db(transaction=True)
+def test_class_form_locks_enrollments_in_the_same_order_as_an_import(operator, classroom):
+    first, second, _ = classroom.enrollments.order_by("pk")
+    data = renamed(classroom) | {"enrollments-TOTAL_FORMS": 2, "enrollments-INITIAL_FORMS": 2}
+    for number, place in enumerate((second, first)):
+        row = {"id": place.pk, "classroom": classroom.pk, "student": place.student_id, "seat": place.seat}
+        row["ended_on"] = timezone.localdate() - dt.timedelta(days=1)
+        data |= {f"enrollments-{number}-{name}": value for name, value in row.items()}
+        data[f"initial-enrollments-{number}-seat"] = place.seat
+
+    with transaction.atomic():
+        Enrollment.objects.select_for_update().get(pk=first.pk)
+        saving = run_concurrently(operator.post, form_of(classroom), data)
+        until_waited_for()
+
+        Enrollment.objects.select_for_update(nowait=True).get(pk=second.pk)
+
+    assert saving.result(20).status_code == 302
+
+
 @pytest.mark.parametrize(("days", "status"), [(0, 302), (1, 200)])
 def test_enrollment_cannot_end_on_a_future_date(operator, classroom, days, status):
     place = classroom.enrollments.get(student_id="s-0")

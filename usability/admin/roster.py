@@ -181,7 +181,11 @@ class EnrollmentFormSet(NamedFormSet):
         """Free the seats that are given up first, because the database checks each row as it is saved."""
         given_up = []
         # `has_changed` is also how Django ignores a user who may only view the rows.
-        for form in (form for form in self.initial_forms if form.has_changed()):
+        changed = [form for form in self.initial_forms if form.has_changed()]
+        # Lock them in the same order as a roster import does, to avoid a deadlock.
+        rows = Enrollment.objects.filter(pk__in=[form.instance.pk for form in changed])
+        list(rows.select_for_update(no_key=True).order_by("pk").values("pk"))
+        for form in changed:
             if "seat" in form.changed_data or form in self.deleted_forms:
                 given_up.append(form.instance)
             elif form.instance.ended_on:
