@@ -32,6 +32,7 @@ from usability.querysets import LESSON_LENGTH
 from usability.recordings.importing import import_metrics
 from usability.selectors.explain import student_why
 from usability.selectors.watch import Baseline, poll_seats
+from usability.services import pupil_data
 from usability.services.routing import classroom_of
 from usability.snapshots import take_due, window_before
 from usability.storage import hours
@@ -304,6 +305,17 @@ def test_help_request_made_just_before_a_lesson_is_repeated_in_that_lesson(room,
     assert HelpRequest.objects.get(pk=request.pk).state == "coming"
     # The original alert stays, since the lesson may have been begun by mistake.
     assert alerts_of(room) == [("p1", "help", "new")]
+
+
+@pytest.mark.parametrize("after", ["checkpoint", "help_request", "metric", "log_name", "alert"])
+def test_lesson_begun_during_an_erasure_leaves_no_repeated_help_request(science, charlie, hand_up, after):
+    steps = services.erase_pupil("p1", who=None)
+    next(kind for kind, _ in steps if kind == after)
+
+    services.begin_lesson(science.pk, who=charlie)
+    list(steps)
+
+    assert not pupil_data.is_known("p1")
 
 
 def test_help_request_without_an_alert_yet_is_repeated_in_the_new_lesson(room, science, charlie):

@@ -196,6 +196,8 @@ def _columns_of(row: Model) -> dict[str, Any]:
 def _erase_in_steps(student_id: str) -> Iterator[tuple[str, int]]:
     classrooms = _classrooms_of(student_id)
     yield "checkpoint", RoomCheckpoint.objects.filter(classroom_id__in=classrooms).delete()[0]
+    # Before the metrics, because a pending request is repeated as a new metric when another lesson begins.
+    yield from _erase_rows("help_request", student_id, classrooms)
     yield from _erase_metrics(student_id)
     if not hours.is_aggregate():  # TimescaleDB's continuous aggregate catches up at its next refresh.
         yield "hour", hours.forget(student_id)
@@ -204,7 +206,7 @@ def _erase_in_steps(student_id: str) -> Iterator[tuple[str, int]]:
     yield "log_name", _erase_log_names(student_id)
     # Delete alerts before events, each with its dependent rows. The student's row goes last, because a
     # resumed erasure finds the rest through it.
-    for kind in ("alert", "event", "help_request", "rating", "enrollment"):
+    for kind in ("alert", "event", "rating", "enrollment"):
         yield from _erase_rows(kind, student_id, classrooms)
     # After the enrollments, because detection would mention an enrolled student again.
     yield from _erase_mentions(student_id)
