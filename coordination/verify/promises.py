@@ -153,6 +153,22 @@ def check_registers(record: Record, steps_max: int = STEPS_MAX) -> Result:
     return findings.result("reads and writes of a register are linearizable", looked_at)
 
 
+def check_fresh_reads(record: Record) -> Result:
+    """Check that a linearizable read reflects the revision of every call that returned before it began.
+
+    A register's values rarely show a stale read, because its write waits for the projection before it returns.
+    Claims, completions and lock operations do not wait.
+    """
+    findings = Findings("fresh reads")
+    reached = reached_before((call, call.revision) for call in record.operations if call.revision)
+    reads = [read for read in _operations_of(record, "register.read") if read.is_ok]
+    for read in reads:
+        if read.revision < (known := reached(read)):
+            detail = f"read at revision {read.revision}, although a client had already seen revision {known}"
+            findings.add(read.key or "", detail, read)
+    return findings.result("a linearizable read reflects everything acknowledged before it", len(reads))
+
+
 # --- locks ---------------------------------------------------------------------------------------
 
 
@@ -875,6 +891,7 @@ def _last_second(call: Operation) -> int:
 
 
 CHECKS: tuple[Callable[[Record], Result], ...] = (
+    check_fresh_reads,
     check_lock_tokens,
     check_lock_holds,
     check_lease_tokens,

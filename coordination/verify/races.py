@@ -1,12 +1,14 @@
 """A workload in which an admin cancels and deletes tasks while their worker completes them in a batch.
 
-Its calls are not in the history, which has a fixed set of operations. Their responses are compared with the
+Each claim is also sent a second time, because faults rarely lose a response to a claim that was carried out.
+The calls are not in the history, which has a fixed set of operations. Their responses are compared with the
 tasks and their lesson as they are after healing. It needs the scope `admin`, so it runs only on throw-away
 systems.
 """
 
 import asyncio
 import random
+import uuid
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import suppress
@@ -34,6 +36,8 @@ class Race:
 
     accepted: set[str] = field(default_factory=set)
     unknown: set[str] = field(default_factory=set)
+    differs_on_repeat: bool = False
+    """Whether a claim and its repeat disagreed about the task or its token."""
 
     def note(self, verb: str, status: int | None) -> None:
         """Record the status of a call, which is None if its outcome is unknown."""
@@ -96,10 +100,14 @@ class Races:
     async def _claim(self) -> list[dict[str, Any]]:
         """Claim the new tasks and one left from earlier rounds. A session that gets none is replaced."""
         request = self._lease | {"task_types": [self._type], "max": BATCH + 1}
+        request["request_id"] = uuid.uuid4().hex
         answer = await self._ask("POST", "tasks/claim", request)
         claimed: list[dict[str, Any]] = answer.body["tasks"] if answer.is_ok else []
         if not claimed:
             self._lease = {}
+        elif (repeat := await self._send("POST", "tasks/claim", request)) and repeat.is_ok:
+            for task_id, _ in _grants(claimed) ^ _grants(repeat.body["tasks"]):
+                self._races[task_id].differs_on_repeat = True
         return claimed
 
     async def _complete(self, claimed: list[dict[str, Any]]) -> None:
@@ -128,6 +136,10 @@ class Races:
         return None
 
 
+def _grants(tasks: list[dict[str, Any]]) -> set[tuple[str, int]]:
+    return {(task["id"], task["claim_token"]) for task in tasks}
+
+
 def _status_of(answer: Answer | None) -> int | None:
     return None if answer is None else answer.status
 
@@ -150,6 +162,8 @@ def check(
 
 def _contradictions(race: Race, row: Mapping[str, Any] | None) -> Iterator[str]:
     possible = race.accepted | race.unknown
+    if race.differs_on_repeat:
+        yield "a claim and its repeat with the same request_id did not both return it with one token"
     if {"complete", "cancel"} <= race.accepted:
         yield "both its completion and its cancellation were accepted"
     if row is None:

@@ -32,6 +32,9 @@ SNAPSHOT_INTERVAL_S = 10
 HEAL_TIMEOUT_S = 60.0
 DRAIN_TIMEOUT_S = 90.0
 CONVERGE_TIMEOUT_S = 45.0
+CONVERGE_PAUSE_S = 0.5
+DIFFERENCES_MIN = 5
+"""How often nodes must be seen to differ at the same revision and clock before that counts as divergence."""
 WATCH_TIMEOUT_S = 45.0
 SLACK_S = 0.0
 """How early a lease, lock or claim may end before that counts as a violation. See docs/verify.md."""
@@ -290,23 +293,31 @@ async def _stuck_locks(load: Traffic) -> list[str]:
 
 
 async def _check_convergence(system: EphemeralSystem, load: Traffic) -> Result:
-    """Check that all nodes reach the same revision and clock with byte-identical state."""
+    """Check that all nodes reach the same revision and clock with byte-identical state.
+
+    An entry without events leaves both as they are, but changes the stamp and the remembered outcomes. So a node
+    that is one entry behind can differ for a moment, and only a repeated difference counts.
+    """
     check, promise = "convergence", "after healing all nodes come to the same state, byte for byte"
     await _end_sessions(load)
     seen: dict[tuple[int, int], dict[int, str]] = {}
     ends_s = time.monotonic() + CONVERGE_TIMEOUT_S
-    looked_at = 0
+    looked_at = differences = 0
     while time.monotonic() < ends_s:
-        for number, (place, content) in (await asyncio.to_thread(system.states)).items():
-            looked_at += 1
+        states = await asyncio.to_thread(system.states)
+        looked_at += len(states)
+        for number, (place, content) in states.items():
             seen.setdefault(place, {})[number] = hashlib.sha256(content).hexdigest()
+        for place in {place for place, _ in states.values()}:
             if len(set(seen[place].values())) > 1:
-                where = f"revision {place[0]}, clock {place[1]} ms"
-                detail = f"at {where} nodes differ: {_digests(system, seen[place])}"
-                return Result(check, promise, looked_at, (Finding(check, "", detail),))
-            if len(seen[place]) == system.settings.nodes:
+                differences += 1
+                if differences == DIFFERENCES_MIN:
+                    where = f"revision {place[0]}, clock {place[1]} ms"
+                    detail = f"at {where} nodes differ: {_digests(system, seen[place])}"
+                    return Result(check, promise, looked_at, (Finding(check, "", detail),))
+            elif len(seen[place]) == system.settings.nodes:
                 return Result(check, promise, looked_at)
-        await asyncio.sleep(0.5)
+        await asyncio.sleep(CONVERGE_PAUSE_S)
     places = {system.member_name(number): place for place, nodes in seen.items() for number in nodes}
     detail = f"not within {CONVERGE_TIMEOUT_S:.0f} s; last seen at {places}"
     return Result(check, promise, looked_at, (Finding(check, "", detail),))

@@ -298,6 +298,7 @@ class Traffic:
     _open: set[str] = field(default_factory=set)
     _completed: set[str] = field(default_factory=set)
     _in_doubt: set[str] = field(default_factory=set)
+    _claim_tokens: dict[str, int] = field(default_factory=dict)
 
     def next(self, what: str) -> int:
         """Return the next number, from 1, of the counter named `what`."""
@@ -342,8 +343,15 @@ class Traffic:
         if task not in self._completed:
             self._open.add(task)
 
+    def note_claimed(self, task: str, token: int) -> int:
+        """Record a claim, and return the token of the earlier one that it supersedes, or 0."""
+        known = self._claim_tokens.get(task, 0)
+        self._claim_tokens[task] = max(known, token)
+        return known if known < token else 0
+
     def note_completed(self, task: str) -> None:
         """Record that a task is known to be completed."""
+        self._claim_tokens.pop(task, None)
         self._completed.add(task)
         self._open.discard(task)
 
@@ -625,19 +633,20 @@ async def _heartbeat(client: Client, name: str, token: int) -> Answer | None:
 
 
 async def contend(client: Client, number: int) -> None:
-    """Compete for a shared session name: hold its lease for a while, then go silent to be taken over."""
+    """Compete for a shared session name: hold its lease for a while, then go silent to be taken over.
+
+    Each takeover is followed by a heartbeat with the superseded token, as if its holder had woken up.
+    """
     traffic, rng = client.traffic, client.rng
     name = traffic.names.session("shared", number)
-    old = 0
     while not client.is_over():
+        superseded = traffic.live_sessions.get(name, 0)
         token = await _register(client, name)
         if not token:
-            # Try the old token only once it has been superseded. Before that, the heartbeat would renew the
-            # lease and prevent the takeover.
-            if old and old != traffic.live_sessions[name] and rng.random() < 0.3:
-                await _heartbeat(client, name, old)
             await traffic.pause(rng.uniform(0.2, 0.8))
             continue
+        if 0 < superseded < token:
+            await _heartbeat(client, name, superseded)
         for _ in range(rng.randint(2, 8)):
             await traffic.pause(traffic.lease_s * rng.uniform(0.1, 0.6))
             if client.is_over():
@@ -647,7 +656,6 @@ async def contend(client: Client, number: int) -> None:
             heartbeat = await _heartbeat(client, name, token)
             if heartbeat is not None and not heartbeat.is_ok and heartbeat.status < 429:
                 break
-        old = token
 
 
 # --- tasks ---------------------------------------------------------------------------------------
@@ -706,7 +714,7 @@ async def work(client: Client) -> None:
 async def _work_as(client: Client, name: str, token: int) -> None:
     """Work as one session until it is rejected or can get no more tasks, or an outcome is unknown."""
     traffic, rng = client.traffic, client.rng
-    heartbeat_at_s, mistake_at_s = time.monotonic(), time.monotonic()
+    heartbeat_at_s, mistake_at_s = time.monotonic(), float("-inf")
     number = client.number
     while not client.is_over() and client.number == number:
         if time.monotonic() - heartbeat_at_s > traffic.heartbeat_s * 0.8:
@@ -728,6 +736,9 @@ async def _work_as(client: Client, name: str, token: int) -> None:
             await client.think()
             continue
         task = claimed.body["tasks"][0]
+        # Stand in for the former holder. Its own late completion rarely arrives while the task is claimed again.
+        if superseded := traffic.note_claimed(task["id"], task["claim_token"]):
+            await _complete(client, task["id"], superseded)
         may_err = time.monotonic() - mistake_at_s > MISTAKES_APART_S
         fate = rng.random()
         if may_err and fate < 0.3:

@@ -11,8 +11,28 @@ from django.core.management import execute_from_command_line
 
 
 def stale_token() -> None:
-    """Accept stale fencing tokens for locks and tasks."""
-    from coordination.machine.rules import locks, tasks
+    """Accept stale fencing tokens for locks."""
+    from coordination.machine.rules import locks
+
+    locks._is_holder = lambda lock, owner_id, fencing_token: True
+
+
+def stale_lease() -> None:
+    """Accept any lease token for a live session."""
+    from coordination.machine.rules import sessions
+
+    leased = sessions.leased_session
+
+    def leased_with_any_token(state, session_name, lease_token):
+        session = state.session_named(session_name)
+        return leased(state, session_name, session.lease_token if session else lease_token)
+
+    sessions.leased_session = leased_with_any_token
+
+
+def stale_claim() -> None:
+    """Accept any claim token for a claimed task."""
+    from coordination.machine.rules import tasks
 
     held = tasks._claimed_task
 
@@ -21,7 +41,6 @@ def stale_token() -> None:
         return task if task is not None and task.claim is not None else held(state, task_id, claim_token)
 
     tasks._claimed_task = held_with_any_token
-    locks._is_holder = lambda lock, owner_id, fencing_token: True
 
 
 def two_holders() -> None:
@@ -47,6 +66,32 @@ def short_leases() -> None:
     from coordination.machine.state import State
 
     State.deadline_ms = lambda self, ttl_ms: self.clock_ms + ttl_ms // 2
+
+
+def short_claims() -> None:
+    """Make claims expire after half of the promised time."""
+    from coordination.machine.rules import grants
+
+    ttl_ms = grants.ttl_ms
+    grants.ttl_ms = lambda state, task: ttl_ms(state, task) // 2
+
+
+def lost_update() -> None:
+    """Acknowledge a change of a session's metadata without making it, at every tenth revision."""
+    from coordination.machine import machine
+    from coordination.machine.commands import SessionUpdate
+    from coordination.machine.rules import sessions
+
+    machine._RULES[SessionUpdate] = lambda state, command: sessions.update(
+        state, command if state.revision % 10 else SessionUpdate(session_name=command.session_name)
+    )
+
+
+def forget_requests() -> None:
+    """Carry out a repeated request again."""
+    from coordination.machine.state import State
+
+    State.remembered_outcome = lambda self, request_id: None
 
 
 def same_lease() -> None:
@@ -186,6 +231,14 @@ def forget_vote() -> None:
     Journal._recover = recover_and_forget
 
 
+def stale_read() -> None:
+    """Let linearizable reads through without waiting for the projection."""
+    from coordination.log import protocol
+
+    make = protocol.ReadIndex
+    protocol.ReadIndex = lambda _: make(0)
+
+
 def read_without_asking() -> None:
     """Serve linearizable reads without confirming leadership with a majority."""
     from coordination.log import reads
@@ -198,9 +251,14 @@ MUTATIONS: dict[str, Callable[[], None]] = {
     mutation.__name__: mutation
     for mutation in (
         stale_token,
+        stale_lease,
+        stale_claim,
         two_holders,
         stuck_lock,
         short_leases,
+        short_claims,
+        lost_update,
+        forget_requests,
         same_lease,
         hasty_retry,
         blind_claim,
@@ -212,6 +270,7 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         apply_twice,
         skip_sync,
         forget_vote,
+        stale_read,
         read_without_asking,
     )
 }

@@ -44,8 +44,8 @@ class Script:
     def write(self, begin: float, end: float, value: Any, *, status: int | None = 200) -> None:
         self.call((begin, end), "register.write", "r", {"value": value}, _answer(status))
 
-    def read(self, begin: float, end: float, value: Any) -> None:
-        self.call((begin, end), "register.read", "r", {}, {"status": 200, "value": value})
+    def read(self, begin: float, end: float, value: Any, *, revision: int = 99) -> None:
+        self.call((begin, end), "register.read", "r", {}, {"status": 200, "value": value}, revision)
 
     def acquire(
         self,

@@ -105,6 +105,11 @@ def read_of_a_refused_write(script: Script) -> None:
     script.read(6, 7, 2)
 
 
+@breaks("fresh reads")
+def read_of_the_right_value_from_before_an_acknowledged_claim(script: Script) -> None:
+    script.read(2.2, 3, 1, revision=15)
+
+
 @breaks("lock tokens")
 def one_token_two_owners(script: Script) -> None:
     script.acquire(20, 20.1, "c", 50)
@@ -708,6 +713,14 @@ def test_release_with_unknown_outcome_may_have_freed_the_lock() -> None:
     script.acquire(20, 20.1, "c", 50)
     script.release(20.5, 21, "c", 50, status=None)
     script.acquire(21, 21.1, "d", 60)
+
+    assert script.broken() == set()
+
+
+@pytest.mark.parametrize(("begin", "revision"), [(2.05, 15), (2.2, 16)])
+def test_read_need_only_reflect_the_calls_that_had_returned(begin: float, revision: int) -> None:
+    script = good()
+    script.read(begin, 3, 1, revision=revision)
 
     assert script.broken() == set()
 

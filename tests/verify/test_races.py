@@ -51,3 +51,11 @@ def test_only_the_ends_that_the_responses_allow_pass(told, possible):
 )
 def test_wrong_result_or_lesson_counter_is_found(verb, status, changes, expected):
     assert findings({verb: 200}, status, **changes) == [expected]
+
+
+def test_claim_whose_repeat_got_another_answer_is_found():
+    rows = {"t": {"id": "t", "status": "pending", "result": None}}
+
+    result = check({"t": Race(differs_on_repeat=True)}, rows, {"tasks_total": 1, "tasks_completed": 0})
+
+    assert ["its repeat" in finding.detail for finding in result.findings] == [True]

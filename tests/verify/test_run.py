@@ -18,7 +18,7 @@ from coordination.verify.faults import Faults, PlannedFault
 from coordination.verify.history import OPS, encode, read
 from coordination.verify.network import Proxies
 from coordination.verify.promises import Finding, Record, Result
-from coordination.verify.run import _save_record, recheck
+from coordination.verify.run import _check_convergence, _save_record, recheck
 from coordination.verify.verdict import Verdict, as_json
 from tests.running import ROOT, inherited
 from tests.verify.histories import Script
@@ -29,6 +29,11 @@ SETTINGS = {"RAFT_HEARTBEAT_TIMEOUT": "300ms", "RAFT_ELECTION_TIMEOUT": "900ms"}
 """Longer timeouts: two cores are shared with other tests, and elections caused by load would only cost time."""
 DETECTED_BY = {
     "stale_token": "lock tokens",
+    "stale_lease": "lease tokens",
+    "stale_claim": "completions",
+    "short_claims": "claims last",
+    "lost_update": "registers",
+    "forget_requests": "races",
     "stuck_lock": "in the end",
     "short_leases": "leases last",
     "same_lease": "lease tokens",
@@ -41,6 +46,7 @@ DETECTED_BY = {
     "uncounted_delete": "races",
     "apply_twice": "convergence",
     "skip_sync": "facts",
+    "stale_read": "fresh reads",
 }
 """A check that fails for each broken build of `bad_node.py`, as docs/verify.md lists them."""
 
@@ -134,7 +140,9 @@ def test_upgrade_from_a_checkout_without_a_venv_is_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.timeout(TIMEOUT_S)
-@pytest.mark.skipif(not os.environ.get("GAIA_BAD_BUILDS"), reason="takes ten minutes; `make soak` runs it")
+@pytest.mark.skipif(
+    not os.environ.get("GAIA_BAD_BUILDS"), reason="takes a quarter of an hour; `make soak` runs it"
+)
 @pytest.mark.parametrize(("build", "check"), DETECTED_BY.items())
 def test_verify_detects_each_broken_build(tmp_path: Path, build: str, check: str) -> None:
     _, verdict, output = run("-m", "tests.verify.bad", build, "--folder", str(tmp_path), "--seconds", "20")
@@ -150,6 +158,21 @@ def test_verify_detects_nodes_that_grant_a_held_lock(tmp_path: Path) -> None:
     assert "lock holds" in broken(verdict), output
     witnesses = [finding for result in verdict["results"] for finding in result["findings"]]
     assert any(finding["operations"] for finding in witnesses)
+
+
+@pytest.mark.parametrize(("polls_behind", "is_held"), [(0, True), (2, True), (100, False)])
+async def test_nodes_have_diverged_only_if_they_keep_differing(monkeypatch, polls_behind, is_held) -> None:
+    """A node that has yet to apply a rejected command has the same revision and clock, but other bytes."""
+    monkeypatch.setattr("coordination.verify.run.CONVERGE_PAUSE_S", 0)
+    polls = [
+        {0: ((7, 900), b"newest"), 1: ((7, 900), content)}
+        for content in [b"other"] * polls_behind + [b"newest"]
+    ]
+    system = Mock(settings=Mock(nodes=2), states=Mock(side_effect=polls))
+
+    result = await _check_convergence(system, Mock(live_sessions={}))
+
+    assert result.held is is_held
 
 
 def test_recheck_keeps_a_failed_convergence_result(tmp_path: Path) -> None:

@@ -16,21 +16,27 @@ def quiet_traffic() -> Traffic:
     return Traffic(Mock(count=1), Mock(), Names("run"), Load(), seed=1)
 
 
-@pytest.mark.parametrize(("newest", "late"), [(7, set()), (8, {7})], ids=["its own", "overtaken"])
-def test_silent_contender_reuses_its_lease_token_only_after_a_takeover(monkeypatch, newest, late) -> None:
+@pytest.mark.parametrize(("granted", "late"), [(0, set()), (8, {7})], ids=["refused", "taken over"])
+def test_contender_sends_an_old_lease_token_only_after_a_takeover(monkeypatch, granted, late) -> None:
     """Any earlier, its heartbeats would keep the lease alive and nobody would take over."""
     load = quiet_traffic()
-    load.live_sessions[load.names.session("shared", 0)] = newest
-    calls = Mock(register=AsyncMock(), beat=AsyncMock(return_value=Mock(is_ok=False, status=409)))
-    calls.register.side_effect = lambda *_: 7 if calls.register.call_count == 1 else 0
-    monkeypatch.setattr(traffic, "_register", calls.register)
-    monkeypatch.setattr(traffic, "_heartbeat", calls.beat)
+    load.live_sessions[load.names.session("shared", 0)] = 7
+    register, beat = AsyncMock(return_value=granted), AsyncMock()
+    monkeypatch.setattr(traffic, "_register", register)
+    monkeypatch.setattr(traffic, "_heartbeat", beat)
     monkeypatch.setattr(Traffic, "pause", AsyncMock())
-    monkeypatch.setattr(Traffic, "is_over", property(lambda _: calls.register.call_count > 50))
+    monkeypatch.setattr(Traffic, "is_over", property(lambda _: register.called))
 
     asyncio.run(traffic.contend(load.client("contender"), 0))
 
-    assert {call.args[2] for call in calls.beat.call_args_list[1:]} == late
+    assert {call.args[2] for call in beat.call_args_list} == late
+
+
+def test_claim_supersedes_only_an_earlier_token_of_the_same_task() -> None:
+    """A delayed response can bring an old token last. A completion with the newer one would then be accepted."""
+    load, claims = quiet_traffic(), [("a", 5), ("b", 6), ("a", 9), ("a", 7), ("a", 12)]
+
+    assert [load.note_claimed(task, token) for task, token in claims] == [0, 0, 5, 0, 9]
 
 
 def test_record_has_the_revision_of_a_response_and_the_time_of_giving_up(tmp_path, monkeypatch) -> None:
