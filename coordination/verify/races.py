@@ -60,7 +60,7 @@ class Races:
 
     async def run(self) -> None:
         """Play rounds until the traffic ends. Raises Refused."""
-        self._lesson_id = (await self._require("POST", "lessons", {"title": self._type}))["id"]
+        self._lesson_id = (await self._traffic.api.require("POST", "lessons", {"title": self._type}))["id"]
         while not self._traffic.is_over:
             self._lease = self._lease or await lease_of_new_session(self._traffic, "race")
             await self._enqueue()
@@ -73,16 +73,10 @@ class Races:
         try:
             await running
             rows = await all_tasks(self._traffic.api, self._type, "id", "status", "result")
-            counters = await self._require("GET", f"lessons/{self._lesson_id}/progress")
+            counters = await self._traffic.api.require("GET", f"lessons/{self._lesson_id}/progress")
         except Refused as trouble:
             return Result(CHECK, PROMISE, len(self._races), (Finding(CHECK, "", str(trouble)),))
         return check(self._races, rows, counters)
-
-    async def _require(self, method: str, path: str, body: Any = None) -> Any:
-        answer = await self._ask(method, path, body)
-        if not answer.is_ok:
-            raise Refused(f"{method} {path}: {answer.status} {answer.body}")
-        return answer.body
 
     async def _enqueue(self) -> None:
         task = {
@@ -93,7 +87,9 @@ class Races:
             "claim_ttl_s": self._traffic.load.claim_ttl_s,
         }
         keys = [f"{self._type}-{self._traffic.next('race')}" for _ in range(BATCH)]
-        for line in await self._require("POST", "tasks", [task | {"idempotency_key": key} for key in keys]):
+        for line in await self._traffic.api.require(
+            "POST", "tasks", [task | {"idempotency_key": key} for key in keys]
+        ):
             if line["status"] < 300:
                 self._races.setdefault(line["id"], Race())
 

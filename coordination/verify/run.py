@@ -16,7 +16,7 @@ from typing import Any
 
 import msgspec
 
-from coordination.verify import chains, promises, traffic, verdict, waits
+from coordination.verify import chains, expiry, promises, traffic, verdict, waits
 from coordination.verify.cluster import THIS_VERSION, Build, EphemeralSystem, NotStarted, Settings, Version
 from coordination.verify.faults import KINDS, Faults, plan, recoveries
 from coordination.verify.history import OPS, HistoryDamaged, Operation, Seen, read
@@ -141,7 +141,7 @@ async def _observe(
             troubles = [*faults.troubles, *await _settle(system)]
             chained = await chaining
             record, more = await _drain_and_fetch(load, watching, after=0)
-            more += await _stuck_locks(load)
+            more += await expiry.probe(load, HEAL_TIMEOUT_S)
             raced = await races.judge(racing)
             converged = await _check_convergence(system, load)
     finally:
@@ -277,19 +277,6 @@ async def _drain_and_fetch(
         is_drained=True,
     )
     return record, troubles
-
-
-async def _stuck_locks(load: Traffic) -> list[str]:
-    """Return a problem for each lock that cannot be acquired after healing.
-
-    The history cannot show this, because every change of leader extends a lock. Once the faults are over, at
-    most its TTL and EXTENDED_LEASES_MAX leases are left, which is less than half of HEAL_TIMEOUT_S.
-    """
-    return [
-        f"{key} could not be acquired within {HEAL_TIMEOUT_S:.0f} s"
-        for key in map(load.names.lock, range(load.load.locks))
-        if not await traffic.can_acquire(load.api, key, HEAL_TIMEOUT_S)
-    ]
 
 
 async def _check_convergence(system: EphemeralSystem, load: Traffic) -> Result:

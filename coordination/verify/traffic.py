@@ -144,6 +144,13 @@ class Api:
             await asyncio.sleep(RETRY_PAUSE_S)
         raise Refused(f"{method} {path}: no answer within {deadline_s:.0f} s (the last one: {answer})")
 
+    async def require(self, method: str, path: str, body: Any = None) -> Any:
+        """Like `ask`, but return the body, and raise Refused unless the call succeeded."""
+        answer = await self.ask(method, path, body)
+        if not answer.is_ok:
+            raise Refused(f"{method} {path}: {answer.status} {answer.body}")
+        return answer.body
+
 
 def _parse_answer(status: int, content: bytes, index: int) -> Answer | None:
     """Parse a response; return None if it leaves open whether the request took effect."""
@@ -585,22 +592,6 @@ async def hold_locks(client: Client, number: int) -> None:
             await client.think()
         if f"owner-{client.number}" == owner:
             await client.do("lock.release", key, "POST", f"{path}/release", holder)
-
-
-async def can_acquire(api: Api, key: str, deadline_s: float) -> bool:
-    """Return whether two new owners in turn get the lock in time. Neither releases it, and neither is recorded.
-
-    The second shows that a lock expires. The traffic may not, because its owners come back for their locks.
-    """
-    path = f"locks/{quote(key, safe='')}/acquire"
-    try:
-        async with asyncio.timeout(deadline_s):
-            for owner in ("probe-1", "probe-2"):
-                while not (await api.ask("POST", path, {"owner_id": owner, "ttl_s": 1.0})).is_ok:  # noqa: ASYNC110  polls a server
-                    await asyncio.sleep(RETRY_PAUSE_S)
-    except (Refused, TimeoutError):
-        return False
-    return True
 
 
 # --- sessions ------------------------------------------------------------------------------------

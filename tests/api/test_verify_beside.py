@@ -7,12 +7,13 @@ import signal
 import subprocess
 import sys
 from contextlib import closing
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import pytest
 from django.core.management import call_command
 
-from coordination.verify import run, verdict
+from coordination.verify import expiry, run, verdict
 from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
 from tests.polling import eventually
 from tests.running import ROOT
@@ -132,7 +133,8 @@ async def test_verify_seed_can_be_reused_against_the_same_system(site, tmp_path)
 async def test_lock_that_stays_held_is_reported_but_one_that_expires_is_not(
     site, name, tmp_path, monkeypatch
 ):
-    monkeypatch.setattr(run, "HEAL_TIMEOUT_S", 6.0)
+    for other_probe in ("_claim_expires", "_lease_expires"):  # this site's leases are too long for them
+        monkeypatch.setattr(expiry, other_probe, AsyncMock())
     names = Names(name("stuck"))
     async with Api([site.url], site.secrets["agent"]) as api:
         for number, ttl_s in enumerate([0.3, 60.0]):
@@ -140,9 +142,9 @@ async def test_lock_that_stays_held_is_reported_but_one_that_expires_is_not(
             assert (await api.ask("POST", path, {"owner_id": "gone", "ttl_s": ttl_s})).is_ok
 
         with closing(Recorder(tmp_path / "history.jsonl")) as recorder:
-            troubles = await run._stuck_locks(Traffic(api, recorder, names, Load(), seed=6))
+            troubles = await expiry.probe(Traffic(api, recorder, names, Load(), seed=6), timeout_s=6.0)
 
-    assert troubles == [f"{names.lock(1)} could not be acquired within 6 s"]
+    assert troubles == [f"{names.lock(1)} did not expire within 6 s"]
 
 
 async def test_verify_against_leaves_none_of_its_sessions_online(site, tmp_path):

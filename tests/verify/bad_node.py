@@ -61,6 +61,36 @@ def stuck_lock() -> None:
     locks._is_left_over = lambda state, lock: False
 
 
+def stuck_claim() -> None:
+    """Keep a claim for a day, unless its session ends."""
+    from coordination.machine.rules import grants
+
+    grants.ttl_ms = lambda state, task: 86_400_000
+
+
+def stuck_lease() -> None:
+    """Keep a session for a day without heartbeats."""
+    from coordination.machine.state import State
+
+    deadline_ms = State.deadline_ms
+    State.deadline_ms = lambda self, ttl_ms: deadline_ms(
+        self, 86_400_000 if ttl_ms == self.policy.lease_ms else ttl_ms
+    )
+
+
+def revived_lease() -> None:
+    """Accept the heartbeat of a session whose lease has expired."""
+    from coordination.machine.rules import sessions
+
+    leased = sessions.leased_session
+
+    def leased_even_if_expired(state, session_name, lease_token):
+        session = state.session_named(session_name)
+        return session if session and not session.is_online else leased(state, session_name, lease_token)
+
+    sessions.leased_session = leased_even_if_expired
+
+
 def short_leases() -> None:
     """Make every deadline expire after half of the promised time."""
     from coordination.machine.state import State
@@ -255,6 +285,9 @@ MUTATIONS: dict[str, Callable[[], None]] = {
         stale_claim,
         two_holders,
         stuck_lock,
+        stuck_claim,
+        stuck_lease,
+        revived_lease,
         short_leases,
         short_claims,
         lost_update,

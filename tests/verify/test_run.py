@@ -35,6 +35,9 @@ DETECTED_BY = {
     "lost_update": "registers",
     "forget_requests": "races",
     "stuck_lock": "in the end",
+    "stuck_claim": "in the end",
+    "stuck_lease": "in the end",
+    "revived_lease": "in the end",
     "short_leases": "leases last",
     "same_lease": "lease tokens",
     "hasty_retry": "dependencies",
@@ -140,9 +143,7 @@ def test_upgrade_from_a_checkout_without_a_venv_is_refused(tmp_path: Path) -> No
 
 
 @pytest.mark.timeout(TIMEOUT_S)
-@pytest.mark.skipif(
-    not os.environ.get("GAIA_BAD_BUILDS"), reason="takes a quarter of an hour; `make soak` runs it"
-)
+@pytest.mark.skipif(not os.environ.get("GAIA_BAD_BUILDS"), reason="takes twenty minutes; `make soak` runs it")
 @pytest.mark.parametrize(("build", "check"), DETECTED_BY.items())
 def test_verify_detects_each_broken_build(tmp_path: Path, build: str, check: str) -> None:
     _, verdict, output = run("-m", "tests.verify.bad", build, "--folder", str(tmp_path), "--seconds", "20")
@@ -222,6 +223,7 @@ def test_single_node_run_notes_the_faults_it_did_not_try(tmp_path: Path, monkeyp
         "_under_load": AsyncMock(),
         "_settle": AsyncMock(return_value=[]),
         "_drain_and_fetch": AsyncMock(return_value=(Record(operations=(), lease_s=6.0, slack_s=0.0), [])),
+        "expiry.probe": AsyncMock(return_value=[]),
         "_check_convergence": AsyncMock(return_value=Result("convergence", "", 0)),
     }
     for name, stand_in in stand_ins.items():
