@@ -29,6 +29,10 @@
   const SWAP_MS = 500;
   const DISCREET = { credentials: "omit", referrerPolicy: "no-referrer" }; // the page's URL may contain personal data
 
+  const isId = (value) => typeof value === "string" && /^[\w.:/-]{1,100}$/.test(value);
+  const isFlag = (value) => typeof value === "boolean";
+  const isNumber = (value) => Number.isFinite(value) && value >= 0;
+
   // The details that an app may attach to a metric, each with its validator.
   const SHAPES = {
     item: isId, skill: isId, element: isId,
@@ -60,10 +64,6 @@
   const closest = (node, selector) => node?.closest?.(selector);
   // Seen from the document, the target of an event in a web component is the component. The path has the real one.
   const isWithin = (event, selector) => event.composedPath().some((node) => closest(node, selector));
-
-  function isId(value) { return typeof value === "string" && /^[\w.:/-]{1,100}$/.test(value); }
-  function isFlag(value) { return typeof value === "boolean"; }
-  function isNumber(value) { return Number.isFinite(value) && value >= 0; }
 
   // ---- rows and batches
 
@@ -203,7 +203,7 @@
   // thrown, like a network error.
   async function call(path, batch, isSecond) {
     const mine = run;
-    if (typeof mine.token === "function" && (!mine.secret || isSecond || mine.isRefused)) mine.secret = await newToken(mine.token);
+    if (mine.renew && (!mine.secret || isSecond)) mine.secret = await newToken(mine.renew);
     const body = batch && bodyOf(batch, mine); // only now, so that the ages include the wait for a token
     const patience = new AbortController(); // Safari 15 has no AbortSignal.timeout
     setTimeout(() => patience.abort(), TIMEOUT_MS);
@@ -215,7 +215,7 @@
       body,
       signal: patience.signal,
     });
-    if (answer.status !== 401 || typeof mine.token !== "function" || mine !== run) return answer;
+    if (answer.status !== 401 || !mine.renew || mine !== run) return answer;
     // The app may have cached a token whose key is revoked. The batch is not at fault, so it waits for a better one.
     if (isSecond) throw answer;
     return call(path, batch, true);
@@ -242,8 +242,12 @@
         said = await answer.json();
       } catch { /* a network error (`code` is still 0), or a body that is not JSON */ }
       if (mine !== run) break;
+      // Once another student has signed in from another tab, the app hands out that student's tokens. The batch is not
+      // at fault, so it waits for the next token. A rating is refused with 403, and metrics one by one.
+      const isForeign = mine.renew && (code === 403 || /student_id|app_name/.test(said?.rejected?.[0]?.loc));
+      if (isForeign) mine.secret = "";
       // A success without its body is retried too, because the body has the id of a help request.
-      if ((code < 300 && !said) || code === 408 || code === 429 || code >= 500) {
+      if (isForeign || (code < 300 && !said) || code === 408 || code === 429 || code >= 500) {
         mine.tries += 1;
         mine.notBefore = now() + atLeastMs;
         mine.waitUntil = mine.notBefore + Math.random() * Math.min(BACKOFF_MS, 1000 * 2 ** mine.tries);
@@ -258,10 +262,9 @@
 
   function finish(batch, code, said) {
     const size = batch.rows?.length || 1;
-    const refused = code >= 300 ? size : (said?.rejected || []).length;
+    const refused = code >= 300 ? size : said?.rejected?.length || 0;
     status.sent += size - refused;
     status.rejected += refused;
-    run.isRefused = refused === size; // if so, renew the token: it may belong to a student who signed in from another tab
     if (refused && run.debug) warn(`${refused} refused (${code})`, said);
     settle(batch, said?.help_requests?.[0]);
   }
@@ -529,7 +532,7 @@
     } catch { /* storage is unavailable: each page is its own session */ }
     run = {
       ...options, url: url.replace(/\/+$/, ""), keyPrefix, session,
-      token: token || key, secret: typeof token === "function" ? "" : token || key,
+      ...(typeof token === "function" ? { renew: token } : { secret: token || key }),
       rowChars: 150 + app.length + student.length + session.length,
       ending: new AbortController(), asking: new Map(), waitUntil: 0, notBefore: 0, tries: 0, ticks: 0,
     };

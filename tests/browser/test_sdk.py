@@ -1346,19 +1346,49 @@ def test_student_returning_after_another_student_starts_a_new_session(
     assert ratings_of(app, student) == [2, 5]
 
 
-def test_token_of_another_student_stores_nothing_and_is_discarded(
+@pytest.mark.parametrize(
+    ("first", "stored"),
+    [("GAIA.hint()", {"hint": 1}), ("GAIA.rate(4)", {"rating": 4})],
+    ids=["metrics", "a rating"],
+)
+def test_backlog_is_kept_while_the_callback_returns_the_token_of_another_student(
+    app: AppSite, context: BrowserContext, first: str, stored: dict[str, float]
+) -> None:
+    """The callback does so once another student has signed in from another tab."""
+    student, other = pupil(), pupil()
+    page = context.new_page()
+    page.goto(f"{app.origin}/app.html")
+    page.evaluate(
+        f"""(options) => {{
+          window.asked = 0;
+          GAIA.init({{ ...options, token: () => (asked += 1, window.own ?? options.token) }});
+          {first};
+          for (const correct of [true, true, true]) {{ GAIA.attempt({{ correct }}); GAIA.flush(); }}
+        }}""",
+        app.options(student, token=app.token(other), auto=False),
+    )
+    until(page, "GAIA.flush(), asked > 2")
+    assert app.stored(student) == {}
+
+    page.evaluate("(token) => { window.own = token; }", app.token(student))
+    settled(page)
+
+    assert page.evaluate("GAIA.status().rejected") == 0
+    comes_to(app, student, {"answer": 3} | stored)
+    assert app.stored(other) == {}
+
+
+def test_batches_sent_with_a_fixed_token_of_another_student_are_rejected_for_good(
     app: AppSite, context: BrowserContext
 ) -> None:
     student, other = pupil(), pupil()
-    page = app.open(context, student, tokens=[app.token(other), app.token(student)], auto=False)
-    page.evaluate("GAIA.attempt({ correct: true })")
+    page = app.open(context, student, token=app.token(other), auto=False)
+
+    page.evaluate("GAIA.attempt({ correct: true }); GAIA.rate(4)")
     settled(page)
 
-    page.evaluate("GAIA.hint()")
-    settled(page)
-
-    comes_to(app, student, {"answer": 0, "hint": 1})
-    comes_to(app, other, {"answer": 0})
+    assert page.evaluate("GAIA.status().sent") == 0
+    assert app.stored(student) == app.stored(other) == {}
 
 
 # ---------------------------------------------------------------- origins
