@@ -1321,6 +1321,23 @@ def test_rating_given_just_before_stop_is_sent(app: AppSite, context: BrowserCon
     comes_to(app, student, {"answer": 1, "rating": 2})
 
 
+def test_batch_left_by_stop_with_an_expired_token_waits_for_the_students_next_page(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student = pupil()
+    expired = app.token(student, ttl_s=1)
+    time.sleep(1.2)
+    page = app.open(context, student, token=expired, auto=False)
+
+    with page.expect_response(lambda response: "?key=" in response.url and response.status == 401):
+        page.evaluate("GAIA.attempt({ correct: true }); GAIA.stop()")
+
+    assert "answer" not in app.stored(student)
+    settled(app.open(context, student, page))
+    comes_to(app, student, {"answer": 1})
+    assert page.evaluate("localStorage.length") == 0
+
+
 def test_only_the_later_of_two_queued_ratings_is_sent(app: AppSite, context: BrowserContext) -> None:
     """Otherwise both would be in flight when the page closes, and the earlier one might arrive last."""
     student = pupil()
