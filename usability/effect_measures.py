@@ -17,6 +17,8 @@ from django.db import connection
 from gaia_site.database.plans import prefer_index_scans, without_prepared_statements
 from usability.detection.detector import ACTIVITY, NOT_COUNTED
 from usability.detection.lull import LESSON_SHARE
+from usability.models import Classroom
+from usability.policies import day_of
 from usability.proportions import Share, dispersion
 from usability.querysets import NEXT_TO_NOTHING
 from usability.storage.hours import IS_RIGHT
@@ -134,13 +136,15 @@ GROUP BY 1, 2 HAVING sum(m.metric_value) >= {STROKES_MIN}
 }
 # The bins in which a lesson was running: enough classmates were active, and the student's latest metric was
 # not from another classroom. The query stops at the required number of classmates, and reads one row of each.
+# As in `policies.roster_at`, a classmate still counts on the day of leaving.
 _LESSON = f"""
 SELECT s.k, (extract(epoch FROM bin - s.start) / {BIN_S})::int
 FROM {_STRETCHES}
 CROSS JOIN LATERAL (
   SELECT array_agg(student_id) AS pupils, ceil(count(*) * {LESSON_SHARE}) AS needed FROM (
     SELECT student_id FROM usability_enrollment
-    WHERE classroom_id = s.room AND student_id <> s.student AND (ended_on IS NULL OR ended_on > s.start::date)
+    WHERE classroom_id = s.room AND student_id <> s.student
+      AND (ended_on IS NULL OR ended_on >= (%(days)s::date[])[s.k + 1])
     ORDER BY hashtext(student_id) LIMIT {CLASSMATES_MAX}) AS sample
 ) AS others
 CROSS JOIN generate_series(s.begins, s.ends - interval '1 s', interval '{BIN_S} s') AS bin
@@ -164,12 +168,19 @@ def measured(stretches: Sequence[Stretch]) -> list[MeasureSeries]:
     for measure, query in _COUNTS.items():
         for key, place, good, n in _rows(query, stretches, measure):
             series[key].counts[place] = Share(float(good), n)
-    for key, place in _rows(_LESSON, stretches, WORKING):
+    for key, place in _rows(_LESSON, stretches, WORKING, days=_school_days(stretches)):
         series[key].lesson.add(place)
     return series
 
 
-def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[Any, ...]]:
+def _school_days(stretches: Sequence[Stretch]) -> list[dt.date | None]:
+    """Return each stretch's date in its school's time zone, or None where no lesson is looked for."""
+    ids = {one.classroom_id for one in stretches if one.measure == WORKING}
+    rooms = Classroom.objects.select_related("school").in_bulk(ids - {None})
+    return [day_of(room, one.start) if (room := rooms.get(one.classroom_id)) else None for one in stretches]
+
+
+def _rows(query: str, stretches: Sequence[Stretch], measure: str, **more: Any) -> list[tuple[Any, ...]]:
     """Run `query` for the stretches that use `measure`. Each result row starts with an index into `stretches`."""
     lines = [
         (key, student, one)
@@ -198,5 +209,5 @@ def _rows(query: str, stretches: Sequence[Stretch], measure: str) -> list[tuple[
     # On TimescaleDB, a cached plan may scan the whole day, and a bitmap scan reads a whole bin where one row
     # would do.
     with without_prepared_statements(), prefer_index_scans(), connection.cursor() as cursor:
-        cursor.execute(query, params)
+        cursor.execute(query, params | more)
         return cursor.fetchall()

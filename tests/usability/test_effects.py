@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
@@ -12,11 +13,19 @@ from usability_lessons import APP, Lesson
 from tests.plans import execute, most_read
 from usability import effects, selectors, services
 from usability.effect_measures import BeforeAfter, Stretch, measure_of, measured
-from usability.effects import comparison_of_visit, landmark_of, similar_severities
+from usability.effects import (
+    comparison_of_visit,
+    comparison_of_visits,
+    landmark_of,
+    similar_severities,
+    verdict_of,
+)
 from usability.models import (
+    Classroom,
     Enrollment,
     FrustrationEvent,
     Intervention,
+    School,
     Student,
     TeacherDashboardAlert,
     UnhelpedMoment,
@@ -149,6 +158,38 @@ def test_inactivity_counts_only_while_a_quarter_of_the_classmates_work(room, noo
     assert (found.before, found.after) == (Share(4, 10), Share(2, 8))
 
 
+def test_lesson_time_is_not_shown_by_the_students_own_work(room, noon):
+    at_work(room, ("p0", "p1"), noon, 1)
+
+    assert measured([Stretch(("p0",), APP, noon, "working", room.pk)])[0].lesson == set()
+
+
+@pytest.mark.parametrize(("metric_type", "is_here"), [("hesitation", True), ("keypress", False)])
+def test_lesson_time_is_not_shown_by_classmates_who_pause_or_work_in_another_class(
+    room, other_room, noon, metric_type, is_here
+):
+    lesson = Lesson(room if is_here else other_room, noon)
+    for pupil in ("p1", "p2"):
+        lesson.does(10, pupil, metric_type, 40)
+    lesson.store()
+
+    assert measured([Stretch(("p0",), APP, noon, "working", room.pk)])[0].lesson == set()
+
+
+@pytest.mark.parametrize("time_zone", ["UTC", "Etc/GMT+12", "Etc/GMT-14"])
+@pytest.mark.parametrize(("left_days", "lesson"), [(-1, set()), (0, {0, 1}), (1, {0, 1})])
+def test_classmates_show_the_lesson_time_through_the_schools_day_on_which_they_leave(
+    room, noon, time_zone, left_days, lesson
+):
+    """At any time, the date in one of the two distant zones differs from the date in UTC."""
+    School.objects.update(time_zone=time_zone)
+    left_on = noon.astimezone(ZoneInfo(time_zone)).date() + dt.timedelta(days=left_days)
+    Enrollment.objects.exclude(student="p0").update(ended_on=left_on)
+    at_work(room, ("p1", "p2"), noon, 1)
+
+    assert measured([Stretch(("p0",), APP, noon, "working", room.pk)])[0].lesson == lesson
+
+
 def test_finding_the_lesson_time_reads_few_rows_of_classmates(room, noon):
     at_work(room, ("p1", "p2", "p3", "p4", "p5"), noon - 10 * MINUTE, 20, every_s=1)
     at_work(room, ("p0",), noon, 1)
@@ -172,7 +213,7 @@ def test_lesson_time_of_a_large_class_is_found_from_a_sample(room, noon):
 
 def test_corrections_are_averaged_over_half_minutes_with_typing(room, noon):
     lesson = Lesson(room, noon - 10 * MINUTE)
-    for begin, strokes, backspaces in ((0, 10, 10), (31, 30, 0), (62, 3, 1)):
+    for begin, strokes, backspaces in ((0, 5, 5), (31, 30, 0), (62, 8, 1)):
         lesson.does(begin, "p1", "keypress", strokes)
         lesson.does(begin + 1, "p1", "backspace", backspaces)
     lesson.store()
@@ -286,6 +327,58 @@ def test_episodes_with_individual_help_class_help_or_a_visit_are_not_unhelped(ro
     assert effects.measure_unhelped(now=noon + 60 * MINUTE) == 0
 
 
+@pytest.mark.parametrize("student_id", ["p0", None], ids=["the student", "the class"])
+@pytest.mark.parametrize(("minute", "is_unhelped"), [(-11, True), (-9, False), (14, False), (16, True)])
+def test_episode_is_unhelped_only_without_help_in_the_ten_minutes_around_it(
+    room, alice, raised, noon, student_id, minute, is_unhelped
+):
+    episode(room, "p0", noon, minutes=5)
+    other_alert = raised(student_id, alert_type="pause" if student_id else "class_stuck")
+    services.record_intervention(other_alert.pk, who=alice, kind="explained", now=noon + minute * MINUTE)
+
+    assert bool(effects.measure_unhelped(now=noon + 60 * MINUTE)) is is_unhelped
+
+
+def test_help_for_another_class_and_a_visit_to_a_classmate_leave_an_episode_unhelped(
+    room, other_room, alice, charlie, raised, noon
+):
+    alone = episode(room, "p0", noon)
+    services.on_my_way(alert_of(episode(room, "p1", noon)).pk, who=alice, now=noon)
+    card = raised(None, alert_type="class_stuck", classroom=other_room)
+    services.record_intervention(card.pk, who=charlie, kind="explained", now=noon)
+
+    assert effects.unhelped_due(now=noon + 60 * MINUTE, limit=9) == [alone.pk]
+
+
+@pytest.mark.parametrize("is_undone", [False, True])
+def test_visit_that_only_the_steps_record_counts_as_help_unless_it_was_undone(room, alice, noon, is_undone):
+    alert = alert_of(episode(room, "p0", noon))
+    services.on_my_way(alert.pk, who=alice, now=noon)
+    if is_undone:
+        services.undo(alert.pk, who=alice, now=noon + MINUTE)
+    TeacherDashboardAlert.objects.update(state="new", helping_at=None, helping_by=None)  # as reopening does
+
+    assert bool(effects.measure_unhelped(now=noon + 60 * MINUTE)) is is_undone
+
+
+def test_episode_whose_metrics_may_be_gone_is_not_measured(room, noon):
+    episode(room, "p0", noon)
+
+    assert effects.measure_unhelped(now=noon + effects.MEASURED_BACK + 6 * MINUTE) == 0
+
+
+def test_no_more_episodes_than_the_limit_are_measured_at_once(room, noon):
+    episode(room, "p0", noon, minutes=0), episode(room, "p1", noon, minutes=0)
+
+    assert effects.measure_unhelped(now=noon + 30 * MINUTE, limit=1) == 1
+
+
+def test_episode_outside_any_class_is_not_measured(room, noon):
+    episode(None, "p0", noon)
+
+    assert effects.unhelped_due(now=noon + 60 * MINUTE, limit=9) == []
+
+
 # ---------------------------------------------------------------- the effect
 
 
@@ -309,12 +402,14 @@ def helped_and_unhelped(room, alice, noon, *, without: str, others: int = 6) -> 
     return intervention
 
 
-def unhelped(room, begin: dt.datetime, *, after_s: int = 0, after_good: int = 0) -> None:
+def unhelped(room, begin: dt.datetime, *, after_s: int = 0, after_good: int = 0, **more) -> UnhelpedMoment:
     """Store an unhelped moment with 0 of 20 answers right before it and `after_good` of 20 after it."""
     counts = {"before_good": 0, "before_n": 20, "after_good": after_good, "after_n": 20}
-    kind = {"family": "accuracy", "severity": "high", "measure": "right_answers"}
+    kind = {"family": "accuracy", "severity": "high", "measure": "right_answers", **more}
     event = episode(room, "p1", begin)
-    UnhelpedMoment.objects.create(event=event, classroom=room, after_s=after_s, at=begin, **kind, **counts)
+    return UnhelpedMoment.objects.create(
+        event=event, classroom=room, after_s=after_s, at=begin, **kind, **counts
+    )
 
 
 def test_effect_is_reported_with_a_comparison_to_unhelped_moments(room, alice, noon):
@@ -362,6 +457,123 @@ def test_effect_is_measured_from_on_my_way_not_from_when_help_was_recorded(room,
 
     helped.refresh_from_db()
     assert (helped.effect["before"]["share"], helped.effect["after"]["share"]) == (0, 1)
+
+
+@pytest.mark.parametrize(
+    ("set_off_minute", "is_undone", "began_minute"),
+    [(2, False, 2), (2, True, 12), (1, False, 12), (12, False, 12), (13, False, 12)],
+    ids=["ten minutes before", "undone", "longer before", "at once", "afterwards"],
+)
+def test_help_begins_at_on_my_way_only_if_that_stands_and_came_shortly_before(
+    room, alice, noon, set_off_minute, is_undone, began_minute
+):
+    alert = alert_of(episode(room, "p0", noon))
+    services.on_my_way(alert.pk, who=alice, now=noon + set_off_minute * MINUTE)
+    if is_undone:
+        services.undo(alert.pk, who=alice, now=noon + 3 * MINUTE)
+    helped = services.record_intervention(alert.pk, who=alice, kind="hinted", now=noon + 12 * MINUTE)
+
+    assert effects.began_at(helped) == noon + began_minute * MINUTE
+
+
+def test_help_on_a_reopened_alert_does_not_begin_at_the_earlier_visit(room, alice, noon):
+    alert = alert_of(episode(room, "p0", noon))
+    services.on_my_way(alert.pk, who=alice, now=noon)
+    TeacherDashboardAlert.objects.update(state="new", helping_at=None, helping_by=None)  # as reopening does
+
+    services.helped(alert.pk, who=alice, category="hinted", now=noon + 4 * MINUTE)
+
+    assert effects.began_at(Intervention.objects.get()) == noon + 4 * MINUTE
+
+
+def test_help_is_measured_once_and_only_when_late_rows_have_had_time_to_arrive(room, alice, noon):
+    for pupil in ("p0", "p1"):
+        services.record_intervention(
+            alert_of(episode(room, pupil, noon)).pk, who=alice, kind="hinted", now=noon
+        )
+
+    counts = [effects.measure_helped(now=noon + minute * MINUTE, limit=1) for minute in (10, 11, 11, 11)]
+
+    assert counts == [0, 1, 1, 0]
+
+
+@pytest.mark.parametrize(("after_end_s", "is_compared"), [(None, True), (30, True), (31, False)])
+def test_help_is_compared_while_its_episode_lasts_or_its_card_is_still_shown(
+    room, alice, noon, after_end_s, is_compared
+):
+    event = episode(room, "p0", noon, minutes=0)
+    if after_end_s is None:
+        FrustrationEvent.objects.update(ended_at=None, resolved_at=None)
+    at = noon + dt.timedelta(seconds=after_end_s or 60)
+    services.record_intervention(alert_of(event).pk, who=alice, kind="hinted", now=at)
+
+    assert (effects.match_criteria_of(Intervention.objects.get()) is not None) is is_compared
+
+
+def controls_of_help(room, alice, noon) -> dict | None:
+    """Record and measure help at the start of a high episode, and return what it was compared with."""
+    services.record_intervention(alert_of(episode(room, "p0", noon)).pk, who=alice, kind="hinted", now=noon)
+    effects.measure_helped(now=noon + 30 * MINUTE)
+    return Intervention.objects.get().effect["unhelped"]
+
+
+@pytest.mark.parametrize(
+    ("age_days", "differing", "episodes"),
+    [
+        (89, {"severity": "medium"}, 6),
+        (91, {}, 5),
+        (1, {"severity": "low"}, 5),
+        (1, {"family": "hints"}, 5),
+        (1, {"after_s": 30}, 5),
+    ],
+)
+def test_controls_are_recent_and_of_the_same_family_and_landmark_and_a_similar_severity(
+    room, alice, noon, age_days, differing, episodes
+):
+    for number in range(5):
+        unhelped(room, noon - number * MINUTE)
+    unhelped(room, noon - dt.timedelta(days=age_days), **differing)
+
+    assert controls_of_help(room, alice, noon)["episodes"] == episodes
+
+
+@pytest.mark.parametrize(("in_class", "among", "episodes"), [(5, "class", 5), (4, "school", 6)])
+def test_controls_come_from_the_class_or_else_its_school_but_never_another_school(
+    room, other_room, alice, noon, in_class, among, episodes
+):
+    far_room = Classroom.objects.create(school=School.objects.create(name="Elm Lane School"), name="9A")
+    for number, where in enumerate([room] * in_class + [other_room, far_room] * 2):
+        unhelped(where, noon - number * MINUTE)
+
+    controls = controls_of_help(room, alice, noon)
+
+    assert (controls["among"], controls["episodes"]) == (among, episodes)
+
+
+def test_episode_is_not_its_own_control(room, alice, noon):
+    own, *_ = [unhelped(room, noon - number * MINUTE) for number in range(6)]
+    services.record_intervention(alert_of(own.event).pk, who=alice, kind="hinted", now=noon)
+
+    effects.measure_helped(now=noon + 30 * MINUTE)
+
+    assert Intervention.objects.get().effect["unhelped"]["episodes"] == 5
+
+
+def test_only_the_latest_controls_are_used_if_there_are_too_many(room, alice, noon, monkeypatch):
+    monkeypatch.setattr(effects, "COMPARED_MAX", 5)
+    for number in range(10):
+        unhelped(room, noon - number * MINUTE, after_good=20 if number < 5 else 0)
+
+    assert controls_of_help(room, alice, noon)["after"]["share"] == 1
+
+
+def test_visit_is_paired_with_the_nearest_moment_of_a_similar_severity(room, alice, noon):
+    alert = alert_of(episode(room, "p0", noon))
+    helped = services.record_intervention(alert.pk, who=alice, kind="hinted", now=noon)
+    milder = unhelped(room, noon - MINUTE, severity="low")
+    near, far = unhelped(room, noon + 2 * MINUTE), unhelped(room, noon - 3 * MINUTE)
+
+    assert effects.match_controls([helped], [far, milder, near]) == [(helped, near)]
 
 
 def test_help_after_an_episode_ended_is_not_compared_with_ongoing_episodes(room, alice, noon):
@@ -522,6 +734,21 @@ def test_a_comparison_needs_five_episodes():
 
     assert comparison_of_visit(one, [one] * 4) == "insufficient_data"
     assert comparison_of_visit(one, [one] * 5) == "like_without_help"
+
+
+@pytest.mark.parametrize(("visits", "others"), [(4, 5), (5, 4)])
+def test_a_comparison_of_several_visits_needs_five_on_each_side(visits, others):
+    one = BeforeAfter(Share(2, 20), Share(18, 20))
+
+    assert comparison_of_visits([one] * visits, [one] * others) == "insufficient_data"
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "verdict"),
+    [(5, 5, "better"), (4, 50, "insufficient_data"), (50, 4, "insufficient_data")],
+)
+def test_a_verdict_needs_five_answers_on_each_side(before, after, verdict):
+    assert verdict_of(Share(0, before), Share(after, after)) == verdict
 
 
 def test_gap_with_an_empty_share_is_none():
