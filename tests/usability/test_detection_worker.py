@@ -8,11 +8,20 @@ import math
 from unittest.mock import Mock
 
 import pytest
-from django.db import ProgrammingError
+from django.db import OperationalError, ProgrammingError
 from django.db.models import F
 from django.utils import timezone
 from prometheus_client import REGISTRY
-from usability_lessons import APP, Clock, Lesson, arriving, run_until, save_class_settings, worker_at
+from usability_lessons import (
+    APP,
+    Clock,
+    Lesson,
+    arriving,
+    publish_rows,
+    run_until,
+    save_class_settings,
+    worker_at,
+)
 
 from usability import effects, selectors, services
 from usability.ingest import direct
@@ -29,6 +38,7 @@ from usability.models import (
     TeacherDashboardAlert,
     UsabilityMetric,
 )
+from usability.policies import to_ms
 from usability.selectors.live import is_detection_halted
 from usability.worker import ownership
 from usability.worker.loop import Worker
@@ -227,6 +237,64 @@ def test_successor_processes_late_answers_that_arrived_during_the_takeover(room,
 
     assert outcome() == expected
     assert TeacherDashboardAlert.objects.get().state == "resolved"
+
+
+def test_successor_rebuilds_a_class_whose_checkpoint_is_unreadable(room):
+    lesson = Lesson(room, begin_of_lesson()).answers("p1", "++------")
+    lesson.store()
+    clock = Clock(lesson.at(70))
+    RoomCheckpoint.objects.create(classroom=room, clock_ms=to_ms(clock.now), state=b"?", saved_at=clock.now)
+
+    worker_at(clock).step()
+
+    assert room.alerts.filter(student="p1", alert_type="accuracy").exists()
+
+
+def test_rebuild_does_not_write_what_it_decides_long_before_the_watermark(room):
+    """A rebuilt state can differ from the original there, and would raise alerts that nobody was ever shown."""
+    lesson = Lesson(room, begin_of_lesson())
+    clock = Clock(lesson.at(300))
+    worker_at(clock, "first").step()
+    let_leases_pass()
+    lesson.answers("p1", "------++++++", every_s=6).store()
+
+    run_until(worker_at(clock, "second"), clock, lesson.at(305))
+
+    assert not FrustrationEvent.objects.filter(event_type="accuracy").exists()
+
+
+def test_worker_that_regains_a_partition_loads_its_classes_afresh(room):
+    """Another worker has served them in between, so the state in memory is out of date."""
+    clock = Clock(begin_of_lesson())
+    worker = worker_at(clock, "first")
+    worker.step()
+    outdated = worker.rooms[room.pk]
+    let_leases_pass()
+    ownership.renew("second", (), now=clock.now)
+    ownership.release("second")
+
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=5))
+
+    assert worker.rooms[room.pk] is not outdated
+
+
+def test_database_error_right_after_a_streamed_help_request_does_not_lose_it(room, own_redis, monkeypatch):
+    lesson = Lesson(room, begin_of_lesson())
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock, redis_url=own_redis.url)
+    worker.step()
+    asked = lesson.does(9, "p1", "help_request")
+    lesson.store()
+    publish_rows(own_redis.client, [asked], 1, worker.rooms[room.pk].partition)
+    clock.now = lesson.at(10)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("usability.worker.stored_stream.ids_received", Mock(side_effect=OperationalError))
+        with pytest.raises(OperationalError):
+            worker.step()
+    run_until(worker, clock, lesson.at(15))
+
+    assert room.alerts.filter(student="p1", alert_type="help").exists()
 
 
 def test_class_card_opened_by_a_slow_commit_is_not_raised_again_after_a_takeover(room, alice, monkeypatch):

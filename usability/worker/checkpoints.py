@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import datetime as dt
-import logging
 import uuid
 from typing import TYPE_CHECKING
-
-import msgspec
 
 from usability.detection import classroom as room_fold
 from usability.models import RoomCheckpoint
@@ -16,8 +13,6 @@ from usability.worker.ownership import CLOCK_AHEAD
 
 if TYPE_CHECKING:
     from usability.detection.classroom import ClassroomState
-
-log = logging.getLogger("gaia.detection")
 
 
 def row_of(state: ClassroomState, now: dt.datetime) -> RoomCheckpoint:
@@ -41,15 +36,14 @@ def store(rows: list[RoomCheckpoint]) -> None:
 
 
 def load(classroom_id: uuid.UUID, now: dt.datetime) -> ClassroomState | None:
-    """Return the stored state, or None if it is missing, older than `REBUILD`, in the future or from other detectors."""
+    """Return the stored state.
+
+    Return None if it is missing, unreadable, older than `REBUILD`, in the future or from other detectors.
+    """
     checkpoint = RoomCheckpoint.objects.filter(classroom=classroom_id).first()
     if checkpoint is None or not to_ms(now - REBUILD) <= checkpoint.clock_ms <= to_ms(now + CLOCK_AHEAD):
         return None
-    try:
-        return room_fold.decode(bytes(checkpoint.state))
-    except msgspec.MsgspecError:
-        log.warning("checkpoint_unreadable", extra={"classroom": str(checkpoint.classroom_id)})
-        return None
+    return room_fold.decode(bytes(checkpoint.state))
 
 
 def discard(classroom_id: uuid.UUID) -> None:
