@@ -614,6 +614,24 @@ async def test_oversized_body_is_refused_before_it_has_fully_arrived():
     assert taken <= LIMIT_BYTES + 1_000_000
 
 
+async def test_body_that_is_announced_as_oversized_is_refused_unread():
+    receive = AsyncMock(return_value={"type": "http.request", "body": b"[]"})
+
+    with pytest.raises(Problem) as refused:
+        await hot.read_body({}, receive, {"content-length": str(LIMIT_BYTES + 1)})
+
+    assert refused.value.status == 413
+    receive.assert_not_called()
+
+
+async def test_body_that_is_cut_off_by_a_disconnect_is_discarded():
+    """The first lines of NDJSON are a valid batch, and the client's retry would store them again."""
+    first_line = {"type": "http.request", "body": b"{}\n", "more_body": True}
+
+    with pytest.raises(hot.ClientGone):
+        await hot.read_body({}, AsyncMock(side_effect=[first_line, {"type": "http.disconnect"}]), {})
+
+
 async def statuses(path, *bodies, query=b"", headers=(), client="192.0.2.1", **how):
     """Post each body and return the statuses. `/hot` is a hot route, and other paths go to a stub for Django."""
 

@@ -502,3 +502,22 @@ def test_invalid_app_name_is_not_passed_on_to_the_health_counts() -> None:
     (refused,) = decode(body, is_lines=False, received_at=NOW, rules=Rules()).rejected
 
     assert refused.app_name == ""
+
+
+def test_caches_of_valid_ids_stay_bounded_under_ever_new_ids(monkeypatch: pytest.MonkeyPatch) -> None:
+    ids: dict[int, set[str]] = {}
+    by_app: dict[str, Any] = {}
+    for name, value in {
+        "_known": ids,
+        "_caches_by_app": by_app,
+        "_KNOWN_LIMIT": 5,
+        "_CACHED_APPS_LIMIT": 2,
+    }.items():
+        monkeypatch.setattr(f"usability.ingest.decode.{name}", value)
+
+    for app_name in ("maths", "piano", "chess"):
+        batch = [good(app_name=app_name, student_id=f"s{n}", metadata={"item": f"i{n}"}) for n in range(20)]
+        assert judged(batch, rules=Rules(app_name)).rejected == []
+
+    assert len(by_app) <= 2
+    assert max(map(len, [*ids.values(), by_app["chess"].sittings, by_app["chess"].details])) <= 5

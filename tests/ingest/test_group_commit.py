@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Iterator
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -26,7 +27,7 @@ from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import until
 from tests.relay import Relay
 from usability.ingest import buffer, exchange
-from usability.ingest.copy import Encoder, copy_data, ids_from
+from usability.ingest.copy import Encoded, Encoder, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.rows import SETTLE
@@ -267,6 +268,36 @@ async def test_copies_of_a_batch_in_one_group_are_stored_once(commits: buffer.Wr
     assert await count() == 2
 
 
+async def test_duplicate_that_shares_a_commit_with_a_new_batch_is_not_handed_to_detection(
+    stored: None,
+) -> None:
+    """Its rows have new ids, so detection would count them a second time."""
+    handed_over: list[Encoded] = []
+    commits = buffer.WriteBuffer(_conninfo(), handed_over.extend)
+    first, retry, new = batch(1, key="b-1"), batch(1, key="b-1"), batch(2, key="b-2")
+    await commits.store(first)
+
+    await asyncio.gather(commits.store(retry), commits.store(new))
+    await commits.close()
+
+    assert handed_over == [first.encoded, new.encoded]
+
+
+async def test_writers_that_get_the_same_batches_in_opposite_order_do_not_deadlock(
+    commits: buffer.WriteBuffer,
+) -> None:
+    is_blocked = "SELECT FROM pg_locks WHERE NOT granted AND pid = %s"
+    async with await commits._connect() as one, await commits._connect() as other:
+        await commits._begin(one, [batch(1, key="a")])
+        waiting = asyncio.create_task(commits._begin(other, [batch(2, key="b"), batch(1, key="a")]))
+        with psycopg.connect(_conninfo(), autocommit=True) as asking:
+            await until(lambda: asking.execute(is_blocked, [other.info.backend_pid]).fetchall())
+
+        assert await commits._begin(one, [batch(2, key="b")])
+        await one.commit()
+        assert await waiting == []
+
+
 async def test_commit_larger_than_the_socket_buffer_is_stored_completely(
     commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -339,10 +370,47 @@ async def test_full_buffer_answers_503_and_loses_no_acknowledged_batch(
 
     refused = [answer for answer in answers if isinstance(answer, Problem)]
     assert {answer.slug for answer in refused} == {"overloaded"}
+    assert any("Too many metrics" in answer.detail for answer in refused)  # a timeout has the same slug
     assert all(answer.retry_after_s for answer in refused)
     accepted = len(answers) - len(refused)
     assert 0 < accepted < 30
     assert await count() == 1 + 3 * accepted
+
+
+async def test_buffer_refuses_a_batch_at_once_while_it_is_full_and_accepts_it_after_a_commit(
+    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A metric's objects count as well as its encoded bytes, which are a tenth of its memory."""
+    monkeypatch.setattr(buffer, "WAITING_BYTES_LIMIT", 3 * buffer.ROW_OVERHEAD_BYTES)
+
+    answers = await asyncio.gather(*(commits.store(batch(n)) for n in range(3)), return_exceptions=True)
+
+    assert [type(answer) for answer in answers] == [bool, bool, buffer.Overloaded]
+    assert await commits.store(batch(2)) is False
+    assert await count() == 3
+
+
+async def test_long_queue_is_stored_in_commits_of_bounded_size(
+    stored: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(buffer, "ROWS_A_COMMIT", 4)
+    sizes: list[int] = []
+    commits = buffer.WriteBuffer(_conninfo(), lambda group: sizes.append(sum(len(one.rows) for one in group)))
+
+    await asyncio.gather(*(commits.store(batch(*range(size))) for size in (2, 2, 1, 5)))
+    await commits.close()
+
+    assert sorted(sizes) == [1, 4, 5]  # a batch is never split
+
+
+async def test_batch_whose_request_ended_in_the_queue_is_not_stored(commits: buffer.WriteBuffer) -> None:
+    """The client got no acknowledgement and sends it again, so without a batch id it would be stored twice."""
+    abandoned = batch(1, 2)
+    abandoned.done.cancel()
+
+    await asyncio.gather(commits.store(abandoned), commits.store(batch(3)), return_exceptions=True)
+
+    assert await count() == 1
 
 
 async def test_unreachable_database_fails_the_batch_within_5_seconds(stored: None) -> None:
@@ -553,6 +621,22 @@ async def test_failed_connection_is_logged_with_its_reason(
     await commits._store_group(None, [])
 
     assert '"nowhere" does not exist' in caplog.records[-1].reason
+
+
+@pytest.mark.parametrize("condition", ["disk_full", "data_exception"])
+async def test_failed_commit_is_logged_without_the_message_that_may_quote_a_row(
+    commits: buffer.WriteBuffer,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    condition: str,
+) -> None:
+    monkeypatch.setattr(exchange, "copy", AsyncMock(side_effect=psycopg.errors.lookup(condition)("pupil-17")))
+
+    with pytest.raises((buffer.Unavailable, buffer.Refused)):
+        await commits.store(batch(1))
+
+    (line,) = [record for record in caplog.records if record.name == "gaia.ingest"]
+    assert "pupil-17" not in repr(vars(line))
 
 
 def end_connections() -> int:

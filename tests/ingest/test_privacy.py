@@ -32,6 +32,7 @@ from gaia_site.keys import forget_keys, issue_key
 from tests.api.live import Web
 from tests.ingest.senders import metric
 from tests.polling import eventually
+from usability.ingest.adapters.caliper import VERSIONS
 from usability.ingest.decode import is_id
 from usability.ingest.stream import key_of
 
@@ -78,6 +79,19 @@ TOKEN = {"student_id": "stu-0001", "app_name": "maths"}
 Place = Callable[[str], Call]
 
 
+def caliper(**fields: Any) -> Call:
+    """Return a request with one Caliper event that becomes a metric, with `fields` overridden."""
+    event = {
+        "type": "AssessmentItemEvent",
+        "action": "Completed",
+        "actor": "stu-0001",
+        "object": "item-8",
+        "eventTime": "2026-11-24T12:00:00Z",
+    }
+    envelope = {"sensor": "maths", "sendTime": "2026-11-24T12:00:01Z", "dataVersion": VERSIONS[0]}
+    return Call(envelope | {"data": [event | fields]}, "/api/v1/usability/caliper")
+
+
 def places() -> dict[str, Place]:
     """Return a request builder for each place where a client can put text, keyed by the place's name."""
     found: dict[str, Place] = {}
@@ -102,6 +116,8 @@ def places() -> dict[str, Place]:
         found[f"session.{name}"] = lambda text, name=name: Call(
             TOKEN | {name: text}, "/api/v1/usability/sessions"
         )
+    for name in ("id", "type", "action", "actor", "object", "session", "edApp", "eventTime", "extensions"):
+        found[f"caliper.{name}"] = lambda text, name=name: caliper(**{name: text})
     for path in ("students/{}/metrics", "students/{}/timeline", "apps/{}/health", "help-requests/{}", "{}"):
         found[f"path {path}"] = lambda text, path=path: Call(
             None, f"/api/v1/usability/{path.format(quoted(text))}", "GET"
@@ -116,6 +132,9 @@ def places() -> dict[str, Place]:
             None, f"/api/v1/usability/ratings?{query.format(quoted(text))}", "GET"
         )
     return found | {
+        "caliper response": lambda text: caliper(generated={"type": "FillinBlankResponse", "values": [text]}),
+        "caliper actor's name": lambda text: caliper(actor={"id": "stu-0001", "name": text}),
+        "caliper object's query": lambda text: caliper(object=f"https://maths.example/search?q={text}"),
         "unknown field": lambda text: Call([metric(**{text or "x": 1}), metric()]),
         "value of an unknown field": lambda text: Call([metric(note=text)]),
         "unknown key of metadata": lambda text: Call([metric(metadata={text: 1}), metric()]),
@@ -306,6 +325,9 @@ KEPT = {
     "batch_id": "batch_id",
     "rating.student_id": "student_id",
     "rating.session_id": "session_id",
+    "caliper.actor": "student_id",
+    "caliper.object": "item",
+    "caliper.session": "session_id",
 }
 
 

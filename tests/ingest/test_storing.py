@@ -105,6 +105,16 @@ async def test_duplicate_batch_id_is_acknowledged_and_not_stored_again(ingest: I
     assert len(await rows()) == 2
 
 
+async def test_retry_with_a_new_sent_at_is_a_duplicate(ingest: Ingest) -> None:
+    caller, batch = app_key("maths"), {"batch_id": "b-1", "metrics": [metric(timestamp=None)]}
+    await send_batch(ingest, batch | {"sent_at": "2026-11-24T12:00:00Z"}, principal=caller)
+
+    retry = await send_batch(ingest, batch | {"sent_at": "2026-11-24T12:00:02Z"}, principal=caller)
+
+    assert retry.body["duplicate"] is True
+    assert len(await rows()) == 1
+
+
 async def test_concurrent_copies_of_a_batch_are_stored_once(ingest: Ingest, settings) -> None:
     caller = app_key("maths")
     other = Ingest(ingest._buffer._conninfo, None)

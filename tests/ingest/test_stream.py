@@ -16,11 +16,12 @@ import redis.asyncio
 from asgiref.sync import sync_to_async
 from hypothesis import given
 from hypothesis import strategies as st
+from prometheus_client import REGISTRY
 
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, send_batch, stored_rows_of
 from usability.ingest import stream
-from usability.ingest.copy import ids_from
+from usability.ingest.copy import Encoded, ids_from
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.stream import FIELD, Entry, StreamRow, decode_entry, key_of, observation_of
 from usability.models import Classroom, Enrollment, School, Student
@@ -195,6 +196,23 @@ async def test_dropped_rows_leave_a_gap_in_the_entry_numbers(
 
     entries = reader.entries_of("holed")
     assert [entry.number for entry in entries] == [1, 3]
+
+
+async def test_rows_beyond_the_limit_of_the_publishing_queue_are_dropped_and_counted(
+    settings: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "WAITING_LIMIT_ROWS", 4)
+    streamer, reader = stream.Streamer(settings.GAIA.redis_url), Reader(settings.GAIA.redis_url)
+    row = (bytes(16), None, "queued", "maths", "keypress", 1.0, 0)
+    two_rows = Encoded([], range(0), {3: stream.packed([row, row])}, [])
+    before = REGISTRY.get_sample_value("gaia_stream_dropped_total")
+
+    for _ in range(3):
+        streamer.hand_over([two_rows])
+    dropped = REGISTRY.get_sample_value("gaia_stream_dropped_total") - before
+    await streamer.close()
+
+    assert (len(await reader.until(4, "queued")), dropped) == (4, 2)
 
 
 async def test_commit_whose_confirmation_is_lost_leaves_a_gap_in_the_entry_numbers(

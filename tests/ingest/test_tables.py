@@ -13,7 +13,9 @@ from django.contrib.auth import get_user_model
 from django.db import IntegrityError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
+from psycopg.errors import LockNotAvailable
 
+from tests.locks import run_concurrently, until_waited_for
 from usability.models import (
     Classroom,
     ClassroomTeacher,
@@ -90,6 +92,46 @@ def test_ensure_partitions_is_idempotent(native_days: None) -> None:
 
     assert partitions.ensure_partitions(today) == []
     assert partitions.ensure_partitions(today + dt.timedelta(days=1)) == [today + dt.timedelta(days=8)]
+
+
+def test_ensure_partitions_creates_eight_days_behind_and_seven_ahead(native_days: None) -> None:
+    """The day is far from today, whose partitions the migration has already created."""
+    day = TODAY + dt.timedelta(days=100)
+
+    assert partitions.ensure_partitions(day) == [day + dt.timedelta(days=n) for n in range(-8, 8)]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_two_processes_can_create_the_same_partition_at_once(
+    native_days: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(partitions, "DDL_LOCK_TIMEOUT", "20s")
+    day = TODAY + dt.timedelta(days=200)
+
+    try:
+        with transaction.atomic():
+            partitions.create_days([day])
+            other = run_concurrently(partitions.create_days, [day])
+            until_waited_for()
+
+        assert other.result(20) == [day]
+    finally:
+        with connection.cursor() as cursor:
+            cursor.execute(f"DROP TABLE IF EXISTS {partitions.partition_name(day)}")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_partition_is_not_created_behind_a_long_reader(
+    native_days: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Every other query on the metrics would queue behind the waiting lock."""
+    monkeypatch.setattr(partitions, "DDL_LOCK_TIMEOUT", "10ms")
+
+    with transaction.atomic():
+        UsabilityMetric.objects.count()
+        error = run_concurrently(partitions.create_days, [TODAY + dt.timedelta(days=300)]).exception(20)
+
+    assert isinstance(error.__cause__, LockNotAvailable)
 
 
 def test_row_without_a_partition_is_refused_as_there_is_no_default_partition(native_days: None) -> None:

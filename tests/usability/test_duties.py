@@ -588,6 +588,29 @@ def test_worker_without_a_recorded_backend_pid_keeps_its_lease(db, monkeypatch):
     assert ownership.renew("later", (), now=timezone.now()) == {}
 
 
+def test_worker_that_stops_renewing_is_replaced_within_five_seconds():
+    """One second is left for the successor to load its classes."""
+    assert ownership.LEASE.total_seconds() + ownership.ASK_EVERY_S <= 4
+
+
+def test_worker_cannot_renew_partitions_that_another_has_taken_over(db):
+    lost = ownership.renew("first", (), now=timezone.now())
+    StreamPartition.objects.update(until=timezone.now() - dt.timedelta(minutes=1))
+    DetectionWorker.objects.all().delete()
+    ownership.renew("second", (), now=timezone.now())
+
+    assert ownership.renew("first", lost.keys(), now=timezone.now()) == {}
+
+
+def test_released_partition_is_fenced_before_another_worker_takes_it(db):
+    held = ownership.renew("first", (), now=timezone.now())
+
+    ownership.release("first")
+
+    with pytest.raises(ownership.Fenced), ownership.fenced("first", [held[0]]):
+        pass
+
+
 def test_lease_dated_far_in_the_future_counts_as_expired(db):
     held = ownership.renew("dead", (), now=timezone.now())
     ahead = timezone.now() + dt.timedelta(hours=2)

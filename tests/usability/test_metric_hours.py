@@ -15,9 +15,11 @@ from django.utils import timezone
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from tests.locks import run_concurrently
+from tests.locks import run_concurrently, until_waited_for
 from usability import services
+from usability.ingest.endpoint import BACKLOG_WAIT_S, TAKE_TIMEOUT_S
 from usability.models import MetricHour, MetricHoursMark, UsabilityMetric
+from usability.querysets import TIMESTAMP_AFTER_RECEIPT, TIMESTAMP_BEFORE_RECEIPT
 from usability.recordings import importing
 from usability.selectors import activity
 from usability.storage import hours, partitions
@@ -222,6 +224,37 @@ def test_late_metric_is_counted_by_the_next_rollup_step(table):
     assert (before, activity.totals_of(["ada"], **asked).attempts) == (0, 1)
 
 
+def test_oldest_and_newest_timestamps_that_ingest_accepts_are_counted(table):
+    """Ingest checks a timestamp on arrival, and a queued batch gets its receipt time some seconds later."""
+    begin = hours.hour_of(timezone.now())
+    oldest = TIMESTAMP_BEFORE_RECEIPT + dt.timedelta(seconds=BACKLOG_WAIT_S + TAKE_TIMEOUT_S)
+    MetricHoursMark.objects.create(counted_until=begin)
+    store(row(begin, age_s=oldest.total_seconds()))
+    store(row(begin + minutes(0.9), age_s=-TIMESTAMP_AFTER_RECEIPT.total_seconds()))
+
+    assert hours.count_step(now=begin + minutes(1) + hours.SETTLED_AFTER) == 2
+
+
+def test_hour_that_is_counted_in_parts_adds_them_up_and_keeps_the_latest_receipt(table):
+    counted_until_the_end(MORNING)
+    store(row(MORNING + minutes(30), value=0.5, metadata={"late": True}))
+    counted_until_the_end(MORNING + minutes(90))
+
+    imported([row(MORNING + minutes(5), value=0.75, metadata={"late": True})])
+
+    kept = MetricHour.objects.values_list("n", "total", "right_answers", "late", "last_received").get()
+    assert kept == (2, 1.25, 2, 2, MORNING + minutes(30))
+
+
+def test_import_on_both_sides_of_the_mark_is_counted_once(table):
+    MetricHoursMark.objects.create(counted_until=MORNING + minutes(10))
+
+    imported([row(MORNING + minutes(minute)) for minute in (9, 10, 11)])
+    counted_until_the_end(MORNING + minutes(90))
+
+    assert MetricHour.objects.get().n == 3
+
+
 def test_rollup_counts_each_metric_once_after_the_clock_is_set_back(table):
     counted_until_the_end(MORNING)
     store(row(MORNING + minutes(5)), row(MORNING + minutes(65)))
@@ -264,6 +297,16 @@ def test_first_rollup_starts_now_if_there_are_no_metrics_else_at_the_oldest_day(
     # A hypertable has no chunks for days without rows.
     oldest = MORNING - dt.timedelta(days=4) if partitions.is_native() else MORNING - hours.HOUR
     assert MetricHoursMark.objects.get().counted_until < oldest
+
+
+def test_first_rollup_counts_a_metric_that_was_received_before_the_oldest_day(table):
+    """A client's clock may be ahead, so the metric's timestamp is after midnight."""
+    oldest = min(partitions.existing_days(), default=MORNING.date())
+    store(row(dt.datetime.combine(oldest, dt.time(), tzinfo=dt.UTC) - minutes(1), age_s=-120))
+
+    counted_until_the_end(UsabilityMetric.objects.get().received_at + minutes(10))
+
+    assert MetricHour.objects.get().n == 1
 
 
 def test_rollup_tolerates_malformed_metadata(table):
@@ -326,6 +369,32 @@ def test_rollup_step_does_nothing_while_another_process_holds_the_lock():
 
     assert MetricHoursMark.objects.values_list("counted_until", "step_s").get() == (MORNING, 1800.0)
     assert hours.count_step(now=MORNING + minutes(90)) == 1
+
+
+@pytest.mark.usefixtures("committed", "table")
+def test_import_waits_for_a_running_step_that_moves_the_mark_past_its_metrics():
+    MetricHoursMark.objects.create(counted_until=MORNING, step_s=1800.0)
+
+    with transaction.atomic():
+        hours.count_step(now=MORNING + minutes(90))
+        importer = run_concurrently(imported, [row(MORNING + minutes(5))])
+        until_waited_for()
+    importer.result(20)
+
+    assert MetricHour.objects.get().n == 1
+
+
+@pytest.mark.usefixtures("committed", "table")
+def test_erasure_waits_for_a_running_step_that_has_counted_the_student():
+    MetricHoursMark.objects.create(counted_until=MORNING, step_s=1800.0)
+    store(row(MORNING + minutes(5), who="ada"))
+
+    with transaction.atomic():
+        hours.count_step(now=MORNING + minutes(90))
+        erased = run_concurrently(hours.forget, "ada")
+        until_waited_for()
+
+    assert erased.result(20) == 1
 
 
 def test_import_behind_the_mark_updates_the_rollup(table, monkeypatch):

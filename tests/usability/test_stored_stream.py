@@ -16,10 +16,11 @@ import pytest
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
+from usability.ingest.buffer import COMMIT_TIMEOUT_S, QUEUED_MAX_S
 from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
 from usability.models import UsabilityMetric
 from usability.worker import floods
-from usability.worker.stored_stream import SWEEP_EVERY_S, StoredStream, StreamReader
+from usability.worker.stored_stream import REDIS_RETRY_S, SWEEP_EVERY_S, StoredStream, StreamReader
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -27,6 +28,8 @@ if TYPE_CHECKING:
     from tests.broker import OwnRedis
 
 pytestmark = pytest.mark.usefixtures("days")
+
+SLOWEST_COMMIT_S = QUEUED_MAX_S + COMMIT_TIMEOUT_S
 
 
 @pytest.fixture
@@ -70,10 +73,10 @@ def test_one_read_returns_all_entries_that_the_stream_retains(own_redis, lesson)
 
 
 def test_row_in_both_the_stream_and_the_table_is_delivered_once(own_redis, lesson):
-    clock = Clock(timezone.now())
+    clock = Clock(lesson.at(30))
     stream = StoredStream(own_redis.url, clock.monotonic_s)
     stream.follow([3])
-    rows = kept([lesson.does(1, "p1", "hint"), lesson.does(2, "p1", "error")])
+    rows = kept([lesson.does(27, "p1", "hint"), lesson.does(28, "p1", "error")])
     publish_rows(own_redis.client, rows, 1)
 
     found = stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
@@ -233,6 +236,28 @@ def test_sweep_skips_rows_of_a_class_that_was_dropped_while_it_ran(sweeping):
     assert sweeping.lost.id.bytes not in remembered(sweeping.stream)
 
 
+def test_row_that_commits_slowly_just_after_a_sweep_is_found_by_the_next(own_redis, lesson):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    stream.read(classes, clock(), block_ms=0)
+    (slow,) = kept([lesson.does(30 - SLOWEST_COMMIT_S, "p1", "hint")])
+    clock.now = lesson.at(30 + SWEEP_EVERY_S)
+
+    assert ids(stream.read(classes, clock(), block_ms=0)) == {slow.id}
+
+
+def test_row_that_commits_slowly_just_after_a_background_sweep_is_found_by_the_next(sweeping, lesson):
+    sweeping.go_on()
+    sweeping.read()
+    (slow,) = kept([lesson.does(30 + SWEEP_EVERY_S - SLOWEST_COMMIT_S, "p1", "hint")])
+
+    sweeping.read(after_s=SWEEP_EVERY_S)
+    sweeping.go_on()
+
+    assert sweeping.read() == {slow.id}
+
+
 def test_table_is_polled_while_redis_is_down_and_streaming_resumes_afterwards(own_redis, lesson):
     clock = Clock(timezone.now())
     stream = StoredStream(own_redis.url, clock.monotonic_s)
@@ -281,6 +306,21 @@ def test_table_is_polled_while_redis_refuses_writes(own_redis, lesson, caplog, s
     clock.now = lesson.at(37)
     stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0)
     assert stream._reader.is_up
+
+
+def test_row_stored_after_the_last_poll_is_delivered_as_soon_as_redis_is_back(own_redis, lesson):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
+    stream.read(classes, clock(), block_ms=0)
+    own_redis.client.config_set("min-replicas-to-write", 1)
+    stream.read(classes, clock(), block_ms=0)
+    (unpublished,) = kept([lesson.does(31, "p1", "hint")])
+
+    own_redis.client.config_set("min-replicas-to-write", 0)
+    clock.now = lesson.at(30 + REDIS_RETRY_S)
+
+    assert ids(stream.read(classes, clock(), block_ms=0)) == {unpublished.id}
 
 
 def test_partitions_followed_while_redis_is_down_are_streamed_when_it_returns(own_redis, lesson):
@@ -347,6 +387,16 @@ def test_without_redis_every_row_is_polled_once(lesson):
         found += stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
     assert [row.id for row in found] == [row.id.bytes for row in rows]
+
+
+def test_without_redis_a_row_that_commits_just_after_a_poll_is_found_by_the_next(lesson):
+    clock, classes = Clock(lesson.at(30)), [lesson.classroom.pk.bytes]
+    stream = StoredStream(None, clock.monotonic_s)
+    stream.read(classes, clock(), block_ms=0)
+    (received_before,) = kept([lesson.does(29, "p1", "hint")])
+    clock.now = lesson.at(30.5)
+
+    assert ids(stream.read(classes, clock(), block_ms=0)) == {received_before.id}
 
 
 @pytest.mark.parametrize("stood_s", [3, 8])

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import datetime as dt
+import itertools
 import uuid
 from collections import Counter
 from collections.abc import Callable
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -83,6 +85,20 @@ def test_slice_size_of_a_backlog_does_not_change_the_detected_events(room, monke
     assert told() == expected
 
 
+def test_slice_takes_the_earliest_rows_and_never_splits_a_millisecond(room):
+    lesson = Lesson(room, begin_of_lesson())
+    worker = worker_at(Clock(lesson.begin))
+    worker.step()
+    row_ids = [lesson.does(at_s, "p1", "keypress").id for at_s in (1, 2, 2, 3)]
+    lesson.store()
+    *earlier, last = stored_rows.rows_with_ids(row_ids, at_oldest=lesson.begin)
+    worker.rooms[room.pk].waiting = [last, *earlier]
+
+    result = room_module.fold_slice(worker.rooms[room.pk], last.received_ms, max_rows=2)
+
+    assert result.waiting == [last]
+
+
 @pytest.mark.usefixtures("committed")
 def test_class_locked_by_an_import_blocks_no_other_class_and_loses_no_events(room, other_room):
     lesson = two_strugglers(room)
@@ -104,6 +120,26 @@ def test_class_locked_by_an_import_blocks_no_other_class_and_loses_no_events(roo
     run_until(worker, clock, lesson.at(240))
 
     assert told() == expected != of_other
+
+
+@pytest.mark.usefixtures("committed")
+def test_locked_class_gets_no_checkpoint_for_a_class_card_that_was_not_written(room):
+    """A successor would continue from that checkpoint, and never write the decisions before it."""
+    lesson = Lesson(room, begin_of_lesson())
+    for student_id in ("p0", "p1", "p2", "p3"):
+        lesson.answers(student_id, "-----", every_s=10, item="8")
+    lesson.store()
+    clock = Clock(lesson.at(60))
+    worker = worker_at(clock)
+
+    with psycopg.connect(_conninfo()) as importing:
+        importing.execute("SELECT FROM usability_classroom WHERE id = %s FOR NO KEY UPDATE", [room.pk])
+        worker.step()
+        assert not RoomCheckpoint.objects.exists()
+    run_until(worker, clock, lesson.at(62), step_s=2)
+
+    assert room.alerts.filter(alert_type="class_stuck").exists()
+    assert RoomCheckpoint.objects.exists()
 
 
 @pytest.mark.usefixtures("committed")
@@ -153,7 +189,8 @@ def test_event_rejected_by_postgresql_does_not_block_the_other_events(room, othe
     worker_at(Clock(lesson.at(240))).step()
 
     assert {student_id for _, student_id, *_ in told()} == {"p2", "q0"}
-    assert "decision_refused" in caplog.messages
+    refusals = {record.error for record in caplog.records if record.msg == "decision_refused"}
+    assert refusals == {"CheckViolation"}  # without PostgreSQL's message, which quotes the row
 
 
 def test_event_rejected_once_by_postgresql_is_written_on_retry(room):
@@ -551,6 +588,11 @@ def test_worker_still_detects_when_every_sweep_is_as_slow_as_a_stall(room, monke
 def test_partition_cursor_does_not_advance_past_a_lagging_class(room, monkeypatch):
     monkeypatch.setattr(limits, "STEP_ROWS", 1)
     monkeypatch.setattr(limits, "SLICE_MIN", 5)
+    ids = (uuid.UUID(int=number) for number in itertools.count(1))
+    in_same_partition = (
+        one for one in ids if worker_module._partition(one) == worker_module._partition(room.pk)
+    )
+    Classroom.objects.create(pk=next(in_same_partition), school=room.school, name="A class that keeps up")
     lesson = Lesson(room, begin_of_lesson())
     for number in range(50):
         lesson.does(number, "p0", "keypress", 3)
@@ -626,24 +668,101 @@ def test_class_whose_fold_fails_is_rebuilt_while_other_classes_continue(room, ot
     assert FrustrationEvent.objects.filter(student_id="p1", event_type="accuracy").count() == 1
 
 
+def test_class_whose_fold_fails_loses_its_checkpoint_and_is_not_retried_at_once(room, monkeypatch):
+    """The checkpoint may hold the state that the fold fails on, and each attempt reads two hours of rows."""
+    lesson = Lesson(room, begin_of_lesson()).answers("p1", "+")
+    lesson.store()
+    clock = Clock(lesson.at(10))
+    worker = worker_at(clock)
+    worker.step()
+    worker.stop()
+    assert RoomCheckpoint.objects.exists()
+    failing = Mock(side_effect=ZeroDivisionError)
+    monkeypatch.setattr(worker_module.room_fold, "step", failing)
+
+    run_until(worker, clock, lesson.at(10 + worker_module.BROKEN_BACKOFF_S))
+
+    assert failing.call_count == 1
+    assert not RoomCheckpoint.objects.exists()
+
+
+@pytest.fixture
+def folded(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
+    """Provide a list that collects the id of each row that is folded."""
+    ids, observation_of = [], room_module.observation_of
+    monkeypatch.setattr(room_module, "observation_of", lambda row: ids.append(row.id) or observation_of(row))
+    return ids
+
+
+@pytest.mark.parametrize("count", [10, 100], ids=["read at once", "read in pages"])
+def test_recent_rows_are_folded_once_each_time_a_class_is_loaded(room, monkeypatch, folded, count):
+    in_miniature(monkeypatch)
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", count, begin_s=5)
+    lesson.store()
+    clock = Clock(lesson.at(6))
+    worker = worker_at(clock)
+
+    run_until(worker, clock, lesson.at(10), step_s=1)
+    worker.forget()
+    run_until(worker, clock, lesson.at(14), step_s=1)
+
+    assert list(Counter(folded).values()) == [2] * count
+
+
+def test_row_that_commits_slowly_while_its_class_is_paging_is_folded(room, monkeypatch, folded):
+    in_miniature(monkeypatch)
+    lesson = Lesson(room, begin_of_lesson())
+    for student_id in ("p0", "p1"):
+        keys(lesson, student_id, 150, begin_s=5)
+    lesson.store()
+    clock = Clock(lesson.at(6))
+    worker = worker_at(clock)
+    worker.step()
+    slow = lesson.does(4, "p2", "keypress")
+    lesson.store()
+
+    run_until(worker, clock, lesson.at(106), step_s=10)
+
+    assert slow.id.bytes in folded
+
+
+def test_no_further_pages_are_read_while_many_paged_rows_are_waiting(room, monkeypatch):
+    in_miniature(monkeypatch)
+    for name in ("STEP_ROWS", "SLICE_MIN"):
+        monkeypatch.setattr(limits, name, 1)
+    begin = begin_of_lesson()
+    for student_id in ("r0", "r1", "r2", "r3", "r4"):
+        lesson = class_of_one(room.school, student_id, begin)
+        keys(lesson, student_id, limits.PAGE_ROWS, begin_s=5)
+        lesson.store()
+    clock = Clock(lesson.at(60))
+    worker = worker_at(clock)
+
+    run_until(worker, clock, lesson.at(66), step_s=1)
+
+    assert (
+        limits.BUSY_ROWS < intake.waiting_count(worker.rooms.values()) < limits.BUSY_ROWS + limits.PAGE_ROWS
+    )
+
+
 @pytest.mark.parametrize("step_s", [0.2, 10], ids=["paged soon", "paged minutes later"])
-def test_burst_that_moves_a_class_from_streaming_to_paging_is_folded_once(room, monkeypatch, step_s):
+def test_burst_that_moves_a_class_from_streaming_to_paging_is_folded_once(room, monkeypatch, folded, step_s):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     for student_id in ("p0", "p1", "p2", "p3", "p4"):
         keys(lesson, student_id, 120, begin_s=5)
-    folded, observation_of = [], room_module.observation_of
-    monkeypatch.setattr(
-        room_module, "observation_of", lambda row: folded.append(row.id) or observation_of(row)
-    )
     store, clock = arriving(lesson.rows), Clock(lesson.at(0))
     worker = worker_at(clock)
 
     run_until(worker, clock, lesson.at(6), step_s=2, before_step=store)
     assert worker.rooms[room.pk].unread_after
+    lesson.does(4, "p5", "keypress").save(
+        force_insert=True
+    )  # It commits after the class has left the stream.
     run_until(worker, clock, lesson.at(6 + 40 * step_s), step_s=step_s)
 
-    assert len(folded) == len(set(folded)) == 600
+    assert len(folded) == len(set(folded)) == 601
     assert worker.rooms[room.pk].unread_after is None
 
 
