@@ -74,6 +74,19 @@ def test_slightly_late_right_answer_prevents_an_episode_that_would_open_at_once(
     assert run(pupil, until_s=100)[1] == []
 
 
+def test_observation_waits_its_own_second_even_if_an_earlier_one_is_folded():
+    pupil = Pupil().does(10, "click").does(10.9, "click").does(10.5, "click", delay_s=0.9)
+
+    assert run(pupil, until_s=20)[0].late == 0
+
+
+def test_duplicate_of_the_latest_buffered_observation_is_counted_once():
+    pupil = Pupil().answers("--")
+    pupil.observations.append(pupil.observations[-1])
+
+    assert run(pupil, until_s=100)[1] == []
+
+
 def test_observation_older_than_one_already_folded_is_skipped_as_late():
     pupil = Pupil().answers("---")
     late = Pupil("pupil-1").does(35, "answer", 1, delay_s=9)
@@ -153,6 +166,19 @@ def test_duplicate_help_request_is_reported_once():
     _, decisions = classroom.rebuild("room-1", pupil.observations * 3, now_ms=START_MS + 90_000)
 
     assert len(decisions) == 1
+
+
+@pytest.mark.parametrize("again_s", [10.5, 30], ids=["still buffered", "folded"])
+@pytest.mark.parametrize("which", [0, -1], ids=["forgotten", "remembered"])
+def test_duplicate_is_recognised_among_more_help_requests_than_are_remembered(which, again_s):
+    pupil = Pupil()
+    for number in range(ordering.AT_ONCE_IDS + 1):
+        pupil.does(10 + number / 100, "help_request")
+    once = run(pupil, until_s=40)[1]
+    again_ms = START_MS + round(again_s * 1000)
+    pupil.observations.append(msgspec.structs.replace(pupil.observations[which], received_ms=again_ms))
+
+    assert run(pupil, until_s=40)[1] == once
 
 
 @pytest.mark.parametrize("metric_type", ["help_request", "keypress"])
@@ -701,6 +727,12 @@ def test_only_enrolled_students_count_as_active_for_a_card():
     assert [each.card.active_pupils for each in decisions if isinstance(each, ClassStuckOpened)] == [4]
 
 
+def test_students_who_send_only_zero_counts_are_not_active_for_a_card():
+    absent = [Pupil(f"absent-{index}").does(90, "mouse_movement", 0) for index in range(20)]
+
+    assert [card.active_pupils for card in run(*stuck(4), *absent, until_s=150)[0].cards.values()] == [4]
+
+
 def test_only_enrolled_students_count_as_stuck_for_a_card():
     assert run(*stuck(4), until_s=150, roster=frozenset({"stuck-0", "stuck-1", "stuck-2"}))[0].cards == {}
 
@@ -772,6 +804,23 @@ def test_held_back_card_interrupts_once_later_unless_dismissed(is_dismissed, tim
     _, decisions = run(*pupils, until_s=300, controls=msgspec.structs.replace(paused, answered=answered))
 
     assert sum(each.interrupts for each in decisions if isinstance(each, ClassStuckUpdated)) == times
+
+
+def updates_of_an_unchanged_card(controls: Controls | None = None) -> list[tuple[int, bool]]:
+    """Return (second, interrupts) for each update of a card, one of whose students answers wrongly every 20 s."""
+    pupils = stuck(4)
+    pupils[0].answers("-" * 8, from_s=140, every_s=20, item="7")
+    _, decisions = run(*pupils, until_s=300, controls=controls)
+    updates = [each for each in decisions if isinstance(each, ClassStuckUpdated)]
+    return [((each.card.changed_ms - START_MS) // 1000, each.interrupts) for each in updates]
+
+
+def test_unchanged_card_is_repeated_at_the_first_signal_after_each_minute():
+    assert updates_of_an_unchanged_card() == [(201, False), (261, False)]
+
+
+def test_held_back_card_interrupts_at_the_next_signal_without_waiting_for_its_repetition():
+    assert updates_of_an_unchanged_card(Controls(paused_until_ms=START_MS + 135_000))[0] == (141, True)
 
 
 def test_card_does_not_reopen_within_its_cooldown():

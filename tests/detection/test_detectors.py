@@ -67,6 +67,12 @@ def test_error_streak_ignores_an_error_with_a_non_positive_value(value):
     assert signals_of(ERROR_STREAK, Pupil().does(10, "error", value), warn=1, strong=2) == []
 
 
+def test_error_with_a_value_of_zero_does_not_prolong_an_error_streak():
+    pupil = Pupil().answers("---").does(200, "error", 0)
+
+    assert timeline(signals_of(ERROR_STREAK, pupil, until_s=1000))[1:] == [(330.0, "cleared")]
+
+
 def test_error_streak_across_several_items_names_no_item():
     pupil = Pupil().answers("--", item="7").answers("-", from_s=30, item="8")
 
@@ -139,6 +145,22 @@ def test_correction_burst_is_silent_after_a_single_high_bin():
     typing(pupil, bins=5, corrections=4, from_s=270)
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=1000) == []
+
+
+@pytest.mark.parametrize(
+    ("usual_bins", "strokes", "corrections", "is_raised"),
+    [(6, 15, 5, True), (5, 15, 5, False), (6, 14, 5, False), (6, 15, 4, False)],
+    ids=["just enough", "a bin short", "a stroke short", "a correction short"],
+)
+def test_correction_burst_needs_six_usual_bins_fifteen_strokes_and_five_corrections(
+    usual_bins, strokes, corrections, is_raised
+):
+    pupil = typing(Pupil(), bins=usual_bins, corrections=0)
+    typing(pupil, bins=2, corrections=corrections, from_s=usual_bins * 30, strokes=strokes)
+
+    signals = signals_of(CORRECTION_BURST, pupil, until_s=usual_bins * 30 + 90, z=1.5)
+
+    assert [signal.raised for signal in signals] == [True] * is_raised
 
 
 def test_correction_burst_has_no_baseline_before_six_bins():
@@ -237,6 +259,13 @@ def test_correction_burst_ignores_zero_counts():
     pupil = Pupil().does(1, "keypress", 0).does(2, "backspace", 0)
 
     assert signals_of(CORRECTION_BURST, pupil, until_s=100) == []
+
+
+def test_zero_count_does_not_start_a_bin_of_correction_burst():
+    pupil = typing(Pupil(), bins=8, corrections=4).does(245, "keypress", 0)
+    typing(pupil, bins=2, corrections=20, from_s=260)
+
+    assert signals_of(CORRECTION_BURST, pupil, until_s=330)[0].since_ms == START_MS + 260_000
 
 
 def test_correction_burst_keeps_its_baseline_in_the_next_session():
@@ -436,6 +465,13 @@ def test_idle_is_silent_after_a_completion_right_answer_or_blur(metric_type, val
     assert signals_of(IDLE, Pupil().does(5, "keypress").does(10, metric_type, value), until_s=1000) == []
 
 
+@pytest.mark.parametrize("detector", [IDLE, HESITATION], ids=lambda detector: detector.name)
+def test_correct_flag_on_a_metric_that_is_no_answer_leaves_the_item_open(detector):
+    pupil = Pupil().does(10, "click", correct=True).does(200, "keypress")
+
+    assert signals_of(detector, pupil)[0].raised
+
+
 def test_idle_is_silent_while_a_student_scrolls():
     pupil = Pupil()
     for at_s in range(10, 900, 100):
@@ -570,6 +606,15 @@ def test_wheel_spin_risk_raises_at_five_wrong_attempts_and_clears_at_the_tenth()
 
     assert timeline(signals)[0] == (50.0, "0 of 5 tries at fractions right so far, not three in a row")
     assert [signal.raised for signal in signals] == [True] * 5 + [False]
+
+
+@pytest.mark.parametrize(("from_try", "first_s"), [(4, 40.0), (6, 60.0)])
+def test_wheel_spin_risk_waits_for_from_try_however_high_the_score(from_try, first_s):
+    pupil = Pupil().answers("-" * 7, skill="fractions")
+
+    signals = signals_of(WHEEL_SPIN_RISK, pupil, from_try=from_try, score=0.1, score_clear=0.1)
+
+    assert timeline(signals)[0][0] == first_s
 
 
 @pytest.mark.parametrize("marks", ["---", "+++------", "-+-+-+", "+-++-+"])
@@ -826,6 +871,22 @@ def test_reference_is_silent_below_the_old_thresholds(metric_type, value, times)
         pupil.does(10 + index, metric_type, value)
 
     assert signals_of(REFERENCE, pupil, until_s=500) == []
+
+
+@pytest.mark.parametrize(("third_s", "is_raised"), [(69, True), (70, False)])
+def test_reference_counts_only_the_errors_of_the_last_sixty_seconds(third_s, is_raised):
+    pupil = Pupil().does(10, "error").does(20, "error").does(third_s, "error")
+
+    assert bool(signals_of(REFERENCE, pupil)) is is_raised
+
+
+def test_reference_does_not_repeat_a_signal_for_a_zero_count_or_when_old_errors_expire():
+    pupil = Pupil().does(10, "error").does(20, "error", 3).does(30, "error", 0)
+
+    assert timeline(signals_of(REFERENCE, pupil, until_s=200)) == [
+        (20.0, "4 errors within 60 s"),
+        (80.0, "cleared"),
+    ]
 
 
 def test_reference_raises_a_separate_signal_for_each_condition():

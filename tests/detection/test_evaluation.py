@@ -11,9 +11,18 @@ from pathlib import Path
 import pytest
 from django.core.management import CommandError, call_command
 
+from tests.detection.lesson import Pupil, signals_of
 from usability.detection.practice import KEPT_SKILLS
-from usability.recordings.evaluation import Collector, Sample, quality, scores
-from usability.recordings.formats import RecordingError, is_sequence_file, read_metrics, read_sequences
+from usability.detection.registry import BY_NAME
+from usability.recordings.evaluation import Collector, Sample, Score, quality, scores
+from usability.recordings.formats import (
+    Attempt,
+    RecordingError,
+    Sequence,
+    is_sequence_file,
+    read_metrics,
+    read_sequences,
+)
 
 OURS = Path(__file__).parent.parent / "data" / "sequences.txt"
 SHARED = Path(__file__).parents[3] / "shared" / "data" / "assist2009" / "sequences.txt.gz"
@@ -91,6 +100,36 @@ def test_score_does_not_depend_on_later_attempts():
     assert list(scores(cut)) == whole[: len(sequences[0].attempts) + 9]
 
 
+def sequence(student: str, marks: str) -> Sequence:
+    return Sequence(student, tuple(Attempt("", "fractions", mark == "+") for mark in marks))
+
+
+def test_scores_do_not_depend_on_who_a_student_is():
+    named = list(read_sequences(OURS))
+    anonymous = [Sequence("anybody", one.attempts) for one in named]
+
+    assert [each.score for each in scores(anonymous)] == [each.score for each in scores(named)]
+
+
+def test_scores_of_the_first_student_are_those_of_the_production_detector():
+    marks = "-+--+---"
+    always = {"from_try": 3, "score": 0.001, "score_clear": 0.001}
+
+    signals = signals_of(BY_NAME["wheel_spin_risk"], Pupil().answers(marks, skill="fractions"), **always)
+
+    assert [round(each.score, 3) for each in scores([sequence("0", marks)])][2:] == [
+        signal.evidence.numbers["score"] for signal in signals
+    ]
+
+
+def test_score_is_higher_at_a_skill_that_earlier_students_found_hard():
+    def score_after(earlier: str) -> float:
+        *_, last = scores([*[sequence("earlier", earlier)] * 20, sequence("last", "-+--")])
+        return last.score
+
+    assert score_after("-" * 10) > score_after("+++")
+
+
 def test_json_option_prints_the_figures_for_each_attempt_count(tmp_path):
     out = StringIO()
 
@@ -144,6 +183,44 @@ def test_only_decided_pairs_are_evaluated_and_only_until_mastery():
     assert ("3", True) not in at_four  # eight attempts decide nothing
     assert ("1", True) in at_four
     assert len(collector.judged(6)) <= len(collector.judged(4))
+
+
+def collected(**marks_by_skill: str) -> Collector:
+    """Return a collector of one student's attempts, in which the score after attempt k is k / 100."""
+    collector = Collector()
+    for skill, marks in marks_by_skill.items():
+        for k, mark in enumerate(marks, start=1):
+            collector.add(Score("0", skill, k, k / 100, mark == "+", 0))
+    return collector
+
+
+@pytest.mark.parametrize(
+    ("marks", "is_spinning"),
+    [
+        ("-+++", None),
+        ("-++++", None),
+        ("--+++", False),
+        ("-------+++", False),
+        ("--------+++", True),
+        ("++-++-++-+", True),
+        ("-" * 9, None),
+    ],
+)
+def test_pair_is_judged_by_its_score_after_k_attempts_and_its_outcome_after_ten(marks, is_spinning):
+    judged = collected(fractions=marks).judged(4)
+
+    assert [(each.score, each.is_spinning) for each in judged] == (
+        [] if is_spinning is None else [(0.04, is_spinning)]
+    )
+
+
+def test_skills_of_one_student_are_resampled_together():
+    judged = collected(fractions="-" * 10, ratios="--+++").judged(4)
+
+    found = quality(judged, k=4, resamples=30, seed=1, threshold=0.01)
+
+    assert (found.pairs, found.students) == (2, 1)
+    assert found.precision.low == found.precision.high == 0.5
 
 
 def test_two_sequences_with_the_same_index_are_evaluated_separately(tmp_path):
@@ -203,6 +280,23 @@ def test_bootstrap_resamples_whole_students():
     auc = quality(judged, k=4, resamples=30, seed=5).auc
 
     assert auc.low == pytest.approx(auc.value) == auc.high
+
+
+def test_bootstrap_interval_of_a_share_is_the_binomial_95_percent_interval():
+    """Of 100 fair draws, 40 to 60 succeed with a probability of 95 %."""
+    judged = [Sample(f"{index}", index % 2, is_spinning=True) for index in range(100)]
+
+    flagged = quality(judged, k=4, resamples=4000, seed=1, threshold=0.5).flagged
+
+    assert (flagged.low, flagged.value, flagged.high) == pytest.approx((0.4, 0.5, 0.6), abs=0.011)
+
+
+def test_resamples_without_both_outcomes_are_left_out_of_the_interval():
+    judged = [Sample("1", 0.9, is_spinning=True), Sample("2", 0.1, is_spinning=False)]
+
+    intervals = [quality(judged, k=4, resamples=30, seed=seed).auc for seed in range(5)]
+
+    assert {(each.low, each.high) for each in intervals} == {(1, 1)}
 
 
 def test_bootstrap_is_repeatable_for_a_seed():
@@ -308,12 +402,12 @@ def test_json_list_is_not_mistaken_for_a_sequence_file(tmp_path):
 
 
 def test_precision_and_recall_are_measured_at_the_threshold():
-    judged = [Sample(f"{index}", index / 10, index in {5, 8, 9}) for index in range(10)]
+    judged = [Sample(f"{index}", index / 10, index in {4, 5, 8, 9}) for index in range(10)]
 
     found = quality(judged, k=4, resamples=50, seed=1, threshold=0.7)
 
     assert found.precision.value == pytest.approx(2 / 3)
-    assert found.recall.value == pytest.approx(2 / 3)
+    assert found.recall.value == pytest.approx(2 / 4)
     assert found.flagged.value == pytest.approx(0.3)
     assert found.precision.low <= found.precision.value <= found.precision.high
 

@@ -1,7 +1,9 @@
 """The explanation of why a student is or is not on the teacher's screen at a given moment."""
 
+import pytest
+
 from tests.detection.lesson import START_MS, Pupil, run
-from usability.detection.budget import Controls
+from usability.detection.budget import Controls, Interval
 from usability.detection.explain import explain
 from usability.detection.kinds import SignalFamily
 from usability.detection.policy import DEFAULT, from_dict
@@ -56,6 +58,10 @@ def test_click_detectors_are_explained_only_if_such_clicks_occurred():
 
     assert below(clicked, "rage_click") == Evidence({"count": 2}, {"repeated": 3})
     assert "dead_click" not in {each.detector for each in clicked}
+
+
+def test_clicks_that_have_left_their_window_are_not_explained():
+    assert "rage_click" not in {each.detector for each in why(Pupil().does(10, "rage_click", 2), 140)}
 
 
 def test_skill_detectors_are_not_explained_without_answers():
@@ -129,6 +135,19 @@ def test_episode_is_explained_by_its_headline_detector_and_none_raised_is_below(
 
 def test_student_who_left_is_explained_as_gone():
     assert "gone" in {each.status for each in why(Pupil().does(10, "keypress"), 2000)}
+
+
+@pytest.mark.parametrize(
+    ("last_s", "at_s", "is_elsewhere"),
+    [(10, 150, True), (10, 90, False), (10, 250, False), (140, 150, False)],
+    ids=["during", "before", "after", "still working here"],
+)
+def test_silent_student_is_explained_as_elsewhere_during_another_classs_lesson(last_s, at_s, is_elsewhere):
+    controls = Controls(elsewhere={"pupil-1": [Interval(START_MS + 100_000, START_MS + 200_000)]})
+
+    found = why(Pupil().does(last_s, "completion"), at_s, controls=controls)
+
+    assert ("elsewhere" in {each.status for each in found}) is is_elsewhere
 
 
 def test_explanation_uses_the_apps_own_profile():

@@ -5,10 +5,11 @@ from unittest.mock import Mock
 import pytest
 
 from tests.detection.lesson import START_MS, Pupil, episode_changes, run
-from usability.detection import engine
+from usability.detection import engine, lull
 from usability.detection.classroom import ClassStuckOpened, EpisodeClosed, EpisodeOpened
 from usability.detection.explain import explain
-from usability.detection.policy import from_dict
+from usability.detection.kinds import SignalFamily
+from usability.detection.policy import DEFAULT, from_dict
 
 STOP_S = 900
 
@@ -166,6 +167,18 @@ def test_students_who_stop_after_a_right_answer_form_a_lull_only_if_simultaneous
     assert len(told_of(decisions)) == told
 
 
+@pytest.mark.parametrize(
+    ("stopped", "earlier_s", "is_unfinished", "context"),
+    [(8, 200, True, "lull"), (8, 200, False, "lesson"), (5, 0, True, "group"), (4, 0, True, "lesson")],
+)
+def test_idling_is_shared_with_classmates_who_stopped_mid_work(stopped, earlier_s, is_unfinished, context):
+    idle = Mock(family=SignalFamily.PAUSE, since_ms=START_MS, at_ms=START_MS + 120_000)
+    silent = [lull.Classmate(START_MS - earlier_s * 1000, is_unfinished, has_own_reason=False)] * stopped
+    working = [lull.Classmate(idle.at_ms, is_unfinished=True, has_own_reason=False)] * (10 - stopped)
+
+    assert lull.classify_absence(idle, [*silent, *working], 10, DEFAULT.episodes) == context
+
+
 def test_student_who_works_on_alone_after_a_lull_is_still_monitored():
     (alone,) = at_work(1, STOP_S + 400, name="alone")
 
@@ -241,6 +254,15 @@ def test_away_outside_a_lesson_stays_at_low_severity(others, gravest):
     assert episode_changes(decisions)[-1][2] == gravest
 
 
+def test_absence_that_ended_within_its_hold_does_not_date_the_end_of_the_next():
+    pupil = Pupil().does(10, "blur").does(80, "focus").does(100, "blur")
+
+    _, decisions = run(pupil, until_s=3000, profile=from_dict({"episodes": {"hold_s": 120}}))
+
+    (episode,) = [each.episode for each in decisions if isinstance(each, EpisodeClosed)]
+    assert episode.closed_ms > episode.opened_ms
+
+
 def test_idle_outside_a_lesson_is_still_a_warning():
     roster = frozenset(f"pupil-{index}" for index in range(24))
 
@@ -260,6 +282,14 @@ def test_explanation_names_the_lull_and_omits_the_absence_detectors():
 
     assert [each.status for each in found if each.status != "below"] == ["lull"]
     assert not {"away", "idle"} & {each.detector for each in found}
+
+
+def test_explanation_during_a_lull_still_shows_the_detectors_of_answers():
+    state, _ = run(*at_work(24), until_s=STOP_S + 200)
+
+    found = explain(state, "pupil-0", now_ms=state.clock_ms)
+
+    assert {("lull", ""), ("below", "error_streak")} <= {(each.status, each.detector) for each in found}
 
 
 def test_classmate_summary_is_recomputed_only_after_a_change(monkeypatch):

@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from tests.detection.lesson import START_MS, Pupil, episode_changes, run
-from usability.detection import classroom
+from usability.detection import classroom, ordering
 from usability.detection.classroom import EpisodeOpened
 from usability.detection.kinds import MetricType, SignalFamily
 from usability.detection.policy import DEFAULT, REFERENCE
@@ -69,6 +69,17 @@ def test_writing_of_a_text_outlasts_another_app_or_tab_until_it_is_answered(deto
     pupil.observations += Pupil(**detour).does(70, "click").observations
 
     assert len(opened(pupil, 130)) == pauses
+
+
+def test_outcome_that_was_overtaken_is_counted_once_if_it_is_delivered_again():
+    pupil = typing(100).answers("--", delay_s=5)
+    pupil.observations.append(replace(pupil.observations[-1], received_ms=START_MS + 40_000))
+
+    assert opened(pupil, 100) == []
+
+
+def test_overtaken_metric_that_is_no_outcome_is_skipped():
+    assert opened(typing(100).does(50, "pause", 40, delay_s=10), 100) == []
 
 
 def test_error_streak_continues_in_a_new_session():
@@ -143,11 +154,50 @@ def test_help_request_that_overtakes_a_backlog_causes_no_pause(gap_s):
         assert [family for family, _ in opened(pupil, until_s)] == [SignalFamily.HELP]
 
 
+def test_idle_timer_waits_for_the_backlog_that_a_help_request_overtook():
+    pupil = Pupil().does(0, "keypress", 15, sdk="1.1.0").does(110, "help_request")
+    for at_s in range(5, 110, 5):
+        pupil.does(at_s, "keypress", 15, delay_s=135 - at_s)
+
+    assert [family for family, _ in opened(pupil, 140)] == [SignalFamily.HELP]
+
+
+@pytest.mark.parametrize(("requests", "is_held"), [(ordering.HELD_MAX, True), (ordering.HELD_MAX + 1, False)])
+def test_waiting_help_requests_hold_up_a_bounded_number_of_observations(requests, is_held):
+    pupil = Pupil().does(0, "keypress", 15, sdk="1.1.0")
+    for number in range(requests):
+        pupil.does(100 + number / 100, "help_request")
+
+    (desk,) = run(pupil, until_s=105)[0].desks.values()
+
+    assert (len(desk.unpacked().pending) == requests) is is_held
+
+
 def test_help_request_without_a_backlog_behind_it_ends_the_pause():
     def lesson(**metadata):
         return Pupil().does(0, "keypress", 15, **metadata).does(100, "help_request")
 
     assert opened(lesson(sdk="1.1.0"), 400) == opened(lesson(), 400)
+
+
+@pytest.mark.parametrize(
+    ("metadata", "metric_type", "at_s", "is_held"),
+    [
+        ({"sdk": "1.1.0"}, "help_request", 100, True),
+        ({}, "help_request", 100, False),
+        ({"sdk": "1.1.0"}, "help_request", 20, False),
+        ({"sdk": "1.1.0"}, "keypress", 100, False),
+    ],
+    ids=["a request after a silence", "not from a page", "no silence", "no request"],
+)
+def test_only_a_help_request_that_ends_a_pages_silence_waits_for_a_backlog(
+    metadata, metric_type, at_s, is_held
+):
+    pupil = Pupil().does(0, "keypress", 15, **metadata).does(at_s, metric_type)
+
+    (desk,) = run(pupil, until_s=at_s + 5)[0].desks.values()
+
+    assert bool(desk.unpacked().pending) is is_held
 
 
 def test_help_withdrawal_is_not_held_so_the_next_request_is_a_new_episode():

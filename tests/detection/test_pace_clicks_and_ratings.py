@@ -202,6 +202,14 @@ def test_pace_drop_is_not_raised_just_because_the_class_is_faster():
     assert signals_of(PACE_DROP, pupil) == []
 
 
+def test_pace_drop_judges_from_the_ninth_answer():
+    assert timeline(signals_of(PACE_DROP, paced([20] * 8 + [90, 90])))[0][0] == 1900.0
+
+
+def test_mildly_slow_answer_breaks_a_run_of_slow_ones_before_pace_drop_is_raised():
+    assert signals_of(PACE_DROP, paced([*USUAL, 90, 50, 100])) == []
+
+
 def test_pace_drop_holds_between_its_thresholds_strengthens_and_clears():
     going_on = signals_of(PACE_DROP, paced([*USUAL, 90, 100, 50, 110, 22]), forget_s=3600)
     left = signals_of(PACE_DROP, paced([*USUAL, 90, 100]), until_s=9000)
@@ -339,6 +347,27 @@ def test_occasional_ineffective_clicks_raise_no_student_signal(detector, times):
     assert [each for each in signals if each.family != SignalFamily.APP_HEALTH] == []
 
 
+def test_ineffective_clicks_without_an_element_raise_one_app_health_signal_per_item():
+    pupil = Pupil()
+    for at_s, item in ((10, "4"), (200, "5"), (400, "4")):
+        pupil.does(at_s, "dead_click", item=item)
+
+    assert [at_s for at_s, _ in timeline(signals_of(BY_NAME["dead_click"], pupil))] == [10.0, 200.0]
+
+
+def test_many_clicks_on_one_element_do_not_make_another_be_reported_again():
+    pupil = Pupil()
+    for number, element in enumerate(["back", *["go"] * 20, "back"]):
+        pupil.does(200 * number, "dead_click", element=element)
+
+    assert len(signals_of(BY_NAME["dead_click"], pupil)) == 2
+
+
+@pytest.mark.parametrize("detector", CLICKS, ids=lambda each: each.name)
+def test_zero_count_of_ineffective_clicks_raises_no_signal(detector):
+    assert signals_of(detector, Pupil().does(10, detector.name, 0, element="go")) == []
+
+
 def test_ineffective_clicks_reported_singly_reach_the_highest_threshold_of_a_profile():
     pupil = Pupil()
     for at_s in range(1, 51):
@@ -420,6 +449,14 @@ def test_low_rating_alone_opens_no_episode():
     assert run(Pupil().does(10, "rating", 1).does(20, "rating", 2), until_s=600)[1] == []
 
 
+@pytest.mark.parametrize("value", [1, 2])
+def test_low_rating_raises_on_one_or_two_stars_for_ten_seconds(value):
+    assert timeline(signals_of(LOW_RATING, Pupil().does(10, "rating", value), until_s=100)) == [
+        (10.0, f"Rated {value} of 5"),
+        (20.0, "cleared"),
+    ]
+
+
 @pytest.mark.parametrize("value", [0, 3, 4, 5, -1])
 def test_low_rating_is_silent_on_other_ratings(value):
     assert signals_of(LOW_RATING, Pupil().does(10, "rating", value), until_s=100) == []
@@ -432,6 +469,11 @@ def test_doing_well_raises_once_and_again_after_a_dip():
     pupil = Pupil().answers("+" * 12 + "-" * 6 + "+" * 12)
 
     assert [at_s for at_s, _ in timeline(signals_of(DOING_WELL, pupil))] == [100.0, 260.0]
+
+
+@pytest.mark.parametrize(("wrong", "times"), [(4, 1), (5, 2)])
+def test_doing_well_raises_again_only_after_fewer_than_six_of_ten_were_right(wrong, times):
+    assert len(signals_of(DOING_WELL, Pupil().answers("+" * 10 + "-" * wrong + "+" * 10))) == times
 
 
 @pytest.mark.parametrize("marks", ["+" * 9, "+-" * 10, "-" * 20, "+++++++---" * 3])
@@ -455,6 +497,7 @@ def test_doing_well_is_reported_only_after_an_episode():
         ("pace_drop", {"z_clear": 3.0}),
         ("pace_drop", {"warm_up": 30}),
         ("doing_well", {"again_under": 9}),
+        ("doing_well", {"again_under": 8}),
         ("wheel_spin_risk", {"score_clear": 0.9}),
         ("rage_click", {"repeated": 1}),
         ("shift", {"h": 0}),
@@ -463,3 +506,17 @@ def test_doing_well_is_reported_only_after_an_episode():
 def test_inconsistent_or_out_of_range_parameters_are_refused(name, values):
     with pytest.raises(InvalidProfile, match=name):
         from_dict({"detectors": {name: values}})
+
+
+@pytest.mark.parametrize(
+    ("name", "values"),
+    [
+        ("pace_drop", {"z_clear": 2.5}),
+        ("pace_drop", {"warm_up": 20}),
+        ("doing_well", {"high": 10}),
+        ("recovered", {"high": 10}),
+        ("wheel_spin_risk", {"score_clear": 0.67}),
+    ],
+)
+def test_parameter_may_equal_the_one_that_limits_it(name, values):
+    assert from_dict({"detectors": {name: values}}) != from_dict({})

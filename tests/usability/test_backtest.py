@@ -25,13 +25,14 @@ from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings
 
 from tests.detection.lesson import START_MS, Pupil
 from tests.locks import run_concurrently, until_waited_for
-from usability import selectors
+from usability import selectors, services
 from usability.backtest import queue, rows, shadow
-from usability.backtest.compare import Label, difference, matched
-from usability.backtest.replay import Raised, Replay
-from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, policies_of, run
+from usability.backtest.compare import Label, Tally, difference, matched
+from usability.backtest.replay import Outcome, Raised, Replay
+from usability.backtest.run import CANDIDATE, PRESENT, TooLongError, labels_of, policies_of, run
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters, version_of
-from usability.detection.policy import from_dict, to_dict
+from usability.detection.budget import Controls
+from usability.detection.policy import REFERENCE, from_dict, to_dict
 from usability.errors import Conflict, Invalid
 from usability.ingest.rows import rows_of_class
 from usability.ingest.stream import observation_of
@@ -120,6 +121,27 @@ def test_backtest_reads_the_same_observations_as_the_worker(room, lesson):
 
     assert sorted(read, key=lambda one: one.id) == sorted(map(observation_of, stored), key=lambda one: one.id)
     assert rows.count_of(room.pk, lesson.begin - MINUTE, lesson.begin + 30 * MINUTE) == len(read) == 44
+
+
+def test_backtest_reads_the_metrics_of_its_class_and_period_in_order_of_receipt(room, other_room, begin):
+    written = Lesson(room, begin)
+    for second, pupil in ((-1, "p0"), (0, "p1"), (30, "p0"), (60, "p0")):
+        written.does(second, pupil, "click", second + 1)
+    written.does(10, "p1", "click", 11, delay_s=40)
+    written.store()
+    Lesson(other_room, begin).answers("p0", "+").store()
+
+    (chunk,) = rows.observations(room.pk, begin, begin + MINUTE)
+
+    assert [one.value for one in chunk] == [1, 31, 11]
+
+
+def test_chunk_does_not_end_between_metrics_that_were_received_together(room, lesson, monkeypatch):
+    monkeypatch.setattr(rows, "CHUNK", 3)
+
+    chunks = rows.observations(room.pk, lesson.begin, lesson.begin + 10 * MINUTE)
+
+    assert [len(chunk) for chunk in chunks] == [4] * 11
 
 
 def test_backtest_of_the_present_profile_matches_the_workers_alerts(room, lesson):
@@ -222,11 +244,58 @@ def test_examples_are_taken_from_the_classes_round_robin(room, other_room, lesso
     assert [one["student_id"] for one in found["examples"]["lost"]] == ["p1", "q0"]
 
 
+def test_classes_with_unequal_numbers_of_examples_leave_no_gaps(room, other_room, lesson):
+    Lesson(other_room, lesson.begin).answers("q0", "++").store()
+    off = ["error_streak.enabled=false", "low_recent_success.enabled=false"]
+
+    found = run(make_spec(classrooms=["all"], since=lesson.begin, until=lesson.at(600), changes=off))
+
+    assert len(found["examples"]["lost"]) == found["difference"]["lost"] > 0
+
+
 def test_class_hours_count_only_time_with_activity(room, lesson):
     found = run(spec_for(room, lesson))
 
     assert found["class_hours"] in {round(1 / 12, 2), round(2 / 12, 2)}
     assert found["metrics"] == 44
+
+
+def test_class_hours_of_several_classes_add_up(room, other_room, begin):
+    Lesson(room, begin).answers("p0", "+").store()
+    Lesson(other_room, begin).answers("q0", "+").store()
+
+    found = run(make_spec(classrooms=["all"], since=begin, until=begin + MINUTE))
+
+    assert found["class_hours"] == round(2 / 12, 2)
+
+
+def test_volume_is_reported_per_class_hour_for_all_alerts_and_for_those_that_interrupt():
+    tally = Tally()
+    tally.add(Outcome([raised("a", 1000, interrupted_ms=1), raised("b", 1000), raised("c", 1000)]), [])
+
+    found = tally.as_json(class_hours=0.5)
+
+    assert (found["alerts"], found["interrupting"], found["listed"]) == (3, 1, 2)
+    assert (found["alerts_per_class_hour"], found["interrupting_per_class_hour"]) == (6, 2)
+
+
+def test_alert_that_the_candidate_raises_later_has_a_positive_shift(room, lesson):
+    found = run(spec_for(room, lesson, "error_streak.warn=6", "error_streak.strong=7"))
+
+    assert [(one["student_id"], one["shift_s"]) for one in found["examples"]["moved"]] == [("p1", 60)]
+
+
+@pytest.mark.parametrize(
+    ("present", "candidate", "starts", "stops"), [(0, 0, 0, 0), (0, 1, 1, 0), (1, 0, 0, 1), (1, 1, 0, 0)]
+)
+def test_alerts_that_start_or_stop_interrupting_are_counted(
+    room, alice, lesson, present, candidate, starts, stops
+):
+    save_version(who=alice, classroom=room, changes={"alert_burst": present})
+
+    counts = run(spec_for(room, lesson, f"budget.burst={candidate}"))["difference"]
+
+    assert (counts["starts_interrupting"], counts["stops_interrupting"]) == (starts, stops)
 
 
 def test_backtest_can_be_limited_to_one_app(room, lesson):
@@ -290,8 +359,35 @@ def test_precision_against_teacher_labels_is_reported_for_both_profiles(
     assert (before["problems"], before["n"], before["precision"]) == (1, 2, 0.5)
     assert (after["problems"], after["n"]) == (1, 1)
     assert before["low"] < 0.5 < before["high"]
-    assert found["labels"]["dismissals_spared"] == 1
-    assert found["labels"]["problems_missed"] == 0
+    assert +Counter(found["labels"]) == {"dismissals_spared": 1}
+
+
+def test_alert_that_a_teacher_attended_and_the_candidate_loses_is_a_missed_problem(room, lesson, alice):
+    clock = Clock(lesson.begin)
+    run_until(worker_at(clock), clock, lesson.begin + 10 * MINUTE)
+    room.alerts.update(acknowledged_by=alice, acknowledged_at=clock.now)
+
+    found = run(spec_for(room, lesson, "episodes.hold_s=120"))
+
+    assert +Counter(found["labels"]) == {"problems_missed": 1}
+
+
+def test_labels_are_the_attended_alerts_about_students_of_the_class_in_the_period(
+    room, other_room, alice, begin
+):
+    def alert(student_id, minute, classroom=room):
+        fields = {"app_name": APP, "alert_type": "accuracy", "severity": "warning", "details": {}}
+        at = begin + minute * MINUTE
+        return services.raise_alert(classroom=classroom, student_id=student_id, detected_at=at, **fields)
+
+    alert("p0", -1), alert("p1", 0), alert("p2", 10), alert(None, 5), alert("q0", 5, other_room)
+    TeacherDashboardAlert.objects.update(acknowledged_at=begin)
+    services.record_intervention(alert("p3", 5).pk, who=alice, kind="explained")
+    alert("p4", 5)
+
+    labels = labels_of(room.pk, begin, begin + 10 * MINUTE)
+
+    assert sorted((one.student_id, one.is_problem) for one in labels) == [("p1", True), ("p3", True)]
 
 
 def raised(student_id: str, opened_s: float, *, closed_s: float = 0, key: str = "", **more) -> Raised:
@@ -364,6 +460,56 @@ def test_metric_received_after_the_period_adds_no_alerts_from_after_the_period()
     assert lesson.outcome(from_ms(START_MS + 60_000)).raised == []
 
 
+def replayed(policy: RoomPolicy, *pupils: Pupil, until_s: int = 600) -> list[Raised]:
+    lesson = Replay("class", policy, "UTC")
+    lesson.take([one for pupil in pupils for one in pupil.observations])
+    return lesson.outcome(from_ms(START_MS + until_s * 1000)).raised
+
+
+def test_replay_counts_no_alerts_of_the_reference_detector():
+    assert replayed(RoomPolicy(profile=REFERENCE), Pupil().does(10, "error", 5)) == []
+
+
+def test_replay_takes_nobody_for_idle_after_the_lesson_has_ended():
+    pupil = Pupil().does(10, "click")
+
+    assert replayed(RoomPolicy(), pupil) != []
+    assert replayed(RoomPolicy(controls=Controls(lesson_ends_ms=START_MS + 20_000)), pupil) == []
+
+
+def test_replayed_alert_keeps_the_time_of_its_first_interruption_and_of_its_last_signal():
+    pupil = Pupil().answers("-" * 30 + "+" * 5)
+
+    (alert,) = [one for one in replayed(RoomPolicy(), pupil) if one.family == "accuracy"]
+
+    assert alert.severity == "critical"
+    assert (alert.interrupted_ms, alert.closed_ms) == (alert.opened_ms, START_MS + 350_000)
+
+
+def test_replayed_class_card_that_waited_for_the_budget_counts_as_interrupting():
+    pupils = [Pupil(f"pupil-{n}").answers("-" * 12, from_s=10 * n, every_s=20, item="7") for n in range(4)]
+    profile = from_dict({"budget": {"burst": 1, "interval_s": 120}})
+
+    (card,) = [one for one in replayed(RoomPolicy(profile=profile), *pupils) if not one.student_id]
+
+    assert card.interrupted_ms > card.opened_ms
+
+
+@pytest.mark.parametrize(("later_s", "moved"), [(300, 1), (301, 0)])
+def test_brief_alert_has_moved_only_if_the_other_opens_within_five_minutes(later_s, moved):
+    found = difference([raised("a", 1000, closed_s=1010)], [raised("a", 1000 + later_s)], hold_ms=25_000)
+
+    assert (len(found.moved), len(found.lost)) == (moved, 1 - moved)
+
+
+def test_class_alerts_on_different_items_are_not_paired():
+    before, after = ([raised("", 1000, family="class_stuck", item=item)] for item in "78")
+
+    found = difference(before, after, hold_ms=25_000)
+
+    assert (found.lost, found.new) == (before, after)
+
+
 def test_alerts_differing_in_student_family_or_time_are_new_or_lost():
     before = [raised("a", 1000)]
     after = [raised("b", 1000), raised("a", 1000, family="pause"), raised("a", 5000)]
@@ -395,6 +541,15 @@ def test_a_label_matches_only_an_alert_of_the_same_pupil():
     ]
 
     assert matched([raised("a", 1000), raised("b", 1000)], labels) == [True, False]
+
+
+@pytest.mark.parametrize(
+    ("onset_s", "is_matched"), [(674, False), (675, True), (1500, True), (2000, True), (2001, False)]
+)
+def test_label_matches_an_alert_that_began_within_five_minutes_or_was_open_then(onset_s, is_matched):
+    label = Label("a", APP, "accuracy", onset_s * 1000, is_problem=True)
+
+    assert matched([raised("a", 1000, closed_s=2000)], [label]) == [is_matched]
 
 
 @pytest.mark.django_db(transaction=True)
@@ -538,6 +693,19 @@ def test_command_warns_of_apps_whose_own_profile_overrides_the_candidate(room, a
 
     assert f"does not apply where these apps have their own profile: {APP}." in command(*asked)
     assert "does not apply" not in command(*asked, "--app", APP)
+
+
+def test_only_active_profiles_of_apps_in_the_tested_classes_are_warned_of(room, other_room, alice, lesson):
+    active, draft = ProfileState.ACTIVE, ProfileState.DRAFT
+    for where, app_name, state in (
+        (room, APP, active),
+        (room, "", active),
+        (room, "a", draft),
+        (other_room, "b", active),
+    ):
+        save_version(who=alice, classroom=where, app_name=app_name, state=state, changes={})
+
+    assert run(spec_for(room, lesson))["apps_not_reached"] == [APP]
 
 
 def test_command_error_names_each_invalid_option(room):

@@ -242,6 +242,21 @@ def test_later_snooze_does_not_extend_an_earlier_one(lesson, alice, raised):
     assert in_class(lesson, 400, who=alice).resting == ("snoozed",)
 
 
+def test_past_snooze_applies_only_to_its_student_in_its_class(lesson, alice, charlie, other_room, raised):
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+    services.snooze_alert(raised("p0").pk, who=alice, minutes=5, now=lesson.at(10))
+    services.snooze_alert(raised("p1", classroom=other_room).pk, who=charlie, minutes=5, now=lesson.at(10))
+
+    assert in_class(lesson, 60, who=alice).resting == ()
+
+
+def test_past_snooze_is_not_ended_by_a_step_on_another_alert(lesson, alice, raised):
+    services.snooze_alert(raised("p1", alert_type="progress").pk, who=alice, minutes=5, now=lesson.at(10))
+    services.acknowledge_alert(raised("p1", alert_type="help").pk, who=alice, now=lesson.at(20))
+
+    assert in_class(lesson, 60, who=alice).resting == ("snoozed",)
+
+
 def test_undone_snooze_ends_at_the_time_of_the_undo(lesson, alice, raised):
     first = raised("p1", alert_type="progress")
     services.snooze_alert(first.pk, who=alice, minutes=30, now=lesson.at(10))
@@ -350,6 +365,13 @@ def test_row_limit_keeps_the_newest_rows_and_reports_the_truncation(lesson, alic
     assert found.rows_since > lesson.at(10)
 
 
+def test_rows_that_just_fit_the_limit_are_not_reported_as_truncated(lesson, alice, monkeypatch):
+    monkeypatch.setattr(explaining, "ROWS_LIMIT", 5)
+    streak(lesson)
+
+    assert in_class(lesson, 60, who=alice).not_known == ("pauses",)
+
+
 def test_explanation_does_not_depend_on_the_slice_size(lesson, alice, monkeypatch):
     for pupil in ("p0", "p1", "p2"):
         streak(lesson, pupil, marks="--+---+--")
@@ -409,6 +431,29 @@ def test_explanation_can_be_limited_to_one_app(lesson, alice):
     found = in_class(lesson, 60, who=alice, app_name="typing")
 
     assert {one.app_name for one in found.explanations} == {"typing"}
+
+
+def test_explanation_for_an_app_that_the_student_did_not_use_is_unknown(lesson, alice):
+    streak(lesson)
+
+    assert [one.status for one in in_class(lesson, 60, who=alice, app_name="typing").explanations] == [
+        "unknown"
+    ]
+
+
+def test_explanation_can_be_limited_to_one_class(lesson, operator, other_room):
+    Enrollment.objects.create(student_id="p1", classroom=other_room)
+
+    assert in_class(lesson, 60, who=operator, classroom_id=other_room.pk).classroom_id == other_room.pk
+
+
+@pytest.mark.parametrize("is_here", [True, False])
+def test_only_late_rows_of_the_same_class_are_reported_as_not_known(lesson, alice, other_room, is_here):
+    late = Lesson(lesson.classroom if is_here else other_room, lesson.begin)
+    late.does(5, "p1", "click", delay_s=100)
+    late.store()
+
+    assert ("late_rows" in in_class(lesson, 60, who=alice).not_known) is is_here
 
 
 def test_explaining_a_future_time_is_rejected(lesson, alice):

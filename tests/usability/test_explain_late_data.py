@@ -12,7 +12,7 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from usability import selectors, services
-from usability.models import FrustrationEvent, TeacherDashboardAlert, UsabilityMetric
+from usability.models import Classroom, FrustrationEvent, TeacherDashboardAlert, UsabilityMetric
 from usability.services.profiles import save_version
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("days")]
@@ -82,6 +82,16 @@ def test_signal_that_was_stored_later_is_explained_as_delayed_while_it_lasted(
     assert (one.status, one.since, one.recorded.raised_at) == ("delayed", lesson.at(5), alert.created_at)
     assert not one.recorded.interrupted
     assert signals(lesson, 15, alice) == signals(lesson, 180, alice) == []
+
+
+def test_delayed_signal_is_not_explained_by_a_pause_that_held_it_back_later(lesson, alice):
+    Classroom.objects.update(paused_until=lesson.at(600))
+    answers(lesson, "-----", arrive_s=200)
+    work(lesson, 220)
+
+    found = [signals(lesson, seconds, alice)[0] for seconds in (40, 220)]
+
+    assert [(one.status, one.held_back) for one in found] == [("delayed", ""), ("listed", "paused")]
 
 
 def test_delayed_signal_is_explained_beside_an_alert_of_its_family_that_was_still_shown(lesson, alice):

@@ -26,6 +26,7 @@ from usability.models import (
     Student,
     TeacherDashboardAlert,
 )
+from usability.portal.cards import cards_of
 from usability.proportions import Share, gap
 from usability.selectors import apps
 from usability.selectors.watch import Baseline, poll_alerts, poll_seats
@@ -49,6 +50,16 @@ def test_cards_are_ordered_by_help_then_class_wide_then_severity_and_age(room, a
     expected = [asked, whole_class, worst, grave_old, grave_new, mild]
     assert [one.alert_id for one in picture.signals] == [alert.pk for alert in expected]
     assert picture.cursor == asked.seq
+
+
+def test_card_with_several_signals_is_ranked_by_the_most_severe(room, alice, raised, now):
+    raised("p0", details={"severity": "critical"})
+    raised("p0", alert_type="pace", details={"severity": "low"})
+    raised("p1", details={"severity": "high"})
+
+    first, second = cards_of(selectors.live_class(room.pk, who=alice, now=now).signals)
+
+    assert first.rank < second.rank
 
 
 def test_alert_of_a_student_who_left_the_class_is_not_shown_or_counted(room, alice, raised, now):
