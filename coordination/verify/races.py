@@ -103,7 +103,9 @@ class Races:
             self._lease = {}
         elif (repeat := await self._send("POST", "tasks/claim", request)) and repeat.is_ok:
             for task_id, _ in _grants(claimed) ^ _grants(repeat.body["tasks"]):
-                self._races[task_id].differs_on_repeat = True
+                # A call from an earlier round may arrive only now, and a repeat omits a task that it removed.
+                race = self._races[task_id]
+                race.differs_on_repeat |= race.unknown.isdisjoint({"cancel", "delete"})
         return claimed
 
     async def _complete(self, claimed: list[dict[str, Any]]) -> None:
