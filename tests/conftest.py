@@ -51,9 +51,6 @@ def _provide_servers(cleanup: ExitStack) -> None:
         os.environ.setdefault(name, value)
     env.clear_libpq_variables()
     if os.environ.get("DATABASE_URL") and os.environ.get("REDIS_URL"):
-        if worker := os.environ.get("PYTEST_XDIST_WORKER"):
-            server, _, _ = os.environ["REDIS_URL"].partition("?")
-            os.environ["REDIS_URL"] = f"{server}?db={1 + int(worker.removeprefix('gw'))}"
         return
     folder = cleanup.enter_context(server_folder())
     servers = servers_in(
@@ -203,6 +200,17 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [
         item for unit in sorted(units.values(), key=lambda unit: _start_rank(unit[0])) for item in unit
     ]
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_setupnodes(specs: list[Any]) -> None:
+    """Give each worker its own Redis database.
+
+    A worker cannot choose it itself, because pytest-django loads its settings before this file is imported.
+    """
+    server, _, _ = os.environ["REDIS_URL"].partition("?")
+    for database, spec in enumerate(specs, start=1):
+        spec.env["REDIS_URL"] = f"{server}?db={database}"
 
 
 @pytest.hookimpl(optionalhook=True)  # optional, so that `-p no:xdist` works
