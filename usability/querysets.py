@@ -124,6 +124,10 @@ class EnrollmentQuerySet(models.QuerySet):
         """Return the enrollments that have not ended, in classrooms that are not archived."""
         return self.filter(ended_on__isnull=True, classroom__is_archived=False)
 
+    def lock(self) -> None:
+        """Lock the enrollments until the transaction ends, in primary key order to avoid deadlocks."""
+        list(self.select_for_update(no_key=True).order_by("pk").values("pk"))
+
     def lessons(
         self, since: dt.datetime, until: dt.datetime
     ) -> Iterable[tuple[uuid.UUID, dt.datetime, dt.datetime, list[str]]]:

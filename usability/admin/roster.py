@@ -182,9 +182,7 @@ class EnrollmentFormSet(NamedFormSet):
         given_up = []
         # `has_changed` is also how Django ignores a user who may only view the rows.
         changed = [form for form in self.initial_forms if form.has_changed()]
-        # Lock them in the same order as a roster import does, to avoid a deadlock.
-        rows = Enrollment.objects.filter(pk__in=[form.instance.pk for form in changed])
-        list(rows.select_for_update(no_key=True).order_by("pk").values("pk"))
+        Enrollment.objects.filter(pk__in=[form.instance.pk for form in changed]).lock()
         for form in changed:
             if "seat" in form.changed_data or form in self.deleted_forms:
                 given_up.append(form.instance)

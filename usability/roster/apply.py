@@ -162,10 +162,7 @@ def _write_enrollments(plan: Plan, class_keys: dict[str, Any], now: dt.datetime)
     """
     touched = [ending.key for ending in plan.places.ended] + plan.freed
     touched += [change.key for change in plan.places.changed]
-    # Lock them in the same order as an erasure and a change of seats do, to avoid a deadlock.
-    list(
-        Enrollment.objects.select_for_update(no_key=True).filter(pk__any=touched).order_by("pk").values("pk")
-    )
+    Enrollment.objects.filter(pk__any=touched).lock()
     rekeyed = [change.key for change in plan.places.changed if "sourced_id" in change.fields]
     Enrollment.objects.filter(pk__any=[*plan.freed, *rekeyed]).update(sourced_id=None, updated_at=now)
     for on, endings in _by_day(plan.places.ended).items():

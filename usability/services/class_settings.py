@@ -220,8 +220,7 @@ def set_seats(classroom_id: Any, *, who: Any, seats: Mapping[str, str]) -> dict[
 def free_seats(rows: Collection[Enrollment]) -> None:
     """Clear the stored seats of `rows`, so that the same transaction can swap them without violating uniqueness."""
     freed = Enrollment.objects.filter(pk__in=[row.pk for row in rows])
-    # Lock them in the same order as a roster import does, to avoid a deadlock.
-    list(freed.select_for_update(no_key=True).order_by("pk").values("pk"))
+    freed.lock()
     freed.update(seat="")
 
 
