@@ -51,7 +51,7 @@ class Races:
     """The workload. Await `run` beside the traffic, and `judge` once the system has healed."""
 
     def __init__(self, traffic: Traffic) -> None:
-        self._traffic, self._ask = traffic, traffic.api.ask
+        self._traffic = traffic
         self._rng = random.Random(f"{traffic.seed} races")
         self._type = f"{traffic.names.task_type}.race"
         self._lesson_id = ""
@@ -97,7 +97,7 @@ class Races:
         """Claim the new tasks and one left from earlier rounds. A session that gets none is replaced."""
         request = self._lease | {"task_types": [self._type], "max": BATCH + 1}
         request["request_id"] = uuid.uuid4().hex
-        answer = await self._ask("POST", "tasks/claim", request)
+        answer = await self._traffic.api.ask("POST", "tasks/claim", request)
         claimed: list[dict[str, Any]] = answer.body["tasks"] if answer.is_ok else []
         if not claimed:
             self._lease = {}

@@ -924,12 +924,10 @@ async def all_events(api: Api, after: int) -> list[Seen]:
     found: list[Seen] = []
     fresh = "&consistency=linearizable"
     for _ in range(PAGES_MAX):
-        answer = await api.ask("GET", f"events?after_index={after}&limit={PAGE}{fresh}")
-        if not answer.is_ok:
-            raise Refused(f"GET events: {answer.status} {answer.body}")
-        found.extend(seen_of("history", event) for event in answer.body["results"])
-        after, fresh = answer.body["last_index"], ""
-        if answer.body["next"] is None:
+        page = await api.require("GET", f"events?after_index={after}&limit={PAGE}{fresh}")
+        found.extend(seen_of("history", event) for event in page["results"])
+        after, fresh = page["last_index"], ""
+        if page["next"] is None:
             return found
     raise Refused(f"more than {PAGES_MAX} pages of events")
 
@@ -950,12 +948,10 @@ async def all_tasks(api: Api, task_type: str, *fields: str) -> dict[str, dict[st
     found: dict[str, dict[str, Any]] = {}
     path = f"tasks?task_type={task_type}&limit={PAGE}&consistency=linearizable"
     for _ in range(PAGES_MAX):
-        answer = await api.ask("GET", path)
-        if not answer.is_ok:
-            raise Refused(f"GET tasks: {answer.status} {answer.body}")
-        for row in answer.body["results"]:
+        page = await api.require("GET", path)
+        for row in page["results"]:
             found[row["id"]] = {name: row[name] for name in fields}
-        if answer.body["next"] is None:
+        if page["next"] is None:
             return found
-        path = answer.body["next"].partition("/api/v1/")[2]
+        path = page["next"].partition("/api/v1/")[2]
     raise Refused(f"more than {PAGES_MAX} pages of tasks")
