@@ -18,6 +18,7 @@ import urllib3
 from playwright.sync_api import BrowserContext, Page
 
 from tests.browser.conftest import Demo
+from tests.polling import eventually
 from tests.running import ROOT, inherited
 
 APP = "fractions-lab"
@@ -117,6 +118,18 @@ class AppSite:
         )
         assert answer.status == 201, answer.data
         return answer.json()["token"]
+
+    def expired_token(self, student_id: str) -> str:
+        """Request a short-lived session token, and return it once GAIA refuses it."""
+        token = self.token(student_id, ttl_s=1)
+        url = f"{self.demo.url}/api/v1/usability/help-requests/{uuid.uuid4()}"
+        headers = {"Authorization": f"Bearer {token}"}
+        eventually(
+            lambda: urllib3.request("GET", url, headers=headers, timeout=15.0, retries=False).status == 401,
+            "the token to expire",
+            pause_s=0.2,
+        )
+        return token
 
     def options(self, student_id: str, **more: Any) -> dict[str, Any]:
         return {"url": self.demo.url, "app": APP, "student": student_id} | more

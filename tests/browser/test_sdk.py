@@ -987,8 +987,7 @@ def test_sdk_obeys_retry_after_and_does_not_retry_a_400(app: AppSite, context: B
 
 def test_expired_token_is_replaced_through_the_callback(app: AppSite, context: BrowserContext) -> None:
     student = pupil()
-    tokens = [app.token(student, ttl_s=1), app.token(student)]
-    time.sleep(1.2)
+    tokens = [app.expired_token(student), app.token(student)]
     page = app.open(context, student, tokens=tokens)
 
     page.evaluate("GAIA.attempt({ correct: true })")
@@ -1325,9 +1324,7 @@ def test_batch_left_by_stop_with_an_expired_token_waits_for_the_students_next_pa
     app: AppSite, context: BrowserContext
 ) -> None:
     student = pupil()
-    expired = app.token(student, ttl_s=1)
-    time.sleep(1.2)
-    page = app.open(context, student, token=expired, auto=False)
+    page = app.open(context, student, token=app.expired_token(student), auto=False)
 
     with page.expect_response(lambda response: "?key=" in response.url and response.status == 401):
         page.evaluate("GAIA.attempt({ correct: true }); GAIA.stop()")

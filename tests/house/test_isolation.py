@@ -5,7 +5,8 @@ import os
 import redis
 
 
-def test_each_test_process_and_its_children_have_their_own_redis_database(settings, worker_id):
+def test_each_test_process_and_its_children_have_their_own_redis_database(settings):
+    worker_id = os.environ.get("PYTEST_XDIST_WORKER", "master")
     with redis.Redis.from_url(settings.GAIA.redis_url) as client:
         database = client.client_info()["db"]
 
