@@ -34,6 +34,8 @@ HEARTBEAT_ENTRY_COMMANDS_MAX = 5_000
 """Few enough to be applied within the shortest election timeout."""
 PIGGYBACK_MAX = 100
 """The most heartbeats that piggyback on an entry of other commands, whose responses they delay."""
+HANG_CHECK_S = 1.0
+"""How often the member is checked for a hang while callers wait for it."""
 
 Outcomes = list[Accepted | Rejected]
 
@@ -86,6 +88,8 @@ class Proposer:
         self._others = _Lane(ENTRIES_IN_FLIGHT_MAX)
         self._heartbeats = _Lane(HEARTBEAT_ENTRIES_IN_FLIGHT_MAX)
         self._waiting = 0
+        self._answers: set[asyncio.Future[Outcomes]] = set()
+        self._hang_timer: asyncio.TimerHandle | None = None
         self._is_scheduled = False
         self._heartbeats_due_s = 0.0
         self._heartbeat_timer: asyncio.TimerHandle | None = None
@@ -103,6 +107,9 @@ class Proposer:
             raise NotAvailable(f"{self._waiting} commands are already waiting")
         unit = _Submission(commands, weight, self._loop.create_future())
         self._waiting += weight
+        self._answers.add(unit.answer)
+        if self._hang_timer is None:
+            self._check_for_hang()
         try:
             self._enqueue(unit)
             outcomes = await unit.answer
@@ -110,8 +117,19 @@ class Proposer:
             outcomes = await self._submit_halves(commands)
         finally:
             self._waiting -= weight
+            self._answers.remove(unit.answer)
         meters.COMMIT_SECONDS.observe(time.monotonic() - unit.arrived_s)
         return outcomes
+
+    def _check_for_hang(self) -> None:
+        """Send the waiting callers elsewhere if the member hangs, because it cannot time them out itself."""
+        if hang := self._member.hang:
+            for answer in self._answers:
+                if not answer.done():
+                    answer.set_exception(OutcomeUnknown(hang))
+        self._hang_timer = (
+            self._loop.call_later(HANG_CHECK_S, self._check_for_hang) if self._answers else None
+        )
 
     async def _submit_halves(self, commands: Sequence[AnyCommand]) -> Outcomes:
         """Submit the two halves in turn. If the second fails, the first is already applied: the outcome is unknown."""

@@ -158,6 +158,19 @@ def test_node_whose_disk_hangs_is_not_ready_and_sends_its_waiters_elsewhere(clus
     cluster.wait_until_ready()
 
 
+def test_long_poll_that_is_in_flight_when_the_disk_hangs_moves_to_another_node(cluster):
+    """The others may grant the lock, whose time would run out while its caller waits at the blocked node."""
+    cluster.wait_until_ready()
+    node, _ = followers(cluster)
+    client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
+
+    with ThreadPoolExecutor(1) as pool, disk_hanging(node):
+        waiting = pool.submit(client.submit, [replace(wish(), wait_ms=60_000)], wait_s=60.0)
+        (granted,) = waiting.result(timeout=30)
+
+    assert granted.value.state == "held"
+
+
 @pytest.mark.django_db
 def test_status_from_an_isolated_node_is_marked_stale(cluster):
     cluster.wait_until_ready()
