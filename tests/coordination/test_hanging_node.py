@@ -288,8 +288,9 @@ async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cl
     node, _ = followers(cluster)
 
     async with async_client_of(preferring(cluster, node)) as client:
-        leader_id = await submit_until_at_the_leader(client)
-        failed = next(one for one in cluster.nodes if one.node_id == leader_id)
+        failed = cluster.leader()
+        leader_id = failed.node_id
+        client._nodes.leader = failed.url  # real searches would still be running when it fails
         with hanging(failed):
             await client.submit([wish()])
         eventually(lambda: cluster.client(failed).status()["leader"] not in ("", leader_id), "it to follow")
