@@ -133,7 +133,8 @@ def test_node_whose_disk_hangs_is_not_ready_and_sends_its_waiters_elsewhere(clus
     others = cluster.client(*(other for other in cluster.nodes if other is not node))
     client = NodeClient(preferring(cluster, node), settings.GAIA.cluster_secret)
     first = wish()
-    (held,) = client.submit([first])
+    # Only at this node: while it recovers from an earlier test, `client` would move on and wait elsewhere.
+    (held,) = cluster.client(node).submit([first])
     second = replace(first, owner_id="next", wait_ms=60_000, request_id=os.urandom(16))
     release = LockRelease(
         request_id=os.urandom(16),
