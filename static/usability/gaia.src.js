@@ -73,7 +73,7 @@
     // A detail that is given as `undefined` counts as not given.
     for (const [name, value = place[name]] of Object.entries({ ...place, ...given })) {
       if (SHAPES[name]?.(value)) kept[name] = value;
-      else if (run.debug && value !== undefined) warn(`${name} is left out: unknown, or not of its shape`);
+      else if (run.debug && value !== undefined) warn(`${name} is left out: unknown or invalid`);
     }
     return kept;
   }
@@ -93,9 +93,15 @@
     if (rows.length >= BATCH_ROWS) seal();
   }
 
+  /**
+   * Return whether what happens in the page counts as the student's. It does not while a batch is waiting because the
+   * app gave somebody else's token: whoever has signed in since may be using the page.
+   */
+  const isOurs = () => run && !queue.includes(run.refused);
+
   // Add a row, unless tracking is off.
   function watched(type, value, given) {
-    if (run && !isQuiet()) add(type, value, given);
+    if (isOurs() && !isQuiet()) add(type, value, given);
   }
 
   const queuedChars = () => queue.reduce((sum, batch) => sum + batch.chars, 0);
@@ -104,7 +110,7 @@
   function fold() {
     const isCrowded = queuedChars() > QUEUE_CHARS / 2;
     for (const [type, count] of Object.entries(counts)) {
-      if (isCrowded && (type === "mouse_movement" || type === "scrolling")) continue;
+      if (isCrowded && /mouse_movement|scrolling/.test(type)) continue;
       if (count >= 1) watched(type, Math.round(count), { bucket_ms: 1000 });
     }
     counts = {};
@@ -245,7 +251,10 @@
       // Once another student has signed in from another tab, the app hands out that student's tokens. The batch is not
       // at fault, so it waits for the next token. A rating is refused with 403, and metrics one by one.
       const isForeign = mine.renew && (code === 403 || /student_id|app_name/.test(said?.rejected?.[0]?.loc));
-      if (isForeign) mine.secret = "";
+      if (isForeign) {
+        mine.secret = "";
+        mine.refused = batch;
+      }
       // A success without its body is retried too, because the body has the id of a help request.
       if (isForeign || (code < 300 && !said) || code === 408 || code === 429 || code >= 500) {
         mine.tries += 1;
@@ -353,10 +362,9 @@
     let isUnnamed = false; // on-screen keyboards do not name the key, so the kind of input event is counted instead
     const isSecret = (event) => isWithin(event, "[type=password]");
     listen(document, "keydown", (event) => {
-      const isCharacter = event.key && event.key.length === 1;
       isUnnamed = event.key === "Unidentified" || event.key === "Process";
       if (isSecret(event) || event.ctrlKey || event.metaKey) return;
-      if (isCharacter) count("keypress", 1);
+      if (event.key && event.key.length === 1) count("keypress", 1);
       else if (event.key === "Backspace" || event.key === "Delete") count("backspace", 1);
     });
     listen(document, "input", (event) => {
@@ -449,8 +457,7 @@
       if (event.button || !event.isTrusted) return;
       const target = event.target;
       const of = (name) => (closest(target, `[data-gaia-${name}]`) || document.body).getAttribute(`data-gaia-${name}`) || undefined;
-      const where = { element: of("element") };
-      if (of("item")) where.item = of("item");
+      const where = { element: of("element"), item: of("item") };
       count("click", 1);
       latest = { at: now(), where };
       rage(event, target, where);
@@ -462,8 +469,8 @@
     listen(document, "focusin", () => { if (latest && now() - latest.at < ERROR_MS) answered(); });
     listen(document, "selectionchange", () => { if (getSelection().type === "Range") answered(); });
     listen(window, "popstate hashchange pagehide", answered);
-    window.addEventListener("error", failed, { signal: run.ending.signal });
-    window.addEventListener("unhandledrejection", failed, { signal: run.ending.signal });
+    addEventListener("error", failed, { signal: run.ending.signal });
+    addEventListener("unhandledrejection", failed, { signal: run.ending.signal });
     run.ending.signal.addEventListener("abort", answered);
   }
 
@@ -517,7 +524,7 @@
   function init(options) {
     const { url, app, student, token, key, auto = true } = options || {};
     if (!/^https?:\/\//.test(url)) throw new TypeError("GAIA.init: url must be the address of GAIA, such as https://gaia.example");
-    for (const [name, value] of [["app", app], ["student", student]]) {
+    for (const [name, value] of Object.entries({ app, student })) {
       if (!isId(value) || value.length > 50) throw new TypeError(`GAIA.init: ${name} must be 1 to 50 of A-Z a-z 0-9 . _ : / -`);
     }
     if (!token && !key) throw new TypeError("GAIA.init: token or key is needed");
@@ -579,7 +586,7 @@
   function hint({ level = 1, ...more } = {}) { track("hint", level, { hint_level: level, ...more }); }
 
   /** Report any other metric: a type that the API knows, or one that the app has registered. */
-  function track(type, value = 1, given = {}) {
+  function track(type, value = 1, given) {
     if (!isId(type) || !Number.isFinite(value)) return warn("track needs a metric type and a number");
     return watched(type, value, given);
   }
@@ -590,17 +597,18 @@
    * `tell` is called with each new state: "sent", "seen", "coming", "done", or null if nobody will respond. The
    * returned promise resolves to the first state after "sent".
    */
-  function helpPlease(tell = () => {}, given = {}) {
-    if (!run) return Promise.resolve(null);
+  function helpPlease(tell = () => {}, given) {
     return new Promise((resolve) => {
+      const report = (state) => {
+        queueMicrotask(() => tell(state)); // so that an exception in the callback cannot stop the sending
+        if (state !== "sent") resolve(state);
+      };
+      if (!isOurs()) return report(null);
       fold();
       seal();
       add("help_request", 1, given);
       const batch = seal(true);
-      run.asking.set(batch.id, (state) => {
-        queueMicrotask(() => tell(state)); // so that an exception in the callback cannot stop the sending
-        if (state !== "sent") resolve(state);
-      });
+      run.asking.set(batch.id, report);
       if (run.isBusy) overtake(batch);
       hurry();
     });
@@ -608,7 +616,7 @@
 
   /** Send the student's rating of this session, from 1 to 5. A second rating replaces the first. */
   function rate(stars) {
-    if (!run || ![1, 2, 3, 4, 5].includes(stars)) return warn("rate needs a whole number from 1 to 5");
+    if (!isOurs() || ![1, 2, 3, 4, 5].includes(stars)) return warn("rate needs a whole number from 1 to 5");
     // Drop earlier unsent ratings. When the page closes the whole queue is sent at once, and they might arrive last.
     queue.filter((one) => one.rating && one.session === run.session).forEach(forget);
     enqueue({ rating: stars });

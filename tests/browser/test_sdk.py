@@ -1392,6 +1392,64 @@ def test_backlog_is_kept_while_the_callback_returns_the_token_of_another_student
     assert app.stored(other) == {}
 
 
+@pytest.mark.parametrize("is_reloaded", [False, True], ids=["in the same page", "in the next page"])
+def test_what_another_student_does_in_a_forgotten_tab_is_not_stored_when_its_student_returns(
+    app: AppSite, context: BrowserContext, is_reloaded: bool
+) -> None:
+    student, other = pupil(), pupil()
+    page = context.new_page()
+    page.goto(f"{app.origin}/app.html")
+    page.evaluate(
+        """(options) => {
+          window.asked = 0;
+          GAIA.init({ ...options, token: () => (asked += 1, window.own ?? options.token) });
+          GAIA.attempt({ correct: true });
+          GAIA.rate(4);
+        }""",
+        app.options(student, token=app.token(other)),
+    )
+    until(page, "GAIA.flush(), asked > 1")
+
+    page.locator("#answer").press_sequentially("abc")
+    page.evaluate("GAIA.hint(); GAIA.rate(1); void GAIA.helpPlease((state) => { window.told = state; })")
+    page.evaluate("GAIA.flush()")
+    if is_reloaded:
+        app.open(context, student, page)
+    else:
+        page.evaluate("(token) => { window.own = token; }", app.token(student))
+    settled(page)
+    page.evaluate("GAIA.attempt({ correct: true })")
+    settled(page)
+
+    comes_to(app, student, {"answer": 2, "rating": 4, "keypress": 0, "hint": 0, "help_request": 0})
+    assert is_reloaded or page.evaluate("window.told === null")
+    assert app.stored(other) == {}
+
+
+def test_tracking_resumes_when_the_batch_that_met_another_students_token_expires(
+    app: AppSite, context: BrowserContext
+) -> None:
+    student, page = pupil(), context.new_page()
+    page.clock.install()
+    page.goto(f"{app.origin}/app.html")
+    page.evaluate(
+        """(options) => {
+          window.asked = 0;
+          GAIA.init({ ...options, token: () => (asked += 1, window.own ?? options.token) });
+          GAIA.hint();
+        }""",
+        app.options(student, token=app.token(pupil()), auto=False),
+    )
+    until(page, "GAIA.flush(), asked > 1")
+    page.clock.fast_forward(3_700_000)
+    settled(page)
+
+    page.evaluate("(token) => { window.own = token; GAIA.attempt({ correct: true }); }", app.token(student))
+    settled(page)
+
+    comes_to(app, student, {"answer": 1, "hint": 0})
+
+
 def test_batches_sent_with_a_fixed_token_of_another_student_are_rejected_for_good(
     app: AppSite, context: BrowserContext
 ) -> None:
