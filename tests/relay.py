@@ -35,7 +35,8 @@ class Relay:
         self._to = parts = connection.settings_dict
         port = self._listener.getsockname()[1]
         self.url = f"postgresql://{parts['USER']}:{parts['PASSWORD']}@127.0.0.1:{port}/{parts['NAME']}"
-        threading.Thread(target=self._accept, daemon=True).start()
+        self._accepting = threading.Thread(target=self._accept, daemon=True)
+        self._accepting.start()
 
     def lose_connections(self) -> None:
         """Silently discard all traffic on the existing connections. New connections still work."""
@@ -49,8 +50,12 @@ class Relay:
                 one.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
+        """Refuse new connections, and end the existing ones."""
         self.flowing.set()
-        for one in (self._listener, *self._sockets):
+        with suppress(OSError), self._listener:
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._accepting.join()  # a connection that is being set up is not among the sockets yet
+        for one in self._sockets:
             with suppress(OSError), one:
                 one.shutdown(socket.SHUT_RDWR)
 
