@@ -96,7 +96,7 @@ class _Nodes:
         self.urls = tuple(url.rstrip("/") for url in urls)
         self._preferred = 0
         self.leader = ""
-        self.next_search_s = 0.0
+        self.next_search_s = self.no_leader_until_s = 0.0
 
     def in_turn(self) -> "itertools.cycle[str]":
         first = self.urls.index(self.leader) if self.leader else self._preferred
@@ -111,7 +111,8 @@ class _Nodes:
         A prompt refusal costs nothing, and the next node may be a hung one.
         """
         if url == self.leader:
-            self.leader, self.next_search_s = "", time.monotonic() + LEADER_FAILED_S
+            self.leader = ""
+            self.next_search_s = self.no_leader_until_s = time.monotonic() + LEADER_FAILED_S
         first = self._preferred
         if self.urls[first] == url and (isinstance(failure, OutcomeUnknown) or took_s >= SLOW_REFUSAL_S):
             self._preferred = (first + 1) % len(self.urls)
@@ -649,6 +650,8 @@ class AsyncNodeClient:
         """
         urls = list(itertools.islice(self._nodes.in_turn(), len(self._nodes.urls)))
         statuses = await asyncio.gather(*map(self._status_of, urls))
+        if time.monotonic() < self._nodes.no_leader_until_s:
+            return  # The leader failed during this search, perhaps after it had reported its status.
         if current := statuses[0]:
             wanted = current["cluster_id"], current["leader"]
             for url, status in zip(urls, statuses, strict=True):

@@ -302,6 +302,34 @@ async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cl
     assert not client._nodes.leader
 
 
+async def test_search_that_began_before_the_leader_failed_does_not_restore_it(cluster, monkeypatch):
+    """A search waits for its slowest node, so the leader's status can be out of date when the search ends."""
+    cluster.wait_until_ready()
+    node, _ = followers(cluster)
+    failed, has_reported, may_end = cluster.leader(), asyncio.Event(), asyncio.Event()
+
+    async with async_client_of(preferring(cluster, node)) as client:
+        status_of = client._status_of
+
+        async def late_status_of(url):
+            status = await status_of(url)
+            if url == failed.url:
+                has_reported.set()
+            await may_end.wait()
+            return status
+
+        monkeypatch.setattr(client, "_status_of", late_status_of)
+        await client.submit([wish()])  # a follower's response prompts the search
+        client._nodes.leader = failed.url
+        await asyncio.wait_for(has_reported.wait(), 10)
+        with hanging(failed):
+            await client.submit([wish()])
+        may_end.set()
+        await asyncio.gather(*client._posts)
+
+    assert not client._nodes.leader
+
+
 async def test_commands_stay_with_a_follower_if_the_leader_is_not_listed(cluster, monkeypatch):
     monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.0)
     cluster.wait_until_ready()
