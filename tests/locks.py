@@ -30,17 +30,18 @@ def run_concurrently(function: Callable[..., Any], *args: Any, **kwargs: Any) ->
     return called
 
 
+def is_waited_for() -> bool:
+    """Return whether another connection is blocked on a lock that this connection's transaction holds."""
+    with connection.cursor() as cursor:
+        # Use pg_locks, because a transaction keeps seeing pg_stat_activity as it was on first reading it.
+        cursor.execute(
+            "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid)))"
+        )
+        return cursor.fetchone()[0]
+
+
 def until_waited_for() -> None:
-    """Wait until another connection is blocked on a lock that this connection's transaction holds."""
-
-    def is_waited_for() -> bool:
-        with connection.cursor() as cursor:
-            # Use pg_locks, because a transaction keeps seeing pg_stat_activity as it was on first reading it.
-            cursor.execute(
-                "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid)))"
-            )
-            return cursor.fetchone()[0]
-
+    """Wait until `is_waited_for`."""
     eventually(is_waited_for, what="somebody who waits for this transaction")
 
 

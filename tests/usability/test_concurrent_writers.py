@@ -6,6 +6,7 @@ import datetime as dt
 import uuid
 from contextlib import contextmanager
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 from django.contrib.admin.models import CHANGE, LogEntry
@@ -14,7 +15,8 @@ from django.urls import reverse
 from django.utils import timezone
 from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
 
-from tests.locks import overtaken, run_concurrently, until_waited_for
+from tests.locks import is_waited_for, overtaken, run_concurrently, until_waited_for
+from tests.polling import eventually
 from usability import services
 from usability.backtest import queue
 from usability.backtest.spec import make_spec
@@ -359,3 +361,56 @@ def test_tap_on_two_alerts_does_not_deadlock_with_the_worker_of_another_class(ro
         services.step_with_each(room.alerts.order_by("-event_id"), partial(services.resolve_alert, who=alice))
 
     assert (room.alerts.open().count(), other_room.alerts.open().count()) == (0, 2)
+
+
+def forget_next_year():
+    with patch.object(duties, "is_clock_trusted", return_value=True):
+        duties.forget_old_rows(timezone.now() + duties.CONCLUSIONS_KEPT + dt.timedelta(days=1))
+
+
+@contextmanager
+def met_by_retention(*, after_locking):
+    """Start retention once this connection has locked rows of `after_locking`, and let it end or block."""
+    begun = []
+
+    def meeting(execute, sql, *rest):
+        result = execute(sql, *rest)
+        if not begun and f'FROM "{after_locking}"' in sql and "UPDATE" in sql:
+            begun.append(run_concurrently(forget_next_year))
+            eventually(lambda: begun[0].done() or is_waited_for(), "retention to end or to wait")
+        return result
+
+    with connection.execute_wrapper(meeting):
+        yield
+    begun[0].result(20)
+
+
+@pytest.mark.parametrize("step", [services.undo, partial(services.helped, category="hinted")])
+def test_retention_leaves_an_old_alert_that_a_teacher_is_acting_on(raised, alice, step):
+    alert = raised()
+    services.resolve_alert(alert.pk, who=alice)
+
+    with met_by_retention(after_locking="teacher_dashboard_alerts"):
+        step(alert.pk, who=alice)
+
+    assert alert.steps.exists()
+
+
+@pytest.mark.parametrize(
+    ("act", "first_locked"),
+    [
+        (lambda alert, step: services.step_with_each([alert], step), "frustration_events"),
+        (lambda alert, step: step(alert.pk), "teacher_dashboard_alerts"),
+    ],
+    ids=["a tap", "a single step"],
+)
+def test_retention_of_an_event_does_not_deadlock_with_a_step_on_its_alert(raised, alice, act, first_locked):
+    alert = raised(event=recorded())
+    FrustrationEvent.objects.update(ended_at=timezone.now())
+
+    with met_by_retention(after_locking=first_locked):
+        act(alert, partial(services.acknowledge_alert, who=alice))
+    forget_next_year()
+
+    assert alert.steps.count() == 1
+    assert not FrustrationEvent.objects.exists()

@@ -247,7 +247,7 @@ def undo(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        alert = _lock_alert(found.pk)
+        alert = _lock_alert(found)
         steps = alert.steps.filter(undone_at__isnull=True).order_by("-at", "-id")
         step, me = steps.first(), getattr(person(who), "pk", None)
         requested = alert.steps.filter(actor=me, at__in=of).order_by("-at", "-id").first()
@@ -427,7 +427,7 @@ def _apply_step(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        alert = _lock_alert(found.pk)
+        alert = _lock_alert(found)
         if _is_repeat(alert, verb, who, note):
             return alert
         if not alert.is_open and not closed:
@@ -460,9 +460,13 @@ def _add_intervention(
     )
 
 
-def _lock_alert(alert_id: uuid.UUID) -> TeacherDashboardAlert:
-    """Lock and return the alert. Raises `NotFound` if it was erased after it was looked up."""
-    alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk=alert_id).first()
+def _lock_alert(found: TeacherDashboardAlert) -> TeacherDashboardAlert:
+    """Lock the alert and read it again. Raises `NotFound` if it was erased after it was looked up.
+
+    Its event is locked first, because retention holds an event while it unlinks the event's alerts.
+    """
+    list(FrustrationEvent.objects.select_for_update(no_key=True).filter(pk=found.event_id).values("pk"))
+    alert = TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk=found.pk).first()
     if alert is None:
         raise NotFound
     return alert

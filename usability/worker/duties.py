@@ -290,7 +290,10 @@ def forget_old_rows(now: dt.datetime) -> bool:
 def _delete_batch(rows: QuerySet[Any]) -> int:
     # Left alone, PostgreSQL expects to meet enough old rows early in a table scan, and reads the whole table.
     with without_prepared_statements(), prefer_index_scans():
-        keys = list(rows.values_list("pk", flat=True)[:OLD_ROWS_A_CALL])
+        # Lock the rows before Django deletes what depends on them, as their writers do, or the two could
+        # deadlock. A row that is in use is left for a later call.
+        free = rows.select_for_update(skip_locked=True)
+        keys = list(free.values_list("pk", flat=True)[:OLD_ROWS_A_CALL])
         if keys:
             rows.filter(pk__in=keys).delete()
     return len(keys)
