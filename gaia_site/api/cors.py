@@ -56,6 +56,14 @@ async def refusal_headers_async(origin: str | None) -> dict[str, str]:
     return _refusal(origin, await _origins_async())
 
 
+def outage_headers() -> dict[str, str]:
+    """Return the CORS headers for a 503 before the key is known. They let every origin read `Retry-After`.
+
+    An outage is no secret, and looking up the keys' origins would wait for the database a second time.
+    """
+    return readable("*")
+
+
 def preflight_headers(origin: str | None, methods: Iterable[str]) -> dict[str, str]:
     """Return the headers of a preflight response, based on key data that is up to a second old."""
     return _preflight(origin, methods, _origins())

@@ -200,6 +200,9 @@ class Endpoint(APIView):
         elif self.is_open_to_pages and response.status_code in cors.REFUSALS:
             for name, value in cors.refusal_headers(request.headers.get("Origin")).items():
                 response.headers[name] = value
+        elif self.is_open_to_pages and response.status_code == 503:
+            for name, value in cors.outage_headers().items():
+                response.headers[name] = value
         if self._started is not None:
             self._store_response(self._started, response)
         return response

@@ -274,6 +274,8 @@ class Hot:
             problem = from_exception(error)
             if problem.status in cors.REFUSALS and route.is_open_to_pages and not extra:
                 extra |= await cors.refusal_headers_async(headers.get("origin"))
+            elif problem.status == 503 and route.is_open_to_pages and not extra:
+                extra |= cors.outage_headers()
             await _send_problem(send, problem, scope["path"], extra)
             # Break the cycle through its traceback, which would keep the body alive until the next GC.
             del problem
@@ -629,7 +631,7 @@ async def _reject_early(send: Send, problem: Problem, path: str, headers: Mappin
             HotResponse(503, render_to_string("503.html").encode(), render(problem).headers | html_headers),
         )
     else:
-        await _send_problem(send, problem, path, cors.readable("*") if is_busy else None)
+        await _send_problem(send, problem, path, cors.outage_headers() if is_busy else None)
 
 
 async def _send_problem(

@@ -5,6 +5,9 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +18,7 @@ from gaia_site.keys import forget_keys, issue_key, revoke_key
 from tests.api.live import Answer, Caller, Web, is_refused_soon
 from tests.ingest.senders import metric
 from tests.polling import eventually
+from tests.relay import Relay
 from usability.models import (
     AppHealthCount,
     HelpRequest,
@@ -200,6 +204,23 @@ def test_401_has_cors_headers_only_for_a_registered_origin(site: Web, server: Ca
         assert (known.status, known.headers.get("Access-Control-Allow-Origin")) == (401, ORIGIN), path
         other = page(method, path, body, Origin=ELSEWHERE)
         assert (other.status, other.headers.get("Access-Control-Allow-Origin")) == (401, None), path
+
+
+def test_page_can_read_the_503_for_a_key_that_cannot_be_checked(owner: Any) -> None:
+    with closing(Relay()) as relay:
+        web = Web(SimpleNamespace(urls=["http://127.0.0.1:9"]), DATABASE_URL=relay.url)
+        with closing(web.start()), ThreadPoolExecutor() as pool:
+            page = Caller(web.url, a_key(owner)[1])
+            relay.close()
+
+            paths = ("usability/metrics", "usability/ratings", "usability/sessions")
+            *of_pages, of_servers = pool.map(lambda path: page("POST", path, {}, Origin=ORIGIN), paths)
+
+    for answer in of_pages:
+        assert (answer.status, answer.headers.get("Access-Control-Allow-Origin")) == (503, "*")
+        assert "Retry-After" in answer.headers
+        assert "Retry-After" in answer.headers["Access-Control-Expose-Headers"]
+    assert (of_servers.status, of_servers.headers.get("Access-Control-Allow-Origin")) == (503, None)
 
 
 def test_beacon_can_pass_a_session_token_in_the_query_string(site: Web, server: Caller) -> None:
