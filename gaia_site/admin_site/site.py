@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 from collections.abc import Callable
 from typing import Any
 
@@ -11,6 +12,8 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, ValidationError
 from django.db.models import Field
 from django.http import HttpRequest, QueryDict
+
+_DATE_PART = re.compile(r"__(?:iso_)?(year|month|day)(?:__|$)")
 
 
 def can_hold(field: Field[Any, Any], text: str) -> bool:
@@ -30,16 +33,25 @@ def _check_selection(form: QueryDict, key: Field[Any, Any]) -> None:
         raise BadRequest("the selection contains an invalid primary key")
 
 
+def _check_dates(query: QueryDict) -> None:
+    """Validate the years, months and days of a filter. Django raises if it cannot make a date range of them."""
+    for name, texts in query.lists():
+        if part := _DATE_PART.search(name):
+            shape = "[12][0-9]{3}" if part[1] == "year" else "[0-9]{1,2}"
+            if not all(re.fullmatch(shape, text) for text in texts):
+                raise BadRequest(f"a filter contains an invalid {part[1]}")
+
+
 def _without_nul(query: QueryDict) -> QueryDict:
     """Replace NUL, which PostgreSQL cannot be queried for, with U+FFFD. Dropping it would widen a filter."""
     return QueryDict(query.urlencode().replace("%00", "%EF%BF%BD"))
 
 
 class AdminSite(admin.AdminSite):
-    """An admin site that answers 400 to a malformed selection, and finds nothing for a search or filter with NUL."""
+    """An admin site that answers 400 to a malformed selection or date, and finds nothing for a query with NUL."""
 
     def admin_view(self, view: Callable[..., Any], cacheable: bool = False) -> Any:  # noqa: FBT001, FBT002
-        """Wrap `view` with Django's access check, NUL replacement and, for a ModelAdmin, the selection check."""
+        """Wrap `view` with Django's access check, NUL replacement and, for a ModelAdmin, the input checks."""
         owner = getattr(view, "__self__", None)
 
         @functools.wraps(view)
@@ -47,6 +59,7 @@ class AdminSite(admin.AdminSite):
             request.GET = _without_nul(request.GET)
             if isinstance(owner, admin.ModelAdmin):
                 _check_selection(request.POST, owner.opts.pk)
+                _check_dates(request.GET)
             return view(request, *args, **kwargs)
 
         return super().admin_view(checked, cacheable)

@@ -407,3 +407,18 @@ def test_search_with_a_nul_character_finds_nothing(operator):
     pages = [operator.get("/admin/auth/user/", {"q": text}) for text in ("operator", "operator\0", "\0")]
 
     assert [page.context["cl"].result_count for page in pages] == [1, 0, 0]
+
+
+@pytest.mark.parametrize(
+    ("label", "query", "status"),
+    [
+        ("axes_accesslog", "attempt_time__year=2026&attempt_time__month=12&attempt_time__day=31", 200),
+        ("axes_accesslog", "attempt_time__year=9999", 400),
+        ("axes_accesslog", f"attempt_time__year={10**30}", 400),
+        ("axes_accesslog", f"attempt_time__year=2026&attempt_time__month={10**30}", 400),
+        ("usability_school", "created_at__year=0", 400),
+        ("usability_school", "created_at__iso_year__gte=99999", 400),
+    ],
+)
+def test_list_filtered_by_a_date_out_of_range_is_400(operator, label, query, status):
+    assert operator.get(f"{reverse(f'admin:{label}_changelist')}?{query}").status_code == status
