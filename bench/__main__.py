@@ -49,6 +49,7 @@ REDUCED_OPTIONS = {
     "slow_network": ("--runs", "1"),
     "snapshots": ("--replay", "200000"),
     "storage": ("--rows", "3000000"),
+    "takeover": ("--classes", "200", "--runs", "1"),
     "workers": ("--metrics", "300000"),
 }
 

@@ -24,6 +24,7 @@ from usability.detection.classroom import (
     LeftOut,
     Recovered,
 )
+from usability.detection.detector import COUNTS
 from usability.detection.detectors.asked_for_help import AskedForHelp
 from usability.detection.explain import explain
 from usability.detection.kinds import SEVERITY_RANK, MetricType, SignalFamily
@@ -1116,6 +1117,28 @@ def test_duplicate_observations_do_not_change_decisions_or_state(lesson, seed):
     assert told == decisions
     again.late = state.late
     assert classroom.encode(again) == classroom.encode(state)
+
+
+@pytest.mark.no_cover
+@settings(max_examples=40)
+@given(lessons(), st.floats(0, 1))
+def test_counts_before_a_desks_horizons_change_nothing(lesson, share):
+    """Every count is offered, whether it is a duplicate or one that the fold had missed."""
+    now_ms = START_MS + round(share * (END_MS - START_MS))
+    received = [each for each in lesson[::2] if each.received_ms <= now_ms]
+    state, _ = classroom.rebuild("room-1", received, now_ms=now_ms)
+    horizons = classroom.count_horizons(state)
+    spent = [
+        each
+        for each in lesson
+        for at_ms, received_ms in [horizons.get((each.student_id, each.app_name), (0, 0))]
+        if each.metric_type in COUNTS and each.at_ms < at_ms and each.received_ms < received_ms
+    ]
+
+    again, told = classroom.step(state, spent, now_ms=now_ms)
+
+    again.late = state.late
+    assert (told, classroom.encode(again)) == ([], classroom.encode(state))
 
 
 @pytest.mark.no_cover

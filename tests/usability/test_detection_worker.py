@@ -449,7 +449,7 @@ def test_fenced_worker_writes_neither_new_decisions_nor_a_checkpoint(room):
     (its_room,) = stopped.rooms.values()
 
     with pytest.raises(ownership.Fenced):
-        stopped._save(its_room)
+        stopped._save([its_room])
     stopped._renewals.last_s = clock.monotonic_s() + 3_600
     its_room.checkpoint_due_s = stopped._renewals.last_s
     clock.now = lesson.at(120)

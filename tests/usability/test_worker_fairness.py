@@ -15,7 +15,7 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 from prometheus_client import REGISTRY
-from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
+from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
 from tests.plans import execute, most_read, rows_read
 from usability.detection.registry import DETECTORS
@@ -75,6 +75,7 @@ def test_slice_size_of_a_backlog_does_not_change_the_detected_events(room, monke
     begin_again(first)
     monkeypatch.setattr(limits, "STEP_ROWS", 1)
     monkeypatch.setattr(limits, "SLICE_MIN", 3)
+    monkeypatch.setattr(limits, "FEW_ROWS", 1)
     clock = Clock(lesson.at(200))
     sliced = worker_at(clock, "w2")
 
@@ -165,6 +166,7 @@ def test_students_locked_event_in_another_class_does_not_block_a_new_event(room,
 @pytest.mark.usefixtures("committed")
 def test_locked_class_with_a_backlog_backs_off_and_resumes_when_unlocked(room, monkeypatch):
     monkeypatch.setattr(limits, "STEP_ROWS", 5)
+    monkeypatch.setattr(limits, "FEW_ROWS", 1)
     lesson = two_strugglers(room)
     lesson.store()
     clock = Clock(lesson.at(200))
@@ -287,6 +289,7 @@ def fold_slowly(monkeypatch: pytest.MonkeyPatch, clock: Clock) -> list[uuid.UUID
         return fold(state, *args, **kwargs)
 
     monkeypatch.setattr(limits, "STEP_ROWS", 1)
+    monkeypatch.setattr(limits, "FEW_ROWS", 10)
     monkeypatch.setattr(worker_module.room_fold, "step", slowly)
     return slices
 
@@ -298,15 +301,15 @@ def test_lagging_classes_take_turns_while_a_current_class_runs_in_every_step(roo
     clock = Clock(begin + dt.timedelta(seconds=70))
     slices, worker, steps = fold_slowly(monkeypatch, clock), worker_at(clock), []
 
-    for _ in range(7):
+    for _ in range(8):  # in each of the first two, one of the busy classes reads its backlog
         Lesson(room, clock.now).answers("p0", "+", begin_s=-1).store()
         worker.step()
         steps.append(slices.copy())
         slices.clear()
 
-    one, other = steps[1][-1], steps[2][-1]
+    one, other = steps[2][-1], steps[3][-1]
     assert len({room.pk, one, other}) == 3
-    assert steps[1:] == [[room.pk, one], [room.pk, other]] * 3
+    assert steps[2:] == [[room.pk, one], [room.pk, other]] * 3
 
 
 @pytest.mark.usefixtures("committed")
@@ -319,7 +322,8 @@ def test_locked_lagging_classes_yield_their_turns_to_an_unlocked_class(room, mon
     clock = Clock(lesson.at(70))
     slices, worker = fold_slowly(monkeypatch, clock), worker_at(clock)
     free = Enrollment.objects.get(student__student_id="r4").classroom_id
-    worker.step()
+    for _ in range(5):  # in each, one more class reads its backlog
+        worker.step()
 
     with psycopg.connect(_conninfo()) as importing:
         importing.execute("SELECT FROM usability_classroom WHERE id <> %s FOR NO KEY UPDATE", [free])
@@ -588,6 +592,7 @@ def test_worker_still_detects_when_every_sweep_is_as_slow_as_a_stall(room, monke
 def test_partition_cursor_does_not_advance_past_a_lagging_class(room, monkeypatch):
     monkeypatch.setattr(limits, "STEP_ROWS", 1)
     monkeypatch.setattr(limits, "SLICE_MIN", 5)
+    monkeypatch.setattr(limits, "FEW_ROWS", 1)
     ids = (uuid.UUID(int=number) for number in itertools.count(1))
     in_same_partition = (
         one for one in ids if worker_module._partition(one) == worker_module._partition(room.pk)
@@ -744,6 +749,121 @@ def test_no_further_pages_are_read_while_many_paged_rows_are_waiting(room, monke
     assert (
         limits.BUSY_ROWS < intake.waiting_count(worker.rooms.values()) < limits.BUSY_ROWS + limits.PAGE_ROWS
     )
+
+
+def test_no_further_pages_are_read_while_many_new_classes_are_still_folding_their_only_page(
+    room, monkeypatch
+):
+    in_miniature(monkeypatch)
+    for name, bound in {"STEP_ROWS": 1, "SLICE_MIN": 1, "TURNS_S": 0}.items():
+        monkeypatch.setattr(limits, name, bound)
+    begin = begin_of_lesson()
+    for number in range(8):
+        lesson = class_of_one(room.school, f"r{number}", begin)
+        keys(lesson, f"r{number}", limits.PAGE_ROWS - 10, begin_s=5, within_s=20)
+        lesson.store()
+    clock = Clock(lesson.at(60))
+    worker = worker_at(clock)
+
+    run_until(worker, clock, lesson.at(69), step_s=1)
+
+    assert (
+        limits.BUSY_ROWS < intake.waiting_count(worker.rooms.values()) < limits.BUSY_ROWS + limits.PAGE_ROWS
+    )
+
+
+def classes_at_work(school, count: int, *, seconds: int) -> list[Lesson]:
+    """Return the lessons of `count` new classes, each with one student who types once a second."""
+    begin = begin_of_lesson()
+    lessons = [class_of_one(school, f"r{number}", begin) for number in range(count)]
+    for number, lesson in enumerate(lessons):
+        keys(lesson, f"r{number}", seconds, begin_s=0, within_s=seconds)
+    return lessons
+
+
+def test_new_worker_brings_classes_up_to_date_a_few_at_a_time(room, monkeypatch):
+    """Serving all of them in turn would make every class wait until the last has caught up."""
+    for name, bound in {"SET_UP_ROWS": 100, "STEP_ROWS": 1, "SLICE_MIN": 1}.items():
+        monkeypatch.setattr(limits, name, bound)
+    for lesson in classes_at_work(room.school, 6, seconds=50):
+        lesson.store()
+    clock = Clock(lesson.at(50))
+    worker, served = worker_at(clock), []
+
+    for _ in range(3):
+        run_until(worker, clock, clock.now + dt.timedelta(seconds=1), step_s=1)
+        served.append(sum(one.has_caught_up for one in worker.rooms.values()))
+        assert intake.waiting_count(worker.rooms.values()) == 0
+
+    assert served == [2, 4, 6]
+
+
+def test_help_request_during_a_takeover_gets_its_class_loaded_next(room, monkeypatch):
+    monkeypatch.setattr(limits, "SET_UP_ROWS", 1)
+    lessons = classes_at_work(room.school, 6, seconds=50)
+    for lesson in lessons:
+        lesson.store()
+    clock = Clock(lesson.at(50))
+    worker = worker_at(clock)
+    worker.step()
+    last = max(lessons, key=lambda lesson: lesson.classroom.pk)
+    student_id = Enrollment.objects.get(classroom=last.classroom).student_id
+    asked = last.does(50, student_id, "help_request")
+    last.store()
+    HelpRequest.objects.create(
+        id=asked.id,
+        student_id=student_id,
+        app_name=APP,
+        classroom=last.classroom,
+        requested_at=asked.timestamp,
+    )
+
+    run_until(worker, clock, last.at(51), step_s=1)
+
+    assert len(worker.rooms) == 2
+    assert told(student_id=student_id, event_type="help")
+
+
+def test_successor_folds_a_count_that_was_missed_but_not_those_in_the_checkpoint(room, folded):
+    lesson = Lesson(room, begin_of_lesson())
+    keys(lesson, "p0", 10, begin_s=1, within_s=10)
+    lesson.store()
+    clock = Clock(lesson.at(13))
+    first = worker_at(clock, "first")
+    first.step()
+    first.stop()
+    missed = [lesson.does(5, "p1", "keypress"), lesson.does(5, "p0", "keypress", app_name="another")]
+    lesson.store()
+    last_of_p0 = folded[-1]
+    folded.clear()
+
+    worker_at(clock, "second").step()
+
+    assert set(folded) == {last_of_p0, *(row.id.bytes for row in missed)}
+
+
+def test_checkpoints_of_many_classes_keep_their_interval_and_are_spread_over_it(room):
+    """A step takes a second here, as in a busy worker, so there are fewer steps in an interval than classes."""
+    lessons = classes_at_work(room.school, 40, seconds=70)
+    store, clock = arriving(row for lesson in lessons for row in lesson.rows), Clock(lessons[0].begin)
+
+    run_until(worker_at(clock), clock, lessons[0].at(65), step_s=1, before_step=store)
+
+    ages_s = [(clock.now - one.saved_at).total_seconds() for one in RoomCheckpoint.objects.all()]
+    assert len(ages_s) == 40
+    assert max(ages_s) <= worker_module.CHECKPOINT_EVERY_S + 1
+    assert max(Counter(ages_s).values()) <= 3
+
+
+def test_help_cards_of_several_classes_are_all_checkpointed_in_their_step(room, other_room):
+    for classroom, student_id in ((room, "p1"), (other_room, "q0")):
+        lesson = Lesson(classroom, begin_of_lesson())
+        lesson.does(1, student_id, "help_request")
+        lesson.store()
+
+    worker_at(Clock(lesson.at(3))).step()
+
+    assert RoomCheckpoint.objects.count() == 2
 
 
 @pytest.mark.parametrize("step_s", [0.2, 10], ids=["paged soon", "paged minutes later"])

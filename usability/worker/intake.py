@@ -42,12 +42,14 @@ class Intake:
         rows = _unread_rows(room, now, limits.FEW_ROWS, unordered=True)
         if len(rows) < limits.FEW_ROWS:
             self._stream.mark_seen(rows, now)
-            room.waiting, room.unread_after = rows, None
+            room.waiting, room.unread_after = room.without_spent(rows), None
+            room.set_up_rows = len(room.waiting)
 
     def catch_up(self, rooms: Collection[Room], now: dt.datetime) -> None:
         """Read the next page of rooms that are behind, in turn, until the step's time or row budget is used up."""
         behind = [room for room in rooms if room.unread_after is not None]
-        if sum(len(room.waiting) for room in behind) >= limits.BUSY_ROWS:
+        arriving = (room for room in rooms if room.unread_after is not None or not room.has_caught_up)
+        if not behind or waiting_count(arriving) >= limits.BUSY_ROWS:
             return
         rows_read, ends_s = 0, self._monotonic_s() + limits.TURNS_S
         for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
@@ -65,7 +67,7 @@ class Intake:
         for max_rows in (limits.PAGE_ROWS, limits.LAST_PAGE_ROWS):
             rows = _unread_rows(room, now, max_rows)
             new = self._stream.mark_seen(rows, now)
-            room.waiting += new if room.left_stream_at else rows
+            room.waiting += new if room.left_stream_at else room.without_spent(rows)
             room.unread_after = uuid.UUID(bytes=rows[-1].id) if len(rows) == max_rows else None
             if room.unread_after is None or room.unread_after < least_id(now - SETTLE):
                 break

@@ -45,7 +45,7 @@ from gaia_site.database.plans import prefer_index_scans
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
 from usability.ingest.stream import KEEP_MS, StreamRow
-from usability.models import Classroom, DetectionWorker
+from usability.models import HELP_RUNS_OUT, Classroom, DetectionWorker, HelpRequest
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
 from usability.stream_partition import partition_of
 from usability.worker import checkpoints, decisions, limits, ownership
@@ -72,6 +72,9 @@ LESSONS_EVERY_S = 10.0
 # The policies of all rooms that had work within this time are read together.
 RECENT_WORK_S = 10.0
 CHECKPOINT_EVERY_S = 20.0
+# How often the overdue checkpoints are saved, in one transaction, and the longest pause that this makes up for.
+SAVE_EVERY_S = 0.5
+SAVES_CATCH_UP_S = 2.0
 # The checkpoint interval of an idle room. It must stay well below REBUILD.
 IDLE_CHECKPOINT_EVERY_S = 600.0
 WATERMARK_EVERY_S = 2.0
@@ -165,6 +168,7 @@ class Worker:
         self._folds = _Timer(monotonic_s)
         self._policy_reads = _Timer(monotonic_s)
         self._watermarks = _Timer(monotonic_s)
+        self._saved_s = float("-inf")
         self._read_s = monotonic_s()
 
     def step(self) -> bool:
@@ -201,11 +205,10 @@ class Worker:
 
     def stop(self) -> None:
         """Checkpoint the rooms and release all partitions. A room that already has a new owner is skipped."""
-        soon_s = self._monotonic_s() + CHECKPOINT_EVERY_S
-        for room in self.rooms.values():
-            if room.checkpoint_due_s <= soon_s:  # the other rooms are unchanged since their checkpoint
-                with contextlib.suppress(Fenced):
-                    self._save(room)
+        changed = self._changed_rooms()
+        for partition in {room.partition for room in changed}:
+            with contextlib.suppress(Fenced):
+                self._save([room for room in changed if room.partition == partition])
         ownership.release(self.name)
         self.forget()
         self._stream.close()
@@ -287,21 +290,22 @@ class Worker:
     def _set_up_next(self, now: dt.datetime) -> None:
         """Load rooms of the owned partitions into memory, within the step's limits on time and waiting rows.
 
-        Classrooms that are in a lesson go first, even among a few: each room costs round trips, so with a
-        distant database a step runs out of time early.
+        A step loads only what it can also fold, so that the first rooms are served while the rest wait. The most
+        urgent go first, even among a few: each room costs round trips, so with a distant database a step runs out
+        of time early.
         """
         at_s = self._monotonic_s()
         due = [classroom_id for classroom_id, after_s in self._to_set_up.items() if after_s <= at_s]
         if not due or waiting_count(self.rooms.values()) >= limits.WAITING_MAX:
             return
         if len(due) > 1:
-            in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
-            due = sorted(due, key=lambda classroom_id: classroom_id not in in_a_lesson)[:SET_UP_ROOMS]
+            due = _by_urgency(due, now)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
+        most_rows = min(limits.WAITING_MAX, waiting_count(self.rooms.values()) + limits.SET_UP_ROWS)
         with prefer_index_scans():  # once for all rooms, which saves each of them three round trips
             for classroom_id in due:
-                if waiting_count(self.rooms.values()) >= limits.WAITING_MAX or self._monotonic_s() > ends_s:
+                if waiting_count(self.rooms.values()) >= most_rows or self._monotonic_s() > ends_s:
                     return
                 del self._to_set_up[classroom_id]
                 lease = self.held.get(_partition(classroom_id))
@@ -405,7 +409,7 @@ class Worker:
         )
         turn_size = max(max_rows, limits.STEP_ROWS // limits.TURNS_SHARING)
         slices = (
-            (room, max_rows if room.left_behind_s is None else turn_size)
+            (room, max_rows + room.set_up_rows if room.left_behind_s is None else turn_size)
             for room in self._in_fold_order(_skip_idle(rooms, until_ms) if is_watermark_due else rooms)
         )
         folded = [result for room, size in slices if (result := self._fold_room(room, until_ms, size))]
@@ -415,12 +419,11 @@ class Worker:
             folded = self._write(folded, partitions, now)
         for result in folded:
             result.room.adopt(result, self._monotonic_s())
-            if result.opens_help_card:
-                # A replay may not reproduce the card, whose id comes from the first request to arrive. The
-                # checkpoint comes after the commit, so that it does not delay the card.
-                result.room.checkpoint_due_s = min(result.room.checkpoint_due_s, self._monotonic_s())
             for left_out in result.left_out:
                 _report_left_out(result.room, left_out)
+        # A replay may not reproduce a help card, whose id comes from the first request to arrive. The checkpoint
+        # comes after the commit, so that it does not delay the card.
+        self._save([result.room for result in folded if result.opens_help_card])
         if is_watermark_due:
             self._report_backlog(now)
         self._checkpoint_overdue()
@@ -493,19 +496,34 @@ class Worker:
             self._to_set_up[room.classroom_id] = self._monotonic_s() + BROKEN_BACKOFF_S
             return None
 
-    def _checkpoint_overdue(self) -> None:
-        """Checkpoint the most overdue room, if any. Saving one per step spreads the load."""
-        at_s = self._monotonic_s()
-        due = min(self.rooms.values(), key=attrgetter("checkpoint_due_s"), default=None)
-        if due is not None and due.checkpoint_due_s <= at_s:
-            due.checkpoint_due_s = at_s + IDLE_CHECKPOINT_EVERY_S
-            self._save(due)
+    def _changed_rooms(self) -> list[Room]:
+        """Return the rooms that have changed since their checkpoint, or whose idle checkpoint is nearly due."""
+        soon_s = self._monotonic_s() + CHECKPOINT_EVERY_S
+        return [room for room in self.rooms.values() if room.checkpoint_due_s <= soon_s]
 
-    def _save(self, room: Room) -> None:
-        row = checkpoints.row_of(room.state, self._clock())
-        with ownership.fenced(self.name, [self.held[room.partition]]):
-            ownership.advance_watermarks({room.partition: self._watermark_of(room.partition, {})})
-            checkpoints.store([row])
+    def _checkpoint_overdue(self) -> None:
+        """Checkpoint the most overdue rooms, at the pace that reaches every changed room once per interval.
+
+        Rooms that were set up together fall due together, and would otherwise be saved in bursts for good.
+        """
+        at_s = self._monotonic_s()
+        if at_s - self._saved_s < SAVE_EVERY_S:
+            return
+        share, self._saved_s = min(at_s - self._saved_s, SAVES_CATCH_UP_S) / CHECKPOINT_EVERY_S, at_s
+        changed = sorted(self._changed_rooms(), key=attrgetter("checkpoint_due_s"))
+        next_rooms = changed[: math.ceil(len(changed) * share)]
+        self._save([room for room in next_rooms if room.checkpoint_due_s <= at_s])
+
+    def _save(self, rooms: list[Room]) -> None:
+        if not rooms:
+            return
+        rows = [checkpoints.row_of(room.state, self._clock()) for room in rooms]
+        partitions = {room.partition for room in rooms}
+        with ownership.fenced(self.name, [self.held[number] for number in partitions]):
+            ownership.advance_watermarks({number: self._watermark_of(number, {}) for number in partitions})
+            checkpoints.store(rows)
+        for room in rooms:
+            room.checkpoint_due_s = self._monotonic_s() + IDLE_CHECKPOINT_EVERY_S
 
     def _report_backlog(self, now: dt.datetime) -> None:
         oldest_ms = min((room.state.clock_ms for room in self.rooms.values()), default=to_ms(now))
@@ -515,6 +533,14 @@ class Worker:
         ROOMS.set(len(self.rooms))
         WAITING.set(waiting_count(self.rooms.values()))
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
+
+
+def _by_urgency(classroom_ids: list[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
+    """Sort classrooms: first those with a help request that has no card yet, then those that are in a lesson."""
+    hands = HelpRequest.objects.filter(alert=None, done_at=None, requested_at__gte=now - HELP_RUNS_OUT)
+    with_hands = set(hands.values_list("classroom", flat=True).distinct())
+    in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
+    return sorted(classroom_ids, key=lambda one: (one not in with_hands, one not in in_a_lesson))
 
 
 def _skip_idle(rooms: list[Room], until_ms: int) -> list[Room]:

@@ -6,12 +6,14 @@ import datetime as dt
 import uuid
 from bisect import bisect_right
 from dataclasses import dataclass, field
+from itertools import filterfalse
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from usability.detection import classroom as room_fold
+from usability.detection.detector import COUNTS
 from usability.detection.kinds import SignalFamily
 from usability.ingest.rows import SETTLE
 from usability.ingest.stream import StreamRow, observation_of
@@ -44,6 +46,7 @@ class Room:
     - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
       before then.
     - `due_ms`: when its state will next change through the passage of time alone.
+    - `set_up_rows`: how many rows it read when it was set up, until its first slice has taken them.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
     """
@@ -58,6 +61,7 @@ class Room:
     checkpoint_due_s: float
     due_ms: float
     waiting: list[StreamRow] = field(default_factory=list)
+    set_up_rows: int = 0
     previous_watermark: dt.datetime | None = None
     has_caught_up: bool = False
     unread_after: uuid.UUID | None = None
@@ -80,6 +84,19 @@ class Room:
         begins_at = moment_of(self.unread_after)
         return begins_at if begins_at <= self.left_stream_at + SETTLE else None
 
+    def without_spent(self, rows: list[StreamRow]) -> list[StreamRow]:
+        """Return `rows` without the counts that the state has passed, which the fold would skip at greater cost.
+
+        A room reads back beyond its checkpoint in case a row was missed, so most of what it reads is not new.
+        """
+        horizons = room_fold.count_horizons(self.state)
+
+        def is_spent(row: StreamRow) -> bool:
+            at_ms, received_ms = horizons.get((row.student_id, row.app_name), (0, 0))
+            return row.metric_type in COUNTS and row.at_us < at_ms * 1000 and row.received_ms < received_ms
+
+        return list(filterfalse(is_spent, rows))
+
     def has_work(self, until_ms: int) -> bool:
         """Return whether folding up to `until_ms` would do more than advance the room's clock."""
         return bool(self.waiting) or self.unread_after is not None or self.due_ms <= until_ms
@@ -91,7 +108,7 @@ class Room:
     def adopt(self, result: FoldResult, at_s: float) -> None:
         """Continue from `result`, whose decisions must have been committed."""
         self.state, self.waiting, self.locked_since_s = result.state, result.waiting, None
-        self.due_ms = room_fold.next_due_ms(result.state)
+        self.due_ms, self.set_up_rows = room_fold.next_due_ms(result.state), 0
         self.left_behind_s = at_s if result.waiting else None
         if result.is_up_to_date:
             self.previous_watermark, self.has_caught_up = None, True

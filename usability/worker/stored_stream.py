@@ -281,11 +281,14 @@ class StoredStream:
         """
         self._floods.advance(self._monotonic_s())
         lately_ms = (now.timestamp() - floods.WINDOW_S) * 1000
-        new = [row for row in rows if row.id not in self._seen.slice_of(row.id)]
-        for row in new:
-            self._seen.slice_of(row.id).add(row.id)
-            if row.received_ms >= lately_ms:
-                self._floods.admits(row)
+        new = []
+        for row in rows:
+            seen = self._seen.slice_of(row.id)
+            if row.id not in seen:
+                seen.add(row.id)
+                new.append(row)
+                if row.received_ms >= lately_ms:
+                    self._floods.admits(row)
         return new
 
     def read(
