@@ -44,7 +44,7 @@ from prometheus_client import Counter, Gauge, Histogram
 from gaia_site.database.plans import prefer_index_scans
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
-from usability.ingest.stream import KEEP_MS, StreamRow
+from usability.ingest.stream import KEEP_MS
 from usability.models import HELP_RUNS_OUT, Classroom, DetectionWorker, HelpRequest
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
 from usability.stream_partition import partition_of
@@ -226,26 +226,20 @@ class Worker:
         self._intake.catch_up(self.rooms.values(), now)
         if self._stop_if_stalled():
             return True
+        is_behind = any(room.waiting for room in self._runnable_rooms())
+        # Read only when a fold is due. Earlier reads would each cost round trips, and their rows would just wait.
+        if not self._folds.fires(0.0 if is_behind else STEP_EVERY_S):
+            return False
         self._read_s = self._monotonic_s()
-        rows = self._read(self._clock())
+        rows = self._intake.read(self.rooms.values(), self._clock(), block_ms=0 if is_behind else self._block_ms)
         if self._stop_if_stalled():
             # The stall may also have come just before the read, which cannot detect it.
             return True
-        is_behind = self._is_behind()
-        if not self._folds.fires(0.0 if is_behind else STEP_EVERY_S):
-            return bool(rows)
         began_s = self._monotonic_s()
         has_written = self._fold(self._clock(), to_ms(self._stream.read_until - LAG))
         if rows or has_written:
             STEP_SECONDS.observe(self._monotonic_s() - began_s)
         return bool(rows) or has_written or is_behind
-
-    def _is_behind(self) -> bool:
-        """Return whether a room that may be folded now has rows left over from its last slice."""
-        at_s = self._monotonic_s()
-        return any(
-            room.backoff_until_s <= at_s for room in self.rooms.values() if room.left_behind_s is not None
-        )
 
     def _stop_if_stalled(self) -> bool:
         """Stop if the worker has stalled, so that the next step starts afresh. Return whether it stopped."""
@@ -349,11 +343,6 @@ class Worker:
     def _runnable_rooms(self) -> list[Room]:
         at_s = self._monotonic_s()
         return [room for room in self.rooms.values() if room.backoff_until_s <= at_s]
-
-    def _read(self, now: dt.datetime) -> list[StreamRow]:
-        """Queue the new rows and return them. Only a worker with nothing else to do waits for rows."""
-        has_work = any(room.waiting for room in self._runnable_rooms())
-        return self._intake.read(self.rooms.values(), now, block_ms=0 if has_work else self._block_ms)
 
     def _prepare(self, working: list[Room], now: dt.datetime) -> None:
         """Before a fold, schedule checkpoints, handle a backward clock jump and refresh stale policies."""
