@@ -798,6 +798,24 @@ def test_new_worker_brings_classes_up_to_date_a_few_at_a_time(room, monkeypatch)
     assert served == [2, 4, 6]
 
 
+@pytest.mark.usefixtures("committed")
+def test_classes_that_are_locked_during_a_takeover_are_retried_in_slices(room, monkeypatch, folded):
+    """Each step adds more of them, so folding all their rows again would soon take longer than a lease."""
+    for name, bound in {"SET_UP_ROWS": 100, "STEP_ROWS": 1, "SLICE_MIN": 5}.items():
+        monkeypatch.setattr(limits, name, bound)
+    for number, lesson in enumerate(classes_at_work(room.school, 6, seconds=50)):
+        lesson.does(1, f"r{number}", "help_request")
+        lesson.store()
+    clock = Clock(lesson.at(50))
+    worker = worker_at(clock)
+
+    with psycopg.connect(_conninfo()) as importing:
+        importing.execute("SELECT FROM usability_classroom FOR NO KEY UPDATE")
+        run_until(worker, clock, lesson.at(54), step_s=1, before_step=lambda _now: folded.clear())
+
+    assert len(folded) == 6 * limits.SLICE_MIN
+
+
 def test_help_request_during_a_takeover_gets_its_class_loaded_next(room, monkeypatch):
     monkeypatch.setattr(limits, "SET_UP_ROWS", 1)
     lessons = classes_at_work(room.school, 6, seconds=50)

@@ -46,7 +46,7 @@ class Room:
     - `left_stream_at`: when it last left the stream. It has received everything that the stream delivered
       before then.
     - `due_ms`: when its state will next change through the passage of time alone.
-    - `set_up_rows`: how many rows it read when it was set up, until its first slice has taken them.
+    - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
     """
@@ -115,6 +115,7 @@ class Room:
 
     def back_off(self, at_s: float) -> None:
         """Postpone the next fold, because the classroom's row was found locked."""
+        self.set_up_rows = 0  # Locked rooms accumulate, so each retry gets only an ordinary slice.
         if self.locked_since_s is None:
             self.locked_since_s = at_s
         self.backoff_until_s = at_s + min(at_s - self.locked_since_s, LOCK_BACKOFF_MAX_S)
