@@ -816,6 +816,26 @@ def test_classes_that_are_locked_during_a_takeover_are_retried_in_slices(room, m
     assert len(folded) == 6 * limits.SLICE_MIN
 
 
+@pytest.mark.usefixtures("committed")
+def test_classes_that_are_locked_during_a_takeover_keep_no_other_class_from_its_pages(room, monkeypatch):
+    for name, bound in {"FEW_ROWS": 60, "BUSY_ROWS": 100}.items():
+        monkeypatch.setattr(limits, name, bound)
+    for number, lesson in enumerate(classes_at_work(room.school, 3, seconds=50)):
+        lesson.does(1, f"r{number}", "help_request")
+        lesson.store()
+    free = Lesson(room, lesson.begin)
+    keys(free, "p0", limits.FEW_ROWS, begin_s=5)
+    free.does(49, "p1", "help_request")
+    free.store()
+    clock = Clock(free.at(50))
+
+    with psycopg.connect(_conninfo()) as importing:
+        importing.execute("SELECT FROM usability_classroom WHERE id <> %s FOR NO KEY UPDATE", [room.pk])
+        run_until(worker_at(clock), clock, free.at(54), step_s=1)
+
+    assert told(student_id="p1", event_type="help")
+
+
 def test_help_request_during_a_takeover_gets_its_class_loaded_next(room, monkeypatch):
     monkeypatch.setattr(limits, "SET_UP_ROWS", 1)
     lessons = classes_at_work(room.school, 6, seconds=50)

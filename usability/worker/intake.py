@@ -48,8 +48,7 @@ class Intake:
     def catch_up(self, rooms: Collection[Room], now: dt.datetime) -> None:
         """Read the next page of rooms that are behind, in turn, until the step's time or row budget is used up."""
         behind = [room for room in rooms if room.unread_after is not None]
-        arriving = (room for room in rooms if room.unread_after is not None or not room.has_caught_up)
-        if not behind or waiting_count(arriving) >= limits.BUSY_ROWS:
+        if not behind or waiting_count(filter(_holds_up_pages, rooms)) >= limits.BUSY_ROWS:
             return
         rows_read, ends_s = 0, self._monotonic_s() + limits.TURNS_S
         for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
@@ -99,6 +98,14 @@ class Intake:
 def waiting_count(rooms: Iterable[Room]) -> int:
     """Return how many rows these rooms have read but not yet folded."""
     return sum(len(room.waiting) for room in rooms if room.waiting)
+
+
+def _holds_up_pages(room: Room) -> bool:
+    """Return whether the room's waiting rows count towards the limit on reading pages.
+
+    Those of a new room do, unless its classroom is locked: they then wait for as long as the lock lasts.
+    """
+    return room.unread_after is not None or (not room.has_caught_up and room.locked_since_s is None)
 
 
 def _unread_rows(room: Room, now: dt.datetime, limit: int, *, unordered: bool = False) -> list[StreamRow]:
