@@ -840,7 +840,7 @@ def test_worker_stops_reading_the_stream_of_a_partition_that_it_has_released(roo
     for partition in before:
         own_redis.client.xadd(key_of(partition), {FIELD: b"logged by whoever reads it"})
 
-    worker.step()
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=0.5), step_s=0.5)
 
     read = {one.partition for one in caplog.records if one.message == "stream_entry_unreadable"}
     assert read == set(worker.held) < before
