@@ -757,6 +757,7 @@ def test_no_further_pages_are_read_while_many_new_classes_are_still_folding_thei
     in_miniature(monkeypatch)
     for name, bound in {"STEP_ROWS": 1, "SLICE_MIN": 1, "TURNS_S": 0}.items():
         monkeypatch.setattr(limits, name, bound)
+    monkeypatch.setattr(limits, "FAR_BEHIND_ROWS", limits.PAGE_ROWS)  # so that no class leaves the stream
     begin = begin_of_lesson()
     for number in range(8):
         lesson = class_of_one(room.school, f"r{number}", begin)
@@ -862,7 +863,11 @@ def test_help_request_during_a_takeover_gets_its_class_loaded_next(room, monkeyp
     assert told(student_id=student_id, event_type="help")
 
 
-def test_successor_folds_a_count_that_was_missed_but_not_those_in_the_checkpoint(room, folded):
+@pytest.mark.parametrize("few_rows", [100, 1], ids=["read at once", "read in pages"])
+def test_successor_folds_a_count_that_was_missed_but_not_those_in_the_checkpoint(
+    room, monkeypatch, folded, few_rows
+):
+    monkeypatch.setattr(limits, "FEW_ROWS", few_rows)
     lesson = Lesson(room, begin_of_lesson())
     keys(lesson, "p0", 10, begin_s=1, within_s=10)
     lesson.store()
@@ -878,6 +883,27 @@ def test_successor_folds_a_count_that_was_missed_but_not_those_in_the_checkpoint
     worker_at(clock, "second").step()
 
     assert set(folded) == {last_of_p0, *(row.id.bytes for row in missed)}
+
+
+@pytest.mark.parametrize(
+    ("metric_type", "at_s", "delay_s"),
+    [("answer", 5, 0), ("keypress", 11, 0), ("keypress", 5, 7.5)],
+    ids=["an outcome", "a count that is in order", "a late count that is the last sign of life"],
+)
+def test_successor_folds_a_missed_row_that_still_matters(room, folded, metric_type, at_s, delay_s):
+    lesson = Lesson(room, begin_of_lesson())
+    lesson.does(10, "p0", "keypress", delay_s=2)
+    lesson.store()
+    clock = Clock(lesson.at(13))
+    first = worker_at(clock, "first")
+    first.step()
+    first.stop()
+    missed = lesson.does(at_s, "p0", metric_type, delay_s=delay_s)
+    lesson.store()
+
+    worker_at(clock, "second").step()
+
+    assert missed.id.bytes in folded
 
 
 def test_checkpoints_of_many_classes_keep_their_interval_and_are_spread_over_it(room):
