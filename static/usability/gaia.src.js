@@ -253,7 +253,7 @@
       const isForeign = mine.renew && (code === 403 || /student_id|app_name/.test(said?.rejected?.[0]?.loc));
       if (isForeign) {
         mine.secret = "";
-        mine.refused = batch;
+        mine.refused = said && batch; // a 403 without JSON comes from a proxy, which knows nothing about the token
       }
       // A success without its body is retried too, because the body has the id of a help request.
       if (isForeign || (code < 300 && !said) || code === 408 || code === 429 || code >= 500) {

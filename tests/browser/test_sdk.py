@@ -1450,6 +1450,36 @@ def test_tracking_resumes_when_the_batch_that_met_another_students_token_expires
     comes_to(app, student, {"answer": 1, "hint": 0})
 
 
+def test_help_request_gets_through_while_a_proxy_refuses_an_earlier_batch(
+    app: AppSite, context: BrowserContext
+) -> None:
+    """A proxy's 403 says nothing about whose token it is."""
+    student, page = pupil(), context.new_page()
+    page.route(
+        "**/usability/metrics",
+        lambda route: (
+            route.fulfill(status=403, body="Blocked", headers={"Access-Control-Allow-Origin": "*"})
+            if '"hint"' in (route.request.post_data or "")
+            else route.continue_()
+        ),
+    )
+    page.goto(f"{app.origin}/app.html")
+    page.evaluate(
+        """(options) => {
+          window.asked = 0;
+          GAIA.init({ ...options, token: () => (asked += 1, options.token) });
+          GAIA.hint();
+        }""",
+        app.options(student, token=app.token(student), auto=False),
+    )
+    until(page, "GAIA.flush(), asked > 1")
+
+    page.evaluate("void GAIA.helpPlease((state) => { window.told ??= state ?? 'nobody'; })")
+
+    until(page, "GAIA.flush(), window.told")
+    assert page.evaluate("told") == "sent"
+
+
 def test_batches_sent_with_a_fixed_token_of_another_student_are_rejected_for_good(
     app: AppSite, context: BrowserContext
 ) -> None:
