@@ -13,7 +13,7 @@ from django.core.exceptions import BadRequest, ValidationError
 from django.db.models import Field
 from django.http import HttpRequest, QueryDict
 
-_DATE_PART = re.compile(r"__(?:iso_)?(year|month|day)(?:__|$)")
+_DATE_PART = re.compile(r"__(?:iso_)?(year|month|day)(?:__(?:exact|[gl]te?))?$")
 
 
 def can_hold(field: Field[Any, Any], text: str) -> bool:

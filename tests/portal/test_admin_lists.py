@@ -416,6 +416,7 @@ def test_search_with_a_nul_character_finds_nothing(operator):
         ("axes_accesslog", "attempt_time__year=9999", 400),
         ("axes_accesslog", f"attempt_time__year={10**30}", 400),
         ("axes_accesslog", f"attempt_time__year=2026&attempt_time__month={10**30}", 400),
+        ("usability_school", "created_at__year__in=2025,2026", 200),
         ("usability_school", "created_at__year=0", 400),
         ("usability_school", "created_at__iso_year__gte=99999", 400),
     ],
