@@ -7,8 +7,8 @@ PAGE_ROWS = 20_000
 LAST_PAGE_ROWS = 100_000
 # A step sets up no further room once the new ones have this many rows to catch up on. It folds all of those.
 SET_UP_ROWS = 8_000
-# The most observations that one step folds across all rooms, and the smallest slice per room. With smaller
-# slices, forty busy classrooms would send rows faster than they are folded.
+# The most observations that one step folds across all rooms apart from those, and the smallest slice per room.
+# With smaller slices, forty busy classrooms would send rows faster than they are folded.
 STEP_ROWS = 8_000
 SLICE_MIN = 100
 # The time budget per step for folding rooms that are behind, and again for reading their pages. New rows of

@@ -231,9 +231,8 @@ class Worker:
         if not self._folds.fires(0.0 if is_behind else STEP_EVERY_S):
             return False
         self._read_s = self._monotonic_s()
-        rows = self._intake.read(
-            self.rooms.values(), self._clock(), block_ms=0 if is_behind else self._block_ms
-        )
+        block_ms = 0 if is_behind else self._block_ms  # only a worker with nothing else to do waits for rows
+        rows = self._intake.read(self.rooms.values(), self._clock(), block_ms=block_ms)
         if self._stop_if_stalled():
             # The stall may also have come just before the read, which cannot detect it.
             return True
