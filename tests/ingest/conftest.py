@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from tests.conftest import empty_all_tables
+
 
 @pytest.fixture
 async def stored(transactional_db: None) -> AsyncIterator[None]:
@@ -47,3 +49,5 @@ def site(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
         process = Web(SimpleNamespace(urls=["http://127.0.0.1:9"])).start()
     yield process
     process.close()
+    with django_db_blocker.unblock():
+        empty_all_tables()  # a process stores its last health counts when it stops, after the last test's cleanup

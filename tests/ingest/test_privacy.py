@@ -30,6 +30,7 @@ from hypothesis import strategies as st
 
 from gaia_site.keys import forget_keys, issue_key
 from tests.api.live import Web
+from tests.conftest import empty_all_tables
 from tests.ingest.senders import metric
 from tests.polling import eventually
 from usability.ingest.adapters.caliper import VERSIONS
@@ -249,6 +250,8 @@ def site(django_db_setup: None, django_db_blocker: Any) -> Iterator[Web]:
         process = Web(SimpleNamespace(urls=["http://127.0.0.1:9"]), LOG_LEVEL="DEBUG").start()
     yield process
     process.close()
+    with django_db_blocker.unblock():
+        empty_all_tables()  # of the health counts that it stored when it stopped
 
 
 @pytest.fixture
