@@ -168,7 +168,7 @@ class Worker:
         self._folds = _Timer(monotonic_s)
         self._policy_reads = _Timer(monotonic_s)
         self._watermarks = _Timer(monotonic_s)
-        self._saved_s = float("-inf")
+        self._saves = _Timer(monotonic_s)
         self._read_s = monotonic_s()
 
     def step(self) -> bool:
@@ -496,10 +496,11 @@ class Worker:
 
         Rooms that were set up together fall due together, and would otherwise be saved in bursts for good.
         """
-        at_s = self._monotonic_s()
-        if at_s - self._saved_s < SAVE_EVERY_S:
+        previous_s = self._saves.last_s
+        if not self._saves.fires(SAVE_EVERY_S):
             return
-        share, self._saved_s = min(at_s - self._saved_s, SAVES_CATCH_UP_S) / CHECKPOINT_EVERY_S, at_s
+        at_s = self._saves.last_s
+        share = min(at_s - previous_s, SAVES_CATCH_UP_S) / CHECKPOINT_EVERY_S
         changed = sorted(self._changed_rooms(), key=attrgetter("checkpoint_due_s"))
         next_rooms = changed[: math.ceil(len(changed) * share)]
         self._save([room for room in next_rooms if room.checkpoint_due_s <= at_s])
