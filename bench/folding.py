@@ -25,7 +25,9 @@ import math
 import multiprocessing
 import os
 import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from itertools import chain, count
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -95,6 +97,18 @@ async def send(demo: dict[str, Any], student_ids: list[str]) -> None:
 
 def run_senders(demo: dict[str, Any], student_ids: list[str]) -> None:
     asyncio.run(send(demo, student_ids))
+
+
+@contextmanager
+def pupils_at_work(demo: dict[str, Any], classes: dict[str, list[str]]) -> Iterator[None]:
+    """Send the metrics of these classes from another process until the block ends."""
+    pupils = multiprocessing.Process(target=run_senders, args=(demo, list(chain(*classes.values()))))
+    pupils.start()
+    try:
+        yield
+        assert pupils.is_alive(), "the pupils have stopped sending"
+    finally:
+        pupils.kill()
 
 
 def observations_read() -> float:
@@ -204,13 +218,8 @@ def main() -> None:
     with running_system(**settings) as (system, demo):
         classes = new_classes(system.run_file()["database_url"], options.classes, is_in_use=options.in_use)
         os.environ.update(GAIA_DATA_DIR=str(system.data), DJANGO_SETTINGS_MODULE="gaia_site.settings")
-        pupils = multiprocessing.Process(target=run_senders, args=(demo, list(chain(*classes.values()))))
-        pupils.start()
-        try:
+        with pupils_at_work(demo, classes):
             measure(options)
-            assert pupils.is_alive(), "the pupils have stopped sending"
-        finally:
-            pupils.kill()
 
 
 if __name__ == "__main__":

@@ -12,9 +12,8 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import multiprocessing
 import time
-from itertools import chain, islice
+from itertools import islice
 from typing import Any
 
 import aiohttp
@@ -22,7 +21,7 @@ import psycopg
 
 from bench.city import CLASSES, TIMEOUT, City
 from bench.figures import report
-from bench.folding import run_senders
+from bench.folding import pupils_at_work
 from bench.school import new_classes
 from bench.system import running_system
 from bench.workers import Notifications, another_worker, request_help_at_once, request_help_in_turn
@@ -83,13 +82,8 @@ def main() -> None:
     options = parser.parse_args()
     with running_system() as (system, demo):
         classes = new_classes(system.run_file()["database_url"], options.classes)
-        senders = multiprocessing.Process(target=run_senders, args=(demo, list(chain(*classes.values()))))
-        senders.start()
-        try:
+        with pupils_at_work(demo, classes):
             asyncio.run(measure(system, demo, classes, options.runs))
-            assert senders.is_alive(), "the pupils have stopped sending"
-        finally:
-            senders.kill()
 
 
 if __name__ == "__main__":
