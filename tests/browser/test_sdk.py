@@ -1360,6 +1360,22 @@ def test_student_returning_after_another_student_starts_a_new_session(
     assert ratings_of(app, student) == [2, 5]
 
 
+def start_with_callback(app: AppSite, page: Page, options: dict[str, Any], script: str) -> None:
+    """Start the SDK with a token callback, and run `script` in the same turn.
+
+    The callback counts its calls in `asked`. It returns `window.own` once that is set, else the token of `options`.
+    """
+    page.goto(f"{app.origin}/app.html")
+    page.evaluate(
+        f"""(options) => {{
+          window.asked = 0;
+          GAIA.init({{ ...options, token: () => (asked += 1, window.own ?? options.token) }});
+          {script};
+        }}""",
+        options,
+    )
+
+
 @pytest.mark.parametrize(
     ("first", "stored"),
     [("GAIA.hint()", {"hint": 1}), ("GAIA.rate(4)", {"rating": 4})],
@@ -1371,15 +1387,11 @@ def test_backlog_is_kept_while_the_callback_returns_the_token_of_another_student
     """The callback does so once another student has signed in from another tab."""
     student, other = pupil(), pupil()
     page = context.new_page()
-    page.goto(f"{app.origin}/app.html")
-    page.evaluate(
-        f"""(options) => {{
-          window.asked = 0;
-          GAIA.init({{ ...options, token: () => (asked += 1, window.own ?? options.token) }});
-          {first};
-          for (const correct of [true, true, true]) {{ GAIA.attempt({{ correct }}); GAIA.flush(); }}
-        }}""",
+    start_with_callback(
+        app,
+        page,
         app.options(student, token=app.token(other), auto=False),
+        f"{first}; for (const correct of [true, true, true]) {{ GAIA.attempt({{ correct }}); GAIA.flush(); }}",
     )
     until(page, "GAIA.flush(), asked > 2")
     assert app.stored(student) == {}
@@ -1398,15 +1410,11 @@ def test_what_another_student_does_in_a_forgotten_tab_is_not_stored_when_its_stu
 ) -> None:
     student, other = pupil(), pupil()
     page = context.new_page()
-    page.goto(f"{app.origin}/app.html")
-    page.evaluate(
-        """(options) => {
-          window.asked = 0;
-          GAIA.init({ ...options, token: () => (asked += 1, window.own ?? options.token) });
-          GAIA.attempt({ correct: true });
-          GAIA.rate(4);
-        }""",
+    start_with_callback(
+        app,
+        page,
         app.options(student, token=app.token(other)),
+        "GAIA.attempt({ correct: true }); GAIA.rate(4)",
     )
     until(page, "GAIA.flush(), asked > 1")
 
@@ -1431,15 +1439,7 @@ def test_tracking_resumes_when_the_batch_that_met_another_students_token_expires
 ) -> None:
     student, page = pupil(), context.new_page()
     page.clock.install()
-    page.goto(f"{app.origin}/app.html")
-    page.evaluate(
-        """(options) => {
-          window.asked = 0;
-          GAIA.init({ ...options, token: () => (asked += 1, window.own ?? options.token) });
-          GAIA.hint();
-        }""",
-        app.options(student, token=app.token(pupil()), auto=False),
-    )
+    start_with_callback(app, page, app.options(student, token=app.token(pupil()), auto=False), "GAIA.hint()")
     until(page, "GAIA.flush(), asked > 1")
     page.clock.fast_forward(3_700_000)
     settled(page)
@@ -1463,15 +1463,7 @@ def test_help_request_gets_through_while_a_proxy_refuses_an_earlier_batch(
             else route.continue_()
         ),
     )
-    page.goto(f"{app.origin}/app.html")
-    page.evaluate(
-        """(options) => {
-          window.asked = 0;
-          GAIA.init({ ...options, token: () => (asked += 1, options.token) });
-          GAIA.hint();
-        }""",
-        app.options(student, token=app.token(student), auto=False),
-    )
+    start_with_callback(app, page, app.options(student, token=app.token(student), auto=False), "GAIA.hint()")
     until(page, "GAIA.flush(), asked > 1")
 
     page.evaluate("void GAIA.helpPlease((state) => { window.told ??= state ?? 'nobody'; })")

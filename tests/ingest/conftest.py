@@ -41,12 +41,18 @@ async def ingest(stored: None, settings: Any) -> AsyncIterator[Any]:
 
 
 @pytest.fixture(scope="module")
-def site(django_db_setup: None, django_db_blocker: Any) -> Iterator[Any]:
+def site_settings() -> dict[str, str]:
+    """Return the settings of `site`. A module overrides this fixture to change them."""
+    return {}
+
+
+@pytest.fixture(scope="module")
+def site(django_db_setup: None, django_db_blocker: Any, site_settings: dict[str, str]) -> Iterator[Any]:
     """Start a web process without a node, which the calls of education apps do not need."""
     from tests.api.live import Web
 
     with django_db_blocker.unblock():
-        process = Web(SimpleNamespace(urls=["http://127.0.0.1:9"])).start()
+        process = Web(SimpleNamespace(urls=["http://127.0.0.1:9"]), **site_settings).start()
     yield process
     process.close()
     with django_db_blocker.unblock():

@@ -16,7 +16,6 @@ import urllib.parse
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -30,7 +29,6 @@ from hypothesis import strategies as st
 
 from gaia_site.keys import forget_keys, issue_key
 from tests.api.live import Web
-from tests.conftest import empty_all_tables
 from tests.ingest.senders import metric
 from tests.polling import eventually
 from usability.ingest.adapters.caliper import VERSIONS
@@ -245,13 +243,8 @@ def marks_in(kept: str, marks: list[str]) -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def site(django_db_setup: None, django_db_blocker: Any) -> Iterator[Web]:
-    with django_db_blocker.unblock():
-        process = Web(SimpleNamespace(urls=["http://127.0.0.1:9"]), LOG_LEVEL="DEBUG").start()
-    yield process
-    process.close()
-    with django_db_blocker.unblock():
-        empty_all_tables()  # of the health counts that it stored when it stopped
+def site_settings() -> dict[str, str]:
+    return {"LOG_LEVEL": "DEBUG"}
 
 
 @pytest.fixture
