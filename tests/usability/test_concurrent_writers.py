@@ -26,10 +26,18 @@ from usability.errors import NotFound
 from usability.ingest import direct
 from usability.ingest.copy import ids_from
 from usability.ingest.decode import Rules, validate_values
-from usability.models import Classroom, Enrollment, FrustrationEvent, HelpRequest, SatisfactionRating, Student
+from usability.models import (
+    Classroom,
+    Enrollment,
+    FrustrationEvent,
+    HelpRequest,
+    RoomCheckpoint,
+    SatisfactionRating,
+    Student,
+)
 from usability.policies import to_ms
 from usability.services import pupil_data
-from usability.worker import decisions, duties
+from usability.worker import checkpoints, decisions, duties
 
 pytestmark = pytest.mark.usefixtures("committed")
 
@@ -414,3 +422,19 @@ def test_retention_of_an_event_does_not_deadlock_with_a_step_on_its_alert(raised
 
     assert alert.steps.count() == 1
     assert not FrustrationEvent.objects.exists()
+
+
+@pytest.mark.parametrize("step", [1, -1], ids=["in one order", "in the other"])
+def test_erasure_does_not_deadlock_with_a_batch_of_checkpoints(room, other_room, step):
+    rows = [RoomCheckpoint(classroom=one, clock_ms=0, state=b"") for one in (room, other_room)]
+    checkpoints.store(rows)
+    first, second = rows[::step]
+
+    with transaction.atomic():
+        checkpoints.store([first])  # One statement locks its rows one by one as well.
+        erasing = run_concurrently(erase)
+        until_waited_for()
+        checkpoints.store([second])
+
+    erasing.result(20)
+    assert not pupil_data.is_known("p1")

@@ -195,7 +195,8 @@ def _columns_of(row: Model) -> dict[str, Any]:
 
 def _erase_in_steps(student_id: str) -> Iterator[tuple[str, int]]:
     classrooms = _classrooms_of(student_id)
-    yield "checkpoint", RoomCheckpoint.objects.filter(classroom_id__in=classrooms).delete()[0]
+    # One at a time, because a worker locks a batch of checkpoints in any order, and the two could deadlock.
+    yield "checkpoint", sum(RoomCheckpoint.objects.filter(classroom=one).delete()[0] for one in classrooms)
     # Before the metrics, because a pending request is repeated as a new metric when another lesson begins.
     yield from _erase_rows("help_request", student_id, classrooms)
     yield from _erase_metrics(student_id)
