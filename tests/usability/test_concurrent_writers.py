@@ -424,6 +424,19 @@ def test_retention_of_an_event_does_not_deadlock_with_a_step_on_its_alert(raised
     assert not FrustrationEvent.objects.exists()
 
 
+def test_retention_of_an_event_does_not_deadlock_with_a_worker_that_writes_to_it(room):
+    decision = opened(room, "p1")
+    write(room, decision)
+    FrustrationEvent.objects.update(ended_at=timezone.now())
+
+    with met_by_retention(after_locking="teacher_dashboard_alerts"):
+        write(room, EpisodeClosed(decision.episode))
+    assert not room.alerts.open().exists()
+    forget_next_year()
+
+    assert not FrustrationEvent.objects.exists()
+
+
 @pytest.mark.parametrize("step", [1, -1], ids=["in one order", "in the other"])
 def test_erasure_does_not_deadlock_with_a_batch_of_checkpoints(room, other_room, step):
     rows = [RoomCheckpoint(classroom=one, clock_ms=0, state=b"") for one in (room, other_room)]

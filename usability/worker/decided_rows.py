@@ -44,16 +44,17 @@ class DecidedRows:
     def __init__(
         self, *, episodes: Collection[Episode], events: Collection[uuid.UUID], alerts: Collection[uuid.UUID]
     ) -> None:
-        self.alerts = {
-            row.pk: row
-            for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
-        }
-        self._urgency_before = {key: _urgency_fields(row) for key, row in self.alerts.items()}
         # Lock in one ordered statement to avoid deadlocks: the worker of a student's other classroom may want
         # the same rows.
         locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
         self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_event_ids_to_lock(episodes)])}
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
+        # Lock the alerts after their events, because retention holds an event while it unlinks its alerts.
+        self.alerts = {
+            row.pk: row
+            for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
+        }
+        self._urgency_before = {key: _urgency_fields(row) for key, row in self.alerts.items()}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
         # Pending links from help requests to alerts, by request id and by (classroom, student, app). The
