@@ -30,6 +30,8 @@ class Relay:
         self.flowing.set()
         self.is_pooler = False
         self._sockets: list[socket.socket] = []
+        # This is held while a connection is being set up, because it is not among the sockets yet.
+        self._setting_up = threading.Lock()
         self._lost: set[socket.socket] = set()
         self._listener = socket.create_server(("127.0.0.1", 0))
         self._to = parts = connection.settings_dict
@@ -40,12 +42,12 @@ class Relay:
 
     def lose_connections(self) -> None:
         """Silently discard all traffic on the existing connections. New connections still work."""
-        self._lost.update(self._sockets)
+        self._lost.update(self._existing_sockets())
 
     def fail_over(self, host: str, port: int | str = "") -> None:
         """End the existing connections, and forward new ones to another server."""
         self._to = {"HOST": host, "PORT": port}
-        for one in tuple(self._sockets):
+        for one in self._existing_sockets():
             with suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
 
@@ -59,11 +61,17 @@ class Relay:
             with suppress(OSError), one:
                 one.shutdown(socket.SHUT_RDWR)
 
+    def _existing_sockets(self) -> list[socket.socket]:
+        with self._setting_up:
+            return list(self._sockets)
+
     def _accept(self) -> None:
         with suppress(OSError):
             while True:
-                ends = self._listener.accept()[0], self._connect()
-                self._sockets += ends
+                accepted = self._listener.accept()[0]
+                with self._setting_up:
+                    ends = accepted, self._connect()
+                    self._sockets += ends
                 for way in (ends, ends[::-1]):
                     threading.Thread(target=self._pass_on, args=way, daemon=True).start()
 
@@ -100,7 +108,7 @@ class RedisRelay(Relay):
     def lose_power(self) -> None:
         """Drop all packets on the existing connections, so that not even TCP replies. New connections still work."""
         program = struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
-        for accepted in self._sockets[::2]:
+        for accepted in self._existing_sockets()[::2]:
             accepted.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, program)
 
     def _connect(self) -> socket.socket:
