@@ -21,6 +21,7 @@ from gaia_site.embedded.supervisor import Part, Supervisor
 from usability.simulator import ClassSimulator
 
 AGENTS = 8
+SESSION_PREFIX = "demo/agent-"
 AGENT = ROOT / "coordination" / "agent" / "gaia_agent.py"
 TASK_SCRIPT = ROOT / "gaia_site" / "demo" / "run_task.py"
 
@@ -64,8 +65,12 @@ class Api:
 
         A retry is safe if it has the same `idempotency_key`.
         """
+        return self.request("POST", path, body, idempotency_key=idempotency_key)
+
+    def request(self, method: str, path: str, body: Any = None, *, idempotency_key: str = "") -> Any:
+        """Like `post`, for any method."""
         headers = self._headers | ({"Idempotency-Key": idempotency_key} if idempotency_key else {})
-        answer = self._pool.request("POST", self._url + path, json=body, headers=headers)
+        answer = self._pool.request(method, self._url + path, json=body, headers=headers)
         if answer.status >= 400:
             raise Refused(f"{path}: {answer.status} {answer.data[:300]!r}")
         return answer.json()
@@ -157,13 +162,35 @@ def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Pa
     It claims only demo tasks, to leave alone the tasks of anyone trying out the system. It gets only
     `environment`, the URL and its key, and none of the servers' secrets.
     """
-    name = f"agent-{number}"
+    name, session_name = f"agent-{number}", f"{SESSION_PREFIX}{number}"
     command = (
-        *(sys.executable, str(AGENT), "run", "--name", f"demo/{name}", "--drain-s", str(DRAIN_S)),
+        *(sys.executable, str(AGENT), "run", "--name", session_name, "--drain-s", str(DRAIN_S)),
         *(word for task_type in TASK_TYPES for word in ("--task-type", task_type)),
         *("--", sys.executable, str(TASK_SCRIPT)),
     )
     return Part(name, "agent", command, environment | {"GAIA_URL": url, "GAIA_KEY": key}, cwd=str(ROOT))
+
+
+def start_agents(content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str]) -> None:
+    """Start the agents under `supervisor`. `content` is the content of demo.json."""
+    url, keys = content["url"], content["keys"]
+    try:
+        _end_old_sessions(Api(url, keys["admin"]))
+    except (Refused, urllib3.exceptions.HTTPError) as error:
+        log.warning("demo_sessions_not_ended", reason=str(error)[:300])
+    for number in range(1, AGENTS + 1):
+        supervisor.start(agent(number, url=url, key=keys["agent"], environment=environment))
+
+
+def _end_old_sessions(api: Api) -> None:
+    """End the sessions that hold the agents' names, as those in a restored backup do.
+
+    An agent exits if its name is taken at its start. The demo's sessions are among the oldest, so one page of
+    the list is enough.
+    """
+    for session in api.request("GET", "sessions?consistency=linearizable")["results"]:
+        if session["session_name"].startswith(SESSION_PREFIX) and session["status"] != "offline":
+            api.request("DELETE", f"sessions/{session['session_name']}")
 
 
 def run(
@@ -175,8 +202,7 @@ def run(
     agent keeps dying.
     """
     url, keys = content["url"], content["keys"]
-    for number in range(1, AGENTS + 1):
-        supervisor.start(agent(number, url=url, key=keys["agent"], environment=environment))
+    start_agents(content, supervisor, environment)
     producer = TaskProducer(Api(url, keys["agent"]))
     lesson = SimulatedClass(
         Api(url, keys["metrics"]), content["student_ids"], now_ms=wall_clock_ms(), ended_ms=ended_ms
