@@ -8,6 +8,7 @@ import re
 import pytest
 from django.db import connection
 from django.utils import timezone
+from usability_lessons import Lesson
 
 from tests.plans import execute, most_read
 from usability import services, snapshots
@@ -72,21 +73,28 @@ def test_presence_reads_a_bounded_part_of_a_students_own_flood(noon, metric_type
     assert most_read("usability_metrics", ask) < 3 * ROWS_A_PUPIL
 
 
-def test_sweep_does_not_compare_each_row_with_every_class(room, noon):
-    plan = []
+@pytest.mark.parametrize(("series_max", "statements"), [(100, 1), (99, 2)])
+def test_sweep_does_not_compare_each_row_with_every_class(room, noon, series_max, statements):
+    plans = []
 
     def explain(run, sql, *more):
         run(f"EXPLAIN {sql}", *more)
-        plan.extend(line for (line,) in more[-1]["cursor"].fetchall())
+        plans.append([line for (line,) in more[-1]["cursor"].fetchall()])
         return run(sql, *more)
 
-    send(["p0"], 100, until=noon)
     since = noon - dt.timedelta(seconds=20)
+    lesson = Lesson(room, since)
+    for number in range(100):
+        lesson.does(number / 10, "p1", "keypress")
+    lesson.store()
     with connection.execute_wrapper(explain):
-        ids_received([room.pk], since=since, until=noon, at_oldest=since, without=())
+        ids_received(
+            [room.pk], since=since, until=noon, at_oldest=since, without=(), expected=0, series_max=series_max
+        )
 
     # One hashed subplan is for the classes, and one for the series that are left out.
-    assert max(len(set(re.findall(r"hashed SubPlan \w+", line))) for line in plan) == 2
+    hashed = [max(len(set(re.findall(r"hashed SubPlan \w+", line))) for line in plan) for plan in plans]
+    assert hashed == [2] * statements
 
 
 def test_strip_caps_a_flooding_student_without_cutting_off_a_classmate(noon):

@@ -17,6 +17,7 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
 from usability.ingest.buffer import COMMIT_TIMEOUT_S, QUEUED_MAX_S
+from usability.ingest.rows import ids_in, ids_received
 from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
 from usability.models import UsabilityMetric
 from usability.worker import floods
@@ -45,8 +46,8 @@ def ids(rows) -> set[uuid.UUID]:
     return {uuid.UUID(bytes=row.id) for row in rows}
 
 
-def remembered(stream: StoredStream) -> set[bytes]:
-    return stream._seen.since(dt.datetime.fromtimestamp(0, dt.UTC))
+def remembered(stream: StoredStream) -> int:
+    return stream._seen.count_since(dt.datetime.fromtimestamp(0, dt.UTC))
 
 
 def test_stream_read_with_zero_block_time_does_not_block(own_redis):
@@ -233,7 +234,7 @@ def test_sweep_skips_rows_of_a_class_that_was_dropped_while_it_ran(sweeping):
     sweeping.classes = []
 
     assert sweeping.read() == set()
-    assert sweeping.lost.id.bytes not in remembered(sweeping.stream)
+    assert sweeping.stream._seen.unknown_in(sweeping.lost.id.bytes) == [sweeping.lost.id.bytes]
 
 
 def test_row_that_commits_slowly_just_after_a_sweep_is_found_by_the_next(own_redis, lesson):
@@ -372,7 +373,7 @@ def test_seen_ids_from_the_future_are_dropped_when_the_clock_is_set_back(lesson)
 
     stream.read([lesson.classroom.pk.bytes], lesson.at(-86_400), block_ms=0)
 
-    assert remembered(stream) == set()
+    assert remembered(stream) == 0
 
 
 def test_without_redis_every_row_is_polled_once(lesson):
@@ -446,13 +447,13 @@ def test_seen_ids_expire(lesson):
     stream = StoredStream(None, clock.monotonic_s)
     kept([lesson.does(25 + n / 100, "p1", "hint") for n in range(50)])
     stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
-    assert len(remembered(stream)) == 50
+    assert remembered(stream) == 50
 
     for _ in range(14):
         clock.now += dt.timedelta(seconds=6)
         stream.read([lesson.classroom.pk.bytes], clock(), block_ms=1)
 
-    assert remembered(stream) == set()
+    assert remembered(stream) == 0
 
 
 def test_rows_of_another_workers_classes_are_not_delivered(own_redis, lesson, other_room):
@@ -487,3 +488,17 @@ def test_flood_is_capped_without_dropping_help_requests_classmates_or_later_rows
 
     assert ids(found) > {row.id for row in beside + after}
     assert len(found) == 10 + len(beside + after)
+
+
+@pytest.mark.parametrize(("expected", "of_the_flood"), [(42, 50), (41, 10)])
+def test_sweep_caps_each_series_only_when_there_are_more_ids_than_expected(lesson, expected, of_the_flood):
+    beside = kept([lesson.does(27, "p1", "help_request"), lesson.does(24, "p2", "keypress")])
+    kept([lesson.does(25 + n / 100, "p1", "keypress") for n in range(50)])
+    period = {"since": lesson.begin, "until": lesson.at(30), "at_oldest": lesson.begin}
+
+    joined = ids_received([lesson.classroom.pk], **period, without=(), expected=expected, series_max=10)
+
+    first, *flood, last = ids_in(joined)
+    assert [last, first] == [row.id.bytes for row in beside]
+    assert flood == sorted(flood)
+    assert len(flood) == of_the_flood

@@ -8,8 +8,10 @@ ago. A cursor that stays that far behind misses nothing.
 from __future__ import annotations
 
 import datetime as dt
+import struct
 import uuid
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -22,6 +24,7 @@ from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTE
 # Longer than from a row's receipt to its commit (usability.ingest.buffer, QUEUED_MAX_S + COMMIT_TIMEOUT_S).
 SETTLE = dt.timedelta(seconds=15)
 
+ID_BYTES = 16
 PAGE_ROWS = 5_000
 # Four times what a student sends in two hours of work. It keeps one student's flood from delaying the class.
 PUPIL_ROWS_MAX = 20_000
@@ -148,31 +151,52 @@ def ids_received(
     until: dt.datetime,
     at_oldest: dt.datetime,
     without: Collection[Series],
-) -> list[bytes]:
+    expected: int,
+    series_max: int,
+) -> bytes:
     """Return the ids of these classes' rows received in [`since`, `until`] with event times from `at_oldest` on.
 
-    The ids of each series, except those in `without`, are concatenated into one byte string. The caller
-    already knows nearly all of them, and a result row per id would dominate the cost. A manually inserted row
-    whose id does not encode its receipt time is left out, because `rows_with_ids` could not find it.
+    The ids are sorted and concatenated (see `ids_in`). The caller already knows nearly all of them, and a result
+    row per id would dominate the cost. The series in `without` are left out. So is a manually inserted row whose
+    id does not encode its receipt time, because `rows_with_ids` could not find it.
+
+    If there are more than `series_max` ids beyond the `expected` number, there may be a flood, and only
+    `series_max` ids of each series are returned. Telling the series apart doubles the cost of the query.
     """
+    received = (
+        'FROM usability_metrics WHERE received_at >= %s AND received_at <= %s AND "timestamp" >= %s'  # noqa: S608 - constants alone
+        f' AND "timestamp" <= %s AND {_is_among("classroom_id")} AND id < %s'
+        " AND (student_id, metric_type) NOT IN (SELECT * FROM unnest(%s::text[], %s::text[]))"
+    )
+    params = [
+        since,
+        until,
+        at_oldest,
+        until + TIMESTAMP_AFTER_RECEIPT,
+        list(classroom_ids),
+        least_id(until + CLOCKS_APART),
+        [student_id for student_id, _ in without],
+        [metric_type for _, metric_type in without],
+    ]
+    most = expected + series_max
     with connection.cursor() as cursor:
         cursor.execute(
-            "SELECT string_agg(uuid_send(id), '') FROM usability_metrics WHERE received_at >= %s AND received_at <= %s"  # noqa: S608 - constants alone
-            f' AND "timestamp" >= %s AND "timestamp" <= %s AND {_is_among("classroom_id")} AND id < %s'
-            " AND (student_id, metric_type) NOT IN (SELECT * FROM unnest(%s::text[], %s::text[]))"
-            " GROUP BY student_id, metric_type",
-            [
-                since,
-                until,
-                at_oldest,
-                until + TIMESTAMP_AFTER_RECEIPT,
-                list(classroom_ids),
-                least_id(until + CLOCKS_APART),
-                [student_id for student_id, _ in without],
-                [metric_type for _, metric_type in without],
-            ],
+            f"SELECT string_agg(uuid_send(id), '' ORDER BY id) FROM (SELECT id {received} LIMIT %s) found",  # noqa: S608 - constants alone
+            [*params, most + 1],
         )
-        return [joined for (joined,) in cursor.fetchall()]
+        joined: bytes = cursor.fetchone()[0] or b""
+        if len(joined) <= most * ID_BYTES:
+            return joined
+        cursor.execute(
+            f"SELECT substr(string_agg(uuid_send(id), ''), 1, %s) {received} GROUP BY student_id, metric_type",
+            [series_max * ID_BYTES, *params],
+        )
+        return b"".join(sorted(ids_in(b"".join(series for (series,) in cursor.fetchall()))))
+
+
+def ids_in(joined: bytes) -> Iterator[bytes]:
+    """Split a concatenation of ids, each in the form of `UUID.bytes`."""
+    return map(itemgetter(0), struct.iter_unpack(f"{ID_BYTES}s", joined))
 
 
 def rows_with_ids(ids: Collection[uuid.UUID], *, at_oldest: dt.datetime) -> list[StreamRow]:

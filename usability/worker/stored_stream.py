@@ -44,8 +44,6 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator
     from concurrent.futures import Executor, Future
 
-    Found = list[bytes]
-
 log = logging.getLogger("gaia.detection")
 
 ENTRIES_A_READ = 200
@@ -229,7 +227,7 @@ class StreamReader:
 class _Sweep:
     """A sweep running in another thread, over the rows received from `since` to `until`."""
 
-    found: Future[Found]
+    found: Future[bytes]
     since: dt.datetime
     until: dt.datetime
 
@@ -391,7 +389,7 @@ class StoredStream:
 
     def _search(
         self, classroom_ids: Collection[bytes], since: dt.datetime, until: dt.datetime
-    ) -> Callable[[], Found]:
+    ) -> Callable[[], bytes]:
         """Return a callable that queries the ids received in this period. It can be run later, in any thread."""
         return partial(
             ids_received,
@@ -400,15 +398,15 @@ class StoredStream:
             until=until,
             at_oldest=since - OLDEST_THAT_COUNTS,
             without=list(self._floods.skipped),
+            expected=self._seen.count_since(since),
+            series_max=floods.ROWS_A_WINDOW,
         )
 
     def _fetch_unseen(
-        self, found: Found, classroom_ids: Collection[bytes], since: dt.datetime
+        self, found: bytes, classroom_ids: Collection[bytes], since: dt.datetime
     ) -> list[StreamRow]:
         """Fetch the rows of the few ids in `found` that are unseen, keeping those of the classrooms still wanted."""
-        # A seen row whose id is older than its receipt time is reported as unknown here. It is fetched, and
-        # `_keep_unseen` then filters it out.
-        unknown = self._seen.unknown_in(found, since=since, most=floods.ROWS_A_WINDOW)
+        unknown = self._seen.unknown_in(found)
         stored = rows_with_ids(
             [uuid.UUID(bytes=key) for key in unknown], at_oldest=since - OLDEST_THAT_COUNTS
         )
