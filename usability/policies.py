@@ -18,7 +18,7 @@ from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
 from django.db.models import Q
 
-from gaia_site.database.compiled import compiled_once
+from gaia_site.database.compiled import Parameter, compiled_once
 from gaia_site.database.plans import without_prepared_statements
 from usability.detection.budget import Controls, Interval, is_quiet
 from usability.detection.policy import (
@@ -183,12 +183,11 @@ def room_policies(
     reuses those in its `recent` controls, unless one of its own lessons has started or ended since.
     """
     since = since or now - REBUILD
-    classrooms = Classroom.objects.filter(pk__in=classroom_ids).order_by()
-    rooms = classrooms.values_list("pk", "paused_until", "lesson_ends_at", "school__time_zone")
+    rooms = _classroom_controls(classroom_ids=list(classroom_ids))
     ends_ms = {one: to_ms(ends_at) if ends_at else 0 for one, _, ends_at, _ in rooms}
     profiles = _profiles_in(classroom_ids, trying)
     answered = _muted_periods(classroom_ids, since, now)
-    enrolled, snoozed = _enrolled_and_snoozed(_current_enrollments(classroom_ids), now)
+    enrolled, snoozed = _enrolled_and_snoozed(classroom_ids, now)
     away = {
         one: had.elsewhere for one, had in (recent or {}).items() if had.lesson_ends_ms == ends_ms.get(one)
     }
@@ -212,8 +211,10 @@ def room_policies(
     }
 
 
-def _current_enrollments(classroom_ids: Collection[uuid.UUID]) -> QuerySet[Enrollment]:
-    return Enrollment.objects.current().filter(classroom__in=classroom_ids)
+@compiled_once
+def _classroom_controls(*, classroom_ids: Parameter) -> QuerySet[Classroom]:
+    classrooms = Classroom.objects.filter(pk__in=classroom_ids.as_uuids()).order_by()
+    return classrooms.values_list("pk", "paused_until", "lesson_ends_at", "school__time_zone")
 
 
 def _lessons_elsewhere(
@@ -223,7 +224,8 @@ def _lessons_elsewhere(
     if not rosters:
         return {}
     lessons: dict[str, list[tuple[uuid.UUID, Interval]]] = {}
-    of_pupils = Enrollment.objects.filter(student_id__in=_current_enrollments(rosters).values("student_id"))
+    enrolled = Enrollment.objects.current().filter(classroom__in=rosters)
+    of_pupils = Enrollment.objects.filter(student_id__in=enrolled.values("student_id"))
     for classroom_id, begun_at, ends_at, learners in of_pupils.lessons(since, now):
         lesson = classroom_id, Interval(to_ms(begun_at), to_ms(ends_at))
         for student_id in learners:
@@ -235,15 +237,22 @@ def _lessons_elsewhere(
 
 
 def _enrolled_and_snoozed(
-    places: QuerySet[Enrollment], now: dt.datetime
+    classroom_ids: Collection[uuid.UUID], now: dt.datetime
 ) -> tuple[dict[uuid.UUID, frozenset[str]], dict[uuid.UUID, dict[str, int]]]:
-    """Return, by classroom, the enrolled students and the time (Unix ms) at which each current snooze ends.
+    """Return, by classroom, the enrolled students and the time (Unix ms) at which each current snooze ends."""
+    rows = _rosters(classroom_ids=list(classroom_ids), now=now)
+    enrolled = {one: frozenset(pupils) for one, pupils, _, _ in rows}
+    return enrolled, {one: dict(zip(who, map(to_ms, ends), strict=True)) for one, _, who, ends in rows if who}
 
-    The query runs every second, so it returns one row per classroom.
-    """
+
+@compiled_once
+def _rosters(*, classroom_ids: Parameter, now: Parameter) -> QuerySet[Enrollment]:
+    """The query runs every second, so it returns one row per classroom."""
     is_snoozed = Q(snoozed_until__gt=now)
-    rows = (
-        places.order_by()
+    return (
+        Enrollment.objects.current()
+        .filter(classroom__in=classroom_ids.as_uuids())
+        .order_by()
         .values_list("classroom_id")
         .annotate(
             pupils=ArrayAgg("student_id"),
@@ -251,8 +260,6 @@ def _enrolled_and_snoozed(
             ends=ArrayAgg("snoozed_until", filter=is_snoozed),
         )
     )
-    enrolled = {one: frozenset(pupils) for one, pupils, _, _ in rows}
-    return enrolled, {one: dict(zip(who, map(to_ms, ends), strict=True)) for one, _, who, ends in rows if who}
 
 
 def _muted_periods(
@@ -311,10 +318,19 @@ def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
     return frozenset(places.values_list("student_id", flat=True))
 
 
-def _active_for(classroom_ids: Collection[uuid.UUID]) -> QuerySet[DetectorProfile]:
-    """Return the active profiles of these classrooms, and those that apply to every classroom."""
-    return DetectorProfile.objects.filter(
-        Q(classroom__in=classroom_ids) | Q(classroom=None), state=ProfileState.ACTIVE
+@compiled_once
+def _active_for(*, classroom_ids: Parameter) -> QuerySet[DetectorProfile]:
+    return _active_among(DetectorProfile.objects.all(), classroom_ids)
+
+
+def _active_among(profiles: QuerySet[DetectorProfile], classroom_ids: Parameter) -> QuerySet[DetectorProfile]:
+    """Return the active `profiles` of these classrooms, and those that apply to every classroom.
+
+    With OR instead of a union, PostgreSQL would read the profiles of all classrooms.
+    """
+    active = profiles.filter(state=ProfileState.ACTIVE).order_by()
+    return active.filter(classroom__in=classroom_ids.as_uuids()).union(
+        active.filter(classroom=None), all=True
     )
 
 
@@ -330,7 +346,7 @@ def _profiles_in(
     classroom_ids: Collection[uuid.UUID], trying: DetectorProfile | None
 ) -> dict[uuid.UUID | None, Profiles]:
     """Return the profiles of each classroom that has its own, and under None those of all other classrooms."""
-    places = _by_scope([*_active_for(classroom_ids), *([trying] if trying else [])])
+    places = _by_scope([*_active_for(classroom_ids=list(classroom_ids)), *([trying] if trying else [])])
     own = {one: _cache_key_of(rows) for one, rows in places.items() if one}
     common = _cache_key_of(places.get(None, {}))
     return {one: _profiles_of(text, common) for one, text in (own | {None: "{}"}).items()}
@@ -444,14 +460,14 @@ def _profile_or_default(row: DetectorProfile | None) -> Profile:
 
 def effective_profile(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """Return the profile that applies to this classroom and app, or an unsaved one with the defaults."""
-    profiles = _by_scope(_active_for([classroom.pk] if classroom else []))
+    profiles = _by_scope(_active_for(classroom_ids=[classroom.pk] if classroom else []))
     own = profiles.get(classroom.pk, {}) if classroom else {}
     return _most_specific(own, profiles.get(None, {}), app_name) or DetectorProfile()
 
 
 def app_profiles_in(classroom: Classroom) -> tuple[tuple[str, ...], ByApp]:
     """Return the apps with a profile in this classroom, and what applies here to those with one for everybody."""
-    profiles = _by_scope(_active_for([classroom.pk]))
+    profiles = _by_scope(_active_for(classroom_ids=[classroom.pk]))
     own, common = profiles.get(classroom.pk, {}), profiles.get(None, {})
     applied = {app: row for app in sorted(common) if app and (row := _most_specific(own, common, app))}
     return tuple(sorted(own.keys() - {""})), applied
@@ -472,7 +488,7 @@ def parameters_to_inherit(
         return source.inherited_parameters
     if source and source.classroom_id is None and not source.app_name:
         return source.parameters
-    active = {row.classroom_id: row for row in _general_profiles(frozenset({classroom.pk}))}
+    active = {row.classroom_id: row for row in _general_profiles(classroom_ids=[classroom.pk])}
     return _inherited(active.get(classroom.pk), active.get(None))
 
 
@@ -482,13 +498,13 @@ def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, Detect
     Classrooms with neither are omitted.
     """
     keys = [classroom.pk for classroom in classrooms]
-    by_place = {row.classroom_id: row for row in _general_profiles(frozenset(keys))}
+    by_place = {row.classroom_id: row for row in _general_profiles(classroom_ids=keys)}
     return {key: found for key in keys if (found := by_place.get(key) or by_place.get(None)) is not None}
 
 
 @compiled_once
-def _general_profiles(classroom_ids: frozenset[uuid.UUID]) -> QuerySet[DetectorProfile]:
-    return _active_for(classroom_ids).filter(app_name="")
+def _general_profiles(*, classroom_ids: Parameter) -> QuerySet[DetectorProfile]:
+    return _active_among(DetectorProfile.objects.filter(app_name=""), classroom_ids)
 
 
 @lru_cache(maxsize=ZONES_KEPT)

@@ -1,4 +1,4 @@
-"""A cache of compiled querysets, for the small queries that open pages and sockets repeat every few seconds.
+"""A cache of compiled querysets, for the small queries that pages, sockets and workers repeat all the time.
 
 Building such a queryset and compiling it to SQL takes Django longer than running it, and holds the GIL throughout.
 Raw SQL would avoid that too, but would be a second copy of the access rules. The idea is that of SQLAlchemy's "baked
@@ -39,6 +39,10 @@ class Parameter(Expression):
         """Return the right-hand side of an `__in` lookup, for a value that is a list of UUIDs."""
         # The inner SELECT hides the list's length. PostgreSQL would otherwise plan each call with a short list anew.
         return RawSQL("SELECT unnest((SELECT %s::uuid[]))", [self])
+
+    def as_texts(self) -> RawSQL:
+        """Like `as_uuids`, for a list of strings."""
+        return RawSQL("SELECT unnest((SELECT %s::text[]))", [self])
 
 
 def compiled_once(build: Callable[..., QuerySet]) -> Callable[..., list[Any]]:

@@ -12,11 +12,22 @@ from usability_lessons import Lesson
 
 from tests.plans import execute, most_read
 from usability import services, snapshots
-from usability.ingest.rows import ids_received
-from usability.models import AlertStep, Classroom, DetectorProfile, TeacherDashboardAlert
-from usability.policies import room_policies
+from usability.detection import classroom
+from usability.ingest.rows import ids_received, rows_with_ids
+from usability.ingest.stream import observation_of
+from usability.models import (
+    AlertStep,
+    Classroom,
+    DetectorProfile,
+    Enrollment,
+    FrustrationEvent,
+    Student,
+    TeacherDashboardAlert,
+)
+from usability.policies import room_policies, to_ms
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
 from usability.selectors.watch import Baseline, poll_alerts, poll_seats
+from usability.worker import decisions
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -168,6 +179,34 @@ def test_repeated_policy_lookup_for_many_classes_skips_the_steps_of_old_alerts(r
     execute("ANALYZE teacher_dashboard_alerts, usability_alertstep")
 
     assert most_read("usability_alertstep", lambda: room_policies([one.pk for one in rooms], noon)) < 500
+
+
+@pytest.mark.parametrize("model", [FrustrationEvent, TeacherDashboardAlert, Enrollment])
+def test_writing_a_decision_reads_only_the_rows_that_it_concerns(room, noon, model):
+    lesson = Lesson(room, noon)
+    lesson.answers("p1", "++------", item="8")
+    row_ids = [row.id for row in lesson.rows]
+    lesson.store()
+    observations = map(observation_of, rows_with_ids(row_ids, at_oldest=noon))
+    _, decided = classroom.rebuild(str(room.pk), observations, now_ms=to_ms(lesson.at(120)))
+    pupils = Student.objects.bulk_create(
+        Student(student_id=f"other-{n}", school=room.school) for n in range(3_000)
+    )
+    Enrollment.objects.bulk_create(Enrollment(classroom=room, student=one) for one in pupils)
+    events = FrustrationEvent.objects.bulk_create(
+        FrustrationEvent(
+            classroom=room, student_id=one.student_id, event_type="accuracy", severity="low", detected_at=noon
+        )
+        for one in pupils
+    )
+    TeacherDashboardAlert.objects.bulk_create(
+        TeacherDashboardAlert(classroom=room, event=one, severity="info", seq=-n)
+        for n, one in enumerate(events, 1)
+    )
+    execute(f"ANALYZE {model._meta.db_table}")
+
+    assert most_read(model._meta.db_table, lambda: decisions.write({room.pk: decided}, now=noon)) < 100
+    assert FrustrationEvent.objects.filter(student_id="p1").exists()
 
 
 @pytest.mark.parametrize("classes", [1, 50])

@@ -9,7 +9,9 @@ from collections.abc import Collection, Iterable
 from operator import attrgetter
 
 from django.db import connection
+from django.db.models import QuerySet
 
+from gaia_site.database.compiled import Parameter, compiled_once
 from usability.detection.episodes import Episode
 from usability.models import FrustrationEvent, TeacherDashboardAlert
 
@@ -44,16 +46,10 @@ class DecidedRows:
     def __init__(
         self, *, episodes: Collection[Episode], events: Collection[uuid.UUID], alerts: Collection[uuid.UUID]
     ) -> None:
-        # Lock in one ordered statement to avoid deadlocks: the worker of a student's other classroom may want
-        # the same rows.
-        locked = FrustrationEvent.objects.select_for_update(no_key=True).order_by("pk")
-        self.events = {row.pk: row for row in locked.filter(pk__in=[*events, *_event_ids_to_lock(episodes)])}
+        self.events = {row.pk: row for row in _lock_events(ids=[*events, *_event_ids_to_lock(episodes)])}
         self._open = {_kind_of(row): row for row in self.events.values() if row.is_open}
         # Lock the alerts after their events, because retention holds an event while it unlinks its alerts.
-        self.alerts = {
-            row.pk: row
-            for row in TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=alerts)
-        }
+        self.alerts = {row.pk: row for row in _lock_alerts(ids=list(alerts))}
         self._urgency_before = {key: _urgency_fields(row) for key, row in self.alerts.items()}
         self._changed_events: set[uuid.UUID] = set()
         self._changed_alerts: set[uuid.UUID] = set()
@@ -131,17 +127,35 @@ class DecidedRows:
             )
 
 
+@compiled_once
+def _lock_events(*, ids: Parameter) -> QuerySet[FrustrationEvent]:
+    """Lock in one ordered statement, because the worker of a student's other classroom may want the same rows."""
+    return (
+        FrustrationEvent.objects.select_for_update(no_key=True).filter(pk__in=ids.as_uuids()).order_by("pk")
+    )
+
+
+@compiled_once
+def _lock_alerts(*, ids: Parameter) -> QuerySet[TeacherDashboardAlert]:
+    return TeacherDashboardAlert.objects.select_for_update(no_key=True).filter(pk__in=ids.as_uuids())
+
+
+@compiled_once
+def _ongoing_events(*, ids: Parameter, student_ids: Parameter) -> QuerySet[FrustrationEvent]:
+    """Return the id and kind of those events among `ids` that have not ended, and of the students' open events."""
+    events = FrustrationEvent.objects.order_by().values_list("pk", "student_id", "app_name", "event_type")
+    named = events.filter(pk__in=ids.as_uuids(), ended_at=None)
+    return named.union(events.open().filter(student_id__in=student_ids.as_texts()), all=True)
+
+
 def _event_ids_to_lock(episodes: Collection[Episode]) -> list[uuid.UUID]:
     named = {
         uuid.UUID(episode.id): (episode.student_id, episode.app_name, str(episode.family))
         for episode in episodes
     }
-    open_events = FrustrationEvent.objects.open().filter(
-        student_id__in={episode.student_id for episode in episodes}
-    )
     # An event that has ended may open again, so it counts as new.
-    rows = FrustrationEvent.objects.filter(pk__in=named, ended_at=None) | open_events
-    stored = {row[0]: row[1:] for row in rows.values_list("pk", "student_id", "app_name", "event_type")}
+    rows = _ongoing_events(ids=list(named), student_ids=list({episode.student_id for episode in episodes}))
+    stored = {row[0]: row[1:] for row in rows}
     new_kinds = {kind for key, kind in named.items() if key not in stored}
     return [*named, *(key for key, kind in stored.items() if kind in new_kinds)]
 

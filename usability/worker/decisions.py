@@ -25,6 +25,7 @@ from django.db import DataError, IntegrityError, connection, transaction
 from msgspec.structs import replace
 from prometheus_client import Counter, Histogram
 
+from gaia_site.database.compiled import Parameter, compiled_once
 from usability.detection.classroom import (
     AppHealth,
     ClassroomState,
@@ -52,6 +53,8 @@ from usability.worker.decided_rows import DecidedRows
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
+
+    from django.db.models import QuerySet
 
     from usability.detection.class_stuck import ClassCard
     from usability.detection.episodes import Episode
@@ -252,7 +255,13 @@ def _enrollments_of(decisions: Sequence[WritableDecision]) -> set[tuple[uuid.UUI
     """Return the current (classroom, student) enrollments of the students that the decisions are about."""
     wanted = {student_id for decision in decisions if (student_id := _student_of(decision)) is not None}
     wanted.update(*(decision.card.students for decision in decisions if isinstance(decision, ClassDecision)))
-    return set(Enrollment.objects.current().filter(student_id__in=wanted).values_list("classroom", "student"))
+    return set(_current_enrollments(student_ids=list(wanted)))
+
+
+@compiled_once
+def _current_enrollments(*, student_ids: Parameter) -> QuerySet[Enrollment]:
+    enrollments = Enrollment.objects.current().filter(student_id__in=student_ids.as_texts())
+    return enrollments.order_by().values_list("classroom", "student")
 
 
 def _may_be_written(
