@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import itertools
 import math
+import uuid
 from unittest.mock import Mock
 
 import pytest
@@ -33,6 +34,7 @@ from usability.models import (
     DetectionWorker,
     FrustrationEvent,
     RoomCheckpoint,
+    School,
     StreamPartition,
     Student,
     TeacherDashboardAlert,
@@ -40,6 +42,7 @@ from usability.models import (
 )
 from usability.policies import to_ms
 from usability.selectors.live import is_detection_halted
+from usability.stream_partition import PARTITIONS, partition_of
 from usability.worker import ownership
 from usability.worker.loop import Worker
 
@@ -813,8 +816,6 @@ def test_alert_over_budget_is_listed_without_interrupting(room, alice):
 
 
 def test_two_workers_share_the_partitions_and_take_over_from_each_other(room):
-    from usability.stream_partition import PARTITIONS
-
     clock = Clock(timezone.now())
     one, two = worker_at(clock, "one"), worker_at(clock, "two")
     for _ in range(4):
@@ -828,6 +829,36 @@ def test_two_workers_share_the_partitions_and_take_over_from_each_other(room):
 
     assert shared == (PARTITIONS // 2, PARTITIONS // 2, set())
     assert len(one.held) == PARTITIONS
+
+
+def class_in_partition(school: School, partition: int) -> Classroom:
+    """Create a class in this partition, with one student who has the name of the class."""
+    ids = (uuid.UUID(int=number) for number in itertools.count())
+    pk = next(one for one in ids if partition_of(classroom_id=str(one), student_id="") == partition)
+    classroom = Classroom.objects.create(pk=pk, school=school, name=f"in-{partition}")
+    classroom.enrollments.create(student=Student.objects.create(student_id=classroom.name, school=school))
+    return classroom
+
+
+def test_worker_checkpoints_the_classes_that_it_hands_over_to_a_newcomer(db):
+    """The newcomer then has nothing to replay."""
+    school, begin = School.objects.create(name="Oak Road School"), begin_of_lesson()
+    kept, handed_over = lessons = [
+        Lesson(class_in_partition(school, number), begin) for number in (0, PARTITIONS - 1)
+    ]
+    rows = [lesson.does(3, lesson.classroom.name, "keypress") for lesson in lessons]
+    clock = Clock(begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, kept.at(10), before_step=arriving(rows))
+    last_state = worker.rooms[handed_over.classroom.pk].state
+    ownership.renew("newcomer", (), now=clock.now)
+
+    run_until(worker, clock, kept.at(12), step_s=2)
+
+    assert list(worker.rooms) == [kept.classroom.pk]
+    saved = RoomCheckpoint.objects.values_list("classroom", "clock_ms")
+    assert list(saved) == [(handed_over.classroom.pk, last_state.clock_ms)]
+    assert len(ownership.renew("newcomer", (), now=clock.now)) == PARTITIONS // 2
 
 
 def test_worker_stops_reading_the_stream_of_a_partition_that_it_has_released(room, own_redis, caplog):

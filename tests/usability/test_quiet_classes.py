@@ -132,6 +132,18 @@ def test_new_worker_sets_up_active_classes_first_when_a_few_rooms_outlast_a_step
     assert list(worker.rooms) == [room.pk]
 
 
+def test_takeover_looks_for_active_classes_only_every_few_seconds(room, lesson, monkeypatch):
+    Classroom.objects.bulk_create(Classroom(school=room.school, name=f"quiet {n}") for n in range(10))
+    scan = Mock(wraps=workers.classrooms_with_metrics)
+    monkeypatch.setattr(workers, "classrooms_with_metrics", scan)
+    monkeypatch.setattr(workers, "SET_UP_ROOMS", 1)
+    clock = Clock(lesson.begin)
+
+    run_until(worker_at(clock), clock, lesson.at(workers.ACTIVITY_EVERY_S + 3), step_s=1)
+
+    assert scan.call_count == 2
+
+
 def test_setting_up_a_room_takes_two_statements(room, other_room, lesson):
     def statements_of_first_step() -> int:
         worker = worker_at(Clock(lesson.begin))

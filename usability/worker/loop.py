@@ -55,7 +55,7 @@ from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped
 from usability.worker.stored_stream import DELIVERED_WITHIN, StoredStream
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Mapping
+    from collections.abc import Callable, Iterable, Iterator, Mapping
     from concurrent.futures import Executor
 
 
@@ -90,6 +90,8 @@ SET_UP_ROOMS = 100
 # A classroom counts as being in a lesson for this long after it last sent a metric. This is longer than a
 # takeover.
 IN_A_LESSON = dt.timedelta(seconds=15)
+# How often a takeover finds those classrooms anew. It takes a scan of everybody's metrics of that period.
+ACTIVITY_EVERY_S = 5.0
 # How long to wait before rebuilding a room whose fold raised an exception.
 BROKEN_BACKOFF_S = 30.0
 # A worker that cannot read the tables claims no partitions for this long. Each attempt takes rooms away from
@@ -157,6 +159,7 @@ class Worker:
         self.held: dict[int, Lease] = {}
         self.rooms: dict[uuid.UUID, Room] = {}
         self._to_set_up: dict[uuid.UUID, float] = {}
+        self._in_a_lesson: set[uuid.UUID] = set()
         self._clock = clock
         self._monotonic_s = monotonic_s
         self._block_ms = block_ms
@@ -169,6 +172,7 @@ class Worker:
         self._policy_reads = _Timer(monotonic_s)
         self._watermarks = _Timer(monotonic_s)
         self._saves = _Timer(monotonic_s)
+        self._activity_reads = _Timer(monotonic_s)
         self._read_s = monotonic_s()
 
     def step(self) -> bool:
@@ -205,10 +209,7 @@ class Worker:
 
     def stop(self) -> None:
         """Checkpoint the rooms and release all partitions. A room that already has a new owner is skipped."""
-        changed = self._changed_rooms()
-        for partition in {room.partition for room in changed}:
-            with contextlib.suppress(Fenced):
-                self._save([room for room in changed if room.partition == partition])
+        self._save_for_successor(self.held.keys())
         ownership.release(self.name)
         self.forget()
         self._stream.close()
@@ -255,6 +256,9 @@ class Worker:
 
     def _renew(self, now: dt.datetime) -> None:
         held = ownership.renew(self.name, self.held.keys(), now=now)
+        if surplus := {number for number, lease in held.items() if lease.is_surplus}:
+            self._save_for_successor(surplus)
+            held = ownership.renew(self.name, held.keys() - surplus, now=now)
         gained = [lease for number, lease in held.items() if self._epoch(number) != lease.epoch]
         kept = {number: lease for number, lease in held.items() if self._epoch(number) == lease.epoch}
         archived_by_id = dict(Classroom.objects.order_by().values_list("pk", "is_archived"))
@@ -294,7 +298,7 @@ class Worker:
         if not due or waiting_count(self.rooms.values()) >= limits.WAITING_MAX:
             return
         if len(due) > 1:
-            due = _by_urgency(due, now)[:SET_UP_ROOMS]
+            due = self._by_urgency(due, now)[:SET_UP_ROOMS]
         policies = room_policies(due, now)
         ends_s = self._monotonic_s() + SET_UP_S
         most_rows = min(limits.WAITING_MAX, waiting_count(self.rooms.values()) + limits.SET_UP_ROWS)
@@ -306,6 +310,14 @@ class Worker:
                 lease = self.held.get(_partition(classroom_id))
                 if lease is not None and classroom_id in policies:
                     self._set_up_room(classroom_id, lease, policies[classroom_id], now)
+
+    def _by_urgency(self, classroom_ids: list[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
+        """Sort classrooms: first those with a help request that has no card yet, then those that are in a lesson."""
+        hands = HelpRequest.objects.filter(alert=None, done_at=None, requested_at__gte=now - HELP_RUNS_OUT)
+        with_hands = set(hands.values_list("classroom", flat=True).distinct())
+        if self._activity_reads.fires(ACTIVITY_EVERY_S):
+            self._in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
+        return sorted(classroom_ids, key=lambda one: (one not in with_hands, one not in self._in_a_lesson))
 
     def _set_up_room(
         self,
@@ -505,6 +517,13 @@ class Worker:
         next_rooms = changed[: math.ceil(len(changed) * share)]
         self._save([room for room in next_rooms if room.checkpoint_due_s <= at_s])
 
+    def _save_for_successor(self, partitions: Iterable[int]) -> None:
+        """Checkpoint the changed rooms of partitions that are about to be released, skipping any that is lost."""
+        changed = self._changed_rooms()
+        for partition in partitions:
+            with contextlib.suppress(Fenced):
+                self._save([room for room in changed if room.partition == partition])
+
     def _save(self, rooms: list[Room]) -> None:
         if not rooms:
             return
@@ -524,14 +543,6 @@ class Worker:
         ROOMS.set(len(self.rooms))
         WAITING.set(waiting_count(self.rooms.values()))
         DetectionWorker.objects.filter(name=self.name).update(backlog_s=backlog_s)
-
-
-def _by_urgency(classroom_ids: list[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
-    """Sort classrooms: first those with a help request that has no card yet, then those that are in a lesson."""
-    hands = HelpRequest.objects.filter(alert=None, done_at=None, requested_at__gte=now - HELP_RUNS_OUT)
-    with_hands = set(hands.values_list("classroom", flat=True).distinct())
-    in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
-    return sorted(classroom_ids, key=lambda one: (one not in with_hands, one not in in_a_lesson))
 
 
 def _skip_idle(rooms: list[Room], until_ms: int) -> list[Room]:

@@ -3,15 +3,16 @@
 A worker takes a partition with one UPDATE, which requires that the previous lease has expired and increments
 the epoch. Every detection transaction locks the rows of its partitions and writes nothing unless owner and
 epoch are unchanged, so a worker that was paused and wakes up later can do no harm. Each worker also renews a
-liveness row. From the number of those rows, a worker computes its fair share of the partitions and releases
-any excess.
+liveness row. From the number of those rows, a worker computes its fair share of the partitions, and hands
+over any surplus.
 """
 
 from __future__ import annotations
 
 import datetime as dt
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import connection, transaction
@@ -42,28 +43,34 @@ class Fenced(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """An owned partition, with its epoch and its watermark when the lease was taken or renewed."""
+    """An owned partition, with its epoch and its watermark when the lease was taken or renewed.
+
+    `is_surplus` means that it is beyond the worker's share.
+    """
 
     partition: int
     epoch: int
     watermark: dt.datetime | None
+    is_surplus: bool = False
 
 
 def renew(name: str, held: Collection[int], *, now: dt.datetime) -> dict[int, Lease]:
     """Renew the worker's leases on `held`, take free partitions up to its share, and return all that it now owns.
 
-    Partitions beyond its share are released, highest number first. Leases expire by PostgreSQL's clock,
-    because the workers' clocks may disagree.
+    Its partitions that are not in `held` are released. Those beyond its share, highest number first, are only
+    marked as surplus, so that it can save their classrooms before it leaves them out. Leases expire by
+    PostgreSQL's clock, because the workers' clocks may disagree.
     """
     with _transaction():
         _ensure_partition_rows()
         _renew_liveness(name, now)
         _release_disconnected()
         share = _fair_share()
-        kept = _renew_leases(name, sorted(held)[:share])
+        kept = sorted(_renew_leases(name, list(held)), key=attrgetter("partition"))
         _release_others(name, keep=[lease.partition for lease in kept])
         taken = _acquire_leases(name, share - len(kept))
-    return {lease.partition: lease for lease in (*kept, *taken)}
+    surplus = (replace(lease, is_surplus=True) for lease in kept[share:])
+    return {lease.partition: lease for lease in (*kept[:share], *surplus, *taken)}
 
 
 def release(name: str) -> None:
