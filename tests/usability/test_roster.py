@@ -752,7 +752,7 @@ def test_file_that_gives_a_students_sourced_id_to_his_twin_is_refused(run: Any, 
     ("before", "after"),
     [
         (["u1,Amara,Obi,S-1"], ["u1,Zara,Quist,S-2"]),
-        (["u1,Amara,Obi,", "u2,Zara,Quist,"], ["u1,Zara,Quist,", "u2,Amara,Obi,"]),
+        (["u1,Amara,Obi,", "u2,Zara,Quist,"], ["u1,Zara,Quist,"]),
         (["u1,Amara,Obi,S-1", "u2,Zara,Obi,S-2"], ["u1,Zara,Obi,S-2"]),
         (["u1,Muhammad,Khan,S-1", "u2,Muhammad Ali,Khan,S-2"], ["u1,Muhammad Ali,Khan,S-2"]),
     ],
@@ -765,6 +765,79 @@ def test_file_that_reassigns_a_sourced_id_is_refused_although_no_line_has_its_ow
 
     with pytest.raises(CommandError, match=r"line 2.*previously belonged to a pupil with another name"):
         run(zipped(twins(*after)))
+
+
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        (["u1,Amara,Obi,", "u2,Zara,Obi,"], ["u1,Zara,Obi,", "u2,Amara,Obi,"]),
+        (["u1,Amara,Obi,"], ["u1,Zara,Obi,", "u2,Amara,Obi,"]),
+        (["u1,Amara,Obi,S-1"], ["u1,Amara,Quist,S-2", "u2,Amara,Obi,S-3"]),
+        (["u1,Amara,Obi,u1", "u2,Zara,Quist,u2"], ["u1,Zara,Quist,u1", "u2,Amara,Obi,u2"]),
+    ],
+    ids=["sisters without ids", "a new sister", "a new identifier too", "the sourcedId as identifier"],
+)
+def test_file_that_moves_a_students_name_to_another_sourced_id_is_refused(
+    run: Any, before: list[str], after: list[str]
+) -> None:
+    run(zipped(twins(*before)))
+
+    with pytest.raises(CommandError, match=r"line 2.*previously belonged to the pupil on line 3"):
+        run(zipped(twins(*after)))
+
+
+def test_file_that_swaps_the_sourced_ids_of_a_student_and_her_sister_who_has_left_is_refused(
+    run: Any,
+) -> None:
+    run(zipped(twins("u1,Amara,Obi,", "u2,Zara,Obi,")))
+    files = twins("u1,Zara,Obi,")
+    files["users"] = files["users"].replace("username", "username,role") + ",\nu2,Amara,Obi,,false,,student"
+
+    with pytest.raises(CommandError, match=r"line 2.*previously belonged to the pupil on line 3"):
+        run(zipped(files))
+
+
+def test_anonymous_record_may_get_its_name_back_while_another_is_made_anonymous(run: Any) -> None:
+    run(zipped(edited("users", "Amara,Obi", "Former,Pupil")))
+    users = BULK["users"].replace("true,x12,Bartek,Wolski", "false,,Former,Pupil")
+
+    run(zipped(without("enrollments", "e2") | {"users": users}))
+
+    assert Student.objects.get(student_id="S-001").display_name == "Amara Obi"
+
+
+def test_student_may_be_renamed_although_a_namesake_keeps_the_name(run: Any) -> None:
+    run(zipped(twins("u1,Amara,Obi,", "u2,Amara,Obi,")))
+
+    told = run(zipped(twins("u1,Amara,Quist,", "u2,Amara,Obi,")))
+
+    assert len(told["pupils"]["changed"]) == 1
+
+
+def test_student_may_be_renamed_although_a_namesake_joins_another_school(run: Any) -> None:
+    run(zipped(BULK))
+    files = {
+        "orgs": BULK["orgs"] + "o2,,,Hill School,school\n",
+        "users": BULK["users"].replace("Amara,Obi", "Amara,Quist") + "u7,,,true,x17,Amara,Obi,S-007,o2\n",
+        "roles": BULK["roles"] + "r7,,,u7,primary,student,o2\n",
+    }
+
+    run(zipped(BULK | files))
+
+    assert Student.objects.get(student_id="S-001").display_name == "Amara Quist"
+
+
+def test_namesake_of_a_leaver_whose_record_is_anonymous_may_join(run: Any) -> None:
+    run(zipped(BULK))
+    users = BULK["users"].replace("true,x11,Amara,Obi,S-001", "false,,Former,Pupil,")
+    files = {
+        "users": users + "u7,,,true,x17,Amara,Obi,S-007,o1\n",
+        "enrollments": BULK["enrollments"].replace("u1,", "u7,"),
+    }
+
+    run(zipped(BULK | files))
+
+    assert ("c1", "S-007") in places()
 
 
 @pytest.mark.parametrize("record", ["u1,Zara,Quist,S-1", "u1,Amara,Quist,S-2", "u1,Zara,Obi,", "u1,,,"])

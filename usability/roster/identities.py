@@ -124,30 +124,46 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
     ]
     rostered = Student.objects.exclude(sourced_id=None).values_list("student_id", "display_name")
     names = dict(rostered.filter(student_id__any={one for user, _ in renamed for one in all_ids_of(user)}))
+    newcomers = [user for user in pupils if user.sourced_id not in known and user.sourced_id not in leavers]
+    newly_named = defaultdict(list)
+    for user in [user for user, _ in renamed] + newcomers:
+        newly_named[name_of(user)].append(user)
     issues = []
     for user, stored in renamed:
         name, others = stored.display_name, holders[stored.student_id]
-        if user in others:
-            # A student who has returned shares the id with their old record. If this user's name is close too,
-            # only the exact name shows that another is meant.
-            owners = [
-                other
-                for other in others
-                if other.sourced_id not in leavers
-                and (name_of(other) == name or (is_named(other, name) and not is_named(user, name)))
-            ]
-        else:
-            owners = [other for other in others if name_of(other) and matches_name(other, name)]
         # A school system may have made a leaver's line anonymous.
-        if owners or (
-            user not in others and user.sourced_id not in leavers and _is_stranger(user, name, names)
-        ):
+        has_left = user.sourced_id in leavers
+        owners = _owners_among(others, user, name, leavers)
+        if not has_left:
+            # Among all the newcomers of a district, a namesake would too often be a coincidence. A leaver may
+            # have the anonymous name that was stored for a student who is now back with the same pseudonym.
+            owners += [
+                other
+                for other in newly_named[name]
+                if (other.sourced_id in known or other.orgs == user.orgs)
+                and (other.sourced_id not in leavers or user not in others)
+            ]
+        if owners or (user not in others and not has_left and _is_stranger(user, name, names)):
             whose = f"the pupil on line {owners[0].line}" if owners else "a pupil with another name"
             issues.append(
                 Issue("users.csv", user.line, "sourcedId", _REASSIGNED.format(whose, stored.student_id))
             )
     if issues:
         raise RosterError(issues)
+
+
+def _owners_among(holders: list[User], user: User, name: str, leavers: set[str]) -> list[User]:
+    """Return those holders of a stored student's pseudonym who fit the stored `name`, rather than `user`."""
+    if user not in holders:
+        return [other for other in holders if name_of(other) and matches_name(other, name)]
+    # A student who has returned shares the id with their old record. If this user's name is close too, only the
+    # exact name shows that another is meant.
+    return [
+        other
+        for other in holders
+        if other.sourced_id not in leavers
+        and (name_of(other) == name or (is_named(other, name) and not is_named(user, name)))
+    ]
 
 
 def _is_stranger(user: User, name: str, names: dict[str, str]) -> bool:
