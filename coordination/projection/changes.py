@@ -341,11 +341,13 @@ def _started(changes: Changes, event: e.TaskStarted, recorded: Recorded) -> None
 
 
 def _task_renewed(changes: Changes, event: e.TaskRenewed, recorded: Recorded) -> None:
-    """Set the holder and a claimed status too, in case `release_expired_claims` has reset the row."""
+    """Set the claim's status, holder and start too, in case `release_expired_claims` has reset the row."""
+    unwritten = changes.tasks.get(event.task_id, {})
     changes.task(
         event.task_id,
-        status=changes.tasks.get(event.task_id, {}).get("status"),
+        status=unwritten.get("status"),
         claimed_by_id=event.session_name,
+        claimed_at=unwritten.get("claimed_at"),
         claim_expires_at=_wall_clock_ms(recorded, event.expires_ms),
         progress=float(min(100, max(0, event.percent))),
         progress_note=text(event.note, 255),

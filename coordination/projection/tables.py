@@ -123,7 +123,13 @@ TASKS = Table(
             "text", "coalesce(v.status, CASE t.status WHEN 'in_progress' THEN t.status ELSE 'assigned' END)"
         ),
         "claimed_by_id": _session("claimed_by_id"),
-        "claimed_at": _timestamp("claimed_at"),
+        # None with a holder means "as granted": a renewal does not say when, and the row may have been reset.
+        "claimed_at": Column(
+            "float8",
+            "CASE WHEN v.claimed_by_id IS NOT NULL THEN coalesce(to_timestamp(v.claimed_at / 1000.0), t.claimed_at,"
+            " (SELECT a.started_at FROM coordination_taskattempt AS a"
+            " WHERE a.task_id = t.id AND a.claim_token = t.claim_token)) END",
+        ),
         "claim_expires_at": _timestamp("claim_expires_at"),
         "claim_token": _plain("bigint", "claim_token"),
         "run_after": _timestamp("run_after"),

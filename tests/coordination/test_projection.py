@@ -344,6 +344,23 @@ def test_renewal_restores_a_live_claim_that_was_released_in_the_rows_alone():
     assert (row.status, row.claimed_by.session_name, row.claim_expires_at) == ("assigned", "ann", expires_at)
 
 
+@pytest.mark.parametrize("is_released", [True, False])
+def test_renewed_claim_shows_when_it_was_granted(is_released):
+    base_rows()
+    history = History()
+    token = claim_of_new_task(history)
+    project(history.events, US)
+    claimed = DistributedTask.objects.get(pk=TASKS[0])
+    if is_released:
+        DistributedTask.objects.release_expired_claims(claimed.claim_expires_at, grace_s=0)
+    history.tick(1_000)
+    history.submit(TaskRenew(task_id=TASKS[0], claim_token=token))
+
+    project(history.events, US)
+
+    assert DistributedTask.objects.get(pk=TASKS[0]).claimed_at == claimed.claimed_at
+
+
 def test_claim_that_a_renewal_restored_is_queued_again_if_the_cluster_is_lost():
     base_rows()
     old, new = History(), History()
