@@ -8,6 +8,7 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -50,6 +51,10 @@ class Refused(Exception):
     """The API answered with an error; its status and body are in the message."""
 
 
+class NotFound(Refused):
+    """The API answered 404."""
+
+
 class Api:
     """A client for this site's public API, with one key."""
 
@@ -72,7 +77,8 @@ class Api:
         headers = self._headers | ({"Idempotency-Key": idempotency_key} if idempotency_key else {})
         answer = self._pool.request(method, self._url + path, json=body, headers=headers)
         if answer.status >= 400:
-            raise Refused(f"{path}: {answer.status} {answer.data[:300]!r}")
+            error = NotFound if answer.status == 404 else Refused
+            raise error(f"{path}: {answer.status} {answer.data[:300]!r}")
         return answer.json()
 
 
@@ -185,12 +191,13 @@ def start_agents(content: dict[str, Any], supervisor: Supervisor, environment: d
 def _end_old_sessions(api: Api) -> None:
     """End the sessions that hold the agents' names, as those in a restored backup do.
 
-    An agent exits if its name is taken at its start. The demo's sessions are among the oldest, so one page of
-    the list is enough.
+    An agent exits if its name is taken at its start.
     """
-    for session in api.request("GET", "sessions?consistency=linearizable")["results"]:
-        if session["session_name"].startswith(SESSION_PREFIX) and session["status"] != "offline":
-            api.request("DELETE", f"sessions/{session['session_name']}")
+    for number in range(1, AGENTS + 1):
+        path = f"sessions/{SESSION_PREFIX}{number}"
+        with suppress(NotFound):
+            if api.request("GET", f"{path}?consistency=linearizable")["status"] != "offline":
+                api.request("DELETE", path)
 
 
 def run(

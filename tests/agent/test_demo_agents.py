@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from gaia_site.demo import load
@@ -36,6 +38,23 @@ def test_demo_agent_starts_although_a_restored_lease_holds_its_name(site, first_
     site.session("demo/agent-1")  # As after a restore, no state file has this lease's token.
 
     assert first_line().startswith("gaia-agent: registered ")
+
+
+def test_demo_finds_its_session_behind_a_page_of_older_ones(site, first_line):
+    for number in range(100):
+        site.session(f"older-{number}")
+    site.session("demo/agent-1")
+
+    assert first_line().startswith("gaia-agent: registered ")
+
+
+def test_demo_ends_an_old_session_although_an_earlier_agent_has_none(site, monkeypatch):
+    monkeypatch.setattr(load, "AGENTS", 2)
+    site.session("demo/agent-2")
+
+    load.start_agents({"url": site.url, "keys": site.secrets}, SimpleNamespace(start=lambda _: None), {})
+
+    assert site.agent("GET", "sessions/demo/agent-2?consistency=linearizable").json()["status"] == "offline"
 
 
 def test_demo_leaves_other_sessions_alone(site, first_line):
