@@ -10,11 +10,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 import structlog
 import urllib3
 
+from coordination.agent.gaia_agent import StateFile
 from gaia_site.demo.run_task import ROOT, TASK_TYPES
 from gaia_site.demo.setting import APP_NAME
 from gaia_site.demo.workload import LessonPlan, lesson_plans
@@ -180,21 +182,27 @@ def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Pa
 def start_agents(content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str]) -> None:
     """Start the agents under `supervisor`. `content` is the content of demo.json."""
     url, keys = content["url"], content["keys"]
+    names, folder = (
+        [f"{SESSION_PREFIX}{n}" for n in range(1, AGENTS + 1)],
+        Path(environment["GAIA_STATE_DIR"]),
+    )
+    # The others belong to a demo that is still running.
+    unused = [name for name in names if not StateFile(folder, url, name).is_kept_alive]
     try:
-        _end_old_sessions(Api(url, keys["admin"]))
+        _end_old_sessions(Api(url, keys["admin"]), unused)
     except (Refused, urllib3.exceptions.HTTPError) as error:
         log.warning("demo_sessions_not_ended", reason=str(error)[:300])
     for number in range(1, AGENTS + 1):
         supervisor.start(agent(number, url=url, key=keys["agent"], environment=environment))
 
 
-def _end_old_sessions(api: Api) -> None:
-    """End the sessions that hold the agents' names, as those in a restored backup do.
+def _end_old_sessions(api: Api, names: list[str]) -> None:
+    """End the sessions that hold these names, as those in a restored backup do.
 
     An agent exits if its name is taken at its start.
     """
-    for number in range(1, AGENTS + 1):
-        path = f"sessions/{SESSION_PREFIX}{number}"
+    for name in names:
+        path = f"sessions/{name}"
         with suppress(NotFound):
             if api.request("GET", f"{path}?consistency=linearizable")["status"] != "offline":
                 api.request("DELETE", path)

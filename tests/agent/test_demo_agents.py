@@ -48,13 +48,23 @@ def test_demo_finds_its_session_behind_a_page_of_older_ones(site, first_line):
     assert first_line().startswith("gaia-agent: registered ")
 
 
-def test_demo_ends_an_old_session_although_an_earlier_agent_has_none(site, monkeypatch):
-    monkeypatch.setattr(load, "AGENTS", 2)
+def status_after_another_start(site, folder, session_name):
+    """Prepare the start of the demo's agents without running them, and return the status of a session."""
+    content, supervisor = {"url": site.url, "keys": site.secrets}, SimpleNamespace(start=lambda _: None)
+    load.start_agents(content, supervisor, {"GAIA_STATE_DIR": str(folder)})
+    return site.agent("GET", f"sessions/{session_name}?consistency=linearizable").json()["status"]
+
+
+def test_demo_ends_an_old_session_although_an_earlier_agent_has_none(site, tmp_path):
     site.session("demo/agent-2")
 
-    load.start_agents({"url": site.url, "keys": site.secrets}, SimpleNamespace(start=lambda _: None), {})
+    assert status_after_another_start(site, tmp_path, "demo/agent-2") == "offline"
 
-    assert site.agent("GET", "sessions/demo/agent-2?consistency=linearizable").json()["status"] == "offline"
+
+def test_second_demo_leaves_the_agents_of_a_running_one_alone(site, tmp_path, first_line):
+    first_line()
+
+    assert status_after_another_start(site, tmp_path, "demo/agent-1") != "offline"
 
 
 def test_demo_leaves_other_sessions_alone(site, first_line):
