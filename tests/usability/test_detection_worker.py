@@ -840,25 +840,39 @@ def class_in_partition(school: School, partition: int) -> Classroom:
     return classroom
 
 
+def worker_joined_by_a_newcomer() -> tuple[Worker, Clock, Classroom, Classroom]:
+    """Return a worker that has folded a metric of two classes: one that it will keep, and one beyond its share."""
+    school, clock = School.objects.create(name="Oak Road School"), Clock(begin_of_lesson())
+    kept, surplus = classrooms = [class_in_partition(school, number) for number in (0, PARTITIONS - 1)]
+    rows = [Lesson(one, clock.now).does(3, one.name, "keypress") for one in classrooms]
+    worker = worker_at(clock)
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=10), before_step=arriving(rows))
+    ownership.renew("newcomer", (), now=clock.now)
+    return worker, clock, kept, surplus
+
+
 def test_worker_checkpoints_the_classes_that_it_hands_over_to_a_newcomer(db):
     """The newcomer then has nothing to replay."""
-    school, begin = School.objects.create(name="Oak Road School"), begin_of_lesson()
-    kept, handed_over = lessons = [
-        Lesson(class_in_partition(school, number), begin) for number in (0, PARTITIONS - 1)
-    ]
-    rows = [lesson.does(3, lesson.classroom.name, "keypress") for lesson in lessons]
-    clock = Clock(begin)
-    worker = worker_at(clock)
-    run_until(worker, clock, kept.at(10), before_step=arriving(rows))
-    last_state = worker.rooms[handed_over.classroom.pk].state
-    ownership.renew("newcomer", (), now=clock.now)
+    worker, clock, kept, surplus = worker_joined_by_a_newcomer()
+    last_state = worker.rooms[surplus.pk].state
 
-    run_until(worker, clock, kept.at(12), step_s=2)
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=2), step_s=2)
 
-    assert list(worker.rooms) == [kept.classroom.pk]
+    assert list(worker.rooms) == [kept.pk]
     saved = RoomCheckpoint.objects.values_list("classroom", "clock_ms")
-    assert list(saved) == [(handed_over.classroom.pk, last_state.clock_ms)]
+    assert list(saved) == [(surplus.pk, last_state.clock_ms)]
     assert len(ownership.renew("newcomer", (), now=clock.now)) == PARTITIONS // 2
+
+
+def test_class_deleted_just_before_a_handover_does_not_cost_the_worker_its_other_classes(committed):
+    worker, clock, kept, surplus = worker_joined_by_a_newcomer()
+    kept_room = worker.rooms[kept.pk]
+    surplus.enrollments.all().delete()
+    surplus.delete()
+
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=2), step_s=2)
+
+    assert list(worker.rooms.values()) == [kept_room]
 
 
 def test_worker_stops_reading_the_stream_of_a_partition_that_it_has_released(room, own_redis, caplog):

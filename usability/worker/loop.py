@@ -37,7 +37,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import Error as DatabaseError
-from django.db import ProgrammingError
+from django.db import IntegrityError, ProgrammingError
 from msgspec.structs import replace
 from prometheus_client import Counter, Gauge, Histogram
 
@@ -518,10 +518,13 @@ class Worker:
         self._save([room for room in next_rooms if room.checkpoint_due_s <= at_s])
 
     def _save_for_successor(self, partitions: Iterable[int]) -> None:
-        """Checkpoint the changed rooms of partitions that are about to be released, skipping any that is lost."""
+        """Checkpoint the changed rooms of partitions that are about to be released.
+
+        A partition is skipped if it has another owner already, or if one of its classrooms has just been deleted.
+        """
         changed = self._changed_rooms()
         for partition in partitions:
-            with contextlib.suppress(Fenced):
+            with contextlib.suppress(Fenced, IntegrityError):
                 self._save([room for room in changed if room.partition == partition])
 
     def _save(self, rooms: list[Room]) -> None:
