@@ -84,8 +84,8 @@ def test_presence_reads_a_bounded_part_of_a_students_own_flood(noon, metric_type
     assert most_read("usability_metrics", ask) < 3 * ROWS_A_PUPIL
 
 
-@pytest.mark.parametrize(("series_max", "statements"), [(100, 1), (99, 2)])
-def test_sweep_does_not_compare_each_row_with_every_class(room, noon, series_max, statements):
+@pytest.mark.parametrize(("plausible", "statements"), [(100, 1), (99, 2)])
+def test_sweep_does_not_compare_each_row_with_every_class(room, noon, plausible, statements):
     plans = []
 
     def explain(run, sql, *more):
@@ -100,7 +100,13 @@ def test_sweep_does_not_compare_each_row_with_every_class(room, noon, series_max
     lesson.store()
     with connection.execute_wrapper(explain):
         ids_received(
-            [room.pk], since=since, until=noon, at_oldest=since, without=(), expected=0, series_max=series_max
+            [room.pk],
+            since=since,
+            until=noon,
+            at_oldest=since,
+            without=(),
+            plausible=plausible,
+            series_max=10,
         )
 
     # One hashed subplan is for the classes, and one for the series that are left out.

@@ -11,16 +11,16 @@ import threading
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 
 import pytest
 from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
 from usability.ingest.buffer import COMMIT_TIMEOUT_S, QUEUED_MAX_S
-from usability.ingest.rows import ids_in, ids_received
 from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
 from usability.models import UsabilityMetric
-from usability.worker import floods
+from usability.worker import floods, stored_stream
 from usability.worker.stored_stream import REDIS_RETRY_S, SWEEP_EVERY_S, StoredStream, StreamReader
 
 if TYPE_CHECKING:
@@ -490,15 +490,45 @@ def test_flood_is_capped_without_dropping_help_requests_classmates_or_later_rows
     assert len(found) == 10 + len(beside + after)
 
 
-@pytest.mark.parametrize(("expected", "of_the_flood"), [(42, 50), (41, 10)])
-def test_sweep_caps_each_series_only_when_there_are_more_ids_than_expected(lesson, expected, of_the_flood):
-    beside = kept([lesson.does(27, "p1", "help_request"), lesson.does(24, "p2", "keypress")])
-    kept([lesson.does(25 + n / 100, "p1", "keypress") for n in range(50)])
-    period = {"since": lesson.begin, "until": lesson.at(30), "at_oldest": lesson.begin}
+@pytest.fixture
+def read_at(own_redis, lesson, monkeypatch):
+    """Return a function that reads at a second of the lesson, with a flood limit of ten in windows from 0 s on."""
+    monkeypatch.setattr(floods, "ROWS_A_WINDOW", 10)
+    clock = Clock(lesson.begin)
+    stream = StoredStream(own_redis.url, clock.monotonic_s)
+    stream.follow([3])
 
-    joined = ids_received([lesson.classroom.pk], **period, without=(), expected=expected, series_max=10)
+    def read(second: float) -> set[uuid.UUID]:
+        clock.now = lesson.at(second)
+        return ids(stream.read([lesson.classroom.pk.bytes], clock(), block_ms=0))
 
-    first, *flood, last = ids_in(joined)
-    assert [last, first] == [row.id.bytes for row in beside]
-    assert flood == sorted(flood)
-    assert len(flood) == of_the_flood
+    read(0)
+    return read
+
+
+def test_sweep_of_many_streamed_rows_takes_one_query(own_redis, lesson, read_at, django_assert_num_queries):
+    rows = kept(
+        [lesson.does(1 + n / 10, pupil, "keypress") for pupil in ("p1", "p2", "p3") for n in range(9)]
+    )
+    publish_rows(own_redis.client, rows, 1)
+
+    with django_assert_num_queries(1):
+        assert len(read_at(SWEEP_EVERY_S)) == len(rows)
+
+
+def test_sweep_fetches_a_bounded_part_of_a_flood(lesson, read_at, monkeypatch):
+    kept([lesson.does(1 + n / 100, "p1", "keypress") for n in range(200)])
+    (beside,) = kept([lesson.does(4, "p1", "help_request")])
+    fetch = Mock(wraps=stored_stream.rows_with_ids)
+    monkeypatch.setattr(stored_stream, "rows_with_ids", fetch)
+
+    assert beside.id in read_at(SWEEP_EVERY_S)
+    assert len(fetch.call_args.args[0]) == 2 * floods.ROWS_A_WINDOW + 1
+
+
+def test_rows_seen_in_one_flood_window_do_not_hide_those_of_the_next(own_redis, lesson, read_at):
+    publish_rows(own_redis.client, kept([lesson.does(57 + n / 10, "p1", "keypress") for n in range(9)]), 1)
+    read_at(59)
+    missed = kept([lesson.does(61 + n / 10, pupil, "keypress") for pupil in ("p1", "p2") for n in range(9)])
+
+    assert read_at(65) == {row.id for row in missed}

@@ -151,7 +151,7 @@ def ids_received(
     until: dt.datetime,
     at_oldest: dt.datetime,
     without: Collection[Series],
-    expected: int,
+    plausible: int,
     series_max: int,
 ) -> bytes:
     """Return the ids of these classes' rows received in [`since`, `until`] with event times from `at_oldest` on.
@@ -160,8 +160,8 @@ def ids_received(
     row per id would dominate the cost. The series in `without` are left out. So is a manually inserted row whose
     id does not encode its receipt time, because `rows_with_ids` could not find it.
 
-    If there are more than `series_max` ids beyond the `expected` number, there may be a flood, and only
-    `series_max` ids of each series are returned. Telling the series apart doubles the cost of the query.
+    More than the `plausible` number of ids may mean a flood, and only `series_max` ids of each series are then
+    returned. That takes a second query, because telling the series apart costs PostgreSQL more than all the rest.
     """
     received = (
         'FROM usability_metrics WHERE received_at >= %s AND received_at <= %s AND "timestamp" >= %s'  # noqa: S608 - constants alone
@@ -178,14 +178,13 @@ def ids_received(
         [student_id for student_id, _ in without],
         [metric_type for _, metric_type in without],
     ]
-    most = expected + series_max
     with connection.cursor() as cursor:
         cursor.execute(
             f"SELECT string_agg(uuid_send(id), '' ORDER BY id) FROM (SELECT id {received} LIMIT %s) found",  # noqa: S608 - constants alone
-            [*params, most + 1],
+            [*params, plausible + 1],
         )
         joined: bytes = cursor.fetchone()[0] or b""
-        if len(joined) <= most * ID_BYTES:
+        if len(joined) <= plausible * ID_BYTES:
             return joined
         cursor.execute(
             f"SELECT substr(string_agg(uuid_send(id), ''), 1, %s) {received} GROUP BY student_id, metric_type",

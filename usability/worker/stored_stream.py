@@ -398,8 +398,8 @@ class StoredStream:
             until=until,
             at_oldest=since - OLDEST_THAT_COUNTS,
             without=list(self._floods.skipped),
-            expected=self._seen.count_since(since),
-            series_max=floods.ROWS_A_WINDOW,
+            plausible=self._seen.count_since(since) + floods.ROWS_A_WINDOW,
+            series_max=2 * floods.ROWS_A_WINDOW,  # the period can span two windows, and seen rows count too
         )
 
     def _fetch_unseen(
