@@ -329,9 +329,8 @@ def _active_among(profiles: QuerySet[DetectorProfile], classroom_ids: Parameter)
     With OR instead of a union, PostgreSQL would read the profiles of all classrooms.
     """
     active = profiles.filter(state=ProfileState.ACTIVE).order_by()
-    return active.filter(classroom__in=classroom_ids.as_uuids()).union(
-        active.filter(classroom=None), all=True
-    )
+    own = active.filter(classroom__in=classroom_ids.as_uuids())
+    return own.union(active.filter(classroom=None), all=True)
 
 
 def _by_scope(rows: Iterable[DetectorProfile]) -> ByScope:

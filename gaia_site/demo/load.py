@@ -182,11 +182,9 @@ def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Pa
 def start_agents(content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str]) -> None:
     """Start the agents under `supervisor`. `content` is the content of demo.json."""
     url, keys = content["url"], content["keys"]
-    names, folder = (
-        [f"{SESSION_PREFIX}{n}" for n in range(1, AGENTS + 1)],
-        Path(environment["GAIA_STATE_DIR"]),
-    )
-    # The others belong to a demo that is still running.
+    folder = Path(environment["GAIA_STATE_DIR"])
+    names = [f"{SESSION_PREFIX}{number}" for number in range(1, AGENTS + 1)]
+    # A name that is kept alive belongs to a demo that is still running.
     unused = [name for name in names if not StateFile(folder, url, name).is_kept_alive]
     try:
         _end_old_sessions(Api(url, keys["admin"]), unused)
