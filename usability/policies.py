@@ -318,19 +318,11 @@ def roster_at(classroom: Classroom, at: dt.datetime) -> frozenset[str]:
     return frozenset(places.values_list("student_id", flat=True))
 
 
-@compiled_once
-def _active_for(*, classroom_ids: Parameter) -> QuerySet[DetectorProfile]:
-    return _active_among(DetectorProfile.objects.all(), classroom_ids)
-
-
-def _active_among(profiles: QuerySet[DetectorProfile], classroom_ids: Parameter) -> QuerySet[DetectorProfile]:
-    """Return the active `profiles` of these classrooms, and those that apply to every classroom.
-
-    With OR instead of a union, PostgreSQL would read the profiles of all classrooms.
-    """
-    active = profiles.filter(state=ProfileState.ACTIVE).order_by()
-    own = active.filter(classroom__in=classroom_ids.as_uuids())
-    return own.union(active.filter(classroom=None), all=True)
+def _active_for(classroom_ids: Collection[uuid.UUID]) -> QuerySet[DetectorProfile]:
+    """Return the active profiles of these classrooms, and those that apply to every classroom."""
+    return DetectorProfile.objects.filter(
+        Q(classroom__in=classroom_ids) | Q(classroom=None), state=ProfileState.ACTIVE
+    )
 
 
 def _by_scope(rows: Iterable[DetectorProfile]) -> ByScope:
@@ -345,7 +337,7 @@ def _profiles_in(
     classroom_ids: Collection[uuid.UUID], trying: DetectorProfile | None
 ) -> dict[uuid.UUID | None, Profiles]:
     """Return the profiles of each classroom that has its own, and under None those of all other classrooms."""
-    places = _by_scope([*_active_for(classroom_ids=list(classroom_ids)), *([trying] if trying else [])])
+    places = _by_scope([*_active_for(classroom_ids), *([trying] if trying else [])])
     own = {one: _cache_key_of(rows) for one, rows in places.items() if one}
     common = _cache_key_of(places.get(None, {}))
     return {one: _profiles_of(text, common) for one, text in (own | {None: "{}"}).items()}
@@ -459,14 +451,14 @@ def _profile_or_default(row: DetectorProfile | None) -> Profile:
 
 def effective_profile(classroom: Classroom | None, app_name: str) -> DetectorProfile:
     """Return the profile that applies to this classroom and app, or an unsaved one with the defaults."""
-    profiles = _by_scope(_active_for(classroom_ids=[classroom.pk] if classroom else []))
+    profiles = _by_scope(_active_for([classroom.pk] if classroom else []))
     own = profiles.get(classroom.pk, {}) if classroom else {}
     return _most_specific(own, profiles.get(None, {}), app_name) or DetectorProfile()
 
 
 def app_profiles_in(classroom: Classroom) -> tuple[tuple[str, ...], ByApp]:
     """Return the apps with a profile in this classroom, and what applies here to those with one for everybody."""
-    profiles = _by_scope(_active_for(classroom_ids=[classroom.pk]))
+    profiles = _by_scope(_active_for([classroom.pk]))
     own, common = profiles.get(classroom.pk, {}), profiles.get(None, {})
     applied = {app: row for app in sorted(common) if app and (row := _most_specific(own, common, app))}
     return tuple(sorted(own.keys() - {""})), applied
@@ -487,7 +479,7 @@ def parameters_to_inherit(
         return source.inherited_parameters
     if source and source.classroom_id is None and not source.app_name:
         return source.parameters
-    active = {row.classroom_id: row for row in _general_profiles(classroom_ids=[classroom.pk])}
+    active = {row.classroom_id: row for row in _general_profiles(frozenset({classroom.pk}))}
     return _inherited(active.get(classroom.pk), active.get(None))
 
 
@@ -497,13 +489,13 @@ def active_profiles(classrooms: Collection[Classroom]) -> dict[uuid.UUID, Detect
     Classrooms with neither are omitted.
     """
     keys = [classroom.pk for classroom in classrooms]
-    by_place = {row.classroom_id: row for row in _general_profiles(classroom_ids=keys)}
+    by_place = {row.classroom_id: row for row in _general_profiles(frozenset(keys))}
     return {key: found for key in keys if (found := by_place.get(key) or by_place.get(None)) is not None}
 
 
 @compiled_once
-def _general_profiles(*, classroom_ids: Parameter) -> QuerySet[DetectorProfile]:
-    return _active_among(DetectorProfile.objects.filter(app_name=""), classroom_ids)
+def _general_profiles(classroom_ids: frozenset[uuid.UUID]) -> QuerySet[DetectorProfile]:
+    return _active_for(classroom_ids).filter(app_name="")
 
 
 @lru_cache(maxsize=ZONES_KEPT)
