@@ -8,10 +8,10 @@ import time
 import uuid
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import structlog
 import urllib3
@@ -53,10 +53,6 @@ class Refused(Exception):
     """The API answered with an error; its status and body are in the message."""
 
 
-class NotFound(Refused):
-    """The API answered 404."""
-
-
 class Api:
     """A client for this site's public API, with one key."""
 
@@ -79,8 +75,7 @@ class Api:
         headers = self._headers | ({"Idempotency-Key": idempotency_key} if idempotency_key else {})
         answer = self._pool.request(method, self._url + path, json=body, headers=headers)
         if answer.status >= 400:
-            error = NotFound if answer.status == 404 else Refused
-            raise error(f"{path}: {answer.status} {answer.data[:300]!r}")
+            raise Refused(f"{path}: {answer.status} {answer.data[:300]!r}")
         return answer.json()
 
 
@@ -197,13 +192,16 @@ def start_agents(content: dict[str, Any], supervisor: Supervisor, environment: d
 def _end_old_sessions(api: Api, names: list[str]) -> None:
     """End the sessions that hold these names, as those in a restored backup do.
 
-    An agent exits if its name is taken at its start.
+    An agent exits if its name is taken at its start. Asking for each name instead of reading the list would log
+    a 404 for each on a new system.
     """
-    for name in names:
-        path = f"sessions/{name}"
-        with suppress(NotFound):
-            if api.request("GET", f"{path}?consistency=linearizable")["status"] != "offline":
-                api.request("DELETE", path)
+    query = "consistency=linearizable"
+    while query:
+        page = api.request("GET", f"sessions?{query}")
+        for session in page["results"]:
+            if session["session_name"] in names and session["status"] != "offline":
+                api.request("DELETE", f"sessions/{session['session_name']}")
+        query = urlsplit(page["next"] or "").query
 
 
 def run(
