@@ -24,7 +24,6 @@ from gaia_site.embedded.supervisor import Part, Supervisor
 from usability.simulator import ClassSimulator
 
 AGENTS = 8
-SESSION_PREFIX = "demo/agent-"
 AGENT = ROOT / "coordination" / "agent" / "gaia_agent.py"
 TASK_SCRIPT = ROOT / "gaia_site" / "demo" / "run_task.py"
 
@@ -159,15 +158,19 @@ class SimulatedClass:
             self._waiting.popleft()
 
 
+def _session_name(number: int) -> str:
+    return f"demo/agent-{number}"
+
+
 def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Part:
     """Return the process of one agent: the standard client, running `run_task.py` for each task.
 
     It claims only demo tasks, to leave alone the tasks of anyone trying out the system. It gets only
     `environment`, the URL and its key, and none of the servers' secrets.
     """
-    name, session_name = f"agent-{number}", f"{SESSION_PREFIX}{number}"
+    name = f"agent-{number}"
     command = (
-        *(sys.executable, str(AGENT), "run", "--name", session_name, "--drain-s", str(DRAIN_S)),
+        *(sys.executable, str(AGENT), "run", "--name", _session_name(number), "--drain-s", str(DRAIN_S)),
         *(word for task_type in TASK_TYPES for word in ("--task-type", task_type)),
         *("--", sys.executable, str(TASK_SCRIPT)),
     )
@@ -176,30 +179,32 @@ def agent(number: int, *, url: str, key: str, environment: dict[str, str]) -> Pa
 
 def start_agents(content: dict[str, Any], supervisor: Supervisor, environment: dict[str, str]) -> None:
     """Start the agents under `supervisor`. `content` is the content of demo.json."""
-    url, keys = content["url"], content["keys"]
-    folder = Path(environment["GAIA_STATE_DIR"])
-    names = [f"{SESSION_PREFIX}{number}" for number in range(1, AGENTS + 1)]
-    # A name that is kept alive belongs to a demo that is still running.
-    unused = [name for name in names if not StateFile(folder, url, name).is_kept_alive]
     try:
-        _end_old_sessions(Api(url, keys["admin"]), unused)
+        end_old_sessions(content, Path(environment["GAIA_STATE_DIR"]))
     except (Refused, urllib3.exceptions.HTTPError) as error:
         log.warning("demo_sessions_not_ended", reason=str(error)[:300])
     for number in range(1, AGENTS + 1):
-        supervisor.start(agent(number, url=url, key=keys["agent"], environment=environment))
+        supervisor.start(
+            agent(number, url=content["url"], key=content["keys"]["agent"], environment=environment)
+        )
 
 
-def _end_old_sessions(api: Api, names: list[str]) -> None:
-    """End the sessions that hold these names, as those in a restored backup do.
+def end_old_sessions(content: dict[str, Any], state_folder: Path) -> None:
+    """End the sessions that hold the agents' names, as those in a restored backup do. Raises like `Api.post`.
 
     An agent exits if its name is taken at its start. Asking for each name instead of reading the list would log
     a 404 for each on a new system.
     """
+    url = content["url"]
+    api = Api(url, content["keys"]["admin"])
+    names = map(_session_name, range(1, AGENTS + 1))
+    # A name that is kept alive belongs to a demo that is still running.
+    unused = {name for name in names if not StateFile(state_folder, url, name).is_kept_alive}
     query = "consistency=linearizable"
     while query:
         page = api.request("GET", f"sessions?{query}")
         for session in page["results"]:
-            if session["session_name"] in names and session["status"] != "offline":
+            if session["session_name"] in unused and session["status"] != "offline":
                 api.request("DELETE", f"sessions/{session['session_name']}")
         query = urlsplit(page["next"] or "").query
 

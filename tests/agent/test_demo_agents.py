@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
-
 import pytest
 
 from gaia_site.demo import load
@@ -49,9 +47,8 @@ def test_demo_finds_its_session_behind_a_page_of_older_ones(site, first_line):
 
 
 def status_after_another_start(site, folder, session_name):
-    """Prepare the start of the demo's agents without running them, and return the status of a session."""
-    content, supervisor = {"url": site.url, "keys": site.secrets}, SimpleNamespace(start=lambda _: None)
-    load.start_agents(content, supervisor, {"GAIA_STATE_DIR": str(folder)})
+    """End the old sessions as a starting demo does, and return the status of one session."""
+    load.end_old_sessions({"url": site.url, "keys": site.secrets}, folder)
     return site.agent("GET", f"sessions/{session_name}?consistency=linearizable").json()["status"]
 
 
