@@ -770,12 +770,19 @@ def test_file_that_reassigns_a_sourced_id_is_refused_although_no_line_has_its_ow
 @pytest.mark.parametrize(
     ("before", "after"),
     [
+        (["u1,Amara,Obi,", "u2,Zara,Quist,"], ["u1,Zara,Quist,", "u2,Amara,Obi,"]),
         (["u1,Amara,Obi,", "u2,Zara,Obi,"], ["u1,Zara,Obi,", "u2,Amara,Obi,"]),
         (["u1,Amara,Obi,"], ["u1,Zara,Obi,", "u2,Amara,Obi,"]),
         (["u1,Amara,Obi,S-1"], ["u1,Amara,Quist,S-2", "u2,Amara,Obi,S-3"]),
         (["u1,Amara,Obi,u1", "u2,Zara,Quist,u2"], ["u1,Zara,Quist,u1", "u2,Amara,Obi,u2"]),
     ],
-    ids=["sisters without ids", "a new sister", "a new identifier too", "the sourcedId as identifier"],
+    ids=[
+        "students without ids",
+        "sisters without ids",
+        "a new sister",
+        "a new identifier too",
+        "the sourcedId as identifier",
+    ],
 )
 def test_file_that_moves_a_students_name_to_another_sourced_id_is_refused(
     run: Any, before: list[str], after: list[str]
