@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import datetime as dt
-import uuid
 from contextlib import contextmanager
 from functools import partial
 from unittest.mock import patch
@@ -13,18 +12,16 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import connection, transaction
 from django.urls import reverse
 from django.utils import timezone
-from usability_lessons import APP, Clock, Lesson, run_until, save_class_settings, worker_at
+from usability_lessons import APP, Clock, Lesson, opened, run_until, save_class_settings, worker_at
 
 from tests.locks import is_waited_for, overtaken, run_concurrently, until_waited_for
 from tests.polling import eventually
 from usability import services
 from usability.backtest import queue
 from usability.backtest.spec import make_spec
-from usability.detection.classroom import EpisodeClosed, rebuild
-from usability.detection.observations import Observation
+from usability.detection.classroom import EpisodeClosed
 from usability.errors import NotFound
 from usability.ingest import direct
-from usability.ingest.copy import ids_from
 from usability.ingest.decode import Rules, validate_values
 from usability.models import (
     Classroom,
@@ -35,7 +32,6 @@ from usability.models import (
     SatisfactionRating,
     Student,
 )
-from usability.policies import to_ms
 from usability.services import pupil_data
 from usability.worker import checkpoints, decisions, duties
 
@@ -311,22 +307,6 @@ def other_room(other_room):
     """Return 8C with p1 and p2 enrolled in it too."""
     Enrollment.objects.bulk_create(Enrollment(classroom=other_room, student_id=one) for one in ("p1", "p2"))
     return other_room
-
-
-def opened(classroom, student_id, app_name=APP, *, ago_s=0):
-    """Return detection's decision to open an episode for a help request."""
-    at_ms = to_ms(timezone.now()) - ago_s * 1000
-    asked = Observation(
-        id=str(uuid.UUID(int=ids_from(at_ms * 1000, 1)[0])),
-        student_id=student_id,
-        app_name=app_name,
-        metric_type="help_request",
-        value=1,
-        at_ms=at_ms,
-        received_ms=at_ms,
-    )
-    _, (decision,) = rebuild(str(classroom.pk), [asked], now_ms=at_ms)
-    return decision
 
 
 @transaction.atomic

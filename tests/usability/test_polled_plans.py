@@ -8,13 +8,11 @@ import re
 import pytest
 from django.db import connection
 from django.utils import timezone
-from usability_lessons import Lesson
+from usability_lessons import Lesson, opened
 
 from tests.plans import execute, most_read
 from usability import services, snapshots
-from usability.detection import classroom
-from usability.ingest.rows import ids_received, rows_with_ids
-from usability.ingest.stream import observation_of
+from usability.ingest.rows import ids_received
 from usability.models import (
     AlertStep,
     Classroom,
@@ -24,7 +22,7 @@ from usability.models import (
     Student,
     TeacherDashboardAlert,
 )
-from usability.policies import room_policies, to_ms
+from usability.policies import room_policies
 from usability.selectors.activity import ROWS_A_PUPIL, presence_of, strips_of
 from usability.selectors.watch import Baseline, poll_alerts, poll_seats
 from usability.worker import decisions
@@ -189,12 +187,7 @@ def test_repeated_policy_lookup_for_many_classes_skips_the_steps_of_old_alerts(r
 
 @pytest.mark.parametrize("model", [FrustrationEvent, TeacherDashboardAlert, Enrollment])
 def test_writing_a_decision_reads_only_the_rows_that_it_concerns(room, noon, model):
-    lesson = Lesson(room, noon)
-    lesson.answers("p1", "++------", item="8")
-    row_ids = [row.id for row in lesson.rows]
-    lesson.store()
-    observations = map(observation_of, rows_with_ids(row_ids, at_oldest=noon))
-    _, decided = classroom.rebuild(str(room.pk), observations, now_ms=to_ms(lesson.at(120)))
+    decided = [opened(room, "p1")]
     pupils = Student.objects.bulk_create(
         Student(student_id=f"other-{n}", school=room.school) for n in range(3_000)
     )

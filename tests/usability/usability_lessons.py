@@ -9,11 +9,15 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import msgspec
+from django.utils import timezone
 
 from usability import services
+from usability.detection.classroom import Decision, rebuild
+from usability.detection.observations import Observation
 from usability.ingest.copy import ids_from
 from usability.ingest.stream import FIELD, VERSION, key_of
 from usability.models import DetectorProfile, UsabilityMetric
+from usability.policies import to_ms
 from usability.worker.loop import Worker
 
 if TYPE_CHECKING:
@@ -147,6 +151,22 @@ def arriving(rows: Iterable[UsabilityMetric]) -> Callable[[dt.datetime], list[Us
         return due
 
     return store
+
+
+def opened(classroom: Any, student_id: str, app_name: str = APP, *, ago_s: int = 0) -> Decision:
+    """Return detection's decision to open an episode for a help request."""
+    at_ms = to_ms(timezone.now()) - ago_s * 1000
+    asked = Observation(
+        id=str(uuid.UUID(int=ids_from(at_ms * 1000, 1)[0])),
+        student_id=student_id,
+        app_name=app_name,
+        metric_type="help_request",
+        value=1,
+        at_ms=at_ms,
+        received_ms=at_ms,
+    )
+    _, (decision,) = rebuild(str(classroom.pk), [asked], now_ms=at_ms)
+    return decision
 
 
 def publish_rows(
