@@ -875,6 +875,23 @@ def test_class_deleted_just_before_a_handover_does_not_cost_the_worker_its_other
     assert list(worker.rooms.values()) == [kept_room]
 
 
+def test_class_deleted_just_before_its_checkpoint_does_not_cost_the_worker_its_other_classes(committed):
+    school, clock = School.objects.create(name="Oak Road School"), Clock(begin_of_lesson())
+    kept, deleted = classrooms = [class_in_partition(school, number) for number in (0, 1)]
+    rows = [Lesson(one, clock.now).does(3, one.name, "keypress") for one in classrooms]
+    worker = worker_at(clock)
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=10), before_step=arriving(rows))
+    kept_room = worker.rooms[kept.pk]
+    worker.rooms[deleted.pk].checkpoint_due_s = -math.inf
+    deleted.enrollments.all().delete()
+    deleted.delete()
+
+    # The checkpoint comes before the next renewal, which would notice the deletion.
+    run_until(worker, clock, clock.now + dt.timedelta(seconds=2), step_s=0.5)
+
+    assert list(worker.rooms.values()) == [kept_room]
+
+
 def test_worker_stops_reading_the_stream_of_a_partition_that_it_has_released(room, own_redis, caplog):
     clock = Clock(timezone.now())
     worker = worker_at(clock, redis_url=own_redis.url)

@@ -7,7 +7,7 @@ import uuid
 from typing import TYPE_CHECKING
 
 from usability.detection import classroom as room_fold
-from usability.models import RoomCheckpoint
+from usability.models import Classroom, RoomCheckpoint
 from usability.policies import REBUILD, to_ms
 from usability.worker.ownership import CLOCK_AHEAD
 
@@ -26,9 +26,12 @@ def row_of(state: ClassroomState, now: dt.datetime) -> RoomCheckpoint:
 
 
 def store(rows: list[RoomCheckpoint]) -> None:
-    """Replace the checkpoints of these classrooms. Call this inside `ownership.fenced`."""
+    """Replace the checkpoints of these classrooms, skipping deleted ones. Call this inside `ownership.fenced`."""
+    if not rows:
+        return
+    existing = Classroom.objects.hold(row.classroom_id for row in rows)
     RoomCheckpoint.objects.bulk_create(
-        rows,
+        [row for row in rows if row.classroom_id in existing],
         update_conflicts=True,
         unique_fields=["classroom"],
         update_fields=["clock_ms", "state", "saved_at"],

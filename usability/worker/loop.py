@@ -37,7 +37,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING
 
 from django.db import Error as DatabaseError
-from django.db import IntegrityError, ProgrammingError
+from django.db import ProgrammingError
 from msgspec.structs import replace
 from prometheus_client import Counter, Gauge, Histogram
 
@@ -87,8 +87,7 @@ RESTART_EVERY_S = 300.0
 # The most time that one step spends loading rooms, and the most rooms it loads.
 SET_UP_S = 0.5
 SET_UP_ROOMS = 100
-# A classroom counts as being in a lesson for this long after it last sent a metric. This is longer than a
-# takeover.
+# A classroom counts as being in a lesson for this long after it last sent a metric.
 IN_A_LESSON = dt.timedelta(seconds=15)
 # How often a takeover finds those classrooms anew. It takes a scan of everybody's metrics of that period.
 ACTIVITY_EVERY_S = 5.0
@@ -518,13 +517,10 @@ class Worker:
         self._save([room for room in next_rooms if room.checkpoint_due_s <= at_s])
 
     def _save_for_successor(self, partitions: Iterable[int]) -> None:
-        """Checkpoint the changed rooms of partitions that are about to be released.
-
-        A partition is skipped if it has another owner already, or if one of its classrooms has just been deleted.
-        """
+        """Checkpoint the changed rooms of partitions that are about to be released, unless they are lost already."""
         changed = self._changed_rooms()
         for partition in partitions:
-            with contextlib.suppress(Fenced, IntegrityError):
+            with contextlib.suppress(Fenced):
                 self._save([room for room in changed if room.partition == partition])
 
     def _save(self, rooms: list[Room]) -> None:
