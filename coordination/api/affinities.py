@@ -148,7 +148,7 @@ class Affinities(CoordinationEndpoint):
         answers={201: SavedAffinitySerializer},
         errors={
             404: "`not-found`: no session has this name. Register it first.",
-            409: "`conflict`: the session already has the maximum of 32 affinities. Delete one first.",
+            409: "`conflict`: the session already has the maximum of 32 affinities, all set by this call. Delete one first.",
         },
         operation_id="set_affinity",
     )

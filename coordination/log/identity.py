@@ -18,12 +18,13 @@ from coordination.log.journal import WHAT_TO_DO
 FILE_NAME = "identity.json"
 NEW, JOINING, MEMBER = "new", "joining", "member"
 ID_BYTES = 16
-DATA_VERSION = 7
+DATA_VERSION = 8
 """Incremented whenever an older version would replay the journal differently, so that it refuses the directory.
 
 That is so for every new `handshake.PROTOCOL_VERSION`, and also for a new field of a command, which leaves the
 protocol alone so that nodes can be upgraded one at a time. Up to 5: the protocol's version. 6: `lease_token`
 in all session commands, and `reason` in `TaskRetry`. 7: `outdates_locks` in `RevisionRaise`.
+8: `if_run_after_ms` in `TaskUpdate`, and `makes_room` in `AffinitySet`.
 """
 
 

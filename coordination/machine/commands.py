@@ -260,13 +260,17 @@ class TaskRetry(Command, frozen=True, array_like=True, kw_only=True, tag=28):
 
 
 class TaskUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=29):
-    """Change a pending task's fields that are not None. `delay_ms` counts from now."""
+    """Change a pending task's fields that are not None. `delay_ms` counts from now.
+
+    With `if_run_after_ms`, the change is refused unless the task's delay still ends at that time.
+    """
 
     task_id: str
     priority: int | None = None
     target_session: str | None = None
     max_retries: int | None = None
     delay_ms: int | None = None
+    if_run_after_ms: int | None = None
 
 
 class TaskDelete(Command, frozen=True, array_like=True, kw_only=True, tag=30):
@@ -354,8 +358,8 @@ class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
     """Create or replace a session's affinity for a lesson. `score_milli` is 0 to 1000.
 
     An empty `lesson_id` sets the affinity for any work, which applies to lessons that have none of their own.
-    With `waits_for_window`, the score does not decay until the window begins; older log entries lack the
-    flag.
+    With `waits_for_window`, the score does not decay until the window begins. With `makes_room`, a session at its
+    limit loses an affinity that a claim created. Older log entries lack these flags.
     """
 
     affinity_id: str
@@ -365,6 +369,7 @@ class AffinitySet(Command, frozen=True, array_like=True, kw_only=True, tag=60):
     window_start_ms: int = 0
     window_end_ms: int = 0
     waits_for_window: bool = False
+    makes_room: bool = False
 
 
 class AffinityUpdate(Command, frozen=True, array_like=True, kw_only=True, tag=62):

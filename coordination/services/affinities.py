@@ -29,7 +29,7 @@ def set_affinity(
     """Create or replace a session's affinity for a lesson. Return its id and the revision.
 
     An affinity without a lesson applies to any task for whose lesson the session has no affinity. Raises
-    RejectedError `conflict` if the session already has the maximum number of affinities.
+    RejectedError `conflict` if the session already has the maximum number of affinities, all set by this function.
     """
     _check(affinity_score, time_window_start, time_window_end)
     affinity_id = selectors.affinity_id(session_name, lesson_id) or new_id()
@@ -43,6 +43,7 @@ def set_affinity(
         window_start_ms=unix_ms(time_window_start),
         window_end_ms=end_unix_ms(time_window_end),
         waits_for_window=True,
+        makes_room=True,
     )
     try:
         _, revision = submit_one(command, by, Done)

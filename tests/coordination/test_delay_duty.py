@@ -33,11 +33,10 @@ class Leader(Log):
         self.duty.step()
 
     def submit_for_duty(self, commands):
-        """Apply the duty's commands, and after its first ones those that a client has sent `meanwhile`."""
-        outcomes = self.submit(commands)
+        """Apply the duty's commands, but first those that a client has sent `meanwhile`."""
         while self.meanwhile:
             self.submit([self.meanwhile.pop()])
-        return outcomes
+        return self.submit(commands)
 
     def delay(self, task_id: str, *, hours: int) -> None:
         self.submit([TaskEnqueue(task_id=task_id, spec=TaskSpec(task_type="x"), delay_ms=hours * HOUR_MS)])
@@ -78,16 +77,22 @@ def test_suspension_is_made_up_for_by_the_next_step_if_the_log_fails(leader):
 
 
 @pytest.mark.parametrize("hours", [48, 0], ids=["postponed", "run now"])
-def test_delay_that_is_changed_while_others_are_being_shortened_stays_as_it_was_set(
-    leader, monkeypatch, hours
-):
-    monkeypatch.setattr("coordination.node.duties.delays.UPDATES_MAX", 1)
+def test_delay_that_is_changed_while_it_is_being_shortened_stays_as_it_was_set(leader, hours):
     leader.uptime_ms += HOUR_MS
     leader.meanwhile = [TaskUpdate(task_id="tomorrow", delay_ms=hours * HOUR_MS)]
 
     leader.duty.step()
 
     assert leader.hours_left() == {"tonight": 1, "tomorrow": hours}
+
+
+def test_waits_are_shortened_in_several_proposals(leader, monkeypatch):
+    monkeypatch.setattr("coordination.node.duties.delays.UPDATES_MAX", 1)
+    leader.uptime_ms += HOUR_MS
+
+    leader.duty.step()
+
+    assert leader.hours_left() == {"tonight": 1, "tomorrow": 23}
 
 
 def test_time_that_the_logical_clock_has_counted_is_not_taken_off_again(leader):

@@ -334,6 +334,20 @@ def test_exceeding_the_affinity_limit_is_a_conflict():
     assert refused.value.code == "conflict"
 
 
+def test_affinity_that_is_set_displaces_one_of_those_that_claims_created():
+    limit = Policy().max_affinities
+    session = registered(max_concurrent_tasks=limit)
+    wanted, *worked_in = [services.create_lesson("Parser").pk for _ in range(limit + 1)]
+    for lesson_id in worked_in:
+        claimed(session, lesson_id=lesson_id)
+
+    _, revision = services.set_affinity(session.session_name, wanted, by=CALLER)
+
+    selectors.wait_until_projected(revision)
+    rows = SessionAffinity.objects.filter(session__session_name=session.session_name)
+    assert set(rows.values_list("lesson", flat=True)) == {wanted, *worked_in[1:]}
+
+
 @pytest.mark.operation(49)
 def test_update_affinity_changes_the_score_and_window():
     affinity_id, _, _ = an_affinity()

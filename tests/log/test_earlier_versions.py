@@ -58,4 +58,4 @@ def test_data_version_is_raised_whenever_a_command_gains_a_field() -> None:
     """An older version ignores the field, so after a downgrade it would replay the journal to another state."""
     fields = sum(len(command.__struct_fields__) for command in get_args(AnyCommand))
 
-    assert (DATA_VERSION, fields) == (7, 183), "raise DATA_VERSION, then update both numbers"
+    assert (DATA_VERSION, fields) == (8, 185), "raise DATA_VERSION, then update both numbers"

@@ -82,7 +82,7 @@ def _step(history: Histories, rng: random.Random) -> None:
         lambda: history.deregister(name, ago): 0.5,
         lambda: history.archive(lesson, archived=rng.random() < 0.3): 0.5,
         lambda: history.delete_lesson("L2"): 0.2,
-        lambda: history.set_affinity(name, lesson, rng.randint(0, 1_000)): 1,
+        lambda: history.set_affinity(name, lesson, rng.randint(0, 1_000), makes_room=True): 1,
         lambda: history.repeat(rng.randint(1, 10)): 3,
         history.replace_the_replica: 0.3,
     }

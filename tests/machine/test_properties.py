@@ -372,10 +372,12 @@ class Histories(RuleBasedStateMachine):
     def delete_lesson(self, lesson):
         self.submit(commands.LessonDelete(lesson_id=lesson))
 
-    @rule(name=names, lesson=lessons | st.just(""), score=st.integers(-1, 1001))
-    def set_affinity(self, name, lesson, score):
+    @rule(name=names, lesson=lessons | st.just(""), score=st.integers(-1, 1001), makes_room=st.booleans())
+    def set_affinity(self, name, lesson, score, makes_room):
         self.submit(
-            commands.AffinitySet(affinity_id="", session_name=name, lesson_id=lesson, score_milli=score)
+            commands.AffinitySet(
+                affinity_id="", session_name=name, lesson_id=lesson, score_milli=score, makes_room=makes_room
+            )
         )
 
     @rule(name=names, lesson=lessons | st.just(""), score=st.none() | st.integers(-1, 1001))

@@ -3,10 +3,12 @@
 The events carry absolute values. A session's task count is read from the claims index, so it cannot drift.
 """
 
+from collections.abc import Iterable
+
 from coordination.machine.events import AffinityDeleted, AffinityUsed, LessonProgressed, SessionCounted
 from coordination.machine.kinds import WORKING, SessionStatus, TaskStatus
 from coordination.machine.scoring import affinity_now
-from coordination.machine.state import Lesson, Session, State, lesson_status
+from coordination.machine.state import Affinity, Lesson, Session, State, lesson_status
 
 from .decision import Effects
 
@@ -119,17 +121,25 @@ def use_affinity(
     )
     if existing is not None or len(rows) < state.policy.max_affinities:
         return (used,)
-    evictable = [(row.last_used_ms, row.lesson_id) for row in rows.values() if row.lesson_id]
-    if not evictable:
-        return ()
-    oldest = rows[min(evictable)[1]]
-    deleted = AffinityDeleted(
+    deleted = evict_affinity(session, rows.values())
+    return () if deleted is None else (deleted, used)
+
+
+def evict_affinity(session: Session, candidates: Iterable[Affinity]) -> AffinityDeleted | None:
+    """Delete the least recently used of the candidates that have a lesson. Return None if there is none."""
+    oldest = min(
+        (row for row in candidates if row.lesson_id),
+        key=lambda row: (row.last_used_ms, row.lesson_id),
+        default=None,
+    )
+    if oldest is None:
+        return None
+    return AffinityDeleted(
         affinity_id=oldest.affinity_id,
         session_id=session.session_id,
         session_name=session.session_name,
         lesson_id=oldest.lesson_id,
     )
-    return deleted, used
 
 
 def adjusted_score(score_milli: int, *, completed: int, failed: int) -> int:

@@ -14,7 +14,7 @@ from coordination.machine.kinds import RejectionCode
 from coordination.machine.outcomes import Done, LessonAnswer
 from coordination.machine.state import Affinity, Lesson, State
 
-from .counters import lesson_progressed
+from .counters import evict_affinity, lesson_progressed
 from .decision import MAX_ID, Decision, Refusal, invalid, is_id, is_span
 from .sessions import no_session
 
@@ -59,7 +59,11 @@ def set_affinity(state: State, command: AffinitySet) -> Decision:
     rows = state.affinities.get(session.session_id, {})
     existing = rows.get(command.lesson_id)
     if existing is None and len(rows) >= state.policy.max_affinities:
-        return Refusal(RejectionCode.OVERLOADED, f"{len(rows)} affinities are all a session can have")
+        # An affinity that a claim created has no id.
+        evicted = evict_affinity(session, (row for row in rows.values() if not row.affinity_id))
+        if evicted is None or not command.makes_room:
+            return Refusal(RejectionCode.OVERLOADED, f"{len(rows)} affinities are all a session can have")
+        yield evicted
     ahead_ms = max(0, start_ms - state.stamp_ms) if command.waits_for_window else 0
     yield AffinityChanged(
         affinity_id=command.affinity_id,

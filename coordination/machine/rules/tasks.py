@@ -185,6 +185,8 @@ def update(state: State, command: TaskUpdate) -> Decision:
         return _not_live(state, command.task_id)
     if task.status is not TaskStatus.PENDING:
         return _not_pending(task)
+    if command.if_run_after_ms not in (None, task.run_after_ms):
+        return Refusal(RejectionCode.CONFLICT, f"the delay of task {task.task_id} has changed")
     spec = msgspec.structs.replace(
         task.spec,
         priority=task.spec.priority if command.priority is None else command.priority,
