@@ -330,7 +330,7 @@ def test_two_workers_superseding_each_others_events_do_not_deadlock(room, other_
 
 
 def test_two_workers_opening_the_same_events_in_opposite_order_do_not_deadlock(room, other_room, monkeypatch):
-    monkeypatch.setattr("usability.worker.decided_rows.ROWS_A_STATEMENT", 1)
+    monkeypatch.setattr("usability.worker.decisions.rows.ROWS_A_STATEMENT", 1)
     apps = [f"app-{number}" for number in range(20)]
     other = partial(write, other_room, *(opened(other_room, "p1", app) for app in reversed(apps)))
 
