@@ -26,7 +26,7 @@ from coordination.api.refusals import item
 from coordination.api.tasks import TAG, TaskChangeSerializer, highest_revision, task_change
 from coordination.errors import CoordinationError
 from coordination.models import TASK_DATA_BYTES_MAX
-from coordination.services.tasks import ERROR_MESSAGE_MAX, RESULT_BYTES_MAX
+from coordination.services.results import ERROR_MESSAGE_MAX, RESULT_BYTES_MAX
 from gaia_site.api.bodies import check_batch
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import BoundedListField, StrictCharField, StrictIntegerField

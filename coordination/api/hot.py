@@ -26,7 +26,7 @@ from coordination.api.fields import is_too_long
 from coordination.api.refusals import INDEX_HEADER, item, problem_of
 from coordination.errors import CoordinationError, NotFound
 from coordination.machine.kinds import SessionStatus
-from coordination.services.tasks import RESULT_BYTES_MAX
+from coordination.services.results import RESULT_BYTES_MAX
 from gaia_site.api import cors
 from gaia_site.api.bodies import any_json, check_batch, decoder_of
 from gaia_site.api.endpoint import shared_serializer

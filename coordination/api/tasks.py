@@ -37,7 +37,7 @@ from coordination.models import (
     Tier,
 )
 from coordination.services.enqueueing import LARGE
-from coordination.services.tasks import RESULT_BYTES_MAX
+from coordination.services.results import RESULT_BYTES_MAX
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import (
     BoundedListField,

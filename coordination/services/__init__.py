@@ -19,6 +19,7 @@ from coordination.services.affinities import (
     set_affinity,
     update_affinity,
 )
+from coordination.services.claims import ClaimedTask, ClaimedTasks, claim, claim_async, renew, start
 from coordination.services.cluster import (
     ClusterMember,
     ClusterStatus,
@@ -47,6 +48,14 @@ from coordination.services.locks import (
     release_lock,
     renew_lock,
 )
+from coordination.services.results import (
+    Completion,
+    complete,
+    complete_async,
+    complete_many,
+    complete_many_async,
+    fail,
+)
 from coordination.services.sessions import (
     Heartbeat,
     HeartbeatDone,
@@ -69,24 +78,12 @@ from coordination.services.sessions import (
     update_session,
 )
 from coordination.services.tasks import (
-    ClaimedTask,
-    ClaimedTasks,
-    Completion,
     TaskChange,
     cancel,
     cancel_many,
-    claim,
-    claim_async,
-    complete,
-    complete_async,
-    complete_many,
-    complete_many_async,
     delete_task,
-    fail,
-    renew,
     retry,
     retry_many,
-    start,
     update_task,
 )
 

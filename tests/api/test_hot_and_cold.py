@@ -12,8 +12,8 @@ from django.db import connection, transaction
 
 from coordination.models import ClaudeSession, DistributedTask, Lesson
 from coordination.projection.watermark import lock_watermark
+from coordination.services.results import RESULT_BYTES_MAX
 from coordination.services.sessions import METADATA_BYTES_MAX
-from coordination.services.tasks import RESULT_BYTES_MAX
 from gaia_site.api.hot import SHORT_BYTES
 from tests.api.live import Caller
 from tests.locks import run_concurrently, until_waited_for

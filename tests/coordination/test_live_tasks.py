@@ -428,7 +428,7 @@ def test_completions_split_over_several_commands_keep_their_order(monkeypatch):
 def test_batch_completion_is_idempotent_without_a_request_id(monkeypatch):
     session = registered()
     tasks = [claimed(session) for _ in range(2)]
-    submit, sent = services.tasks.submit, []
+    submit, sent = services.results.submit, []
 
     def submit_twice(asked, by):
         sent.extend(asked)
@@ -436,7 +436,7 @@ def test_batch_completion_is_idempotent_without_a_request_id(monkeypatch):
         assert [outcome.value for outcome in first] == [outcome.value for outcome in again]
         return again
 
-    monkeypatch.setattr(services.tasks, "submit", submit_twice)
+    monkeypatch.setattr(services.results, "submit", submit_twice)
     answers = services.complete_many([Completion(task.id, task.claim_token) for task in tasks], by=CALLER)
 
     assert [answer.status for answer in answers] == ["completed", "completed"]
@@ -476,7 +476,7 @@ async def test_payload_read_is_retried_unless_the_database_timed_out(async_clien
     error = OperationalError()
     error.__cause__ = cause
     read = AsyncMock(side_effect=[error, [(str(task.pk), '{"n": 1}')]])
-    monkeypatch.setattr("coordination.services.tasks._READ_PAYLOADS.run_async", read)
+    monkeypatch.setattr("coordination.services.claims._READ_PAYLOADS.run_async", read)
 
     found = await services.claim_async(
         session.session_name, session.lease_token, by=CALLER, task_types=(task_type,)
@@ -524,7 +524,7 @@ async def test_claim_retried_without_the_database_still_leaves_out_a_lost_task(
     )
     (first,) = (await poll()).tasks
     down = Mock(side_effect=OperationalError)
-    for reader in ("tasks._READ_PAYLOADS.run", "tasks._READ_PAYLOADS.run_async", "cluster.read_watermark"):
+    for reader in ("claims._READ_PAYLOADS.run", "claims._READ_PAYLOADS.run_async", "cluster.read_watermark"):
         monkeypatch.setattr(f"coordination.services.{reader}", down)
 
     (retried,) = (await poll()).tasks
