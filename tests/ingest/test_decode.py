@@ -508,10 +508,11 @@ def test_caches_of_valid_ids_stay_bounded_under_ever_new_ids(monkeypatch: pytest
     ids: dict[int, set[str]] = {}
     by_app: dict[str, Any] = {}
     for name, value in {
-        "_known": ids,
-        "_caches_by_app": by_app,
-        "_KNOWN_LIMIT": 5,
-        "_CACHED_APPS_LIMIT": 2,
+        "ids._known": ids,
+        "validation._caches_by_app": by_app,
+        "ids._KNOWN_LIMIT": 5,
+        "validation._CACHED_IDS_LIMIT": 5,
+        "validation._CACHED_APPS_LIMIT": 2,
     }.items():
         monkeypatch.setattr(f"usability.ingest.decode.{name}", value)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.ingest.senders import app_key, metric, send_batch
-from usability.ingest import decode
+from usability.ingest.decode import validation
 from usability.ingest.endpoint import Ingest
 from usability.models import App, IngestBatch, UsabilityMetric
 
@@ -67,7 +67,7 @@ async def test_replay_of_a_mixed_batch_keeps_its_first_rejections_after_rules_ch
     body = {"batch_id": batch_id, "metrics": metrics}
     first = await send_batch(ingest, body, **sender(key))
     await register(ingest, "drag")
-    monkeypatch.setattr(decode, "TIMESTAMP_AFTER_RECEIPT", dt.timedelta(minutes=15))
+    monkeypatch.setattr(validation, "TIMESTAMP_AFTER_RECEIPT", dt.timedelta(minutes=15))
 
     again = await send_batch(ingest, body, **sender(key))
 
@@ -84,7 +84,7 @@ async def test_replay_of_a_stored_batch_is_still_accepted_once_it_is_too_old(
     asking = metric(metric_type="help_request", metric_value=1, timestamp=from_now(minutes=-2))
     body = {"batch_id": batch_id, "metrics": [asking]}
     first = await send_batch(ingest, body, **sender(key))
-    monkeypatch.setattr(decode, "TIMESTAMP_BEFORE_RECEIPT", dt.timedelta(minutes=1))
+    monkeypatch.setattr(validation, "TIMESTAMP_BEFORE_RECEIPT", dt.timedelta(minutes=1))
 
     again = await send_batch(ingest, body, **sender(key))
 
