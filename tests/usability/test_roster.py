@@ -821,17 +821,37 @@ def test_student_may_be_renamed_although_a_namesake_keeps_the_name(run: Any) -> 
     assert len(told["pupils"]["changed"]) == 1
 
 
-def test_student_may_be_renamed_although_a_namesake_joins_another_school(run: Any) -> None:
+@pytest.mark.parametrize(
+    ("own", "other"), [("o1", "o2"), ("", ""), ("d1", "d1")], ids=["schools", "no orgs", "the district"]
+)
+def test_student_may_be_renamed_although_a_namesake_joins_another_school(
+    run: Any, own: str, other: str
+) -> None:
     run(zipped(BULK))
+    users = BULK["users"].replace("Amara,Obi,S-001,o1", f"Amara,Quist,S-001,{own}")
     files = {
         "orgs": BULK["orgs"] + "o2,,,Hill School,school\n",
-        "users": BULK["users"].replace("Amara,Obi", "Amara,Quist") + "u7,,,true,x17,Amara,Obi,S-007,o2\n",
+        "users": users + f"u7,,,true,x17,Amara,Obi,S-007,{other}\n",
         "roles": BULK["roles"] + "r7,,,u7,primary,student,o2\n",
     }
 
     run(zipped(BULK | files))
 
     assert Student.objects.get(student_id="S-001").display_name == "Amara Quist"
+
+
+@pytest.mark.parametrize("org", ["", "d1"])
+def test_file_that_moves_a_students_name_within_the_school_is_refused_whatever_the_primary_org(
+    run: Any, org: str
+) -> None:
+    run(zipped(BULK))
+    files = {
+        "users": BULK["users"].replace("Amara,Obi", "Zara,Obi") + f"u7,,,true,x17,Amara,Obi,S-007,{org}\n",
+        "roles": BULK["roles"] + "r7,,,u7,primary,student,o1\n",
+    }
+
+    with pytest.raises(CommandError, match=r"line 2.*previously belonged to the pupil on line 7"):
+        run(zipped(BULK | files))
 
 
 def test_namesake_of_a_leaver_whose_record_is_anonymous_may_join(run: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import unicodedata
 from collections import defaultdict
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from itertools import permutations
 
 from django.contrib.auth.validators import UnicodeUsernameValidator
@@ -107,7 +107,9 @@ def _spellings(name: str) -> list[list[str]]:
     return [re.findall(r"\w+", without_accents(one.translate(_PLAIN))) for one in both]
 
 
-def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: set[str]) -> None:
+def check_sourced_ids(
+    pupils: list[User], known: dict[str, Student], leavers: set[str], schools_of: Callable[[User], set[str]]
+) -> None:
     """Raise `RosterError` if a stored student's sourcedId seems to have been given to a different student.
 
     Only a sourcedId whose name changes is in doubt. It has been given away if the stored student is on another line
@@ -140,7 +142,7 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
             owners += [
                 other
                 for other in newly_named[name]
-                if (other.sourced_id in known or other.orgs == user.orgs)
+                if (other.sourced_id in known or _may_share_a_school(schools_of(other), schools_of(user)))
                 and (other.sourced_id not in leavers or user not in others)
             ]
         if owners or (user not in others and not has_left and _is_stranger(user, name, names)):
@@ -150,6 +152,11 @@ def check_sourced_ids(pupils: list[User], known: dict[str, Student], leavers: se
             )
     if issues:
         raise RosterError(issues)
+
+
+def _may_share_a_school(own: set[str], other: set[str]) -> bool:
+    """Return whether two students' schools overlap, or the file names none for one of them."""
+    return not (own and other and own.isdisjoint(other))
 
 
 def _owners_among(holders: list[User], user: User, name: str, leavers: set[str]) -> list[User]:

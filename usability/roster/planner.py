@@ -310,9 +310,13 @@ class _Planner:
         ]
         leavers = self._leavers(enrolled)
         listed, pupils = pupils, [user for user in pupils if user.sourced_id not in leavers]
-        self._check_newcomers(pupils, known, at_school)
+
+        def schools_of(user: User) -> set[str]:
+            return {*user.orgs, at_school.get((user.sourced_id, "student"), "")} & self.school_ids
+
+        self._check_newcomers(pupils, known, schools_of)
         # A delta does not prove that a disabled student has left, but it may be about just that.
-        check_sourced_ids(listed, known, leavers | self._disabled_without_class(enrolled))
+        check_sourced_ids(listed, known, leavers | self._disabled_without_class(enrolled), schools_of)
         student_ids = {key: row.student_id for key, row in known.items()}
         student_ids |= self._choose_pseudonyms(pupils, known, leavers)
         by_pseudonym = {
@@ -362,7 +366,7 @@ class _Planner:
         return disabled - starting_later
 
     def _check_newcomers(
-        self, pupils: list[User], known: dict[str, Student], at_school: dict[tuple[str, str], str]
+        self, pupils: list[User], known: dict[str, Student], schools_of: Callable[[User], set[str]]
     ) -> None:
         """Raise `RosterError` if the file would rename a student who is known only at schools it does not cover."""
         renamed = [
@@ -379,7 +383,7 @@ class _Planner:
             before = {stored.school.sourced_id if stored.school else None, *attended[stored.student_id]} - {
                 None
             }
-            own = {*user.orgs, at_school.get((user.sourced_id, "student"), "")} & self.school_ids
+            own = schools_of(user)
             if self.roster.users.mode == "delta" and not own and user.sourced_id not in enrolled:
                 continue  # a plain rename: the delta's other rows say nothing about this student's school
             now = (covered & self.school_ids) | own
