@@ -831,6 +831,17 @@ def test_retried_batch_keeps_its_rejections_after_the_type_is_registered(world: 
     assert again == first | {"duplicate": True}
 
 
+def test_metric_that_is_corrected_under_the_same_batch_id_is_not_reported_as_accepted(world: World) -> None:
+    world.app("POST", "metrics", {"batch_id": "b-1", "metrics": [metric(), metric(metric_value=-1)]})
+
+    again = world.app("POST", "metrics", {"batch_id": "b-1", "metrics": [metric(), metric()]}).json()
+
+    assert again["accepted"] == UsabilityMetric.objects.count() == 1
+    (rejection,) = again["rejected"]
+    assert rejection["loc"] == ["body", "metrics", 1]
+    assert "new batch_id" in rejection["msg"]
+
+
 @pytest.mark.parametrize(
     ("content_type", "status"), [("application/json", 400), ("application/x-ndjson", 202)]
 )

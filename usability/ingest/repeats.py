@@ -12,13 +12,27 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from usability.ingest.decode import BATCH_LIMIT, TOO_NEW, TOO_OLD, UNKNOWN_TYPE, Decoded, Place, Rejection
+from usability.ingest.decode import (
+    BATCH_LIMIT,
+    TOO_NEW,
+    TOO_OLD,
+    UNKNOWN_TYPE,
+    Decoded,
+    Place,
+    Rejection,
+    Violation,
+)
 from usability.models import HelpRequest, IngestBatch
 
 # These codes are stored, so they must not be renumbered.
 _ACCEPTED = 0
 _ALWAYS_REJECTED = 1
 _CHANGEABLE = {2: UNKNOWN_TYPE, 3: TOO_OLD, 4: TOO_NEW}
+_CORRECTED_SINCE: Violation = (
+    (),
+    "rejected when this batch_id was first sent; send the corrected metric under a new batch_id",
+    "corrected_since",
+)
 _CODES = {reason: code for code, (_, _, reason) in _CHANGEABLE.items()}
 
 
@@ -97,8 +111,8 @@ def _corrected(current: Outcome, stored_codes: bytes) -> Outcome:
         if one.reason not in _CODES or codes[one.index] != _ACCEPTED
     }
     for index, code in enumerate(codes):
-        if code in _CHANGEABLE:
-            where, msg, reason = _CHANGEABLE[code]
+        if code in _CHANGEABLE or (code == _ALWAYS_REJECTED and index not in by_index):
+            where, msg, reason = _CHANGEABLE.get(code, _CORRECTED_SINCE)
             place = ("body",) if current.list_at is None else (*current.list_at, index)
             by_index[index] = Rejection(index, (*place, *where), msg, reason)
     rejected = [by_index[index] for index in sorted(by_index)]

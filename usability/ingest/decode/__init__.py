@@ -30,7 +30,15 @@ from usability.ingest.decode.shapes import (
     Sitting,
     TooManyItems,
 )
-from usability.ingest.decode.validation import TOO_NEW, TOO_OLD, UNKNOWN_TYPE, Rules, decode, validate_values
+from usability.ingest.decode.validation import (
+    TOO_NEW,
+    TOO_OLD,
+    UNKNOWN_TYPE,
+    Rules,
+    Violation,
+    decode,
+    validate_values,
+)
 
 __all__ = [
     "APP_NAME_LIMIT",
@@ -56,6 +64,7 @@ __all__ = [
     "Rules",
     "Sitting",
     "TooManyItems",
+    "Violation",
     "can_be_linked",
     "decode",
     "is_id",
