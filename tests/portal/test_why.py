@@ -321,6 +321,15 @@ def test_minute_with_deleted_metrics_gives_no_guessed_answer():
     assert "has been deleted" in found.not_known[0]
 
 
+def test_minute_whose_metrics_came_too_late_does_not_say_that_nothing_arrived():
+    unknown = Why("unknown", "", "", "", "", None, None, "", {}, {})
+
+    found = why.answers_of(ClassWhy(uuid.uuid4(), MOMENT, 0, (), ("ignored_rows",), (unknown,)))
+
+    assert found.answers == ()
+    assert "too late" in found.not_known[0]
+
+
 def test_explanation_mentions_the_stored_alert_and_its_dismissal():
     recorded = Recorded(uuid.uuid4(), MOMENT, interrupted=False, held_back="budget", closed_as="dismissed")
 

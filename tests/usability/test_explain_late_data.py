@@ -134,6 +134,20 @@ def test_metrics_that_arrived_after_the_moment_are_reported_as_not_known(lesson,
     assert is_told == [False, True, False]
 
 
+@pytest.mark.parametrize(
+    ("behind_s", "late", "is_told"),
+    [(590, False, False), (610, False, True), (8 * 3600, False, True), (1, True, True)],
+    ids=["just in time", "too old", "local time sent as UTC", "marked late"],
+)
+def test_metrics_that_arrived_too_late_to_count_are_reported(lesson, alice, behind_s, late, is_told):
+    lesson.does(50 - behind_s, "p1", "help_request", delay_s=behind_s, late=late)
+    UsabilityMetric.objects.bulk_create(lesson.rows)
+
+    told = ["ignored_rows" in explained(lesson, at_s, alice).not_known for at_s in (40, 60)]
+
+    assert told == [False, is_told]
+
+
 # ---------------------------------------------------------------- the admin's link
 
 

@@ -69,7 +69,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "not_known": (
                 "What could not be reconstructed. `pauses`: past pauses of the class are not stored. "
                 "`profile`: the settings have changed since. `late_rows`: some of the pupil's earlier "
-                "metrics arrived only later. `earlier_rows`: there were too many "
+                "metrics arrived only later. `ignored_rows`: some arrived too late to raise a signal. "
+                "`earlier_rows`: there were too many "
                 "metrics to read them all. `deleted_rows`: the metrics are no longer retained."
             ),
         },

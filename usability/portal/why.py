@@ -43,6 +43,9 @@ NOT_KNOWN = {
     "late_rows": gettext_lazy(
         "Some of the pupil’s earlier work arrived only later, so GAIA could not see it at that time."
     ),
+    "ignored_rows": gettext_lazy(
+        "Some of the pupil’s work arrived too late to raise a signal. The app was offline for long, or its clock is wrong."
+    ),
     "earlier_rows": gettext_lazy(
         "There was too much data in the previous two hours, so only the latest was used."
     ),
@@ -177,8 +180,8 @@ def field_value(moment: datetime, *, is_exact: bool) -> str:
 
 def answers_of(class_why: ClassWhy) -> Answers:
     """Put the explanation for one class into words."""
-    # "No data" says something about the student only if the metrics have not been deleted.
-    left_out = {"unknown"} if "deleted_rows" in class_why.not_known else set()
+    # "No data" says something about the student only if no metrics were deleted or ignored.
+    left_out = {"unknown"} if {"deleted_rows", "ignored_rows"} & set(class_why.not_known) else set()
     shown = [
         why for why in class_why.explanations if why.family != _FOR_COMPARISON and why.status not in left_out
     ]

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 from django.db import OperationalError, connection, transaction
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Count, Exists, F, OuterRef, Q
 from django.utils import timezone
 
 from gaia_site.database.background import release_connection
@@ -44,6 +44,7 @@ from usability.models import (
     UsabilityMetric,
 )
 from usability.policies import RoomPolicy, day_of, from_ms, room_policies, roster_at, to_ms
+from usability.querysets import OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT
 from usability.storage import partitions
 
 # As far back as a worker replays when it has no checkpoint.
@@ -112,7 +113,8 @@ class ClassWhy:
     `resting` lists what suppressed interruptions at the time: paused, quiet_hours or snoozed.
 
     `not_known` lists the inputs that the replay lacked: those that are not stored (pauses, profile), had not
-    arrived yet (late_rows), were too many to read (earlier_rows), or are past retention (deleted_rows).
+    arrived yet (late_rows), arrived too late to count (ignored_rows), were too many to read (earlier_rows), or
+    are past retention (deleted_rows).
     """
 
     classroom_id: uuid.UUID
@@ -208,7 +210,7 @@ def _explain_in_class(
     not_known = [
         *(() if is_present else ("pauses",)),
         *(("profile",) if _has_profile_changed(room, at) else ()),
-        *(("late_rows",) if _has_late_rows(room.pk, student_id, app_name, at) else ()),
+        *_rows_not_replayed(room.pk, student_id, app_name, at, policy.late),
         *(("earlier_rows",) if is_cut else ()),
         *(("deleted_rows",) if (at - LOOK_BACK).date() < partitions.oldest_kept(now.date()) else ()),
     ]
@@ -317,11 +319,22 @@ def _observations(
     return [observation_of(row) for row in found[-ROWS_LIMIT:]], len(found) > ROWS_LIMIT
 
 
-def _has_late_rows(classroom_id: uuid.UUID, student_id: str, app_name: str | None, at: datetime) -> bool:
-    """Return whether some of the student's metrics were still on their way at `at`, beyond the usual batching."""
-    rows = UsabilityMetric.objects.for_student(student_id, app_name, since=at - LOOK_BACK)
-    overdue = at - timedelta(milliseconds=BACKLOG_MS)
-    return rows.filter(classroom=classroom_id, timestamp__lt=overdue, received_at__gt=at).exists()
+def _rows_not_replayed(
+    classroom_id: uuid.UUID, student_id: str, app_name: str | None, at: datetime, late: timedelta
+) -> list[str]:
+    """Return the kinds of the student's metrics that the replay lacks.
+
+    "late_rows" were still on their way at `at`, beyond the usual batching. "ignored_rows" had arrived, but were
+    marked late or older than `late`. They are sought a day further back, in case a sender mistakes its time zone.
+    """
+    since, overdue = at - LOOK_BACK, at - timedelta(milliseconds=BACKLOG_MS)
+    rows = UsabilityMetric.objects.for_student(student_id, app_name, since=since - OLDEST_THAT_COUNTS)
+    is_too_late = Q(metadata__late=True) | Q(timestamp__lt=F("received_at") - late)
+    counts = rows.filter(classroom=classroom_id, timestamp__lte=at + TIMESTAMP_AFTER_RECEIPT).aggregate(
+        late_rows=Count("id", filter=Q(timestamp__gte=since, timestamp__lt=overdue, received_at__gt=at)),
+        ignored_rows=Count("id", filter=is_too_late & Q(received_at__range=(since, at))),
+    )
+    return [kind for kind, count in counts.items() if count]
 
 
 def _replay(
