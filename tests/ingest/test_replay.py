@@ -158,6 +158,16 @@ def test_ndjson_recording_without_valid_timestamps_is_refused(tmp_path, stamp):
         recording(path)
 
 
+def test_error_about_a_saved_batch_does_not_print_the_whole_batch(tmp_path):
+    path = tmp_path / "batch.json"
+    path.write_text(json.dumps({"metrics": [{"student_id": "a", "timestamp": rfc3339(T0)}] * 5_000}))
+
+    with pytest.raises(RecordingError, match="expected a metric with a timestamp") as raised:
+        recording(path)
+
+    assert len(str(raised.value)) < 400
+
+
 # Sending
 
 
@@ -544,9 +554,7 @@ def test_playback_fails_and_prints_the_first_reasons_if_every_metric_is_rejected
     with pytest.raises(CommandError, match="every metric was rejected"):
         call_command("replay_metrics", OURS, speed=10_000, url="http://site", key="k", stderr=errors)
 
-    assert errors.getvalue().splitlines() == [
-        f"  body.metrics.{index}.app_name: not this key's app" for index in range(5)
-    ]
+    assert errors.getvalue().splitlines() == ["  app_name: not this key's app"] * 5
 
 
 def test_recording_from_a_pipe_is_rejected_instead_of_losing_its_start():

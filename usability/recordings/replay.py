@@ -156,7 +156,7 @@ def _recorded_ms(metric: Metric) -> int:
     try:
         moment = datetime.fromisoformat(metric["timestamp"])
     except (KeyError, TypeError, ValueError) as error:
-        raise RecordingError(f"expected a metric with a timestamp, found {metric}") from error
+        raise RecordingError(f"expected a metric with a timestamp, found {metric!s:.300}") from error
     if moment.tzinfo is None:
         raise RecordingError(f"expected a timestamp with its offset from UTC, found {metric['timestamp']}")
     # Round half up, as the import's query does with stored rows.

@@ -3,6 +3,7 @@
 import json
 import time
 from argparse import ArgumentParser
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -136,7 +137,7 @@ class Command(BaseCommand):
                 f"{old} of the file's metrics are over {RETENTION_DAYS} days old: the next clean-up deletes them"
             )
         for refusal in imported.refusals:
-            self.stderr.write(f"  {'.'.join(map(str, refusal.loc))}: {refusal.msg}")
+            self.stderr.write(_reason(refusal.loc, refusal.msg))
         if imported.rejected and not imported.stored + imported.known:
             raise RecordingError("every metric was rejected")
 
@@ -158,9 +159,15 @@ class Command(BaseCommand):
             f"{tally.batches} batches, {tally.retries} sent again"
         )
         for refusal in tally.refusals:
-            self.stderr.write(f"  {'.'.join(map(str, refusal['loc']))}: {refusal['msg']}")
+            self.stderr.write(_reason(refusal["loc"], refusal["msg"]))
         if tally.rejected and not tally.accepted:
             raise RecordingError("every metric was rejected")
+
+
+def _reason(loc: Iterable[str | int], msg: str) -> str:
+    """Format a rejection. Its index is left out, because it counts within a batch and not within the file."""
+    fields = [part for part in loc if isinstance(part, str) and part not in ("body", "metrics")]
+    return f"  {'.'.join(fields) or 'metric'}: {msg}"
 
 
 def _shift_to_last_midnight(timed: list[Timed]) -> list[Timed]:
