@@ -33,7 +33,7 @@ ADVICE = {
     "bad_id": "An id is too long, or contains a space or another forbidden character. Send ids, never text.",
     "bad_value": "metric_value is not a number in the range for its type. An answer must be 1 or 0.",
     "missing": "A required field is missing: student_id, app_name, metric_type or metric_value.",
-    "not_json": "The body, or a line of it, is not valid JSON in UTF-8.",
+    "not_json": "A metric, or a line of NDJSON, is not valid JSON in UTF-8.",
     "too_new": "The time is more than 5 minutes in the future. Send age_ms, or sent_at beside the times.",
     "too_old": "The time is more than 7 days in the past. Use replay_metrics --import for old records.",
     "unknown_key": "The API does not know a field or a metadata key. No field accepts free text.",

@@ -99,8 +99,8 @@ class NewMetricSerializer(StrictSerializer):
         help_text=(
             "Depends on the type. `answer`: 1 for right, 0 for wrong. `hint`: its level. "
             "`help_request`: 1 to ask, 0 to withdraw. `hesitation` and `pause`: seconds. "
-            "`completion`, `focus`, `blur` and `navigation`: 1. `mouse_movement`: pixels since the "
-            "last report. Other built-in types: the count since the last report."
+            "`completion`, `focus`, `blur` and `navigation`: 1; a `completion` of 0 is still a completion. "
+            "`mouse_movement`: pixels since the last report. Other built-in types: the count since the last report."
         )
     )
     timestamp = serializers.DateTimeField(

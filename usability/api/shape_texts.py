@@ -7,7 +7,10 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         "Problems in an app and its clients over a period.",
         {
             "metrics": "The number of metrics accepted.",
-            "rejected": "The number of rejected metrics, by reason.",
+            "rejected": (
+                "The number of rejected metrics, by reason. It leaves out requests that were refused as a whole, "
+                "and metrics for an app or pupil that the key or token does not cover."
+            ),
             "dead_clicks": "Clicks that had no effect, as `[item, count]` for the top 20 items.",
             "rage_clicks": "Bursts of rapid clicks, as `[item, count]` for the top 20 items.",
             "error_clicks": "Clicks followed by a script error, as `[item, count]` for the top 20 items.",
