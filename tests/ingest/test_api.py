@@ -458,9 +458,33 @@ def test_alert_moves_through_its_states_and_cannot_be_snoozed_once_resolved(worl
 
     assert world.rosa("POST", f"{path}/acknowledge", {"note": "I see"}).json()["state"] == "acknowledged"
     assert world.rosa("POST", f"{path}/on-my-way").json()["state"] == "helping"
-    assert world.rosa("POST", f"{path}/snooze", {"minutes": 5}).json()["snoozed_until"] is not None
+    until = world.rosa("POST", f"{path}/snooze", {"duration_s": 90}).json()["snoozed_until"]
+    assert 60 < (dt.datetime.fromisoformat(until) - timezone.now()).total_seconds() <= 90
     assert world.rosa("POST", f"{path}/resolve").json()["state"] == "resolved"
-    assert world.rosa("POST", f"{path}/snooze").status_code == 409
+    assert world.rosa("POST", f"{path}/snooze", {"kind": "talked"}).status_code == 409
+    assert not Intervention.objects.exists()
+
+
+@pytest.mark.parametrize(
+    ("action", "body", "state", "recorded"),
+    [
+        ("acknowledge", {"intervention_note": "we drew it"}, "acknowledged", ("other", "we drew it")),
+        ("snooze", {"kind": "paired"}, "new", ("paired", "")),
+        (
+            "resolve",
+            {"intervention_note": "we drew it", "kind": "explained"},
+            "resolved",
+            ("explained", "we drew it"),
+        ),
+    ],
+)
+def test_action_on_an_alert_records_the_help_that_its_body_names(
+    world: World, action: str, body: dict[str, str], state: str, recorded: tuple[str, str]
+) -> None:
+    alert = world.rosa("POST", f"alerts/{alerted(world).pk}/{action}", body).json()
+
+    assert alert["state"] == state
+    assert [(one["kind"], one["intervention_note"]) for one in alert["interventions"]] == [recorded]
 
 
 def test_intervention_is_stored_with_its_teacher_and_listed(world: World) -> None:

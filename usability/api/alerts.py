@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 import django_filters
+from django.db import transaction
 from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
@@ -106,14 +107,6 @@ class RemarkSerializer(StrictSerializer):
     )
 
 
-class SnoozeSerializer(StrictSerializer):
-    """The body is optional."""
-
-    minutes = StrictIntegerField(
-        min_value=1, max_value=1_440, default=10, help_text="How long to snooze, in minutes, up to a day."
-    )
-
-
 class NewInterventionSerializer(StrictSerializer):
     """Help that a teacher has given."""
 
@@ -130,6 +123,18 @@ class NewInterventionSerializer(StrictSerializer):
             "`paired`, `technical` and `other`. You can use any name of up to 50 lower-case letters, "
             "digits, `_` and `-`."
         ),
+    )
+
+
+class RemarkWithHelpSerializer(RemarkSerializer, NewInterventionSerializer):
+    """The body is optional. With `intervention_note` or `kind`, an intervention is recorded as well."""
+
+
+class SnoozeSerializer(NewInterventionSerializer):
+    """The body is optional. With `intervention_note` or `kind`, an intervention is recorded as well."""
+
+    duration_s = StrictIntegerField(
+        min_value=1, max_value=86_400, default=600, help_text="How long to snooze, in seconds, up to a day."
     )
 
 
@@ -180,17 +185,27 @@ class AlertStep(UsabilityEndpoint):
     """The base for a teacher's actions on an alert. `remark` is the serializer of the request body."""
 
     scopes = {"POST": TEACHERS}
-    remark: ClassVar[type[serializers.Serializer]] = RemarkSerializer
+    remark: ClassVar[type[serializers.Serializer]] = RemarkWithHelpSerializer
 
     def apply_step(self, step: Callable[..., Any], alert_id: uuid.UUID) -> Response:
         """Call the service `step` with the validated body, and respond with the updated alert."""
         self.only()
         given = self.body(self.remark)
-        return Response(AlertSerializer(step(alert_id, who=self.caller, **given)).data)
+        kind, note = given.pop("kind", ""), given.pop("intervention_note", "")
+        with transaction.atomic():
+            if note or "kind" in self.request.data:
+                services.record_intervention(alert_id, who=self.caller, kind=kind, note=note)
+            alert = step(alert_id, who=self.caller, **given)
+        return Response(AlertSerializer(alert).data)
 
 
 def _describes_step(
-    summary: str, name: str, request: Any = RemarkSerializer, *, about: str, conflict: str = ALREADY_CLOSED
+    summary: str,
+    name: str,
+    request: Any = RemarkWithHelpSerializer,
+    *,
+    about: str,
+    conflict: str = ALREADY_CLOSED,
 ) -> Any:
     return describes(
         tag=TAG,
@@ -211,7 +226,8 @@ class AcknowledgeAlert(AlertStep):
         "acknowledge_alert",
         about=(
             "Records that a teacher has seen the alert and its frustration event. The alert stays "
-            "open. Only the first acknowledgement is kept, so it is safe to repeat."
+            "open. Only the first acknowledgement is kept, so it is safe to repeat, unless it records "
+            "an intervention."
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
@@ -227,7 +243,7 @@ class ResolveAlert(AlertStep):
         "resolve_alert",
         about=(
             "Closes the alert as dealt with. This does not end the pupil's episode. To say what help "
-            "was given, record an intervention."
+            "was given, send `kind` or `intervention_note`."
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
@@ -238,9 +254,12 @@ class ResolveAlert(AlertStep):
 class DismissAlert(AlertStep):
     """The action that closes an alert as not a problem."""
 
+    remark = RemarkSerializer
+
     @_describes_step(
         "Dismiss an alert",
         "dismiss_alert",
+        RemarkSerializer,
         about=(
             "Closes the alert as not a problem, and labels it so for back-tests. This does not end "
             "the pupil's episode."
@@ -308,13 +327,17 @@ class SnoozeAlert(AlertStep):
         "snooze_alert",
         SnoozeSerializer,
         about=(
-            "Stops alerts about this pupil from interrupting in this class for `minutes`. Help "
+            "Stops alerts about this pupil from interrupting in this class for `duration_s`. Help "
             "requests and critical alerts still interrupt, and the alert stays open."
         ),
     )
     def post(self, request: Request, alert_id: uuid.UUID) -> Response:
         """Snooze the alert and return it."""
-        return self.apply_step(services.snooze_alert, alert_id)
+        return self.apply_step(_snooze, alert_id)
+
+
+def _snooze(alert_id: uuid.UUID, *, who: Any, duration_s: int) -> TeacherDashboardAlert:
+    return services.snooze_alert(alert_id, who=who, minutes=duration_s / 60)
 
 
 class Interventions(UsabilityEndpoint):
