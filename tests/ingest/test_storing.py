@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import math
+from contextlib import suppress
 from unittest.mock import AsyncMock
 
 import psycopg
@@ -17,6 +18,7 @@ from gaia_site.api.hot import HotResponse
 from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, send_batch
 from tests.polling import eventually
+from usability.ingest.decode import BATCH_LIMIT
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.health import CLICKS_A_METRIC
 from usability.models import (
@@ -346,6 +348,28 @@ async def test_retried_batch_is_counted_once_in_app_health(
 
     counts = await health_counts()
     assert counts == {"accepted": 1, "dead_click": 3, "rejected": 1}
+
+
+@pytest.mark.parametrize(
+    ("body", "more", "counted"),
+    [
+        (b'[{"student_id": ', {}, {"bad_body": 1}),
+        ([metric(app_name=COUNTED)] * (BATCH_LIMIT + 1), {}, {"too_many_metrics": 1}),
+        (b"student_id=p1", {"content_type": "application/x-www-form-urlencoded"}, {"wrong_content_type": 1}),
+        ([metric(app_name="Counted")] * 2, {}, {"foreign_app": 2}),
+        (b'[{"student_id": ', {"query": {"validate_only": "1"}}, {}),
+    ],
+    ids=["cut off", "too long", "a form", "a misspelt app", "only validated"],
+)
+async def test_app_health_shows_why_an_app_has_stored_nothing(
+    ingest: Ingest, body: object, more: dict[str, object], counted: dict[str, int]
+) -> None:
+    with suppress(Problem):
+        await send_batch(ingest, body, principal=app_key(COUNTED), **more)
+    await ingest.close()
+
+    rejected = AppHealthCount.objects.filter(app_name=COUNTED).values_list("label", "count")
+    assert await sync_to_async(dict)(rejected) == counted
 
 
 async def test_click_metric_with_value_0_adds_no_clicks_to_app_health(ingest: Ingest) -> None:

@@ -8,6 +8,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from usability.admin.apps import ADVICE
+from usability.ingest.health import REFUSALS
 from usability.ingest.roster import types_by_app
 from usability.models import App, AppHealthCount
 
@@ -100,10 +101,10 @@ def test_every_ingest_rejection_reason_has_advice():
 
     from tests.running import ROOT
 
-    source = (ROOT / "usability" / "ingest" / "decode.py").read_text()
-    counted = set(re.findall(r'"((?:bad|unknown|too|not|wrong)_[a-z]+|missing)"', source))
+    source = "".join(path.read_text() for path in (ROOT / "usability" / "ingest" / "decode").glob("*.py"))
+    counted = set(re.findall(r'"((?:bad|unknown|too|not|wrong)_[a-z]+|missing|foreign_app)"', source))
 
-    assert counted - {"foreign_app", "foreign_student"} == ADVICE.keys()
+    assert {*counted, *REFUSALS.values()} == ADVICE.keys()
 
 
 @pytest.mark.parametrize(

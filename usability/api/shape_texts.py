@@ -8,8 +8,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
         {
             "metrics": "The number of metrics accepted.",
             "rejected": (
-                "The number of rejected metrics, by reason. It leaves out requests that were refused as a whole, "
-                "and metrics for an app or pupil that the key or token does not cover."
+                "The number of rejected metrics, by reason. `bad_body`, `too_many_metrics` and `wrong_content_type` "
+                "count whole requests, of a key or token that belongs to the app."
             ),
             "dead_clicks": "Clicks that had no effect, as `[item, count]` for the top 20 items.",
             "rage_clicks": "Bursts of rapid clicks, as `[item, count]` for the top 20 items.",

@@ -140,7 +140,14 @@ class Ingest:
         """Validate and store the batch. Ages count from `arrived_at`."""
         request.only("validate_only", "key")
         validate_only = is_validate_only(request.query.get("validate_only"))
-        decoded = await self._decode(request, arrived_at)
+        try:
+            decoded = await self._decode(request, arrived_at)
+        except Problem as problem:
+            if not validate_only and (
+                key := health.key_of_refusal(problem, request.principal.app_name, arrived_at)
+            ):
+                self._buffer.count(key)
+            raise
         verdict = Verdict.of(decoded, request.principal, dt.datetime.now(tz=dt.UTC))
         if validate_only:
             return _response(200, verdict.outcome, is_duplicate=False)

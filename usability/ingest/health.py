@@ -15,6 +15,7 @@ from typing import Any
 from django.db import OperationalError, connection
 from msgspec import UNSET
 
+from gaia_site.problems import Problem
 from usability.ingest.decode import CLICK_TYPES, Decoded
 from usability.kinds import HealthMeasure
 from usability.storage.hours import hour_of
@@ -26,8 +27,14 @@ LATE_AFTER = dt.timedelta(seconds=60)
 # The most that one metric can add to a count, whatever the browser reports. A count that overflowed its
 # column would fail the commit, including the metrics in it.
 CLICKS_A_METRIC = 1_000
-# These rejection reasons are about the caller's credentials, not the app's health.
-_FOREIGN = frozenset({"foreign_app", "foreign_student"})
+# On a shared device, gaia.js keeps a batch that this reason rejects, and sends it again with the right token.
+_NOT_LOST = "foreign_student"
+# The reason under which a request counts whose body is refused as a whole, by the type of its problem.
+REFUSALS = {
+    "validation-error": "bad_body",
+    "payload-too-large": "too_many_metrics",
+    "unsupported-media-type": "wrong_content_type",
+}
 
 CountKey = tuple[str, dt.datetime, str, str]
 """The key of an `AppHealthCount`: (app, hour, measure, label)."""
@@ -67,9 +74,17 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
             counts[app_name, hour, HealthMeasure.LATE, ""] += amount
     for rejection in decoded.rejected:
         app_name = caller_app or rejection.app_name or fallback_app
-        if app_name and rejection.reason not in _FOREIGN:
+        if app_name and rejection.reason != _NOT_LOST:
             counts[app_name, hour, HealthMeasure.REJECTED, rejection.reason] += 1
     return counts
+
+
+def key_of_refusal(problem: Problem, caller_app: str, received_at: dt.datetime) -> CountKey | None:
+    """Return the count of a body that `problem` refused, or None if the body is not at fault or has no known app."""
+    reason = REFUSALS.get(problem.slug)
+    return (
+        (caller_app, hour_of(received_at), HealthMeasure.REJECTED, reason) if caller_app and reason else None
+    )
 
 
 def count(decoded: Decoded, left_out: Mapping[str, int], *, app_name: str, received_at: dt.datetime) -> None:
