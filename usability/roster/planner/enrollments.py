@@ -1,0 +1,49 @@
+"""Which of the file's enrollments are in effect today."""
+
+from __future__ import annotations
+
+import datetime as dt
+from collections.abc import Iterable
+
+from usability.roster.parse import Enrolled
+from usability.roster.planner.draft import PUPIL_ROLES, TEACHER_ROLES, Draft, is_past
+
+
+def current_enrollments(draft: Draft) -> list[Enrolled]:
+    """Return the enrollments that are in effect today in active classes, and report why others are not."""
+    current = []
+    for row in draft.roster.enrollments.rows.values():
+        if row.is_deleted:
+            continue
+        today = draft.today_in(row.classroom)
+        if row.role not in PUPIL_ROLES | TEACHER_ROLES:
+            draft.skip(
+                "enrollments.csv",
+                row,
+                f"the role {row.role} is not imported; only student, teacher and aide are",
+            )
+        elif is_past(row.end_date, today):
+            draft.skip("enrollments.csv", row, f"ended on {row.end_date}")
+        elif (begin := draft.begin_of(row)) and begin > today:
+            draft.skip("enrollments.csv", row, f"begins on {begin}")
+        elif row.classroom in draft.live_classes:
+            user = draft.roster.users.rows.get(row.user)
+            if user is not None and user.is_deleted:
+                draft.skip("enrollments.csv", row, f"the user {row.user} is deleted")
+            else:
+                current.append(row)
+        elif row.classroom in draft.gone_classes:
+            draft.skip("enrollments.csv", row, draft.gone_classes[row.classroom])
+        elif row.classroom in draft.classes:
+            draft.skip("enrollments.csv", row, "the class is archived")
+        else:
+            draft.report_orphan("enrollments.csv", row, f"no class has the sourcedId {row.classroom}")
+    return current
+
+
+def future_dates(draft: Draft) -> Iterable[dt.date]:
+    """Yield the days after today on which an enrollment begins or ends."""
+    for row in draft.roster.enrollments.rows.values():
+        if not row.is_deleted and row.role in PUPIL_ROLES | TEACHER_ROLES:
+            today = draft.today_in(row.classroom)
+            yield from (day for day in (draft.begin_of(row), row.end_date) if day and day > today)
