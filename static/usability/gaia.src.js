@@ -523,11 +523,12 @@
   /** Start tracking, after stopping any earlier run. Throws a TypeError if an option is missing or invalid. */
   function init(options) {
     const { url, app, student, token, key, auto = true } = options || {};
-    if (!/^https?:\/\//.test(url)) throw new TypeError("GAIA.init: url must be the address of GAIA, such as https://gaia.example");
+    if (!/^https?:\/\//.test(url)) throw new TypeError("GAIA.init: url must be like https://gaia.example");
     for (const [name, value] of Object.entries({ app, student })) {
       if (!isId(value) || value.length > 50) throw new TypeError(`GAIA.init: ${name} must be 1 to 50 of A-Z a-z 0-9 . _ : / -`);
     }
-    if (!token && !key) throw new TypeError("GAIA.init: token or key is needed");
+    // A promise or a parsed response would get 401 for every batch.
+    if (typeof (token || key || null) === "object") throw new TypeError("GAIA.init: token or key must be a string or function");
     stop();
     const keyPrefix = `gaia|${app}|${student}|`;
     let session = newId();

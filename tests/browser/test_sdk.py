@@ -138,6 +138,7 @@ def test_es_module_exports_the_global_sdk_object(app: AppSite, context: BrowserC
         ({"student": ""}, "student"),
         ({"student": "s" * 51}, "student"),
         ({"token": ""}, "token or key"),
+        ({"token": {"token": "the whole response"}}, "token or key"),
     ],
 )
 def test_init_error_names_the_invalid_option(
