@@ -773,6 +773,24 @@ def test_page_shows_offline_note_and_catches_up_after_reconnecting(teacher: Page
     expect(page.locator("#note-offline")).to_be_hidden()
 
 
+@pytest.mark.parametrize("note", ["#note-offline", "#halted"])
+def test_warning_that_the_page_is_out_of_date_stays_in_view_at_the_seat_map(
+    teacher: Page, demo: Demo, note: str
+) -> None:
+    page = opened(teacher, demo)
+    page.route("**/fragment/", lambda picture: picture.abort())
+    page.evaluate("void refresh()")
+    expect(page.locator("#note-offline")).to_be_visible()
+    page.locator(note).evaluate("(one) => { one.hidden = false; }")
+
+    page.locator("#map").evaluate("(one) => one.scrollIntoView()")
+
+    expect(page.locator("#fresh")).not_to_be_in_viewport()
+    expect(page.locator(note)).to_be_in_viewport(ratio=1, timeout=2 * SECONDS)
+    warning, seats = (page.locator(one).bounding_box() for one in (note, "#map"))
+    assert warning["y"] + warning["height"] <= seats["y"], "it covers nothing that is scrolled into view"
+
+
 def test_pause_and_resume_by_a_co_teacher_appear_without_a_reload(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     other = opened(teacher.context.new_page(), demo)
