@@ -892,6 +892,18 @@ def test_tap_with_a_lost_response_or_504_shows_a_no_answer_toast(
     expect(page.locator("#toasts")).to_contain_text("No response from the server")
 
 
+def test_toast_of_a_failed_tap_has_another_colour_than_a_confirmation(page_of_pupil: Page) -> None:
+    page, toast = page_of_pupil, page_of_pupil.locator("#toasts .toast")
+    page.route("**/on-my-way/", lambda tap: tap.abort(), times=1)
+    page.get_by_role("button", name="On my way").click()
+    failed = toast.evaluate("(one) => getComputedStyle(one).backgroundColor")
+
+    page.get_by_role("button", name="On my way").click()
+
+    expect(toast).to_contain_text("You are on your way")
+    expect(toast).not_to_have_css("background-color", failed, timeout=2 * SECONDS)
+
+
 def test_successful_retry_replaces_the_no_answer_toast(page_of_pupil: Page) -> None:
     page, said = page_of_pupil, page_of_pupil.locator("#toasts .toast")
     page.route("**/on-my-way/", lambda tap: tap.abort(), times=1)
