@@ -211,6 +211,7 @@ def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
         burst.fill("7")
         preset.check()
         teacher.get_by_label("in every").select_option(index=0)
+        teacher.get_by_label("Use quiet hours").check()
         teacher.get_by_label("Monday").uncheck()
         teacher.locator("[data-place]:not(.seat-empty)").first.press("Delete")
         entered = entries(teacher)
@@ -227,6 +228,22 @@ def test_saving_one_part_of_the_settings_keeps_what_was_entered_in_the_others(
         expect(burst).to_have_value("7")
         expect(preset).to_be_checked()
         assert entries(teacher)["seats"] == entered["seats"]
+
+
+def test_times_of_quiet_hours_can_be_entered_only_if_they_will_be_saved(teacher: Page, demo: Demo) -> None:
+    start = teacher.get_by_label("From", exact=True)
+
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        assert start.is_hidden()
+        assert teacher.get_by_label("Monday").is_hidden()
+
+        teacher.get_by_label("Use quiet hours").check()
+        start.fill("12:00")
+        save(teacher, "Save changes", "rules")
+
+        expect(start).to_be_visible()
+        expect(start).to_have_value("12:00")
 
 
 def test_entries_kept_over_a_pause_do_not_overwrite_a_co_teachers_changes(teacher: Page, demo: Demo) -> None:
