@@ -285,6 +285,8 @@ function restoreCard(incoming) {
   root.querySelector("#signals .empty")?.closest("li").remove();
   document.getElementById("signals").insertBefore(place, next?.closest("li") ?? null);
   window.htmx?.process(place);
+  // Closing the card moved the focus to a neighbour, where the next key would act on another student.
+  if (document.activeElement.matches("[data-card]")) place.querySelector("[data-card]").focus();
 }
 
 function release(fresh) {

@@ -1226,8 +1226,8 @@ def test_u_key_restores_a_closed_card_in_its_place_while_other_updates_wait(
 
     expect(page.locator("#signals .signal__name")).to_have_text(names, timeout=8 * SECONDS)
     expect(page.locator("#updates")).to_have_text("1 update")
-    expect(other).to_be_focused()
-    closed.press("w")
+    expect(closed).to_be_focused()
+    page.keyboard.press("w")
     expect(closed).to_contain_text("Helping")
 
 
