@@ -32,6 +32,7 @@ from usability.models import (
     ClassroomTeacher,
     DetectorProfile,
     Enrollment,
+    FrustrationEvent,
     School,
     StreamPartition,
     Student,
@@ -741,6 +742,25 @@ def test_student_timeline_table_uses_the_portal_label_for_the_kind_of_help(as_al
     page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
 
     assert "Device or app, Alice" in page
+
+
+@pytest.mark.parametrize(("family", "is_graded"), [("accuracy", True), ("help", False)])
+def test_timeline_names_a_signal_as_its_card_does(as_alice, classroom, family, is_graded):
+    FrustrationEvent.objects.create(
+        student_id="s-0",
+        classroom=classroom,
+        app_name="fractions-lab",
+        event_type=family,
+        severity="high",
+        detected_at=timezone.now() - dt.timedelta(minutes=5),
+        details={"reason": "The reason"},
+    )
+
+    page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
+
+    assert "episode" not in page.lower()
+    assert "<title>The reason</title>" in page
+    assert ("sev-high" in page) == is_graded
 
 
 def test_timeline_title_names_the_day_on_which_it_ends(as_alice, alice, classroom, alert):

@@ -125,7 +125,7 @@ def _overlaps(page: StudentPage, episode: Episode) -> bool:
 def _episode_bar(axis: charts.Axis, episode: Episode, now: datetime) -> Bar:
     left, right = axis.x(episode.started_at), axis.x(episode.ended_at or now)
     kind = "c-ep" if episode.severity in {"high", "critical"} else "c-ep-med"
-    return Bar(left, max(3.0, round(right - left, 1)), kind=kind, words=episode.severity)
+    return Bar(left, max(3.0, round(right - left, 1)), kind=kind, words=episode.reason)
 
 
 def _answer_bar(
@@ -172,7 +172,11 @@ def rows_of(page: StudentPage) -> tuple[Row, ...]:
     step = timedelta(seconds=page.bucket_s)
     rows = [
         Row(
-            episode.started_at, episode.ended_at or page.until, _("Episode"), episode.reason, episode.severity
+            episode.started_at,
+            episode.ended_at or page.until,
+            _("Signal"),
+            episode.reason,
+            "" if episode.event_type == "help" else episode.severity,  # as on its card
         )
         for episode in page.episodes
         if _overlaps(page, episode)
