@@ -22,6 +22,10 @@ def tap(client, classroom, alert, verb, **more):
     return client.post(reverse("portal:act", args=[classroom.pk, alert.pk, verb]), more, headers=HTMX)
 
 
+def snoozed_line(classroom):
+    return f'Snoozed: <a href="{reverse("portal:student", args=[classroom.pk, "s-0"])}">Bartek W.</a>'
+
+
 def state_of(alert):
     alert.refresh_from_db()
     return alert.state
@@ -87,7 +91,25 @@ def test_snoozed_card_moves_from_the_list_to_the_snoozed_line(as_alice, classroo
     fragment = as_alice.get(reverse("portal:live-fragment", args=[classroom.pk])).content.decode()
 
     assert f'data-card="{alert.student_id}"' not in fragment
-    assert "Snoozed: Bartek W." in fragment
+    assert snoozed_line(classroom) in fragment
+
+
+def test_student_page_says_until_when_a_card_is_snoozed(as_alice, classroom, alert):
+    address = reverse("portal:student", args=[classroom.pk, "s-0"])
+    assert "Snoozed until" not in as_alice.get(address).text
+
+    tap(as_alice, classroom, alert, "snooze")
+
+    alert.refresh_from_db()
+    until = alert.snoozed_until.astimezone(ZoneInfo(classroom.school.time_zone))
+    assert f"Snoozed until {until:%H:%M}" in as_alice.get(address).text
+
+
+def test_student_page_does_not_mention_a_snooze_that_is_over(as_alice, classroom, alert):
+    alert.snoozed_until = timezone.now() - timedelta(minutes=1)
+    alert.save(update_fields=["snoozed_until"])
+
+    assert "Snoozed until" not in as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).text
 
 
 def test_list_with_only_snoozed_students_does_not_say_no_signals(as_alice, classroom, alert):
@@ -479,7 +501,7 @@ def test_one_undo_reverts_a_snooze_that_was_sent_twice(as_alice, classroom, aler
 
     as_alice.post(*undo, headers=HTMX)
 
-    assert "Snoozed: Bartek W." not in live(as_alice, classroom)
+    assert snoozed_line(classroom) not in live(as_alice, classroom)
     assert not classroom.enrollments.exclude(snoozed_until=None).exists()
 
 
