@@ -82,6 +82,17 @@ def test_snoozed_line_is_spaced_from_the_last_card(teacher: Page, demo: Demo) ->
     assert apart >= 8
 
 
+def test_key_to_the_strips_follows_the_cards_and_only_if_one_has_a_strip(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    key = page.locator(".key", has_text="extra corrections")
+    assert key.is_hidden()
+
+    demo.answers(demo.student_ids[0], [0] * 8)
+
+    expect(page.locator("#signals .strip")).to_be_visible(timeout=60_000)
+    assert key.bounding_box()["y"] < edges(page, "#map", "top")[0]
+
+
 def test_names_in_the_seat_table_are_centred_on_their_fields(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
 
