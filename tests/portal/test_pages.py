@@ -725,6 +725,12 @@ def test_live_page_and_fragment_return_404_to_another_teacher(as_charlie, classr
     assert as_charlie.get(reverse(f"portal:{name}", args=[classroom.pk])).status_code == 404
 
 
+def test_settings_offer_the_presets_from_early_to_late(as_alice, classroom):
+    page = as_alice.get(reverse("portal:settings", args=[classroom.pk])).text
+
+    assert re.findall(r'name="preset" value="(\w+)"', page) == ["earlier", "balanced", "later"]
+
+
 def test_student_page_returns_404_to_another_teacher(as_charlie, classroom):
     assert as_charlie.get(reverse("portal:student", args=[classroom.pk, "s-0"])).status_code == 404
 

@@ -58,6 +58,10 @@ MEASURES = {
 }
 
 PRESETS = {
+    "earlier": (
+        gettext_lazy("Earlier"),
+        gettext_lazy("Waits 10 s. More signals; more of them clear up on their own."),
+    ),
     "balanced": (
         gettext_lazy("Balanced"),
         gettext_lazy("Waits 25 s before anything shows; compares with what is usual for each pupil."),
@@ -65,10 +69,6 @@ PRESETS = {
     "later": (
         gettext_lazy("Later and surer"),
         gettext_lazy("Waits a minute. Fewer signals; slow struggles show up later."),
-    ),
-    "earlier": (
-        gettext_lazy("Earlier"),
-        gettext_lazy("Waits 10 s. More signals; more of them clear up on their own."),
     ),
 }
 
