@@ -107,6 +107,13 @@ def test_backtest_result_describes_an_alert_that_would_come_earlier(operator, cl
     assert "1 alert would start interrupting" in page
 
 
+def test_running_backtest_does_not_give_its_steps_as_a_number_of_metrics(operator, classroom, wrong_answers):
+    address = operator.post(reverse(ADD), asked(classroom, wrong_answers))["Location"]
+    BackTest.objects.update(state="running", metrics_done=5, metrics_total=20)  # ten metrics, two policies
+
+    assert "25 % of the metrics replayed" in operator.get(address).text
+
+
 def test_backtest_candidate_is_saved_as_a_profile_version(operator, classroom, wrong_answers):
     operator.post(reverse(ADD), asked(classroom, wrong_answers))
     queue.run_next(processes=1)
