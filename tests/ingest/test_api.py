@@ -487,6 +487,19 @@ def test_action_on_an_alert_records_the_help_that_its_body_names(
     assert [(one["kind"], one["intervention_note"]) for one in alert["interventions"]] == [recorded]
 
 
+@pytest.mark.parametrize(
+    ("action", "component"), [("acknowledge", "RemarkWithHelpRequest"), ("snooze", "SnoozeRequest")]
+)
+def test_action_with_the_schemas_defaults_records_no_help(world: World, action: str, component: str) -> None:
+    """A generated client sends every default."""
+    fields = schema()["components"]["schemas"][component]["properties"]
+    defaults = {name: field["default"] for name, field in fields.items() if "default" in field}
+
+    alert = world.rosa("POST", f"alerts/{alerted(world).pk}/{action}", defaults).json()
+
+    assert alert["interventions"] == []
+
+
 def test_intervention_is_stored_with_its_teacher_and_listed(world: World) -> None:
     path = f"alerts/{alerted(world).pk}/interventions"
 

@@ -29,6 +29,11 @@ TEACHERS = ("teacher", "admin")
 ORDERINGS = ("-created_at", "seq", "updated_at")
 INTERVENTION_ORDERINGS = ("-at",)
 NOTE_MAX = 1_000
+DEFAULT_KIND = "other"
+ABOUT_KIND = (
+    "The kind of help. The portal uses `talked`, `explained`, `hinted`, `encouraged`, `paired`, `technical` "
+    "and `other`. You can use any name of up to 50 lower-case letters, digits, `_` and `-`."
+)
 ALREADY_CLOSED = (
     "`conflict`: the alert is already resolved, dismissed or expired. Retrieve it to see its state."
 )
@@ -116,21 +121,27 @@ class NewInterventionSerializer(StrictSerializer):
         default="",
         help_text="What the teacher did, in up to 1,000 characters.",
     )
+    kind = SlugField(default=DEFAULT_KIND, help_text=ABOUT_KIND)
+
+
+class OptionalHelpSerializer(NewInterventionSerializer):
+    """The fields with which an action on an alert also records an intervention."""
+
+    # There is no default, because a generated client would send it with every action.
     kind = SlugField(
-        default="other",
+        required=False,
         help_text=(
-            "The kind of help. The portal uses `talked`, `explained`, `hinted`, `encouraged`, "
-            "`paired`, `technical` and `other`. You can use any name of up to 50 lower-case letters, "
-            "digits, `_` and `-`."
+            f"{ABOUT_KIND} With only an `intervention_note`, it is `other`. Each request records a new "
+            "intervention, so retry it only with an `Idempotency-Key`. Undoing the action keeps the intervention."
         ),
     )
 
 
-class RemarkWithHelpSerializer(RemarkSerializer, NewInterventionSerializer):
+class RemarkWithHelpSerializer(RemarkSerializer, OptionalHelpSerializer):
     """The body is optional. With `intervention_note` or `kind`, an intervention is recorded as well."""
 
 
-class SnoozeSerializer(NewInterventionSerializer):
+class SnoozeSerializer(OptionalHelpSerializer):
     """The body is optional. With `intervention_note` or `kind`, an intervention is recorded as well."""
 
     duration_s = StrictIntegerField(
@@ -193,8 +204,8 @@ class AlertStep(UsabilityEndpoint):
         given = self.body(self.remark)
         kind, note = given.pop("kind", ""), given.pop("intervention_note", "")
         with transaction.atomic():
-            if note or "kind" in self.request.data:
-                services.record_intervention(alert_id, who=self.caller, kind=kind, note=note)
+            if kind or note:
+                services.record_intervention(alert_id, who=self.caller, kind=kind or DEFAULT_KIND, note=note)
             alert = step(alert_id, who=self.caller, **given)
         return Response(AlertSerializer(alert).data)
 
