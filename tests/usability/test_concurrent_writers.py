@@ -363,7 +363,7 @@ def met_by_retention(*, after_locking):
 
     def meeting(execute, sql, *rest):
         result = execute(sql, *rest)
-        if not begun and f'FROM "{after_locking}"' in sql and "UPDATE" in sql:
+        if not begun and f' "{after_locking}" ' in sql and "UPDATE" in sql:
             begun.append(run_concurrently(forget_next_year))
             eventually(lambda: begun[0].done() or is_waited_for(), "retention to end or to wait")
         return result
@@ -402,6 +402,19 @@ def test_retention_of_an_event_does_not_deadlock_with_a_step_on_its_alert(raised
 
     assert alert.steps.count() == 1
     assert not FrustrationEvent.objects.exists()
+
+
+def test_retention_of_an_event_does_not_deadlock_with_a_step_that_records_help(raised, alice, client):
+    alert = raised(event=recorded())
+    FrustrationEvent.objects.update(ended_at=timezone.now())
+    client.force_login(alice)
+
+    with met_by_retention(after_locking="teacher_dashboard_alerts"):
+        client.post(
+            f"/api/v1/usability/alerts/{alert.pk}/acknowledge", {"kind": "talked"}, "application/json"
+        )
+
+    assert alert.steps.count() == alert.interventions.count() == 1
 
 
 def test_retention_of_an_event_does_not_deadlock_with_a_worker_that_writes_to_it(room):

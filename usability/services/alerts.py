@@ -223,8 +223,8 @@ def record_intervention(
     found = get_alert(who, alert_id)
     with transaction.atomic():
         seq = take_seq(found.classroom_id)
-        if not TeacherDashboardAlert.objects.filter(pk=found.pk).update(seq=seq, updated_at=now):
-            raise NotFound
+        _lock_alert(found)  # This locks its event first, which a step in the same transaction will need.
+        TeacherDashboardAlert.objects.filter(pk=found.pk).update(seq=seq, updated_at=now)
         kept = _add_intervention(found, who, now, kind=kind, note=note)
         hint_after_commit(found.classroom_id, seq)
     return kept
