@@ -32,7 +32,7 @@ from usability.detection.explain import Explanation, explain
 from usability.detection.observations import Observation
 from usability.detection.ordering import BACKLOG_MS
 from usability.errors import Invalid, UsabilityError
-from usability.ingest.rows import rows_of_class
+from usability.ingest.rows import least_id, rows_of_class
 from usability.ingest.stream import observation_of
 from usability.kinds import AlertState, AlertVerb, ProfileState
 from usability.models import (
@@ -329,6 +329,8 @@ def _rows_not_replayed(
     """
     since, overdue = at - LOOK_BACK, at - timedelta(milliseconds=BACKLOG_MS)
     rows = UsabilityMetric.objects.for_student(student_id, app_name, since=since - OLDEST_THAT_COUNTS)
+    # The index includes the id, so this bound on the receipt keeps that extra day's rows from being fetched.
+    rows = rows.filter(id__gte=least_id(since))
     is_too_late = Q(metadata__late=True) | Q(timestamp__lt=F("received_at") - late)
     counts = rows.filter(classroom=classroom_id, timestamp__lte=at + TIMESTAMP_AFTER_RECEIPT).aggregate(
         late_rows=Count("id", filter=Q(timestamp__gte=since, timestamp__lt=overdue, received_at__gt=at)),
