@@ -28,6 +28,7 @@ LATE_AFTER = dt.timedelta(seconds=60)
 # column would fail the commit, including the metrics in it.
 CLICKS_A_METRIC = 1_000
 # On a shared device, gaia.js keeps a batch that this reason rejects, and sends it again with the right token.
+# It also keeps one for `foreign_app`, but there the right token may never come, so every attempt counts.
 _NOT_LOST = "foreign_student"
 # The reason under which a request counts whose body is refused as a whole, by the type of its problem.
 REFUSALS = {
