@@ -150,6 +150,16 @@ def affinity(affinity_id: uuid.UUID) -> SessionAffinity:
     return _get_after_catching_up(lambda: query.all().get(pk=affinity_id), "affinity", affinity_id)
 
 
+def affinity_of(session_name: str, lesson_id: uuid.UUID | None) -> SessionAffinity:
+    """Return a session's affinity for a lesson, or for any work if `lesson_id` is None. Raises NotFound."""
+    query = SessionAffinity.objects.select_related("session")
+    return _get_after_catching_up(
+        lambda: query.get(session__session_name=session_name, lesson_id=lesson_id),
+        "affinity",
+        f"of {session_name} for {lesson_id or 'any work'}",
+    )
+
+
 def affinity_id(session_name: str, lesson_id: uuid.UUID | None) -> uuid.UUID | None:
     """Return the id of a session's affinity for a lesson, or None. No `lesson_id` means "for any work"."""
     rows = SessionAffinity.objects.filter(session__session_name=session_name, lesson_id=lesson_id)

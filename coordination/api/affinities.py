@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from typing import Any
 
 import django_filters
 from rest_framework import serializers
@@ -17,6 +18,7 @@ from coordination.models import SessionAffinity
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.rows import RowSerializer
 from gaia_site.api.schema import NOT_FOUND, describes, help_texts, list_parameters, page_of
+from gaia_site.problems import invalid
 
 TAG = "affinities"
 ORDERINGS = ("-affinity_score", "created_at", "updated_at")
@@ -53,6 +55,10 @@ class AffinitySerializer(RowSerializer):
 class ChangedAffinitySerializer(StrictSerializer):
     """Changes to an affinity. Omitted fields keep their values."""
 
+    session_name = SessionNameField(required=False, help_text="If sent, it must be the affinity's session.")
+    lesson_id = StrictUUIDField(
+        required=False, allow_null=True, help_text="If sent, it must be the affinity's lesson."
+    )
     time_window_start = MomentField(
         required=False,
         allow_null=True,
@@ -76,7 +82,7 @@ class ChangedAffinitySerializer(StrictSerializer):
 
 
 class NewAffinitySerializer(ChangedAffinitySerializer):
-    """An affinity to create or replace."""
+    """An affinity, identified by its session and lesson."""
 
     session_name = SessionNameField(help_text="The name of a registered session.")
     lesson_id = StrictUUIDField(
@@ -118,7 +124,7 @@ class AffinityFilter(django_filters.FilterSet):
 class Affinities(CoordinationEndpoint):
     """The collection of affinities."""
 
-    scopes = {"GET": AGENTS, "POST": AGENTS}
+    scopes = {"GET": AGENTS, "POST": AGENTS, "PATCH": AGENTS, "DELETE": AGENTS}
 
     @describes(
         tag=TAG,
@@ -178,6 +184,37 @@ class Affinities(CoordinationEndpoint):
         )
         return self.answer({"id": kept_id or new_id, **values}, revision=revision, status=201)
 
+    @describes(
+        tag=TAG,
+        summary="Update a session's affinity for a lesson",
+        about="Works like `PATCH affinities/{id}`, on the affinity of the body's `session_name` and `lesson_id`.",
+        request=NewAffinitySerializer,
+        answers={200: AffinitySerializer},
+        errors={404: NOT_FOUND},
+        operation_id="update_affinity_of_session",
+    )
+    def patch(self, request: Request) -> Response:
+        """Update the affinity that the body names, and return it."""
+        self.only()
+        body = self.body(NewAffinitySerializer)
+        return _update(self, selectors.affinity_of(body["session_name"], body.get("lesson_id")), body)
+
+    @describes(
+        tag=TAG,
+        summary="Delete a session's affinity for a lesson",
+        about="Deletes the affinity of the body's `session_name` and `lesson_id`. Its other fields have no effect.",
+        request=NewAffinitySerializer,
+        answers={204: None},
+        errors={404: NOT_FOUND},
+        operation_id="delete_affinity_of_session",
+    )
+    def delete(self, request: Request) -> Response:
+        """Delete the affinity that the body names."""
+        self.only()
+        body = self.body(NewAffinitySerializer)
+        affinity = selectors.affinity_of(body["session_name"], body.get("lesson_id"))
+        return self.answer(None, revision=services.delete_affinity(affinity.pk, by=self.by), status=204)
+
 
 class Affinity(CoordinationEndpoint):
     """One affinity."""
@@ -220,9 +257,7 @@ class Affinity(CoordinationEndpoint):
         """Update the affinity and return it."""
         self.only()
         change = self.body(ChangedAffinitySerializer)
-        revision = services.update_affinity(affinity_id, change, by=self.by)
-        affinity = self.read_after_write(revision, lambda: selectors.affinity(affinity_id))
-        return self.answer(AffinitySerializer(affinity).data | change, revision=revision)
+        return _update(self, selectors.affinity(affinity_id), change)
 
     @describes(
         tag=TAG,
@@ -241,3 +276,12 @@ class Affinity(CoordinationEndpoint):
         selectors.affinity(affinity_id)
         revision = services.delete_affinity(affinity_id, by=self.by)
         return self.answer(None, revision=revision, status=204)
+
+
+def _update(view: CoordinationEndpoint, affinity: SessionAffinity, change: dict[str, Any]) -> Response:
+    for field, own in (("session_name", affinity.session.session_name), ("lesson_id", affinity.lesson_id)):
+        if change.get(field, own) != own:
+            raise invalid(("body", field), "Cannot be changed. Set a new affinity, and delete this one.")
+    revision = services.update_affinity(affinity.pk, change, by=view.by)
+    updated = view.read_after_write(revision, lambda: selectors.affinity(affinity.pk))
+    return view.answer(AffinitySerializer(updated).data | change, revision=revision)

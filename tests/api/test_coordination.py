@@ -960,6 +960,32 @@ def test_affinity_is_created_read_patched_listed_and_deleted(site, name):
     is_problem(site.agent("GET", f"{address}?min_index={gone.index}"), 404, "not-found")
 
 
+def test_affinity_is_patched_and_deleted_by_its_session_and_lesson(site, name):
+    general = {"session_name": site.session(name("s"))["session_name"]}
+    pair = general | {"lesson_id": site.agent("POST", "lessons", {"title": "A"}).json()["id"]}
+    kept, made = (site.agent("POST", "affinities", body).json() for body in (general, pair))
+
+    changed = site.agent("PATCH", "affinities", pair | {"affinity_score": 0.2}).json()
+    gone = site.agent("DELETE", "affinities", pair | {"affinity_score": 0.2})
+
+    assert (changed["id"], changed["affinity_score"], gone.status) == (made["id"], 0.2, 204)
+    left = site.agent("GET", f"affinities?session_name={pair['session_name']}&min_index={gone.index}").json()
+    assert [(one["id"], one["affinity_score"]) for one in left["results"]] == [(kept["id"], 1.0)]
+    is_problem(site.agent("PATCH", "affinities", pair), 404, "not-found")
+    is_problem(site.agent("DELETE", "affinities", pair), 404, "not-found")
+
+
+def test_affinity_patch_may_repeat_its_session_and_lesson_but_not_change_them(site, name):
+    lesson = site.agent("POST", "lessons", {"title": "A"}).json()
+    pair = {"session_name": site.session(name("s"))["session_name"], "lesson_id": lesson["id"]}
+    address = f"affinities/{site.agent('POST', 'affinities', pair).json()['id']}"
+
+    assert site.agent("PATCH", address, pair | {"affinity_score": 0.2}).json()["affinity_score"] == 0.2
+    for field, other in (("session_name", name("s")), ("lesson_id", None)):
+        refused = site.agent("PATCH", address, pair | {field: other})
+        assert (refused.status, refused.json()["errors"][0]["loc"]) == (400, ["body", field])
+
+
 def test_concurrent_creations_of_the_same_affinity_return_one_id(site, name):
     body = {"session_name": site.session(name("s"))["session_name"], "affinity_score": 0.7}
 

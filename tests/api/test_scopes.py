@@ -57,6 +57,8 @@ CALLS = [
     ("POST", "locks/free/release", {}, AGENTS),
     ("GET", "affinities", None, AGENTS),
     ("POST", "affinities", {}, AGENTS),
+    ("PATCH", "affinities", {}, AGENTS),
+    ("DELETE", "affinities", {}, AGENTS),
     ("GET", f"affinities/{SOME_ID}", None, AGENTS),
     ("PATCH", f"affinities/{SOME_ID}", {}, AGENTS),
     ("DELETE", f"affinities/{SOME_ID}", None, AGENTS),
