@@ -31,6 +31,7 @@ from coordination.machine.kinds import DependencyPolicy
 from coordination.models import (
     TASK_DATA_BYTES_MAX,
     AttemptOutcome,
+    ClaudeSession,
     DistributedTask,
     TaskAttempt,
     TaskStatus,
@@ -256,7 +257,7 @@ class NewTaskSerializer(StrictSerializer):
         required=False,
         allow_null=True,
         default=None,
-        help_text="The name of a registered session. Only that session can get the task.",
+        help_text="The name or id of a registered session. Only that session can get the task.",
     )
     required_capabilities = capabilities(
         required=False,
@@ -336,7 +337,7 @@ class ChangedTaskSerializer(StrictSerializer):
     target_session = SessionNameField(
         required=False,
         allow_null=True,
-        help_text="The name of the only session that may get the task, or null for any.",
+        help_text="The name or id of the only session that may get the task, or null for any.",
     )
     max_retries = StrictIntegerField(
         min_value=0,
@@ -403,8 +404,10 @@ class TaskFilter(django_filters.FilterSet):
     task_type = django_filters.CharFilter(strip=False, help_text="Only tasks of this type.")
     lesson_id = django_filters.UUIDFilter(field_name="lesson_id", help_text="Only tasks of this lesson.")
     claimed_by = django_filters.CharFilter(
-        field_name="claimed_by__session_name",
-        help_text="Only tasks that the session with this name holds now. Finished tasks never match.",
+        method=lambda rows, _, text: rows.filter(
+            claimed_by__in=ClaudeSession.objects.with_name_or_id([text])
+        ),
+        help_text="Only tasks that the session with this name or id holds now. Finished tasks never match.",
     )
     priority_min = WholeNumberFilter(
         field_name="priority",

@@ -1,6 +1,8 @@
 """Sessions, and their affinities for lessons."""
 
+import re
 import uuid
+from collections.abc import Collection
 from datetime import UTC, datetime
 
 from django.conf import settings
@@ -8,6 +10,7 @@ from django.core.validators import MaxValueValidator, MinValueValidator, RegexVa
 from django.db import models
 from django.db.models import Case, Count, Exists, ExpressionWrapper, F, Func, OuterRef, Q, When
 from django.db.models.functions import Coalesce, Least, Now
+from django.urls.converters import UUIDConverter
 from django.utils import timezone
 
 from coordination.models.choices import (
@@ -57,6 +60,11 @@ class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
     def by_name(self, session_name: str) -> "ClaudeSession":
         """Return the session with this unique name. Raises ClaudeSession.DoesNotExist."""
         return self.get(session_name=session_name)
+
+    def with_name_or_id(self, texts: Collection[str]) -> "ClaudeSessionQuerySet":
+        """Return the sessions whose name or id is one of `texts`."""
+        ids = [text for text in texts if re.fullmatch(UUIDConverter.regex, text)]
+        return self.filter(Q(session_name__in=texts) | Q(pk__in=ids))
 
     def by_id(self, session_id: uuid.UUID) -> "ClaudeSession":
         """Return the session with this id. Raises ClaudeSession.DoesNotExist."""

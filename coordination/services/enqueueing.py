@@ -131,7 +131,7 @@ _INSERT_UNLESS_LOCKED = _insert_statement("FOR KEY SHARE SKIP LOCKED")
 class NewTask:
     """A task to enqueue.
 
-    `target_session` is a session name, and `depends_on` holds ids of existing tasks. If `max_retries` is
+    `target_session` is a session's name or id, and `depends_on` holds ids of existing tasks. If `max_retries` is
     None, the TASK_MAX_RETRIES setting applies.
     """
 
@@ -197,7 +197,7 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     An error in one item does not affect the others. Raises Stored if the log does not respond: the rows
     exist, the leader's feeder will queue them, and a retry returns them.
     """
-    stored = _store(tasks, by.actor, sessions_named)
+    stored = _store(tasks, by.actor, targets_named)
     rows = [result[0] for result in stored if not isinstance(result, CoordinationError)]
     revisions = iter(_offer_unqueued(rows, by, has_dependants=any(task.depends_on for task in tasks)))
     answers: list[Enqueued | CoordinationError] = []
@@ -304,21 +304,32 @@ def _existing_keys(keys: set[str]) -> set[str]:
     return set(rows.values_list("idempotency_key", flat=True))
 
 
-def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
+def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
+    return ClaudeSession.objects.in_bulk(names, field_name="session_name")
+
+
+def sessions_named(names: set[str], rows_of: _SessionsOf = _sessions_with_rows) -> dict[str, ClaudeSession]:
     """Return the existing sessions among `names`, by name.
 
     A session that has just registered may have no row yet, so after a miss this lets the projection catch up
     and looks again.
     """
-    found = _sessions_with_rows(names)
+    found = rows_of(names)
     if len(found) < len(names):
         wait_until_projected(latest_revision(), CATCH_UP_S)
-        found = _sessions_with_rows(names)
+        found = rows_of(names)
     return found
 
 
-def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
-    return ClaudeSession.objects.in_bulk(names, field_name="session_name")
+def targets_named(targets: set[str]) -> dict[str, ClaudeSession]:
+    """Like `sessions_named`, but a target that is no session's name may be a session's id."""
+    return sessions_named(targets, _targets_with_rows)
+
+
+def _targets_with_rows(targets: set[str]) -> dict[str, ClaudeSession]:
+    rows = list(ClaudeSession.objects.with_name_or_id(targets)) if targets else []
+    found = {str(row.pk): row for row in rows} | {row.session_name: row for row in rows}
+    return {target: found[target] for target in targets & found.keys()}
 
 
 def _missing_reference(
@@ -403,7 +414,7 @@ def _insert_parameters(rows_and_tasks: Iterable[_RowAndTask]) -> list[tuple[Any,
             row.body_digest,
             {name: getattr(row, name) for name in names},
             index,
-            task.target_session or None,
+            row.target_session.session_name if row.target_session else task.target_session or None,
             list(dict.fromkeys(task.depends_on)),
         )
         for index, (row, task) in enumerate(rows_and_tasks)
@@ -440,7 +451,7 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
     """
 
     def store() -> tuple[DistributedTask, bool, _Dependencies]:
-        (stored,) = _store([task], actor, _sessions_with_rows)
+        (stored,) = _store([task], actor, _targets_with_rows)
         if isinstance(stored, CoordinationError):
             raise stored
         row, is_new = stored

@@ -19,7 +19,7 @@ from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
 from coordination.projection import cancel_unqueued_dependants
 from coordination.selectors import latest_revision, projected_revision, wait_until_projected
-from coordination.services.enqueueing import sessions_named
+from coordination.services.enqueueing import targets_named
 from coordination.services.submitting import (
     Outcome,
     accepted,
@@ -79,8 +79,11 @@ def update_task(
     Raises NotFound for an unknown session, which the task would wait for forever. Raises RejectedError
     `conflict` if the task is claimed, finished or not queued yet.
     """
-    if target_session and target_session not in sessions_named({target_session}):
-        raise NotFound("session", target_session)
+    if target_session:
+        target = targets_named({target_session}).get(target_session)
+        if target is None:
+            raise NotFound("session", target_session)
+        target_session = target.session_name
     command = commands.TaskUpdate(
         request_id=id_or_fresh(by.request_id),
         actor=by.actor,

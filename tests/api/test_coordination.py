@@ -702,6 +702,42 @@ def test_task_list_is_filtered_ordered_and_paged_in_both_directions(site, name):
     )
 
 
+@pytest.mark.parametrize("field", ["session_name", "id"])
+def test_task_list_filters_by_the_name_or_id_of_the_claiming_session(site, name, field):
+    session, other = site.session(name("s")), site.session(name("s"))
+    task = site.task(name("t"))
+    site.claimed(session, task["task_type"])
+    site.claimed(other, site.task(name("t"))["task_type"])
+
+    found = site.agent("GET", f"tasks?claimed_by={session[field]}&consistency=linearizable").json()
+
+    assert [one["id"] for one in found["results"]] == [task["id"]]
+
+
+def test_target_session_may_be_given_by_its_id(site, name):
+    session = site.session(name("s"))
+    target = {"target_session": session["id"]}
+
+    alone = site.task(name("t"), **target)
+    (listed,) = site.agent(
+        "POST", "tasks", [{"idempotency_key": name("k"), "task_type": name("t")} | target]
+    ).json()
+    moved = site.task(name("t"))
+    changed = site.admin("PATCH", f"tasks/{moved['id']}", target)
+
+    for task in (alone, listed, moved):
+        stored = site.agent("GET", f"tasks/{task['id']}?min_index={changed.index}").json()
+        assert stored["target_session"] == session["session_name"]
+        assert site.claimed(session, task["task_type"])["id"] == task["id"]
+
+
+def test_target_session_is_a_name_before_it_is_an_id(site, name):
+    lookalike = site.session(site.session(name("s"))["id"])["session_name"]
+    site.agent("GET", "sessions?limit=1&consistency=linearizable")
+
+    assert site.task(name("t"), target_session=lookalike)["target_session"] == lookalike
+
+
 def test_time_filter_accepts_any_utc_offset(site, name):
     task = site.task(name("t"))
 
