@@ -186,9 +186,8 @@ class FailSerializer(TokenSerializer):
     """A claim and the reason why the attempt failed."""
 
     error_message = StrictCharField(
-        max_length=ERROR_MESSAGE_MAX,
         allow_blank=True,
-        help_text="What went wrong, in up to 4,000 characters.",
+        help_text=f"What went wrong. Only the first {ERROR_MESSAGE_MAX:,} characters are kept.",
     )
     retryable = StrictBooleanField(
         default=True, help_text="Set to `false` to fail the task for good, even if it has retries left."

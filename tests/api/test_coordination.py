@@ -738,6 +738,21 @@ def test_target_session_is_a_name_before_it_is_an_id(site, name):
     assert site.task(name("t"), target_session=lookalike)["target_session"] == lookalike
 
 
+def test_failure_with_a_long_message_is_accepted_and_the_message_is_cut(site, name):
+    task = site.task(name("t"), max_retries=0)
+    claim = site.claimed(site.session(name("s")), task["task_type"])
+
+    failed = site.agent(
+        "POST",
+        f"tasks/{task['id']}/fail",
+        {"claim_token": claim["claim_token"], "error_message": "x" * 20_000},
+    )
+
+    assert failed.status == 200, failed.body
+    stored = site.agent("GET", f"tasks/{task['id']}?min_index={failed.index}").json()
+    assert (stored["status"], stored["error_message"]) == ("failed", "x" * 4_000)
+
+
 def test_time_filter_accepts_any_utc_offset(site, name):
     task = site.task(name("t"))
 
