@@ -7,7 +7,7 @@ from django.contrib import admin
 from django.urls import include, path, re_path
 from django.views.generic import RedirectView
 
-from coordination.api import agent
+from coordination.api import agent, events
 from gaia_site import health
 from gaia_site.account import sign_in
 from gaia_site.admin_site import needs_now
@@ -26,6 +26,7 @@ urlpatterns = [
     path("account/", include("gaia_site.account.urls")),
     path("agent/gaia_agent.py", agent.download, name="agent-download"),
     re_path(r"^mcp/?$", agent.only_post),
+    re_path(r"^ws/coordination/?$", events.Events.as_view(schema=None)),
     path("api/", include("gaia_site.api.urls")),
 ]
 if settings.GAIA.xapi_lrs_enabled:

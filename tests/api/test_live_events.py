@@ -251,10 +251,10 @@ def test_cursor_advances_only_at_the_last_event_of_a_log_entry():
     assert events.cursors(5, found) == [8, 8, 8, 9, 12]
 
 
-def opened_stream(site, **headers):
+def opened_stream(site, path="/api/v1/events", **headers):
     stream = urllib3.request(
         "GET",
-        f"{site.url}/api/v1/events",
+        f"{site.url}{path}",
         headers={"Accept": "text/event-stream", **headers},
         preload_content=False,
         timeout=urllib3.Timeout(connect=5, read=10),  # shorter than the keep-alive interval
@@ -262,6 +262,15 @@ def opened_stream(site, **headers):
     )
     assert stream.read1(64) == b": connected\n\n"
     return stream
+
+
+@pytest.mark.parametrize("path", ["/ws/coordination/", "/ws/coordination"])
+def test_event_stream_is_also_served_at_the_path_of_the_socket(site, name, path):
+    with closing(opened_stream(site, path, Authorization=f"Bearer {site.secrets['agent']}")) as stream:
+        session_name = site.session(name("s"))["session_name"]
+
+        assert any(session_name.encode() in block for block in iter(stream.read1, b""))
+    assert (site.nobody("GET", path).status, site.teacher("GET", path).status) == (401, 403)
 
 
 def test_event_stream_sends_a_resume_id_before_its_first_event(site, name):
