@@ -59,7 +59,10 @@ class ClusterSerializer(serializers.Serializer):
     term = serializers.IntegerField(help_text="The current Raft term.")
     commit_index = serializers.IntegerField(help_text="The last Raft log entry that is committed.")
     applied_index = serializers.IntegerField(
-        help_text="The last Raft log entry that the reporting node has applied."
+        help_text=(
+            "The last Raft log entry that the reporting node has applied. The log has more entries than there "
+            "are revisions, so use `revision` for `min_index` and to compare with `projected_index`."
+        )
     )
     revision = serializers.IntegerField(
         help_text="The count of applied commands, without gaps. `X-Raft-Index` uses the same numbers."
