@@ -639,6 +639,38 @@ def test_rating_summary_averages_visible_ratings_and_is_null_without_any(world: 
     assert world.otto("GET", "ratings/summary").json()["count"] == 0
 
 
+@pytest.mark.parametrize(
+    ("query", "count"),
+    [
+        ("student_id=ada", 2),
+        ("student_id=cleo", 0),
+        ("session_id=sitting-2", 1),
+        ("rating=4", 1),
+        ("until=2020-01-01T00:00:00Z", 0),
+    ],
+)
+def test_rating_summary_takes_the_filters_of_the_list(world: World, query: str, count: int) -> None:
+    world.app("POST", "ratings", rating(rating=4))
+    world.app("POST", "ratings", rating(rating=1, session_id="sitting-2"))
+    world.app("POST", "ratings", rating(rating=2, student_id="cleo"))
+
+    assert world.rosa("GET", f"ratings/summary?{query}").json()["count"] == count
+
+
+@pytest.mark.parametrize(
+    ("query", "logged"),
+    [("student_id=ada", ["ada"]), ("session_id=sitting-2", ["ada"]), ("app_name=maths", [])],
+)
+def test_rating_summary_of_one_student_or_session_is_in_the_access_log(
+    world: World, query: str, logged: list[str]
+) -> None:
+    world.app("POST", "ratings", rating(session_id="sitting-2"))
+
+    world.rosa("GET", f"ratings/summary?{query}")
+
+    assert list(StudentAccess.objects.values_list("student_id", flat=True)) == logged
+
+
 def test_session_token_can_only_write_and_only_for_its_own_student(world: World) -> None:
     made = world.app("POST", "sessions", {"student_id": "ada", "app_name": "maths"})
     assert made.status_code == 201

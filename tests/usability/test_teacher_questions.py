@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from usability_lessons import APP, Lesson, quiet, save_class_settings
 
-from usability import effects, selectors, services, snapshots
+from usability import access, effects, selectors, services, snapshots
 from usability.effects import verdict_of
 from usability.errors import Invalid, NotFound
 from usability.kinds import AlertVerb
@@ -766,11 +766,11 @@ def test_ratings_summary_counts_each_star_value(room, alice, charlie, other_room
     for number, stars in enumerate((5, 5, 2)):
         services.record_rating(student_id=f"p{number}", app_name=APP, session_id="s", rating=stars)
 
-    found = selectors.ratings_summary(who=alice, app_name=APP)
+    found = selectors.ratings_summary(access.visible_ratings(alice))
 
     assert (found.count, found.counts) == (3, {1: 0, 2: 1, 3: 0, 4: 0, 5: 2})
     assert found.average == pytest.approx(4)
-    assert selectors.ratings_summary(who=charlie).average is None
+    assert selectors.ratings_summary(access.visible_ratings(charlie)).average is None
 
 
 def test_alerts_after_a_cursor_come_in_order_of_change(room, alice, raised):

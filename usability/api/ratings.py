@@ -9,11 +9,11 @@ from rest_framework.response import Response
 from gaia_site.api.endpoint import StrictSerializer
 from gaia_site.api.fields import StrictIntegerField, WholeNumberFilter
 from gaia_site.api.pagination import filtered, page
-from gaia_site.api.schema import describes, list_parameters
+from gaia_site.api.schema import describes, filter_parameters, list_parameters
 from gaia_site.keys import Principal
 from gaia_site.problems import Problem
 from usability import access, selectors, services
-from usability.api.endpoint import APP_NAME, SINCE, UsabilityEndpoint
+from usability.api.endpoint import UsabilityEndpoint
 from usability.api.fields import ABOUT_APP_NAME, IdField, NoteField, PseudonymField, serializer_for
 from usability.api.rows import RatingPage, RatingSerializer
 from usability.models import SatisfactionRating
@@ -132,17 +132,18 @@ class RatingsSummaryView(UsabilityEndpoint):
         tag=TAG,
         summary="Summarise ratings",
         about=(
-            "Returns the mean and distribution of the ratings that your key may see. Without `since`, "
-            "it covers all retained ratings."
+            "Returns the mean and distribution of the ratings that your key may see. It takes the "
+            "filters of the list, and without any covers all retained ratings."
         ),
         answers={200: RatingsSummarySerializer},
-        parameters=[APP_NAME, SINCE],
+        parameters=filter_parameters(RatingFilter),
         operation_id="get_ratings_summary",
     )
     def get(self, request: Request) -> Response:
         """Return a summary of the ratings that the caller may see."""
-        self.only("app_name", "since")
-        found = selectors.ratings_summary(
-            who=self.caller, app_name=self.text("app_name"), since=self.moment("since")
-        )
-        return Response(found)
+        self.only(*RatingFilter.base_filters)
+        query = request.query_params
+        rows = filtered(RatingFilter, query, access.visible_ratings(self.caller))
+        if "student_id" in query or "session_id" in query:
+            self.looked_at("list_ratings", *rows.order_by().values_list("student_id", flat=True).distinct())
+        return Response(selectors.ratings_summary(rows, app_name=query.get("app_name")))

@@ -18,6 +18,10 @@ from usability.storage.hours import hour_of
 if TYPE_CHECKING:
     import datetime as dt
 
+    from django.db.models import QuerySet
+
+    from usability.models import SatisfactionRating
+
 ITEMS_SHOWN = 20
 APPS_SHOWN = 200
 REFUSALS_SHOWN = 200
@@ -135,15 +139,8 @@ class RatingsSummary:
     with_feedback: int
 
 
-def ratings_summary(
-    *, who: Any, app_name: str | None = None, since: dt.datetime | None = None
-) -> RatingsSummary:
-    """Summarise the ratings that `who` may see, optionally only those of `app_name` or from `since` on."""
-    rows = access.visible_ratings(who)
-    if app_name is not None:
-        rows = rows.filter(app_name=app_name)
-    if since is not None:
-        rows = rows.filter(created_at__gte=since)
+def ratings_summary(rows: QuerySet[SatisfactionRating], *, app_name: str | None = None) -> RatingsSummary:
+    """Summarise `rows`, which come from `access.visible_ratings`. `app_name` is the app they are filtered by."""
     counted = dict(rows.order_by().values_list("rating").annotate(n=Count("id")))
     found = rows.aggregate(mean=Avg("rating"), n=Count("id"))
     return RatingsSummary(
