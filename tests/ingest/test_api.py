@@ -569,6 +569,16 @@ def test_struggling_list_has_only_students_of_the_class_with_an_open_signal(worl
     assert world.rosa("GET", f"classrooms/{world.room.pk}/struggling?app_name=piano").json()["results"] == []
 
 
+def test_struggling_list_is_cut_to_its_limit(world: World) -> None:
+    alerted(world, "ada")
+    alerted(world, "ben")
+    address = f"classrooms/{world.room.pk}/struggling"
+
+    first, _ = world.rosa("GET", f"{address}?limit=500").json()["results"]
+
+    assert world.rosa("GET", f"{address}?limit=1").json()["results"] == [first]
+
+
 def test_classroom_list_is_paginated_in_the_requested_order(world: World) -> None:
     first = world.admin("GET", "classrooms?limit=1&ordering=-name").json()
     second = Client().get(first["next"], headers={"Authorization": f"Bearer {world.admin._secret}"}).json()

@@ -5,11 +5,12 @@ from __future__ import annotations
 import datetime as dt
 import uuid
 
+from drf_spectacular.utils import OpenApiParameter
 from rest_framework import serializers
 from rest_framework.request import Request
 from rest_framework.response import Response
 
-from gaia_site.api.pagination import page
+from gaia_site.api.pagination import LIMIT_MAX, page
 from gaia_site.api.rows import RowSerializer
 from gaia_site.api.schema import NOT_FOUND, describes, help_texts, page_of, page_parameters
 from usability import access, selectors
@@ -188,13 +189,20 @@ class ClassroomStruggling(ClassroomEndpoint):
             "first, then the longest-lasting. The list is always a single page."
         ),
         answers={200: page_of(StrugglingSerializer)},
-        parameters=[APP_NAME],
+        parameters=[
+            APP_NAME,
+            OpenApiParameter(
+                "limit",
+                {"type": "integer", "minimum": 1, "maximum": LIMIT_MAX},
+                description="Only this many entries, from the top of the list. Defaults to all.",
+            ),
+        ],
         errors={404: NOT_FOUND},
         operation_id="list_classroom_struggling",
     )
     def get(self, request: Request, classroom_id: uuid.UUID) -> Response:
-        """Return all struggling students in a single page."""
-        self.only("app_name")
-        return Response(
-            results(selectors.struggling(classroom_id, who=self.caller, app_name=self.text("app_name")))
-        )
+        """Return the struggling students in a single page."""
+        self.only("app_name", "limit")
+        limit = self.number("limit", least=1, most=LIMIT_MAX)
+        found = selectors.struggling(classroom_id, who=self.caller, app_name=self.text("app_name"))
+        return Response(results(found[:limit]))
