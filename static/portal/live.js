@@ -66,7 +66,7 @@ const pendingHighlights = new Set(); // announced cards that cannot be highlight
 let listPointerType = null; // the type of the pointer that is over the list, or that touched it last
 let movedAt = 0; // when a finger, the mouse or a key was last used
 const tapped = []; // the cards whose taps no picture shows yet: the only ones that update while the list is frozen
-let lastPress = { card: null, at: -Infinity }; // the last press of a button in a list, with its event timeStamp
+let lastPress = { card: null, at: -Infinity }; // the last press that a double tap could repeat, with its event timeStamp
 const shiftedAt = new WeakMap(); // by button under "Without a signal": when it last moved, as an event timeStamp
 const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
@@ -455,9 +455,10 @@ function releaseIfUnfrozen() {
 }
 
 // Ignore the second tap of a double tap, unless both are on one card. The first may close a card or its menu, or move
-// a student to the end of "Without a signal", which leaves another student's button under the finger.
-root.addEventListener("click", (event) => {
-  if (!event.target.closest("li button")) return;
+// a student to the end of "Without a signal", which leaves another student's button under the finger. The buttons
+// for a pause and a lesson leave their opposite there.
+main.addEventListener("click", (event) => {
+  if (!event.target.closest("li button, .begin-pause, .end-pause, [form=lesson-form]")) return;
   const card = event.target.closest("[data-card]")?.dataset.card;
   if (card && event.detail === 0) return; // on cards, keys follow the focus, not a position
   const isSameCard = card && card === lastPress.card;
@@ -471,13 +472,6 @@ root.addEventListener("click", (event) => {
   const isJustShifted = event.timeStamp - (shiftedAt.get(event.target) ?? -Infinity) < AIMING_MS;
   if (isJustShifted && event.detail > 0) { event.preventDefault(); event.stopPropagation(); }
 }, { capture: true });
-
-// The buttons for a pause and a lesson load the page anew, which leaves their opposite under the finger. The new page's
-// timestamps count from the first tap.
-main.addEventListener("click", (event) => {
-  const isAfterTap = performance.getEntriesByType("navigation")[0]?.redirectCount > 0 && event.timeStamp < DOUBLE_TAP_MS;
-  if (isAfterTap && event.target.closest(".begin-pause, .end-pause, [form=lesson-form]")) event.preventDefault();
-});
 
 // ---- actions: htmx posts the form and shows the response as a toast; then the picture is fetched at once
 

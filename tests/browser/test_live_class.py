@@ -89,7 +89,7 @@ def test_begin_lesson_brings_in_help_requests_that_went_to_another_class(teacher
         expect(page.locator("#lesson")).to_be_visible()
         asking(page, demo, pupil)
 
-        until(page, "performance.now() > DOUBLE_TAP_MS")
+        until(page, "performance.now() > lastPress.at + DOUBLE_TAP_MS")
         page.get_by_role("button", name="End lesson").click()
         expect(page.locator("#lesson")).to_be_hidden()
 
@@ -802,7 +802,7 @@ def test_pause_and_resume_by_a_co_teacher_appear_without_a_reload(teacher: Page,
     expect(page.locator("#pause")).to_be_visible()
     expect(page.get_by_role("button", name="Pause alerts")).to_be_hidden()
     expect(page.get_by_role("button", name="Resume alerts")).to_be_visible()
-    until(other, "performance.now() > DOUBLE_TAP_MS")
+    until(other, "performance.now() > lastPress.at + DOUBLE_TAP_MS")
     other.get_by_role("button", name="Resume alerts").click()
     expect(other.get_by_role("button", name="Pause alerts")).to_be_visible()
     page.evaluate("void refresh()")
@@ -812,20 +812,34 @@ def test_pause_and_resume_by_a_co_teacher_appear_without_a_reload(teacher: Page,
 
 @pytest.mark.parametrize(("apart_s", "taps"), [(0.3, 0), (0.6, 1)])
 @pytest.mark.parametrize(("first", "second"), [("minutes", "Resume alerts"), ("begin", "End lesson")])
-def test_double_tap_that_loads_the_page_anew_does_not_take_itself_back(
+def test_double_tap_on_a_pause_or_a_lesson_does_not_take_itself_back(
     teacher: Page, demo: Demo, first: str, second: str, apart_s: float, taps: int
 ) -> None:
     page = opened(teacher, demo)
-    with page.expect_navigation():
-        page.locator(f"button[name={first}]").first.dispatch_event("click")
-    page.evaluate("window.taps = 0; addEventListener('submit', (e) => { taps += 1; e.preventDefault(); })")
+    page.evaluate("addEventListener('click', (e) => { window.began ??= e.timeStamp; }, true)")
+    page.locator(f"button[name={first}]").first.dispatch_event("click")
+    page.evaluate("window.taps = 0; addEventListener('submit', () => { taps += 1; })")
+    expect(page.get_by_role("button", name=second)).to_be_visible()
     box = page.get_by_role("button", name=second).bounding_box()
-    began_s = page.evaluate("performance.timeOrigin") / 1000
-    until(page, f"performance.now() > {apart_s * SECONDS}")
+    began_s = page.evaluate("performance.timeOrigin + began") / 1000
+    until(page, f"performance.now() > began + {apart_s * SECONDS}")
 
     click_in_time(page, box["x"] + 20, box["y"] + 20, times=1, apart_ms=0, began_s=began_s + apart_s)
 
     assert page.evaluate("taps") == taps
+
+
+@pytest.mark.parametrize("name", ["minutes", "begin"])
+def test_pause_or_lesson_while_offline_shows_a_toast_and_keeps_the_class(
+    teacher: Page, demo: Demo, name: str
+) -> None:
+    page = opened(teacher, demo)
+    page.context.set_offline(True)
+
+    page.locator(f"button[name={name}]").first.dispatch_event("click")
+
+    expect(page.locator(".toast[data-failed]")).to_contain_text("No response from the server")
+    expect(page.locator("#map")).to_be_visible()
 
 
 def test_snoozed_line_appears_without_a_reload(teacher: Page, demo: Demo) -> None:

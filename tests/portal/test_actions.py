@@ -198,6 +198,23 @@ def test_begin_lesson_requires_a_post_with_csrf_token_by_the_class_teacher(alice
     assert classroom.lesson_begun_at is None
 
 
+@pytest.mark.parametrize(
+    ("view", "posted", "sentence"),
+    [
+        ("pause", {"minutes": "10"}, "Alerts are paused."),
+        ("pause", {"minutes": "0"}, "The pause has ended."),
+        ("lesson", {"begin": ""}, "Your lesson has begun."),
+        ("lesson", {"end": ""}, "Your lesson has ended."),
+    ],
+)
+def test_pause_and_lesson_answer_the_live_page_with_a_toast(as_alice, classroom, view, posted, sentence):
+    where = reverse(f"portal:{view}", args=[classroom.pk])
+
+    answer = as_alice.post(where, posted, headers={"HX-Request": "true"})
+
+    assert f"<span>{sentence}</span>" in answer.content.decode()
+
+
 def test_pause_sets_paused_until_and_resume_clears_it(as_alice, classroom):
     where = reverse("portal:pause", args=[classroom.pk])
 

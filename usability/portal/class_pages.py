@@ -237,21 +237,30 @@ def _seat_error_text(message: str, current: ClassSettings) -> str:
 @teacher_page
 def lesson(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
     """Begin or end a lesson, during which the students' metrics count in this class."""
-    step = services.end_lesson if "end" in request.POST else services.begin_lesson
-    step(classroom_id, who=request.user)
-    return redirect("portal:live", classroom_id)
+    if "end" in request.POST:
+        services.end_lesson(classroom_id, who=request.user)
+        return _confirm(request, "lesson", _("Your lesson has ended."))
+    services.begin_lesson(classroom_id, who=request.user)
+    return _confirm(request, "lesson", _("Your lesson has begun."))
 
 
 @require_POST
 @teacher_page
 def pause(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
-    """Pause or resume the class's alerts, and return to the live page."""
-    _apply_pause(request, classroom_id)
-    return redirect("portal:live", classroom_id)
+    """Pause or resume the class's alerts from the live page."""
+    minutes = _apply_pause(request, classroom_id)
+    return _confirm(request, "pause", _("Alerts are paused.") if minutes else _("The pause has ended."))
 
 
-def _apply_pause(request: HttpRequest, classroom_id: UUID) -> None:
-    """Pause alerts for the posted number of minutes. Resume them if it is 0 or not a number."""
+def _confirm(request: HttpRequest, about: str, sentence: str) -> HttpResponse:
+    """Answer the live page with a toast, or return to that page if it has no JavaScript."""
+    if not request.htmx:
+        return redirect("portal:live", request.classroom.pk)
+    return render(request, "portal/_toast.html", {"about": about, "sentence": sentence})
+
+
+def _apply_pause(request: HttpRequest, classroom_id: UUID) -> int:
+    """Pause alerts for the posted minutes, and return that number. Resume them if it is 0 or not a number."""
     text = request.POST.get("minutes", "")
     is_number = text.isascii() and text.isdigit() and len(text) < 10
     minutes = min(int(text), PAUSE_MINUTES_MAX) if is_number else 0
@@ -259,6 +268,7 @@ def _apply_pause(request: HttpRequest, classroom_id: UUID) -> None:
         services.pause_class(classroom_id, who=request.user, minutes=minutes)
     else:
         services.resume_class(classroom_id, who=request.user)
+    return minutes
 
 
 def _saved_url(current: ClassSettings, part: str) -> str:
