@@ -115,17 +115,21 @@ def test_other_class_note_is_announced_and_has_no_name_in_projector_mode(teacher
         expect(page.locator("#without-names")).to_be_visible()
 
 
-def test_single_pause_is_headed_worth_a_look_instead_of_needs_you_now(teacher: Page, demo: Demo) -> None:
+def test_list_is_not_headed_with_the_name_of_a_count_that_leaves_its_cards_out(
+    teacher: Page, demo: Demo
+) -> None:
     page = opened(teacher, demo)
     heading = page.locator("#now-h")
     ended = datetime.now(UTC) - timedelta(seconds=25)
     pause = {"metric_type": "hesitation", "metric_value": 40, "timestamp": ended.isoformat()}
 
     demo.post("usability/metrics", {"student_id": demo.student_ids[0], "app_name": "fractions-lab"} | pause)
-    expect(heading).to_have_accessible_name("Worth a look", timeout=10 * SECONDS)
+    expect(page.locator(".signal-compact")).to_be_visible()
+    expect(heading).to_have_accessible_name("Who may need help")
 
     asking(page, demo, demo.student_ids[1])
-    expect(heading).to_have_accessible_name("Needs you now")
+    expect(page.locator("#tally > div").first).to_have_text("need you now0")
+    expect(heading).to_have_accessible_name("Who may need help")
 
 
 def test_card_names_the_apps_only_of_a_signal_that_is_in_several(teacher: Page, demo: Demo) -> None:
