@@ -21,6 +21,15 @@ document.addEventListener("keydown", ({ key }) => {
   if (key === "Escape") document.querySelectorAll(".menu[open]").forEach(shut);
 });
 
+document.addEventListener("keydown", (event) => {
+  const menu = event.target.closest(".menu[open]");
+  if (!menu || !["ArrowDown", "ArrowUp"].includes(event.key)) return;
+  const items = [...menu.querySelectorAll("a, button")];
+  if (event.key === "ArrowUp") items.reverse();
+  (items[items.indexOf(event.target) + 1] ?? items[0]).focus();
+  event.preventDefault();
+});
+
 // Open upwards if there is no room below, because scrolling would move an item under the second tap of a double tap.
 // The class is set on the root element, since a refresh resets a card's classes and only one menu is open at a time.
 document.addEventListener("toggle", ({ target: menu }) => {

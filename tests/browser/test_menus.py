@@ -77,3 +77,22 @@ def test_i_helped_menu_opens_inside_the_viewport_without_moving_its_button(
 
     expect(card.locator(".menu__list")).to_be_in_viewport(ratio=1)
     assert button.bounding_box() == place, "nothing moves under a finger"
+
+
+def test_i_helped_menu_names_the_pupil_whose_card_it_may_cover(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    name = asking(page, demo, demo.student_ids[0])
+
+    card_of(page, name).get_by_text("I helped").click()
+
+    expect(card_of(page, name).locator(".menu__list")).to_contain_text(name, use_inner_text=True)
+
+
+def test_arrow_keys_move_through_an_open_menu_and_wrap_around(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.get_by_text("I helped").press("Enter")
+
+    for key, item in [("Down", 0), ("Down", 1), ("Up", 0), ("Up", -1), ("Down", 0)]:
+        page.keyboard.press(f"Arrow{key}")
+        expect(card.locator(".menu__list button").nth(item)).to_be_focused()
