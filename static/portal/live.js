@@ -503,6 +503,12 @@ document.addEventListener("keydown", (event) => {
   else if (event.target.closest("#map .seats")) onSeatKey(event);
 });
 
+// Letter keys act only while a card has the focus (WCAG 2.1.4), so this link offers a short way to one.
+document.getElementById("to-cards").addEventListener("click", (event) => {
+  const card = root.querySelector("#signals [data-card]");
+  if (card) { card.focus(); event.preventDefault(); }
+});
+
 function onCardKey(card, key, event) {
   if (key === "j" || key === "k") {
     const cards = [...document.querySelectorAll("#signals [data-card]")];

@@ -1249,6 +1249,16 @@ def test_u_key_restores_a_closed_card_in_its_place_while_other_updates_wait(
     expect(closed).to_contain_text("Helping")
 
 
+def test_first_tab_stop_leads_to_the_first_card_where_the_keys_work(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    names = [asking(page, demo, pupil) for pupil in demo.student_ids[:2]]
+
+    for key in ("Tab", "Enter", "j"):
+        page.keyboard.press(key)
+
+    expect(card_of(page, names[1])).to_be_focused()
+
+
 def test_u_key_does_not_push_a_card_under_the_pointer(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     closed, other = (card_of(page, asking(page, demo, pupil)) for pupil in demo.student_ids[:2])
