@@ -53,6 +53,21 @@ def test_header_controls_do_not_squeeze_the_class_name(teacher: Page, demo: Demo
     assert subtitle["width"] == header["width"]
 
 
+def test_cards_and_controls_stay_in_place_whatever_the_badge_says(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+
+    for width in (390, 700, 768, 1024, 1080, 1180):
+        page.set_viewport_size({"width": width, "height": 900})
+        places = page.evaluate(
+            """() => ["live", "live · 12 s", "polling · 59 min", "offline since 28 Nov 20:40"].map((words) => {
+              document.querySelector("#fresh [data-words]").textContent = words;
+              return JSON.stringify(["signals", "sound"].map((id) => document.getElementById(id).getBoundingClientRect()));
+            })"""
+        )
+
+        assert len(set(places)) == 1, width
+
+
 def test_footer_is_left_aligned_with_the_page_heading(teacher: Page) -> None:
     teacher.set_viewport_size(UPRIGHT)
 
