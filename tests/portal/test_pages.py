@@ -592,6 +592,23 @@ def test_first_occupied_seat_is_the_tab_stop_of_the_seat_map(as_alice, classroom
     assert reached == ["Noor A."]  # C2 is the first occupied seat.
 
 
+@pytest.mark.parametrize("severity", ["low", "medium", "high", "critical"])
+def test_seat_has_the_icon_of_its_most_serious_signal(as_alice, classroom, severity):
+    for alert_type, event_severity in [("hesitation", "low"), ("error_streak", severity)]:
+        services.raise_alert(
+            classroom=classroom,
+            student_id="s-0",
+            app_name="fractions-lab",
+            alert_type=alert_type,
+            severity="warning",
+            details={"reason": "The reason", "severity": event_severity},
+        )
+
+    page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+
+    assert re.findall(r'<a class="seat seat-(?:needs|warn).*?#i-(\w+)', page, re.DOTALL) == [severity]
+
+
 def said(client, classroom):
     calls = client.get(reverse("portal:live", args=[classroom.pk])).context["calls"]
     return [one["words"] for one in json.loads(calls)]

@@ -158,10 +158,13 @@ def live_fragment(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
 def _live_context(request: HttpRequest, classroom_id: UUID) -> dict[str, Any]:
     now = timezone.now()
     live_class = selectors.live_class(classroom_id, who=request.user, now=now)
+    cards = cards_of([*live_class.signals, *visits_to_note(classroom_id, who=request.user, now=now)])
+    severities = {card.key: card.signal.severity for card in cards}
     return {
         "classroom": request.classroom,
         "live": live_class,
-        "cards": cards_of([*live_class.signals, *visits_to_note(classroom_id, who=request.user, now=now)]),
+        "cards": cards,
+        "seats": [(seat, seat.pupil and severities.get(seat.pupil.student_id)) for seat in live_class.seats],
         "snoozed": cards_of(live_class.snoozed),
         "now": now,
         "seat_columns": map_size_of(seat.place for seat in live_class.seats)[0],
