@@ -15,6 +15,19 @@ from django.http import HttpRequest, QueryDict
 
 _DATE_PART = re.compile(r"__(?:iso_)?(year|month|day)(?:__(?:exact|[gl]te?))?$")
 
+# The sections into which the index divides a long app, by model. Any other model stays under its app's name.
+SECTIONS = {
+    f"usability.{model}": f"Usability: {section}"
+    for section, models in {
+        "apps and their data": "App AppHealthCount IngestBatch UsabilityMetric XapiActivity XapiDocument XapiStatement",
+        "detection": "Backtest DetectorProfile StreamPartition",
+        "rosters": "Classroom School Student StudentAccess",
+        "signals and help": "ClassroomMetricsSnapshot FrustrationEvent HelpRequest Intervention"
+        " SatisfactionRating TeacherDashboardAlert",
+    }.items()
+    for model in models.lower().split()
+}
+
 
 def can_hold(field: Field[Any, Any], text: str) -> bool:
     """Return whether `text` is a valid lookup value for `field`. Django's filters raise for an invalid one."""
@@ -49,6 +62,18 @@ def _without_nul(query: QueryDict) -> QueryDict:
 
 class AdminSite(admin.AdminSite):
     """An admin site that answers 400 to a malformed selection or date, and finds nothing for a query with NUL."""
+
+    def get_app_list(self, request: HttpRequest, app_label: str | None = None) -> list[Any]:
+        """Divide the apps into `SECTIONS`, except on an app's own page, which Django names after the first."""
+        apps = super().get_app_list(request, app_label)
+        if app_label:
+            return apps
+        sections: dict[str, Any] = {}
+        for app in apps:
+            for model in app["models"]:
+                name = SECTIONS.get(f"{app['app_label']}.{model['object_name']}".lower(), str(app["name"]))
+                sections.setdefault(name, app | {"name": name, "models": []})["models"].append(model)
+        return [sections[name] for name in sorted(sections)]
 
     def admin_view(self, view: Callable[..., Any], cacheable: bool = False) -> Any:  # noqa: FBT001, FBT002
         """Wrap `view` with Django's access check, NUL replacement and, for a ModelAdmin, the input checks."""

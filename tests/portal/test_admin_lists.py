@@ -191,6 +191,23 @@ def test_admin_index_counts_critical_alerts_and_waiting_tasks(operator, classroo
     assert "<b>1</b>critical alert open" in operator.get("/admin/needs-now/").content.decode()
 
 
+def test_admin_index_shows_each_list_once_in_a_short_section(operator):
+    sections = {app["name"]: app["models"] for app in operator.get("/admin/").context["app_list"]}
+
+    assert sorted(one["model"]._meta.label_lower for models in sections.values() for one in models) == LISTS
+    assert max(map(len, sections.values())) <= 10
+    assert "Usability" not in sections, "a new list needs a place in SECTIONS"
+    assert operator.get("/admin/usability/").context["title"] == "Usability administration"
+
+
+def test_admin_index_leaves_out_sections_that_the_user_may_not_see(client, alice):
+    get_user_model().objects.filter(pk=alice.pk).update(is_staff=True)
+    alice.user_permissions.add(Permission.objects.get(codename="view_school"))
+    client.force_login(alice)
+
+    assert [app["name"] for app in client.get("/admin/").context["app_list"]] == ["Usability: rosters"]
+
+
 def test_students_who_left_are_not_counted_as_on_no_roster(operator, classroom):
     """Otherwise one leaver would keep the counter red for a year and hide a wrong pseudonym among the rest."""
     Student.objects.ensure({"stranger": "maths"})
