@@ -208,6 +208,16 @@ def test_admin_index_leaves_out_sections_that_the_user_may_not_see(client, alice
     assert [app["name"] for app in client.get("/admin/").context["app_list"]] == ["Usability: rosters"]
 
 
+def test_student_list_shows_current_classes_without_a_query_per_student(operator, classroom):
+    address = reverse("admin:usability_student_changelist")
+    classroom.enrollments.filter(student_id="s-1").update(ended_on=timezone.localdate())
+
+    cells = re.findall(r'<td class="field-classes">(?:<a .*?>)?([^<]+)', operator.get(address).text)
+
+    assert sorted(cells) == ["7B Maths", "7B Maths", "none"]
+    assert queries_of(operator, address) <= queries_of(operator, f"{address}?student_id=s-0")
+
+
 def test_students_who_left_are_not_counted_as_on_no_roster(operator, classroom):
     """Otherwise one leaver would keep the counter red for a year and hide a wrong pseudonym among the rest."""
     Student.objects.ensure({"stranger": "maths"})

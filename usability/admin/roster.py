@@ -13,7 +13,7 @@ from asgiref.sync import sync_to_async
 from django import forms
 from django.contrib import admin, messages
 from django.db import DatabaseError, IntegrityError, transaction
-from django.db.models import Count, OuterRef, QuerySet, Subquery
+from django.db.models import Count, OuterRef, Prefetch, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
 from django.http.response import HttpResponseBase
@@ -311,12 +311,16 @@ class StudentForm(forms.ModelForm):
 class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
     look = "view_student"
     form = StudentForm
-    list_display = ["student_id", "display_name", "school", "first_seen_app", "created_at"]
+    list_display = ["student_id", "display_name", "school", "classes", "first_seen_app", "created_at"]
     list_filter = [RosteredFilter, "school"]
     list_select_related = ["school"]
     search_fields = ["student_id", "display_name", "sourced_id"]
     list_per_page = 50
     actions = ["export_data", "erase_data"]
+
+    def get_queryset(self, request: HttpRequest) -> QuerySet:
+        places = Enrollment.objects.current().select_related("classroom").order_by("classroom__name")
+        return super().get_queryset(request).prefetch_related(Prefetch("enrollments", places, "places"))
 
     def get_readonly_fields(self, request: HttpRequest, obj: Any = None) -> list[str]:
         """Make the pseudonym read-only once saved, because all of the student's data is keyed by it."""
@@ -325,10 +329,9 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
     @admin.display(description="classes")
     def classes(self, pupil: Student) -> SafeString | str:
         """Link to each of the student's classes, whose pages are where enrollments are edited."""
-        now_in = pupil.enrollments.current().values_list("classroom_id", "classroom__name")
         pages = [
-            (reverse("admin:usability_classroom_change", args=[key]), name)
-            for key, name in now_in.order_by("classroom__name")
+            (reverse("admin:usability_classroom_change", args=[place.classroom_id]), place.classroom.name)
+            for place in pupil.places
         ]
         return format_html_join(", ", '<a href="{}">{}</a>', pages) or "none"
 
