@@ -328,3 +328,10 @@ def test_search_icon_does_not_touch_its_label(desk: Page) -> None:
     }""")
 
     assert gap_px >= 3
+
+
+def test_field_for_a_school_does_not_offer_to_delete_the_school(desk: Page) -> None:
+    desk.goto("/admin/usability/student/add/")
+
+    expect(desk.get_by_title("Add another school")).to_be_visible()
+    expect(desk.get_by_title("Delete selected school")).to_be_hidden()
