@@ -224,7 +224,8 @@ function show(fresh, parts, cards) {
   for (const id of parts) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
   for (const card of cards) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
-  if (cards.length > 0 && document.activeElement === toasts) cardIn(root, cards.at(-1))?.focus({ preventScroll: true });
+  // After an undo the focus is parked on the toasts, or on the page if the card was the only one.
+  if (cards.length > 0 && [toasts, main].includes(document.activeElement)) cardIn(root, cards.at(-1))?.focus({ preventScroll: true });
   showMinutes();
   moveSeatTabStop();
   // If the teacher has scrolled past the list, keep their position when its height changes.

@@ -1259,6 +1259,18 @@ def test_first_tab_stop_leads_to_the_first_card_where_the_keys_work(teacher: Pag
     expect(card_of(page, names[1])).to_be_focused()
 
 
+def test_u_key_puts_the_focus_on_the_restored_card_if_it_was_the_only_one(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    card = card_of(page, asking(page, demo, demo.student_ids[0]))
+    card.press("h")
+    page.keyboard.press("Enter")
+    expect(card).to_be_hidden()
+
+    page.keyboard.press("u")
+
+    expect(card).to_be_focused()
+
+
 def test_u_key_does_not_push_a_card_under_the_pointer(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     closed, other = (card_of(page, asking(page, demo, pupil)) for pupil in demo.student_ids[:2])
