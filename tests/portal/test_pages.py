@@ -786,6 +786,24 @@ def test_timeline_names_a_signal_as_its_card_does(as_alice, classroom, family, i
     assert ("sev-high" in page) == is_graded
 
 
+@pytest.mark.parametrize("severities", [("high", "low"), ("low", "high")], ids="-".join)
+def test_timeline_draws_the_more_serious_of_two_signals_on_top(as_alice, classroom, severities):
+    for minutes, family, severity in zip((5, 4), ("accuracy", "hints"), severities, strict=True):
+        FrustrationEvent.objects.create(
+            student_id="s-0",
+            classroom=classroom,
+            app_name="fractions-lab",
+            event_type=family,
+            severity=severity,
+            detected_at=timezone.now() - dt.timedelta(minutes=minutes),
+            details={"reason": severity},
+        )
+
+    page = as_alice.get(reverse("portal:student", args=[classroom.pk, "s-0"])).content.decode()
+
+    assert re.findall(r"<title>(low|high)</title>", page) == ["low", "high"]
+
+
 def test_timeline_title_names_the_day_on_which_it_ends(as_alice, alice, classroom, alert):
     services.helped(alert.pk, who=alice, category="technical", now=dt.datetime(2025, 12, 31, tzinfo=dt.UTC))
     address = reverse("portal:student", args=[classroom.pk, "s-0"])

@@ -9,6 +9,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from usability.portal import charts, words
+from usability.querysets import EVENT_SEVERITY_RANK
 from usability.selectors.shapes import Bucket, Episode, StudentPage
 
 
@@ -79,7 +80,10 @@ def chart_of(page: StudentPage) -> Chart:
         title=page.pupil.name,
         axis=axis,
         episodes=tuple(
-            _episode_bar(axis, episode, page.until) for episode in page.episodes if _overlaps(page, episode)
+            _episode_bar(axis, episode, page.until)
+            # The most serious come last, so that no other bar covers them.
+            for episode in sorted(page.episodes, key=lambda one: EVENT_SEVERITY_RANK[one.severity])
+            if _overlaps(page, episode)
         ),
         right=tuple(
             _answer_bar(axis, bucket, step, bucket.right, max_count, up=True)
