@@ -210,7 +210,7 @@ def test_begin_lesson_requires_a_post_with_csrf_token_by_the_class_teacher(alice
 def test_pause_and_lesson_answer_the_live_page_with_a_toast(as_alice, classroom, view, posted, sentence):
     where = reverse(f"portal:{view}", args=[classroom.pk])
 
-    answer = as_alice.post(where, posted, headers={"HX-Request": "true"})
+    answer = as_alice.post(where, posted, headers=HTMX)
 
     assert f"<span>{sentence}</span>" in answer.content.decode()
 

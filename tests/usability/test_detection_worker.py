@@ -840,13 +840,19 @@ def class_in_partition(school: School, partition: int) -> Classroom:
     return classroom
 
 
-def worker_joined_by_a_newcomer() -> tuple[Worker, Clock, Classroom, Classroom]:
-    """Return a worker that has folded a metric of two classes: one that it will keep, and one beyond its share."""
+def worker_with_two_classes() -> tuple[Worker, Clock, Classroom, Classroom]:
+    """Return a worker that has folded a metric of a class in the first partition, and of one in the last."""
     school, clock = School.objects.create(name="Oak Road School"), Clock(begin_of_lesson())
-    kept, surplus = classrooms = [class_in_partition(school, number) for number in (0, PARTITIONS - 1)]
+    first, last = classrooms = [class_in_partition(school, number) for number in (0, PARTITIONS - 1)]
     rows = [Lesson(one, clock.now).does(3, one.name, "keypress") for one in classrooms]
     worker = worker_at(clock)
     run_until(worker, clock, clock.now + dt.timedelta(seconds=10), before_step=arriving(rows))
+    return worker, clock, first, last
+
+
+def worker_joined_by_a_newcomer() -> tuple[Worker, Clock, Classroom, Classroom]:
+    """Return a worker with two classes: one that it will keep, and one beyond its share."""
+    worker, clock, kept, surplus = worker_with_two_classes()
     ownership.renew("newcomer", (), now=clock.now)
     return worker, clock, kept, surplus
 
@@ -876,11 +882,7 @@ def test_class_deleted_just_before_a_handover_does_not_cost_the_worker_its_other
 
 
 def test_class_deleted_just_before_its_checkpoint_does_not_cost_the_worker_its_other_classes(committed):
-    school, clock = School.objects.create(name="Oak Road School"), Clock(begin_of_lesson())
-    kept, deleted = classrooms = [class_in_partition(school, number) for number in (0, 1)]
-    rows = [Lesson(one, clock.now).does(3, one.name, "keypress") for one in classrooms]
-    worker = worker_at(clock)
-    run_until(worker, clock, clock.now + dt.timedelta(seconds=10), before_step=arriving(rows))
+    worker, clock, kept, deleted = worker_with_two_classes()
     kept_room = worker.rooms[kept.pk]
     worker.rooms[deleted.pk].checkpoint_due_s = -math.inf
     deleted.enrollments.all().delete()
