@@ -461,6 +461,7 @@ def test_alert_moves_through_its_states_and_cannot_be_snoozed_once_resolved(worl
     until = world.rosa("POST", f"{path}/snooze", {"duration_s": 90}).json()["snoozed_until"]
     assert 60 < (dt.datetime.fromisoformat(until) - timezone.now()).total_seconds() <= 90
     assert world.rosa("POST", f"{path}/resolve").json()["state"] == "resolved"
+    assert world.rosa("POST", f"{path}/snooze").status_code == 409
     assert world.rosa("POST", f"{path}/snooze", {"kind": "talked"}).status_code == 409
     assert not Intervention.objects.exists()
 
