@@ -54,6 +54,7 @@ from coordination.machine.commands import (
 from coordination.machine.machine import Applied
 from coordination.machine.outcomes import Accepted, ClaimAnswer
 from coordination.machine.policy import Policy
+from coordination.machine.versions import DATA_VERSION
 from coordination.node.http import NodeInterface, serve
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
@@ -83,6 +84,7 @@ class InstantMember:
     """A stub for the member and its state machine that commits every proposal immediately."""
 
     stale = hang = ""
+    cluster_version = DATA_VERSION
     applied = Applied(
         first_revision=1,
         last_revision=1,

@@ -46,6 +46,10 @@ class MemberSerializer(serializers.Serializer):
         allow_null=True,
         help_text="Seconds since the leader last heard from the member. Null if unknown.",
     )
+    data_version = serializers.IntegerField(
+        allow_null=True,
+        help_text="The newest data version that the member's release knows. Null while it is not connected.",
+    )
 
 
 class ClusterSerializer(serializers.Serializer):
@@ -69,6 +73,13 @@ class ClusterSerializer(serializers.Serializer):
     )
     projected_index = serializers.IntegerField(
         help_text="The last revision written to PostgreSQL, which serves reads."
+    )
+    cluster_version = serializers.IntegerField(
+        allow_null=True,
+        help_text=(
+            "The data version that the log uses. It rises once every member knows a newer one. Null if the "
+            "reporting node is of an earlier release."
+        ),
     )
     members = MemberSerializer(many=True)
     healthy = serializers.BooleanField(

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Protocol
 
+from coordination.machine.versions import DATA_VERSION
+
 LEADER, FOLLOWER, CANDIDATE, JOINING = "leader", "follower", "candidate", "joining"
 LEARNER, REMOVED = "learner", "removed"
 
@@ -121,6 +123,8 @@ class MemberSettings:
     """Size of the commands in one AppendEntries message. It is a soft limit, since a command is never split."""
     chunk_bytes: int = 256 * 1024
     """Size of the snapshot data in one message."""
+    data_version: int = DATA_VERSION
+    """The newest data version that the state machine knows."""
 
     @property
     def address(self) -> str:
@@ -139,6 +143,7 @@ class MemberView:
 
     Only the leader knows `match_index`, `lag` and `last_seen_s`; elsewhere they are 0, 0 and None.
     `last_seen_s` is the time since the member last responded, or None if it never has.
+    `data_version` is the newest one that its release knows, or None while it is not connected.
     """
 
     id: str
@@ -147,6 +152,7 @@ class MemberView:
     match_index: int = 0
     lag: int = 0
     last_seen_s: float | None = None
+    data_version: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +178,7 @@ class MemberStatus:
     applied_index: int
     members: tuple[MemberView, ...] = ()
     cluster_id: str = ""
+    cluster_version: int = 0
     snapshot_index: int = 0
     counters: dict[str, int] = field(default_factory=dict)
     stale: str = ""

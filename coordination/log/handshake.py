@@ -27,7 +27,7 @@ PROTOCOL_VERSION = 5
 """Incremented for each new kind of log entry. An older version would skip it, so different versions do not connect.
 
 2: memberships. 3: `TasksComplete`. 4: `AffinityUpdate`. 5: `StampCorrect`, batches of version 2.
-Increment `identity.DATA_VERSION` with it.
+Increment `machine.versions.DATA_VERSION` with it.
 """
 MAGIC = b"GAIAPEER"
 FIXED = struct.Struct("<8sH16s16s32sBB")

@@ -14,18 +14,11 @@ import msgspec
 
 from coordination.log.disk import Disk
 from coordination.log.journal import WHAT_TO_DO
+from coordination.machine.versions import DATA_VERSION, OLDEST_VERSION
 
 FILE_NAME = "identity.json"
 NEW, JOINING, MEMBER = "new", "joining", "member"
 ID_BYTES = 16
-DATA_VERSION = 8
-"""Incremented whenever an older version would replay the journal differently, so that it refuses the directory.
-
-That is so for every new `handshake.PROTOCOL_VERSION`, and also for a new field of a command, which leaves the
-protocol alone so that nodes can be upgraded one at a time. Up to 5: the protocol's version. 6: `lease_token`
-in all session commands, and `reason` in `TaskRetry`. 7: `outdates_locks` in `RevisionRaise`.
-8: `if_run_after_ms` in `TaskUpdate`, and `makes_room` in `AffinitySet`.
-"""
 
 
 class WrongIdentity(RuntimeError):
@@ -36,7 +29,7 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The content of the identity file.
 
     `cluster_id` and `instance` are hexadecimal, and `cluster_id` is empty until the cluster is known.
-    `version` is the newest DATA_VERSION that has written to this directory.
+    `version` is the cluster version as far as this member knows. Nothing in the directory needs a newer one.
     """
 
     node_id: str
@@ -73,8 +66,8 @@ def is_new(data_dir: Path) -> bool:
         return False  # the member refuses to start, and says why
 
 
-def load(disk: Disk, node_id: str) -> Identity:
-    """Return the directory's identity, creating one if the directory is empty."""
+def load(disk: Disk, node_id: str, data_version: int = DATA_VERSION) -> Identity:
+    """Return the directory's identity for a release of `data_version`, creating one if the directory is empty."""
     names = disk.names()
     if FILE_NAME not in names:
         held = [name for name in names if name.startswith(("journal-", "snapshot-"))]
@@ -82,7 +75,7 @@ def load(disk: Disk, node_id: str) -> Identity:
             raise WrongIdentity(
                 f"{FILE_NAME} is missing beside {held[0]}: restore it, or empty the directory"
             )
-        identity = Identity(node_id, new_instance(), "", NEW)
+        identity = Identity(node_id, new_instance(), "", NEW, OLDEST_VERSION)
         store(disk, identity)
         return identity
     try:
@@ -97,22 +90,14 @@ def load(disk: Disk, node_id: str) -> Identity:
         )
     if identity.standing != NEW and not any(name.startswith("journal-") for name in names):
         raise WrongIdentity(f"the journal is missing beside the identity. {WHAT_TO_DO}")
-    return _with_our_version(identity, disk)
-
-
-def _with_our_version(identity: Identity, disk: Disk) -> Identity:
-    """Record our version in the directory, or raise WrongIdentity if a newer version has written to it.
-
-    An older version must not start here, because it would skip the entries and fields it does not know.
-    """
-    if identity.version > DATA_VERSION:
+    if identity.version > data_version:  # we would skip the entries and fields that we do not know
         raise WrongIdentity(
-            f"a newer GAIA has written to this data directory (format {identity.version}, this one reads "
-            f"{DATA_VERSION}): run the newer version again, or restore a backup from before the upgrade on all "
+            f"a newer GAIA has written to this data directory (data version {identity.version}, this one reads "
+            f"{data_version}): run the newer version again, or restore a backup from before the upgrade on all "
             "nodes, or, if the other members run this older version, empty the directory"
         )
-    if identity.version < DATA_VERSION:
-        identity = msgspec.structs.replace(identity, version=DATA_VERSION)
+    if identity.version < OLDEST_VERSION:
+        identity = msgspec.structs.replace(identity, version=OLDEST_VERSION)
         store(disk, identity)
     return identity
 

@@ -40,13 +40,7 @@ def body_of(
 ) -> bytes:
     """Encode a `protocol.Submit`."""
     return protocol.encode(
-        protocol.Submit(
-            list(commands),
-            round(wait_s * 1000),
-            owners,
-            adds_lease_tokens=True,
-            are_first_attempts=are_first_attempts,
-        )
+        protocol.Submit(list(commands), round(wait_s * 1000), owners, are_first_attempts=are_first_attempts)
     )
 
 

@@ -87,9 +87,8 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     `owners` names, for each command, the user whose sessions and claims it may affect, or "" for any (see
     `node.owners`).
 
-    `adds_lease_tokens` lets the node add a token to commands that only name their session. Members below
-    DATA_VERSION 6 would ignore that token and diverge. Web processes are upgraded last, so a request that
-    sets the flag shows that no such member is left.
+    `adds_lease_tokens` is always True. It keeps its place in the array for nodes of earlier releases, which
+    otherwise add no token to commands that only name their session.
 
     `are_first_attempts` marks a batch of claims that will be repeated as long polls if they get nothing (see
     `WaitingClaims.claim_at_once`).
@@ -98,7 +97,7 @@ class Submit(msgspec.Struct, frozen=True, array_like=True):
     commands: list[AnyCommand]
     wait_ms: int = 0
     owners: list[str] = []
-    adds_lease_tokens: bool = False
+    adds_lease_tokens: bool = True
     are_first_attempts: bool = False
 
 

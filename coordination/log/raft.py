@@ -176,6 +176,7 @@ class Member:
             applied_index=replica.raftLastApplied,
             members=replica.views(),
             cluster_id=replica.identity.cluster_id,
+            cluster_version=self.cluster_version,
             snapshot_index=replica.snapshot_index,
             counters={**self._links.counters, **replica.counters},
             stale=self.stale,
@@ -191,6 +192,11 @@ class Member:
             replica.identity.cluster_id,
             replica.members.voters,
         )
+
+    @property
+    def cluster_version(self) -> int:
+        """The newest data version that a payload may use. It only rises."""
+        return self._replica.identity.version
 
     @property
     def stale(self) -> str:

@@ -133,6 +133,7 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stal
     def _step(self) -> None:
         now = core.monotonicTime()
         self._excuse_stall(since=self._due)
+        self._raise_cluster_version()
         self._start_pre_vote(now)
         was_sole_voter = not self._voters
         self._onTick(0)
@@ -285,7 +286,8 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stal
     def views(self) -> tuple[MemberView, ...]:
         """Return a view of every member, this one first. Only the leader knows the others' progress."""
         me = self.identity.node_id
-        mine = MemberView(me, self._settings.address, self.role, self.journal.last_index, 0, 0.0)
+        address, version = self._settings.address, self._settings.data_version
+        mine = MemberView(me, address, self.role, self.journal.last_index, 0, 0.0, version)
         return (mine, *(self._view(member) for member in self.members.configs if member.id != me))
 
     def _view(self, member: MemberConfig) -> MemberView:
@@ -297,10 +299,12 @@ class Replica(Admissions, Replication, Reads, Compaction, DiskFullHandling, Stal
             role = contract.LEARNER
         elif greeting is not None and greeting.standing != identity.MEMBER:
             role = contract.JOINING
+        version = None if greeting is None else greeting.data_version
         if self._state != LEADER:
-            return MemberView(node_id, address, role)
+            return MemberView(node_id, address, role, data_version=version)
         match, seen = self._leader_state.progress.get(node, 0), self._leader_state.seen.get(node)
         # Read our last index after the peer's. The member's thread keeps running, so in the other order the
         # lag could come out negative.
         last, now = self.journal.last_index, core.monotonicTime()
-        return MemberView(node_id, address, role, match, last - match, None if seen is None else now - seen)
+        silent_s = None if seen is None else now - seen
+        return MemberView(node_id, address, role, match, last - match, silent_s, version)

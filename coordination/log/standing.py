@@ -6,6 +6,11 @@ directory has a standing (see `identity`), which peers exchange in a greeting on
     NEW       empty, and not part of a cluster yet
     JOINING   receives the log, but neither votes nor counts until the leader admits or promotes it
     MEMBER    takes part fully
+
+Greetings also settle the *cluster version*, the newest data version that entries may use (the idea is etcd's).
+It rises once a member is connected to all the others and all know a newer version. A member stores it before
+it announces it, and announces it before it sends anything that uses it. A release that does not know the
+cluster version therefore never reads such an entry: its peers drop it, and it cannot open their directories.
 """
 
 import logging
@@ -41,6 +46,7 @@ class Admissions(ReplicaState):
                 self._settings.address,
                 self.members,
                 acknowledged if self._state == LEADER else 0,
+                self._settings.data_version,
                 mine.version,
             ),
         )
@@ -51,6 +57,7 @@ class Admissions(ReplicaState):
             cluster_id=cluster_id,
             standing=standing,
             instance=instance or self.identity.instance,
+            version=self._agreed_version(standing),
         )
         if standing == identity.MEMBER and self.members.index == 0:
             # Persist the founders, so that later changes to the configuration cannot replace them.
@@ -65,22 +72,47 @@ class Admissions(ReplicaState):
         )
         if self._voters:
             self._deadline = core.monotonicTime() + self._SyncObj__generateRaftTimeout()
-        for node in self._greeted:
-            self.greet(node)
+        self._announce_identity()
+
+    def _announce_identity(self) -> None:
+        """Greet every connected peer again, and drop those that no longer fit our identity."""
+        for node, greeting in list(self._greeted.items()):
+            if not self._refuse_if_incompatible(node, greeting):
+                self.greet(node)
+
+    def _agreed_version(self, standing: str) -> int:
+        """Return the cluster version, as far as the greetings show it to a directory of that standing."""
+        agreed = [self.identity.version, *(greeting.cluster_version for greeting in self._greeted.values())]
+        # A directory that is not admitted yet may not have heard of every member.
+        if standing == identity.MEMBER and all(node in self._greeted for node in self._nodes.values()):
+            theirs = [self._greeted[node].data_version for node in self._nodes.values()]
+            agreed.append(min([self._settings.data_version, *theirs]))
+        return max(agreed)
+
+    def _raise_cluster_version(self) -> None:
+        """Store and announce the cluster version if it has risen."""
+        mine = self.identity
+        if mine.version == self._settings.data_version or mine.standing == identity.NEW:
+            return
+        if (version := self._agreed_version(mine.standing)) > mine.version:
+            raised = msgspec.structs.replace(mine, version=version)
+            identity.store(self._disk, raised)
+            self.identity = raised
+            log.info("cluster_version_raised", extra={"node": mine.node_id, "version": version})
+            self._announce_identity()
 
     def _refuse_if_incompatible(self, node: Node, greeting: wire.Greeting) -> bool:
-        """Drop a peer of another cluster, or one that would join on an older version. Return whether it was dropped.
-
-        A member may run an older version, as during a rolling upgrade. But an empty directory has no record of
-        an upgrade, so an older version would start in it and misread the commands written since.
-        """
+        """Drop a peer of another cluster, or if either of us cannot read the other's log. Return whether it was dropped."""
         mine = self.identity
         if mine.cluster_id and greeting.cluster_id and mine.cluster_id != greeting.cluster_id:
             self._count("refused_wrong_cluster")
             event, theirs, ours = "peer_of_another_cluster", greeting.cluster_id, mine.cluster_id
-        elif greeting.standing != identity.MEMBER and greeting.data_version < mine.version:
+        elif greeting.data_version < mine.version:
             self._count("refused_older_version")
             event, theirs, ours = "peer_of_an_older_version", str(greeting.data_version), str(mine.version)
+        elif greeting.cluster_version > (known := self._settings.data_version):
+            self._count("refused_newer_version")
+            event, theirs, ours = "cluster_of_a_newer_version", str(greeting.cluster_version), str(known)
         else:
             return False
         if self._refused_instances.get(node) != greeting.instance:  # the peer keeps reconnecting
@@ -95,6 +127,7 @@ class Admissions(ReplicaState):
         is_new = node not in self._greeted
         self._greeted[node] = greeting
         self._learn_addresses(node, greeting)
+        self._raise_cluster_version()  # at once, because the next message may use it
         if self.identity.standing == identity.NEW:
             self._bootstrap_or_join()
         # The leader may have failed before the entry that promotes us arrived here, and may now need our

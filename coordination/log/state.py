@@ -198,7 +198,7 @@ class ReplicaState(SyncObj):
         self._settings, self._disk, self._links, self._machine = settings, disk, links, machine
         self._on_applied, self._run_in_background = on_applied, run_in_background
         self.counters: dict[str, int] = {}
-        self.identity = identity.load(disk, settings.node_id)
+        self.identity = identity.load(disk, settings.node_id, settings.data_version)
         self.journal = Journal(disk, settings.segment_bytes)
         self._memberships: list[members.Members] = []  # oldest first; the last is in effect
         self._settled_index = 0  # index of the last membership seen to be committed

@@ -22,14 +22,16 @@ class Malformed(ValueError):
 
 
 class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
-    """The first message on a connection in each direction, repeated when the standing or membership changes.
+    """The first message on a connection in each direction, repeated when its standing, members or version change.
 
     - `history`: whether the sender's directory has a term, a vote or entries.
     - `address`: where the sender listens.
     - `members`: the sender's current membership.
     - `acknowledged`: if the sender leads, the last index that the receiver acknowledged in this term;
       otherwise 0.
-    - `data_version`: the sender's `identity.DATA_VERSION`, or 0 from a version that did not send it yet.
+    - `data_version`: the newest data version that the sender knows.
+    - `cluster_version`: the data version that the sender's cluster uses. Both are 0 from a release that did
+      not send them yet.
     """
 
     cluster_id: Name
@@ -40,6 +42,7 @@ class Greeting(Struct, frozen=True, array_like=True, tag="greeting"):
     members: Members
     acknowledged: Index = 0
     data_version: Index = 0
+    cluster_version: Index = 0
 
 
 class AppendEntries(Struct, frozen=True, array_like=True, tag="append"):

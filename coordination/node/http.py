@@ -193,9 +193,7 @@ class NodeInterface:
             return commands
         await self._committed(self._member.read_index)
         with self._replica.reading() as state:
-            if submission.adds_lease_tokens:
-                commands = with_lease_tokens(state, commands, owners)
-            return admitted(state, commands, owners)
+            return admitted(state, with_lease_tokens(state, commands, owners), owners)
 
     async def _withdraw(self, rest: str, body: bytes) -> Response:
         """Withdraw a waiting claim whose caller has gone. The body is its request id."""

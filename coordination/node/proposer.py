@@ -19,6 +19,7 @@ from coordination.machine.codec import encode_batch
 from coordination.machine.commands import AnyCommand, Batch, SessionHeartbeat
 from coordination.machine.machine import Applied
 from coordination.machine.outcomes import Accepted, Rejected
+from coordination.machine.versions import DATA_VERSION, as_of
 from coordination.node import meters
 from coordination.node.throttle import Throttle
 
@@ -174,6 +175,8 @@ class Proposer:
 
     def _send(self, units: list[_Submission], lane: _Lane) -> None:
         commands = [command for unit in units for command in unit.commands]
+        if (version := self._member.cluster_version) < DATA_VERSION:
+            commands = as_of(version, commands)
         payload = encode_batch(Batch(stamp_ms=time.time_ns() // 1_000_000, commands=commands))
         if len(payload) > PAYLOAD_BYTES_MAX and len(commands) > 1:
             # Split the batch, or the log would reject every command because of the total size.

@@ -37,6 +37,7 @@ class ClusterMember:
     match_index: int
     lag: int
     last_seen_s: float | None
+    data_version: int | None
 
     @property
     def counts(self) -> bool:
@@ -56,7 +57,7 @@ class ClusterStatus:
     the projection is keeping up. Otherwise `trouble` says what is wrong.
 
     `stale` is empty, or says why this report may be out of date: the node knows no leader, or its disk is
-    full.
+    full. A node of an earlier release reports neither `cluster_version` nor its members' `data_version`.
     """
 
     node_id: str
@@ -70,6 +71,7 @@ class ClusterStatus:
     members: tuple[ClusterMember, ...]
     healthy: bool
     cluster_id: str
+    cluster_version: int | None
     snapshot_index: int
     stale: str
     trouble: str
@@ -147,6 +149,7 @@ def cluster_status() -> ClusterStatus:
         members=members,
         healthy=not trouble,
         cluster_id=best["cluster_id"],
+        cluster_version=best.get("cluster_version"),
         snapshot_index=best["snapshot_index"],
         stale=best["stale"],
         trouble=trouble,
@@ -174,6 +177,7 @@ def _member(member: dict[str, Any]) -> ClusterMember:
         match_index=member["match_index"] or 0,
         lag=member["lag"] or 0,
         last_seen_s=member["last_seen_s"] and round(member["last_seen_s"], 3),
+        data_version=member.get("data_version"),
     )
 
 

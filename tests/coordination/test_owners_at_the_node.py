@@ -13,6 +13,7 @@ from coordination.machine import commands as c
 from coordination.machine.codec import encode_batch
 from coordination.machine.kinds import SessionStatus
 from coordination.machine.policy import Policy
+from coordination.machine.versions import DATA_VERSION
 from coordination.node.http import NodeInterface
 from coordination.node.proposer import Proposer
 from coordination.node.replica import Replica
@@ -33,6 +34,7 @@ class Node:
         self.reads = 0
         self.has_leader = True
         self.fence = self.hang = ""
+        self.cluster_version = DATA_VERSION
         self._interface = NodeInterface(
             member=self,
             replica=self.replica,
@@ -176,11 +178,11 @@ async def test_token_guessed_before_its_grant_does_not_fail_a_later_lease(node):
     assert await node.submit((ALICE, c.SessionFailure(session_name="s", lease_token=3))) == ["done"]
 
 
-async def test_commands_from_an_older_web_process_get_no_token_that_older_members_would_ignore(node):
+async def test_commands_from_an_older_web_process_get_their_sessions_token_too(node):
     node.apply(register(BOB))
     post = protocol.decode_submit(protocol.encode([BY_NAME, 0, [BOB] * len(BY_NAME)]))
 
-    assert await node._interface._admitted(post) == BY_NAME
+    assert {command.lease_token for command in await node._interface._admitted(post)} == {1}
 
 
 async def test_previous_owner_cannot_fail_the_new_session_at_a_lagging_node(node):

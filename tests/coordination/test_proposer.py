@@ -12,8 +12,16 @@ import pytest
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log.contract import Committed, NotApplied, Unknown
 from coordination.machine import codec
-from coordination.machine.commands import HeldTask, LockAcquire, LockRelease, SessionHeartbeat, TasksComplete
+from coordination.machine.commands import (
+    AffinitySet,
+    HeldTask,
+    LockAcquire,
+    LockRelease,
+    SessionHeartbeat,
+    TasksComplete,
+)
 from coordination.machine.policy import Policy
+from coordination.machine.versions import DATA_VERSION
 from coordination.node import proposer as node_proposer
 from coordination.node import waiters
 from coordination.node.proposer import (
@@ -37,6 +45,7 @@ class OneThread:
         self.answers: list[Callable[[], None]] = []
         self.outcome: Any = None
         self.hang = ""
+        self.cluster_version = DATA_VERSION
 
     def propose(self, payload: bytes, callback: Callable[[Any], None]) -> None:
         self.payloads.append(payload)
@@ -274,3 +283,16 @@ async def test_failing_to_dequeue_a_cancelled_lock_waiter_logs_no_error():
     gc.collect()
 
     assert errors == []
+
+
+@pytest.mark.parametrize(("cluster_version", "makes_room"), [(7, False), (8, True)])
+async def test_field_enters_the_log_only_once_every_member_knows_it(cluster_version, makes_room):
+    member = OneThread()
+    member.cluster_version = cluster_version
+    proposer = Proposer(member, asyncio.get_running_loop())
+    command = AffinitySet(affinity_id="a", session_name="s", lesson_id="l", makes_room=True)
+
+    await settled(member, asyncio.ensure_future(proposer.submit([command])))
+
+    (logged,) = codec.decode_batch(member.payloads[0]).commands
+    assert (logged.affinity_id, logged.makes_room) == ("a", makes_room)

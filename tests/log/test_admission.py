@@ -119,6 +119,6 @@ def test_leader_steps_down_when_its_directory_turns_out_to_be_an_older_copy(monk
     leading = Leading(monkeypatch)
     cluster_id = leading.replica.identity.cluster_id
 
-    leading.hear("n2", 3, wire.Greeting(cluster_id, "n2", identity.MEMBER, True, "", FOUNDERS, 9))
+    leading.hear("n2", 3, greeting(cluster_id, "n2", identity.MEMBER, history=True, acknowledged=9))
 
     assert not leading.replica._isLeader()

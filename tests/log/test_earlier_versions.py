@@ -8,10 +8,11 @@ import msgspec
 import pytest
 
 from coordination.log.contract import MemberSettings
-from coordination.log.identity import DATA_VERSION, FILE_NAME, WrongIdentity
+from coordination.log.identity import FILE_NAME, WrongIdentity
 from coordination.log.raft import Member
-from coordination.machine.commands import AnyCommand
+from coordination.machine.commands import AnyCommand, RevisionRaise, TaskUpdate, Tick
 from coordination.machine.machine import Machine
+from coordination.machine.versions import ADDED_FIELDS, DATA_VERSION, OLDEST_VERSION, as_of
 from tests.polling import eventually
 
 # This archive was written by commit f016335. `node` is the data directory after the history of
@@ -43,6 +44,7 @@ def test_directory_written_by_a_newer_version_is_refused(november) -> None:
     """The directory may hold entries that this version would skip, so completed work would be done again."""
     member = Member(MemberSettings("node-1", november / "node"), Machine())
     member.start()
+    eventually(lambda: member.status().leader, "the member has taken a step")
     member.stop()
     file = november / "node" / FILE_NAME
     identity = msgspec.json.decode(file.read_bytes())
@@ -59,3 +61,16 @@ def test_data_version_is_raised_whenever_a_command_gains_a_field() -> None:
     fields = sum(len(command.__struct_fields__) for command in get_args(AnyCommand))
 
     assert (DATA_VERSION, fields) == (8, 185), "raise DATA_VERSION, then update both numbers"
+    added = sum(map(len, ADDED_FIELDS.values()))
+    assert (OLDEST_VERSION, fields - added) == (6, 182), "list a new field in ADDED_FIELDS"
+
+
+def test_commands_keep_exactly_the_fields_that_a_version_knows() -> None:
+    tick = Tick(elapsed_ms=1, term=2)
+    update = TaskUpdate(task_id="t", delay_ms=5, if_run_after_ms=9)
+    jump = RevisionRaise(revision=7, outdates_locks=True)
+    commands: list[AnyCommand] = [tick, update, jump]
+
+    assert as_of(8, commands) == commands
+    assert as_of(7, commands) == [tick, TaskUpdate(task_id="t", delay_ms=5), jump]
+    assert as_of(6, commands) == [tick, TaskUpdate(task_id="t", delay_ms=5), RevisionRaise(revision=7)]

@@ -6,7 +6,7 @@ import pytest
 
 from coordination.log import identity, members, wire
 from coordination.log.contract import BUSY, FOLLOWER, LEADER, Committed, NotApplied
-from tests.log.test_refusals import FOUNDERS
+from tests.log.test_refusals import FOUNDERS, greeting
 from tests.log.test_step import LAST, Elected, Following, Leading
 
 TIME_OUT_S = 1.0
@@ -203,7 +203,7 @@ def test_learner_wiped_before_its_promotion_must_catch_up_again(monkeypatch) -> 
     leading.hear(
         "n4",
         0,
-        wire.Greeting(cluster_id, "wiped", identity.JOINING, False, "", FOUNDERS, 0, identity.DATA_VERSION),
+        greeting(cluster_id, "wiped", identity.JOINING, history=False),
     )
 
     leading.answered("n2")

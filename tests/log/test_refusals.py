@@ -15,6 +15,7 @@ from coordination.log.contract import JOINING, MemberSettings, NotApplied, Outco
 from coordination.log.journal import JournalDamaged
 from coordination.log.replica import Replica
 from coordination.log.waiting import PendingRequest
+from coordination.machine.versions import DATA_VERSION
 from tests.log.directed import begin, elect, propose
 from tests.log.machines import Items
 from tests.log.world import PowerLost, SimDisk, World
@@ -56,10 +57,9 @@ def greeting(
     history: bool,
     of: members.Members = FOUNDERS,
     address: str = "",
+    acknowledged: int = 0,
 ) -> wire.Greeting:
-    return wire.Greeting(
-        cluster_id, instance, standing, history, address, of, data_version=identity.DATA_VERSION
-    )
+    return wire.Greeting(cluster_id, instance, standing, history, address, of, acknowledged, DATA_VERSION)
 
 
 class ReplicaHarness:
@@ -125,10 +125,8 @@ def test_peer_of_another_cluster_is_dropped_and_counted(harness) -> None:
     assert harness.replica.counters["refused_wrong_cluster"] == 1
 
 
-@pytest.mark.parametrize(
-    ("standing", "dropped"), [(identity.NEW, ["n2"]), (identity.JOINING, ["n2"]), (identity.MEMBER, [])]
-)
-def test_peer_of_an_older_version_may_stay_but_not_join(harness, standing, dropped) -> None:
+@pytest.mark.parametrize("standing", [identity.NEW, identity.JOINING, identity.MEMBER])
+def test_peer_that_does_not_know_the_cluster_version_is_dropped(harness, standing) -> None:
     without_version = [
         "greeting",
         harness.replica.identity.cluster_id,
@@ -142,8 +140,8 @@ def test_peer_of_an_older_version_may_stay_but_not_join(harness, standing, dropp
 
     harness.replica.frame("n2", msgspec.msgpack.encode([0, without_version]))
 
-    assert harness.wire.dropped == dropped
-    assert harness.replica.counters.get("refused_older_version", 0) == len(dropped)
+    assert harness.wire.dropped == ["n2"]
+    assert harness.replica.counters["refused_older_version"] == 1
 
 
 def test_refused_peer_that_keeps_reconnecting_is_logged_once_per_data_directory(harness, caplog) -> None:
@@ -262,7 +260,9 @@ def test_member_that_lost_acknowledged_entries_goes_back_to_joining(
     harness.fill(8)
     harness.hear("n3", 3, wire.AppendEntries(3, 8, 8, 1, 1, []))
     before = harness.replica.identity
-    messages = wire.Greeting(before.cluster_id, "instance", identity.MEMBER, True, "", FOUNDERS, acknowledged)
+    messages = greeting(
+        before.cluster_id, "instance", identity.MEMBER, history=True, acknowledged=acknowledged
+    )
 
     harness.hear("n2", term, messages)
 
@@ -276,7 +276,9 @@ def test_directory_copy_from_before_its_promotion_does_not_become_a_voter() -> N
     copy.hear("n3", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True))
     promoted = FOUNDERS.with_promoted(5, "n1", copy.replica.identity.instance, "n1")
 
-    copy.hear("n2", 1, wire.Greeting("ab" * 16, "instance", identity.MEMBER, True, "", promoted, 9))
+    copy.hear(
+        "n2", 1, greeting("ab" * 16, "instance", identity.MEMBER, history=True, of=promoted, acknowledged=9)
+    )
 
     assert identity.load(copy.disk, "n1").standing == identity.JOINING
 
