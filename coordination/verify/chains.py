@@ -9,7 +9,10 @@ import asyncio
 from contextlib import suppress
 from typing import Any
 
-from coordination.verify.traffic import CLAIM_WAIT_S, RETRY_PAUSE_S, Refused, Traffic, lease_of_new_session
+from coordination.verify.api import RETRY_PAUSE_S, Refused
+from coordination.verify.traffic.clients import Traffic
+from coordination.verify.traffic.sessions import lease_of_new_session
+from coordination.verify.traffic.tasks import CLAIM_WAIT_S
 
 LENGTH = 3
 CHAIN_TIMEOUT_S = 90.0

@@ -9,7 +9,9 @@ from collections.abc import Awaitable
 from typing import Any
 from urllib.parse import quote
 
-from coordination.verify.traffic import RETRY_PAUSE_S, Refused, Traffic, lease_of_new_session
+from coordination.verify.api import RETRY_PAUSE_S, Refused
+from coordination.verify.traffic.clients import Traffic
+from coordination.verify.traffic.sessions import lease_of_new_session
 
 TTL_S = 1.0
 

@@ -12,8 +12,8 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 
+from coordination.verify.api import Api, Refused
 from coordination.verify.cluster import THIS_VERSION, EphemeralSystem, NotStarted, Part
-from coordination.verify.traffic import Api, Refused
 
 QUIET_S = (2.0, 5.0)
 SETTLE_S = 8.0

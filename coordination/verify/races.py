@@ -15,8 +15,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from coordination.verify.promises import Finding, Findings, Result
-from coordination.verify.traffic import Answer, NotSent, Refused, Traffic, all_tasks, lease_of_new_session
+from coordination.verify.api import Answer, NotSent, Refused, all_tasks
+from coordination.verify.promises.record import Finding, Findings, Result
+from coordination.verify.traffic.clients import Traffic
+from coordination.verify.traffic.sessions import lease_of_new_session
 
 CHECK = "races"
 PROMISE = "a task is completed or cancelled, not both; a deleted one stays gone; its lesson counts right"

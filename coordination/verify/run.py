@@ -17,13 +17,17 @@ from typing import Any
 import msgspec
 
 from coordination.verify import chains, expiry, promises, traffic, verdict, waits
+from coordination.verify.api import Api, Refused, all_tasks
 from coordination.verify.cluster import THIS_VERSION, Build, EphemeralSystem, NotStarted, Settings, Version
 from coordination.verify.faults import KINDS, Faults, plan, recoveries
 from coordination.verify.history import OPS, HistoryDamaged, Operation, Seen, read
 from coordination.verify.network import Namespaces, Proxies
-from coordination.verify.promises import Finding, Record, Result
+from coordination.verify.promises.record import Finding, Record, Result
 from coordination.verify.races import Races
-from coordination.verify.traffic import Api, Load, Names, Recorder, Refused, Traffic
+from coordination.verify.traffic.clients import Load, Names, Traffic
+from coordination.verify.traffic.recorder import Recorder
+from coordination.verify.traffic.tasks import drain
+from coordination.verify.traffic.watchers import all_events, watch_pages, watch_stream
 from coordination.verify.verdict import Verdict
 
 LEASE_S, HEARTBEAT_S = 6.0, 2.0
@@ -196,9 +200,7 @@ def _since(begin_ns: int) -> str:
 def _watch(load: Traffic, after: int) -> list["asyncio.Task[None]"]:
     return [
         asyncio.ensure_future(
-            (traffic.watch_stream if number % 2 else traffic.watch_pages)(
-                load, f"watcher-{number + 1}", after, number
-            )
+            (watch_stream if number % 2 else watch_pages)(load, f"watcher-{number + 1}", after, number)
         )
         for number in range(load.load.watchers)
     ]
@@ -207,7 +209,7 @@ def _watch(load: Traffic, after: int) -> list["asyncio.Task[None]"]:
 async def _under_load(load: Traffic, meanwhile: Awaitable[object], seconds: float) -> None:
     """Run the traffic while awaiting `meanwhile`, and for at least `seconds`."""
     async with asyncio.TaskGroup() as group:
-        for role in load.roles():
+        for role in traffic.roles(load):
             group.create_task(_as_coroutine(role))
         ends_s = time.monotonic() + seconds
         try:
@@ -245,10 +247,10 @@ async def _drain_and_fetch(
     final: dict[str, dict[str, Any]] | None = None
     events: list[Seen] | None = None
     try:
-        if not await traffic.drain(load, DRAIN_TIMEOUT_S):
+        if not await drain(load, DRAIN_TIMEOUT_S):
             troubles.append(f"{load.open_tasks} tasks were not completed in time")
-        final = await traffic.all_tasks(load.api, load.names.task_type, "status", "idempotency_key")
-        events = await traffic.all_events(load.api, after)
+        final = await all_tasks(load.api, load.names.task_type, "status", "idempotency_key")
+        events = await all_events(load.api, after)
         load.watch_until = events[-1].index if events else after
         await asyncio.wait(watching, timeout=WATCH_TIMEOUT_S)
     except Refused as trouble:
@@ -414,7 +416,7 @@ async def _clean_up(load: Traffic) -> list[str]:
     ended = await _end_sessions(load)
     rows = deleted = 0
     with contextlib.suppress(Refused):
-        tasks = await traffic.all_tasks(load.api, load.names.task_type)
+        tasks = await all_tasks(load.api, load.names.task_type)
         rows = len(tasks)
         for task in tasks:
             gone = await load.api.ask("DELETE", f"tasks/{task}", deadline_s=10.0)

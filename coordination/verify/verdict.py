@@ -13,7 +13,7 @@ import msgspec
 
 from coordination.verify.faults import FaultAttempt
 from coordination.verify.history import OPS, Operation
-from coordination.verify.promises import Finding, Result
+from coordination.verify.promises.record import Finding, Result
 
 SUCCESSES_MIN = 5
 """Successes required per kind of operation: a kind that hardly ever succeeded was not really tested."""

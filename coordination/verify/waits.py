@@ -12,14 +12,9 @@ from itertools import groupby
 
 from coordination.log.links import LOOK_TIMEOUT_S
 from coordination.verify.history import NS_PER_S, Operation, Seen, by_key
-from coordination.verify.promises import (
-    GAP_MARKERS,
-    Findings,
-    Record,
-    Result,
-    claimable_tasks,
-    reached_before,
-)
+from coordination.verify.promises.order import reached_before
+from coordination.verify.promises.record import Findings, Record, Result
+from coordination.verify.promises.tasks import GAP_MARKERS, claimable_tasks
 
 MARGIN_MIN_NS = NS_PER_S * 3 // 10
 SLOWEST_CALLS = 2

@@ -13,8 +13,10 @@ from urllib.parse import quote
 import pytest
 from django.core.management import call_command
 
-from coordination.verify import expiry, run, verdict
-from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
+from coordination.verify import expiry, run, traffic, verdict
+from coordination.verify.api import Api
+from coordination.verify.traffic.clients import Load, Names, Traffic
+from coordination.verify.traffic.recorder import Recorder
 from tests.polling import eventually
 from tests.running import ROOT
 
@@ -97,7 +99,7 @@ async def test_verify_against_completes_a_task_whose_enqueue_was_not_acknowledge
         }
         return [load.api.ask("POST", "tasks", body)]
 
-    monkeypatch.setattr(Traffic, "roles", enqueue_unrecorded)
+    monkeypatch.setattr(traffic, "roles", enqueue_unrecorded)
     options = run.Options(base=tmp_path, seed=7, seconds=0.2)
 
     found = await run.on_running_system(site.url, site.secrets["agent"], options, lambda line: None)
@@ -108,7 +110,7 @@ async def test_verify_against_completes_a_task_whose_enqueue_was_not_acknowledge
 
 async def test_verify_against_paces_heartbeats_to_fit_a_short_run(site, tmp_path, monkeypatch):
     intervals_s = []
-    monkeypatch.setattr(Traffic, "roles", lambda load: intervals_s.append(load.heartbeat_s) or [])
+    monkeypatch.setattr(traffic, "roles", lambda load: intervals_s.append(load.heartbeat_s) or [])
     options = run.Options(base=tmp_path, seed=3, seconds=0.2)
 
     await run.on_running_system(site.url, site.secrets["agent"], options, lambda line: None)

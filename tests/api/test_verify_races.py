@@ -4,8 +4,11 @@ from contextlib import closing
 
 import pytest
 
+from coordination.verify.api import Api
 from coordination.verify.races import Races
-from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic, lease_of_new_session
+from coordination.verify.traffic.clients import Load, Names, Traffic
+from coordination.verify.traffic.recorder import Recorder
+from coordination.verify.traffic.sessions import lease_of_new_session
 
 
 @pytest.mark.parametrize("is_in_doubt", [True, False])

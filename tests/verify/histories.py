@@ -4,7 +4,8 @@ import random
 from typing import Any
 
 from coordination.verify.history import NS_PER_S, Operation, Seen
-from coordination.verify.promises import Record, Result, check
+from coordination.verify.promises import check
+from coordination.verify.promises.record import Record, Result
 
 LEASE_S = 6.0
 

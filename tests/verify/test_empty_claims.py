@@ -2,7 +2,7 @@
 
 import pytest
 
-from coordination.verify.promises import Result
+from coordination.verify.promises.record import Result
 from tests.verify.histories import Script
 
 

@@ -5,7 +5,8 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from coordination.verify import promises
+from coordination.verify.promises.record import FINDINGS_MAX
+from coordination.verify.promises.registers import check_registers
 from tests.verify.histories import Script, seen
 
 
@@ -438,19 +439,19 @@ def test_at_least_25_defects_are_registered() -> None:
 
 
 def test_undecided_register_search_is_a_finding() -> None:
-    (finding,) = promises.check_registers(good().record(), steps_max=1).findings
+    (finding,) = check_registers(good().record(), steps_max=1).findings
 
     assert finding.detail.startswith("not decided")
 
 
 def test_findings_beyond_the_limit_are_summarised_as_a_count() -> None:
     script = good()
-    for number in range(promises.FINDINGS_MAX + 2):
+    for number in range(FINDINGS_MAX + 2):
         script.enqueue(20, 20.1, "T", f"twin-{number}")
 
     findings = script.results()["enqueued once"].findings
 
-    assert [one.detail for one in findings[promises.FINDINGS_MAX :]] == ["and 2 more"]
+    assert [one.detail for one in findings[FINDINGS_MAX:]] == ["and 2 more"]
 
 
 # --- the end of a run ----------------------------------------------------------------------------

@@ -17,7 +17,7 @@ from coordination.verify.cluster import THIS_VERSION, EphemeralSystem, Settings
 from coordination.verify.faults import Faults, PlannedFault
 from coordination.verify.history import OPS, encode, read
 from coordination.verify.network import Proxies
-from coordination.verify.promises import Finding, Record, Result
+from coordination.verify.promises.record import Finding, Record, Result
 from coordination.verify.run import _check_convergence, _save_record, recheck
 from coordination.verify.verdict import Verdict, as_json
 from tests.running import ROOT, inherited

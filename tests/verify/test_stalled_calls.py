@@ -4,7 +4,8 @@ from collections.abc import Iterable
 
 import pytest
 
-from coordination.verify.promises import STALL_S, Finding, check_stalls
+from coordination.verify.promises.record import Finding
+from coordination.verify.promises.stalls import STALL_S, check_stalls
 from tests.verify.histories import Script
 
 RUN_S = 3 * STALL_S

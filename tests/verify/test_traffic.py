@@ -6,9 +6,12 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from coordination.verify import run, traffic
+from coordination.verify import run
+from coordination.verify.api import PAGE, PAGES_MAX, Answer, Api
 from coordination.verify.history import read
-from coordination.verify.traffic import Api, Load, Names, Recorder, Traffic
+from coordination.verify.traffic import clients, sessions, tasks, watchers
+from coordination.verify.traffic.clients import Load, Names, Traffic
+from coordination.verify.traffic.recorder import Recorder
 from tests.verify.histories import seen
 
 
@@ -22,12 +25,12 @@ def test_contender_sends_an_old_lease_token_only_after_a_takeover(monkeypatch, g
     load = quiet_traffic()
     load.live_sessions[load.names.session("shared", 0)] = 7
     register, beat = AsyncMock(return_value=granted), AsyncMock()
-    monkeypatch.setattr(traffic, "_register", register)
-    monkeypatch.setattr(traffic, "_heartbeat", beat)
+    monkeypatch.setattr(sessions, "register_session", register)
+    monkeypatch.setattr(sessions, "send_heartbeat", beat)
     monkeypatch.setattr(Traffic, "pause", AsyncMock())
     monkeypatch.setattr(Traffic, "is_over", property(lambda _: register.called))
 
-    asyncio.run(traffic.contend(load.client("contender"), 0))
+    asyncio.run(sessions.contend(load.client("contender"), 0))
 
     assert {call.args[2] for call in beat.call_args_list} == late
 
@@ -40,13 +43,13 @@ def test_claim_supersedes_only_an_earlier_token_of_the_same_task() -> None:
 
 
 def test_record_has_the_revision_of_a_response_and_the_time_of_giving_up(tmp_path, monkeypatch) -> None:
-    api = Mock(count=1, attempt=AsyncMock(side_effect=[traffic.Answer(200, {}, 41), None]))
+    api = Mock(count=1, attempt=AsyncMock(side_effect=[Answer(200, {}, 41), None]))
     recorder = Recorder(tmp_path / "history.jsonl")
     client = Traffic(api, recorder, Names("run"), Load(), seed=1).client("worker")
-    monkeypatch.setattr(traffic, "OPERATION_DEADLINE_S", -1.0)
+    monkeypatch.setattr(clients, "OPERATION_DEADLINE_S", -1.0)
 
     for _ in range(2):
-        asyncio.run(traffic._heartbeat(client, "s", 1))
+        asyncio.run(sessions.send_heartbeat(client, "s", 1))
     recorder.close()
 
     answered, lost = read(tmp_path / "history.jsonl")
@@ -60,10 +63,9 @@ def test_watcher_that_received_only_empty_pages_is_reported(monkeypatch) -> None
     load = quiet_traffic()
     load.watched_to |= {"told": 5, "untold": 5}
     load.seen.append(seen("told", 5, "lock_acquired", "l"))
-    monkeypatch.setattr(traffic, "all_tasks", AsyncMock(return_value={}))
-    monkeypatch.setattr(
-        traffic, "all_events", AsyncMock(return_value=[seen("history", 5, "lock_acquired", "l")])
-    )
+    for module in (run, tasks):
+        monkeypatch.setattr(module, "all_tasks", AsyncMock(return_value={}))
+    monkeypatch.setattr(run, "all_events", AsyncMock(return_value=[seen("history", 5, "lock_acquired", "l")]))
 
     async def end() -> list[str]:
         _, troubles = await run._drain_and_fetch(load, [asyncio.ensure_future(asyncio.sleep(0))], after=0)
@@ -72,7 +74,7 @@ def test_watcher_that_received_only_empty_pages_is_reported(monkeypatch) -> None
     assert asyncio.run(end()) == ["untold received no events"]
 
 
-@pytest.mark.parametrize(("answer", "goes_on"), [(None, True), (traffic.Answer(412, {}, 0), False)])
+@pytest.mark.parametrize(("answer", "goes_on"), [(None, True), (Answer(412, {}, 0), False)])
 def test_completions_with_unknown_outcomes_do_not_stop_the_enqueuers(answer, goes_on) -> None:
     load = quiet_traffic()
     client = Mock(
@@ -81,9 +83,9 @@ def test_completions_with_unknown_outcomes_do_not_stop_the_enqueuers(answer, goe
     client.is_over.side_effect = [False, True]
     for task in map(str, range(load.load.open_tasks_max)):
         load.note_enqueued(task)
-        asyncio.run(traffic._complete(client, task, 1))
+        asyncio.run(tasks._complete(client, task, 1))
 
-    asyncio.run(traffic.enqueue(client))
+    asyncio.run(tasks.enqueue(client))
 
     assert (client.do.call_args.args[0] == "task.enqueue") is goes_on
     assert load.open_tasks == load.load.open_tasks_max
@@ -113,11 +115,9 @@ async def test_attempt_whose_connection_breaks_is_unknown_and_not_sent_again(met
 def test_watchers_keep_as_many_events_as_the_history_can_have() -> None:
     """An event that is dropped from the record would be reported as one that the watcher did not receive."""
     load = quiet_traffic()
-    load.seen = [seen("w", 1, "lock_acquired", "l")] * (
-        load.load.watchers * traffic.PAGES_MAX * traffic.PAGE - 1
-    )
+    load.seen = [seen("w", 1, "lock_acquired", "l")] * (load.load.watchers * PAGES_MAX * PAGE - 1)
 
-    traffic._note(
+    watchers._note(
         load, "w", [{"index": 2, "sequence": 0, "kind": "lock_expired", "subject": "l", "data": {}}]
     )
 

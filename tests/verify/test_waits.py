@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from coordination.verify import waits
 from coordination.verify.history import NS_PER_S
-from coordination.verify.promises import Result
+from coordination.verify.promises.record import Result
 from coordination.verify.verdict import Verdict, as_json, as_text
 from tests.verify.histories import Script, seen
 

@@ -14,11 +14,11 @@ from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
 
 from coordination.verify import run, verdict
+from coordination.verify.api import Refused
 from coordination.verify.cluster import THIS_VERSION, NotStarted, Version
 from coordination.verify.faults import KINDS
 from coordination.verify.history import HistoryDamaged
 from coordination.verify.network import NetworkFailed, enter_namespaces
-from coordination.verify.traffic import Refused
 from gaia_site.arguments import HELP_COLUMNS, add_notes, site_url
 from gaia_site.embedded.binaries import EmbeddedServerError
 from gaia_site.embedded.console import Console
