@@ -83,11 +83,16 @@ class Admissions(ReplicaState):
     def _agreed_version(self, standing: str) -> int:
         """Return the cluster version, as far as the greetings show it to a directory of that standing."""
         agreed = [self.identity.version, *(greeting.cluster_version for greeting in self._greeted.values())]
-        # A directory that is not admitted yet may not have heard of every member.
-        if standing == identity.MEMBER and all(node in self._greeted for node in self._nodes.values()):
+        if standing == identity.MEMBER and self._has_greeted_everyone():
             theirs = [self._greeted[node].data_version for node in self._nodes.values()]
             agreed.append(min([self._settings.data_version, *theirs]))
         return max(agreed)
+
+    def _has_greeted_everyone(self) -> bool:
+        """Return whether all members are connected, and no peer has a later membership, which may list more."""
+        return all(node in self._greeted for node in self._nodes.values()) and all(
+            greeting.members.place <= self.members.place for greeting in self._greeted.values()
+        )
 
     def _raise_cluster_version(self) -> None:
         """Store and announce the cluster version if it has risen."""

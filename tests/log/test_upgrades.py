@@ -9,7 +9,7 @@ from coordination.log.contract import MemberSettings
 from coordination.log.identity import WrongIdentity
 from coordination.log.replica import Replica
 from coordination.machine.versions import DATA_VERSION as NEW
-from tests.log.directed import begin
+from tests.log.directed import begin, elect
 from tests.log.faults import hurt_disks
 from tests.log.world import Violation, World
 
@@ -34,6 +34,13 @@ class Upgrading(World):
             self.releases[name] = release
             self.restart(name)
             self.run(2.0 if self.quiet else 0.0)
+
+    def grow(self, *names: str) -> None:
+        for name in names:
+            self.join(name, contacts=["n1", "n2"])
+            self.run(1.0)
+            self.change("add", name)
+            self.until(lambda name=name: name in self.membership().voters)
 
     def versions(self) -> list[int]:
         return [self.members[name].live.identity.version for name in self.alive()]
@@ -171,14 +178,19 @@ def test_member_that_is_down_holds_the_cluster_version_back(world, cure: str) ->
     assert set(world.versions()) == {NEW}
 
 
-def test_removed_member_does_not_raise_the_version_of_those_that_stay(world) -> None:
-    leaving = next(name for name in world.names if name != world.leader())
-    world.change("remove", leaving)
+@pytest.mark.parametrize("absence", ["removed", "down"])
+def test_member_that_has_not_heard_of_a_newcomer_does_not_raise_the_version(world, absence: str) -> None:
+    elect(world, "n1")
+    if absence == "removed":
+        world.change("remove", "n3")
+    else:
+        world.kill("n3")
     world.run(2.0)
+    world.grow("n4")
 
-    world.install(NEW, leaving, next(name for name in world.names if name != leaving))
+    world.install(NEW, "n1", "n2", "n3")
 
-    assert set(world.versions()) == {OLD}
+    assert world.versions() == [OLD] * 4
 
 
 def test_cluster_version_outlasts_a_restart_without_one_member(world) -> None:
