@@ -5,7 +5,8 @@ import pytest
 from coordination.errors import OutcomeUnknown
 from coordination.machine.commands import PolicySet, TaskEnqueue, TaskSpec, TaskUpdate, Tick
 from coordination.machine.policy import Policy
-from coordination.node.duties.delays import DelayDuty
+from coordination.machine.versions import as_of
+from coordination.node.duties.delays import DelayDuty, shorten_waits, wait_ends_ms
 from tests.coordination.duties import Log, begun, status
 
 HOUR_MS = 3_600_000
@@ -84,6 +85,18 @@ def test_delay_that_is_changed_while_it_is_being_shortened_stays_as_it_was_set(l
     leader.duty.step()
 
     assert leader.hours_left() == {"tonight": 1, "tomorrow": hours}
+
+
+def test_delay_that_was_changed_before_its_turn_stays_also_during_an_upgrade(leader, monkeypatch):
+    monkeypatch.setattr("coordination.node.duties.delays.UPDATES_MAX", 1)
+    leader.meanwhile = [TaskUpdate(task_id="tomorrow", delay_ms=48 * HOUR_MS)]
+    ends_ms, clock_ms = leader.replica.read(lambda state: (wait_ends_ms(state), state.clock_ms))
+
+    shorten_waits(
+        leader.replica, lambda sent: leader.submit_for_duty(as_of(7, sent)), ends_ms, clock_ms + HOUR_MS
+    )
+
+    assert leader.hours_left() == {"tonight": 1, "tomorrow": 48}
 
 
 def test_waits_are_shortened_in_several_proposals(leader, monkeypatch):

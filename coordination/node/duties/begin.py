@@ -144,7 +144,7 @@ class BeginDuty:
         commands.append(Tick(elapsed_ms=0, term=status.term, actor=ACTOR))
         self._submit(commands)
         if passed_ms >= UNCOUNTED_MS_MIN:
-            shorten_waits(self._submit, ends_ms, rows.clock_ms)
+            shorten_waits(self._replica, self._submit, ends_ms, rows.clock_ms)
         self._done_in_term = status.term
         log.info("term_begun", extra={"term": status.term, "node": status.node_id})
 

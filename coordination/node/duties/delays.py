@@ -76,24 +76,30 @@ class DelayDuty:
         missed_ms = _missed_ms(last, uptime_ms, clock_ms)
         if missed_ms >= UNCOUNTED_MS_MIN:
             ends_ms = waits_unchanged_by(ends_ms, self._replica.events_after(last.revision))
-            shorten_waits(self._submit, ends_ms, clock_ms + missed_ms)
+            shorten_waits(self._replica, self._submit, ends_ms, clock_ms + missed_ms)
 
 
 def _missed_ms(last: _Reading, uptime_ms: int, clock_ms: int) -> int:
     return (uptime_ms - last.uptime_ms) - (clock_ms - last.clock_ms)
 
 
-def shorten_waits(submit: Submit, ends_ms: dict[str, int], now_ms: int) -> None:
+def shorten_waits(replica: Replica, submit: Submit, ends_ms: dict[str, int], now_ms: int) -> None:
     """Shorten each wait to what would be left of it if the logical clock showed `now_ms`.
 
     `ends_ms` is from `wait_ends_ms`. A wait that has been changed since, perhaps by a client, is left alone.
     """
-    updates = [
-        TaskUpdate(task_id=task_id, delay_ms=max(0, end_ms - now_ms), if_run_after_ms=end_ms, actor=ACTOR)
-        for task_id, end_ms in ends_ms.items()
-    ]
-    for start in range(0, len(updates), UPDATES_MAX):
-        submit(updates[start : start + UPDATES_MAX])
+    waits = list(ends_ms.items())
+    for start in range(0, len(waits), UPDATES_MAX):
+        # Compare here too, because a cluster ignores `if_run_after_ms` until all its members know that field.
+        with replica.reading() as state:
+            updates = [
+                TaskUpdate(
+                    task_id=task_id, delay_ms=max(0, end_ms - now_ms), if_run_after_ms=end_ms, actor=ACTOR
+                )
+                for task_id, end_ms in waits[start : start + UPDATES_MAX]
+                if task_id in state.tasks and state.tasks[task_id].run_after_ms == end_ms
+            ]
+        submit(updates)
 
 
 def wait_ends_ms(state: State) -> dict[str, int]:
