@@ -48,7 +48,10 @@ class MemberSerializer(serializers.Serializer):
     )
     data_version = serializers.IntegerField(
         allow_null=True,
-        help_text="The newest data version that the member's release knows. Null while it is not connected.",
+        help_text=(
+            "The newest data version that the member's release knows. Null while it is not connected, or if the "
+            "reporting node is of an earlier release."
+        ),
     )
 
 
