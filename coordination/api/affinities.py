@@ -55,6 +55,8 @@ class AffinitySerializer(RowSerializer):
 class ChangedAffinitySerializer(StrictSerializer):
     """Changes to an affinity. Omitted fields keep their values."""
 
+    is_patch = True
+
     session_name = SessionNameField(required=False, help_text="If sent, it must be the affinity's session.")
     lesson_id = StrictUUIDField(
         required=False, allow_null=True, help_text="If sent, it must be the affinity's lesson."
@@ -81,7 +83,7 @@ class ChangedAffinitySerializer(StrictSerializer):
     )
 
 
-class NewAffinitySerializer(ChangedAffinitySerializer):
+class NamedAffinitySerializer(ChangedAffinitySerializer):
     """An affinity, identified by its session and lesson."""
 
     session_name = SessionNameField(help_text="The name of a registered session.")
@@ -93,6 +95,12 @@ class NewAffinitySerializer(ChangedAffinitySerializer):
             "and only if the session has no affinity for the task's lesson."
         ),
     )
+
+
+class NewAffinitySerializer(NamedAffinitySerializer):
+    """An affinity to create or replace."""
+
+    is_patch = False
 
 
 class SavedAffinitySerializer(serializers.Serializer):
@@ -188,7 +196,7 @@ class Affinities(CoordinationEndpoint):
         tag=TAG,
         summary="Update a session's affinity for a lesson",
         about="Works like `PATCH affinities/{id}`, on the affinity of the body's `session_name` and `lesson_id`.",
-        request=NewAffinitySerializer,
+        request=NamedAffinitySerializer,
         answers={200: AffinitySerializer},
         errors={404: NOT_FOUND},
         operation_id="update_affinity_of_session",
@@ -196,7 +204,7 @@ class Affinities(CoordinationEndpoint):
     def patch(self, request: Request) -> Response:
         """Update the affinity that the body names, and return it."""
         self.only()
-        body = self.body(NewAffinitySerializer)
+        body = self.body(NamedAffinitySerializer)
         return _update(self, selectors.affinity_of(body["session_name"], body.get("lesson_id")), body)
 
     @describes(

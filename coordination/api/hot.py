@@ -4,7 +4,8 @@ These async handlers run in front of Django. They accept the same bodies and ret
 views at the same URLs, but concurrent calls are batched into few requests to the node.
 
 Bodies that can be large are decoded directly into msgspec structs. The others are validated by the view's own
-serializer, and are passed on to the view if they turn out to be large.
+serializer, and are passed on to the view if they turn out to be large. Every optional field of a struct also takes
+null, which means the same as omitting it.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from gaia_site.database.background import in_database
 from gaia_site.problems import FieldError, Problem, invalid, validation
 
 Name = Annotated[str, Meta(min_length=1, max_length=255, pattern=r"\A[A-Za-z0-9._:/-]+\Z")]
+TaskType = Annotated[str, Meta(min_length=1, max_length=100)]
 Token = Annotated[int, Meta(ge=1, le=2**63 - 1)]
 Status = Annotated[str, Meta(pattern=rf"\A(?:{'|'.join(SessionStatus)})\Z")]
 
@@ -44,10 +46,10 @@ class Claim(Struct, forbid_unknown_fields=True):
 
     session_name: Name
     lease_token: Token
-    max: Annotated[int, Meta(ge=1, le=100)] = 1
-    wait_s: Annotated[float, Meta(ge=0, le=30)] = 0.0
-    task_types: Annotated[list[Annotated[str, Meta(min_length=1, max_length=100)]], Meta(max_length=100)] = []
-    request_id: Annotated[str, Meta(min_length=1, max_length=claims.REQUEST_ID_MAX)] = ""
+    max: Annotated[int, Meta(ge=1, le=100)] | None = None
+    wait_s: Annotated[float, Meta(ge=0, le=30)] | None = None
+    task_types: Annotated[list[TaskType], Meta(max_length=100)] | None = None
+    request_id: Annotated[str, Meta(min_length=1, max_length=claims.REQUEST_ID_MAX)] | None = None
 
 
 class Complete(Struct, forbid_unknown_fields=True):
@@ -77,7 +79,7 @@ class Progress(Struct, forbid_unknown_fields=True):
     task_id: UUID
     claim_token: Token
     percent: Annotated[float, Meta(ge=0, le=100)] | None = None
-    note: Annotated[str, Meta(max_length=255)] = ""
+    note: Annotated[str, Meta(max_length=255)] | None = None
 
 
 class Heartbeat(Struct, forbid_unknown_fields=True):
@@ -86,7 +88,7 @@ class Heartbeat(Struct, forbid_unknown_fields=True):
     lease_token: Token
     load: Annotated[float, Meta(ge=0, le=1000)] | None = None
     status: Status | None = None
-    progress: Annotated[list[Progress], Meta(max_length=1000)] = []
+    progress: Annotated[list[Progress], Meta(max_length=1000)] | None = None
 
 
 class NamedHeartbeat(Heartbeat, forbid_unknown_fields=True, kw_only=True):
@@ -106,8 +108,8 @@ class Acquire(Struct, forbid_unknown_fields=True):
 
     owner_id: Annotated[str, Meta(min_length=1, max_length=255)]
     ttl_s: Annotated[float, Meta(ge=0.001, le=locks.TTL_MAX_S)]
-    wait_s: Annotated[float, Meta(ge=0, le=locks.WAIT_MAX_S)] = 0.0
-    metadata: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    wait_s: Annotated[float, Meta(ge=0, le=locks.WAIT_MAX_S)] | None = None
+    metadata: dict[str, Any] | None = None
 
 
 class _WaitField(Struct):
@@ -190,10 +192,10 @@ async def claim(request: HotRequest) -> HotResponse:
     claimed = await services.claim_async(
         body.session_name,
         body.lease_token,
-        max_tasks=body.max,
-        task_types=tuple(body.task_types),
-        wait_s=body.wait_s,
-        request_id=body.request_id,
+        max_tasks=body.max or 1,
+        task_types=tuple(body.task_types or ()),
+        wait_s=body.wait_s or 0.0,
+        request_id=body.request_id or "",
         by=_caller(request),
     )
     return await _answer(claims.claim_answer(claimed), claimed.revision)
@@ -288,8 +290,8 @@ async def acquire(request: HotRequest) -> HotResponse:
         key,
         body.owner_id,
         ttl_s=body.ttl_s,
-        wait_s=body.wait_s,
-        metadata=None if body.metadata is msgspec.UNSET else body.metadata,
+        wait_s=body.wait_s or 0.0,
+        metadata=body.metadata,
         by=_caller(request),
     )
     return await _answer(locks.shown(held), held.revision)
@@ -408,9 +410,12 @@ def _service_heartbeat(name: str, body: Heartbeat) -> services.Heartbeat:
         status=body.status,
         progress=tuple(
             services.Progress(
-                step.task_id, step.claim_token, None if step.percent is None else int(step.percent), step.note
+                step.task_id,
+                step.claim_token,
+                None if step.percent is None else int(step.percent),
+                step.note or "",
             )
-            for step in body.progress
+            for step in body.progress or ()
         ),
     )
 

@@ -114,6 +114,8 @@ class NewLessonSerializer(StrictSerializer):
 class ChangedLessonSerializer(StrictSerializer):
     """Changes to a lesson. Omitted fields keep their values."""
 
+    is_patch = True
+
     project = StrictCharField(
         max_length=255,
         required=False,

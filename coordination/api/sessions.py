@@ -218,6 +218,8 @@ class GrantedSessionSerializer(serializers.Serializer):
 class ChangedSessionSerializer(StrictSerializer):
     """Changes to a session. Omitted fields keep their values."""
 
+    is_patch = True
+
     max_concurrent_tasks = StrictIntegerField(
         required=False,
         min_value=1,

@@ -330,6 +330,8 @@ class NewTaskSerializer(StrictSerializer):
 class ChangedTaskSerializer(StrictSerializer):
     """Changes to a pending task. Omitted fields keep their values."""
 
+    is_patch = True
+
     priority = priority(
         required=False,
         help_text="From -1,000 to 1,000. Each point counts as one minute of waiting in the queue.",

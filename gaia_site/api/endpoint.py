@@ -46,7 +46,18 @@ class StrictSerializer(serializers.Serializer):
 
     Each field validates its own value and raises DRF's ValidationError, and `validate` checks them together.
     A field's `source` and `validate_<field>` methods are ignored.
+
+    Null counts as omitted for an optional field without `allow_null`, because that is how many clients write
+    a value that is not set. Not so if `is_patch`: there it could mean either "keep" or "clear".
     """
+
+    is_patch: ClassVar[bool] = False
+
+    @cached_property
+    def omitted_if_null(self) -> frozenset[str]:
+        """The names of the fields for which null counts as omitted."""
+        names = (name for name, field in self._known.items() if not field.required and not field.allow_null)
+        return frozenset(() if self.is_patch else names)
 
     def to_internal_value(self, data: Any) -> Any:
         """Validate `data` and report all errors at once, unknown fields first, as they often explain missing ones.
@@ -59,7 +70,8 @@ class StrictSerializer(serializers.Serializer):
         value: dict[str, Any] = {}
         errors: dict[str, Any] = {} if data.keys() <= self._known.keys() else self._unknown(data)
         for name, field in self._known.items():
-            if name in data or field.required:
+            is_given = name in data and (data[name] is not None or name not in self.omitted_if_null)
+            if is_given or field.required:
                 try:
                     value[name] = field.run_validation(data.get(name, empty))
                 except serializers.ValidationError as error:

@@ -474,7 +474,7 @@ def _typed(body: bytes, decoder: msgspec.json.Decoder) -> Any:
     try:
         return decoder.decode(body)
     except msgspec.ValidationError as error:
-        if not str(error).startswith("Expected `int`, got `float`"):
+        if not str(error).startswith(("Expected `int`, got `float`", "Expected `int | null`, got `float`")):
             raise
     return msgspec.convert(_with_whole_numbers(any_json(body)), decoder.type)
 

@@ -7,6 +7,7 @@ the problem body, and the parameters and headers for lists, consistent reads and
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 import django_filters
@@ -41,6 +42,9 @@ browser can use its session cookie instead, with a CSRF token for writes.
 Request bodies are JSON of up to 5 MiB and 5,000 items, optionally with `Content-Encoding: gzip`. Unknown fields
 and query parameters are rejected. If an object repeats a key, the last value counts. Times are RFC 3339: send
 them with an offset, and they are returned in UTC. Durations that end in `_s` are in seconds.
+
+Null for an optional field is the same as omitting it, except in a `PATCH`. There it clears a field that can be
+null, and is rejected for any other.
 
 Errors are `application/problem+json` documents (RFC 9457) with a stable `type`. After 429 or 503, retry once
 `Retry-After` has passed. After any other 4xx, repeating the same request does not help until its cause is gone.
@@ -448,14 +452,18 @@ class EndpointSchema(AutoSchema):
 
 
 class StrictBody(OpenApiSerializerExtension):
-    """The extension which documents that a `StrictSerializer` rejects unknown fields."""
+    """The extension which documents that a `StrictSerializer` rejects unknown fields, and where it takes null."""
 
     target_class = "gaia_site.api.endpoint.StrictSerializer"
     match_subclasses = True
 
     def map_serializer(self, auto_schema: AutoSchema, direction: Direction) -> dict[str, Any]:
-        """Return the default schema, with `additionalProperties: false` for requests."""
-        shape = auto_schema._map_serializer(self.target, direction, bypass_extensions=True)  # noqa: SLF001  as documented
+        """Return the default schema, for requests with the nullable fields and `additionalProperties: false`."""
+        serializer = deepcopy(self.target)  # which also drops `partial`: a PATCH can have required fields
+        if direction == "request":
+            for name in serializer.omitted_if_null:
+                serializer.fields[name].allow_null = True
+        shape = auto_schema._map_serializer(serializer, direction, bypass_extensions=True)  # noqa: SLF001  as documented
         return shape | {"additionalProperties": False} if direction == "request" else shape
 
 

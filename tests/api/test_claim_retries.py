@@ -223,7 +223,7 @@ def test_long_poll_of_a_killed_web_process_goes_on_in_another(site, claim, kind)
         assert [data for _, data in grants(retry.result())] == [{"number": 0}]
 
 
-@pytest.mark.parametrize("request_id", ["", "x" * 256, 7, None])
+@pytest.mark.parametrize("request_id", ["", "x" * 256, 7])
 def test_invalid_request_id_is_named_on_both_routes(site, request_id):
     body = {"session_name": "nobody", "lease_token": 1, "request_id": request_id}
 

@@ -241,6 +241,11 @@ def test_delete_has_a_request_body_in_the_schema_only_if_the_view_reads_one(site
             assert (known is not None) == ("requestBody" in operation), path
 
 
+def test_patch_of_an_affinity_without_an_id_requires_its_session_in_the_schema():
+    assert undescribed_body("PATCH", "affinities", {"session_name": "s"}) == []
+    assert undescribed_body("PATCH", "affinities", {"affinity_score": 1})
+
+
 def test_deregister_body_is_optional_in_the_schema():
     assert undescribed_body("DELETE", "sessions/s", {"lease_token": 1, "reason": "done"}) == []
     assert "required" not in schema()["paths"]["/api/v1/sessions/{name}"]["delete"]["requestBody"]

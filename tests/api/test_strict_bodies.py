@@ -59,9 +59,12 @@ def verdict(judge: Callable[[Any], Any], data: Any) -> tuple[bool, Any]:
 def test_strict_serializer_gives_the_same_values_and_errors_as_drf(serializer, chance):
     one = shared_serializer(serializer)
     body = chance.draw(st.fixed_dictionaries({}, optional=dict.fromkeys(one.fields, VALUES)))
+    given = {
+        name: value for name, value in body.items() if value is not None or name not in one.omitted_if_null
+    }
 
     assert verdict(one.to_internal_value, body) == verdict(
-        lambda data: Serializer.to_internal_value(one, data), body
+        lambda data: Serializer.to_internal_value(one, data), given
     )
 
 

@@ -8,10 +8,12 @@ import json
 import time
 from typing import Any
 
+import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from tests.described import undescribed_body
 from tests.ingest.senders import metric
 from usability.ingest.decode import (
     BATCH_LIMIT,
@@ -233,6 +235,16 @@ def test_null_is_accepted_for_optional_fields() -> None:
     body = dict.fromkeys(("timestamp", "session_id", "metadata"))
 
     assert judged([good() | body]).rejected == []
+
+
+def test_null_metadata_keys_are_left_out() -> None:
+    sent = good(timestamp=None, metadata=dict.fromkeys(Metadata.__struct_fields__) | {"correct": False})
+
+    decoded = judged(sent)
+
+    assert [msgspec.to_builtins(one.metadata) for one in decoded.metrics] == [{"correct": False}]
+    assert set(counts_of(decoded, "", NOW).values()) == {1}
+    assert undescribed_body("POST", "usability/metrics", sent) == []
 
 
 def test_custom_type_is_accepted_only_for_its_app_and_may_be_negative() -> None:

@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from typing import Any
 
 from django.db import OperationalError, connection
-from msgspec import UNSET
 
 from gaia_site.problems import Problem
 from usability.ingest.decode import CLICK_TYPES, Decoded
@@ -63,7 +62,7 @@ def counts_of(decoded: Decoded, caller_app: str, received_at: dt.datetime) -> Co
             place = "" if metadata is None else metadata.item or metadata.element or ""
             clicks = min(CLICKS_A_METRIC, max(1, round(metric.metric_value)))
             counts[metric.app_name, hour, metric.metric_type, place] += clicks
-        if metadata is not None and metadata.sdk is not UNSET:
+        if metadata is not None and metadata.sdk is not None:
             counts[metric.app_name, hour, HealthMeasure.SDK, metadata.sdk] += 1
     for app_name, amount in Counter([app_name for _, app_name, _ in decoded.sittings]).items():
         counts[app_name, hour, HealthMeasure.ACCEPTED, ""] += amount

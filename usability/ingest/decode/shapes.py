@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import compress
 from typing import Annotated, Any
 
-from msgspec import UNSET, Meta, Struct, UnsetType
+from msgspec import Meta, Struct
 
 BATCH_LIMIT = 5_000
 NUMBER_LIMIT = 1e15
@@ -49,22 +49,22 @@ Sitting = tuple[str, str, str | None]
 
 
 class Metadata(Struct, forbid_unknown_fields=True, omit_defaults=True, gc=False):
-    """The optional details of a metric. None of them is free text."""
+    """The optional details of a metric. None of them is free text, and those that are None are not stored."""
 
-    item: str | UnsetType = UNSET
-    skill: str | UnsetType = UNSET
-    element: str | UnsetType = UNSET
-    correct: bool | UnsetType = UNSET
-    similar: bool | UnsetType = UNSET
-    is_bottom: bool | UnsetType = UNSET
-    late: bool | UnsetType = UNSET
-    hint_level: Number | UnsetType = UNSET
-    attempt: Number | UnsetType = UNSET
-    duration_ms: Number | UnsetType = UNSET
-    bucket_ms: Number | UnsetType = UNSET
-    age_ms: Number | UnsetType = UNSET
-    seq: Number | UnsetType = UNSET
-    sdk: str | UnsetType = UNSET
+    item: str | None = None
+    skill: str | None = None
+    element: str | None = None
+    correct: bool | None = None
+    similar: bool | None = None
+    is_bottom: bool | None = None
+    late: bool | None = None
+    hint_level: Number | None = None
+    attempt: Number | None = None
+    duration_ms: Number | None = None
+    bucket_ms: Number | None = None
+    age_ms: Number | None = None
+    seq: Number | None = None
+    sdk: str | None = None
 
 
 class Metric(Struct, forbid_unknown_fields=True, gc=False):

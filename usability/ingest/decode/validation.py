@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 from operator import attrgetter
 from typing import Any, cast
 
-from msgspec import UNSET, UnsetType
-
 from usability.ingest.decode.ids import (
     APP_NAME_LIMIT,
     LINK_RULE,
@@ -151,7 +149,7 @@ class _ValidIdCache:
     """
 
     sittings: dict[Sitting, Sitting] = field(default_factory=dict)
-    details: set[tuple[str | UnsetType, ...]] = field(default_factory=set)
+    details: set[tuple[str | None, ...]] = field(default_factory=set)
 
     def sittings_of(self, metrics: list[Metric]) -> list[Sitting | None]:
         """Return the interned sitting of each metric, or None where it is not cached."""
@@ -237,7 +235,7 @@ def _event_times_us(
 
 def _event_time_by_age_us(metric: Metric, received_us: int) -> int:
     """Return the event time of a metric without a timestamp: the receipt time minus `age_ms`, if given."""
-    if metric.metadata is not None and metric.metadata.age_ms is not UNSET:
+    if metric.metadata is not None and metric.metadata.age_ms is not None:
         return received_us - round(metric.metadata.age_ms * 1000)
     return received_us
 
@@ -298,10 +296,10 @@ def _value_violation(metric: Metric, rules: Rules) -> Violation | None:
 
 def _metadata_violation(metadata: Metadata) -> Violation | None:
     for name, text in (("item", metadata.item), ("skill", metadata.skill), ("element", metadata.element)):
-        if text is not UNSET and not is_id(text, METADATA_ID_LIMIT):
+        if text is not None and not is_id(text, METADATA_ID_LIMIT):
             return ("metadata", name), id_rule(METADATA_ID_LIMIT), "bad_id"
     sdk = metadata.sdk
-    if sdk is not UNSET and (len(sdk) > VERSION_LIMIT or not _VERSION.fullmatch(sdk)):
+    if sdk is not None and (len(sdk) > VERSION_LIMIT or not _VERSION.fullmatch(sdk)):
         return ("metadata", "sdk"), "expected a version such as 1.4.2", "bad_id"
     return None
 
