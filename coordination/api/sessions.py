@@ -387,7 +387,7 @@ class OneSession(CoordinationEndpoint):
         # watermark first, so that the row is at least as new.
         is_projected = lease_token and lease_token <= selectors.projected_revision()
         session = sessions_named({name}).get(name)
-        if session is None:
+        if session is None or session.session_name != name:  # a path does not take the session's id
             raise NotFound("session", name)
         if is_projected and lease_token != session.lease_token:
             raise Problem("lease-expired", "This lease_token is not the session's current one.")

@@ -197,7 +197,7 @@ def enqueue_many(tasks: Sequence[NewTask], *, by: Caller) -> list[Enqueued | Coo
     An error in one item does not affect the others. Raises Stored if the log does not respond: the rows
     exist, the leader's feeder will queue them, and a retry returns them.
     """
-    stored = _store(tasks, by.actor, targets_named)
+    stored = _store(tasks, by.actor, sessions_named)
     rows = [result[0] for result in stored if not isinstance(result, CoordinationError)]
     revisions = iter(_offer_unqueued(rows, by, has_dependants=any(task.depends_on for task in tasks)))
     answers: list[Enqueued | CoordinationError] = []
@@ -304,32 +304,23 @@ def _existing_keys(keys: set[str]) -> set[str]:
     return set(rows.values_list("idempotency_key", flat=True))
 
 
-def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
-    return ClaudeSession.objects.in_bulk(names, field_name="session_name")
-
-
-def sessions_named(names: set[str], rows_of: _SessionsOf = _sessions_with_rows) -> dict[str, ClaudeSession]:
-    """Return the existing sessions among `names`, by name.
+def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
+    """Return the session for each of `names` that is a session's name or, failing that, its id.
 
     A session that has just registered may have no row yet, so after a miss this lets the projection catch up
     and looks again.
     """
-    found = rows_of(names)
+    found = _sessions_with_rows(names)
     if len(found) < len(names):
         wait_until_projected(latest_revision(), CATCH_UP_S)
-        found = rows_of(names)
+        found = _sessions_with_rows(names)
     return found
 
 
-def targets_named(targets: set[str]) -> dict[str, ClaudeSession]:
-    """Like `sessions_named`, but a target that is no session's name may be a session's id."""
-    return sessions_named(targets, _targets_with_rows)
-
-
-def _targets_with_rows(targets: set[str]) -> dict[str, ClaudeSession]:
-    rows = list(ClaudeSession.objects.with_name_or_id(targets)) if targets else []
+def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
+    rows = list(ClaudeSession.objects.with_name_or_id(names)) if names else []
     found = {str(row.pk): row for row in rows} | {row.session_name: row for row in rows}
-    return {target: found[target] for target in targets & found.keys()}
+    return {name: found[name] for name in names & found.keys()}
 
 
 def _missing_reference(
@@ -451,7 +442,7 @@ async def _store_alone(task: NewTask, actor: str) -> tuple[DistributedTask, bool
     """
 
     def store() -> tuple[DistributedTask, bool, _Dependencies]:
-        (stored,) = _store([task], actor, _targets_with_rows)
+        (stored,) = _store([task], actor, _sessions_with_rows)
         if isinstance(stored, CoordinationError):
             raise stored
         row, is_new = stored

@@ -19,7 +19,7 @@ from coordination.models import DistributedTask, ProjectionState, TaskAttempt
 from coordination.offers import dependencies_of, depends_of, spec_of
 from coordination.projection import cancel_unqueued_dependants
 from coordination.selectors import latest_revision, projected_revision, wait_until_projected
-from coordination.services.enqueueing import targets_named
+from coordination.services.enqueueing import sessions_named
 from coordination.services.submitting import (
     Outcome,
     accepted,
@@ -80,7 +80,7 @@ def update_task(
     `conflict` if the task is claimed, finished or not queued yet.
     """
     if target_session:
-        target = targets_named({target_session}).get(target_session)
+        target = sessions_named({target_session}).get(target_session)
         if target is None:
             raise NotFound("session", target_session)
         target_session = target.session_name

@@ -731,6 +731,14 @@ def test_target_session_may_be_given_by_its_id(site, name):
         assert site.claimed(session, task["task_type"])["id"] == task["id"]
 
 
+def test_path_of_a_session_does_not_take_its_id(site, name):
+    session = site.session(name("s"))
+
+    answer = site.agent("POST", f"sessions/{session['id']}/pause", {"lease_token": 1})
+
+    is_problem(answer, 404, "not-found")
+
+
 def test_target_session_is_a_name_before_it_is_an_id(site, name):
     lookalike = site.session(site.session(name("s"))["id"])["session_name"]
     site.agent("GET", "sessions?limit=1&consistency=linearizable")
