@@ -94,7 +94,7 @@ class StrictSerializer(serializers.Serializer):
     def _unknown(self, data: Mapping[str, Any]) -> dict[str, str]:
         names = [str(name) for name in data if name not in self._known][:UNKNOWN_NAMED_MAX]
         errors = dict.fromkeys(names, "Unknown field.")
-        errors[names[0]] += f" Known here: {', '.join(self._known)}."
+        errors[names[0]] += f" Known here: {', '.join(self._known) or 'none'}."
         return errors
 
 

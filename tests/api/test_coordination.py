@@ -347,6 +347,12 @@ def test_enqueue_is_idempotent_by_key_and_a_different_body_is_409(site, name):
     is_problem(other, 409, "conflict")
 
 
+def test_call_without_fields_says_that_it_knows_none(site):
+    answer = site.teacher("POST", f"usability/alerts/{uuid.uuid4()}/undo", {"note": "x"})
+
+    assert answer.json()["errors"][0]["msg"] == "Unknown field. Known here: none."
+
+
 def test_known_fields_are_listed_once_however_many_are_unknown(site):
     """Listing them for each unknown field would turn a 4 MB batch into a 129 MB response."""
     (line,) = site.agent("POST", "tasks", [{"idempotency_key": "k", "task_type": "t", "a": 1, "b": 2}]).json()
