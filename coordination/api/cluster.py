@@ -148,7 +148,8 @@ class Cluster(CoordinationEndpoint):
     def get(self, request: Request) -> Response:
         """Return the members with their roles and lag."""
         self.only("consistency", "min_index")
-        self.read_index()
+        if request.query_params:  # without a wait, the status must not depend on PostgreSQL
+            self.read_index()
         return _cluster(self, 200)
 
 

@@ -15,7 +15,7 @@ from django.core.management import CommandError, call_command
 from django.db import OperationalError
 from django.urls import reverse
 
-from coordination import services
+from coordination import selectors, services
 from coordination.admin.cluster import sentence_of
 from coordination.errors import NotAvailable
 from coordination.log.client import node_client
@@ -55,6 +55,19 @@ def test_status_works_without_postgresql(monkeypatch, failure):
     (status,) = run_cluster_command("status")
 
     assert status["role"] == "leader"
+
+
+@pytest.mark.usefixtures("live_node")
+@pytest.mark.parametrize(("query", "status"), [("", 200), ("?min_index=1", 503)])
+def test_api_gives_the_status_without_postgresql_unless_it_must_wait(
+    monkeypatch, admin_client, query, status
+):
+    with monkeypatch.context() as outage:
+        for module in (services.cluster, selectors):
+            outage.setattr(module, "projected_revision", Mock(side_effect=OperationalError))
+        answer = admin_client.get(f"/api/v1/cluster{query}")
+
+    assert answer.status_code == status
 
 
 @pytest.mark.usefixtures("live_node")
