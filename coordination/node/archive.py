@@ -92,8 +92,8 @@ def unpacked(backup: bytes) -> bytes:
 
 def restore(
     backup: bytes, data_dir: Path, node_id: str, name: str = "", member_ids: Iterable[str] = ()
-) -> Snapshot:
-    """Initialise an empty data directory from `backup`, and return the restored state.
+) -> tuple[Snapshot, str]:
+    """Initialise an empty data directory from `backup`. Return the restored state and the new cluster's id.
 
     Members restored with a different `name` or different `member_ids` reject each other. BackupDamaged and
     NotEmpty are raised before anything is written. After a disk error the directory is emptied again.
@@ -123,7 +123,7 @@ def restore(
         raise
     finally:
         disk.close()
-    return restored
+    return restored, cluster_id
 
 
 _KINDS = {ENTRY: "entry", CUT: "cut", VOTE: "vote", RESET: "reset", SEGMENT: "segment"}

@@ -112,19 +112,21 @@ def test_restored_backup_keeps_leases_tasks_and_locks(tmp_path):
     before = decode_snapshot(node_client().state())
     copy = Cluster(3, database_url=None)
     try:
-        for node in copy.nodes:
-            environment = node.environment
-            subprocess.run(
-                [sys.executable, str(ROOT / "manage.py"), "cluster", "restore", str(file)],
-                env=environment,
+        printed = [
+            subprocess.check_output(
+                [sys.executable, str(ROOT / "manage.py"), "cluster", "restore", str(file), "--json"],
+                env=node.environment,
                 cwd=ROOT,
-                check=True,
                 timeout=60,
             )
-        after = decode_snapshot(copy.start().client().state())
+            for node in copy.nodes
+        ]
+        client = copy.start().client()
+        after, cluster_id = decode_snapshot(client.state()), client.status()["cluster_id"]
     finally:
         copy.close()
 
+    assert [json.loads(line)["cluster_id"] for line in printed] == [cluster_id] * 3
     assert [one.lease_token for one in after.sessions] == [one.lease_token for one in before.sessions]
     assert str(task.id) in {one.task_id for one in after.tasks}
     assert [lock.fencing_token for lock in after.locks] == [lock.fencing_token for lock in before.locks]
@@ -370,7 +372,7 @@ def test_snapshot_fails_if_a_member_does_not_confirm_it(fake_status, monkeypatch
     fake_status("leader", ("follower", 600.0))
     out = StringIO()
 
-    with pytest.raises(CommandError, match="not confirmed by n1"):
+    with pytest.raises(CommandError, match=r"not confirmed by n1\b.*CLUSTER_NODE_URLS"):
         call_command("cluster", "snapshot", stdout=out)
 
     assert "node_id=n0" in out.getvalue()

@@ -116,7 +116,8 @@ A restore creates a new cluster, so it involves every node:
   1. Stop all nodes.
   2. Give every node CLUSTER_BOOTSTRAP=true and the same
      CLUSTER_DISCOVERY_NODES, listing all members.
-  3. Run this command on every node, with the same FILE and --name.
+  3. Run this command on every node, with the same FILE and --name. Check
+     that each prints the same cluster_id.
   4. Start the nodes. Keep CLUSTER_BOOTSTRAP=true until you have run
      `manage.py cluster snapshot`, which records the membership.
 
@@ -246,7 +247,10 @@ def _snapshot(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
     yield from taken
     silent = {member.id for member in cluster_status().members} - {snapshot["node_id"] for snapshot in taken}
     if silent:
-        raise CommandError(f"the snapshot was not confirmed by {', '.join(sorted(silent))}")
+        raise CommandError(
+            f"the snapshot was not confirmed by {', '.join(sorted(silent))}. "
+            "Check that every member is running and listed in CLUSTER_NODE_URLS."
+        )
 
 
 def _transfer(options: dict[str, Any]) -> list[dict[str, Any]]:
@@ -277,12 +281,13 @@ def _restore(options: dict[str, Any]) -> list[dict[str, Any]]:
     data_dir = settings.GAIA.cluster_data_dir
     name = options["name"] or ""
     member_ids = listed_ids(settings.GAIA)
-    restored = restore(
+    restored, cluster_id = restore(
         options["file"].read_bytes(), data_dir, settings.GAIA.cluster_node_id, name, member_ids
     )
     return [
         {
             "data_dir": str(data_dir),
+            "cluster_id": cluster_id,
             "revision": restored.revision,
             "sessions": len(restored.sessions),
             "tasks": len(restored.tasks),
