@@ -62,8 +62,8 @@ class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
         return self.get(session_name=session_name)
 
     def with_name_or_id(self, texts: Collection[str]) -> "ClaudeSessionQuerySet":
-        """Return the sessions whose name or id is one of `texts`."""
-        ids = [text for text in texts if re.fullmatch(UUIDConverter.regex, text)]
+        """Return the sessions whose name or id is one of `texts`. An id may be in upper case."""
+        ids = [text for text in texts if re.fullmatch(UUIDConverter.regex, text.lower())]
         return self.filter(Q(session_name__in=texts) | Q(pk__in=ids))
 
     def by_id(self, session_id: uuid.UUID) -> "ClaudeSession":

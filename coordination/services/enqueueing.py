@@ -319,8 +319,8 @@ def sessions_named(names: set[str]) -> dict[str, ClaudeSession]:
 
 def _sessions_with_rows(names: set[str]) -> dict[str, ClaudeSession]:
     rows = list(ClaudeSession.objects.with_name_or_id(names)) if names else []
-    found = {str(row.pk): row for row in rows} | {row.session_name: row for row in rows}
-    return {name: found[name] for name in names & found.keys()}
+    by_name, by_id = {row.session_name: row for row in rows}, {str(row.pk): row for row in rows}
+    return {name: row for name in names if (row := by_name.get(name) or by_id.get(name.lower()))}
 
 
 def _missing_reference(

@@ -720,9 +720,19 @@ def test_task_list_filters_by_the_name_or_id_of_the_claiming_session(site, name,
     assert [one["id"] for one in found["results"]] == [task["id"]]
 
 
-def test_target_session_may_be_given_by_its_id(site, name):
+def test_claimed_by_takes_an_id_in_upper_case(site, name):
+    session, task = site.session(name("s")), site.task(name("t"))
+    site.claimed(session, task["task_type"])
+
+    found = site.agent("GET", f"tasks?claimed_by={session['id'].upper()}&consistency=linearizable").json()
+
+    assert [one["id"] for one in found["results"]] == [task["id"]]
+
+
+@pytest.mark.parametrize("spelling", [str.lower, str.upper])
+def test_target_session_may_be_given_by_its_id(site, name, spelling):
     session = site.session(name("s"))
-    target = {"target_session": session["id"]}
+    target = {"target_session": spelling(session["id"])}
 
     alone = site.task(name("t"), **target)
     (listed,) = site.agent(
