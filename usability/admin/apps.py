@@ -33,7 +33,10 @@ ADVICE = {
     "bad_body": "A whole request was refused, and counts once: it is not JSON, or not a metric, list or envelope.",
     "bad_id": "An id is too long, or contains a space or another forbidden character. Send ids, never text.",
     "bad_value": "metric_value is not a number in the range for its type. An answer must be 1 or 0.",
-    "foreign_app": "The app_name is not the app that the key or token belongs to. Check its spelling and case.",
+    "foreign_app": (
+        "The app_name is not the app that the key or token belongs to. Check its spelling and case. "
+        "gaia.js may send such metrics again and again, and each attempt counts."
+    ),
     "missing": "A required field is missing: student_id, app_name, metric_type or metric_value.",
     "not_json": "A metric, or a line of NDJSON, is not valid JSON in UTF-8.",
     "too_many_metrics": "A whole request was refused, and counts once. Send at most 5,000 metrics in a batch.",

@@ -9,7 +9,8 @@ SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
             "metrics": "The number of metrics accepted.",
             "rejected": (
                 "The number of rejected metrics, by reason. `bad_body`, `too_many_metrics` and `wrong_content_type` "
-                "count whole requests, of a key or token that belongs to the app."
+                "count whole requests, of a key or token that belongs to the app. `foreign_app` counts a metric "
+                "again each time it is sent."
             ),
             "dead_clicks": "Clicks that had no effect, as `[item, count]` for the top 20 items.",
             "rage_clicks": "Bursts of rapid clicks, as `[item, count]` for the top 20 items.",
