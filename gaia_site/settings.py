@@ -248,8 +248,8 @@ TIME_ZONE = "UTC"
 # The API
 REST_FRAMEWORK = {
     "DEFAULT_AUTHENTICATION_CLASSES": [
-        "gaia_site.keys.KeyAuthentication",
-        "gaia_site.keys.BrowserAuthentication",
+        "gaia_site.keys.authentication.KeyAuthentication",
+        "gaia_site.keys.authentication.BrowserAuthentication",
     ],
     "DEFAULT_RENDERER_CLASSES": ["gaia_site.api.parsers.FastJSONRenderer"],
     "DEFAULT_PARSER_CLASSES": ["gaia_site.api.parsers.StrictJSONParser"],

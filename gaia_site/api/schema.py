@@ -470,7 +470,7 @@ class StrictBody(OpenApiSerializerExtension):
 class KeyScheme(OpenApiAuthenticationExtension):
     """The security scheme for API keys and session tokens."""
 
-    target_class = "gaia_site.keys.KeyAuthentication"
+    target_class = "gaia_site.keys.authentication.KeyAuthentication"
     name = "key"
 
     def get_security_definition(self, auto_schema: AutoSchema) -> dict[str, Any]:
@@ -481,7 +481,7 @@ class KeyScheme(OpenApiAuthenticationExtension):
 class BrowserScheme(OpenApiAuthenticationExtension):
     """The security scheme for browser logins."""
 
-    target_class = "gaia_site.keys.BrowserAuthentication"
+    target_class = "gaia_site.keys.authentication.BrowserAuthentication"
     name = "browser"
 
     def get_security_definition(self, auto_schema: AutoSchema) -> dict[str, Any]:

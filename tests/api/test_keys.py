@@ -16,7 +16,8 @@ from django.utils import timezone
 
 from gaia_site import keys
 from gaia_site.api import cors
-from gaia_site.keys import forget_keys, issue_key, issue_session_token, principal_of, revoke_key
+from gaia_site.keys import forget_keys, issue_key, issue_session_token, lookup, principal_of, revoke_key
+from gaia_site.keys.watching import ended_among
 from gaia_site.models import ApiKey, ApiKeyQuerySet
 from gaia_site.problems import Problem
 from tests.locks import run_concurrently
@@ -73,10 +74,10 @@ def test_key_containing_nul_is_401_not_a_database_outage():
 def test_a_revoked_key_is_refused_within_a_second(owner, monkeypatch):
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
-    clock = keys.time.monotonic()
+    clock = lookup.time.monotonic()
     ApiKey.objects.filter(pk=key.pk).update(revoked_at=timezone.now())  # by another process
 
-    monkeypatch.setattr(keys.time, "monotonic", lambda: clock + 1.0)
+    monkeypatch.setattr(lookup.time, "monotonic", lambda: clock + 1.0)
 
     refused(secret)
 
@@ -117,7 +118,7 @@ def test_key_watcher_reports_expired_keys_and_keys_of_inactive_owners(owner, dja
     left.is_active = False
     left.save()
 
-    assert keys._ended_among({holding, expired, disabled}) == {expired, disabled}
+    assert ended_among({holding, expired, disabled}) == {expired, disabled}
 
 
 def test_key_watcher_uses_the_same_sql_for_any_number_of_keys(owner):
@@ -125,8 +126,8 @@ def test_key_watcher_uses_the_same_sql_for_any_number_of_keys(owner):
     sent = Mock(side_effect=lambda execute, *statement: execute(*statement))
 
     with connection.execute_wrapper(sent):
-        keys._ended_among({key_ids[0]})
-        keys._ended_among(set(key_ids))
+        ended_among({key_ids[0]})
+        ended_among(set(key_ids))
 
     of_one, of_all = (call.args[1] for call in sent.call_args_list)
     assert of_all == of_one
@@ -159,7 +160,7 @@ def test_last_used_at_is_updated_at_most_once_a_minute(owner, django_assert_num_
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("is_async", [False, True], ids=["thread", "event loop"])
 def test_last_used_at_is_set_only_by_a_valid_credential(owner, monkeypatch, is_async):
-    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    monkeypatch.setattr(lookup, "CACHE_S", 0.0)
     key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
     token, _ = issue_session_token(principal_of(secret), student_id="s1", app_name="maths", ttl_s=60)
 
@@ -176,7 +177,7 @@ def test_last_used_at_is_set_only_by_a_valid_credential(owner, monkeypatch, is_a
 
 
 def test_cached_key_costs_no_query(owner, monkeypatch, django_assert_num_queries):
-    monkeypatch.setattr(keys, "CACHE_S", 60.0)
+    monkeypatch.setattr(lookup, "CACHE_S", 60.0)
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
 
@@ -272,8 +273,8 @@ def test_cached_key_works_during_a_database_outage_until_the_stale_limit(owner, 
 
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
-    monkeypatch.setattr(keys, "_read_all", away)
-    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    monkeypatch.setattr(lookup, "_read_all", away)
+    monkeypatch.setattr(lookup, "CACHE_S", 0.0)
     assert principal_of(secret).user == owner
 
     settings.GAIA = replace(settings.GAIA, key_stale_limit_ms=0)
@@ -296,7 +297,7 @@ def test_sweep_evicts_only_the_key_that_another_process_ended(owner, end, django
     end(ApiKey.objects.filter(pk=key.pk))
 
     with django_assert_num_queries(1):
-        keys.sweep_cache()
+        lookup.sweep_cache()
 
     assert [keys.has_known_key(f"Bearer {secret}") for secret in (ended, kept)] == [False, True]
 
@@ -308,7 +309,7 @@ def test_sweep_makes_no_query_once_every_key_is_past_the_stale_limit(
     settings.GAIA = replace(settings.GAIA, key_stale_limit_ms=0)
 
     with django_assert_num_queries(0):
-        keys.sweep_cache()
+        lookup.sweep_cache()
 
 
 @pytest.mark.django_db(transaction=True)
@@ -316,8 +317,8 @@ def test_revocation_reaches_the_fast_path_even_if_every_lookup_outlasts_its_time
     key, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
     ApiKey.objects.filter(pk=key.pk).update(revoked_at=timezone.now())  # by another process
-    monkeypatch.setattr(keys, "CACHE_S", 0.0)
-    monkeypatch.setattr(keys, "READ_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(lookup, "CACHE_S", 0.0)
+    monkeypatch.setattr(lookup, "READ_TIMEOUT_S", 0.2)
 
     def is_refused_after_a_slow_lookup():
         with transaction.atomic(), connection.cursor() as cursor:
@@ -332,18 +333,18 @@ def test_revocation_reaches_the_fast_path_even_if_every_lookup_outlasts_its_time
 def test_stalled_lookup_delays_a_cached_key_only_once(owner, monkeypatch):
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
-    monkeypatch.setattr(keys, "CACHE_S", 0.0)
-    monkeypatch.setattr(keys, "READ_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(lookup, "CACHE_S", 0.0)
+    monkeypatch.setattr(lookup, "READ_TIMEOUT_S", 0.2)
 
     async def check_often():
-        async with asyncio.timeout(50 * keys.READ_TIMEOUT_S):
+        async with asyncio.timeout(50 * lookup.READ_TIMEOUT_S):
             return [(await keys.principal_of_async(secret)).name for _ in range(100)]
 
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("LOCK TABLE gaia_site_apikey")
         assert run_concurrently(asyncio.run, check_often()).result(20) == ["k"] * 100
 
-    monkeypatch.setattr(keys, "READ_TIMEOUT_S", 20)
+    monkeypatch.setattr(lookup, "READ_TIMEOUT_S", 20)
     # Wait behind the stalled lookup, which could otherwise deadlock with the flush after this test.
     run_concurrently(asyncio.run, keys.principal_of_async(secret)).result(20)
 
@@ -360,8 +361,8 @@ def test_key_lookup_loads_the_full_owner_without_building_a_queryset(owner, monk
 
 
 def test_invented_keys_do_not_evict_valid_keys_from_the_cache(owner, monkeypatch, django_assert_num_queries):
-    monkeypatch.setattr(keys, "CACHE_SIZE", 3)
-    monkeypatch.setattr(keys, "CACHE_S", 60.0)
+    monkeypatch.setattr(lookup, "CACHE_SIZE", 3)
+    monkeypatch.setattr(lookup, "CACHE_S", 60.0)
     _, secret = issue_key(name="k", owner=owner, scopes=["agent"])
     principal_of(secret)
 
@@ -374,7 +375,7 @@ def test_invented_keys_do_not_evict_valid_keys_from_the_cache(owner, monkeypatch
 
 
 def test_has_known_key_is_true_from_first_use_until_the_key_is_refused(owner, monkeypatch):
-    monkeypatch.setattr(keys, "CACHE_S", 0.0)
+    monkeypatch.setattr(lookup, "CACHE_S", 0.0)
     key, secret = issue_key(name="k", owner=owner, scopes=["metrics:write"])
     known = [keys.has_known_key(f"Bearer {secret}")]
 

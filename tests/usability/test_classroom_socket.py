@@ -414,7 +414,7 @@ async def test_unauthenticated_socket_closes_with_4401(room):
 
 
 async def test_key_lookup_timeout_closes_with_1013(room, alices_key, monkeypatch):
-    monkeypatch.setattr("gaia_site.keys.READ_TIMEOUT_S", 0)
+    monkeypatch.setattr("gaia_site.keys.lookup.READ_TIMEOUT_S", 0)
     async with Socket(room.pk, alices_key) as socket:
         assert await socket.closed_with() == 1013
 
