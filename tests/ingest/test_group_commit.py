@@ -26,8 +26,9 @@ from gaia_site.problems import Problem
 from tests.ingest.senders import app_key, metric, request, send_batch
 from tests.polling import until
 from tests.relay import Relay
-from usability.ingest import buffer, exchange
-from usability.ingest.copy import Encoded, Encoder, copy_data, ids_from
+from usability.ingest import buffer, exchange, transaction
+from usability.ingest.batch import ROW_OVERHEAD_BYTES, Batch, Mismatch, Overloaded, Refused, Unavailable
+from usability.ingest.copy import COPY_STATEMENT, Encoded, Encoder, copy_data, ids_from
 from usability.ingest.decode import Decoded, Metric
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.rows import SETTLE
@@ -49,7 +50,7 @@ async def commits(stored: None) -> AsyncIterator[buffer.WriteBuffer]:
     await running.close()
 
 
-def batch(*values: float, student_id: str = "ada", key: str | None = None, body: bytes = b"") -> buffer.Batch:
+def batch(*values: float, student_id: str = "ada", key: str | None = None, body: bytes = b"") -> Batch:
     """Return a batch with one encoded row per value, bypassing validation."""
     now_us = time.time_ns() // 1000
     metrics = [Metric(student_id, "maths", "keypress", value) for value in values]
@@ -57,7 +58,7 @@ def batch(*values: float, student_id: str = "ada", key: str | None = None, body:
     encoded = Encoder(lambda student_id, app_name: None).encode(
         decoded, ids_from(now_us, len(metrics)), now_us
     )
-    return buffer.Batch(encoded, ("b:test", key) if key else None, body)
+    return Batch(encoded, ("b:test", key) if key else None, body)
 
 
 @contextlib.contextmanager
@@ -217,7 +218,7 @@ async def test_batch_refused_by_the_database_does_not_fail_the_rest_of_its_group
 
     answers = await asyncio.gather(*map(commits.store, group), return_exceptions=True)
 
-    assert [type(answer) for answer in answers] == [bool, buffer.Refused, bool]
+    assert [type(answer) for answer in answers] == [bool, Refused, bool]
     assert await count() == 3
 
 
@@ -288,12 +289,14 @@ async def test_writers_that_get_the_same_batches_in_opposite_order_do_not_deadlo
 ) -> None:
     is_blocked = "SELECT FROM pg_locks WHERE NOT granted AND pid = %s"
     async with await commits._connect() as one, await commits._connect() as other:
-        await commits._begin(one, [batch(1, key="a")])
-        waiting = asyncio.create_task(commits._begin(other, [batch(2, key="b"), batch(1, key="a")]))
+        await transaction._begin(one, [batch(1, key="a")], buffer.COMMIT_TIMEOUT_S)
+        waiting = asyncio.create_task(
+            transaction._begin(other, [batch(2, key="b"), batch(1, key="a")], buffer.COMMIT_TIMEOUT_S)
+        )
         with psycopg.connect(_conninfo(), autocommit=True) as asking:
             await until(lambda: asking.execute(is_blocked, [other.info.backend_pid]).fetchall())
 
-        assert await commits._begin(one, [batch(2, key="b")])
+        assert await transaction._begin(one, [batch(2, key="b")], buffer.COMMIT_TIMEOUT_S)
         await one.commit()
         assert await waiting == []
 
@@ -336,8 +339,8 @@ async def test_key_reused_with_another_body_is_a_mismatch_within_and_across_grou
     answers = await asyncio.gather(*map(commits.store, same), return_exceptions=True)
 
     assert answers[0] is False
-    assert isinstance(answers[1], buffer.Mismatch)
-    with pytest.raises(buffer.Mismatch):
+    assert isinstance(answers[1], Mismatch)
+    with pytest.raises(Mismatch):
         await commits.store(batch(1, key="k", body=b"three"))
     assert await count() == 1
 
@@ -350,7 +353,7 @@ async def test_key_repeated_within_a_group_is_compared_with_the_stored_body(
 
     answers = await asyncio.gather(*map(commits.store, again), return_exceptions=True)
 
-    assert [type(answer) for answer in answers] == [buffer.Mismatch, buffer.Mismatch, bool]
+    assert [type(answer) for answer in answers] == [Mismatch, Mismatch, bool]
     assert answers[2] is True
     assert await count() == 1
 
@@ -381,11 +384,11 @@ async def test_buffer_refuses_a_batch_at_once_while_it_is_full_and_accepts_it_af
     commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A metric's objects count as well as its encoded bytes, which are a tenth of its memory."""
-    monkeypatch.setattr(buffer, "WAITING_BYTES_LIMIT", 3 * buffer.ROW_OVERHEAD_BYTES)
+    monkeypatch.setattr(buffer, "WAITING_BYTES_LIMIT", 3 * ROW_OVERHEAD_BYTES)
 
     answers = await asyncio.gather(*(commits.store(batch(n)) for n in range(3)), return_exceptions=True)
 
-    assert [type(answer) for answer in answers] == [bool, bool, buffer.Overloaded]
+    assert [type(answer) for answer in answers] == [bool, bool, Overloaded]
     assert await commits.store(batch(2)) is False
     assert await count() == 3
 
@@ -417,7 +420,7 @@ async def test_unreachable_database_fails_the_batch_within_5_seconds(stored: Non
     commits = buffer.WriteBuffer("host=/nowhere/at/all dbname=gaia", lambda batches: None)
     begun = time.monotonic()
 
-    with pytest.raises(buffer.Unavailable):
+    with pytest.raises(Unavailable):
         await commits.store(batch(1))
 
     assert time.monotonic() - begun < 5
@@ -429,7 +432,7 @@ async def test_blocked_commit_times_out_and_the_next_batch_is_stored(
 ) -> None:
     await commits.store(batch(0))
     monkeypatch.setattr(buffer, "COMMIT_TIMEOUT_S", 0.3)
-    with locked_table(), pytest.raises(buffer.Unavailable):
+    with locked_table(), pytest.raises(Unavailable):
         await commits.store(batch(1))
 
     monkeypatch.undo()
@@ -443,9 +446,9 @@ async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
 ) -> None:
     hanging = await commits._connect()
     try:
-        await commits._begin(hanging, [batch(1, key="b1")])
+        await transaction._begin(hanging, [batch(1, key="b1")], buffer.COMMIT_TIMEOUT_S)
         if is_copying:
-            hanging.pgconn.send_query(buffer.COPY_STATEMENT.encode())
+            hanging.pgconn.send_query(COPY_STATEMENT.encode())
         with psycopg.connect(_conninfo(), autocommit=True) as asking, monkeypatch.context() as patch:
             is_read = (
                 "SELECT FROM pg_stat_activity WHERE pid = %s AND wait_event = 'ClientRead' AND state = %s"
@@ -467,7 +470,7 @@ async def test_hung_ingest_transaction_is_terminated_to_free_its_batch_ids(
 
 @pytest.mark.parametrize("are_rows_late", [False, True])
 async def test_server_refuses_a_commit_that_reaches_it_after_the_timeout(
-    commits: buffer.WriteBuffer, monkeypatch: pytest.MonkeyPatch, are_rows_late: bool
+    commits: buffer.WriteBuffer, are_rows_late: bool
 ) -> None:
     late = batch(1, key="b1")
     is_on_time = "SELECT FROM pg_stat_activity WHERE pid = %s AND state_change > now() - interval '2.5 s'"
@@ -475,16 +478,14 @@ async def test_server_refuses_a_commit_that_reaches_it_after_the_timeout(
         relay.is_pooler = True  # so that the session has no timeout
         made = await buffer.WriteBuffer(relay.url, lambda batches: None)._connect()
         pid = await (await made.execute("SELECT pg_backend_pid()")).fetchone()
-        with monkeypatch.context() as patch:
-            patch.setattr(buffer, "COMMIT_TIMEOUT_S", 2.0)
-            await commits._begin(made, [late])
+        await transaction._begin(made, [late], timeout_s=2.0)
         commit: Awaitable[object]
         if are_rows_late:
-            made.pgconn.send_query(f"{buffer.COPY_STATEMENT}; COMMIT".encode())
+            made.pgconn.send_query(f"{COPY_STATEMENT}; COMMIT".encode())
             await made.wait(execute(made.pgconn))
             commit = made.wait(exchange._send_all(made.pgconn, copy_data([late.encoded])))
         else:
-            await commits._copy(made, [late], buffer.COPY_STATEMENT)
+            await transaction._copy(made, [late], COPY_STATEMENT)
             commit = made.commit()
 
         await until(lambda: not asking.execute(is_on_time, pid).fetchall())
@@ -504,8 +505,8 @@ async def test_batch_is_unavailable_if_the_server_ends_its_idle_transaction(
         await until(lambda: made.closed or made.has_unread_input())
 
     with monkeypatch.context() as patch:
-        patch.setattr(commits, "_copy", stall)
-        with pytest.raises(buffer.Unavailable):
+        patch.setattr(transaction, "_copy", stall)
+        with pytest.raises(Unavailable):
             await commits.store(batch(1, key="b1"))
 
     assert await commits.store(batch(1, key="b1")) is False
@@ -550,7 +551,7 @@ async def test_silently_lost_connection_is_abandoned_before_the_commit_timeout(
         assert await commits._store_group(made, [lost]) is None
 
     assert time.monotonic() - lost.made_s < buffer.COMMIT_TIMEOUT_S
-    assert isinstance(lost.done.exception(), buffer.Unavailable)
+    assert isinstance(lost.done.exception(), Unavailable)
 
 
 async def test_read_only_standby_fails_the_batch_as_unavailable_and_is_disconnected(
@@ -560,7 +561,7 @@ async def test_read_only_standby_fails_the_batch_as_unavailable_and_is_disconnec
     await made.execute("SET default_transaction_read_only = on")
 
     assert await commits._store_group(made, [refused]) is None
-    assert isinstance(refused.done.exception(), buffer.Unavailable)
+    assert isinstance(refused.done.exception(), Unavailable)
 
 
 @pytest.fixture
@@ -582,7 +583,7 @@ async def test_full_disk_fails_the_batch_as_unavailable_and_is_counted(
 ) -> None:
     before = REGISTRY.get_sample_value("gaia_database_disk_full_total") or 0
 
-    with pytest.raises(buffer.Unavailable):
+    with pytest.raises(Unavailable):
         await commits.store(batch(1, 2, key=key))
 
     assert REGISTRY.get_sample_value("gaia_database_disk_full_total") == before + 1
@@ -632,7 +633,7 @@ async def test_failed_commit_is_logged_without_the_message_that_may_quote_a_row(
 ) -> None:
     monkeypatch.setattr(exchange, "copy", AsyncMock(side_effect=psycopg.errors.lookup(condition)("pupil-17")))
 
-    with pytest.raises((buffer.Unavailable, buffer.Refused)):
+    with pytest.raises((Unavailable, Refused)):
         await commits.store(batch(1))
 
     (line,) = [record for record in caplog.records if record.name == "gaia.ingest"]
@@ -704,7 +705,7 @@ async def test_close_flushes_the_queue_and_refuses_new_batches(stored: None) -> 
     await commits.close()
 
     assert await asyncio.gather(*waiting) == [False] * 5
-    with pytest.raises(buffer.Overloaded):
+    with pytest.raises(Overloaded):
         await commits.store(batch(9))
     assert await count() == 5
 
@@ -718,7 +719,7 @@ async def test_writer_cancelled_while_retrying_a_refused_group_fails_all_its_bat
         asyncio.get_running_loop().call_soon(retrying.cancel)
         await asyncio.wait([retrying])
 
-    assert [type(one.done.exception()) for one in group] == [buffer.Unavailable] * 2
+    assert [type(one.done.exception()) for one in group] == [Unavailable] * 2
 
 
 async def test_refused_health_counts_do_not_fail_the_batches_in_their_commit(
@@ -766,7 +767,7 @@ async def test_batch_queued_too_long_is_not_stored(commits: buffer.WriteBuffer) 
 
     outcomes = await asyncio.gather(commits.store(stale), commits.store(fresh), return_exceptions=True)
 
-    assert isinstance(outcomes[0], buffer.Unavailable)
+    assert isinstance(outcomes[0], Unavailable)
     assert outcomes[1] is False
     assert await count() == 1
 

@@ -24,6 +24,7 @@ from usability.ingest import stream
 from usability.ingest.copy import Encoded, ids_from
 from usability.ingest.endpoint import Ingest, _conninfo
 from usability.ingest.stream import FIELD, Entry, StreamRow, decode_entry, key_of, observation_of
+from usability.ingest.transaction import write_group
 from usability.models import Classroom, Enrollment, School, Student
 from usability.querysets import moment_of
 from usability.stream_partition import PARTITIONS, partition_of
@@ -218,16 +219,16 @@ async def test_rows_beyond_the_limit_of_the_publishing_queue_are_dropped_and_cou
 async def test_commit_whose_confirmation_is_lost_leaves_a_gap_in_the_entry_numbers(
     ingest: Ingest, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    reader, write = Reader(settings.GAIA.redis_url), ingest._buffer._write
+    reader = Reader(settings.GAIA.redis_url)
 
     async def unconfirmed(*arguments: Any) -> None:
-        await write(*arguments)
+        await write_group(*arguments)
         raise psycopg.OperationalError("server closed the connection unexpectedly")
 
     await send_batch(ingest, metric(student_id="unconfirmed"))
     await reader.until(1, "unconfirmed")
 
-    monkeypatch.setattr(ingest._buffer, "_write", unconfirmed)
+    monkeypatch.setattr("usability.ingest.buffer.write_group", unconfirmed)
     with pytest.raises(Problem):
         await send_batch(ingest, metric(student_id="unconfirmed"))
     monkeypatch.undo()

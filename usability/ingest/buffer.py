@@ -9,8 +9,6 @@ How failures reach the waiting requests:
 - If the database is down or does not answer in time, they get `Unavailable`. Nothing was stored, unless the
   connection broke or the time ran out while the batch was being committed. A batch with an id is always safe
   to send again.
-
-Batch ids are inserted in the same transaction as their rows, so a batch with an id is stored exactly once.
 """
 
 from __future__ import annotations
@@ -24,32 +22,27 @@ import time
 from collections import Counter, deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from itertools import islice
 
-import msgspec
 import psycopg
 from django.conf import settings
 from django.db import Error as DatabaseError
 from prometheus_client import Counter as Total
 from prometheus_client import Gauge, Histogram
-from psycopg.pq import TransactionStatus
 
 from gaia_site.database.background import in_database
 from gaia_site.database.session import SET_UP
 from gaia_site.database.watched import AsyncWatchedConnection
-from usability.ingest import exchange
-from usability.ingest.copy import COPY_STATEMENT, Encoded, copy_data
-from usability.ingest.health import ADD_COUNTS, CountKey, columns_of
+from usability.ingest.batch import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable
+from usability.ingest.copy import Encoded
+from usability.ingest.health import CountKey
+from usability.ingest.transaction import write_group
 from usability.storage import partitions
 
 log = logging.getLogger("gaia.ingest")
 
 CONNECTIONS = 2
 WAITING_BYTES_LIMIT = 96 * 1024 * 1024
-# Measured memory of a queued metric on top of its encoded bytes: its share of the request body, and its
-# objects.
-ROW_OVERHEAD_BYTES = 1_100
 ROWS_A_COMMIT = 10_000
 # While one writer commits, the other waits up to GATHER_S for GATHER_ROWS rows, and stops waiting when that
 # commit ends. Large groups are cheaper: a commit costs the same however few rows it has, and one student's
@@ -83,60 +76,6 @@ COMMIT_ROWS = Histogram(
 )
 WAITING = Gauge("gaia_ingest_waiting_bytes", "Memory of metrics that wait for their commit")
 FAILURES = Total("gaia_ingest_failures_total", "Commits and requests that failed to store metrics", ["why"])
-
-
-class Overloaded(Exception):
-    """The queue is full or closing. Nothing of this batch was accepted."""
-
-
-class Unavailable(Exception):
-    """The database did not store the batch in time."""
-
-
-class Refused(Exception):
-    """The database refused this batch's rows. That is our bug: validation should admit only storable values."""
-
-
-class Mismatch(Exception):
-    """The batch id was used before with a different body."""
-
-
-BatchKey = tuple[str, str]
-"""The scope that owns a batch, and the batch's id within that scope."""
-
-
-@dataclass(slots=True, eq=False)
-class Batch:
-    """One request's metrics, ready to be stored."""
-
-    encoded: Encoded
-    batch_key: BatchKey | None = None
-    fingerprint: bytes = b""
-    # These two are stored with the batch's id, so that a retry gets the first answer (see `repeats`).
-    rejections: bytes | None = None
-    first_help_id: str | None = None
-    stored_fingerprint: bytes | None = None  # set if the database already had the batch's id
-    size_bytes: int = 0
-    made_s: float = field(default_factory=time.monotonic)
-    done: asyncio.Future[bool] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-
-    def __post_init__(self) -> None:
-        self.size_bytes = sum(map(len, self.rows)) + ROW_OVERHEAD_BYTES * len(self.rows) + 200
-
-    @property
-    def rows(self) -> list[bytes]:
-        """The rows, encoded for COPY."""
-        return self.encoded.rows
-
-    def settle(self, *, is_duplicate: bool) -> None:
-        """Tell the waiting request that the batch is durable."""
-        if not self.done.done():
-            self.done.set_result(is_duplicate)
-
-    def fail(self, error: Exception) -> None:
-        """Raise `error` in the waiting request."""
-        if not self.done.done():
-            self.done.set_exception(error)
 
 
 class WriteBuffer:
@@ -440,12 +379,12 @@ class WriteBuffer:
         repeated, fresh = _split_off_repeats(group)
         with COMMITS.time():
             try:
-                stored = await self._write(connection, fresh, counts)
+                stored = await write_group(connection, fresh, counts, COMMIT_TIMEOUT_S)
             except psycopg.errors.CheckViolation as refusal:
                 if not partitions.is_day_missing(refusal):
                     raise
                 await in_database(partitions.ensure_partitions, dt.datetime.now(tz=dt.UTC).date())
-                stored = await self._write(connection, fresh, counts)
+                stored = await write_group(connection, fresh, counts, COMMIT_TIMEOUT_S)
         rows = sum(len(batch.rows) for batch in stored)
         STORED.inc(rows)
         COMMIT_ROWS.observe(rows)
@@ -457,124 +396,6 @@ class WriteBuffer:
             batch.settle(is_duplicate=id(batch) not in was_stored)
         for batch, first in repeated:
             _settle_repeat(batch, first)
-
-    async def _write(
-        self, connection: AsyncWatchedConnection, group: list[Batch], counts: Counter[CountKey]
-    ) -> list[Batch]:
-        """Store `group` and `counts`, and return the batches that were not duplicates."""
-        if counts or any(batch.batch_key or batch.encoded.help_calls for batch in group):
-            return await self._transact(connection, group, counts)
-        # A single COPY is atomic without an explicit transaction.
-        await self._copy(connection, group, COPY_STATEMENT)
-        return group
-
-    async def _transact(
-        self, connection: AsyncWatchedConnection, group: list[Batch], counts: Counter[CountKey]
-    ) -> list[Batch]:
-        """Store `group` and `counts` in one transaction, and return the batches that were not duplicates."""
-        has_more = bool(counts) or any(batch.encoded.help_calls for batch in group)
-        try:
-            stored = await self._begin(connection, group)
-            await self._copy(connection, stored, COPY_STATEMENT if has_more else f"{COPY_STATEMENT}; COMMIT")
-            if connection.info.transaction_status != TransactionStatus.IDLE:
-                # Use one round trip: each costs an iteration of the event loop and delays any help request.
-                async with connection.pipeline():
-                    await self._insert_help_calls(connection, stored)
-                    await self._add_counts(connection, counts)
-                    await connection.execute("COMMIT")
-        except (psycopg.Error, UnicodeError):
-            await connection.rollback()
-            raise
-        return stored
-
-    async def _begin(self, connection: AsyncWatchedConnection, group: list[Batch]) -> list[Batch]:
-        """Begin a transaction, insert the batch ids and return the batches that are not duplicates.
-
-        A batch whose id was used before with a different body fails with `Mismatch`.
-        """
-        named = {batch.batch_key: batch for batch in group if batch.batch_key}
-        # Every writer inserts in sorted order, or two of them could deadlock.
-        keys = sorted(named)
-        # One JSON parameter, with bytes in Base64, costs the event loop far less than psycopg's arrays.
-        rows = [
-            (*key, named[key].fingerprint, named[key].first_help_id, named[key].rejections) for key in keys
-        ]
-        async with connection.pipeline():
-            await connection.execute("BEGIN")
-            # Our own timeout cannot recall a COMMIT that is held up in the network. If that took effect after
-            # detection had stopped looking for its rows, the client's retry would count as a duplicate, and a
-            # help request would reach nobody. Local settings also hold behind a pooler.
-            await connection.execute(
-                "SELECT set_config('statement_timeout', %(limit)s, true),"
-                " set_config('idle_in_transaction_session_timeout', %(limit)s, true)",
-                {"limit": f"{COMMIT_TIMEOUT_S}s"},
-            )
-            inserted = await connection.execute(
-                "INSERT INTO usability_ingestbatch (scope, batch_id, fingerprint, first_help_id, rejections)"
-                " SELECT one->>0, one->>1, decode(one->>2, 'base64'), (one->>3)::uuid, decode(one->>4, 'base64')"
-                " FROM jsonb_array_elements(%s::jsonb) AS one"
-                " ON CONFLICT (scope, batch_id) DO NOTHING RETURNING scope, batch_id",
-                [msgspec.json.encode(rows).decode()],
-            )
-        new = set(await inserted.fetchall())
-        if len(new) < len(keys):
-            await self._check_fingerprints(connection, {key: named[key] for key in keys if key not in new})
-        return [batch for batch in group if batch.batch_key is None or batch.batch_key in new]
-
-    @staticmethod
-    async def _check_fingerprints(connection: AsyncWatchedConnection, known: dict[BatchKey, Batch]) -> None:
-        rows = await connection.execute(
-            "SELECT scope, batch_id, fingerprint FROM usability_ingestbatch"
-            " JOIN unnest(%s::text[], %s::text[]) AS wanted (s, b) ON scope = s AND batch_id = b",
-            [[scope for scope, _ in known], [key for _, key in known]],
-        )
-        first = {(scope, key): bytes(fingerprint) for scope, key, fingerprint in await rows.fetchall()}
-        for batch_key, batch in known.items():
-            batch.stored_fingerprint = first.get(batch_key)
-            if batch.stored_fingerprint not in (None, batch.fingerprint):
-                batch.fail(Mismatch("the batch id was used with another body"))
-
-    @staticmethod
-    async def _copy(connection: AsyncWatchedConnection, group: list[Batch], statements: str) -> None:
-        if any(batch.rows for batch in group):
-            await exchange.copy(connection, statements, copy_data([batch.encoded for batch in group]))
-
-    @staticmethod
-    async def _insert_help_calls(connection: AsyncWatchedConnection, group: list[Batch]) -> None:
-        calls = [call for batch in group for call in batch.encoded.help_calls]
-        if not calls:
-            return
-        # The roster is cached, so a student's row may have been deleted since the lookup. Existing rows are
-        # filtered out before the insert: ON CONFLICT would wait for an import that is updating the row, and
-        # block the whole group. The lock is that of `Student.objects.hold`.
-        await connection.execute(
-            "INSERT INTO usability_student (id, student_id, display_name, first_seen_app, updated_at)"
-            " SELECT c.id, c.student, '', c.app, now() FROM unnest(%s::uuid[], %s::text[], %s::text[])"
-            "   AS c (id, student, app)"
-            " WHERE NOT EXISTS (SELECT FROM usability_student s WHERE s.student_id = c.student FOR KEY SHARE)"
-            " ORDER BY c.student ON CONFLICT (student_id) DO NOTHING",
-            [
-                [call.id.hex() for call in calls],
-                [call.student_id for call in calls],
-                [call.app_name for call in calls],
-            ],
-        )
-        # The class may have been deleted too. The lock is that of `Classroom.objects.hold`.
-        await connection.execute(
-            "INSERT INTO usability_helprequest (id, student_id, app_name, classroom_id, requested_at, done_at)"
-            " SELECT c.id, c.student, c.app, r.id, to_timestamp(c.at_us / 1e6), CASE WHEN c.is_back THEN now() END"
-            " FROM unnest(%s::uuid[], %s::text[], %s::text[], %s::uuid[], %s::bigint[], %s::bool[])"
-            "   AS c (id, student, app, classroom, at_us, is_back)"
-            " LEFT JOIN LATERAL (SELECT id FROM usability_classroom WHERE id = c.classroom FOR KEY SHARE) r ON true",
-            [
-                [call.id.hex() for call in calls],
-                [call.student_id for call in calls],
-                [call.app_name for call in calls],
-                [call.classroom.hex() if call.classroom else None for call in calls],
-                [call.at_us for call in calls],
-                [call.is_taking_back for call in calls],
-            ],
-        )
 
     # ------------------------------------------------------------ counts of an app's health
 
@@ -597,11 +418,6 @@ class WriteBuffer:
         if counts and not self._closing:
             self._counts.update(counts)
             self._counts_due_s = asyncio.get_running_loop().time() + COUNTS_EVERY_S
-
-    @staticmethod
-    async def _add_counts(connection: AsyncWatchedConnection, counts: Counter[CountKey]) -> None:
-        if counts:
-            await connection.execute(ADD_COUNTS, columns_of(counts))
 
 
 def _without_overdue(group: list[Batch]) -> list[Batch]:

@@ -35,7 +35,8 @@ from gaia_site.keys import Principal
 from gaia_site.problems import Problem, invalid
 from usability import priority
 from usability.ingest import health, roster
-from usability.ingest.buffer import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable, WriteBuffer
+from usability.ingest.batch import Batch, BatchKey, Mismatch, Overloaded, Refused, Unavailable
+from usability.ingest.buffer import WriteBuffer
 from usability.ingest.copy import Encoded, Encoder, ids_from
 from usability.ingest.decode import BATCH_LIMIT, Decoded, Malformed, Rules, TooManyItems, decode
 from usability.ingest.repeats import Outcome, codes_of, first_delivery, may_have_passed
