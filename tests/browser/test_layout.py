@@ -8,6 +8,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from tests.browser.conftest import Demo
+from tests.browser.pages import until
 from tests.browser.test_live_class import asking, card_of, opened
 
 UPRIGHT, ACROSS = {"width": 820, "height": 1180}, {"width": 1180, "height": 820}
@@ -66,6 +67,36 @@ def test_cards_and_controls_stay_in_place_whatever_the_badge_says(teacher: Page,
         )
 
         assert len(set(places)) == 1, width
+
+
+# Each adds to the ones before it, as when a paused class goes offline.
+CHANGES_ABOVE_THE_CARDS = """async () => {
+  const byId = (id) => document.getElementById(id);
+  const changes = {
+    nothing() {},
+    count() { byId("tally").firstElementChild.className = "tally__now"; },
+    polling() { byId("note-polling").hidden = false; },
+    paused() { byId("pause").hidden = false; byId("pause").dataset.why = "paused"; },
+    quiet() { byId("pause").dataset.why = "quiet_hours"; },
+    offline() { byId("note-offline").hidden = false; },
+    halted() { byId("halted").hidden = false; },
+  };
+  const tops = Object.entries(changes).map(([name, change]) => [name, (change(), topOf("signals"))]);
+  showFreshness();
+  await refresh();
+  return Object.fromEntries(tops);
+}"""
+
+
+def test_cards_stay_in_place_when_a_note_or_a_count_appears_above_them(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+
+    for width in (390, 700, 768, 820, 1024, 1280):
+        page.set_viewport_size({"width": width, "height": 900})
+        until(page, "pause.hidden && halted.hidden")
+        tops = page.evaluate(CHANGES_ABOVE_THE_CARDS)
+
+        assert tops == pytest.approx(dict.fromkeys(tops, tops["nothing"]), abs=1), width
 
 
 def test_footer_is_left_aligned_with_the_page_heading(teacher: Page) -> None:
