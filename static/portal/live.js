@@ -498,7 +498,7 @@ document.addEventListener("keydown", (event) => {
   if (event.ctrlKey || event.metaKey || event.altKey || event.target.matches("input, textarea, select")) return;
   const key = event.key.toLowerCase();
   if (event.repeat && (key === "u" || VERBS[key])) return; // auto-repeat would go on to act on the next student
-  if (key === "u" && !toasts.hidden) { [...document.querySelectorAll("#toasts [data-verb=undo]")].at(-1)?.click(); return; }
+  if (key === "u") { [...toasts.querySelectorAll(".toast:not([hidden]) [data-verb=undo]")].at(-1)?.click(); return; }
   const card = event.target.closest("[data-card]");
   if (card) onCardKey(card, key, event);
   else if (event.target.closest("#map .seats")) onSeatKey(event);
@@ -551,6 +551,7 @@ function moveSeatTabStop() {
 const projector = document.getElementById("projector");
 const projected = kept("sessionStorage", "projected");
 projector.addEventListener("click", () => project(projector.getAttribute("aria-checked") !== "true"));
+toasts.addEventListener("told", hideConfirmations);
 project(projected.isOn);
 
 function project(on) {
@@ -559,9 +560,15 @@ function project(on) {
   announcer.replaceChildren();
   document.documentElement.classList.toggle("projected", on);
   // Set `hidden` as well as the class, in case the style sheet has failed to load.
-  for (const named of [document.getElementById("with-names"), announcer, toasts]) named.hidden = on;
+  for (const named of [document.getElementById("with-names"), announcer]) named.hidden = on;
   document.getElementById("without-names").hidden = !on;
+  hideConfirmations();
   announce();
+}
+
+// A confirmation may name a student. A failure never does, and the teacher must see that a pause has not begun.
+function hideConfirmations() {
+  for (const toast of toasts.children) toast.hidden = announcer.hidden && !toast.dataset.failed;
 }
 
 setInterval(() => { showMinutes(); showFreshness(); releaseIfUnfrozen(); announce(); }, 1000);

@@ -1447,7 +1447,9 @@ def test_projector_mode_hides_the_help_request_count_on_page_and_in_title(teache
     expect(page).to_have_title(re.compile(r"^\(2\) "))
 
 
-def test_projector_mode_hides_toasts_that_name_a_student(teacher: Page, demo: Demo) -> None:
+def test_projector_mode_hides_toasts_that_name_a_student_but_shows_a_failure(
+    teacher: Page, demo: Demo
+) -> None:
     page = opened(teacher, demo)
     name = asking(page, demo, demo.student_ids[0])
     card_of(page, name).get_by_role("button", name="On my way").click()
@@ -1455,6 +1457,12 @@ def test_projector_mode_hides_toasts_that_name_a_student(teacher: Page, demo: De
 
     page.get_by_role("switch", name="Projector mode").click()
 
+    assert name not in page.locator("body").inner_text()
+    page.route("**/pause/", lambda tap: tap.abort())
+    until(page, "performance.now() > lastPress.at + DOUBLE_TAP_MS")
+    page.get_by_role("button", name="Pause alerts").dispatch_event("click")
+    expect(page.locator(".toast:visible")).to_contain_text("No response from the server")
+    page.evaluate("(name) => void showToast(name)", name)  # A slow response to a tap before the switch.
     assert name not in page.locator("body").inner_text()
 
 
