@@ -784,6 +784,7 @@ def test_timeline_names_a_signal_as_its_card_does(as_alice, classroom, family, i
     assert "episode" not in page.lower()
     assert "<title>The reason</title>" in page
     assert ("sev-high" in page) == is_graded
+    assert ('class="c-ep"' in page, 'class="c-asked"' in page) == (is_graded, not is_graded)
 
 
 @pytest.mark.parametrize("severities", [("high", "low"), ("low", "high")], ids="-".join)

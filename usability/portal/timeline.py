@@ -50,7 +50,7 @@ class Bar:
 class Chart:
     """The elements of the timeline, in SVG units.
 
-    From the top, its rows are episodes, answers, hints, corrections, help and ratings.
+    From the top, its rows are help requests, other episodes, answers, hints, corrections, help and ratings.
     """
 
     title: str
@@ -66,6 +66,7 @@ class Chart:
     now_x: float
 
 
+REQUESTS_TOP, EPISODES_TOP, EPISODE_HEIGHT = 6.0, 37.0, 20.0
 ANSWERS_MIDDLE, ANSWERS_HALF = 86.0, 18.0
 CORRECTIONS_FLOOR, CORRECTIONS_HEIGHT = 208.0, 56.0
 HALF_A_RATING = 24.0  # half the width of a rating's label, which is centred on its time
@@ -128,8 +129,11 @@ def _overlaps(page: StudentPage, episode: Episode) -> bool:
 
 def _episode_bar(axis: charts.Axis, episode: Episode, now: datetime) -> Bar:
     left, right = axis.x(episode.started_at), axis.x(episode.ended_at or now)
-    kind = "c-ep" if episode.severity in {"high", "critical"} else "c-ep-med"
-    return Bar(left, max(3.0, round(right - left, 1)), kind=kind, words=episode.reason)
+    if episode.event_type == "help":
+        y, kind = REQUESTS_TOP, "c-asked"
+    else:
+        y, kind = EPISODES_TOP, "c-ep" if episode.severity in {"high", "critical"} else "c-ep-med"
+    return Bar(left, max(3.0, round(right - left, 1)), y, EPISODE_HEIGHT, kind, episode.reason)
 
 
 def _answer_bar(
