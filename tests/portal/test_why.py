@@ -288,7 +288,7 @@ def explained(status: str, **changed) -> why.Answers:
         ("listed", "snoozed", "snoozed"),
         ("listed", "paused", "The class’s alerts were paused"),
         ("listed", "class_card", "one class card"),
-        ("listed", "info", "too minor to interrupt"),
+        ("listed", "info", "marked Low, and a Low signal never interrupts"),
         ("listed", "already_told", "already been alerted"),
         ("listed", "", "would have been in the list"),
         ("delayed", "", "only later, so it was not on your screen yet. It began at 10:42:00."),

@@ -17,7 +17,7 @@ from usability.selectors.explain import RESOLUTION, ClassWhy, Why
 
 # Why an alert did not interrupt. "info" never would have; the others were suppressed by something.
 HELD_BACK = {
-    "info": gettext_lazy("It was too minor to interrupt you."),
+    "info": gettext_lazy("It was marked Low, and a Low signal never interrupts."),
     "budget": gettext_lazy("The class’s alert budget was used up."),
     "quiet_hours": gettext_lazy("It came during quiet hours."),
     "snoozed": gettext_lazy("The pupil was snoozed."),
