@@ -25,12 +25,14 @@ const LIVE_AGE_S = 5;
 const INACTIVE_MS = 15000; // after this long without input the tablet has been put down, and the list unfreezes
 const TAPPED_MS = 2000; // the list stays frozen this long after a touch, since another may follow
 const AIMING_MS = 500; // a tap this soon after a button has moved was aimed at what stood there before
+const SHIFT_PX = 22; // half a button's height
 const ANNOUNCE_EVERY_MS = 10000; // the shortest interval between announcements, except for help requests
 const CHIME_EVERY_MS = 60000; // the shortest interval between chimes for one student's help requests
 const RETRY_MS = [500, 1000, 2000, 5000, 10000];
 const HIGHLIGHT = { boxShadow: ["0 0 0 0 transparent", "0 0 0 6px var(--focus)", "0 0 0 0 transparent"] };
 const TITLE = document.title;
 const TOKEN = "[name=csrfmiddlewaretoken]";
+const SHIFTING = "#signals [data-card], #rest button";
 
 const root = document.getElementById("live-root");
 const badge = document.getElementById("fresh");
@@ -67,7 +69,7 @@ let listPointerType = null; // the type of the pointer that is over the list, or
 let movedAt = 0; // when a finger, the mouse or a key was last used
 const tapped = []; // the cards whose taps no picture shows yet: the only ones that update while the list is frozen
 let lastPress = { card: null, at: -Infinity }; // the last press that a double tap could repeat, with its event timeStamp
-const shiftedAt = new WeakMap(); // by button under "Without a signal": when it last moved, as an event timeStamp
+const shiftedAt = new WeakMap(); // by element that matches SHIFTING: when it last moved, as an event timeStamp
 const pushedAlerts = new Map(); // by alert id: its latest socket message, until a picture includes that change
 
 // ---- freshness: the age keeps counting up, so that a stalled page is noticed
@@ -220,7 +222,7 @@ function addCard(message, fresh) {
 function show(fresh, parts, cards) {
   const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
   const before = topOf("rest");
-  const boxes = helpedButtonBoxes();
+  const boxes = shiftingBoxes();
   for (const id of parts) redraw(document.getElementById(id), fresh.querySelector(`#${id}`));
   for (const card of cards) replaceCard(card, fresh);
   if (frozen()) hold(fresh); else release(fresh);
@@ -233,14 +235,14 @@ function show(fresh, parts, cards) {
   noteShifts(boxes);
 }
 
-function helpedButtonBoxes() {
-  return new Map([...root.querySelectorAll("#rest button")].map((button) => [button, button.getBoundingClientRect()]));
+function shiftingBoxes() {
+  return new Map([...root.querySelectorAll(SHIFTING)].map((element) => [element, element.getBoundingClientRect()]));
 }
 
 function noteShifts(before) {
-  for (const [button, box] of helpedButtonBoxes()) {
-    const old = before.get(button);
-    if (!old || Math.hypot(box.x - old.x, box.y - old.y) > box.height / 2) shiftedAt.set(button, performance.now());
+  for (const [element, box] of shiftingBoxes()) {
+    const old = before.get(element);
+    if (!old || Math.hypot(box.x - old.x, box.y - old.y) > SHIFT_PX) shiftedAt.set(element, performance.now());
   }
 }
 
@@ -467,10 +469,11 @@ main.addEventListener("click", (event) => {
   else lastPress = { card, at: event.timeStamp };
 }, { capture: true });
 
-// Rows under "Without a signal" shift whenever a signal comes or goes, and a finger on its way cannot freeze them. So
-// ignore a tap on a button that has only just moved under it.
+// Cards and the rows under "Without a signal" shift whenever a signal comes or goes, and a finger on its way cannot
+// freeze them. So ignore a tap on one that has only just moved under it. A mouse freezes the cards before it clicks.
 root.addEventListener("click", (event) => {
-  const isJustShifted = event.timeStamp - (shiftedAt.get(event.target) ?? -Infinity) < AIMING_MS;
+  const aimedAt = event.target.closest(listPointerType === "touch" ? SHIFTING : "#rest button");
+  const isJustShifted = event.timeStamp - (shiftedAt.get(aimedAt) ?? -Infinity) < AIMING_MS;
   if (isJustShifted && event.detail > 0) { event.preventDefault(); event.stopPropagation(); }
 }, { capture: true });
 

@@ -395,6 +395,27 @@ def test_i_helped_ignores_a_tap_only_if_its_row_has_just_moved(
     assert live.evaluate("taps") == taps
 
 
+def test_touch_on_a_card_is_ignored_only_if_the_card_has_just_moved(live: Page, demo: Demo) -> None:
+    cards = [card_of(live, asking(live, demo, pupil)) for pupil in demo.student_ids[:2]]
+    box = cards[0].get_by_role("button", name="On my way").bounding_box()
+    live.evaluate(
+        """window.taps = 0; addEventListener("htmx:beforeSend", () => { taps += 1; });
+        new MutationObserver(() => { window.redrawnAt ??= performance.timeOrigin + performance.now(); })
+          .observe(document.getElementById("signals"), { childList: true })"""
+    )
+    demo.asks_for_help(demo.student_ids[0], takes_back=True)
+    expect(cards[0]).to_be_hidden()
+    browser, finger = live.context.new_cdp_session(live), {"x": box["x"] + 20, "y": box["y"] + 20}
+
+    for after_s, taps in [(0.1, 0), (0.7, 1)]:
+        at_s = live.evaluate("redrawnAt") / 1000 + after_s
+        until(live, f"Date.now() > {at_s * 1000}")
+        for kind, points in [("touchStart", [finger]), ("touchEnd", [])]:
+            browser.send("Input.dispatchTouchEvent", {"type": kind, "touchPoints": points, "timestamp": at_s})
+
+        assert live.evaluate("taps") == taps
+
+
 def test_held_card_does_not_move_a_page_that_is_scrolled_past_the_list(chromium: Browser, demo: Demo) -> None:
     with chromium.new_context(
         base_url=demo.url, has_touch=True, reduced_motion="reduce", viewport={"width": 820, "height": 600}
