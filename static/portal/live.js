@@ -220,6 +220,7 @@ function addCard(message, fresh) {
 }
 
 function show(fresh, parts, cards) {
+  const focused = document.activeElement;
   const isPast = document.getElementById("signals").getBoundingClientRect().bottom < 0;
   const before = topOf("rest");
   const boxes = shiftingBoxes();
@@ -228,12 +229,21 @@ function show(fresh, parts, cards) {
   if (frozen()) hold(fresh); else release(fresh);
   // After an undo the focus is parked on the toasts, or on the page if the card was the only one.
   if (cards.length > 0 && [toasts, main].includes(document.activeElement)) cardIn(root, cards.at(-1))?.focus({ preventScroll: true });
+  focusOpposite(focused);
   showMinutes();
   moveSeatTabStop();
   // If the teacher has scrolled past the list, keep their position when its height changes.
   if (isPast) scrollBy({ top: topOf("rest") - before, behavior: "instant" });
   noteShifts(boxes);
 }
+
+// The buttons for a pause and a lesson give way to their opposite, which then takes over the focus.
+function focusOpposite(focused) {
+  const pair = [".begin-pause, .end-pause", "[form=lesson-form]"].find((buttons) => focused.matches(buttons));
+  if (pair && !isShown(focused)) [...main.querySelectorAll(pair)].find(isShown)?.focus({ preventScroll: true });
+}
+
+const isShown = (element) => element.offsetParent !== null && getComputedStyle(element).visibility === "visible";
 
 function shiftingBoxes() {
   return new Map([...root.querySelectorAll(SHIFTING)].map((element) => [element, element.getBoundingClientRect()]));

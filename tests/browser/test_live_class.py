@@ -87,6 +87,7 @@ def test_begin_lesson_brings_in_help_requests_that_went_to_another_class(teacher
 
         page.get_by_role("button", name="Begin lesson").click()
         expect(page.locator("#lesson")).to_be_visible()
+        expect(page.get_by_role("button", name="End lesson")).to_be_focused()
         asking(page, demo, pupil)
 
         until(page, "performance.now() > lastPress.at + DOUBLE_TAP_MS")
@@ -801,6 +802,7 @@ def test_pause_and_resume_by_a_co_teacher_appear_without_a_reload(teacher: Page,
 
     other.get_by_role("button", name="Pause alerts").click()
     expect(other.get_by_role("button", name="Resume alerts")).to_be_visible()
+    expect(other.get_by_role("button", name="Resume alerts")).to_be_focused()
     page.evaluate("void refresh()")  # The page would do this by itself within seconds.
     expect(page.locator("#pause")).to_contain_text("Alerts paused until")
     expect(page.locator("#pause")).to_be_visible()
