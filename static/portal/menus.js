@@ -16,6 +16,9 @@ function shutOthers({ target }) {
 document.addEventListener("pointerup", shutOthers);
 // For the keyboard. Not `toggle`, which is queued: on a busy device, one menu's can arrive after the next has opened.
 document.addEventListener("click", shutOthers);
+// A menu that the keyboard has left would cover the focused element. Not `focusin`: Safari does not focus a pressed
+// button but the card around it, which would close the menu before the click.
+document.addEventListener("keyup", shutOthers);
 
 document.addEventListener("keydown", ({ key }) => {
   if (key === "Escape") document.querySelectorAll(".menu[open]").forEach(shut);

@@ -88,6 +88,18 @@ def test_i_helped_menu_names_the_pupil_whose_card_it_may_cover(teacher: Page, de
     expect(card_of(page, name).locator(".menu__list")).to_contain_text(name, use_inner_text=True)
 
 
+def test_menu_closes_when_the_keyboard_focus_leaves_it(teacher: Page, demo: Demo) -> None:
+    page = opened(teacher, demo)
+    first, second = (card_of(page, asking(page, demo, pupil)) for pupil in demo.student_ids[:2])
+    first.press("h")
+    expect(first.locator(".menu__list")).to_be_visible()
+
+    page.keyboard.press("j")
+
+    expect(second).to_be_focused()
+    assert first.locator(".menu__list").is_hidden()
+
+
 def test_arrow_keys_move_through_an_open_menu_and_wrap_around(teacher: Page, demo: Demo) -> None:
     page = opened(teacher, demo)
     card = card_of(page, asking(page, demo, demo.student_ids[0]))
