@@ -538,6 +538,8 @@ def test_focus_stays_on_the_student_page_card_after_an_action(page_of_pupil: Pag
     expect(page.locator("#now")).to_be_focused()
     page.keyboard.press("Tab")
     expect(page.locator("#now summary")).to_be_focused()
+    page.get_by_role("button", name="Not now").press("Tab")
+    expect(page.get_by_role("button", name="Undo")).to_be_focused()
 
 
 def ways_of_helping(part: Locator) -> tuple[float, float]:

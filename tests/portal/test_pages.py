@@ -584,6 +584,25 @@ def test_page_fingerprint_depends_on_file_contents_and_not_their_location(
     assert mark_of(ours) == mark_of(same) != mark_of(newer)
 
 
+def test_card_label_says_the_seat_the_severity_and_who_is_on_the_way(as_alice, bob, classroom, alert):
+    def label():
+        page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
+        return " ".join(re.search(r'<article[^>]*aria-label="([^"]*)"', page)[1].split())
+
+    waiting = label()
+    services.on_my_way(alert.pk, who=bob)
+
+    assert waiting == "Bartek W., seat B3. Critical: 5 wrong answers in a row on item 8"
+    assert label() == "Bartek W., seat B3. On the way: Bob. 5 wrong answers in a row on item 8"
+
+
+@pytest.mark.parametrize(("name", "pupil"), [("live", []), ("student", ["s-0"])])
+def test_screen_reader_is_told_only_the_newest_toast(as_alice, classroom, name, pupil):
+    page = as_alice.get(reverse(f"portal:{name}", args=[classroom.pk, *pupil])).content.decode()
+
+    assert 'id="toasts" role="status" aria-atomic="false"' in page
+
+
 def test_first_occupied_seat_is_the_tab_stop_of_the_seat_map(as_alice, classroom):
     page = as_alice.get(reverse("portal:live", args=[classroom.pk])).content.decode()
 
