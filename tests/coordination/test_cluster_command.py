@@ -23,6 +23,7 @@ from coordination.log.disk import DataDirectory, DiskFull
 from coordination.log.journal import Journal
 from coordination.machine.codec import decode_snapshot
 from coordination.machine.machine import Machine
+from coordination.machine.versions import DATA_VERSION
 from coordination.node.archive import packed, save
 from tests.cluster import ROOT, Cluster
 from tests.coordination.fleet import CALLER, claimed, registered
@@ -44,6 +45,20 @@ def test_status_and_members_report_a_healthy_single_node_cluster():
     call_command("cluster", "status", stdout=out)
     assert "  healthy=True  " in out.getvalue()
     assert "members" not in out.getvalue()
+
+
+@pytest.mark.usefixtures("live_node")
+def test_status_shows_the_versions_unless_an_earlier_release_reports_it(monkeypatch):
+    def versions() -> tuple[int | None, int | None]:
+        (status,) = run_cluster_command("status")
+        return status["cluster_version"], status["members"][0]["data_version"]
+
+    assert versions() == (DATA_VERSION, DATA_VERSION)
+
+    earlier = node_client().status()
+    del earlier["cluster_version"], earlier["members"][0]["data_version"]
+    monkeypatch.setattr(node_client(), "statuses", lambda: {"n0": earlier})
+    assert versions() == (None, None)
 
 
 @pytest.mark.usefixtures("live_node")

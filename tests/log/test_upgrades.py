@@ -168,6 +168,7 @@ def test_member_that_is_down_holds_the_cluster_version_back(world, cure: str) ->
     world.kill("n3")
     world.run(3.0)
     assert world.versions() == [OLD, OLD]
+    assert [view.data_version for view in world.members["n1"].live.views()] == [NEW, NEW, None]
 
     if cure == "upgrade":
         world.install(NEW, "n3")
