@@ -580,14 +580,17 @@ async def _run(manager: StreamableHTTPSessionManager, is_ready: asyncio.Event, c
 
 
 class _Server(MCPServer):
-    """An MCP server that ignores the argument `wait_for_previous`.
+    """An MCP server that ignores null arguments, and the argument `wait_for_previous`.
 
-    Gemini CLI adds that argument to every tool that it shows its model, acts on it itself, and still sends it
-    on.
+    With strict function calling, a model must send every argument, and sends null for those that it omits.
+    Gemini CLI adds `wait_for_previous` to every tool that it shows its model, acts on it itself, and still sends
+    it on.
     """
 
     async def call_tool(self, name: str, arguments: dict[str, Any], context: Any = None) -> Any:
-        ours = {key: value for key, value in arguments.items() if key != "wait_for_previous"}
+        ours = {
+            key: value for key, value in arguments.items() if value is not None and key != "wait_for_previous"
+        }
         return await super().call_tool(name, ours, context)
 
 

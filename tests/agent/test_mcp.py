@@ -643,6 +643,35 @@ def test_geminis_wait_for_previous_argument_is_accepted(site, name):
     assert not answer["isError"], answer["content"]
 
 
+@pytest.mark.parametrize("over", [over_http, over_stdio])
+def test_null_for_an_optional_argument_counts_as_omitted(site, name, over):
+    me, kind = name("mcp"), name("type")
+
+    async def conversation(call, client):
+        known = {tool.name: tool.input_schema["properties"] for tool in (await client.list_tools()).tools}
+
+        def strictly(tool, **given):
+            return call(tool, **dict.fromkeys(known[tool]) | given)
+
+        lease = await strictly("register_session", session_name=me, provider="codex")
+        held = {"session_name": me, "lease_token": lease["lease_token"]}
+        await strictly("add_task", idempotency_key=kind, task_type=kind, task_data={"kept": None})
+        (task,) = (await strictly("claim_tasks", **held, task_types=[kind]))["tasks"]
+        proof = {"task_id": task["id"], "claim_token": task["claim_token"]}
+        await strictly("report_progress", **held, **proof, percent=50)
+        failed = await strictly("fail_task", **proof, error_message="no")
+        await strictly("acquire_lock", lock_key=kind, owner_id=me)
+        await strictly("find_tasks")
+        await strictly("find_sessions")
+        return task, failed, await call.refusal("leave", session_name=me, lease_token=None)
+
+    task, failed, refusal = converse(site, conversation, over=over)
+
+    assert task["task_data"] == {"kept": None}
+    assert failed["status"] == "pending"  # retryable by default
+    assert "lease_token\n  Field required" in refusal
+
+
 def test_tool_arguments_cannot_redirect_to_other_api_paths(site):
     async def conversation(call, _):
         return (
