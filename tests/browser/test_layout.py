@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import combinations
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -97,6 +98,30 @@ def test_cards_stay_in_place_when_a_note_or_a_count_appears_above_them(teacher: 
         tops = page.evaluate(CHANGES_ABOVE_THE_CARDS)
 
         assert tops == pytest.approx(dict.fromkeys(tops, tops["nothing"]), abs=1), width
+
+
+NOTES_WITH_TEXT_IN_VIEW = """(ids) => {
+  const notes = [...document.querySelectorAll(".note-status")];
+  for (const note of notes) note.hidden = !ids.includes(note.id);
+  const isInView = (text) => {
+    const { x, top, bottom } = text.getBoundingClientRect();
+    return [top + 2, bottom - 2].some((y) => text.contains(document.elementFromPoint(x + 2, y)));
+  };
+  return notes.filter((note) => isInView(note.querySelector("p"))).map((note) => note.id);
+}"""
+
+
+@pytest.mark.parametrize("width", [260, 320])  # a phone with large text, and a laptop at 400 %
+def test_only_the_most_serious_note_shows_however_the_notes_wrap(
+    teacher: Page, demo: Demo, width: int
+) -> None:
+    page = opened(teacher, demo)
+    page.set_viewport_size({"width": width, "height": 900})
+
+    for lesser, serious in combinations(["note-polling", "pause", "note-offline", "halted"], 2):
+        assert page.evaluate(NOTES_WITH_TEXT_IN_VIEW, [lesser, serious]) == [serious]
+    page.evaluate("showFreshness = show = () => {}; document.getElementById('pause').hidden = false")
+    expect(page.locator(".class-bar p")).to_have_css("opacity", "0")
 
 
 def test_footer_is_left_aligned_with_the_page_heading(teacher: Page) -> None:
