@@ -37,7 +37,7 @@ class ClusterMember:
     match_index: int
     lag: int
     last_seen_s: float | None
-    data_version: int | None
+    data_version: int | None = None
 
     @property
     def counts(self) -> bool:
