@@ -9,7 +9,7 @@ from coordination.log.contract import MemberSettings
 from coordination.log.identity import WrongIdentity
 from coordination.log.replica import Replica
 from coordination.machine.versions import DATA_VERSION as NEW
-from tests.log.directed import begin, elect
+from tests.log.directed import add_voters, begin, elect
 from tests.log.faults import hurt_disks
 from tests.log.world import Violation, World
 
@@ -34,13 +34,6 @@ class Upgrading(World):
             self.releases[name] = release
             self.restart(name)
             self.run(2.0 if self.quiet else 0.0)
-
-    def grow(self, *names: str) -> None:
-        for name in names:
-            self.join(name, contacts=["n1", "n2"])
-            self.run(1.0)
-            self.change("add", name)
-            self.until(lambda name=name: name in self.membership().voters)
 
     def versions(self) -> list[int]:
         return [self.members[name].live.identity.version for name in self.alive()]
@@ -187,7 +180,7 @@ def test_member_that_has_not_heard_of_a_newcomer_does_not_raise_the_version(worl
     else:
         world.kill("n3")
     world.run(2.0)
-    world.grow("n4")
+    add_voters(world, "n4")
 
     world.install(NEW, "n1", "n2", "n3")
 
