@@ -5,5 +5,5 @@ outcome of each. It knows nothing about the rules or the database, and nothing o
 Start with `contract` and `raft` for the interface, and `replica` for the implementation. docs/consensus.md
 lists the guarantees.
 
-`client`, `lanes`, `links` and `protocol` are not part of Raft: they are how a web process talks to a node.
+`client` and `protocol` are not part of Raft: they are how a web process talks to a node.
 """

@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from itertools import groupby
 
-from coordination.log.links import LOOK_TIMEOUT_S
+from coordination.log.client.links import LOOK_TIMEOUT_S
 from coordination.verify.history import NS_PER_S, Operation, Seen, by_key
 from coordination.verify.promises.order import reached_before
 from coordination.verify.promises.record import Findings, Record, Result

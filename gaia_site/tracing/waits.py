@@ -17,7 +17,8 @@ from django.apps import apps
 from django.db.backends.utils import CursorWrapper
 from opentelemetry.trace import INVALID_SPAN, Span
 
-from coordination.log.client import AsyncNodeClient, NodeClient, Outcomes
+from coordination.log.client import AsyncNodeClient, NodeClient
+from coordination.log.client.lanes import Outcomes
 from gaia_site.database.background import Batcher
 from gaia_site.tracing.server import begin_child, end
 

@@ -12,5 +12,5 @@ __all__ = ["async_client", "committed_database", "live_node", "node_process", "s
 @pytest.fixture
 def refusals_are_heard(monkeypatch):
     """Lengthen the probe timeouts, so that a busy machine cannot make a refusal look like a hung node."""
-    for name in ("client.SILENT_S", "client.LOOK_TIMEOUT_S", "links.SILENT_S"):
-        monkeypatch.setattr(f"coordination.log.{name}", ATTEMPT_TIMEOUT_S)
+    for name in ("blocking.SILENT_S", "blocking.LOOK_TIMEOUT_S", "batching.LOOK_TIMEOUT_S", "links.SILENT_S"):
+        monkeypatch.setattr(f"coordination.log.client.{name}", ATTEMPT_TIMEOUT_S)

@@ -6,7 +6,8 @@ import pytest
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.client import AsyncNodeClient, NodeClient, _Nodes
+from coordination.log.client import AsyncNodeClient, NodeClient
+from coordination.log.client.attempts import Nodes
 from tests.coordination.scripted_node import SECRET
 from tests.coordination.test_links import Writer, node
 
@@ -71,7 +72,7 @@ async def test_next_call_starts_after_the_node_that_used_up_a_deadline(scripted,
     ],
 )
 def test_only_a_costly_failure_of_the_first_node_changes_where_calls_start(url, failure, took_s, first):
-    nodes = _Nodes(["a", "b", "c"])
+    nodes = Nodes(["a", "b", "c"])
 
     nodes.note_failure(url, failure("no"), took_s)
 

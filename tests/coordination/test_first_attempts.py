@@ -62,7 +62,7 @@ async def test_only_the_long_poll_that_got_nothing_is_sent_again(node, client, n
 
 @pytest.mark.parametrize(("no_work_s", "batches"), [(60, 1), (0, 3)])
 async def test_idle_fleet_skips_the_batch_for_a_while(node, client, monkeypatch, no_work_s, batches):
-    monkeypatch.setattr("coordination.log.client.NO_WORK_S", no_work_s)
+    monkeypatch.setattr("coordination.log.client.batching.NO_WORK_S", no_work_s)
     node.answers[:] = [response(EMPTY)]
 
     for _ in range(3):

@@ -262,7 +262,7 @@ async def test_latest_revision_needs_no_leader(cluster):
 
 @pytest.mark.parametrize("fault", [hanging, disk_hanging])
 async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, monkeypatch, fault):
-    monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.05)
+    monkeypatch.setattr("coordination.log.client.batching.LEADER_SEARCH_S", 0.05)
     cluster.wait_until_ready()
     node, successor = followers(cluster)
 
@@ -283,8 +283,8 @@ async def test_commands_follow_the_leader_and_leave_it_when_it_hangs(cluster, mo
 
 async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cluster, monkeypatch):
     """A leader that reports its status but fails commands would otherwise delay one batch after each search."""
-    monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.0)
-    monkeypatch.setattr("coordination.log.client.LEADER_FAILED_S", 3600.0)
+    monkeypatch.setattr("coordination.log.client.batching.LEADER_SEARCH_S", 0.0)
+    monkeypatch.setattr("coordination.log.client.attempts.LEADER_FAILED_S", 3600.0)
     cluster.wait_until_ready()
     node, _ = followers(cluster)
 
@@ -331,7 +331,7 @@ async def test_search_that_began_before_the_leader_failed_does_not_restore_it(cl
 
 
 async def test_commands_stay_with_a_follower_if_the_leader_is_not_listed(cluster, monkeypatch):
-    monkeypatch.setattr("coordination.log.client.LEADER_SEARCH_S", 0.0)
+    monkeypatch.setattr("coordination.log.client.batching.LEADER_SEARCH_S", 0.0)
     cluster.wait_until_ready()
     node, _ = followers(cluster)
 

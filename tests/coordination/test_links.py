@@ -10,7 +10,7 @@ import pytest
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.links import Links
+from coordination.log.client.links import Links
 from tests.running import free_port
 
 GOOD = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"

@@ -9,13 +9,9 @@ import pytest
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.log.client import (
-    ATTEMPT_TIMEOUT_S,
-    DEADLINE_S,
-    POSTS_IN_FLIGHT_MAX,
-    AsyncNodeClient,
-    NodeClient,
-)
+from coordination.log.client import ATTEMPT_TIMEOUT_S, AsyncNodeClient, NodeClient
+from coordination.log.client.attempts import DEADLINE_S
+from coordination.log.client.batching import POSTS_IN_FLIGHT_MAX
 from coordination.machine.commands import (
     LockAcquire,
     SessionRegister,
@@ -110,7 +106,8 @@ async def test_retried_long_poll_waits_only_for_the_remaining_time(
     """With the full wait, the second node would respond after the client has given up."""
     first, second = scripted(NO_LEADER), scripted(DONE)
     clock = Mock(wraps=time, monotonic=lambda: passed_s if any(first.bodies) else 0)
-    monkeypatch.setattr("coordination.log.client.time", clock)
+    for module in ("attempts", "blocking", "batching"):
+        monkeypatch.setattr(f"coordination.log.client.{module}.time", clock)
     client = kind([first.url, second.url], SECRET)
 
     asking = client.submit([command], wait_s=30)
@@ -139,7 +136,7 @@ def test_one_unknown_attempt_makes_the_outcome_unknown_at_the_deadline(scripted)
 
 def test_refusal_after_an_unanswered_attempt_is_an_unknown_outcome(scripted, monkeypatch):
     """The node still has the first request, which may be in its log."""
-    monkeypatch.setattr("coordination.log.client.LOOK_TIMEOUT_S", ATTEMPT_TIMEOUT_S)
+    monkeypatch.setattr("coordination.log.client.blocking.LOOK_TIMEOUT_S", ATTEMPT_TIMEOUT_S)
     node = scripted("silence", NO_LEADER)
 
     with pytest.raises(OutcomeUnknown):
@@ -162,7 +159,7 @@ async def test_read_with_a_lost_response_raises_not_available(scripted):
 @pytest.fixture
 def slow_to_refuse(scripted, monkeypatch, refusals_are_heard):
     """The URL of a node whose refusal takes longer than a deadline of 0.05 s."""
-    monkeypatch.setattr("coordination.log.client.ATTEMPT_MIN_S", ATTEMPT_TIMEOUT_S)
+    monkeypatch.setattr("coordination.log.client.attempts.ATTEMPT_MIN_S", ATTEMPT_TIMEOUT_S)
     return scripted(NO_LEADER, takes_s=0.1).url
 
 

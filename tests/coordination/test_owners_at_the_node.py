@@ -7,8 +7,8 @@ import pytest
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
+from coordination.log.client.lanes import body_of
 from coordination.log.contract import Committed, NotApplied
-from coordination.log.lanes import body_of
 from coordination.machine import commands as c
 from coordination.machine.codec import encode_batch
 from coordination.machine.kinds import SessionStatus

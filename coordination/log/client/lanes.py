@@ -9,13 +9,7 @@ import msgspec
 
 from coordination.errors import NotAvailable, OutcomeUnknown
 from coordination.log import protocol
-from coordination.machine.commands import (
-    AnyCommand,
-    SessionHeartbeat,
-    TasksComplete,
-    TaskStart,
-    Tick,
-)
+from coordination.machine.commands import AnyCommand, SessionHeartbeat, TasksComplete, TaskStart, Tick
 from coordination.machine.outcomes import Accepted, Rejected
 
 FOLD_COMMANDS_MAX = 2_000
