@@ -40,12 +40,12 @@ SERVER = """
     loop.set_exception_handler(lambda _, about: errors.append(about) or loop.default_exception_handler(about))
     asyncioreactor.install(loop)
 
-    from gaia_site.web import server as web_server
+    from gaia_site.web import http as web_http, server as web_server
 
     if "hasty" in sys.argv:
-        web_server.REQUEST_TIMEOUT_S = 1.0
-        web_server.KEEP_ALIVE_S = web_server.UNREAD_TIMEOUT_S = 2
-        web_server.LINGER_S = 0.5
+        web_http.REQUEST_TIMEOUT_S = 1.0
+        web_server.KEEP_ALIVE_S = web_http.UNREAD_TIMEOUT_S = 2
+        web_http.LINGER_S = 0.5
     web_server.patch_daphne()
     steps, turns, ending = collections.Counter(), 0, asyncio.Event()
 
@@ -92,7 +92,7 @@ SERVER = """
             body = str(len(errors)).encode()
         if scope["path"] == "/kept":
             gc.collect()
-            lost = [one for one in gc.get_objects() if type(one) is web_server.Http and one not in one.connections]
+            lost = [one for one in gc.get_objects() if type(one) is web_http.Http and one not in one.connections]
             body = " ".join(str(one.client[1]) for one in lost if one.client).encode()
         if scope["path"] == "/turns":
             body = str(turns).encode()
