@@ -31,7 +31,8 @@ from coordination.services.results import RESULT_BYTES_MAX
 from gaia_site.api import cors
 from gaia_site.api.bodies import any_json, check_batch, decoder_of
 from gaia_site.api.endpoint import shared_serializer
-from gaia_site.api.hot import Handler, HotRequest, HotResponse, Route, decode
+from gaia_site.api.hot import Handler, HotRequest, HotResponse, Route
+from gaia_site.api.typed import decode
 from gaia_site.database.background import in_database
 from gaia_site.problems import FieldError, Problem, invalid, validation
 

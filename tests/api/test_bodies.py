@@ -12,7 +12,6 @@ from django.test import Client
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gaia_site.api import hot
 from gaia_site.api.bodies import (
     DEPTH_LIMIT,
     ESCAPES_LIMIT,
@@ -26,6 +25,7 @@ from gaia_site.api.bodies import (
     needs_text_check,
     stored_bytes,
 )
+from gaia_site.api.typed import decode
 from gaia_site.problems import Problem
 from tests.memory import taken_by
 
@@ -123,7 +123,7 @@ class Told(msgspec.Struct, forbid_unknown_fields=True):
 
 
 def typed(raw):
-    return hot.decode(raw, decoder_of(Told))
+    return decode(raw, decoder_of(Told))
 
 
 @pytest.mark.parametrize("read", [decode_json, typed])
