@@ -517,7 +517,7 @@ def test_a_pseudonym_stays_when_the_identifier_changes(run: Any) -> None:
 
 
 def test_identifier_that_differs_from_the_pseudonym_is_reported(run: Any) -> None:
-    assert run(zipped(BULK))["skipped"] == []
+    assert [row["sourced_id"] for row in run(zipped(BULK))["skipped"]] == ["u3"]  # "not an id"
 
     told = run(zipped(edited("users", "S-001", "S-999")))
 
@@ -956,6 +956,18 @@ def test_new_student_whose_identifier_is_taken_is_reported_although_the_username
     assert [(row["sourced_id"], row["reason"]) for row in told["skipped"]] == [
         ("u7", "the pupil gets the pseudonym x11; what an app sends as S-001 will not count for this pupil")
     ]
+
+
+@pytest.mark.parametrize("identifier", ["1.23457E+11", "S 001", "amara-1"])
+def test_new_student_with_an_unsuitable_identifier_is_reported_once(run: Any, identifier: str) -> None:
+    roster = zipped(edited("users", "S-001", identifier))
+
+    first, second = run(roster), run(roster)
+
+    (reason,) = [row["reason"] for row in first["skipped"] if row["sourced_id"] == "u1"]
+    assert f"{Student.objects.get(sourced_id='u1').student_id}, because the identifier" in reason
+    assert identifier not in reason
+    assert "u1" not in [row["sourced_id"] for row in second["skipped"]]
 
 
 def test_students_without_names_are_not_matched_by_identifier_alone(run: Any) -> None:

@@ -70,6 +70,12 @@ def _report_unused_id(draft: Draft, user: User, student_id: str, *, is_new: bool
             f"what an app sends as {ids[0]} will not count for this pupil"
         )
         draft.skip("users.csv", user, why, "pseudonym")
+    elif is_new and user.identifier and user.identifier not in ids:
+        why = (  # without the identifier, which may contain the name
+            f"the pupil gets the pseudonym {student_id}, "
+            "because the identifier is not a valid student_id or contains part of the name"
+        )
+        draft.skip("users.csv", user, why, "pseudonym")
 
 
 def _leavers(draft: Draft, enrolled: set[str]) -> set[str]:
