@@ -299,6 +299,16 @@ def test_resamples_without_both_outcomes_are_left_out_of_the_interval():
     assert {(each.low, each.high) for each in intervals} == {(1, 1)}
 
 
+def test_sequence_without_problem_ids_is_read_as_a_spreadsheet_pads_it(tmp_path):
+    path = tmp_path / "padded.csv"
+    path.write_text("7,1000,\n,,\n3,3,4\n1,0,1\n")
+
+    (found,) = read_sequences(path)
+
+    assert found.student == "7"
+    assert [(one.item, one.skill) for one in found.attempts] == [("", "3"), ("", "3"), ("", "4")]
+
+
 def test_bootstrap_is_repeatable_for_a_seed():
     judged = [Sample(f"{index // 4}", index % 7, index % 3 == 0) for index in range(80)]
 
@@ -312,6 +322,7 @@ def test_bootstrap_is_repeatable_for_a_seed():
         ("1,2\n3\n4\n", "line 1: expected four lines"),
         ("1\n1,2\n3\n1\n", "expected equal numbers of problems, skills and results, found 2, 1 and 1"),
         ("1\n\n3\n7\n", "line 4: expected only results 0 and 1, found '7'"),
+        (",1000\n1\n3\n1\n", "expected the index of a student"),
         ("\n1\n3\n1\n", "expected the index of a student"),
     ],
 )

@@ -48,7 +48,8 @@ def read_sequences(path: Path) -> Iterator[Sequence]:
     """
     with _opened(path) as lines:
         number = 0
-        while group := [line.strip() for line in islice(lines, LINES_A_STUDENT)]:
+        # A spreadsheet pads every line with commas to the length of the longest.
+        while group := [line.strip().rstrip(",") for line in islice(lines, LINES_A_STUDENT)]:
             if any(group):
                 yield _sequence(group, number + 1)
             number += LINES_A_STUDENT
@@ -92,7 +93,7 @@ def _sequence(group: list[str], number: int) -> Sequence:
     if len(group) < LINES_A_STUDENT:
         raise RecordingError(f"line {number}: expected four lines per student, found {len(group)}")
     head, items, skills, marks = (_fields(line) for line in group)
-    if not head:
+    if not head or not head[0]:
         raise RecordingError(f"line {number}: expected the index of a student, found nothing")
     if len(skills) != len(marks) or (items and len(items) != len(marks)):
         raise RecordingError(
@@ -111,7 +112,7 @@ def _sequence(group: list[str], number: int) -> Sequence:
 
 
 def _fields(line: str) -> list[str]:
-    return [field.strip() for field in line.strip().rstrip(",").split(",")] if line.strip() else []
+    return [field.strip() for field in line.split(",")] if line else []
 
 
 def _metric(line: str, number: int) -> dict[str, Any]:
