@@ -594,6 +594,11 @@ def test_pool_processes_exit_when_their_parent_is_terminated(settings):
 # ---------------------------------------------------------------- what is refused
 
 
+@pytest.mark.parametrize("value", ["False", "FALSE"])
+def test_boolean_change_is_read_in_any_case(room, lesson, value):
+    assert spec_for(room, lesson, f"idle.enabled={value}").changes == (("idle.enabled", False),)
+
+
 @pytest.mark.parametrize(
     ("change", "said"),
     [
@@ -604,6 +609,8 @@ def test_pool_processes_exit_when_their_parent_is_terminated(settings):
         (r'error_streak.warn="\ud800"', "error_streak.warn"),
         pytest.param("error_streak.warn=\udcff", "error_streak.warn", id="argument that is not UTF-8"),
         ("error_streak.warn=-3", "error_streak.warn"),
+        ("idle.enabled=no", "idle.enabled: expected true or false, found 'no'"),
+        ("episodes.hold_s=40s", "episodes.hold_s: expected whole number from 0 to 86400, found '40s'"),
         ("error_streak.warn", "not of the form"),
         ("error_streak=4", "without a parameter"),
         ("episodes.weights=4", "episodes has no parameter weights"),

@@ -186,10 +186,10 @@ def _parse_changes(lines: Iterable[str], errors: list[tuple[str, str]]) -> tuple
 
 
 def _parse_value(text: str) -> Any:
-    """Parse a JSON number, boolean or null. Anything else stays text, for the profile's validation to judge."""
+    """Parse a JSON number, boolean or null, in any case. Anything else stays text, for validation to judge."""
     text = text.encode(errors="backslashreplace").decode()  # a command's argument may not be valid UTF-8
     try:
-        return msgspec.json.decode(text, type=bool | int | float | None)
+        return msgspec.json.decode(text.lower(), type=bool | int | float | None)
     except msgspec.DecodeError:
         return text
 
@@ -232,10 +232,12 @@ def _find_parameter(raw: dict[str, Any], name: str) -> tuple[dict[str, Any], str
 
 
 def _error_text(place: tuple[str, ...], message: str, changes: tuple[Change, ...]) -> str:
-    """Format a validation error under the parameter's dotted name, quoting the value if the user supplied it."""
+    """Format a validation error under its dotted name. For a value that the user supplied, say what is allowed."""
     name = ".".join(part for part in place if part != "detectors")
-    given = dict(changes).get(name)
-    return f"{name}: {message}" + (f", not {given!r}" if name in dict(changes) else "")
+    given, allowed = dict(changes), {one.name: one.allowed for one in parameters()}
+    if name in given and name in allowed:
+        message = f"expected {allowed[name]}, found {given[name]!r}"
+    return f"{name}: {message}"
 
 
 def _base_profiles(
