@@ -249,6 +249,8 @@ def test_new_version_retires_the_previous_one_in_the_same_state(operator, state)
         ("parameters", '{"detectors": {}, "version": 7}', "version: is not a parameter"),
         ("app_name", "Fractions Lab", "Only letters, digits and"),
         ("parameters", "[1]", "Enter a JSON object, such as"),
+        ("parameters", '{"error_streak": {"warn": 4,}}', "trailing comma in object (byte 28)"),
+        ("parameters", '{"error_streak": {"warn": 4}, "episodes": {}}', "error_streak: is a detector"),
         ("parameters", "{", "Enter a valid JSON"),
         ("parameters", r'{"\ud800": {}}', "Enter a valid JSON"),
         ("parameters", r'{"error_streak": {"\ud800": 4}}', "Enter a valid JSON"),

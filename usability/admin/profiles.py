@@ -8,7 +8,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import re
-from typing import Any
+from typing import Any, cast
 from urllib.parse import urlencode
 
 from django import forms
@@ -61,7 +61,19 @@ class StrictJSON(json.JSONDecoder):
         try:
             return decode_json(s.encode())
         except Problem as problem:
-            raise json.JSONDecodeError(problem.detail, s, 0) from problem
+            raise json.JSONDecodeError(problem.detail.removeprefix("body: "), s, 0) from problem
+
+
+class ParametersField(forms.JSONField):
+    """A JSON field whose error includes the decoder's reason, which Django drops."""
+
+    def to_python(self, value: Any) -> Any:
+        """Decode the text."""
+        try:
+            return super().to_python(value)
+        except ValidationError as invalid:
+            reason = cast("json.JSONDecodeError", invalid.__context__).msg
+            raise ValidationError([invalid, reason]) from invalid
 
 
 class ProfileForm(forms.ModelForm):
@@ -80,7 +92,7 @@ class ProfileForm(forms.ModelForm):
         min_value=0, max_value=ALERTS_LIMIT
     )
     alert_burst = DetectorProfile._meta.get_field("alert_burst").formfield(max_value=ALERTS_LIMIT)
-    parameters = forms.JSONField(
+    parameters = ParametersField(
         required=False,
         encoder=PrettyJSON,
         decoder=StrictJSON,

@@ -123,6 +123,8 @@ def from_dict(raw: Mapping[str, object]) -> Profile:
             parts[name] = _detectors(value, errors)
         elif name in _PARTS:
             parts[name] = _converted(value, _PARTS[name], (name,), errors)
+        elif name in BY_NAME:
+            errors.append(((name,), 'is a detector: beside other sections, it belongs inside "detectors"'))
         else:
             errors.append(((name,), "is not part of a profile"))
     if errors:
