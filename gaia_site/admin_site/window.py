@@ -38,13 +38,15 @@ class StepFilter(admin.AllValuesFieldListFilter):
 
     def __init__(self, field: Any, *args: Any, **kwargs: Any) -> None:
         super().__init__(field, *args, **kwargs)
-        values = _values_of(field.model._meta.db_table, field.column, CHOICES_MAX + 1)  # noqa: SLF001  Django documents it
+        values = distinct_values(field, CHOICES_MAX + 1)
         self.lookup_choices = values[:CHOICES_MAX]
         if len(values) > CHOICES_MAX:
             self.title = f"{field.verbose_name} (the first {CHOICES_MAX})"
 
 
-def _values_of(table: str, column: str, most: int) -> list[Any]:
+def distinct_values(field: Any, most: int = CHOICES_MAX) -> list[Any]:
+    """Return a model field's lowest `most` distinct values, in order. An index must start with the field."""
+    table, column = field.model._meta.db_table, field.column  # noqa: SLF001  Django documents it
     least = f'SELECT min("{column}") AS value FROM "{table}"'  # noqa: S608 - our own names, here and below
     with connection.cursor() as cursor:
         cursor.execute(

@@ -415,6 +415,15 @@ def test_backtest_of_a_version_with_unknown_parameters_shows_an_error(operator, 
     assert "of_old" in str(answer.context["adminform"].form.errors["profile"])
 
 
+def test_unregistered_app_that_a_class_has_used_can_be_backtested(operator, classroom):
+    now = timezone.now()
+    classroom.snapshots.create(app_name="piano", window_start=now - dt.timedelta(minutes=5), window_end=now)
+
+    operator.post(reverse(ADD), asked(classroom, now, app_name="piano"))
+
+    assert BackTest.objects.get().wish["app_name"] == "piano"
+
+
 def test_version_for_an_unregistered_app_is_backtested_for_that_app(operator, classroom):
     row = DetectorProfile.objects.create(classroom=classroom, app_name="piano")
 

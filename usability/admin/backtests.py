@@ -23,7 +23,7 @@ from django.utils.dateparse import parse_datetime
 from django.utils.decorators import method_decorator
 from django.views.decorators.http import require_POST
 
-from gaia_site.admin_site.window import Window
+from gaia_site.admin_site.window import Window, distinct_values
 from gaia_site.keys import principal_in_admin
 from usability.admin.class_choices import CLASSES, ClassChoices
 from usability.admin.profiles import warn_of_lost_changes
@@ -31,7 +31,7 @@ from usability.backtest import queue
 from usability.backtest.spec import BackTestSpec, SpecError, from_json, make_spec, parameters
 from usability.errors import UsabilityError
 from usability.kinds import ProfileState, RunState
-from usability.models import App, BackTest, Classroom, DetectorProfile
+from usability.models import App, BackTest, Classroom, ClassroomMetricsSnapshot, DetectorProfile
 from usability.policies import PRESETS
 from usability.portal import why, words
 from usability.services.profiles import made_active_since, save_candidate
@@ -89,9 +89,11 @@ class BackTestForm(forms.ModelForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # Include the apps that only have a profile: an app need not be registered to report or to have one.
+        # An app need not be registered to report or to have a profile. Snapshots name the apps that classes
+        # have used, and unlike the metrics they are indexed by app.
+        used = distinct_values(ClassroomMetricsSnapshot._meta.get_field("app_name"))
         tuned = DetectorProfile.objects.exclude(app_name="").order_by().values_list("app_name", flat=True)
-        apps = sorted(App.objects.order_by().values_list("name", flat=True).union(tuned))
+        apps = sorted({*used, *App.objects.order_by().values_list("name", flat=True).union(tuned)})
         self.fields["app_name"].choices = [("", "every app"), *((name, name) for name in apps)]
         self.fields["profile"].choices = [
             ("", "each class's current parameters"),
