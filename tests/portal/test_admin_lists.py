@@ -450,3 +450,10 @@ def test_search_with_a_nul_character_finds_nothing(operator):
 )
 def test_list_filtered_by_a_date_out_of_range_is_400(operator, label, query, status):
     assert operator.get(f"{reverse(f'admin:{label}_changelist')}?{query}").status_code == status
+
+
+def test_models_and_fields_are_labelled_pupil_except_for_the_student_id():
+    models = [*admin.site._registry, apps.get_model("usability.Enrollment")]
+    labels = {str(one.verbose_name) for model in models for one in (model._meta, *model._meta.fields)}
+
+    assert {label for label in labels if "student" in label} == {"student id"}

@@ -365,6 +365,7 @@ class Migration(migrations.Migration):
                 ),
             ],
             options={
+                "verbose_name": "pupil",
                 "ordering": ["student_id"],
                 "indexes": [models.Index(fields=["school", "student_id"], name="student_of_school")],
                 "constraints": [
@@ -415,6 +416,7 @@ class Migration(migrations.Migration):
                         related_name="ratings",
                         to="usability.student",
                         to_field="student_id",
+                        verbose_name="pupil",
                     ),
                 ),
             ],
@@ -527,6 +529,7 @@ class Migration(migrations.Migration):
                         related_name="frustration_events",
                         to="usability.student",
                         to_field="student_id",
+                        verbose_name="pupil",
                     ),
                 ),
             ],
@@ -634,6 +637,7 @@ class Migration(migrations.Migration):
                         related_name="enrollments",
                         to="usability.student",
                         to_field="student_id",
+                        verbose_name="pupil",
                     ),
                 ),
             ],
@@ -848,6 +852,7 @@ class Migration(migrations.Migration):
                         related_name="alerts",
                         to="usability.student",
                         to_field="student_id",
+                        verbose_name="pupil",
                     ),
                 ),
                 (
@@ -1000,6 +1005,7 @@ class Migration(migrations.Migration):
                         related_name="help_requests",
                         to="usability.student",
                         to_field="student_id",
+                        verbose_name="pupil",
                     ),
                 ),
                 (
@@ -1038,9 +1044,12 @@ class Migration(migrations.Migration):
                 ("app_name", models.CharField(max_length=50)),
                 ("window_start", models.DateTimeField()),
                 ("window_end", models.DateTimeField()),
-                ("student_count", models.PositiveIntegerField(default=0)),
+                ("student_count", models.PositiveIntegerField(default=0, verbose_name="pupil count")),
                 ("active_count", models.PositiveIntegerField(default=0)),
-                ("struggling_student_count", models.PositiveIntegerField(default=0)),
+                (
+                    "struggling_student_count",
+                    models.PositiveIntegerField(default=0, verbose_name="struggling pupil count"),
+                ),
                 (
                     "average_frustration_level",
                     models.FloatField(

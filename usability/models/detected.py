@@ -34,6 +34,7 @@ class FrustrationEvent(Stamped):
 
     student = models.ForeignKey(
         Student,
+        verbose_name="pupil",
         to_field="student_id",
         on_delete=models.CASCADE,
         related_name="frustration_events",
@@ -136,6 +137,7 @@ class TeacherDashboardAlert(Stamped):
     )
     student = models.ForeignKey(
         Student,
+        verbose_name="pupil",
         to_field="student_id",
         null=True,
         blank=True,
@@ -260,7 +262,11 @@ class HelpRequest(models.Model):
 
     id = models.UUIDField(primary_key=True, default=uuid7, editable=False)
     student = models.ForeignKey(
-        Student, to_field="student_id", on_delete=models.CASCADE, related_name="help_requests"
+        Student,
+        verbose_name="pupil",
+        to_field="student_id",
+        on_delete=models.CASCADE,
+        related_name="help_requests",
     )
     classroom = models.ForeignKey(
         Classroom, null=True, blank=True, on_delete=models.SET_NULL, related_name="+"
@@ -400,9 +406,9 @@ class ClassroomMetricsSnapshot(Stamped):
     app_name = models.CharField(max_length=50)
     window_start = models.DateTimeField()
     window_end = models.DateTimeField()
-    student_count = models.PositiveIntegerField(default=0)
+    student_count = models.PositiveIntegerField(default=0, verbose_name="pupil count")
     active_count = models.PositiveIntegerField(default=0)
-    struggling_student_count = models.PositiveIntegerField(default=0)
+    struggling_student_count = models.PositiveIntegerField(default=0, verbose_name="struggling pupil count")
     average_frustration_level = models.FloatField(
         null=True,
         help_text=(

@@ -197,7 +197,12 @@ class SatisfactionRating(Stamped):
     """A student's rating of one session in an app."""
 
     student = models.ForeignKey(
-        Student, to_field="student_id", on_delete=models.CASCADE, related_name="ratings", db_index=False
+        Student,
+        verbose_name="pupil",
+        to_field="student_id",
+        on_delete=models.CASCADE,
+        related_name="ratings",
+        db_index=False,
     )
     classroom = models.ForeignKey(
         Classroom, null=True, blank=True, on_delete=models.SET_NULL, related_name="ratings"

@@ -133,6 +133,7 @@ class Student(Stamped):
     objects = querysets.StudentQuerySet.as_manager()
 
     class Meta:
+        verbose_name = "pupil"
         ordering = ["student_id"]
         indexes = [models.Index(fields=["school", "student_id"], name="student_of_school")]
         constraints = [
@@ -153,7 +154,11 @@ class Enrollment(Stamped):
     """A student's membership of a classroom, with their seat. It has ended once `ended_on` is set."""
 
     student = models.ForeignKey(
-        Student, to_field="student_id", on_delete=models.CASCADE, related_name="enrollments"
+        Student,
+        verbose_name="pupil",
+        to_field="student_id",
+        on_delete=models.CASCADE,
+        related_name="enrollments",
     )
     classroom = models.ForeignKey(Classroom, on_delete=models.CASCADE, related_name="enrollments")
     seat = models.CharField(max_length=4, blank=True, default="", validators=[valid_seat])
