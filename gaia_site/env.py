@@ -537,7 +537,7 @@ def clear_libpq_variables() -> None:
 
 
 def _load_file(path: Path) -> None:
-    """Load a `.env` file, failing on any line that dotenv would skip: it might be the one that sets HTTPS_ONLY."""
+    """Load a `.env` file, failing on a line that would be ignored: it might be the one that sets HTTPS_ONLY."""
     if not path.exists() or path.is_dir():  # a virtual environment is sometimes named .env
         return
     try:
@@ -546,11 +546,14 @@ def _load_file(path: Path) -> None:
         raise SettingError(f"{path} is not UTF-8.") from None  # the cause contains the file's secrets
     except OSError as error:
         raise SettingError(f"{path} cannot be read ({error.strerror}).") from error
+    names = {declared.metadata["variable"].name for declared in fields(Environment)}
     for binding in parse_stream(io.StringIO(text)):
-        if binding.error or (binding.key and binding.value is None):
-            written = binding.original.string
-            line = binding.original.line + written[: -len(written.lstrip())].count("\n")
+        written, name = binding.original.string, binding.key or ""
+        line = binding.original.line + written[: -len(written.lstrip())].count("\n")
+        if binding.error or (name and binding.value is None):
             raise SettingError(f"{path}, line {line}: expected NAME=value, with its quotes closed.")
+        if name not in names and name.upper() in names:
+            raise SettingError(f"{path}, line {line}: expected {name.upper()} in capitals, found {name}.")
     load_dotenv(stream=io.StringIO(text))
 
 

@@ -249,6 +249,13 @@ def test_malformed_dotenv_line_is_rejected_by_number_without_its_content(folder:
     assert "hush" not in str(refused.value)
 
 
+def test_setting_in_lower_case_is_rejected_but_the_variable_of_another_program_is_not(folder: Path) -> None:
+    (folder / ".env").write_text("no_proxy=127.0.0.1\nhttps_only=true\n")
+
+    with pytest.raises(SettingError, match="line 2: expected HTTPS_ONLY in capitals, found https_only"):
+        load(folder)
+
+
 def test_dotenv_is_not_read_by_a_process_that_has_inherited_its_settings(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
