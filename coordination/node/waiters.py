@@ -523,7 +523,10 @@ class WaitingLocks:
 
     def _refused(self, command: LockAcquire, revision: int) -> Rejected:
         detail = f"timed out waiting for lock {command.lock_key}"
-        return self._replica.read(lambda state: _conflict(state, command.lock_key, revision, detail))
+        refusal = self._replica.read(lambda state: _conflict(state, command.lock_key, revision, detail))
+        if owner_id := refusal.data.get("owner_id"):
+            return msgspec.structs.replace(refusal, detail=f"{detail}, which is held by {owner_id}")
+        return refusal
 
     def _wait_already_ended(self, command: LockAcquire, revision: int) -> Rejected:
         """Reject a retried request whose wait has already ended.

@@ -248,12 +248,13 @@ def test_unknown_outcome_does_not_ask_the_model_for_a_header():
     assert reason.endswith("may or may not have been applied: no answer. Call the tool again.")
 
 
-def test_lock_conflict_names_the_holder(site):
+@pytest.mark.parametrize("wait_s", [0, 0.2])
+def test_lock_conflict_names_the_holder(site, wait_s):
     key = f"app/(shop)/[id]/100%25 Übung?#{uuid.uuid4().hex[:8]}.tsx"
 
     async def conversation(call, _):
         held = await call("acquire_lock", lock_key=key, owner_id="ann")
-        refusal = await call.refusal("acquire_lock", lock_key=key, owner_id="ben")
+        refusal = await call.refusal("acquire_lock", lock_key=key, owner_id="ben", wait_s=wait_s)
         await call("release_lock", lock_key=key, owner_id="ann", fencing_token=held["fencing_token"])
         after = await call("acquire_lock", lock_key=key, owner_id="ben")
         return refusal, after
