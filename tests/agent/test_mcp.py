@@ -292,6 +292,17 @@ def test_every_tool_has_a_description_and_a_correct_read_only_hint(site):
     assert all(tool.description for tool in tools)
 
 
+def test_acquire_lock_tells_the_model_to_extend_its_session_too(site):
+    """A lock ends with its owner's session, which acquiring the lock again does not extend."""
+
+    async def conversation(_, client):
+        return {tool.name: tool.input_schema for tool in (await client.list_tools()).tools}
+
+    ttl_s = converse(site, conversation)["acquire_lock"]["properties"]["ttl_s"]
+
+    assert "register_session with your lease_token" in ttl_s["description"]
+
+
 def test_only_add_task_is_annotated_as_needing_approval(site):
     """This reads the hints as Codex does: a missing hint counts as true."""
 
