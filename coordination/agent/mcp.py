@@ -409,7 +409,7 @@ async def acquire_lock(
         float,
         Field(
             allow_inf_nan=False,
-            description="The lock expires after this many seconds, or when your session ends, even if that is before expires_at. To keep it longer, call acquire_lock again before then. That does not extend your session, so also call report_progress, or register_session with your lease_token.",
+            description="The lock expires after this many seconds, or when your session ends, even if that is before expires_at. To keep it longer, call acquire_lock again before then. That does not extend your session, so also call report_progress, or register_session with your lease_token and the same capabilities as before.",
         ),
     ] = 600,
     wait_s: Wait = 0,

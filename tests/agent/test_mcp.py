@@ -300,7 +300,7 @@ def test_acquire_lock_tells_the_model_to_extend_its_session_too(site):
 
     ttl_s = converse(site, conversation)["acquire_lock"]["properties"]["ttl_s"]
 
-    assert "register_session with your lease_token" in ttl_s["description"]
+    assert "register_session with your lease_token and the same capabilities" in ttl_s["description"]
 
 
 def test_only_add_task_is_annotated_as_needing_approval(site):
