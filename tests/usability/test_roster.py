@@ -970,6 +970,18 @@ def test_new_student_with_an_unsuitable_identifier_is_reported_once(run: Any, id
     assert "u1" not in [row["sourced_id"] for row in second["skipped"]]
 
 
+def test_many_unsuitable_identifiers_do_not_hide_one_that_is_taken(db: None, written: Any) -> None:
+    identifiers = [*(f"{number}@school.example" for number in range(25)), "S-002", "S-002"]
+    users = "".join(f"v{n},,,true,y{n},Zoe,Young,{one},o1\n" for n, one in enumerate(identifiers))
+    enrolled = "".join(f"f{n},,,c1,o1,v{n},student,,,\n" for n in range(len(identifiers)))
+    roster = BULK | {"users": BULK["users"] + users, "enrollments": BULK["enrollments"] + enrolled}
+    out = io.StringIO()
+
+    call_command("import_roster", str(written(zipped(roster))), "--dry-run", stdout=out)
+
+    assert "what an app sends as S-002 will not count" in out.getvalue()
+
+
 def test_students_without_names_are_not_matched_by_identifier_alone(run: Any) -> None:
     run(zipped(edited("users", "Amara,Obi", ",")))
 

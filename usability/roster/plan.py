@@ -9,7 +9,7 @@ from typing import Any, Generic, Literal, TypeVar
 T = TypeVar("T")
 # What a skipped row asks the admin to look at, most urgent first. A routine row, such as an enrollment that has
 # ended, asks for nothing.
-Concern = Literal["access", "account", "pseudonym", "class", "routine"]
+Concern = Literal["access", "account", "pseudonym", "identifier", "class", "routine"]
 
 
 @dataclass(frozen=True, slots=True)

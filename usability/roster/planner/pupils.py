@@ -75,7 +75,7 @@ def _report_unused_id(draft: Draft, user: User, student_id: str, *, is_new: bool
             f"the pupil gets the pseudonym {student_id}, "
             "because the identifier is not a valid student_id or contains part of the name"
         )
-        draft.skip("users.csv", user, why, "pseudonym")
+        draft.skip("users.csv", user, why, "identifier")
 
 
 def _leavers(draft: Draft, enrolled: set[str]) -> set[str]:
