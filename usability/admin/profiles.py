@@ -61,7 +61,7 @@ class StrictJSON(json.JSONDecoder):
         try:
             return decode_json(s.encode())
         except Problem as problem:
-            raise json.JSONDecodeError(problem.detail.removeprefix("body: "), s, 0) from problem
+            raise json.JSONDecodeError(re.sub(r"^body(: |\.)", "", problem.detail), s, 0) from problem
 
 
 class ParametersField(forms.JSONField):
