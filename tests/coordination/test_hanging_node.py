@@ -305,10 +305,9 @@ async def test_client_searches_for_no_leader_for_a_while_after_one_has_failed(cl
 async def test_search_that_began_before_the_leader_failed_does_not_restore_it(cluster, monkeypatch):
     """A search waits for its slowest node, so the leader's status can be out of date when the search ends."""
     cluster.wait_until_ready()
-    node, _ = followers(cluster)
     failed, has_reported, may_end = cluster.leader(), asyncio.Event(), asyncio.Event()
 
-    async with async_client_of(preferring(cluster, node)) as client:
+    async with async_client_of(preferring(cluster, failed)) as client:
         status_of = client._status_of
 
         async def late_status_of(url):
@@ -319,13 +318,14 @@ async def test_search_that_began_before_the_leader_failed_does_not_restore_it(cl
             return status
 
         monkeypatch.setattr(client, "_status_of", late_status_of)
-        await client.submit([wish()])  # a follower's response prompts the search
         client._nodes.leader = failed.url
+        # Only a follower's response would prompt a search, and any node may be elected at any moment.
+        search = asyncio.create_task(client._find_leader())
         await asyncio.wait_for(has_reported.wait(), 10)
         with hanging(failed):
             await client.submit([wish()])
         may_end.set()
-        await asyncio.gather(*client._posts)
+        await search
 
     assert not client._nodes.leader
 
