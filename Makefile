@@ -1,5 +1,5 @@
 # Each target installs what it needs. The virtual environment is .venv/; `make run` keeps its data in .gaia/.
-# PYTHON selects the interpreter for a new environment. By default .ci/python picks one.
+# PYTHON selects the interpreter for a new environment. The default is python3, or python3.15 if that is too old.
 
 BIN := .venv/bin
 INSTALLED := .venv/.installed
@@ -9,9 +9,7 @@ TESTS ?= tests
 WORKERS ?= 3
 # Measuring coverage takes a fifth of the run time, so it is on only in CI or with COVER=1.
 COVER ?= $(CI)
-# One lock for all supported Pythons: 3.11.0 needs backports of what later versions have built in, and the newest
-# needs package releases that do not support 3.11.
-LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --python-version 3.11.0 --generate-hashes --no-header
+LOCK := $(BIN)/uv pip compile --quiet --upgrade --universal --generate-hashes --no-header
 
 # Settings can also be passed as make variables: make run PORT=8080 NODES=3 DEMO=quiet, make test PG=16
 # make exports those automatically. An explicit `export` would also export empty values, which override .env.
@@ -54,7 +52,7 @@ check: venv
 
 venv: $(INSTALLED) $(SERVERS_TRIED)
 
-$(INSTALLED): requirements.txt requirements-dev.txt
+$(INSTALLED): .python-version requirements.txt requirements-dev.txt
 	@sh .ci/venv $(PYTHON)
 
 # Tried once for each version, so that a machine that cannot reach conda-forge does not wait at every start.

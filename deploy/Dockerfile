@@ -1,5 +1,5 @@
 # One image for every process of GAIA. Build from the repository root: docker build -f deploy/Dockerfile -t gaia .
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-trixie
 
 WORKDIR /app
 COPY requirements.txt requirements-tracing.txt ./

@@ -10,11 +10,10 @@ import logging
 import re
 import struct
 from collections.abc import Callable, Iterable
+from compression import zstd
 from dataclasses import dataclass, field
-from typing import TypeVar
 
 import google_crc32c
-import zstandard
 
 from coordination.log.disk import Disk
 
@@ -29,8 +28,6 @@ MAX_STATE_BYTES = 1 << 32
 FILE_NAME = re.compile(r"snapshot-([0-9]{20})-([0-9]{10,})")
 BASE_INDEX, BASE_TERM = 2, 1
 """The index and term of the snapshot from which a cluster restored from a backup starts its log."""
-
-Found = TypeVar("Found")
 
 
 class SnapshotDamaged(ValueError):
@@ -53,7 +50,7 @@ def encode(snapshot: Snapshot, cluster_id: bytes) -> bytes:
 
 def encode_pieces(index: int, term: int, pieces: Iterable[bytes], cluster_id: bytes) -> bytes:
     """Return the content of a snapshot file for a state in `pieces`, never holding the whole state uncompressed."""
-    packer = zstandard.ZstdCompressor(level=COMPRESSION_LEVEL).compressobj()
+    packer = zstd.ZstdCompressor(level=COMPRESSION_LEVEL)
     packed, state_bytes = bytearray(), 0
     for piece in pieces:
         state_bytes += len(piece)
@@ -94,10 +91,13 @@ def decode(data: bytes, cluster_id: bytes) -> Snapshot:
 
 
 def _unpack(packed: bytes, state_bytes: int) -> bytes:
+    unpacker = zstd.ZstdDecompressor()
     try:
-        state = zstandard.ZstdDecompressor().decompress(packed, max_output_size=max(state_bytes, 1))
-    except zstandard.ZstdError as error:
+        state = unpacker.decompress(packed, max_length=state_bytes + 1)
+    except zstd.ZstdError as error:
         raise SnapshotDamaged(f"it cannot be unpacked: {error}") from error
+    if not unpacker.eof:
+        raise SnapshotDamaged(f"it does not end after the {state_bytes} bytes that the header declares")
     if len(state) != state_bytes:
         raise SnapshotDamaged(f"unpacked {len(state)} bytes, but the header declares {state_bytes}")
     return state
@@ -139,7 +139,7 @@ class Snapshots:
 
         return self._newest(checked)
 
-    def _newest(self, read: Callable[[bytes], Found]) -> Found | None:
+    def _newest[Found](self, read: Callable[[bytes], Found]) -> Found | None:
         for position in reversed(self.positions()):
             try:
                 return read(self._disk.read(file_name(*position)))

@@ -70,10 +70,10 @@ def _program_in(package: str, path: str) -> Path:
     """Return the program at `path` inside an installed package, without importing the package."""
     found = importlib.util.find_spec(package)
     if found is None or not found.submodule_search_locations:
-        message = f"The package {package} is not installed. Install requirements.txt (`make venv`)."
+        message = f"The package {package} is not installed. Run `make venv`."
         raise EmbeddedServerError(message)
     program = Path(found.submodule_search_locations[0]).resolve() / path
     if not program.is_file():
-        message = f"{program} is missing. Install requirements.txt again (`make venv`)."
+        message = f"{program} is missing. Delete .venv/ and run `make venv`."
         raise EmbeddedServerError(message)
     return program
