@@ -5,8 +5,6 @@ The slowest benchmarks run at a reduced size unless they are named on the comman
 Run: python -m bench [--full] [NAME …]   (all benchmarks if no name is given)
 """
 
-from __future__ import annotations
-
 import json
 import os
 import platform

@@ -10,8 +10,6 @@ error and make the exit status 1.
 Run: python -m bench.assistants PATH
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import os

@@ -6,8 +6,6 @@ need. Then the real `manage.py backtest` is timed from start to finish. Goal: un
 Run: python -m bench.backtest [--metrics 1000000] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -30,8 +30,6 @@ Run: python -m bench.city [--seconds 600] [--pages] [--in-use] [--history 0] [--
 [--database-url URL]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import datetime as dt
@@ -41,7 +39,7 @@ import random
 import re
 import time
 import uuid
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import asynccontextmanager, suppress
 from itertools import chain
 from typing import Any
@@ -82,7 +80,7 @@ QUIET_S = 15.0
 DEFER_MAX_S = 30.0
 CURSOR = re.compile(r'data-cursor="(\d+)"')
 
-Metric = dict[str, Any]
+type Metric = dict[str, Any]
 
 
 class Stopwatch:
@@ -333,7 +331,7 @@ class City:
             pause_s = min(1.3 * pause_s, 10.0)
 
     @asynccontextmanager
-    async def watched(self) -> AsyncIterator[None]:
+    async def watched(self) -> AsyncGenerator[None]:
         """Keep every teacher's page open for the duration of the block."""
         async with asyncio.TaskGroup() as group:
             tasks = []

@@ -13,8 +13,6 @@ the web process's list, so that the web process has to find it.
 Run: python -m bench.claims [--keyed] [--wait-s 0] [--nodes 1]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import os

@@ -7,8 +7,6 @@ Debian, `localedef -i en_US -f UTF-8 en_US.UTF-8` from the package `locales` add
 Run: python -m bench.collations [--commits 30] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sys

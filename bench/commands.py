@@ -7,8 +7,6 @@ connections.
 Run: python -m bench.commands [--keyed] [--connections 64] [--nodes 1] [--calls 2000] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -1,7 +1,5 @@
 """A minimal keep-alive HTTP client, so that a benchmark spends little CPU on its own side."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from urllib.parse import urlsplit

@@ -7,8 +7,6 @@ within 5 s after kill -9.
 Run: python -m bench.district [--classes 3000]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import random

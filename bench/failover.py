@@ -8,8 +8,6 @@ killed.
 Run: python -m bench.failover [--profile steady] [--trials 100] [--busy-s 60] [--jsonl FILE]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

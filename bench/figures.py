@@ -1,7 +1,5 @@
 """Reporting for benchmarks: one JSON line per figure, medians over runs, nearest-rank percentiles."""
 
-from __future__ import annotations
-
 import json
 import math
 import statistics

@@ -25,7 +25,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
-from math import exp
+from math import exp, sumprod
 from operator import itemgetter
 from pathlib import Path
 
@@ -53,7 +53,7 @@ EFFECTIVE_EXAMPLES = 5000
 INTERCEPT_SPREAD = 0.5  # variance left unexplained by the other weights; affects learning but not the score
 TARGET = Path(__file__).resolve().parent.parent / "usability" / "detection" / "weights.py"
 
-Row = tuple[int, tuple[float, ...], bool, str, str]
+type Row = tuple[int, tuple[float, ...], bool, str, str]
 """One example: (attempts so far, features, whether it ended in wheel-spinning, student, skill)."""
 
 
@@ -214,7 +214,7 @@ def report(shape: str, rows: list[Row], fit: Fit) -> None:
 
 def _fixed_scores(rows: list[Row], fit: Fit) -> list[tuple[int, Sample]]:
     return [
-        (tries, Sample(student, _dot(fit.weights, fit.centred(x)), is_spinning))
+        (tries, Sample(student, sumprod(fit.weights, fit.centred(x)), is_spinning))
         for tries, x, is_spinning, student, _ in rows
     ]
 
@@ -234,7 +234,7 @@ def _online_scores(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]],
             for tries, x, is_spinning, student, skill in group
         ]
         for tries, x, is_spinning, student, skill in own:
-            logit = _dot(weighing.means, x) - weighing.means[0] + fit.weights[0]
+            logit = sumprod(weighing.means, x) - weighing.means[0] + fit.weights[0]
             learning.append((tries, Sample(student, logit, is_spinning)))
             logit += known.get(skill, NO_NORM).leaning
             leaning.append((tries, Sample(student, logit, is_spinning)))
@@ -244,10 +244,6 @@ def _online_scores(rows: list[Row], fit: Fit) -> tuple[list[tuple[int, Sample]],
                 known[skill] = known.get(skill, NO_NORM).plus(left_over)
                 weighing = weighing.after(x, is_spinning=is_spinning)
     return learning, leaning
-
-
-def _dot(left: Sequence[float], right: Sequence[float]) -> float:
-    return sum(w * x for w, x in zip(left, right, strict=True))
 
 
 def weights_source(fit: Fit) -> str:

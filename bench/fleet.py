@@ -19,8 +19,6 @@ Run: python -m bench.fleet [--sessions 1000] [--tasks-a-minute 10000] [--seconds
 web|node] [--push] [--planned] [--sockets 0] [--streams 0] [--kept 0] [--random-keys]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

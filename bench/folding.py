@@ -17,15 +17,13 @@ With --database-url, the system uses that empty database and leaves its rows the
 Run: python -m bench.folding [--classes 200] [--seconds 60] [--stall 0] [--in-use] [--database-url URL]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import math
 import multiprocessing
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import chain, count
@@ -100,7 +98,7 @@ def run_senders(demo: dict[str, Any], student_ids: list[str]) -> None:
 
 
 @contextmanager
-def pupils_at_work(demo: dict[str, Any], classes: dict[str, list[str]]) -> Iterator[None]:
+def pupils_at_work(demo: dict[str, Any], classes: dict[str, list[str]]) -> Generator[None]:
     """Send the metrics of these classes from another process until the block ends."""
     pupils = multiprocessing.Process(target=run_senders, args=(demo, list(chain(*classes.values()))))
     pupils.start()

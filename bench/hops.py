@@ -14,8 +14,6 @@ wake-ups.
 Run: python -m bench.hops
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -6,8 +6,6 @@ once. Goals: under 700 MiB and under 5 % of a core.
 Run: python -m bench.idle
 """
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -15,8 +15,6 @@ everything enabled and the students enrolled in classes, and its worker folds as
 Run: python -m bench.ingest [--seconds 12] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

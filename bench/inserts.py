@@ -10,8 +10,6 @@ With --database-url, the rows go into that empty database and stay there. Use it
 Run: python -m bench.inserts [--seconds 4] [--runs 3] [--database-url URL]
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

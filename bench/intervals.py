@@ -8,8 +8,6 @@ Run: python -m bench.intervals [--trials 2000]
 
 # ruff: noqa: PLC0415  Django code can only be imported once it is set up
 
-from __future__ import annotations
-
 import argparse
 import os
 from collections import Counter
@@ -28,7 +26,7 @@ from usability.proportions import Share
 if TYPE_CHECKING:
     from usability.effect_measures import BeforeAfter
 
-Trial = Callable[[Random], dict[str, bool]]
+type Trial = Callable[[Random], dict[str, bool]]
 USUAL = 0.5
 
 

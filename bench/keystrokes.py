@@ -14,8 +14,6 @@ Prints one JSON line per figure.
 Run: python -m bench.keystrokes PATH
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 from collections import Counter

@@ -6,8 +6,6 @@ about that student arrives. Goal: p99 under 2 s.
 Run: python -m bench.live
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -7,8 +7,6 @@ benchmark fails if two agents hold the lock at once or a fencing token does not 
 Run: python -m bench.locks
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 

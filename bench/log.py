@@ -7,8 +7,6 @@ survivor commits. The disk's own sync time is reported for comparison.
 Run: python -m bench.log
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

@@ -5,8 +5,6 @@ packet for REMOTE comes back with its addresses swapped, which leaves its checks
 listens on LOCAL is reached over the emulated network at the same port of REMOTE.
 """
 
-from __future__ import annotations
-
 import fcntl
 import heapq
 import os

@@ -11,8 +11,6 @@ Goals per second: 10,000 registers, 50,000 heartbeats, 5,000 claims and 10,000 c
 Run: python -m bench.node_rates [--seconds 3] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools
@@ -44,7 +42,7 @@ SINGLE_S = 3.0
 REGISTERED_MAX = "many/17999"
 """The last session name to register, to stay under the state machine's limit of 20,000 sessions."""
 
-Work = Callable[[int], Awaitable[int]]
+type Work = Callable[[int], Awaitable[int]]
 
 
 class Posts(GaiaCallers):

@@ -1,7 +1,5 @@
 """A cluster of node processes on loopback ports, without a database, for benchmarks of the node interface."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -5,8 +5,6 @@ Each member is paused with SIGSTOP, independently of the others, and keeps one c
 Run: python -m bench.pauses [--profile default|steady] [--seconds 20] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import signal

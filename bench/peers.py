@@ -13,8 +13,6 @@ etcd needs the `etcd` program (Debian: etcd-server). A system that is unavailabl
 Run: python -m bench.peers [--seconds 2] [--only ours etcd postgresql procrastinate] [--jsonl FILE]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import base64
@@ -69,7 +67,7 @@ NODE_SETTINGS = {
     "RAFT_ELECTION_TIMEOUT": "1s",
 }
 
-Work = Callable[[int], Awaitable[int]]
+type Work = Callable[[int], Awaitable[int]]
 """One call: takes the caller's number and returns the units of work done, or 0 to stop that caller."""
 
 
@@ -381,7 +379,7 @@ class Etcd:
                     connection = await Http(url).open()
                     status = json.loads(await connection.post("/v3/maintenance/status", b"{}"))
                     connection.close()
-                except (OSError, AssertionError, asyncio.IncompleteReadError):
+                except OSError, AssertionError, asyncio.IncompleteReadError:
                     continue
                 if status.get("leader", "0") == status["header"]["member_id"]:
                     return url

@@ -13,8 +13,6 @@ Run: python -m bench.placebo [--lessons 24] [--trials 10]
 
 # ruff: noqa: PLC0415  Django code can only be imported once the system and its database are running
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -10,8 +10,6 @@ is resent.
 Run: python -m bench.pressure [--seconds 60]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib
@@ -20,7 +18,7 @@ import random
 import signal
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -73,7 +71,7 @@ class Clients:
             await asyncio.sleep(seconds)
 
     @contextlib.asynccontextmanager
-    async def sending(self) -> AsyncIterator[None]:
+    async def sending(self) -> AsyncGenerator[None]:
         """Send for the duration of the block, then wait for the requests still in flight."""
         connector = aiohttp.TCPConnector(limit=0)
         timeout = aiohttp.ClientTimeout(total=ANSWER_LIMIT_S)
@@ -121,7 +119,7 @@ class Clients:
 
 
 @contextlib.contextmanager
-def stopped_database(system: Up) -> Iterator[None]:
+def stopped_database(system: Up) -> Generator[None]:
     """Suspend all of PostgreSQL's processes for the duration of the block."""
     (server,) = system.pids("postgres")
     suspended = process_tree([server])

@@ -7,8 +7,6 @@ task must have its result, attempt and history. Goal: 10,000 completions/s, proj
 Run: python -m bench.projection [--tasks 48000] [--runs 3] [--nodes 1]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

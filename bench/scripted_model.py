@@ -3,21 +3,19 @@
 It implements just enough of the Anthropic, OpenAI and Google APIs for the assistants in `bench.assistants`.
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import uuid
-from collections.abc import Generator, Iterator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 Step = str | tuple[str, Json] | HTTPStatus
 """One turn of the model: a text reply, a tool call as (name, arguments), or an HTTP error status."""
-Script = Generator[Step, str, None]
+type Script = Generator[Step, str]
 """A generator of steps. It is sent each step's result: the last message of the next request, as JSON."""
 
 REFUSAL = "The script refuses."
@@ -64,7 +62,7 @@ APIS = {"messages": anthropic, "input": openai, "contents": google}
 
 
 @contextmanager
-def scripted_model(script: Script) -> Iterator[str]:
+def scripted_model(script: Script) -> Generator[str]:
     """Serve `script` and yield the server's URL. Once the script is exhausted, the model says "Done."."""
     is_begun = False
 

@@ -6,8 +6,6 @@ clocks, and their metrics overtake each other.
 Run: python -m bench.senders [--lessons 6]
 """
 
-from __future__ import annotations
-
 import argparse
 import zlib
 from collections.abc import Callable
@@ -30,7 +28,7 @@ from usability.simulator import KINDS, LESSON_S
 BATCH_MS = 2_000
 SERVER_SENT_TYPES = frozenset({"answer", "hint", "completion"})
 
-Delivery = Callable[[Observation], Observation]
+type Delivery = Callable[[Observation], Observation]
 
 
 def by_the_page(one: Observation, **changed: Any) -> Observation:

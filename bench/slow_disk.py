@@ -6,8 +6,6 @@ election is the remedy. Each member keeps one command in flight.
 Run: python -m bench.slow_disk [--seconds 20] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import tempfile
 import time

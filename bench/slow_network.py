@@ -6,8 +6,6 @@ emulated by `bench.netem`, which needs root; without it, nothing is measured.
 Run: python -m bench.slow_network [--profile default|steady] [--runs 3] [--link NAME ...]
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 import tempfile

@@ -7,8 +7,6 @@ same loop without snapshots is reported as a baseline, which shows the noise of 
 Run: python -m bench.snapshots [--tasks 100000] [--replay 1000000]
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import itertools

@@ -15,8 +15,6 @@ a hypertable, and its compression and its continuous aggregate are brought up to
 Run: python -m bench.storage [--rows 50000000] [--keep FOLDER | --database-url URL]
 """
 
-from __future__ import annotations
-
 import argparse
 import datetime as dt
 import os
@@ -25,7 +23,7 @@ import shutil
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
@@ -123,7 +121,7 @@ CROSS JOIN LATERAL generate_series(
 
 
 @contextmanager
-def running_database(folder: Path, url: str = "") -> Iterator[str]:
+def running_database(folder: Path, url: str = "") -> Generator[str]:
     """Start the servers in `folder`, set up Django for their database or `url`, migrate, and yield the URL."""
     servers = servers_in(folder)
     servers.start()
@@ -201,7 +199,7 @@ def fill_day(
 
 
 @contextmanager
-def timescale_jobs_afterwards(url: str, now: dt.datetime) -> Iterator[None]:
+def timescale_jobs_afterwards(url: str, now: dt.datetime) -> Generator[None]:
     """Switch off TimescaleDB's policies, and after the block do once what they would have done by `now`."""
     from usability.storage import hours, partitions  # noqa: PLC0415
 
@@ -280,7 +278,7 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 
 
 @contextmanager
-def without_hourly_aggregates() -> Iterator[None]:
+def without_hourly_aggregates() -> Generator[None]:
     """Make queries ignore the hourly aggregates for the duration of the block."""
     from usability.storage import hours  # noqa: PLC0415
 
@@ -292,7 +290,7 @@ def without_hourly_aggregates() -> Iterator[None]:
         hours.whole_hours = counted
 
 
-Query = Callable[[Any, Any, str], object]
+type Query = Callable[[Any, Any, str], object]
 """A query, called with (teacher, classroom id, student id)."""
 
 

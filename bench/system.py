@@ -1,12 +1,10 @@
 """The whole system for a benchmark: `manage.py up` with the demo data but without the demo's traffic."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import signal
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -15,7 +13,7 @@ from tests.running import UNMEASURED, Up
 
 
 @contextmanager
-def running_system(**settings: str) -> Iterator[tuple[Up, dict[str, Any]]]:
+def running_system(**settings: str) -> Generator[tuple[Up, dict[str, Any]]]:
     """Start the system and yield it with its `demo.json` (empty if DEMO=0); then stop and delete it."""
     folder = Path(tempfile.mkdtemp(prefix="gaia-bench-", dir="/tmp"))
     folder.chmod(0o711)

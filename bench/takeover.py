@@ -8,8 +8,6 @@ watermarks every two seconds, so that figure is up to two seconds too high. Goal
 Run: python -m bench.takeover [--classes 400] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import time

@@ -6,8 +6,6 @@ The requests are those that learning content and Caliper sensors send, and those
 Run: python -m bench.views [--connections 64] [--seconds 3] [--runs 3]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import datetime as dt

@@ -8,8 +8,6 @@ student in each of those twenty classes requests help. Goals: 2 s, and 5 s after
 Run: python -m bench.workers [--metrics 1000000]
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json
@@ -18,7 +16,7 @@ import random
 import subprocess
 import sys
 import time
-from collections.abc import Awaitable, Iterator
+from collections.abc import Awaitable, Generator, Iterator
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
@@ -38,7 +36,7 @@ CONNECTIONS = 4
 FLOODED_CLASSES = 20
 ROUND_S = 10.0
 
-Notifications = list[asyncio.Future[None]]
+type Notifications = list[asyncio.Future[None]]
 
 
 async def flood(demo: dict[str, Any], student_ids: list[str], count: int) -> None:
@@ -95,7 +93,7 @@ async def report_waits(city: City, bench: str, when: str, asking: Awaitable[Noti
 
 
 @contextmanager
-def another_worker(*, like: int) -> Iterator[None]:
+def another_worker(*, like: int) -> Generator[None]:
     """Run a second worker with the environment of process `like`, and kill it when the block ends."""
     settings = dict(one.split("=", 1) for one in Path(f"/proc/{like}/environ").read_text().split("\0") if one)
     del settings["METRICS_ADDR"]

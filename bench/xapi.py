@@ -7,8 +7,6 @@ checks duplicates, and derives the metrics for detection.
 Run: python -m bench.xapi
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import random

@@ -7,8 +7,6 @@ standard error and make the exit status 1.
 Run: python -m bench.xapi_conformance PATH
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

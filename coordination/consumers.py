@@ -6,8 +6,6 @@ socket sends the events after its cursor. A client that reconnects with `?after=
 the same index, it receives that index's events again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

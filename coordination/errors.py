@@ -4,7 +4,7 @@ Nothing here knows about HTTP. `api.refusals` turns these exceptions into proble
 """
 
 import uuid
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -72,7 +72,7 @@ class OutcomeUnknown(CoordinationError):
 
 
 @contextmanager
-def after_a_change(preamble: str = "") -> Iterator[None]:
+def after_a_change(preamble: str = "") -> Generator[None]:
     """Turn NotAvailable into OutcomeUnknown, with `preamble` in front of its detail.
 
     Use this around a step that follows a possible change, where NotAvailable would wrongly tell the caller

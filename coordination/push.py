@@ -8,11 +8,9 @@ The broker carries only what no row records: that a client has cancelled a call.
 at a different web process from the one that is running the call.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
@@ -45,7 +43,7 @@ _watches: WeakKeyDictionary[asyncio.AbstractEventLoop, _Watch] = WeakKeyDictiona
 
 
 @asynccontextmanager
-async def hints(look_anyway_s: float = HINT_TIMEOUT_S) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+async def hints(look_anyway_s: float = HINT_TIMEOUT_S) -> AsyncGenerator[Callable[[], Awaitable[None]]]:
     """Subscribe to changes. Yield a function that waits for the next one, for at most `look_anyway_s`."""
     loop = asyncio.get_running_loop()
     watch = _watches.setdefault(loop, _Watch())
@@ -106,6 +104,6 @@ async def cancellations() -> AsyncIterator[str]:
     while True:
         try:
             call = str((await layer.receive(channel))["call"])
-        except (KeyError, TypeError, ValueError):  # not a message from `publish_cancellation`
+        except KeyError, TypeError, ValueError:  # not a message from `publish_cancellation`
             continue
         yield call

@@ -11,7 +11,7 @@ import uuid
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from django.core.exceptions import ObjectDoesNotExist
 from django.db.models import Avg, Count, F, Min, Prefetch, QuerySet
@@ -37,8 +37,6 @@ WRITE_SHOWN_S = 1.0
 """How long the response to a write waits for the projection to include that write."""
 PROJECTION_WAIT_S = 5.0
 _POLL_S = 0.005
-
-Row = TypeVar("Row")
 
 
 # Consistency
@@ -90,7 +88,7 @@ def latest_revision() -> int:
     return node_client().latest_revision()
 
 
-def _get_after_catching_up(read: Callable[[], Row], kind: str, name: object) -> Row:
+def _get_after_catching_up[Row](read: Callable[[], Row], kind: str, name: object) -> Row:
     """Return the result of `read`, or raise NotFound.
 
     A new object may not be projected yet, so after a miss this lets the projection catch up and reads again.

@@ -3,8 +3,6 @@
 Run: .venv/bin/python docs/screenshots.py   (while `make run` is running; needs Chromium)
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

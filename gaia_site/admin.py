@@ -1,7 +1,5 @@
 """The admin pages that create and revoke API keys, and site-wide admin settings."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from django import forms

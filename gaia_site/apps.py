@@ -1,7 +1,5 @@
 """The site's own Django app: API keys, second factors, idempotency records and the API documentation page."""
 
-from __future__ import annotations
-
 from django.apps import AppConfig
 from django.contrib.admin import apps as admin_apps
 

@@ -4,8 +4,6 @@ An HTTP request passes through `Drain` (graceful shutdown, metrics), `Hot` (the 
 shedding) and `Handler` (Django). A WebSocket passes host and origin checks on the way to its consumer.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 

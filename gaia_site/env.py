@@ -6,8 +6,6 @@ value raises `SettingError`, naming the variable, the value and what is allowed.
 else from the project.
 """
 
-from __future__ import annotations
-
 import io
 import ipaddress
 import json
@@ -560,7 +558,7 @@ def _load_file(path: Path) -> None:
 def _parsed(variable: Variable, text: str) -> Any:
     try:
         return variable.kind.parse(text)
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         shown = f"a secret of {len(text)} characters" if variable.secret else repr(text)
         message = f"{variable.name} is {shown}. Allowed: {variable.kind.allowed}."
         raise SettingError(message) from None  # the cause quotes the value
@@ -614,7 +612,7 @@ def is_copied(run: Mapping[str, Any], data_dir: Path) -> bool:
 def _json_object(path: Path) -> dict[str, Any]:
     try:
         content = path.read_bytes()
-    except (FileNotFoundError, NotADirectoryError, PermissionError):
+    except FileNotFoundError, NotADirectoryError, PermissionError:
         return {}
     except OSError as error:
         message = (

@@ -1,7 +1,5 @@
 """Liveness, readiness and metrics endpoints, for load balancers, `up` and Prometheus."""
 
-from __future__ import annotations
-
 from functools import cache
 
 import urllib3

@@ -1,7 +1,5 @@
 """Icons from the SVG sprite that all pages share."""
 
-from __future__ import annotations
-
 from functools import cache
 
 from django.templatetags.static import static

@@ -1,7 +1,5 @@
 """The site's own models: API keys, second factors, idempotency records and the last trusted time."""
 
-from __future__ import annotations
-
 import uuid
 from datetime import datetime
 from enum import StrEnum

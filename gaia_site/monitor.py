@@ -4,8 +4,6 @@ It runs in its own thread, so that it responds even while the loops hang. Raft n
 they serve both paths on `CLUSTER_HTTP_ADDR`.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -6,11 +6,9 @@ once, or someone guessing passwords, would take every pooled connection and ever
 Do not move this module: every login stores the path of `Backend`, so everyone would be signed out.
 """
 
-from __future__ import annotations
-
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -33,7 +31,7 @@ _turns = threading.Semaphore(os.cpu_count() or 1)
 
 
 @contextmanager
-def _hashing_slot() -> Iterator[None]:
+def _hashing_slot() -> Generator[None]:
     release_connection()
     with _turns:
         yield

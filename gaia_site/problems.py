@@ -5,8 +5,6 @@ the fast path all turn it into the same bytes through :func:`render`. The slugs 
 add new ones, but never rename one.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Iterator, Mapping, Sequence
@@ -33,7 +31,7 @@ LOAD_ANEW = {"HX-Refresh": "true"}  # makes htmx reload, instead of swapping a w
 API_PREFIXES = ("/api/", "/xapi/")
 PATH_SAFE = "/:@!$&'()*+,;="  # RFC 3986, section 3.3
 
-Location = tuple[str | int, ...]
+type Location = tuple[str | int, ...]
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,5 @@
 """CSV downloads that are safe to open in a spreadsheet."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Iterable, Sequence

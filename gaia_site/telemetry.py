@@ -1,9 +1,8 @@
 """Structured logging and Prometheus metrics for all processes."""
 
-from __future__ import annotations
-
 import logging
 import time
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from http.client import responses
@@ -18,7 +17,7 @@ from gaia_site.database.watched import LoggedOutage
 from gaia_site.env import LogFormat
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    pass
 
 BROKER_AWAY_EVERY_S = 60.0
 
@@ -40,7 +39,7 @@ def exposition() -> tuple[bytes, str]:
 
 
 @contextmanager
-def timed(histogram: Histogram) -> Iterator[None]:
+def timed(histogram: Histogram) -> Generator[None]:
     """Record the duration of the block in `histogram`, in seconds."""
     began = time.perf_counter()
     try:

@@ -1,7 +1,5 @@
 """The root URLconf, which includes the URLs of each part."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.contrib import admin
 from django.urls import include, path, re_path

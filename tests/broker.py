@@ -1,7 +1,5 @@
 """Helpers for Redis outages: a private Redis server, and a leak check for listeners that cannot connect."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 from collections.abc import Awaitable

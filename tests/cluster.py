@@ -5,8 +5,6 @@ Django's settings at it for one test and empties the coordination tables afterwa
 committed rows, so such a test runs outside a transaction and must not leave rows in any other table.
 """
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import dataclasses
@@ -16,7 +14,7 @@ import signal
 import subprocess
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Generator, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -241,7 +239,7 @@ def stop_shared_node() -> None:
 
 
 @contextlib.contextmanager
-def without_shared_node() -> Iterator[None]:
+def without_shared_node() -> Generator[None]:
     """Stop the shared node for the duration of the block, so that it cannot rewrite rows that a test replaces."""
     for cluster in _shared:
         for node in cluster.nodes:
@@ -259,7 +257,7 @@ def _has_begun_its_term(client: NodeClient) -> bool:
 
 
 @contextlib.contextmanager
-def pointed_at(cluster: Cluster) -> Iterator[Cluster]:
+def pointed_at(cluster: Cluster) -> Generator[Cluster]:
     """Point Django's settings at this cluster's nodes for the duration of the block."""
     before = settings.GAIA
     settings.GAIA = dataclasses.replace(before, cluster_node_urls=cluster.urls)

@@ -7,8 +7,6 @@ addresses through the environment. Each worker has its own database in both serv
 Set DATABASE_URL or REDIS_URL to use an external server instead, and `PG=16` to test on PostgreSQL 16.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

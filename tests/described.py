@@ -1,7 +1,5 @@
 """Checks of real requests and responses against the OpenAPI document."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from typing import Any

@@ -1,9 +1,7 @@
 """Helpers that interleave concurrent database transactions in a chosen order."""
 
-from __future__ import annotations
-
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import contextmanager
 from typing import Any
@@ -46,7 +44,7 @@ def until_waited_for() -> None:
 
 
 @contextmanager
-def overtaken(other: Callable[[], Any], *, after: str) -> Iterator[None]:
+def overtaken(other: Callable[[], Any], *, after: str) -> Generator[None]:
     """Run `other` to completion on another connection, right after the first statement that contains `after`."""
     ended = []
 

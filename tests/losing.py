@@ -1,8 +1,6 @@
 """Loss of the PostgreSQL connection at a chosen statement, for tests that really commit."""
 
-from __future__ import annotations
-
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Any
 
@@ -10,7 +8,7 @@ from django.db import connection
 
 
 @contextmanager
-def lost_at(beginning: str, *, after: int = 0) -> Iterator[None]:
+def lost_at(beginning: str, *, after: int = 0) -> Generator[None]:
     """Drop this thread's connection at a statement that starts with `beginning`, skipping `after` matches.
 
     After the block, the next query opens a new connection.

@@ -1,7 +1,5 @@
 """Measurement of a call's memory use, isolated from the other threads of the test process."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import sys

@@ -1,7 +1,5 @@
 """A minimal parser of the PromQL queries in deploy/monitoring: their metrics, jobs and labels."""
 
-from __future__ import annotations
-
 import json
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """A TCP proxy to the tests' PostgreSQL or Redis that can freeze, leaving sockets open like a hung server."""
 
-from __future__ import annotations
-
 import ctypes
 import socket
 import struct

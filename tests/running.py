@@ -1,7 +1,5 @@
 """A runner of `manage.py up` as a subprocess, used by the tests of the whole system."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

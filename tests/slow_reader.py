@@ -1,7 +1,5 @@
 """A simulated slow WebSocket client that reads only when the test lets it."""
 
-from __future__ import annotations
-
 import asyncio
 
 

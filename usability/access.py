@@ -12,8 +12,6 @@ anything:
 The getters raise the same `NotFound` whether an object does not exist or belongs to somebody else.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterable
 from dataclasses import dataclass

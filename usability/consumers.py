@@ -12,8 +12,6 @@ The close codes are 4400 for a malformed cursor, 4401 if the client is not authe
 else's classroom, and 1013 if the database cannot be read or the classroom has too many sockets.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -96,7 +94,7 @@ class ClassroomConsumer(Socket):
             await self._send_initial_state(after)
         except NotFound:
             await self.close(NOT_ALLOWED)
-        except (watching.TooManySockets, DatabaseError):
+        except watching.TooManySockets, DatabaseError:
             await self.close(TRY_AGAIN_LATER)
 
     async def disconnect(self, code: int) -> None:

@@ -4,8 +4,6 @@ Higher is better in every measure, so an increase always means an improvement. O
 in half-minute bins, each by an index lookup on (student, timestamp).
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Sequence

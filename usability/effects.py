@@ -7,8 +7,6 @@ same family of signal and a similar severity, and their episode had lasted as lo
 by teacher.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Detection is pure: it receives its policy as data and runs no queries. This module loads that data.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import logging
@@ -503,7 +501,7 @@ def zone_of(name: str) -> dt.tzinfo:
     """Return the time zone with this IANA name. An unknown name gives UTC, and is logged once per process."""
     try:
         return ZoneInfo(name)
-    except (ZoneInfoNotFoundError, ValueError):
+    except ZoneInfoNotFoundError, ValueError:
         log.warning("time_zone_unknown", extra={"time_zone": name})
         return dt.UTC
 

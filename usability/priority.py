@@ -8,11 +8,9 @@ Routine work therefore calls `give_way` before it starts. The wait is bounded, s
 one that is stuck, delays that work but cannot starve it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -32,7 +30,7 @@ _running: dict[asyncio.AbstractEventLoop, _UrgentWork] = {}
 
 
 @contextmanager
-def urgent() -> Iterator[None]:
+def urgent() -> Generator[None]:
     """Make the routine work of the running event loop give way for the duration of the block."""
     loop = asyncio.get_running_loop()
     work = _running.setdefault(loop, _UrgentWork())

@@ -1,7 +1,5 @@
 """Proportions and their differences, with confidence intervals that are valid for small samples."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from math import sqrt

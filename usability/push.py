@@ -6,8 +6,6 @@ that wrote the rows, and a failure is counted but not retried. After a failure, 
 `BACKOFF_S`: a worker writes for many classrooms, and a hanging broker would delay it once for each.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -4,8 +4,6 @@ They read and delete rows, and create the row for a new pseudonym. Updates belon
 checks permissions, which is the job of `access`.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Iterable, Mapping

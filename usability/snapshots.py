@@ -4,8 +4,6 @@ There is one snapshot per classroom, app and window. It is computed from stored 
 the same result, or a more complete one if rows arrived late.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -6,8 +6,6 @@ still run every few seconds and nothing is missed. Alerts are polled separately 
 read every student's metrics. A watch belongs to one event loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

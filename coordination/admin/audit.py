@@ -1,7 +1,5 @@
 """Formatting of events for the audit log: the subject, a link to its admin page, and the details."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

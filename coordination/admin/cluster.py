@@ -4,8 +4,6 @@ The admin needs a model to attach pages to, so these use `ProjectionState`, the 
 custom page because Django's change lists do not support the events' composite primary key.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

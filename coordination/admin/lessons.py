@@ -1,7 +1,5 @@
 """Admin pages for lessons, projects and affinities."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.db.models import Count, QuerySet
 from django.http import HttpRequest

@@ -1,7 +1,5 @@
 """The admin page for held locks."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse

@@ -1,7 +1,5 @@
 """The admin's fleet page, which lists all sessions with those in trouble first."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Admin pages for tasks and their attempts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from contextlib import closing
 from typing import Any

@@ -4,8 +4,6 @@ Its pages are read-only, because the tables are a projection of the log. An acti
 calling a service, which submits commands to the log.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -38,7 +36,7 @@ ROWS_MAX = 2_000
 BATCH_MAX = 200
 """The most commands in one request to the node. Agents' requests wait while they are applied."""
 
-BatchAction = Callable[[list[Any], Caller], Sequence[object]]
+type BatchAction = Callable[[list[Any], Caller], Sequence[object]]
 
 BADGES = {
     "idle": ("badge-calm", "check"),

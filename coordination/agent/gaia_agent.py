@@ -32,7 +32,7 @@ import urllib.parse
 import urllib.request
 import uuid
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Any
@@ -580,7 +580,7 @@ class StateFile:
             self._write(state | {"untold": untold})
 
     @contextlib.contextmanager
-    def kept_alive(self) -> Iterator[None]:
+    def kept_alive(self) -> Generator[None, None, None]:
         """Hold the exclusive right, on this machine, to renew the session's lease.
 
         Raises AgentError if another process holds it. All sessions share one lock file, in which each locks
@@ -606,7 +606,7 @@ class StateFile:
             return True
 
     @contextlib.contextmanager
-    def ending_with(self, pid: int) -> Iterator[None]:
+    def ending_with(self, pid: int) -> Generator[None, None, None]:
         """Record for `await_sign_off` that the session will be ended when process `pid` exits.
 
         This has a file of its own, because a goodbye removes the state file.
@@ -631,14 +631,14 @@ class StateFile:
         return self.path.with_suffix(".pid")
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
+    def _locked(self) -> Generator[None, None, None]:
         """Lock the state files against other threads and processes: a hook may run alongside a command."""
         with self._lock_file("changing") as file:
             fcntl.flock(file, fcntl.LOCK_EX)
             yield
 
     @contextlib.contextmanager
-    def _writable(self) -> Iterator[None]:
+    def _writable(self) -> Generator[None, None, None]:
         try:
             yield
         except OSError as error:

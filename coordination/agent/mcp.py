@@ -15,8 +15,6 @@ cancellation is broadcast to all web processes.
 The tool functions' docstrings are sent to the model as the tool descriptions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json
@@ -176,7 +174,7 @@ def _message_of(body: bytes) -> Message:
     """Decode `body`, or return an empty message if it is invalid, leaving the SDK to report the error."""
     try:
         return _message.decode(body)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return Message()
 
 

@@ -1,7 +1,5 @@
 """API endpoints for affinities, which score how well a session suits a lesson."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

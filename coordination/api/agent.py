@@ -1,7 +1,5 @@
 """Two small views for agents: the download of the single-file client, and the fallback for `/mcp`."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from django.http import FileResponse, HttpRequest, HttpResponseNotAllowed

@@ -1,7 +1,5 @@
 """API endpoints for the life of a claim: claiming a task, then starting, renewing, completing or failing it."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

@@ -1,7 +1,5 @@
 """API endpoints for the cluster's status, its membership and leadership transfer."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 
 from django.core.validators import RegexValidator

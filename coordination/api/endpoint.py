@@ -1,10 +1,8 @@
 """Base classes for the coordination views: error translation, read consistency and batch validation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from django.db.models import QuerySet
 from django.http.response import HttpResponseBase
@@ -24,8 +22,6 @@ from gaia_site.problems import Problem, field_errors, invalid, validation
 AGENTS = ("agent", "admin")
 """The scopes that most endpoints accept. Either one is enough."""
 MIN_INDEX_WAIT_S = 5.0
-
-Row = TypeVar("Row")
 
 
 class CoordinationEndpoint(Endpoint):
@@ -100,7 +96,7 @@ class CoordinationEndpoint(Endpoint):
         found = page(self.request, rows, orderings=orderings, large=large)
         return self.answer(found.as_json(serializer(found.rows, many=True).data), revision=revision)
 
-    def read_after_write(self, revision: int, read: Callable[[], Row]) -> Row:
+    def read_after_write[Row](self, revision: int, read: Callable[[], Row]) -> Row:
         """Wait briefly for the projection to reach `revision`, then return `read()` even if it has not."""
         with suppress(NotAvailable):  # The write has succeeded, so a lagging projection must not fail it.
             selectors.wait_until_projected(revision, selectors.WRITE_SHOWN_S)

@@ -3,8 +3,6 @@
 The WebSocket in `coordination.consumers` reads its events through `batch_after` too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """The API endpoint that explains why a task waits, and which sessions could take it."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

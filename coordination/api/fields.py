@@ -1,7 +1,5 @@
 """Serializer fields shared by the coordination endpoints."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, time
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """API endpoints for heartbeats, which renew leases, report progress and return directives."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

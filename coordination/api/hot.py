@@ -8,8 +8,6 @@ serializer, and are passed on to the view if they turn out to be large. Every op
 null, which means the same as omitting it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import importlib
@@ -358,14 +356,14 @@ def routes() -> tuple[Route, ...]:
 def _asks_to_wait(body: bytes) -> bool:
     try:
         return _wait_field.decode(body).wait_s > 0
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return False  # the handler reports the error
 
 
 def _tool_call(body: bytes) -> _ToolCall:
     try:
         call: _ToolCall = _exchange.decode(body).params
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return _ToolCall("", _ToolArguments())  # not a tool call, or an error that the SDK reports
     return call
 
@@ -439,7 +437,7 @@ def _name_in(part: msgspec.Raw) -> str | None:
     """Return the session name in an invalid heartbeat, if any, so that the client can identify it."""
     try:
         decoded = any_json(bytes(part))
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         return None
     name = decoded.get("session_name") if isinstance(decoded, dict) else None
     return name if isinstance(name, str) else None

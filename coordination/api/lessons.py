@@ -1,7 +1,5 @@
 """API endpoints for lessons, which are groups of tasks with one objective."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

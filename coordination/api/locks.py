@@ -1,7 +1,5 @@
 """API endpoints that acquire, renew, release and inspect locks."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Translation of coordination errors to HTTP problem documents (RFC 9457)."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """API endpoints for sessions: registration, updates, status changes and deregistration."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """API endpoints for the task queue: enqueueing, reading, changing, cancelling and retrying."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """URLs of the coordination API. Session names and lock keys may contain slashes."""
 
-from __future__ import annotations
-
 from coordination.api import (
     affinities,
     claims,

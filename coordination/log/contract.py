@@ -52,9 +52,9 @@ class Unknown:
 
 
 Outcome = Committed | NotApplied | Unknown
-Answer = Callable[[Outcome], None]
-AppliedHook = Callable[[int, int, object], None]
-StoppedHook = Callable[[BaseException | None], None]
+type Answer = Callable[[Outcome], None]
+type AppliedHook = Callable[[int, int, object], None]
+type StoppedHook = Callable[[BaseException | None], None]
 
 
 class Machine(Protocol):

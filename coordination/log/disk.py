@@ -10,7 +10,7 @@ import errno
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Generator
 from pathlib import Path
 from typing import Protocol
 
@@ -100,7 +100,7 @@ def _disk_failed(error: OSError, what: str) -> DiskFailed:
 
 
 @contextlib.contextmanager
-def _or_disk_failed(what: str) -> Iterator[None]:
+def _or_disk_failed(what: str) -> Generator[None]:
     """Turn an OSError into DiskFailed, even for lack of space, because nothing was rolled back for a retry."""
     try:
         yield

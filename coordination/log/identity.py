@@ -62,7 +62,7 @@ def is_new(data_dir: Path) -> bool:
         return msgspec.json.decode((data_dir / FILE_NAME).read_bytes(), type=Identity).standing == NEW
     except FileNotFoundError:
         return True
-    except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
+    except OSError, msgspec.MsgspecError, UnicodeDecodeError:
         return False  # the member refuses to start, and says why
 
 

@@ -26,7 +26,7 @@ from pysyncobj.journal import Journal as JournalInterface
 
 from coordination.log.disk import AppendOnlyFile, Disk, DiskFull
 
-Entry = tuple[bytes, int, int]
+type Entry = tuple[bytes, int, int]
 """A log entry as pysyncobj represents it: (command including its kind byte, index, term)."""
 
 ENTRY, CUT, VOTE, END, RESET, SEGMENT = range(1, 7)

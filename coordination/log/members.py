@@ -63,11 +63,11 @@ class Members(Struct, frozen=True, array_like=True):
         """Return the member with this id, or None."""
         return next((member for member in self.configs if member.id == node_id), None)
 
-    def with_learner(self, index: int, node_id: str, address: str) -> "Members":
+    def with_learner(self, index: int, node_id: str, address: str) -> Members:
         """Return this membership with a learner added."""
         return Members(index, (*self.configs, MemberConfig(node_id, address, False)))
 
-    def with_promoted(self, index: int, node_id: str, instance: str, address: str) -> "Members":
+    def with_promoted(self, index: int, node_id: str, instance: str, address: str) -> Members:
         """Return this membership with a learner promoted to voter, under its current instance and address.
 
         The address it was added with may be wrong, in which case nobody would find it after a restart of all
@@ -83,11 +83,11 @@ class Members(Struct, frozen=True, array_like=True):
             ),
         )
 
-    def without(self, index: int, node_id: str) -> "Members":
+    def without(self, index: int, node_id: str) -> Members:
         """Return this membership with `node_id` removed."""
         return Members(index, tuple(member for member in self.configs if member.id != node_id))
 
-    def at(self, index: int) -> "Members":
+    def at(self, index: int) -> Members:
         """Return the same members with another entry index."""
         return Members(index, self.configs)
 

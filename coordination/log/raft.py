@@ -297,7 +297,7 @@ class Member:
             self._replica.journal.close()
         self._disk.close()
 
-    def _run_in_background(self, work: Callable[[], int]) -> "Future[int]":
+    def _run_in_background(self, work: Callable[[], int]) -> Future[int]:
         assert self._snapshot_executor is not None, "the thread for snapshots lives as long as the replica"
         done = self._snapshot_executor.submit(work)
         done.add_done_callback(lambda _: self._links.wake())

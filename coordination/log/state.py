@@ -33,10 +33,10 @@ core.monotonicTime = time.monotonic
 FOLLOWER, CANDIDATE, LEADER = range(3)
 ROLES = {FOLLOWER: contract.FOLLOWER, CANDIDATE: contract.CANDIDATE, LEADER: contract.LEADER}
 
-RunInBackground = Callable[[Callable[[], int]], "Future[int]"]
+type RunInBackground = Callable[[Callable[[], int]], "Future[int]"]
 
 
-def run_inline(work: Callable[[], int]) -> "Future[int]":
+def run_inline(work: Callable[[], int]) -> Future[int]:
     """Run background work synchronously, as most tests do."""
     done: Future[int] = Future()
     done.set_result(work())

@@ -69,7 +69,7 @@ class CannotListen(OSError):
     """A configured address is in use or does not belong to this machine. The message is for the operator."""
 
     @classmethod
-    def on(cls, address: str, variable: str, error: OSError) -> "CannotListen":
+    def on(cls, address: str, variable: str, error: OSError) -> CannotListen:
         """Describe `error`, which came from listening on the `address` set in `variable`."""
         return cls(f"cannot listen on {address} ({variable}): {error.strerror or error}")
 
@@ -127,7 +127,7 @@ class _Dial:
     is_late: bool
     wait_s: float = FIRST_RETRY_S
     tries: int = 0
-    resolving: "Future[tuple[int, object]] | None" = None
+    resolving: Future[tuple[int, object]] | None = None
 
     def note_lost(self, link: _Link, now: float) -> None:
         """Plan the reconnection after an authenticated connection has ended.

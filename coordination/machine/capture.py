@@ -8,7 +8,7 @@ call `keep_*` to copy it into the capture. Joined together, the pieces equal
 
 from collections.abc import Generator, Iterable, Iterator, Sized
 from itertools import islice
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,8 +20,6 @@ PIECE_RECORDS = 256
 """Small enough that a piece is encoded in well under a millisecond."""
 
 _encode = msgspec.msgpack.Encoder().encode
-
-_Record = TypeVar("_Record")
 
 
 def array_header(length: int) -> bytes:
@@ -111,7 +109,7 @@ class Capture:
 
     # ---- pieces
 
-    def _encoded(self) -> Generator[bytes, None, None]:
+    def _encoded(self) -> Generator[bytes]:
         """Yield the snapshot field by field, releasing each field's records once they are encoded."""
         yield array_header(len(Snapshot.__struct_fields__))
         for name in Snapshot.__struct_fields__:
@@ -132,7 +130,7 @@ def _remembered(entry: tuple[bytes, Any]) -> Remembered:
     return Remembered(request_id=entry[0], outcome=entry[1])
 
 
-def _array(sized: Sized, records: Iterable[_Record]) -> Iterator[bytes]:
+def _array[Record](sized: Sized, records: Iterable[Record]) -> Iterator[bytes]:
     yield array_header(len(sized))
     remaining = iter(records)
     while piece := list(islice(remaining, PIECE_RECORDS)):

@@ -4,16 +4,12 @@ A batch that does not decode as a whole is decoded command by command, so an unk
 field rejects only that command. The decoders raise `Undecodable` and nothing else.
 """
 
-from typing import TypeVar
-
 import msgspec
 
 from .commands import BATCH_VERSION, AnyCommand, Batch
 from .state import Snapshot
 
 SNAPSHOT_VERSION = 1
-
-_Decoded = TypeVar("_Decoded")
 
 
 class Undecodable(ValueError):
@@ -74,7 +70,7 @@ def _command_or_reason(raw: msgspec.Raw) -> AnyCommand | Undecodable:
         return reason
 
 
-def _decode(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes | msgspec.Raw) -> _Decoded:
+def _decode[Decoded](decoder: msgspec.msgpack.Decoder[Decoded], payload: bytes | msgspec.Raw) -> Decoded:
     # RecursionError: deeply nested arrays; UnicodeDecodeError (a ValueError): text that is not UTF-8.
     try:
         return decoder.decode(payload)
@@ -82,9 +78,9 @@ def _decode(decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes | msgsp
         raise Undecodable(f"{type(error).__name__}: {error}") from error
 
 
-def _decode_versioned(
-    decoder: "msgspec.msgpack.Decoder[_Decoded]", payload: bytes, *, newest: int
-) -> _Decoded:
+def _decode_versioned[Decoded](
+    decoder: msgspec.msgpack.Decoder[Decoded], payload: bytes, *, newest: int
+) -> Decoded:
     decoded = _decode(decoder, payload)
     version = getattr(decoded, "version", None)
     if version not in range(1, newest + 1):

@@ -14,10 +14,7 @@ from enum import IntEnum
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import NamedTuple
 
-from .kinds import fast_lookup
 
-
-@fast_lookup
 class DueKind(IntEnum):
     """The kind of a due record. At equal deadlines, sessions come first, then tasks, then locks."""
 

@@ -1,23 +1,8 @@
 """The enumerations of coordination, shared by the models, the API and the machine."""
 
-from enum import Enum, StrEnum
-from typing import TypeVar
-
-_Kind = TypeVar("_Kind", bound=type[Enum])
+from enum import StrEnum
 
 
-def fast_lookup(kind: _Kind) -> _Kind:
-    """Speed up an enum's member lookups by storing the members in the class dict.
-
-    Python 3.11 looks up each member through a descriptor written in Python, which costs more than most of
-    what the rules then do with it (https://github.com/python/cpython/issues/93910).
-    """
-    for name, member in kind.__members__.items():
-        type.__setattr__(kind, name, member)
-    return kind
-
-
-@fast_lookup
 class Tier(StrEnum):
     """What kind of work a session is for."""
 
@@ -26,7 +11,6 @@ class Tier(StrEnum):
     WORKER = "worker"
 
 
-@fast_lookup
 class Provider(StrEnum):
     """The provider of the model that a session runs."""
 
@@ -37,7 +21,6 @@ class Provider(StrEnum):
     GEMINI = "gemini"
 
 
-@fast_lookup
 class SessionStatus(StrEnum):
     """A session's status. Idle and busy follow from its claims; the others from commands or a lost lease."""
 
@@ -52,7 +35,6 @@ class SessionStatus(StrEnum):
 WORKING = frozenset({SessionStatus.IDLE, SessionStatus.BUSY})
 
 
-@fast_lookup
 class Health(StrEnum):
     """How regularly a session's heartbeats arrive."""
 
@@ -61,7 +43,6 @@ class Health(StrEnum):
     UNHEALTHY = "unhealthy"
 
 
-@fast_lookup
 class TaskStatus(StrEnum):
     """Pending, claimed (assigned, in_progress), or final."""
 
@@ -87,7 +68,6 @@ FINAL = frozenset({TaskStatus.COMPLETED, TaskStatus.FAILED, TaskStatus.CANCELLED
 CLAIMED = frozenset({TaskStatus.ASSIGNED, TaskStatus.IN_PROGRESS})
 
 
-@fast_lookup
 class LessonStatus(StrEnum):
     """A lesson's status. Archived is set by a command; the others follow from the lesson's tasks."""
 
@@ -97,7 +77,6 @@ class LessonStatus(StrEnum):
     ARCHIVED = "archived"
 
 
-@fast_lookup
 class DependencyPolicy(StrEnum):
     """What a failed or cancelled dependency does to a task that waits for it."""
 
@@ -105,7 +84,6 @@ class DependencyPolicy(StrEnum):
     RELEASE = "release"
 
 
-@fast_lookup
 class AttemptOutcome(StrEnum):
     """How one claim of a task ended."""
 
@@ -118,7 +96,6 @@ class AttemptOutcome(StrEnum):
     NONE = ""  # no attempt was running
 
 
-@fast_lookup
 class DirectiveKind(StrEnum):
     """What a heartbeat's answer can tell a session to do."""
 
@@ -129,7 +106,6 @@ class DirectiveKind(StrEnum):
     ASSIGNED = "assigned"
 
 
-@fast_lookup
 class RejectionCode(StrEnum):
     """Why a rule rejected a command. The first seven are also problem types of the HTTP API."""
 

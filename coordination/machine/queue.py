@@ -10,7 +10,7 @@ session, a claim looks at the head, and at the first task of each lesson for whi
 """
 
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from heapq import heapify, heappop, heappush
 from itertools import islice
@@ -49,7 +49,7 @@ class Lane:
         self.size = 0
         self.first: _Place | None = None
 
-    def copy(self) -> "Lane":
+    def copy(self) -> Lane:
         """Return a lane with the same places."""
         other = Lane()
         other.run, other.out_of_order = self.run.copy(), self.out_of_order.copy()
@@ -105,7 +105,7 @@ def _compact(heap: list[_Place]) -> None:
     heapify(heap)
 
 
-_Demand = tuple[str, tuple[str, ...]]
+type _Demand = tuple[str, tuple[str, ...]]
 """The tier and the capabilities that a task requires of a session."""
 
 
@@ -168,7 +168,7 @@ class Queue:
                 del self._lanes[spec.target_session]
 
     @contextmanager
-    def dry_run(self) -> Iterator[Callable[[str], None]]:
+    def dry_run(self) -> Generator[Callable[[str], None]]:
         """Yield a `discard` for dry runs: the tasks it removes are put back when the block ends."""
         taken: list[tuple[_Place, TaskSpec]] = []
 

@@ -26,7 +26,7 @@ RELIABILITY_SHARE = 150
 
 MAX_CANDIDATES = 100
 
-Rank = tuple[int, int, str]
+type Rank = tuple[int, int, str]
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True):

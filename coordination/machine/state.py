@@ -9,7 +9,7 @@ from collections.abc import Hashable
 from functools import lru_cache
 from heapq import heappop, heappush
 from itertools import islice
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -21,9 +21,6 @@ from .outcomes import Directive, Outcome
 from .policy import Policy
 from .queue import Queue
 from .ring import Ring
-
-Key = TypeVar("Key", bound=Hashable)
-Record = TypeVar("Record")
 
 SHARED_SPECS = 4_096
 """How many of the most recently used task specs can be shared."""
@@ -488,7 +485,7 @@ def claim_order(task: Task) -> tuple[int, str]:
 FORGET_SHARE = 50
 
 
-def forget_oldest(records: dict[Key, Record], bound: int) -> list[Record]:
+def forget_oldest[Key: Hashable, Record](records: dict[Key, Record], bound: int) -> list[Record]:
     """Evict the oldest records from a dict that has outgrown `bound`, and return them, oldest first.
 
     This evicts an extra fiftieth of `bound`. A dict finds its first key by scanning past the deleted ones, so

@@ -9,7 +9,7 @@ from django.db.models.functions import Now
 class CoordinationEventQuerySet(models.QuerySet["CoordinationEvent"]):
     """Queries on the event history."""
 
-    def after(self, revision: int, limit: int) -> "CoordinationEventQuerySet":
+    def after(self, revision: int, limit: int) -> CoordinationEventQuerySet:
         """Return up to `limit` events after `revision`, in the order they happened."""
         return self.filter(raft_index__gt=revision).order_by("raft_index", "sequence")[:limit]
 

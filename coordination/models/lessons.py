@@ -28,23 +28,23 @@ class Project(Stamped):
 class LessonQuerySet(models.QuerySet["Lesson"]):
     """Queries on lessons."""
 
-    def by_id(self, lesson_id: uuid.UUID) -> "Lesson":
+    def by_id(self, lesson_id: uuid.UUID) -> Lesson:
         """Return one lesson with its project. Raises Lesson.DoesNotExist."""
         return self.select_related("project").get(pk=lesson_id)
 
-    def listed(self) -> "LessonQuerySet":
+    def listed(self) -> LessonQuerySet:
         """Return the lessons, highest priority first, then oldest first."""
         return self.select_related("project").order_by("-priority", "created_at", "id")
 
-    def for_project(self, project_id: uuid.UUID) -> "LessonQuerySet":
+    def for_project(self, project_id: uuid.UUID) -> LessonQuerySet:
         """Return the lessons of one project."""
         return self.listed().filter(project_id=project_id)
 
-    def with_status(self, status: str) -> "LessonQuerySet":
+    def with_status(self, status: str) -> LessonQuerySet:
         """Return the lessons with `status`. Raises ValueError for an unknown status."""
         return self.listed().filter(status=known_choice(status, LessonStatus))
 
-    def with_progress(self) -> "LessonQuerySet":
+    def with_progress(self) -> LessonQuerySet:
         """Annotate each lesson with the counts `tasks_pending`, `tasks_running` and `tasks_cancelled`."""
         return self.annotate(
             tasks_pending=Count("tasks", filter=Q(tasks__status="pending")),

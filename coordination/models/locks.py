@@ -11,11 +11,11 @@ from django.utils import timezone
 class DistributedLockQuerySet(models.QuerySet["DistributedLock"]):
     """Queries on locks."""
 
-    def listed(self) -> "DistributedLockQuerySet":
+    def listed(self) -> DistributedLockQuerySet:
         """Return the locks ordered by key, including expired ones."""
         return self.order_by("lock_key")
 
-    def expired(self, now: datetime | None = None) -> "DistributedLockQuerySet":
+    def expired(self, now: datetime | None = None) -> DistributedLockQuerySet:
         """Return the locks that have expired, but which no tick has released yet."""
         return self.filter(expires_at__lte=now or timezone.now())
 

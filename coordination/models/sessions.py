@@ -57,50 +57,50 @@ class AnyWindowOpen(Func):
 class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
     """Queries on sessions. Each filter agrees with the corresponding `ClaudeSession` method."""
 
-    def by_name(self, session_name: str) -> "ClaudeSession":
+    def by_name(self, session_name: str) -> ClaudeSession:
         """Return the session with this unique name. Raises ClaudeSession.DoesNotExist."""
         return self.get(session_name=session_name)
 
-    def with_name_or_id(self, texts: Collection[str]) -> "ClaudeSessionQuerySet":
+    def with_name_or_id(self, texts: Collection[str]) -> ClaudeSessionQuerySet:
         """Return the sessions whose name or id is one of `texts`. An id may be in upper case."""
         ids = [text for text in texts if re.fullmatch(UUIDConverter.regex, text.lower())]
         return self.filter(Q(session_name__in=texts) | Q(pk__in=ids))
 
-    def by_id(self, session_id: uuid.UUID) -> "ClaudeSession":
+    def by_id(self, session_id: uuid.UUID) -> ClaudeSession:
         """Return the session with this id. Raises ClaudeSession.DoesNotExist."""
         return self.get(pk=session_id)
 
-    def listed(self) -> "ClaudeSessionQuerySet":
+    def listed(self) -> ClaudeSessionQuerySet:
         """Return the sessions in a stable order, oldest first."""
         return self.order_by("created_at", "id")
 
-    def with_status(self, status: str) -> "ClaudeSessionQuerySet":
+    def with_status(self, status: str) -> ClaudeSessionQuerySet:
         """Return the sessions with `status`. Raises ValueError for an unknown status."""
         return self.listed().filter(status=known_choice(status, SessionStatus))
 
-    def of_tier(self, tier: str) -> "ClaudeSessionQuerySet":
+    def of_tier(self, tier: str) -> ClaudeSessionQuerySet:
         """Return the sessions of `tier`. Raises ValueError for an unknown tier."""
         return self.listed().filter(tier=known_choice(tier, Tier))
 
-    def of_provider(self, provider: str) -> "ClaudeSessionQuerySet":
+    def of_provider(self, provider: str) -> ClaudeSessionQuerySet:
         """Return the sessions of `provider`. Raises ValueError for an unknown provider."""
         return self.listed().filter(provider=known_choice(provider, Provider))
 
-    def for_lesson(self, lesson_id: uuid.UUID) -> "ClaudeSessionQuerySet":
+    def for_lesson(self, lesson_id: uuid.UUID) -> ClaudeSessionQuerySet:
         """Return the sessions currently bound to a lesson."""
         return self.listed().filter(lesson_id=lesson_id)
 
-    def active(self, now: datetime | None = None) -> "ClaudeSessionQuerySet":
+    def active(self, now: datetime | None = None) -> ClaudeSessionQuerySet:
         """Return the sessions that have an unexpired lease and are neither failed nor offline."""
         return self.filter(lease_expires_at__gt=now or timezone.now()).exclude(
             status__in=("failed", "offline")
         )
 
-    def healthy(self) -> "ClaudeSessionQuerySet":
+    def healthy(self) -> ClaudeSessionQuerySet:
         """Return the sessions with no missed heartbeat and no task failure since their last success."""
         return self.filter(health_status="healthy", consecutive_failures=0)
 
-    def available(self, now: datetime | None = None) -> "ClaudeSessionQuerySet":
+    def available(self, now: datetime | None = None) -> ClaudeSessionQuerySet:
         """Return the sessions that can take a task at `now`. This is the query form of `can_take_task`."""
         now = now or timezone.now()
         return (
@@ -111,13 +111,13 @@ class ClaudeSessionQuerySet(models.QuerySet["ClaudeSession"]):
             .filter(AnyWindowOpen("time_windows", moment=now))
         )
 
-    def expired(self, now: datetime | None = None) -> "ClaudeSessionQuerySet":
+    def expired(self, now: datetime | None = None) -> ClaudeSessionQuerySet:
         """Return the sessions whose lease has expired, but which no tick has marked offline or failed yet."""
         return self.filter(lease_expires_at__lte=now or timezone.now()).exclude(
             status__in=("failed", "offline")
         )
 
-    def left_before(self, moment: datetime) -> "ClaudeSessionQuerySet":
+    def left_before(self, moment: datetime) -> ClaudeSessionQuerySet:
         """Return the offline sessions last seen before `moment` that no task or attempt refers to."""
         return self.filter(
             ~Exists(TaskAttempt.objects.filter(session=OuterRef("pk"))),
@@ -267,21 +267,21 @@ class ClaudeSession(Stamped, Windowed):
 class SessionAffinityQuerySet(models.QuerySet["SessionAffinity"]):
     """Queries on affinities."""
 
-    def for_session(self, session_id: uuid.UUID) -> "SessionAffinityQuerySet":
+    def for_session(self, session_id: uuid.UUID) -> SessionAffinityQuerySet:
         """Return a session's affinities, highest score first."""
         return self.filter(session_id=session_id).order_by("-affinity_score", "id")
 
-    def for_lesson(self, lesson_id: uuid.UUID) -> "SessionAffinityQuerySet":
+    def for_lesson(self, lesson_id: uuid.UUID) -> SessionAffinityQuerySet:
         """Return a lesson's affinities, highest score first."""
         return self.filter(lesson_id=lesson_id).order_by("-affinity_score", "id")
 
-    def open_at(self, moment: datetime) -> "SessionAffinityQuerySet":
+    def open_at(self, moment: datetime) -> SessionAffinityQuerySet:
         """Return the affinities that have no time window or one that is open at `moment`."""
         return self.filter(window_open_at(moment)).order_by("-affinity_score", "id")
 
     def best_session_for_lesson(
         self, lesson_id: uuid.UUID, now: datetime | None = None
-    ) -> "ClaudeSession | None":
+    ) -> ClaudeSession | None:
         """Return the available session with the highest score for a lesson, or None.
 
         Ties go to the least loaded session, then the most recently used, then the first by name.

@@ -26,30 +26,30 @@ from coordination.models.fields import Stamped
 from coordination.models.lessons import Lesson
 
 TASK_DATA_BYTES_MAX = 256 * 1024
-FeedPosition = tuple[int, datetime, uuid.UUID]
+type FeedPosition = tuple[int, datetime, uuid.UUID]
 """A place in the order in which stored tasks are queued: a task's priority, creation time and id."""
 
 
 class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
     """Queries on tasks."""
 
-    def by_id(self, task_id: uuid.UUID) -> "DistributedTask":
+    def by_id(self, task_id: uuid.UUID) -> DistributedTask:
         """Return the task with this id. Raises DistributedTask.DoesNotExist."""
         return self.get(pk=task_id)
 
-    def by_idempotency_key(self, idempotency_key: str) -> "DistributedTask":
+    def by_idempotency_key(self, idempotency_key: str) -> DistributedTask:
         """Return the task enqueued with this key. Raises DistributedTask.DoesNotExist."""
         return self.get(idempotency_key=idempotency_key)
 
-    def listed(self) -> "DistributedTaskQuerySet":
+    def listed(self) -> DistributedTaskQuerySet:
         """Return the tasks, newest first."""
         return self.select_related("claimed_by", "target_session").order_by("-created_at", "-id")
 
-    def with_status(self, status: str) -> "DistributedTaskQuerySet":
+    def with_status(self, status: str) -> DistributedTaskQuerySet:
         """Return the tasks with `status`. Raises ValueError for an unknown status."""
         return self.listed().filter(status=known_choice(status, TaskStatus))
 
-    def pending(self, limit: int, now: datetime | None = None) -> "DistributedTaskQuerySet":
+    def pending(self, limit: int, now: datetime | None = None) -> DistributedTaskQuerySet:
         """Return up to `limit` claimable tasks, highest priority first, then oldest first.
 
         A task is claimable if it is pending, its `run_after` has passed and all its dependencies are
@@ -62,12 +62,12 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
         ).exclude(to_distributedtask__status="completed")
         return self.due(now).filter(~Exists(waiting)).order_by("-priority", "created_at", "id")[:limit]
 
-    def due(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
+    def due(self, now: datetime | None = None) -> DistributedTaskQuerySet:
         """Return the pending tasks that are not delayed beyond `now`."""
         is_due = Q(run_after__isnull=True) | Q(run_after__lte=now or timezone.now())
         return self.filter(is_due, status="pending")
 
-    def suiting_no_session(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
+    def suiting_no_session(self, now: datetime | None = None) -> DistributedTaskQuerySet:
         """Return the due tasks whose target, tier and capabilities match no active session, busy or not.
 
         This compares distinct task requirements with distinct session profiles. Comparing every task with
@@ -96,19 +96,19 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
             found |= Q(required_tier=wanted, required_capabilities__in=kinds_given)
         return due.filter(found)
 
-    def for_lesson(self, lesson_id: uuid.UUID) -> "DistributedTaskQuerySet":
+    def for_lesson(self, lesson_id: uuid.UUID) -> DistributedTaskQuerySet:
         """Return the tasks of one lesson."""
         return self.listed().filter(lesson_id=lesson_id)
 
-    def for_session(self, session_id: uuid.UUID) -> "DistributedTaskQuerySet":
+    def for_session(self, session_id: uuid.UUID) -> DistributedTaskQuerySet:
         """Return the tasks that a session holds now. Its finished work is recorded in `TaskAttempt`."""
         return self.listed().filter(claimed_by_id=session_id, status__in=LIVE_CLAIM)
 
-    def unqueued(self) -> "DistributedTaskQuerySet":
+    def unqueued(self) -> DistributedTaskQuerySet:
         """Return the pending tasks that are stored but, as far as the projection shows, not queued in the log."""
         return self.filter(status="pending", enqueued_revision__isnull=True)
 
-    def unknown_to_machine(self, limit: int, after: FeedPosition | None = None) -> "DistributedTaskQuerySet":
+    def unknown_to_machine(self, limit: int, after: FeedPosition | None = None) -> DistributedTaskQuerySet:
         """Return up to `limit` unqueued tasks in the order to queue them, continuing from `after`."""
         rows = self.unqueued()
         if after is not None:
@@ -117,11 +117,11 @@ class DistributedTaskQuerySet(models.QuerySet["DistributedTask"]):
             rows = rows.filter(Q(priority__lt=priority) | Q(priority=priority) & is_younger)
         return rows.order_by("-priority", "created_at", "id")[:limit]
 
-    def ended_before(self, moment: datetime) -> "DistributedTaskQuerySet":
+    def ended_before(self, moment: datetime) -> DistributedTaskQuerySet:
         """Return the tasks that finished before `moment` and have not changed since."""
         return self.filter(status__in=FINAL, completed_at__lt=moment, updated_at__lt=moment)
 
-    def expired_claims(self, now: datetime | None = None) -> "DistributedTaskQuerySet":
+    def expired_claims(self, now: datetime | None = None) -> DistributedTaskQuerySet:
         """Return the tasks whose claim has expired, but which no tick has released yet."""
         return self.filter(status__in=LIVE_CLAIM, claim_expires_at__lte=now or timezone.now())
 

@@ -10,7 +10,7 @@ import time
 from collections.abc import Awaitable, Callable
 from dataclasses import asdict
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote
 
 import msgspec
@@ -41,7 +41,7 @@ OUTCOME_TIMEOUT_S = 6.0
 """Longer than the member's own command timeout, so that its outcome normally arrives first."""
 SHUTDOWN_S = 5.0
 
-Route = Callable[[str, bytes], Awaitable[Response]]
+type Route = Callable[[str, bytes], Awaitable[Response]]
 """A route handler. It takes the rest of the path after the route's name, and the request body."""
 
 
@@ -306,7 +306,6 @@ async def _with_refusals(answer: Awaitable[Response]) -> Response:
 
 
 _GRANTING = (LockAnswer, ClaimAnswer)
-_Held = TypeVar("_Held", LockAnswer, Grant)
 
 
 def _as_of_now(state: State, outcome: Accepted | Rejected) -> Accepted | Rejected:
@@ -320,7 +319,7 @@ def _as_of_now(state: State, outcome: Accepted | Rejected) -> Accepted | Rejecte
     return outcome
 
 
-def _with_time_left(state: State, held: _Held) -> _Held:
+def _with_time_left[Held: (LockAnswer, Grant)](state: State, held: Held) -> Held:
     """Shorten the TTL of a grant that has used up its slack, such as the remembered outcome that a retry gets.
 
     The caller counts the TTL from now, and would otherwise still be working when the lock or task is given away.

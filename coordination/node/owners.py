@@ -16,7 +16,7 @@ state never lets more through; it can only void a valid token.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 from msgspec.structs import replace
 
@@ -29,9 +29,6 @@ VOID = -1
 
 _ByName = c.SessionUpdate | c.SessionTransition | c.SessionFailure
 _WITHOUT_TOKEN = frozenset(get_args(_ByName))
-
-_Leased = TypeVar("_Leased", c.SessionRegister, c.SessionHeartbeat, c.SessionDeregister, c.TaskClaim)
-_Held = TypeVar("_Held", c.TaskStart, c.TaskRenew, c.TaskComplete, c.TaskFail, c.HeldTask, c.TaskProgress)
 
 
 def admitted(state: State, commands: Sequence[AnyCommand], owners: Sequence[str]) -> list[AnyCommand]:
@@ -81,13 +78,17 @@ def _is_open_to(session: Session, owner: str) -> bool:
     return session.user == owner or not session.user or not owner
 
 
-def _check_lease(state: State, command: _Leased, owner: str) -> _Leased:
+def _check_lease[Leased: (c.SessionRegister, c.SessionHeartbeat, c.SessionDeregister, c.TaskClaim)](
+    state: State, command: Leased, owner: str
+) -> Leased:
     token, session = command.lease_token, state.session_named(command.session_name)
     is_foreign = session is not None and session.lease_token == token and not _is_open_to(session, owner)
     return replace(command, lease_token=-token) if is_foreign or token > state.revision else command
 
 
-def _check_claim(state: State, held: _Held, owner: str) -> _Held:
+def _check_claim[Held: (c.TaskStart, c.TaskRenew, c.TaskComplete, c.TaskFail, c.HeldTask, c.TaskProgress)](
+    state: State, held: Held, owner: str
+) -> Held:
     token, task = held.claim_token, state.tasks.get(held.task_id)
     claim = None if task is None else task.claim
     is_foreign = (

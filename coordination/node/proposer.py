@@ -38,7 +38,7 @@ PIGGYBACK_MAX = 100
 HANG_CHECK_S = 1.0
 """How often the member is checked for a hang while callers wait for it."""
 
-Outcomes = list[Accepted | Rejected]
+type Outcomes = list[Accepted | Rejected]
 
 _ACCEPTED, _REJECTED = map(meters.COMMANDS.labels, ("accepted", "rejected"))
 
@@ -53,7 +53,7 @@ class _Submission:
 
     commands: Sequence[AnyCommand]
     weight: int
-    answer: "asyncio.Future[Outcomes]"
+    answer: asyncio.Future[Outcomes]
     arrived_s: float = field(default_factory=time.monotonic)
 
 

@@ -5,9 +5,9 @@ This module makes no decisions. It passes the resulting events to its listeners,
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from coordination.machine.capture import Capture
 from coordination.machine.events import Recorded
@@ -15,8 +15,6 @@ from coordination.machine.fingerprint import PERIOD_MS, Fingerprint, fingerprint
 from coordination.machine.machine import Applied, Machine
 from coordination.machine.policy import Policy
 from coordination.machine.state import State
-
-Answer = TypeVar("Answer")
 
 PIECE_PAUSE_S = 0.0005
 
@@ -120,12 +118,12 @@ class Replica:
         return None if events is None else list(events)
 
     @contextmanager
-    def reading(self) -> Iterator[State]:
+    def reading(self) -> Generator[State]:
         """Lock and yield the live state. Keep the block short, and do not modify the state."""
         with self._lock:
             yield self._machine.state
 
-    def read(self, query: Callable[[State], Answer]) -> Answer:
+    def read[Answer](self, query: Callable[[State], Answer]) -> Answer:
         """Return `query(state)`, called under the lock. It must be quick."""
         with self.reading() as state:
             return query(state)

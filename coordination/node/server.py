@@ -55,7 +55,7 @@ class Response(msgspec.Struct, gc=False):
     headers: dict[str, str] = {}
 
 
-Handler = Callable[[Request], Awaitable[Response]]
+type Handler = Callable[[Request], Awaitable[Response]]
 
 
 class Server:
@@ -101,7 +101,7 @@ class Server:
         for connection in tuple(self.connections):
             connection.end()
 
-    def admit(self, connection: "_Connection") -> None:
+    def admit(self, connection: _Connection) -> None:
         """Register a new connection as a stranger, and drop the oldest stranger if there are too many.
 
         If the newest were refused instead, a client that held every slot could lock the web processes out.
@@ -171,7 +171,7 @@ class _Connection(asyncio.Protocol):
         self._forget_body()
         self._transport.abort()
 
-    def close_when_answered(self) -> "asyncio.Task[None] | None":
+    def close_when_answered(self) -> asyncio.Task[None] | None:
         """Close the connection now, or after the response in progress. Return that response's task, if any."""
         self._is_ending = True
         if self._answering is None:

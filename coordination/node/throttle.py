@@ -37,7 +37,7 @@ It is shorter than the web process's timeout, after which that process could not
 granted.
 """
 
-Submit = Callable[[Sequence[AnyCommand]], Awaitable[list[Outcome]]]
+type Submit = Callable[[Sequence[AnyCommand]], Awaitable[list[Outcome]]]
 
 
 class _WaitQueue:

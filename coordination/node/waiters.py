@@ -86,10 +86,10 @@ class _WaitingClaim:
     """
 
     command: TaskClaim
-    answer: "asyncio.Future[Accepted | Rejected]"
+    answer: asyncio.Future[Accepted | Rejected]
     timeout: asyncio.Timeout
     since_s: float = field(default_factory=time.monotonic)
-    proposal: "asyncio.Future[None] | None" = None
+    proposal: asyncio.Future[None] | None = None
     turn: int = 1
     proposed_id: bytes = b""
     next_id: bytes = b""
@@ -400,7 +400,7 @@ class _WaitingLock:
     """A waiting lock request. `was_queued` records that it was queued, even after the machine forgets the outcome."""
 
     command: LockAcquire
-    turn: "asyncio.Future[Accepted | Rejected]"
+    turn: asyncio.Future[Accepted | Rejected]
     was_queued: bool = False
 
     def has_left_queue(self, state: State) -> bool:

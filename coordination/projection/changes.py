@@ -111,7 +111,7 @@ def json_of(opaque: str) -> str:
     try:
         parsed = json.loads(opaque, parse_constant=str)
         return _without_nul(text(_encode(parsed))) if isinstance(parsed, dict) else "{}"
-    except (ValueError, RecursionError):  # includes float overflow and excessive nesting
+    except ValueError, RecursionError:  # includes float overflow and excessive nesting
         return "{}"
 
 
@@ -216,7 +216,7 @@ def _session_id(session_id: str) -> str:
     return uuid_or_none(session_id) or str(uuid5(_ROW_IDS, session_id))
 
 
-def _session_settings(source: "e.SessionRegistered | e.SessionUpdated | Session") -> Patch:
+def _session_settings(source: e.SessionRegistered | e.SessionUpdated | Session) -> Patch:
     return {
         "max_concurrent_tasks": _clamped_count(source.max_concurrent_tasks),
         "lesson_id": uuid_or_none(source.lesson_id),
@@ -497,7 +497,7 @@ def _affinity_changed(changes: Changes, event: e.AffinityEvent, recorded: Record
         )
 
 
-def _affinity(affinity: "e.AffinityEvent | Affinity", session_name: str, last_used: int) -> Patch:
+def _affinity(affinity: e.AffinityEvent | Affinity, session_name: str, last_used: int) -> Patch:
     made_id = str(uuid5(_ROW_IDS, f"{affinity.session_id} {affinity.lesson_id}"))
     return {
         "id": uuid_or_none(affinity.affinity_id) or made_id,
@@ -515,7 +515,7 @@ def _affinity_deleted(changes: Changes, event: e.AffinityDeleted, recorded: Reco
         changes.affinities[event.session_name, event.lesson_id] = None
 
 
-def _has_row(affinity: "e.AffinityEvent | e.AffinityDeleted | Affinity") -> bool:
+def _has_row(affinity: e.AffinityEvent | e.AffinityDeleted | Affinity) -> bool:
     """Return whether the affinity can be stored: it has no lesson, or its lesson id is a UUID."""
     return not affinity.lesson_id or is_uuid(affinity.lesson_id)
 

@@ -14,7 +14,7 @@ import msgspec
 from django.conf import settings
 from django.db.backends.utils import CursorWrapper
 
-Patch = dict[str, Any]
+type Patch = dict[str, Any]
 CHUNK = 5_000
 
 

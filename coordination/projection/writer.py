@@ -318,7 +318,7 @@ def _rewrite(cursor: CursorWrapper, state: State, watermark: Watermark, *, is_lo
     _write(cursor, changes)
 
 
-_Ends = dict[str, tuple[int, str]]
+type _Ends = dict[str, tuple[int, str]]
 """When (in Unix milliseconds) and why each task ended, by task id."""
 
 

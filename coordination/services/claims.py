@@ -41,7 +41,7 @@ from gaia_site.database.statements import Statement
 PAYLOAD_TRIES = 2
 """How often to try reading payloads. One lost connection is not an outage: a new one may work."""
 
-Payloads = dict[str, str]
+type Payloads = dict[str, str]
 """Payloads as JSON text by task id. Reading them gives None if PostgreSQL is unavailable."""
 
 

@@ -113,7 +113,7 @@ def cluster_status() -> ClusterStatus:
     try:
         projected, is_read_only = projected_revision(), not database_takes_writes()
         is_other_database = has_other_rows(best)
-    except (DatabaseError, ImproperlyConfigured):  # membership changes must work without PostgreSQL
+    except DatabaseError, ImproperlyConfigured:  # membership changes must work without PostgreSQL
         projected, is_read_only, is_other_database = best["projected_revision"], False, False
     stuck_s = best.get("stuck_s", 0.0)  # nodes of an older version do not report this
     states = diverged_groups(

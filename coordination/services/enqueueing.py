@@ -88,10 +88,10 @@ Defaults that must be computed for each row, such as the id, belong to `_COLUMNS
 """
 _TIERS, _POLICIES = frozenset(Tier), frozenset(DependencyPolicy)
 
-_StoreResult = tuple[DistributedTask, bool] | CoordinationError
+type _StoreResult = tuple[DistributedTask, bool] | CoordinationError
 _Dependencies = Sequence[tuple[uuid.UUID, str]]
-_SessionsOf = Callable[[set[str]], dict[str, ClaudeSession]]
-_RowAndTask = tuple[DistributedTask, "NewTask"]
+type _SessionsOf = Callable[[set[str]], dict[str, ClaudeSession]]
+type _RowAndTask = tuple[DistributedTask, "NewTask"]
 
 
 def _insert_statement(lock: str) -> Statement:

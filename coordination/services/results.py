@@ -203,7 +203,7 @@ completing token, from a user who may complete the task.
 Results for a completed task are skipped, since nothing would read them. The exception is a result with a
 newer token, which a restored cluster may have granted.
 """
-_ResultRow = tuple[uuid.UUID, int, str, msgspec.Raw]
+type _ResultRow = tuple[uuid.UUID, int, str, msgspec.Raw]
 
 
 def _result_rows(completions: Sequence[Completion], owner: str) -> list[_ResultRow]:

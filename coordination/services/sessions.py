@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import StrEnum
-from typing import Any, TypeVar
+from typing import Any
 
 from coordination.access import Caller
 from coordination.errors import InvalidError, NotFound, RejectedError
@@ -202,10 +202,7 @@ def _register_command(
     )
 
 
-_Kind = TypeVar("_Kind", bound=StrEnum)
-
-
-def _parse_enum(kinds: type[_Kind], value: str, field_name: str) -> _Kind:
+def _parse_enum[Kind: StrEnum](kinds: type[Kind], value: str, field_name: str) -> Kind:
     try:
         return kinds(value)
     except ValueError as error:

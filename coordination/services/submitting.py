@@ -9,7 +9,7 @@ import re
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Generic, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from coordination.access import Caller
 from coordination.errors import RejectedError
@@ -17,8 +17,6 @@ from coordination.log.client import async_node_client, node_client
 from coordination.machine.commands import AnyCommand
 from coordination.machine.outcomes import Accepted, Rejected
 
-Arguments = ParamSpec("Arguments")
-Value = TypeVar("Value")
 Outcome = Accepted | Rejected
 
 _encode = json.JSONEncoder(separators=(",", ":"), sort_keys=True, allow_nan=False, ensure_ascii=False).encode
@@ -31,7 +29,7 @@ It is removed from rejection texts, so that the caller sees the token that it se
 """
 
 
-class Verb(Generic[Arguments, Value]):
+class Verb[**Arguments, Value]:
     """A service that submits a single command on behalf of its `by` argument.
 
     Call it from a thread, or await `from_loop` on an event loop.
@@ -65,7 +63,7 @@ class Verb(Generic[Arguments, Value]):
         return read_each(outcomes, self._read)
 
 
-def verb(
+def verb[**Arguments, Value](
     answers: Callable[[Outcome], Value],
 ) -> Callable[[Callable[Arguments, AnyCommand]], Verb[Arguments, Value]]:
     """Return a decorator that turns a function which builds a command into a `Verb` that submits it.
@@ -99,7 +97,7 @@ def submit_async(
     return async_node_client().submit(commands, owner=by.owner, wait_s=wait_s)
 
 
-def submit_one(
+def submit_one[Value](
     command: AnyCommand, by: Caller, expected: type[Value], *, wait_s: float = 0.0
 ) -> tuple[Value, int]:
     """Submit one command and return its value and revision. Raises RejectedError."""
@@ -107,7 +105,7 @@ def submit_one(
     return accepted(outcome, expected)
 
 
-def accepted(outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
+def accepted[Value](outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
     """Return the value and revision of `outcome`. Raises RejectedError if it is a rejection."""
     if isinstance(outcome, Rejected):
         raise refusal(outcome)
@@ -115,7 +113,9 @@ def accepted(outcome: Outcome, expected: type[Value]) -> tuple[Value, int]:
     return outcome.value, outcome.revision
 
 
-def read_each(outcomes: Sequence[Outcome], read: Callable[[Outcome], Value]) -> list[Value | RejectedError]:
+def read_each[Value](
+    outcomes: Sequence[Outcome], read: Callable[[Outcome], Value]
+) -> list[Value | RejectedError]:
     """Return `read(outcome)` for each accepted outcome and a RejectedError for each other one, in order."""
     return [refusal(outcome) if isinstance(outcome, Rejected) else read(outcome) for outcome in outcomes]
 

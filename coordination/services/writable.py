@@ -5,7 +5,7 @@ turns at a task in an outage, and one with a time limit would use up all its att
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 
 from django.db import Error as DatabaseError
@@ -43,7 +43,7 @@ async def require_writable_async() -> None:
 
 
 @contextmanager
-def _checking() -> Iterator[Statement]:
+def _checking() -> Generator[Statement]:
     """Yield the check to run. After a statement has found the disk full, that is the costly one until it passes."""
     if not disk_was_full.is_set():
         yield _WRITE_NOTHING

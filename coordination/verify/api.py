@@ -91,10 +91,10 @@ class Api:
                 return _parse_answer(response.status, content, index)
         except aiohttp.ClientConnectorError as error:
             raise NotSent(str(error)) from error
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             return None
 
-    async def events(self, after: int, at: int) -> "aiohttp.ClientResponse":
+    async def events(self, after: int, at: int) -> aiohttp.ClientResponse:
         """Open the event stream after an index; the caller closes it. Raises ClientError and TimeoutError."""
         assert self._session is not None
         return await self._session.get(

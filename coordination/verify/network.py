@@ -218,8 +218,8 @@ class Proxies:
 
     def _accept(
         self, number: int
-    ) -> "Callable[[asyncio.StreamReader, asyncio.StreamWriter], asyncio.Future[None]]":
-        def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> "asyncio.Future[None]":
+    ) -> Callable[[asyncio.StreamReader, asyncio.StreamWriter], asyncio.Future[None]]:
+        def accepted(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> asyncio.Future[None]:
             task = asyncio.ensure_future(self._forward(number, reader, writer))
             self._pipes.add(task)
             task.add_done_callback(self._pipes.discard)

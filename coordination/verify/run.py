@@ -43,7 +43,7 @@ WATCH_TIMEOUT_S = 45.0
 SLACK_S = 0.0
 """How early a lease, lock or claim may end before that counts as a violation. See docs/verify.md."""
 
-ProgressCallback = Callable[[str], None]
+type ProgressCallback = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,7 +197,7 @@ def _since(begin_ns: int) -> str:
     return f"{(time.monotonic_ns() - begin_ns) / 1e9:6.1f} s"
 
 
-def _watch(load: Traffic, after: int) -> list["asyncio.Task[None]"]:
+def _watch(load: Traffic, after: int) -> list[asyncio.Task[None]]:
     return [
         asyncio.ensure_future(
             (watch_stream if number % 2 else watch_pages)(load, f"watcher-{number + 1}", after, number)
@@ -240,7 +240,7 @@ async def _settle(system: EphemeralSystem) -> list[str]:
 
 
 async def _drain_and_fetch(
-    load: Traffic, watching: Sequence["asyncio.Task[None]"], *, after: int
+    load: Traffic, watching: Sequence[asyncio.Task[None]], *, after: int
 ) -> tuple[Record, list[str]]:
     """Finish the remaining tasks and fetch the final tasks and events; return the record and any problems."""
     troubles: list[str] = []
@@ -387,7 +387,7 @@ async def on_running_system(url: str, key: str, options: Options, on_progress: P
 
 
 async def _run_and_drain(
-    load: Traffic, timer: "asyncio.Task[None]", watching: Sequence["asyncio.Task[None]"], *, after: int
+    load: Traffic, timer: asyncio.Task[None], watching: Sequence[asyncio.Task[None]], *, after: int
 ) -> tuple[float, Record, list[str]]:
     """Run the traffic until `timer` ends or is cancelled; return its duration and `_drain_and_fetch`'s results."""
     began_s = time.monotonic()

@@ -23,7 +23,7 @@ AFTER_FAULT_NS = NS_PER_S
 SLOT_NS = NS_PER_S // 10
 LOCK_CHANGES = ("lock_acquired", "lock_released", "lock_expired")
 
-_Offer = Callable[[int], str]
+type _Offer = Callable[[int], str]
 """Describes what a waiter could have at a revision. It returns "" if there is nothing, or if that is not known."""
 
 

@@ -1,7 +1,5 @@
 """The user admin, with actions to invite users, remove a lost second factor and lock out a stolen account."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection
 from typing import Any

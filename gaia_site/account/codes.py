@@ -5,8 +5,6 @@ database alone yields no codes. A recovery code is stored as a salted hash that 
 it still works after the key is changed.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import secrets

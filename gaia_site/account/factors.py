@@ -1,11 +1,9 @@
 """Services for passwords and second factors. Every change is logged and added to the user's admin history."""
 
-from __future__ import annotations
-
 import logging
 import math
 import secrets
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -43,7 +41,7 @@ def factor_of(user: User) -> SecondFactor | None:
 
 
 @contextmanager
-def held(user: User) -> Iterator[SecondFactor | None]:
+def held(user: User) -> Generator[SecondFactor | None]:
     """Lock the user's row in a transaction and yield their factor, so nobody else can use, change or create one."""
     with transaction.atomic():
         User.objects.select_for_update(no_key=True).filter(pk=user.pk).exists()
@@ -51,7 +49,7 @@ def held(user: User) -> Iterator[SecondFactor | None]:
 
 
 @contextmanager
-def still_signed_in(request: HttpRequest) -> Iterator[None]:
+def still_signed_in(request: HttpRequest) -> Generator[None]:
     """Lock the user like :func:`held`, and raise SessionInterrupted if the login has ended since the request began.
 
     Use it around changes that would outlast the login, such as a new password, factor or key. The password is

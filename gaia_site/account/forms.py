@@ -1,7 +1,5 @@
 """Forms for codes, re-authentication, new passwords and invitations."""
 
-from __future__ import annotations
-
 import math
 from typing import Any, ClassVar
 

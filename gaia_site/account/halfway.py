@@ -3,8 +3,6 @@
 The user is not logged in during it, so code that trusts a login need not know about it.
 """
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django.contrib.auth import login

@@ -5,8 +5,6 @@ code expires when either changes: once it is used, or when one of the two is loc
 fragment, which browsers do not send, so it stays out of server logs.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Django's database session backend (`SESSION_ENGINE`), changed to report a database outage as such."""
 
-from __future__ import annotations
-
 import threading
 from collections import OrderedDict
 from typing import Any

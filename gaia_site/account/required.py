@@ -4,8 +4,6 @@ The session records that a code was entered, so the check needs no query. That f
 removing a factor ends the user's logins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -13,13 +13,11 @@ unknown browsers ("strangers") may wait at a time, and they leave one core free.
 of those places.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import secrets
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from datetime import timedelta
 from ipaddress import IPv6Address, IPv6Network
@@ -123,7 +121,7 @@ def _slots_of(network: str) -> threading.Semaphore:
 
 
 @contextmanager
-def _holding_slot(slots: threading.Semaphore) -> Iterator[None]:
+def _holding_slot(slots: threading.Semaphore) -> Generator[None]:
     """Hold one of `slots`, or raise ValidationError if none is free."""
     if not slots.acquire(blocking=False):
         raise ValidationError(_("Too many people are signing in just now. Try again in a minute."))

@@ -1,7 +1,5 @@
 """The account pages' URLs, which exist even if the teacher dashboard is disabled."""
 
-from __future__ import annotations
-
 from django.urls import path
 
 from gaia_site.account import views

@@ -1,7 +1,5 @@
 """The code step of the sign-in, and the pages where users manage their second factor and password."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any
@@ -38,7 +36,7 @@ from gaia_site.account.sign_in import remember_browser
 OFFER = "offered_secret"
 OFFERED_FOR_S = 15 * 60
 
-View = Callable[[HttpRequest], HttpResponse]
+type View = Callable[[HttpRequest], HttpResponse]
 
 
 def private_page(view: View) -> View:

@@ -1,7 +1,5 @@
 """The summary at the top of the admin index: what needs an operator's attention in either half of GAIA."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """An admin change page that shows the list's actions as buttons. See `templates/admin/change_form.html`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """An admin site that validates input before any admin view sees it, including Django's and django-axes'."""
 
-from __future__ import annotations
-
 import functools
 import re
 from collections.abc import Callable
@@ -33,7 +31,7 @@ def can_hold(field: Field[Any, Any], text: str) -> bool:
     """Return whether `text` is a valid lookup value for `field`. Django's filters raise for an invalid one."""
     try:
         field.to_python(text)
-    except (ValidationError, ValueError):  # a composite key raises ValueError
+    except ValidationError, ValueError:  # a composite key raises ValueError
         return False
     return "\0" not in text
 

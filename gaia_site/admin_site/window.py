@@ -1,7 +1,5 @@
 """`Window`, the base of read-only admin lists that offer actions, and its helpers."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

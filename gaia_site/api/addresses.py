@@ -1,7 +1,5 @@
 """API URL patterns, which match with or without a trailing slash but appear only once in the schema."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.urls.converters import UUIDConverter

@@ -3,8 +3,6 @@
 A body is rejected by raising :class:`~gaia_site.problems.Problem`.
 """
 
-from __future__ import annotations
-
 import codecs
 import json
 import math
@@ -221,7 +219,7 @@ def unreadable(raw: bytes, error: Exception) -> Problem:
             _walk(json.loads(raw))
         except Problem as problem:
             return problem
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             pass
     return invalid(("body",), f"Not valid JSON: {error}.")
 

@@ -4,8 +4,6 @@ Each key lists its allowed origins. A preflight request has no credentials, so i
 some usable key lists. The actual request is then checked against its own key.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from itertools import chain

@@ -1,7 +1,5 @@
 """The OpenAPI document at /api/schema, and a reference page that needs no scripts or external resources."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cache

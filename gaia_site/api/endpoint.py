@@ -4,13 +4,11 @@ An endpoint declares its scopes and has one method per HTTP verb. The base class
 limits, Idempotency-Key, CORS and the common response headers.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import cache, cached_property, partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
@@ -29,9 +27,6 @@ from gaia_site.problems import Problem, invalid
 UNSAFE = frozenset({"POST", "PUT", "PATCH", "DELETE"})
 UNKNOWN_NAMED_MAX = 20
 """Maximum unknown fields reported per object. A body may have half a million, whose errors would take a gigabyte."""
-
-Class = TypeVar("Class", bound=type)
-Value = TypeVar("Value")
 
 
 class _Replay(Exception):
@@ -284,7 +279,7 @@ def _object(data: Any) -> Any:
     return data
 
 
-def cached_per_class(function: Callable[[Class], Value]) -> Callable[[Class], Value]:
+def cached_per_class[Class: type, Value](function: Callable[[Class], Value]) -> Callable[[Class], Value]:
     """Return `functools.cache(function)` with its own signature, as mypy rejects a class as a `Hashable` argument."""
     return cache(function)
 

@@ -1,7 +1,5 @@
 """Strict serializer fields and filters, which do not coerce types and say what is allowed in their errors."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

@@ -6,8 +6,6 @@ the API. Every other request is passed to Django with its body size checked on t
 spool a large body to disk before authenticating the sender.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import hashlib
@@ -61,10 +59,10 @@ _BODY_HEADERS = {
     "X-Content-Type-Options": "nosniff",
 }
 
-Scope = Mapping[str, Any]
-Receive = Callable[[], Awaitable[dict[str, Any]]]
-Send = Callable[[dict[str, Any]], Awaitable[None]]
-Application = Callable[[Scope, Receive, Send], Awaitable[None]]
+type Scope = Mapping[str, Any]
+type Receive = Callable[[], Awaitable[dict[str, Any]]]
+type Send = Callable[[dict[str, Any]], Awaitable[None]]
+type Application = Callable[[Scope, Receive, Send], Awaitable[None]]
 
 
 class HotRequest(msgspec.Struct, frozen=True):
@@ -118,7 +116,7 @@ class HotResponse(msgspec.Struct, frozen=True):
     headers: dict[str, str] = {}
 
 
-Handler = Callable[[HotRequest], Awaitable[HotResponse]]
+type Handler = Callable[[HotRequest], Awaitable[HotResponse]]
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,8 +14,6 @@ a second.
 If PostgreSQL is down when a request finishes, the process keeps the outcome in memory and stores it later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import logging
@@ -23,7 +21,7 @@ import re
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -331,7 +329,7 @@ class _Running:
         return begun
 
     @contextmanager
-    def settling(self, outcome: _Outcome) -> Iterator[None]:
+    def settling(self, outcome: _Outcome) -> Generator[None]:
         """Wrap the writing of `outcome`, and queue it for a retry if the database fails.
 
         Beyond UNWRITTEN_MAX queued outcomes, the oldest is dropped.
@@ -545,7 +543,7 @@ _TAKE_OVER = Statement(
 )
 """Takes over the records that are unchanged since they were read, and returns their positions in the input."""
 
-_Overdue = tuple[IdempotencyRecord, Attempt]
+type _Overdue = tuple[IdempotencyRecord, Attempt]
 
 
 def _take_over_parameters(overdue: list[_Overdue], now: datetime) -> list[tuple[object, ...]]:

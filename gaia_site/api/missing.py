@@ -1,7 +1,5 @@
 """The response for unknown API paths, which is the same whether or not DEBUG is on."""
 
-from __future__ import annotations
-
 from django.http import HttpRequest, HttpResponse
 from django.views.decorators.csrf import csrf_exempt
 

@@ -4,8 +4,6 @@ A cursor holds the sort key of a page's last row rather than an offset, so concu
 or repeated rows. Cursors are opaque to clients but not secret, and are validated like any other input.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import math

@@ -1,7 +1,5 @@
 """The API's JSON parser, JSON renderer and content negotiation."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import IO, Any
 

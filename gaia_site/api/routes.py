@@ -1,7 +1,5 @@
 """The registry of fast-path routes (see `gaia_site.api.hot`)."""
 
-from __future__ import annotations
-
 from coordination.api import hot as coordination
 from gaia_site.api.hot import Route
 from usability.api import hot as usability

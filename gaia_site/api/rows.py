@@ -1,7 +1,5 @@
 """Fast serialization of model rows for API responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import UTC
 from operator import attrgetter

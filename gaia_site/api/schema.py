@@ -4,8 +4,6 @@ The document is generated from the endpoints. This module holds what no single e
 the problem body, and the parameters and headers for lists, consistent reads and retries.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any

@@ -6,14 +6,12 @@ ends. If Redis is not configured or not responding, each process counts on its o
 limits but never blocks the API.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import threading
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import cache
@@ -135,7 +133,7 @@ class Block(msgspec.Struct, frozen=True):
     count: int
 
 
-_Request = tuple[str, Policy]
+type _Request = tuple[str, Policy]
 """A request to be counted: the name of its counter, and its policy."""
 
 _counters_lock = threading.Lock()  # views count in their threads, the fast path in the event loop
@@ -220,7 +218,7 @@ class StudentBudget:
 
 
 @contextmanager
-def turn_of(subject: str) -> Iterator[None]:
+def turn_of(subject: str) -> Generator[None]:
     """Serialize a student's requests within this process. Raises `overloaded` after `TURN_WAIT_S`.
 
     They would wait for each other in the database anyway, but holding a connection each, so ten would exhaust

@@ -1,7 +1,5 @@
 """The URLs under /api/: version 1, the schema and the reference page."""
 
-from __future__ import annotations
-
 from django.urls import include, path, re_path
 
 from gaia_site.api.docs import DocumentationView, SchemaView

@@ -1,7 +1,5 @@
 """Faster, equivalent adapters for two types that psycopg and Django convert with regular expressions."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import Any
 

@@ -6,8 +6,6 @@ call, since holding on to it would starve the pool. `RefreshAhead` refreshes cac
 batches concurrent calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -20,7 +18,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from inspect import iscoroutinefunction
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.db import connection, connections
@@ -35,8 +33,6 @@ HOLD_S = 0.5
 Releasing it and borrowing another, which needs a health check, costs more than a small query.
 """
 
-P = ParamSpec("P")
-R = TypeVar("R")
 
 _POOL = ThreadPoolExecutor(max_workers=THREADS, thread_name_prefix="gaia-database")
 _URGENT_POOL = ThreadPoolExecutor(max_workers=2, thread_name_prefix="gaia-ahead")
@@ -57,7 +53,7 @@ def release_connection() -> None:
         BEFORE_WAITING.get()()
 
 
-def run_and_release_connection(work: Callable[[], R]) -> R:
+def run_and_release_connection[R](work: Callable[[], R]) -> R:
     """Call `work` in an executor's thread, then release the thread's connection to the pool."""
     try:
         return work()
@@ -65,17 +61,17 @@ def run_and_release_connection(work: Callable[[], R]) -> R:
         connections.close_all()
 
 
-async def in_thread_of(pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
+async def in_thread_of[R](pool: ThreadPoolExecutor, work: Callable[[], R]) -> R:
     """Like :func:`in_database`, in a thread of `pool`."""
     return await asyncio.get_running_loop().run_in_executor(pool, run_and_release_connection, work)
 
 
-async def in_database(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def in_database[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Run `function` in one of a few shared threads that may use the ORM, and return its result."""
     return await in_thread_of(_POOL, lambda: function(*args, **kwargs))
 
 
-async def in_database_urgent(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def in_database_urgent[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Like :func:`in_database`, for short queries that many fast-path calls wait for.
 
     They use separate threads, so they are not delayed when all of a school's teachers open their pages at
@@ -84,7 +80,7 @@ async def in_database_urgent(function: Callable[P, R], *args: P.args, **kwargs: 
     return await in_thread_of(_URGENT_POOL, lambda: function(*args, **kwargs))
 
 
-async def in_database_slow(function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
+async def in_database_slow[**P, R](function: Callable[P, R], *args: P.args, **kwargs: P.kwargs) -> R:
     """Like :func:`in_database`, for writes that may be slow or wait for a lock and must not delay sockets."""
     return await in_thread_of(_SLOW_POOL, lambda: function(*args, **kwargs))
 
@@ -102,7 +98,7 @@ class RefreshAhead:
             WeakKeyDictionary()
         )
 
-    async def refresh_if_due(
+    async def refresh_if_due[R](
         self, key: Hashable, age_s: float, max_s: float, read: Callable[[], Coroutine[Any, Any, R]]
     ) -> R | None:
         """Refresh `key` if due. Return the result of `read` if the cached value was too old to use, else None.
@@ -134,7 +130,7 @@ class _HoldingThread:
         self._guard = threading.Lock()
         self._thread: threading.Thread | None = None
 
-    async def result_of(self, function: Callable[..., R], *args: object) -> R:
+    async def result_of[R](self, function: Callable[..., R], *args: object) -> R:
         """Run `function` in the thread, and return its result or raise its error. An error releases the connection."""
         loop = asyncio.get_running_loop()
         future: asyncio.Future[R] = loop.create_future()
@@ -200,11 +196,7 @@ def _settle_if_pending(future: asyncio.Future[Any], settle: Callable[[Any], None
         settle(value)
 
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
-
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """Group commit for the event loop: items submitted while one call of `function` runs form the next batch.
 
     `function` takes a list of items and returns one result per item, in order. If it raises for a batch, each
@@ -275,7 +267,7 @@ class Batcher(Generic[Item, Result]):
 
 
 @dataclass(slots=True)
-class _BatchQueue(Generic[Item, Result]):
+class _BatchQueue[Item, Result]:
     """One event loop's queued items, the task that processes them, and when its current batch began."""
 
     waiting: deque[tuple[Item, asyncio.Future[Result]]] = field(default_factory=deque)

@@ -1,7 +1,5 @@
 """The backend's `DatabaseWrapper`, in the module where Django looks for it."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -6,8 +6,6 @@ queries". Django has no public interface for it, so this relies on `Query.get_co
 `QuerySet._iterable_class`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextvars import ContextVar
 from functools import lru_cache, wraps

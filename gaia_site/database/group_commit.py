@@ -5,14 +5,12 @@ it to end, and the first of them then writes for the whole group, as in LevelDB'
 does not wait.
 """
 
-from __future__ import annotations
-
 import threading
-from collections.abc import Callable, Hashable, Iterator, Sequence, Sized
+from collections.abc import Callable, Generator, Hashable, Sequence, Sized
 from contextlib import contextmanager
 from copy import copy
 from dataclasses import dataclass, field
-from typing import Concatenate, Generic, TypeVar
+from typing import Concatenate
 from weakref import WeakValueDictionary
 
 from django.db import InterfaceError, OperationalError, connection, transaction
@@ -28,9 +26,6 @@ LOCK_WAIT_MS = 250
 PREVIOUS_GROUP_WAIT_S = 0.5
 """How long a group waits for the previous one before it starts writing concurrently."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
-
 
 class _Refused(Exception):
     """A group's transaction was rolled back because of some of its items."""
@@ -41,7 +36,7 @@ class _Blocked(Exception):
 
 
 @contextmanager
-def transaction_of(items: Sized) -> Iterator[None]:
+def transaction_of(items: Sized) -> Generator[None]:
     """Open the transaction in which the `write` function of a `GroupCommit` must store `items`.
 
     For several items, a rollback is reported as `_Blocked` or `_Refused`, so that the group can be split.
@@ -68,7 +63,7 @@ def transaction_of(items: Sized) -> Iterator[None]:
 
 
 @dataclass
-class _Group(Generic[Item, Result]):
+class _Group[Item, Result]:
     """Items that are written together. One left with neither result nor failure is written by its own thread."""
 
     common: tuple[Hashable, ...]
@@ -79,7 +74,7 @@ class _Group(Generic[Item, Result]):
     ended: threading.Event = field(default_factory=threading.Event)
 
 
-class GroupCommit(Generic[Item, Result]):
+class GroupCommit[Item, Result]:
     """A callable that batches concurrent items with equal extra arguments into one call of `write`.
 
     `write` takes a list of items and the extra arguments, stores the items inside `transaction_of`, and

@@ -1,6 +1,6 @@
 """Planner controls for the few statements for which PostgreSQL may choose a bad plan."""
 
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
@@ -10,7 +10,7 @@ _PREFERS_INDEX_SCANS = ContextVar("prefers_index_scans", default=False)
 
 
 @contextmanager
-def without_prepared_statements() -> Iterator[None]:
+def without_prepared_statements() -> Generator[None]:
     """Disable prepared statements on this thread's connection, so each statement is planned for its values."""
     connection.ensure_connection()
     raw = connection.connection
@@ -22,7 +22,7 @@ def without_prepared_statements() -> Iterator[None]:
 
 
 @contextmanager
-def prefer_index_scans() -> Iterator[None]:
+def prefer_index_scans() -> Generator[None]:
     """Open a transaction with sequential and bitmap scans disabled, so rows are read in index order if possible.
 
     Inside another such block, it sends no statement.

@@ -3,8 +3,6 @@
 It runs when pooled connections go silent, to tell a slow statement from a dead server or a lost connection.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import re

@@ -5,8 +5,6 @@ The connection is still borrowed from Django's pool, so the pool's limits and he
 "Asynchronous Command Processing" in PostgreSQL's manual.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time
@@ -39,7 +37,7 @@ _NAME = b"gaia_statement"
 # and chooses sequential scans, and for an array of known length it replans every time.
 _GIVEN = "WITH given AS (SELECT one FROM unnest(ARRAY(SELECT jsonb_array_elements({}::jsonb))) AS one) "
 
-Row = tuple[Any, ...]
+type Row = tuple[Any, ...]
 """A row of text columns. Unlike `tuple[str, ...]`, this type is accepted where the length is fixed."""
 
 

@@ -5,13 +5,11 @@ server, and TCP keepalives are answered by its host or a proxy. So a connection 
 `Prober` check the server.
 """
 
-from __future__ import annotations
-
 import logging
 import select
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 from typing import Any, ClassVar, Self
 
@@ -123,7 +121,7 @@ class WatchedConnection(_Watching, psycopg.Connection):
             raise
 
     @contextmanager
-    def closing_if_unusable(self) -> Iterator[None]:
+    def closing_if_unusable(self) -> Generator[None]:
         """Close the connection and report an outage for errors that only a new connection can get past.
 
         After a failover, a new connection may reach a writable server. After a migration, it prepares its

@@ -1,7 +1,5 @@
 """The demo's traffic, all through the public API: agents running tasks, and a simulated class."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 import time

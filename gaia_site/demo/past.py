@@ -4,8 +4,6 @@ The API rejects metrics this old, so they are imported directly and run through 
 simulated students ignore their teacher's interventions, so the comparison with no help should find no effect.
 """
 
-from __future__ import annotations
-
 import calendar
 import random
 from collections import defaultdict
@@ -48,7 +46,7 @@ RATING_SHARE = 0.5
 ARRIVES_AFTER_S = (15, 180)
 HELP = ("explained", "hinted")
 
-Shown = dict[UUID, tuple[datetime, datetime]]
+type Shown = dict[UUID, tuple[datetime, datetime]]
 """For each alert id, when it rose above the severity "info", and when it or the lesson ended."""
 
 

@@ -5,8 +5,6 @@ JSON on standard input, and the result goes to standard output. Each run is a ne
 uses only the standard library.
 """
 
-from __future__ import annotations
-
 import ast
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The demo's users, classes and API keys: created once, and reused at every later start."""
 
-from __future__ import annotations
-
 import secrets
 import shlex
 from dataclasses import dataclass

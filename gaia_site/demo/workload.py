@@ -1,7 +1,5 @@
 """The tasks that the demo enqueues, grouped into lessons of a few files of this checkout each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any

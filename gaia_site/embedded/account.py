@@ -8,8 +8,6 @@ in order, and never changes the permissions of a parent folder:
 3. An unprivileged uid, with the data and a copy of the binaries under /var/lib or /var/tmp.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd
@@ -101,7 +99,7 @@ def _namespace() -> Identity | None:
     enter = ("unshare", "--user", f"--map-user={inside}", f"--map-group={inside}")
     try:
         probe = subprocess.run([*enter, "true"], capture_output=True, timeout=10, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return None
     return Identity(prefix=enter) if probe.returncode == 0 else None
 
@@ -192,7 +190,7 @@ def _can_switch_to(uid: int) -> bool:
         probe = subprocess.run(
             ["true"], user=uid, group=uid, extra_groups=[], cwd="/", timeout=10, check=False
         )
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return False
     return probe.returncode == 0
 

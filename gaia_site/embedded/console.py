@@ -1,7 +1,5 @@
 """The output of long-running commands, such as the combined log of the processes that `up` starts."""
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

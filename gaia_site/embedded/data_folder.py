@@ -1,7 +1,5 @@
 """The data folder of an embedded system (`.gaia`): its lock, secrets, ports and process list."""
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os
@@ -93,7 +91,7 @@ class DataFolder:
         """Return the JSON object in the file `name`; empty if the file is missing or corrupt."""
         try:
             found = json.loads((self.path / name).read_bytes())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return {}
         return found if isinstance(found, dict) else {}
 

@@ -1,7 +1,5 @@
 """A start-up check that the external servers named by DATABASE_URL and REDIS_URL are usable."""
 
-from __future__ import annotations
-
 import psycopg
 import redis
 

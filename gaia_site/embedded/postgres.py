@@ -1,7 +1,5 @@
 """An embedded PostgreSQL: its data folder, command line, readiness check and orphan cleanup."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal
@@ -165,7 +163,7 @@ class Postgres:
         lock_file = self.data / "postmaster.pid"
         try:
             lines = lock_file.read_text().splitlines()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         if len(lines) < 3 or not lines[0].strip().lstrip("-").isdecimal():
             # Left by an interrupted start. PostgreSQL never starts while an empty lock file exists.
@@ -239,7 +237,7 @@ class Postgres:
     def _status(self) -> str:
         try:
             lines = (self.data / "postmaster.pid").read_text().splitlines()
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return ""
         return lines[7].strip() if len(lines) >= 8 else ""
 

@@ -1,7 +1,5 @@
 """Starting child processes that die with their parent, and identifying any that survived. Linux only."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal
@@ -79,7 +77,7 @@ def start_id(pid: int) -> str | None:
     """
     try:
         after_name = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     state, start_ticks = after_name[0], after_name[19]
     if state in "ZX":

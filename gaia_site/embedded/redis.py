@@ -1,7 +1,5 @@
 """An embedded Redis: its configuration, command line, readiness check and orphan cleanup."""
 
-from __future__ import annotations
-
 import os
 import signal
 from dataclasses import dataclass
@@ -83,7 +81,7 @@ class RedisServer:
         """Stop a server that an earlier run left on this data, and return its pid. Requires the lock."""
         try:
             pid = int(self._pid_file.read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return None
         program = processes.executable(pid)
         is_ours = (

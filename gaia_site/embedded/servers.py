@@ -1,7 +1,5 @@
 """Both embedded servers, started and stopped together without a supervisor, for tests and short runs."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ It is a single-threaded loop in which `step` waits for output, a signal or a tim
 children are started from that thread, because their parent-death signal is tied to it.
 """
 
-from __future__ import annotations
-
 import os
 import selectors
 import signal

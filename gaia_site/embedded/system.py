@@ -1,7 +1,5 @@
 """The whole system on one machine, as `manage.py up` runs it: its parts, and their start and stop order."""
 
-from __future__ import annotations
-
 import errno
 import os
 import signal

@@ -1,7 +1,5 @@
 """Authentication by a key or else by a browser login, for DRF views and long-lived connections."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rest_framework import authentication

@@ -1,7 +1,5 @@
 """The form of keys and session tokens, and of the Authorization headers that carry them."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import re

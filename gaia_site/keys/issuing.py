@@ -1,7 +1,5 @@
 """Issuing and revoking API keys."""
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """The principal of a user who has signed in with a browser."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Any
 

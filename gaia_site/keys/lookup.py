@@ -7,8 +7,6 @@ everywhere within a second. While the database is down, the cached state stays v
 while nobody uses them, so that an outage does not bring them back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hmac
 import math

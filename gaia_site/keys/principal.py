@@ -1,7 +1,5 @@
 """The authenticated caller of a request, whichever credential it presented."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from django.contrib.auth.models import AbstractBaseUser

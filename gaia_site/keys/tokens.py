@@ -1,7 +1,5 @@
 """Session tokens: signed, short-lived credentials for one student's browser in one app."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

@@ -1,7 +1,5 @@
 """Noticing that a key has ended while a request or connection that it opened is still waiting."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 from contextvars import Context
@@ -15,7 +13,7 @@ from gaia_site.database.background import in_database_urgent
 from gaia_site.models import ApiKey
 
 WATCH_EVERY_S = 0.5
-_Ends = dict[asyncio.Future[None], str]
+type _Ends = dict[asyncio.Future[None], str]
 """Maps each future returned by `end_of_key` to the id of its key."""
 _watches: dict[asyncio.AbstractEventLoop, tuple[asyncio.Task[None], _Ends]] = {}
 

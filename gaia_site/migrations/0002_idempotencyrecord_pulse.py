@@ -1,7 +1,5 @@
 """Add `pulse`, a counter that a running request increments to show that it is still alive."""
 
-from __future__ import annotations
-
 from typing import ClassVar
 
 from django.db import migrations, models

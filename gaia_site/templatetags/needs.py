@@ -1,7 +1,5 @@
 """The `{% needs_now %}` tag, which shows what needs an operator's attention."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import template

@@ -1,7 +1,5 @@
 """Filters that render OpenAPI descriptions as HTML, joining wrapped lines and setting `names` as code."""
 
-from __future__ import annotations
-
 import re
 
 from django import template

@@ -4,8 +4,6 @@ Spans contain only numbers and names from our code (a route, a table, a command)
 caller's text, or an exception's message, which might quote it.
 """
 
-from __future__ import annotations
-
 from gaia_site.api.hot import Application
 from gaia_site.env import SettingError
 

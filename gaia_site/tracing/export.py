@@ -1,7 +1,5 @@
 """Span export, batched by a thread of the SDK, which reads the standard OTEL_* variables itself."""
 
-from __future__ import annotations
-
 import atexit
 import threading
 
@@ -32,7 +30,7 @@ def start() -> Tracer:
 def _shut_down_at_exit(provider: TracerProvider) -> None:
     """Shut the provider down at exit, in a daemon thread that can be abandoned.
 
-    The thread starts now, because Python 3.12 cannot start one during shutdown.
+    The thread starts now, because Python cannot start one during shutdown.
     """
     ending = threading.Event()
 

@@ -4,8 +4,6 @@ OpenTelemetry's ASGI middleware is not used, because it records the full URL, th
 messages.
 """
 
-from __future__ import annotations
-
 import re
 from contextvars import ContextVar
 from http import HTTPMethod

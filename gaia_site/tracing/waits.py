@@ -4,12 +4,10 @@ They are patched in from outside, like OpenTelemetry's own instrumentation, so t
 changes. Work that several requests share gets a span in each, lasting as long as that request waited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -36,7 +34,7 @@ def instrument() -> None:
 
 
 @contextmanager
-def _child(name: str) -> Iterator[Span]:
+def _child(name: str) -> Generator[Span]:
     span, failure = begin_child(name) or INVALID_SPAN, None
     try:
         yield span

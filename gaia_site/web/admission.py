@@ -6,8 +6,6 @@ even a heartbeat is read. So only a few requests run at a time, each holding a *
 and flows are as in Kubernetes' API Priority and Fairness (KEP-1040).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, defaultdict
 from collections.abc import Hashable

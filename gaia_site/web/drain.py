@@ -6,8 +6,6 @@ event `ending`, then waits until no request has been open for a moment, and only
 request's scope, so that long polls and streams can finish early.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

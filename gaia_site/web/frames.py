@@ -1,7 +1,5 @@
 """The WebSocket side of the web server: daphne's protocol, and the adapter that runs it on an asyncio connection."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 import time

@@ -4,8 +4,6 @@ Django's own handler starts a thread per request and switches to it and back for
 which costs more than most views. This one hands each request to a pooled thread once, as under WSGI.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The HTTP side of the web server: uvicorn's protocol, with limits on what a client may send or leave unread."""
 
-from __future__ import annotations
-
 import asyncio
 import weakref
 from typing import Any

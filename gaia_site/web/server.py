@@ -5,8 +5,6 @@ C. WebSockets are still handled by daphne, through an adapter from asyncio to Tw
 the same ASGI application, which also runs under plain `daphne gaia_site.asgi:application`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from email.utils import formatdate

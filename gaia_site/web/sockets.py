@@ -1,7 +1,5 @@
 """The base of all WebSocket consumers: authentication, resume cursors, sending and close codes."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from urllib.parse import parse_qs

@@ -1,7 +1,5 @@
 """Fixtures for the account tests: Ada, a superuser, and her authenticator app."""
 
-from __future__ import annotations
-
 import dataclasses
 
 import pytest

@@ -3,8 +3,6 @@
 Its codes come from a different TOTP library than the site's.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 import time

@@ -1,7 +1,5 @@
 """Fixtures for the `gaia-agent` tests: a stub API server, and the client run as a subprocess."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.agent.server import Agent, Server

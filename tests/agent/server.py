@@ -1,7 +1,5 @@
 """A scriptable HTTP stub of the API calls that an agent makes, and a runner for `gaia-agent`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal
@@ -20,7 +18,7 @@ import coordination
 
 CLIENT = Path(coordination.__file__).parent / "agent" / "gaia_agent.py"
 
-Reply = tuple[int, dict[str, str], Any]
+type Reply = tuple[int, dict[str, str], Any]
 GRANTED = {
     "session_name": "ann",
     "status": "idle",

@@ -1,7 +1,5 @@
 """The single calls of `gaia-agent`: retries, idempotency, remembered tokens, output and exit statuses."""
 
-from __future__ import annotations
-
 import ast
 import base64
 import json

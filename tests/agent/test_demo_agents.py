@@ -1,7 +1,5 @@
 """The start of the demo's agents, against a real web process, node and database."""
 
-from __future__ import annotations
-
 import pytest
 
 from gaia_site.demo import load

@@ -1,7 +1,5 @@
 """`gaia-agent` end to end, against a real web process, node and database."""
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

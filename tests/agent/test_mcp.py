@@ -1,7 +1,5 @@
 """GAIA's MCP tools, called with the protocol's own client over HTTP and through `gaia-agent mcp`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

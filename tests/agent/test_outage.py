@@ -1,7 +1,5 @@
 """What `gaia-agent` and its MCP bridge can do while web cannot reach PostgreSQL."""
 
-from __future__ import annotations
-
 import uuid
 from contextlib import closing, suppress
 

@@ -1,7 +1,5 @@
 """The worker loop and lock commands of `gaia-agent`, against a scripted stub server."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -1,7 +1,5 @@
 """Fixtures for the API tests: users, keys, an in-process JSON client and the live site."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from collections.abc import Callable, Iterator

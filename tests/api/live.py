@@ -1,7 +1,5 @@
 """A real web process, backed by a real node, PostgreSQL and Redis, and an HTTP client for it."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

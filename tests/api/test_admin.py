@@ -1,7 +1,5 @@
 """The admin pages for coordination and API keys: lists, detail pages, confirmations and actions."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from datetime import UTC, datetime, timedelta

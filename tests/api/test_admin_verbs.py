@@ -1,7 +1,5 @@
 """Admin actions on sessions, tasks, locks, lessons and the cluster, checked against a real node."""
 
-from __future__ import annotations
-
 import html
 import re
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Database access from the event loop (`gaia_site.database.background`): batched calls, cached reads, outages."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Invalid API requests: each gets a precise error and has no partial effect."""
 
-from __future__ import annotations
-
 import gzip
 import json
 

@@ -1,7 +1,5 @@
 """A claim's `request_id`: a retry gets the same tasks from the replicated log, with nothing stored in PostgreSQL."""
 
-from __future__ import annotations
-
 import os
 import signal
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Content-Type parameters, which the web process passes to the xAPI store but hides from Django."""
 
-from __future__ import annotations
-
 import json
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """The contract of each coordination endpoint, over real HTTP."""
 
-from __future__ import annotations
-
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime

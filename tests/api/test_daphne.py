@@ -1,7 +1,5 @@
 """A smoke test that plain `daphne gaia_site.asgi:application` also serves the whole site."""
 
-from __future__ import annotations
-
 import asyncio
 
 import aiohttp

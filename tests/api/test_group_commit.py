@@ -1,7 +1,5 @@
 """`GroupCommit`, which batches writes from concurrent threads without one bad item failing the others."""
 
-from __future__ import annotations
-
 import threading
 
 import pytest

@@ -1,7 +1,5 @@
 """Django's request handler: the threads and connections a request holds, and no state leaking to the next."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable

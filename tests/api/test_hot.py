@@ -1,7 +1,5 @@
 """The hot routes, which bypass Django: they must give the same guarantees as ordinary views."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Equivalence of the hot route, which serves small requests, and the Django view, which serves large ones."""
 
-from __future__ import annotations
-
 import json
 import re
 import uuid

@@ -1,7 +1,5 @@
 """`Idempotency-Key`: a repeated request gets the first response, even concurrently or after a restart."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import json

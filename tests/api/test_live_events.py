@@ -1,7 +1,5 @@
 """The coordination event WebSocket and stream: access control, and resuming from a cursor without gaps."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

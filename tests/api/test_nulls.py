@@ -1,7 +1,5 @@
 """JSON null for an optional field, which Go sends for a nil slice or map, and Python for None."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

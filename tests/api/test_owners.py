@@ -3,8 +3,6 @@
 Knowing the tokens is not enough, because they are not secret.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """The OpenAPI document: it is valid, complete and matches the site's real responses."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from dataclasses import replace

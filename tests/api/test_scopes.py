@@ -1,7 +1,5 @@
 """The authorization matrix: every role against every coordination endpoint and method."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

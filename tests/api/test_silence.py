@@ -1,7 +1,5 @@
 """An unresponsive PostgreSQL: a statement is awaited only while the server is still working on it."""
 
-from __future__ import annotations
-
 import errno
 import select
 import signal

@@ -1,7 +1,5 @@
 """SQL statements run from the event loop on pooled connections: results, cancellation and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

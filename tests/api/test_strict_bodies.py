@@ -1,7 +1,5 @@
 """The fast path for validating request bodies, which must agree with Django REST framework's own."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

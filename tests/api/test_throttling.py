@@ -1,7 +1,5 @@
 """Rate limits: exact in one process, shared through Redis, and counted locally while Redis is down."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

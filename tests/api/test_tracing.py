@@ -1,7 +1,5 @@
 """The traces that a real web process exports to a collector: their spans, and what they must not contain."""
 
-from __future__ import annotations
-
 import json
 import socket
 import subprocess

@@ -3,14 +3,12 @@
 The system is started by `manage.py up`, with the demo's data but without its simulated traffic.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import shutil
 import signal
 import uuid
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -83,7 +81,7 @@ class Demo:
         return f"/classes/{self.classroom_id}/"
 
     @contextmanager
-    def with_new_class(self) -> Iterator[Demo]:
+    def with_new_class(self) -> Generator[Demo]:
         """Yield a copy of the demo class, with the same teacher, names and seats but no activity.
 
         A shared class would leak state between tests: cards stay as they were left, and a student who asked

@@ -1,7 +1,5 @@
 """A sample education app that loads the SDK from another origin, and queries for what it stored."""
 
-from __future__ import annotations
-
 import http.server
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """The portal's pages pass axe-core (WCAG 2.2 AA) in light and dark mode and both tablet orientations."""
 
-from __future__ import annotations
-
 import pytest
 from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import Browser, Page

@@ -1,7 +1,5 @@
 """The admin and the API documentation in a real browser: accessibility, layout and operator actions."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Iterator

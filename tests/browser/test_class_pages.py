@@ -1,7 +1,5 @@
 """Trends, settings, back-tests and profiles in a real browser: accessibility, keyboard, live updates."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta

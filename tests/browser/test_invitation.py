@@ -1,7 +1,5 @@
 """The invitation flow from the admin to a teacher's first sign-in, with axe-core checks on each page."""
 
-from __future__ import annotations
-
 import psycopg
 from playwright.sync_api import BrowserContext, expect
 

@@ -1,7 +1,5 @@
 """Alignment and spacing of the portal's pages on a tablet, in both orientations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import combinations
 

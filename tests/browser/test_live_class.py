@@ -1,7 +1,5 @@
 """The live class page in a real browser: alerts appear without a reload, and co-teachers see each tap."""
 
-from __future__ import annotations
-
 import re
 import time
 import uuid

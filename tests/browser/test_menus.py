@@ -1,7 +1,5 @@
 """The portal's menus: visible when opened, and closed by Escape, a tap outside or another menu."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

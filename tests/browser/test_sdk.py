@@ -1,7 +1,5 @@
 """The browser SDK gaia.js in Chromium, on cross-origin pages with a strict CSP, against the real system."""
 
-from __future__ import annotations
-
 import gzip
 import hashlib
 import itertools
@@ -431,7 +429,7 @@ def test_opt_out_disables_tracking_but_still_allows_help_requests(
 
 # ---------------------------------------------------------------- clicks
 
-Act = Callable[[Page], object]
+type Act = Callable[[Page], object]
 
 
 def clicks(selector: str, times: int, delay_ms: int = 60) -> Act:

@@ -1,7 +1,5 @@
 """Privacy of gaia.js: a student's name and typed, pasted or dropped text reach no request, store or log."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Setting up a second factor and signing in with it in a browser, with axe-core checks on each page."""
 
-from __future__ import annotations
-
 import psycopg
 from playwright.sync_api import BrowserContext, Page, expect
 

@@ -1,7 +1,5 @@
 """Tablet and Safari behaviour, emulated in Chromium: sleep, touch, cached pages and old browsers."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

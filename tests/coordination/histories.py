@@ -53,7 +53,7 @@ LESSONS = [str(uuid.UUID(int=2000 + n)) for n in range(3)]
 NAMES = ["ann", "ben", "cay"]
 KEYS = ["k1", "k2"]
 STEP_MS = [0, 900, 5_000, 16_000, 31_000]
-Step = tuple[int, int, int]
+type Step = tuple[int, int, int]
 
 
 class History:

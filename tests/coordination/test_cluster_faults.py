@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.timeout(240)
 
 
 @contextmanager
-def migrated_servers() -> Iterator[Servers]:
+def migrated_servers() -> Generator[Servers]:
     """Run a private, migrated PostgreSQL that tests may stop."""
     with server_folder("gaia-f-") as folder:
         found = servers_in(folder, overrides={"max_connections": "60"})
@@ -105,12 +105,12 @@ class Worker:
     failures: list[BaseException] = field(default_factory=list)
     _thread: threading.Thread | None = None
 
-    def start(self) -> "Worker":
+    def start(self) -> Worker:
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
         return self
 
-    def join(self) -> "Worker":
+    def join(self) -> Worker:
         assert self._thread is not None
         self._thread.join(120)
         assert not self._thread.is_alive()

@@ -1,7 +1,5 @@
 """A node on a real full file system: what callers, probes and readers see, and how it recovers."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -4,7 +4,7 @@ import asyncio
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
@@ -62,7 +62,7 @@ def cluster() -> Iterator[Cluster]:
 
 
 @contextmanager
-def hanging(node: NodeProcess) -> Iterator[None]:
+def hanging(node: NodeProcess) -> Generator[None]:
     node.signal(signal.SIGSTOP)
     try:
         yield
@@ -71,7 +71,7 @@ def hanging(node: NodeProcess) -> Iterator[None]:
 
 
 @contextmanager
-def disk_hanging(node: NodeProcess) -> Iterator[None]:
+def disk_hanging(node: NodeProcess) -> Generator[None]:
     marker = Path(node.environment["CLUSTER_DATA_DIR"] + ".blocked")
     marker.touch()
     try:
@@ -94,7 +94,7 @@ def wish() -> LockAcquire:
 
 
 @asynccontextmanager
-async def async_client_of(urls: list[str]) -> AsyncIterator[AsyncNodeClient]:
+async def async_client_of(urls: list[str]) -> AsyncGenerator[AsyncNodeClient]:
     client = AsyncNodeClient(urls, settings.GAIA.cluster_secret)
     try:
         yield client

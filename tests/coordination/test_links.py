@@ -1,9 +1,7 @@
 """Keep-alive connections to a node: when they are reused or closed, and when an outcome is unknown."""
 
-from __future__ import annotations
-
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
 
 import pytest
@@ -35,7 +33,7 @@ class Node:
                 self.requests.append(head + await reader.readexactly(length))
                 self.asked.set()
                 await self._say(writer)
-        except (asyncio.IncompleteReadError, ConnectionError):
+        except asyncio.IncompleteReadError, ConnectionError:
             pass
         finally:
             self.ended.set()
@@ -43,7 +41,7 @@ class Node:
 
 
 @asynccontextmanager
-async def node(say: Callable[[Writer], Awaitable[None]]) -> AsyncIterator[tuple[Node, str, Links]]:
+async def node(say: Callable[[Writer], Awaitable[None]]) -> AsyncGenerator[tuple[Node, str, Links]]:
     """Yield a fake node, its URL and a connection pool."""
     one, links = Node(say), Links()
     server = await asyncio.start_server(one.serve, "127.0.0.1", 0)

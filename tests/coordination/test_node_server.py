@@ -50,7 +50,7 @@ class Client:
     def __init__(self, port: int) -> None:
         self.port = port
 
-    async def open(self) -> "Client":
+    async def open(self) -> Client:
         self.reader, self.writer = await asyncio.open_connection("127.0.0.1", self.port)
         return self
 

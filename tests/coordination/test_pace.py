@@ -1,7 +1,5 @@
 """Pacing of the projection: immediate writes when idle, larger batches under load, and bounded pauses."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -60,7 +60,7 @@ class OneThread:
         return [len(codec.decode_batch(payload).commands) for payload in self.payloads]
 
 
-async def settled(member: OneThread, *waiting: "asyncio.Future[Any]") -> list[Any]:
+async def settled(member: OneThread, *waiting: asyncio.Future[Any]) -> list[Any]:
     for _ in range(200):
         await asyncio.sleep(0.002)
         member.answer_all()

@@ -17,7 +17,7 @@ async def test_reconnecting_to_an_unavailable_broker_leaks_no_queues(monkeypatch
 
 @pytest.mark.parametrize("turns", range(4))
 async def test_listener_cancelled_just_as_a_hint_arrives_still_ends(monkeypatch, turns):
-    """Python 3.11's `wait_for` drops that cancellation, so an event stream would run for an hour without a client."""
+    """If that cancellation were lost, an event stream would run for an hour without a client."""
     watches = asyncio.Queue()
     monkeypatch.setattr(push, "_watch", watches.put)
     monkeypatch.setattr(push, "_watches", {})

@@ -29,7 +29,7 @@ class Pupil:
 
     def does(
         self, at_s: float, metric_type: str, value: float = 1.0, *, delay_s: float = 0.0, **metadata: Any
-    ) -> "Pupil":
+    ) -> Pupil:
         at_ms = START_MS + round(at_s * 1000)
         self.observations.append(
             from_metric(
@@ -46,7 +46,7 @@ class Pupil:
         )
         return self
 
-    def answers(self, marks: str, *, from_s: float = 10.0, every_s: float = 10.0, **metadata: Any) -> "Pupil":
+    def answers(self, marks: str, *, from_s: float = 10.0, every_s: float = 10.0, **metadata: Any) -> Pupil:
         """Add one answer per character of `marks`: "+" is right and "-" is wrong."""
         for index, mark in enumerate(marks):
             self.does(from_s + index * every_s, "answer", 1.0 if mark == "+" else 0.0, **metadata)

@@ -1,7 +1,5 @@
 """The fast database adapters for timestamps and JSON arrays, which must give the same values as Django's."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 

@@ -1,7 +1,5 @@
 """Architecture rules: the imports allowed between layers, pure packages, and who may write rows."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import sys

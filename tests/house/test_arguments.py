@@ -3,8 +3,6 @@
 An empty option typically comes from an unset variable in a script.
 """
 
-from __future__ import annotations
-
 import pytest
 from django.core.management import CommandError, get_commands, load_command_class
 

@@ -1,7 +1,5 @@
 """A check that every benchmark still imports. They are run only by hand, so breakage would go unnoticed."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

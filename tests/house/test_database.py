@@ -1,7 +1,5 @@
 """How soon a process notices that PostgreSQL has gone, and that it is back."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any

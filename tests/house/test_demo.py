@@ -1,7 +1,5 @@
 """The demo: its users and keys, the tasks its agents run and its simulated class traffic."""
 
-from __future__ import annotations
-
 import dataclasses
 import hashlib
 import itertools

@@ -1,7 +1,5 @@
 """The demo's generated history: it fills the trends once and does not affect today's lesson."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 
 import pytest

@@ -1,7 +1,5 @@
 """The files in deploy/ match the code: their settings load, and their commands and metrics exist."""
 
-from __future__ import annotations
-
 import importlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The README and docs/: commands work when pasted in order, links resolve, and settings are documented."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Graceful shutdown of the web process: requests in progress are completed before it exits."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import os

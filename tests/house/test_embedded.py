@@ -1,7 +1,5 @@
 """The embedded PostgreSQL and Redis: awkward paths, different accounts and recovery from unclean exits."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """Settings from the environment: every variable, its default and the error message for an invalid value."""
 
-from __future__ import annotations
-
 import json
 import os
 import stat

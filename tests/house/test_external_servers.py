@@ -1,12 +1,10 @@
 """External PostgreSQL and Redis servers with unusual settings, standbys and restricted permissions."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import socket
 import traceback
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -34,7 +32,7 @@ pytestmark = pytest.mark.django_db
 
 
 @contextmanager
-def database_with(**options: Any) -> Iterator[Any]:
+def database_with(**options: Any) -> Generator[Any]:
     """Yield a Django connection to the test database, with its own pool and these extra options."""
     described = connection.settings_dict | {"OPTIONS": connection.settings_dict["OPTIONS"] | options}
     own = ConnectionHandler({"default": {}, "own": described})["own"]

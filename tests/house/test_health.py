@@ -1,7 +1,5 @@
 """Health and readiness probes, Prometheus metrics and the logging of failures."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import logging

@@ -1,7 +1,5 @@
 """`.ci/venv`, which every `make` runs first: supported Python versions and interrupted installs."""
 
-from __future__ import annotations
-
 import platform
 import re
 import shutil

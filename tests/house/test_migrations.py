@@ -1,7 +1,5 @@
 """The migrations match the models, and recover from an interruption."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

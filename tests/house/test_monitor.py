@@ -1,7 +1,5 @@
 """A process's private monitoring port: its metrics, and a probe that fails while a loop hangs."""
 
-from __future__ import annotations
-
 import socket
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The proxy with which tests simulate a database outage."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

@@ -1,7 +1,5 @@
 """The supervisor, with small shell commands as children: merged log, restart backoff, orderly shutdown."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """`manage.py up` end to end: first start, kills, restarts, shutdown and several systems side by side."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import os

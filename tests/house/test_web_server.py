@@ -1,7 +1,5 @@
 """The web server's handling of slow, oversized and misbehaving HTTP and WebSocket clients."""
 
-from __future__ import annotations
-
 import http.client
 import os
 import resource
@@ -188,7 +186,7 @@ def exchange(port: int, *parts: bytes, pause_s: float = 0.0) -> bytes:
             for part in parts:
                 client.sendall(part)
                 time.sleep(pause_s)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             pass  # the server closed the connection; its response is read below
         answer = b""
         try:

@@ -3,8 +3,6 @@
 Modules that need Django are imported inside the fixtures, after Django has been set up.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import AsyncIterator, Iterator
 from types import SimpleNamespace

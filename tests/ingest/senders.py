@@ -1,7 +1,5 @@
 """Builders of principals, metrics and requests for the ingest tests, and a reader of the stored rows."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 from collections.abc import Collection

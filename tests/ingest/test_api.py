@@ -1,7 +1,5 @@
 """The usability endpoints that Django serves: authorization, responses and stored effects."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import re

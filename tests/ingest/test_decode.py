@@ -1,7 +1,5 @@
 """Decoding and validation of metric batches: formats, per-item errors, timestamps and hostile bodies."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """The COPY encoder looks up classes for exactly the students that `unplaced` lists, even with a full cache."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 from hypothesis import given

@@ -1,12 +1,10 @@
 """Group commit on a real database: durable before acknowledged, each batch once, bounded bytes and time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime as dt
 import time
-from collections.abc import AsyncIterator, Awaitable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Generator, Iterator
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -62,7 +60,7 @@ def batch(*values: float, student_id: str = "ada", key: str | None = None, body:
 
 
 @contextlib.contextmanager
-def locked_table() -> Iterator[None]:
+def locked_table() -> Generator[None]:
     """Lock the metrics table from another connection, so that nothing can be stored meanwhile."""
     with psycopg.connect(_conninfo()) as holder:
         holder.execute("LOCK TABLE usability_metrics IN ACCESS EXCLUSIVE MODE")

@@ -1,7 +1,5 @@
 """Metric ingest as education apps see it, over HTTP against a real web process."""
 
-from __future__ import annotations
-
 import gzip
 import json
 from collections.abc import Iterator

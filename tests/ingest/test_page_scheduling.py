@@ -1,7 +1,5 @@
 """Scheduling of batches from students' pages: which ones are delayed, and that help requests are not."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 from dataclasses import replace

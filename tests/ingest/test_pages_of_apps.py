@@ -1,7 +1,5 @@
 """What an app's web page may do with a session token or a write-only key, over real HTTP."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Ingest under traffic with two web processes, while the database freezes or processes are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -5,8 +5,6 @@ an id is kept nowhere, and a value that is shaped like one is kept only where th
 `feedback_text` and the xAPI record store are meant to hold text, and are tested separately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import hashlib
@@ -75,7 +73,7 @@ HEADERS = (
 )
 RATING = {"student_id": "stu-0001", "app_name": "maths", "session_id": "sitting-1", "rating": 4}
 TOKEN = {"student_id": "stu-0001", "app_name": "maths"}
-Place = Callable[[str], Call]
+type Place = Callable[[str], Call]
 
 
 def caliper(**fields: Any) -> Call:

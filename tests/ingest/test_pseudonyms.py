@@ -1,7 +1,5 @@
 """Every entry point refuses pseudonyms that are unsafe in a URL: `7b/../ada` would lead to Ada's page."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

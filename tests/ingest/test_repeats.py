@@ -1,7 +1,5 @@
 """A repeated batch gets its first answer, even if the rules would now judge it differently."""
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 from typing import Any

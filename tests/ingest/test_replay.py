@@ -1,7 +1,5 @@
 """Replaying and importing recorded data: the rows, their timing, repeated runs and what detection finds."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime as dt

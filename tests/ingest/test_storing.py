@@ -1,7 +1,5 @@
 """`Ingest` on a real database: stored rows, duplicate batches, idempotency keys, help requests, rosters."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import math

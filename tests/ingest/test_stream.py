@@ -1,7 +1,5 @@
 """The Redis stream that feeds detection: it carries the same rows as the table, and gaps are detectable."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import ssl

@@ -1,7 +1,5 @@
 """The ten-second quota of a student's token, which allows all that gaia.js sends but stops a flood."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import time

@@ -1,7 +1,5 @@
 """The usability tables: daily partitions, hypertables, constraints, SQL views and the cost of lookups."""
 
-from __future__ import annotations
-
 import datetime as dt
 import importlib
 import re

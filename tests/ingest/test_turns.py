@@ -1,7 +1,5 @@
 """`TurnQueue`, which lets the event loop run other work between the pieces of a long job."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

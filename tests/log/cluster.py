@@ -47,7 +47,7 @@ class NodeProcess:
             try:
                 self._process.stdin.write(json.dumps({"id": self._count, **request}) + "\n")
                 self._process.stdin.flush()
-            except (BrokenPipeError, ValueError):
+            except BrokenPipeError, ValueError:
                 pass
             return self._count
 

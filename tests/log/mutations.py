@@ -19,7 +19,7 @@ from coordination.machine.rules import locks, tasks
 from coordination.machine.state import State
 from tests.log.world import SimFile
 
-Mutation = Callable[[pytest.MonkeyPatch], None]
+type Mutation = Callable[[pytest.MonkeyPatch], None]
 
 
 def skip_sync(patch: pytest.MonkeyPatch) -> None:

@@ -1,11 +1,9 @@
 """Small real file systems for tests of a full disk, and of one whose writes fail."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess
-from collections.abc import Iterator
+from collections.abc import Generator
 from pathlib import Path
 
 import pytest
@@ -34,7 +32,7 @@ class SmallDisk:
 
 
 @contextlib.contextmanager
-def small_disk(path: Path, mebibytes: int = 12) -> Iterator[SmallDisk]:
+def small_disk(path: Path, mebibytes: int = 12) -> Generator[SmallDisk]:
     """Mount a tmpfs at `path`, or skip the test if mounting is not possible."""
     path.mkdir(parents=True, exist_ok=True)
     mount = ["mount", "-t", "tmpfs", "-o", f"size={mebibytes}m,mode=0700", "tmpfs", str(path)]
@@ -53,7 +51,7 @@ def small_disk(path: Path, mebibytes: int = 12) -> Iterator[SmallDisk]:
 
 
 @contextlib.contextmanager
-def thin_volume(path: Path, pool: SmallDisk) -> Iterator[None]:
+def thin_volume(path: Path, pool: SmallDisk) -> Generator[None]:
     """Mount an ext4 at `path` whose blocks come from `pool`, or skip the test if that is not possible.
 
     While the pool is full, a write to new blocks succeeds and only its sync fails, as on a failing disk.

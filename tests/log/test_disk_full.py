@@ -1,7 +1,5 @@
 """A full disk: the member steps down, refuses writes with a reason, stays readable and recovers by itself."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import closing

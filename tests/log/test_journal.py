@@ -16,7 +16,7 @@ from coordination.log.journal import Journal, JournalDamaged, read_batches
 from tests.log.small_disk import small_disk, thin_volume
 from tests.log.world import PowerLost, SimDisk, SimFile
 
-State = tuple[list[tuple[bytes, int, int]], int, str | None]
+type State = tuple[list[tuple[bytes, int, int]], int, str | None]
 
 
 def new_disk(seed: int = 0) -> SimDisk:

@@ -211,7 +211,7 @@ def is_caught(name: str) -> bool:
             tell = play_coordination if name in CAUGHT_BY_THE_REAL_MACHINE else play_seed
             for seed in range(SEEDS_OF_MUTATIONS):
                 tell(seed)
-    except (AssertionError, JournalDamaged):  # any other error means that the mutation itself is broken
+    except AssertionError, JournalDamaged:  # any other error means that the mutation itself is broken
         return True
     return False
 

@@ -7,7 +7,7 @@ import socket
 import struct
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import ExitStack, closing, contextmanager
 from unittest.mock import Mock
 
@@ -80,7 +80,7 @@ def poll_until(condition, *ends: End, limit_s: float = 10.0) -> None:
 
 
 @contextmanager
-def two(secret: str = SECRET, silence_s: float = 5.0) -> Iterator[tuple[End, End]]:
+def two(secret: str = SECRET, silence_s: float = 5.0) -> Generator[tuple[End, End]]:
     ports = dict(zip(("n1", "n2"), free_ports(2), strict=True))
     first, second = End("n1", ports, silence_s=silence_s), End("n2", ports, secret, silence_s=silence_s)
     try:
@@ -91,7 +91,7 @@ def two(secret: str = SECRET, silence_s: float = 5.0) -> Iterator[tuple[End, End
 
 
 @contextmanager
-def stranger(end: End) -> Iterator[socket.socket]:
+def stranger(end: End) -> Generator[socket.socket]:
     """Open a raw, unauthenticated connection to this end."""
     with socket.create_connection(end.links._listening.getsockname(), timeout=5) as connection:
         connection.setblocking(False)

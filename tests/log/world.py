@@ -93,7 +93,7 @@ def out_of_order(calls: list[Call]) -> tuple[Call, Call] | None:
 class SimFile:
     """An append-only file, split into its durable part and the part written since the last sync."""
 
-    def __init__(self, disk: "SimDisk", durable: bytes) -> None:
+    def __init__(self, disk: SimDisk, durable: bytes) -> None:
         self._disk, self.durable, self.pending = disk, durable, b""
 
     @property
@@ -194,7 +194,7 @@ class SimDisk:
 class SimMachine:
     """A state machine that is a list of numbers. All members' lists must be prefixes of one history."""
 
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, world: World, name: str) -> None:
         self._world, self._name = world, name
         self.history: list[int] = []
 
@@ -239,7 +239,7 @@ class Connection:
 class SimLinks:
     """The simulated transport that a replica uses in place of sockets."""
 
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, world: World, name: str) -> None:
         self._world, self._name = world, name
         self.wanted: set[str] = set()
         self.backlogs: dict[str, int] = {}
@@ -262,7 +262,7 @@ class SimLinks:
 
 
 class Member:
-    def __init__(self, world: "World", name: str) -> None:
+    def __init__(self, world: World, name: str) -> None:
         self.name, self.disk = name, SimDisk(world.rng)
         self.replica: Replica | None = None
         self.machine = world.machine_type(world, name)
@@ -368,7 +368,7 @@ class World:
         for connection, _ in self.peers[name]:
             self._reconnect(connection)
 
-    def _run_in_background(self, member: Member, work: Callable[[], int]) -> "Future[int]":
+    def _run_in_background(self, member: Member, work: Callable[[], int]) -> Future[int]:
         if not member.snapshot_s:
             return run_inline(work)
         done: Future[int] = Future()

@@ -1,7 +1,5 @@
 """A test wrapper of the state machine that takes commands and hides their encoding."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coordination.machine import codec

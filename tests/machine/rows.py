@@ -1,7 +1,5 @@
 """An in-memory model of the projection, which knows no rules and copies the absolute values from events."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from coordination.machine import events as e
@@ -9,7 +7,7 @@ from coordination.machine.events import Recorded
 from coordination.machine.kinds import SessionStatus, TaskStatus
 from coordination.machine.state import State
 
-Rows = dict[tuple[str, str], dict[str, Any]]
+type Rows = dict[tuple[str, str], dict[str, Any]]
 
 
 def rows_of(state: State) -> Rows:

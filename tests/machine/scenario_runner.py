@@ -8,8 +8,6 @@ its own snapshot.
 `REWRITE=1` writes the actual output into the files. Commit such a change only if you can explain it.
 """
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any, get_type_hints

@@ -1,7 +1,5 @@
 """Stability of the encoding: old logs replay, and fields or commands from later versions do no harm."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`finds_nothing` must predict an empty claim correctly, since it keeps waiting claims out of the log."""
 
-from __future__ import annotations
-
 import pytest
 
 from coordination.machine import codec

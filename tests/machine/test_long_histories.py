@@ -1,7 +1,5 @@
 """The invariants hold through seeded histories of thousands of steps, weighted towards completing work."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The state machine's contract: it handles any input, is deterministic, deduplicates and restores exactly."""
 
-from __future__ import annotations
-
 import pickle
 import random
 from functools import partial

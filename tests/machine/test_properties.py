@@ -1,7 +1,5 @@
 """Property tests: the state machine's invariants hold after every step of a random command sequence."""
 
-from __future__ import annotations
-
 import hashlib
 from itertools import islice, pairwise
 

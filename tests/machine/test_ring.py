@@ -1,7 +1,5 @@
 """The event ring, which stores events encoded but must behave like a bounded deque."""
 
-from __future__ import annotations
-
 from collections import deque
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Matching tasks to sessions: hard filters with their reasons, then scores, then ties by load and name."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Fixtures for the portal tests: a class taught by Alice and Bob, and Charlie, who has no access to it."""
 
-from __future__ import annotations
-
 import pytest
 from django.test import Client
 

@@ -1,7 +1,5 @@
 """The admin's app health pages, which show an app's developers what was refused and how to fix it."""
 
-from __future__ import annotations
-
 import pytest
 from django.test import Client
 from django.urls import reverse

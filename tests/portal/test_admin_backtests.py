@@ -1,7 +1,5 @@
 """Back-tests and detector profiles in the admin: requesting, viewing, saving and form errors."""
 
-from __future__ import annotations
-
 import datetime as dt
 import html
 import json

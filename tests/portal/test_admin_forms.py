@@ -1,7 +1,5 @@
 """Admin forms: query counts independent of related rows, validation and concurrent edits."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 

@@ -1,7 +1,5 @@
 """Every admin list page: it renders, has a readable name and makes a bounded number of queries."""
 
-from __future__ import annotations
-
 import re
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """The geometry of the portal's charts, and their text descriptions."""
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import replace
 from uuid import uuid4

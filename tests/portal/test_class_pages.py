@@ -1,7 +1,5 @@
 """A class's trends, settings and export pages: content, saving and access control."""
 
-from __future__ import annotations
-
 import csv
 import datetime as dt
 import html

@@ -1,7 +1,5 @@
 """The "Why no alert at 10:42?" section of a student's page, which works without JavaScript."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 import uuid

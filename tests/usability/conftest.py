@@ -1,7 +1,5 @@
 """Fixtures for the usability tests: Alice and Bob teach 7B; Charlie teaches 8C and has no access to 7B."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import TYPE_CHECKING, Any
 

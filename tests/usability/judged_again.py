@@ -3,8 +3,6 @@
 Run it in the environment of a running system. The output is JSON.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import sys

@@ -1,7 +1,5 @@
 """A teacher's actions on an alert: each state change, its undo, repeated taps and co-teachers."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

@@ -1,7 +1,5 @@
 """Back-tests, which replay stored metrics through production detection with different parameters."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import json

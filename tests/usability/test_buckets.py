@@ -1,7 +1,5 @@
 """Time buckets, which must be the same on a TimescaleDB hypertable and on a plain table."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

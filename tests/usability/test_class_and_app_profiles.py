@@ -1,7 +1,5 @@
 """A class's profile overrides an app's tuning only with what was changed for the class."""
 
-from __future__ import annotations
-
 import datetime as dt
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """The classroom WebSocket in the real ASGI application: access control, and no lost or duplicate alerts."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import datetime as dt

@@ -1,7 +1,5 @@
 """Ineffective clicks point to a problem in the app, so the app's health counts them by location."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

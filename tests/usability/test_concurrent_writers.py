@@ -1,7 +1,5 @@
 """Races between workers, teachers and an erasure that write the same rows at the same time."""
 
-from __future__ import annotations
-
 import datetime as dt
 from contextlib import contextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """The detection worker, stepped manually: from stored metrics to events and alerts, and crash recovery."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import math

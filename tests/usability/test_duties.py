@@ -1,7 +1,5 @@
 """The workers' periodic maintenance jobs ("duties"): each runs when due, on one worker, and is idempotent."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import threading

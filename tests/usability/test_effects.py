@@ -1,7 +1,5 @@
 """Measuring the effect of help: before and after, compared with similar moments in which nobody helped."""
 
-from __future__ import annotations
-
 import datetime as dt
 from zoneinfo import ZoneInfo
 

@@ -1,7 +1,5 @@
 """Explaining from stored rows why a student caused no alert: each reason, and what is no longer known."""
 
-from __future__ import annotations
-
 import datetime as dt
 from zoneinfo import ZoneInfo
 

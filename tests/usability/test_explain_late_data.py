@@ -1,7 +1,5 @@
 """Explanations agree with what the worker stored, also when metrics arrived late or the worker was behind."""
 
-from __future__ import annotations
-
 import datetime as dt
 import html
 import re

@@ -1,7 +1,5 @@
 """A student with an open help request changes class: the card must move to the new teacher's page."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

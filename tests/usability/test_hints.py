@@ -1,7 +1,5 @@
 """Best-effort wake-up hints to classroom sockets: a slow or absent broker must not hold up the sender."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

@@ -1,7 +1,5 @@
 """Error rates of the 95 % intervals on correlated data (seed 0). The limit leaves room for sampling error."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

@@ -3,8 +3,6 @@
 The web process and the workers run as in production, on the tests' database and Redis.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

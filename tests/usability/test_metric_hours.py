@@ -1,7 +1,5 @@
 """Hourly metric rollups, which must agree with the raw rows despite late data, crashes and imports."""
 
-from __future__ import annotations
-
 import datetime as dt
 import random
 import time

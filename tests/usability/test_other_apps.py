@@ -1,7 +1,5 @@
 """Teachers' views of lessons unlike the simulator's: other apps, other ids and other class sizes."""
 
-from __future__ import annotations
-
 import csv
 import datetime as dt
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """A worker's caches of profiles and lessons, which are needed every second: cheap, yet missing no change."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

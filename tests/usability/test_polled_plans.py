@@ -1,7 +1,5 @@
 """Query plans of frequently polled queries: they read only the relevant rows, whatever the statistics say."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 

@@ -1,7 +1,5 @@
 """Export and permanent erasure of one student's data, by the command and in the admin."""
 
-from __future__ import annotations
-
 import datetime as dt
 import io
 import itertools

@@ -1,7 +1,5 @@
 """Idle classes, the majority at any time, cost a worker little and are still judged correctly later."""
 
-from __future__ import annotations
-
 import datetime as dt
 from unittest.mock import Mock
 

@@ -1,7 +1,5 @@
 """Ratings as observations: from the app's API call to the evidence of the student's open episode."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """Roster import from OneRoster 1.2 CSV: parsing, error reports, and what an import may and may not change."""
 
-from __future__ import annotations
-
 import datetime as dt
 import io
 import json

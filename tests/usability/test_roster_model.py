@@ -5,8 +5,6 @@ never contains more than the model, and less only through a `Limit` that docs/ro
 further, raise `max_examples` and drop `derandomize`.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import enum
 import random
@@ -44,7 +42,7 @@ COLUMNS = {
     "enrollments": "classSourcedId,userSourcedId,role,primary,beginDate,endDate",
 }
 
-Pair = tuple[str, str]  # a class and a user
+type Pair = tuple[str, str]  # a class and a user
 
 
 class Limit(enum.Enum):

@@ -1,7 +1,5 @@
 """A student in several classes that share an app: activity counts for the lesson the student is attending."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

@@ -1,7 +1,5 @@
 """Staff permissions: each admin page needs its own, and the portal and API need an additional one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -3,8 +3,6 @@
 These tests use a private Redis.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import threading

@@ -1,7 +1,5 @@
 """Access control: Alice and Bob see 7B, Charlie sees 8C, apps see their own records, operators see all."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

@@ -1,7 +1,5 @@
 """The usability operations of the predecessor's storage (see `operations.tsv`), on a real PostgreSQL."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 

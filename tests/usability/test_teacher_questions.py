@@ -1,7 +1,5 @@
 """The queries behind teachers' pages: the live class, one student, trends, effects of help and app health."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

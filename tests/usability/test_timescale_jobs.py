@@ -1,7 +1,5 @@
 """TimescaleDB's background jobs, which must not make GAIA's queries wait for a backup."""
 
-from __future__ import annotations
-
 import datetime as dt
 from importlib import import_module
 

@@ -1,7 +1,5 @@
 """Only urgent changes to a card wake the sockets. A mere change of wording waits for their next poll."""
 
-from __future__ import annotations
-
 import datetime as dt
 
 import pytest

@@ -1,7 +1,5 @@
 """Fairness in a worker: backlogs are processed in slices, and a detector's failure skips one observation."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 import uuid

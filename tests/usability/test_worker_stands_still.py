@@ -1,7 +1,5 @@
 """A worker that stalls, in a slow query or a paused machine, must not mistake unread metrics for silence."""
 
-from __future__ import annotations
-
 import datetime as dt
 import itertools
 from typing import TYPE_CHECKING, Any

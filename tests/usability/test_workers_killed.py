@@ -4,8 +4,6 @@ In `make soak` this takes two minutes (GAIA_CHAOS_S=120). Receipt times differ b
 result is computed by pure detection over the rows that this run stored.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import os

@@ -1,7 +1,5 @@
 """Helpers that store a scripted lesson as ingest would, and step a detection worker on a fake clock."""
 
-from __future__ import annotations
-
 import datetime as dt
 import math
 import uuid

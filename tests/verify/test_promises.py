@@ -66,7 +66,7 @@ def test_valid_history_passes_every_check() -> None:
 
 # --- by hand, one defect each --------------------------------------------------------------------
 
-Defect = Callable[[Script], None]
+type Defect = Callable[[Script], None]
 DEFECTS: list[tuple[str, Defect]] = []
 
 

@@ -1,7 +1,5 @@
 """Fixtures for the xAPI tests: clients of the learning record store, and a statement builder."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import json

@@ -1,7 +1,5 @@
 """Access to the xAPI store: authentication, isolation of apps, versions and the alternate request syntax."""
 
-from __future__ import annotations
-
 import base64
 import gzip
 import json

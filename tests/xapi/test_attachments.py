@@ -1,7 +1,5 @@
 """xAPI attachments and signed statements, which are sent and returned as multipart/mixed."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import hashlib

@@ -1,7 +1,5 @@
 """Timestamps of the metrics derived from statements, when a tablet's clock is wrong or its queue is old."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable
 from typing import Any

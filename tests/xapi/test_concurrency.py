@@ -1,11 +1,9 @@
 """Concurrent writers and readers of the xAPI store."""
 
-from __future__ import annotations
-
 import datetime as dt
 import threading
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -32,7 +30,7 @@ AUTHORITY = {"objectType": "Agent", "account": {"homePage": "https://x.example",
 
 
 @contextmanager
-def unfinished(sent: dict[str, Any], app_name: str = "maths") -> Iterator[threading.Event]:
+def unfinished(sent: dict[str, Any], app_name: str = "maths") -> Generator[threading.Event]:
     """Store `sent` in another thread's transaction, which commits when the yielded event is set."""
     is_stored, may_end = threading.Event(), threading.Event()
 

@@ -1,7 +1,5 @@
 """Validation of xAPI statements: an error names the location of the bad value but never echoes it."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Translation of xAPI statements and Caliper events into metrics and alerts, without any typed text."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import logging

@@ -1,7 +1,5 @@
 """The xAPI document resources: states, activity profiles and agent profiles."""
 
-from __future__ import annotations
-
 import json
 import threading
 from typing import Any

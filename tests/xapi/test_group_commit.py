@@ -1,7 +1,5 @@
 """xAPI requests batched into one transaction: each gets its own response, and none can fail another."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Query plans of a large xAPI store in which nearly all statements share one verb and one activity."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Query plans for a student's xAPI request: it reads only their statements, whatever the statistics say."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """What a student's session token may do in the xAPI store. Ada holds the token, and Ben is a classmate."""
 
-from __future__ import annotations
-
 import base64
 import datetime as dt
 import json

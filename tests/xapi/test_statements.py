@@ -1,7 +1,5 @@
 """The xAPI statements resource: storing, querying and paging."""
 
-from __future__ import annotations
-
 import datetime as dt
 import time
 import tracemalloc

@@ -1,7 +1,5 @@
 """Access logging for admin pages about individual students."""
 
-from __future__ import annotations
-
 from typing import Any, ClassVar
 
 from django.contrib import admin

@@ -1,7 +1,5 @@
 """A list filter by app name that labels the empty name."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Admin pages for apps and their health: rejected metrics by reason, and clicks that failed."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -3,8 +3,6 @@
 The admin only queues a back-test. It runs in a process beside a detection worker.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 from contextlib import suppress

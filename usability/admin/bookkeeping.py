@@ -1,7 +1,5 @@
 """Admin pages for the access log and the tables that make detection exactly-once."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 
 from gaia_site.admin_site.window import StepFilter, Window

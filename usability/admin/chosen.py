@@ -4,8 +4,6 @@ Django's autocomplete widget looks up its selected object separately for every r
 all with `select_related`, and each form hands its object to the widget.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from django import forms

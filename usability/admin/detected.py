@@ -1,7 +1,5 @@
 """Admin pages for frustration events, alerts, interventions, help requests and class snapshots."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A base admin for tables that grow without bound. No filter, search or page of a list reads all rows."""
 
-from __future__ import annotations
-
 from django.contrib import admin
 from django.core.paginator import Paginator
 from django.db import connection

@@ -3,8 +3,6 @@
 A profile version is immutable. Only its state changes, between draft, shadow, active and retired.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import re

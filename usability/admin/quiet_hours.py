@@ -1,7 +1,5 @@
 """A form field for a profile's quiet hours, with one line per period: start, end and days."""
 
-from __future__ import annotations
-
 from itertools import zip_longest
 from typing import Any
 
@@ -16,7 +14,7 @@ DAYS = {day + 1: name for day, name in WEEKDAYS_ABBR.items()}
 EMPTY_LINE = {"from": "", "until": "", "days": [1, 2, 3, 4, 5]}
 EMPTY_LINES = 3
 
-Periods = list[dict[str, Any]]
+type Periods = list[dict[str, Any]]
 
 
 class QuietHoursWidget(forms.Widget):

@@ -1,7 +1,5 @@
 """Admin pages for what apps report: metrics and ratings."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from itertools import chain
 from typing import Any
@@ -132,7 +130,7 @@ class UsabilityMetricAdmin(AccessLoggedAdmin, LargeTableAdmin):
         """Look only in the daily partition that the id encodes."""
         try:
             return UsabilityMetric.objects.with_id(UUID(object_id))
-        except (ValueError, OverflowError, UsabilityMetric.DoesNotExist):
+        except ValueError, OverflowError, UsabilityMetric.DoesNotExist:
             return None
 
 

@@ -1,7 +1,5 @@
 """Admin pages for schools, classes, students and teachers."""
 
-from __future__ import annotations
-
 import datetime as dt
 import time
 from collections.abc import AsyncIterator, Generator
@@ -389,7 +387,7 @@ class StudentAdmin(AccessLoggedAdmin, RowPage, RosterAdmin):
         return None
 
 
-async def _stream_in_batches(lines: Generator[bytes, None, None]) -> AsyncIterator[bytes]:
+async def _stream_in_batches(lines: Generator[bytes]) -> AsyncIterator[bytes]:
     """Stream `lines` in batches, reading them in the request's own thread.
 
     Under ASGI, Django would read a synchronous iterator to its end before sending anything.

@@ -4,8 +4,6 @@ Lists show only ids, verbs and times. Text that a student typed appears only in 
 shown one at a time, and each view is recorded in the access log.
 """
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

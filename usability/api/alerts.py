@@ -1,7 +1,5 @@
 """Endpoints for the alerts of the caller's classrooms, and for a teacher's actions on them."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from typing import Any, ClassVar

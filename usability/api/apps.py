@@ -1,7 +1,5 @@
 """Endpoints for education apps: session tokens, the state of a help request, and app health."""
 
-from __future__ import annotations
-
 import uuid
 
 from rest_framework import serializers

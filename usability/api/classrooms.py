@@ -1,7 +1,5 @@
 """Endpoints for the caller's classrooms: statistics, live state, snapshots and struggling students."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 

@@ -1,7 +1,5 @@
 """The base view of the usability API, and the query parameters that its endpoints share."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Sequence
 from typing import Any

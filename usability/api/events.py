@@ -1,7 +1,5 @@
 """Endpoints for listing, acknowledging and resolving frustration events."""
 
-from __future__ import annotations
-
 import uuid
 
 import django_filters

@@ -1,7 +1,5 @@
 """Strict serializer fields for request bodies, and schema serializers generated from dataclasses."""
 
-from __future__ import annotations
-
 import dataclasses
 import datetime as dt
 import types

@@ -1,7 +1,5 @@
 """The usability endpoints on the hot path, which are served before a request reaches Django."""
 
-from __future__ import annotations
-
 from django.conf import settings
 
 from gaia_site.api.hot import HotRequest, HotResponse, Route

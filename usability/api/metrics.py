@@ -4,8 +4,6 @@ It validates like the hot route but writes directly, without the ingest buffer. 
 route serves these requests before Django sees them.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Endpoints for students' ratings of apps."""
 
-from __future__ import annotations
-
 import django_filters
 from rest_framework.request import Request
 from rest_framework.response import Response

@@ -1,7 +1,5 @@
 """Serializers for the model rows that the usability API returns."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rest_framework import serializers

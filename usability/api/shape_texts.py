@@ -1,7 +1,5 @@
 """The OpenAPI descriptions of the selectors' dataclasses, whose own docstrings address developers."""
 
-from __future__ import annotations
-
 SHAPE_TEXTS: dict[str, tuple[str, dict[str, str]]] = {
     "AppHealth": (
         "Problems in an app and its clients over a period.",

@@ -1,7 +1,5 @@
 """Endpoints that accept two standard formats as sources of metrics: xAPI statements and Caliper events."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """Endpoints for one student's metrics, episodes, ratings and timeline. Every access is logged."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The URLs of the usability API under /api/v1/. Pseudonyms may contain slashes, hence `<path:…>`."""
 
-from __future__ import annotations
-
 from django.conf import settings
 
 from gaia_site.api.addresses import address

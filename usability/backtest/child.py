@@ -1,7 +1,5 @@
 """Start-up of a back-test's child process. It must import no models, because Django is not set up yet."""
 
-from __future__ import annotations
-
 import gc
 import multiprocessing
 import os

@@ -3,8 +3,6 @@
 The module is pure: it takes alerts and returns counts and examples.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
@@ -19,7 +17,7 @@ EXAMPLES = 25
 SAME_STRUGGLE_MS = 300_000
 BIN_MS = 300_000
 
-Key = tuple[str, str, str, str]
+type Key = tuple[str, str, str, str]
 
 
 @dataclass(frozen=True, slots=True)

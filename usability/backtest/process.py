@@ -1,7 +1,5 @@
 """The subprocess that runs back-tests and shadow counts, so that a detection worker never waits for either."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import sys

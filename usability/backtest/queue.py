@@ -1,7 +1,5 @@
 """The queue of back-tests requested in the admin. They run one at a time, in a subprocess of a worker."""
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import time

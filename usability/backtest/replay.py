@@ -1,7 +1,5 @@
 """The replay of one classroom through the production detection code, collecting the alerts it would raise."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ COPY delivers rows as they are found, without buffering the result in this proce
 parsed with a plain split, because every string in a metric is an id without whitespace.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Generator
@@ -60,7 +58,7 @@ def active_besides(
 
 def observations(
     classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime
-) -> Generator[list[Observation], None, None]:
+) -> Generator[list[Observation]]:
     """Yield the metrics with timestamps in [`since`, `until`), in chunks of about `CHUNK`.
 
     A chunk never splits rows with the same receipt time, so chunking does not affect detection. The thread's

@@ -5,8 +5,6 @@ One replay cannot be split between processes. A unit of work is therefore a clas
 chunks.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import multiprocessing
 import time
@@ -44,7 +42,7 @@ POLL_S = 0.25
 BINS_AN_HOUR = 12
 SERIAL_METRICS_MAX = 50_000
 
-ProgressCallback = Callable[[int], None]
+type ProgressCallback = Callable[[int], None]
 """A progress callback. It receives the number of metrics replayed so far, counted once per policy."""
 
 
@@ -89,7 +87,7 @@ def _is_small(spec: BackTestSpec) -> bool:
     return True
 
 
-Unit = tuple[uuid.UUID, tuple[str, ...]]
+type Unit = tuple[uuid.UUID, tuple[str, ...]]
 
 
 def _units(spec: BackTestSpec, processes: int) -> list[Unit]:
@@ -237,7 +235,7 @@ def labels_of(classroom_id: uuid.UUID, since: dt.datetime, until: dt.datetime) -
     return labels
 
 
-Examples = dict[str, list[list[dict[str, Any]]]]
+type Examples = dict[str, list[list[dict[str, Any]]]]
 """Examples by kind (new, lost or moved), with one list per classroom."""
 
 

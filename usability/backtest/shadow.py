@@ -5,8 +5,6 @@ under the one in shadow. Each replay starts two hours early to warm up the detec
 change nothing, because a silent student is forgotten after two hours.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import time
 import uuid

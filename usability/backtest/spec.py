@@ -1,7 +1,5 @@
 """The specification of a back-test, and its validation before any metric is read."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Iterable, Mapping, Sequence
@@ -32,7 +30,7 @@ CHANGES_MAX = 100
 PARTS = ("episodes", "budget", "class_stuck")
 OF_CLASS = ("budget", "class_stuck")
 
-Change = tuple[str, Any]
+type Change = tuple[str, Any]
 """A dotted name such as `error_streak.warn`, and its value."""
 
 

@@ -39,7 +39,7 @@ ACTIVE_MS = 300_000  # a student counts as active for this long after the last a
 CARD_REPEATED_MS = 60_000
 RECOVERY_MS = 900_000  # a positive card is shown only within this time after an episode
 
-_DECISIONS: dict[str, type[EpisodeOpened] | type[EpisodeUpdated] | type[EpisodeEscalated]] = {
+_DECISIONS: dict[str, type[EpisodeOpened | EpisodeUpdated | EpisodeEscalated]] = {
     "opened": EpisodeOpened,
     "updated": EpisodeUpdated,
     "escalated": EpisodeEscalated,

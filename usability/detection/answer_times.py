@@ -25,7 +25,7 @@ class AnswerClock(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     from_ms: int = 0
 
-    def after(self, observation: Observation) -> "AnswerClock":
+    def after(self, observation: Observation) -> AnswerClock:
         """Return the clock after an observation of a type in `LISTENS`. A blur resets it to unknown."""
         is_blur = observation.metric_type == MetricType.BLUR
         return AnswerClock(0 if is_blur else max(self.from_ms, observation.at_ms))
@@ -40,7 +40,7 @@ class AnswerClock(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return max(SHORTEST_MS, took_ms)
 
 
-ItemTimes = dict[int, bytes]
+type ItemTimes = dict[int, bytes]
 """The durations of the latest right answers to each item, least recently answered item first.
 
 Keys are digests of app and item, and values are msgpack. Names and tuples would take four times the memory.

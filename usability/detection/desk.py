@@ -20,7 +20,7 @@ from usability.detection.student import StudentState
 LARGE_BYTES = 3700  # Limit for payload plus record. With the key and object overhead, that is nearly 4 KiB.
 EPISODES_BYTES = 120  # the part of LARGE_BYTES reserved for class state about open episodes
 
-Key = tuple[str, str]  # student id, app name
+type Key = tuple[str, str]  # student id, app name
 
 
 class Desk(msgspec.Struct, array_like=True, gc=False):
@@ -32,7 +32,7 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
     due_ms: int = 0  # clock time at which the desk next has work to do
     is_page: bool = False  # whether gaia.js has sent any of its metrics
 
-    def packed(self, key: Key) -> "PackedDesk":
+    def packed(self, key: Key) -> PackedDesk:
         """Return the form kept between steps. As a side effect, this desk's notes and record become encoded."""
         student = self.student
         record, plan = student.encode_parts(), student.plan
@@ -63,7 +63,7 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
         desk.student.kept_record, desk.student.plan = self.record, self.plan
         return desk
 
-    def for_snapshot(self) -> "PackedDesk":
+    def for_snapshot(self) -> PackedDesk:
         """Return the form for a snapshot, without preset dictionaries, so that `PHRASES` is free to change."""
         payload, record = self.payload, self.record
         if self.is_compressed and needs_dictionary(payload):

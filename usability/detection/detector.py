@@ -1,6 +1,6 @@
 """The detector interface. Each file in `detectors/` implements it once, and the registry finds them."""
 
-from typing import Any, ClassVar, Generic, TypeVar
+from typing import Any, ClassVar
 
 import msgspec
 
@@ -60,11 +60,7 @@ class Params(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     enabled: bool = True
 
 
-S = TypeVar("S")
-P = TypeVar("P", bound=Params)
-
-
-class Detector(Generic[S, P]):
+class Detector[S, P: Params]:
     """A rule over one student's observations in one app.
 
     `advance` and `on_time` are pure and O(1) in time and space. They return the next state and any signals.

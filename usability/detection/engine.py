@@ -42,7 +42,7 @@ ABSENCE = (SignalFamily.PAUSE, SignalFamily.AWAY)
 ABSENCE_DETECTORS = {detector.name: detector for detector in DETECTORS if detector.family in ABSENCE}
 
 Output = EpisodeChange | Signal
-ClassifyAbsence = Callable[[Signal, EpisodePolicy], lull.AbsenceContext]
+type ClassifyAbsence = Callable[[Signal, EpisodePolicy], lull.AbsenceContext]
 """A callback that classifies a student's absence by what the rest of the class is doing."""
 
 

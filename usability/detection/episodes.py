@@ -106,7 +106,7 @@ class Subject(msgspec.Struct, frozen=True):
     profile_version: int
 
 
-Changes = tuple[EpisodeChange, ...]
+type Changes = tuple[EpisodeChange, ...]
 NO_CHANGES: Changes = ()
 
 

@@ -30,8 +30,8 @@ class MetricType(StrEnum):
     RATING = "rating"  # 1 to 5
 
 
-# Plain strings for code that runs on every observation. In Python 3.11, looking up and comparing an enum
-# member takes several times as long.
+# Plain strings for code that runs on every observation. Looking up and comparing an enum member
+# takes twice as long.
 ANSWER = MetricType.ANSWER.value
 BACKSPACE = MetricType.BACKSPACE.value
 BLUR = MetricType.BLUR.value

@@ -22,10 +22,8 @@ the first answer of the day, and data about a skill with the first student whose
 intercept stays that of `weights.py`, so a score means the same in the morning and at night.
 """
 
-from collections.abc import Iterable
 from functools import lru_cache
-from math import exp, log
-from operator import mul
+from math import exp, log, sumprod
 
 import msgspec
 
@@ -70,7 +68,7 @@ class SkillNorm(msgspec.Struct, frozen=True, array_like=True, gc=False):
     surprise: float = 0.0
     information: float = 0.0
 
-    def plus(self, other: "SkillNorm") -> "SkillNorm":
+    def plus(self, other: SkillNorm) -> SkillNorm:
         """Return the field-by-field sum."""
         return SkillNorm(
             self.answers + other.answers,
@@ -108,22 +106,22 @@ class Weighing(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def logit(self, x: tuple[float, ...]) -> float:
         """Return the logit for the centred features `x`, using the fixed intercept."""
-        return weights.WEIGHTS[0] + _dot(self.means[1:], x[1:])
+        return weights.WEIGHTS[0] + sumprod(self.means[1:], x[1:])
 
     def residual(self, x: tuple[float, ...], *, is_spinning: bool) -> SkillNorm:
         """Return an example's residual, as a norm with only `surprise` and `information` set."""
-        chance = _logistic(_dot(self.means, x))
+        chance = _logistic(sumprod(self.means, x))
         return SkillNorm(
             surprise=EXAMPLE_WEIGHT * (is_spinning - chance),
             information=EXAMPLE_WEIGHT * chance * (1.0 - chance),
         )
 
-    def after(self, x: tuple[float, ...], *, is_spinning: bool) -> "Weighing":
+    def after(self, x: tuple[float, ...], *, is_spinning: bool) -> Weighing:
         """Return the posterior after one example with the centred features `x` and a known outcome."""
-        gains = tuple(_dot(row, x) for row in self.spread)
-        chance = _logistic(_dot(self.means, x))
+        gains = tuple(sumprod(row, x) for row in self.spread)
+        chance = _logistic(sumprod(self.means, x))
         information = EXAMPLE_WEIGHT * chance * (1.0 - chance)
-        denominator = 1.0 + information * _dot(gains, x)
+        denominator = 1.0 + information * sumprod(gains, x)
         step, shrinkage = EXAMPLE_WEIGHT * (is_spinning - chance) / denominator, information / denominator
         return Weighing(
             tuple(mean + step * gain for mean, gain in zip(self.means, gains, strict=True)),
@@ -147,7 +145,7 @@ class Norms(msgspec.Struct, frozen=True, array_like=True):
     skills: dict[str, SkillNorm] = {}
     weighing: Weighing = Weighing()
 
-    def expected(self, skill: str) -> "Expected":
+    def expected(self, skill: str) -> Expected:
         """Return the probabilities at `skill` for a student about whom nothing is known."""
         known, total = self.skills.get(skill, NO_NORM), self.total
         right, first, spinning, stuck = (
@@ -201,7 +199,7 @@ class SkillPractice(msgspec.Struct, frozen=True, array_like=True, gc=False):
     marks: int = 1
     seen: tuple[tuple[float, ...], ...] = ()
 
-    def after(self, *, correct: bool) -> "SkillPractice":
+    def after(self, *, correct: bool) -> SkillPractice:
         """Return the practice after one more answer."""
         run = self.run + 1 if correct else 0
         return SkillPractice(
@@ -241,7 +239,7 @@ class Practice(msgspec.Struct, frozen=True, array_like=True):
         """Return the student's practice of `skill`."""
         return self.skills.get(skill, UNPRACTISED)
 
-    def after(self, skill: str, *, correct: bool, norms: Norms) -> "Practice":
+    def after(self, skill: str, *, correct: bool, norms: Norms) -> Practice:
         """Return the practice after an answer, evicting the least recently used skill beyond `KEPT_SKILLS`."""
         expected = norms.expected(skill)
         before = self.skills.get(skill, UNPRACTISED)
@@ -385,11 +383,6 @@ def _without_run(chance: float, run: int, tries: int) -> float:
     for _ in range(tries):
         zero, one, two = (zero + one + two) * (1.0 - chance), zero * chance, one * chance
     return zero + one + two
-
-
-def _dot(left: Iterable[float], right: Iterable[float]) -> float:
-    total: float = sum(map(mul, left, right))
-    return total
 
 
 def _clamp(share: float, margin: float = 0.02) -> float:

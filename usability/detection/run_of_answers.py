@@ -13,7 +13,7 @@ class RunOfAnswers(msgspec.Struct, frozen=True, array_like=True, gc=False):
     on_item: int = 0
     at_skill: int = 0
 
-    def after(self, answer: Observation) -> "RunOfAnswers":
+    def after(self, answer: Observation) -> RunOfAnswers:
         """Return the run after one more answer."""
         on_item = self.on_item if answer.item == self.item else 0
         at_skill = self.at_skill if answer.skill == self.skill else 0

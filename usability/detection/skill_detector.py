@@ -5,7 +5,7 @@ is about one skill at a time. It stays raised while `evaluate` returns a finding
 another skill or after `forget_s` without an answer.
 """
 
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
@@ -50,10 +50,8 @@ class SkillState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 NOT_RAISED = SkillState()
 
-P = TypeVar("P", bound=SkillParams)
 
-
-class SkillDetector(Detector[SkillState, P], Generic[P]):
+class SkillDetector[P: SkillParams](Detector[SkillState, P]):
     """A rule over a student's practice of one skill. Subclasses implement `evaluate` and `near_practice`."""
 
     family = SignalFamily.PROGRESS
@@ -61,7 +59,7 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
     follows_practice = True
     State = SkillState
 
-    def evaluate(self, standing: Standing, params: P, *, is_raised: bool) -> "Finding | None":
+    def evaluate(self, standing: Standing, params: P, *, is_raised: bool) -> Finding | None:
         """Return a finding if the rule holds. `is_raised` says whether it already held for this skill."""
         raise NotImplementedError
 
@@ -94,7 +92,7 @@ class SkillDetector(Detector[SkillState, P], Generic[P]):
         due = self.due_ms(state, params)
         return (NOT_RAISED, (self.cleared(due),)) if due is not None and due <= now_ms else (state, NOTHING)
 
-    def _signal(self, state: SkillState, observation: Observation, finding: "Finding") -> Signal:
+    def _signal(self, state: SkillState, observation: Observation, finding: Finding) -> Signal:
         return self.raised(
             at_ms=observation.at_ms,
             since_ms=state.since_ms,

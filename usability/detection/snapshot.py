@@ -52,7 +52,7 @@ def decode(payload: bytes) -> ClassroomState | None:
             unpacked = desk.unpacked()
             unpacked.student.decode_parts()  # decode everything now, so that bad data cannot break a later step
             add_desk(state, unpacked.packed(desk.key) if unpacked.student.has_episode else desk)
-    except (msgspec.DecodeError, zlib.error):
+    except msgspec.DecodeError, zlib.error:
         return None
     state.cards = {card.topic: card for card in stored.cards}
     state.cards_closed_ms = dict(stored.cards_closed)

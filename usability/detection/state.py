@@ -2,7 +2,6 @@
 
 from bisect import bisect_left, insort
 from collections.abc import Iterable
-from typing import TypeVar
 
 import msgspec
 
@@ -13,8 +12,6 @@ from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.desk import Desk, Key, PackedDesk
 from usability.detection.kinds import AlertSeverity
 from usability.detection.practice import Norms
-
-T = TypeVar("T")
 
 
 class ClassroomState(msgspec.Struct):
@@ -48,7 +45,7 @@ def add_desk(state: ClassroomState, desk: PackedDesk) -> Key:
     return key
 
 
-def _intern(value: T, known: Iterable[T]) -> T:
+def _intern[T](value: T, known: Iterable[T]) -> T:
     """Intern `value`: return an equal object from `known` if there is one. Classmates use the same apps."""
     return next((candidate for candidate in known if candidate == value), value)
 

@@ -1,7 +1,5 @@
 """One request's metrics on their way to the database, and the ways in which storing them can fail."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field
@@ -29,7 +27,7 @@ class Mismatch(Exception):
     """The batch id was used before with a different body."""
 
 
-BatchKey = tuple[str, str]
+type BatchKey = tuple[str, str]
 """The scope that owns a batch, and the batch's id within that scope."""
 
 

@@ -11,8 +11,6 @@ How failures reach the waiting requests:
   to send again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import logging

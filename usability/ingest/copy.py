@@ -7,8 +7,6 @@ A whole request is encoded up front, so that only bytes wait for the commit. The
 waiting requests would evict each other from the CPU cache and slow down the garbage collector.
 """
 
-from __future__ import annotations
-
 import struct
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable

@@ -3,8 +3,6 @@
 This is for service calls, imports and processes without an event loop. The endpoint uses `buffer` instead.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -20,7 +18,7 @@ from usability.ingest.repeats import codes_of
 from usability.models import Classroom, HelpRequest, IngestBatch, Student
 from usability.storage import partitions
 
-Committed = Callable[[Encoded], None]
+type Committed = Callable[[Encoded], None]
 """A callback that receives the stored metrics after the commit."""
 
 

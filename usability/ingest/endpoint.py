@@ -7,8 +7,6 @@ Two things make a retry safe: the `batch_id` in the body and the Idempotency-Key
 `IngestBatch` rows, in separate scopes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import datetime as dt
 import hashlib

@@ -4,8 +4,6 @@ psycopg would send the data in chunks and the COMMIT separately. Each of those c
 event loop, during which the server sits idle with the transaction open.
 """
 
-from __future__ import annotations
-
 from psycopg import AsyncConnection, OperationalError
 from psycopg.abc import PQGen
 from psycopg.errors import error_from_result

@@ -4,8 +4,6 @@ The write buffer stores the endpoint's counts with its commits. Other ingest pat
 Django's connection.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 from collections import Counter
@@ -36,7 +34,7 @@ REFUSALS = {
     "unsupported-media-type": "wrong_content_type",
 }
 
-CountKey = tuple[str, dt.datetime, str, str]
+type CountKey = tuple[str, dt.datetime, str, str]
 """The key of an `AppHealthCount`: (app, hour, measure, label)."""
 
 ADD_COUNTS = (

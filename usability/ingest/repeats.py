@@ -5,8 +5,6 @@ app's registered types. A batch with rejections therefore stores one code byte p
 corrects the new validation with these codes. That is at most `BATCH_LIMIT` bytes, and no client text.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -3,8 +3,6 @@
 A student id that is on no roster gets a `Student` row without a classroom, so that an admin can see it.
 """
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Callable, Collection, Mapping

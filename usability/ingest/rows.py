@@ -5,8 +5,6 @@ and commits can finish out of order. The order is therefore final only for rows 
 ago. A cursor that stays that far behind misses nothing.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import struct
 import uuid
@@ -29,7 +27,7 @@ PAGE_ROWS = 5_000
 # Four times what a student sends in two hours of work. It keeps one student's flood from delaying the class.
 PUPIL_ROWS_MAX = 20_000
 
-Series = tuple[str, str]
+type Series = tuple[str, str]
 """The metrics of one student and type: (student id, metric type)."""
 
 # In the order of the fields of StreamRow.

@@ -8,8 +8,6 @@ An entry has the key `gaia:m:{partition}` and one field, `d`, which is an `Entry
 Redis 6.2 are used.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 Batch ids are inserted in the same transaction as their rows, so a batch with an id is stored exactly once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec
@@ -46,7 +44,7 @@ async def _transact(
                 await _insert_help_calls(connection, stored)
                 await _add_counts(connection, counts)
                 await connection.execute("COMMIT")
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         await connection.rollback()
         raise
     return stored

@@ -4,8 +4,6 @@ Without `TurnQueue`, requests that arrive together would be decoded back to back
 other requests would then wait for tens of milliseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

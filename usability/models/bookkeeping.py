@@ -1,7 +1,5 @@
 """The workers' leases and checkpoints, and the log of access to students' data."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models.functions import Now
 from django.utils import timezone

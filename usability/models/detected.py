@@ -1,7 +1,5 @@
 """What was detected, and what teachers did about it."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django.conf import settings

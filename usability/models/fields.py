@@ -1,7 +1,5 @@
 """The columns, validators and constraints that several models share."""
 
-from __future__ import annotations
-
 from django.conf import settings
 from django.core.validators import RegexValidator
 from django.db import models

@@ -1,7 +1,5 @@
 """Detector profiles, and the shadow counts and back-tests by which they are tuned."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from django.db import models

@@ -1,7 +1,5 @@
 """What apps report: metrics, their hourly rollup and ratings, and the records that ingest keeps."""
 
-from __future__ import annotations
-
 from django.db import models
 from django.db.models import Q
 from django.db.models.functions import Now

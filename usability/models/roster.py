@@ -1,7 +1,5 @@
 """The roster: schools, classrooms, their students and their teachers."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 from django.core.validators import RegexValidator

@@ -5,8 +5,6 @@ holes for the three things that differ every time: its age, its activity strip a
 cannot imitate a hole, because each hole contains a character that templates escape.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import replace
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Groups signals into the cards of the live page: one card per student, however many signals they have."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from datetime import datetime

@@ -3,8 +3,6 @@
 This module is pure geometry. Colours come from classes in the style sheet.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise

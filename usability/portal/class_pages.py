@@ -1,7 +1,5 @@
 """The views for a class other than its live page: trends, settings and the CSV export of signals."""
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from itertools import starmap

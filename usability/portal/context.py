@@ -1,7 +1,5 @@
 """The context processor of the portal's templates."""
 
-from __future__ import annotations
-
 from django.http import HttpRequest
 
 THEMES = ("auto", "light", "dark")

@@ -1,7 +1,5 @@
 """The decorator for portal views, which requires a login and turns domain errors into responses."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from urllib.parse import urlsplit
@@ -18,7 +16,7 @@ from usability import access
 from usability.errors import NotFound, UsabilityError
 from usability.policies import zone_of
 
-View = Callable[..., HttpResponse]
+type View = Callable[..., HttpResponse]
 
 
 def teacher_page(view: View) -> View:

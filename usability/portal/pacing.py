@@ -8,8 +8,6 @@ and gets it back from a rendering thread only after the switch interval. With ba
 answer almost nobody, and help requests would wait for seconds behind other metrics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """The timeline on a student's page, as a chart and as an equivalent table."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 

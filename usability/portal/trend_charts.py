@@ -4,8 +4,6 @@ Positions are in SVG units, or in per cent for charts that stretch to any width.
 colours and runs no queries.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The URLs of the teacher portal."""
 
-from __future__ import annotations
-
 from django.urls import path, register_converter
 from django.urls.converters import PathConverter
 from django.views.generic import RedirectView

@@ -1,7 +1,5 @@
 """The portal's main views. Each calls selectors or services and renders the result; none holds a rule."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import re

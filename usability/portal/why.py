@@ -1,7 +1,5 @@
 """Turns the explanation of a past minute (`selectors.explain`) into sentences for a teacher."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Display names for signal families, detectors, kinds of help, measures and presets."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from django.utils.translation import gettext_lazy

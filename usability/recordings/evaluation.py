@@ -27,7 +27,7 @@ JUDGED_AFTER = (4, 5, 6)
 OPERATING_SCORE = DETECTOR.Params().score
 """The default score at and above which the detector fires."""
 
-Pair = tuple[str, int, str]
+type Pair = tuple[str, int, str]
 
 
 @dataclass(frozen=True, slots=True)

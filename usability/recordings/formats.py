@@ -9,7 +9,7 @@ import gzip
 import io
 import json
 import zlib
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
@@ -75,7 +75,7 @@ def is_sequence_file(path: Path) -> bool:
 
 
 @contextmanager
-def _opened(path: Path) -> Iterator[TextIO]:
+def _opened(path: Path) -> Generator[TextIO]:
     """Open a plain or gzipped text file, skipping the byte order mark that Windows programs add.
 
     The content decides which it is, because a download may be unpacked and still be named `.gz`.

@@ -36,7 +36,7 @@ FROM usability_metrics, LATERAL (SELECT (extract(epoch FROM timestamp) * 1000)::
 WHERE student_id = ANY(%s) AND timestamp >= %s AND timestamp < %s AND at_us = ANY(%s::bigint[])
 """
 
-_Batch = tuple[int, Decoded]
+type _Batch = tuple[int, Decoded]
 """A receipt time in Unix milliseconds, and metrics from the second before it."""
 
 

@@ -29,8 +29,8 @@ RETRY_STATUSES = frozenset({429, 503})
 
 _EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001  naive, so that isoformat adds no offset
 
-Metric = dict[str, Any]
-Timed = tuple[int, Metric]
+type Metric = dict[str, Any]
+type Timed = tuple[int, Metric]
 """The recorded time in Unix milliseconds, and the metric."""
 
 
@@ -58,7 +58,7 @@ class Tally:
     refusals: list[Mapping[str, Any]] = field(default_factory=list)
 
 
-Post = Callable[[Metric], Answer]
+type Post = Callable[[Metric], Answer]
 
 
 def load(path: Path, *, app_name: str, every_s: float, students: int | None) -> list[Timed]:

@@ -1,7 +1,5 @@
 """Writing an import plan to the database, with bulk statements in a single transaction."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable
 from typing import Any

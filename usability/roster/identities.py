@@ -1,7 +1,5 @@
 """The names and ids of a roster's people: which are safe as a pseudonym or username, and who is the same person."""
 
-from __future__ import annotations
-
 import re
 import unicodedata
 from collections import defaultdict

@@ -8,8 +8,6 @@ numbers, demographics and results are never read.
 Version 1.1 has no `roles.csv`. Instead, `users.csv` gives each user one role and their orgs.
 """
 
-from __future__ import annotations
-
 import csv
 import datetime as dt
 import io
@@ -22,7 +20,7 @@ from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
-from typing import Generic, Literal, TypeVar
+from typing import Literal
 
 MIB = 1024 * 1024
 ZIP_LIMIT_BYTES = 64 * MIB
@@ -47,7 +45,6 @@ NEVER_EMPTY = {
 }
 
 Mode = Literal["bulk", "delta", "absent"]
-R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,7 +169,7 @@ class Enrolled:
 
 
 @dataclass(frozen=True, slots=True)
-class Table(Generic[R]):
+class Table[R]:
     """One CSV file: its mode from the manifest, and its rows by sourcedId in file order."""
 
     mode: Mode = "absent"

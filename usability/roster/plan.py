@@ -1,12 +1,9 @@
 """The `Plan` of a roster import: the rows to add, change and end, and those that were ignored."""
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass, field
-from typing import Any, Generic, Literal, TypeVar
+from typing import Any, Literal
 
-T = TypeVar("T")
 # What a skipped row asks the admin to look at, most urgent first. A routine row, such as an enrollment that has
 # ended, asks for nothing.
 Concern = Literal["access", "account", "pseudonym", "identifier", "class", "routine"]
@@ -70,7 +67,7 @@ class TeacherRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Change(Generic[T]):
+class Change[T]:
     """An update of the existing row with primary key `key` to `row`. `fields` names what differs."""
 
     key: Any
@@ -79,7 +76,7 @@ class Change(Generic[T]):
 
 
 @dataclass(frozen=True, slots=True)
-class Ending(Generic[T]):
+class Ending[T]:
     """The end of the existing row with primary key `key`. `on` is the end date, if the table has one."""
 
     key: Any
@@ -88,7 +85,7 @@ class Ending(Generic[T]):
 
 
 @dataclass(slots=True)
-class Diff(Generic[T]):
+class Diff[T]:
     """The planned changes to one table."""
 
     added: list[T] = field(default_factory=list)

@@ -4,8 +4,6 @@ Several functions take `within`, a list of classroom ids. It excludes the metric
 other class; metrics without a class are always included. None means no restriction.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections import Counter
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Queries about apps: how their clients behave, and how students rate them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 

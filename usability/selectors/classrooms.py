@@ -1,7 +1,5 @@
 """Queries about a class over a time range: counts, rates, and who is struggling."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from typing import Any

@@ -8,8 +8,6 @@ An episode is dated by its metrics' timestamps, and its alert by when the worker
 minutes if the metrics arrived late or the worker was behind.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 import uuid

@@ -1,7 +1,5 @@
 """Queries for the live class page and the list of classes: who needs the teacher, since when and why."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import TYPE_CHECKING, Any
 

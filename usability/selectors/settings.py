@@ -1,7 +1,5 @@
 """Queries for a class's settings page: the settings, their history, and the preview of an alert budget."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

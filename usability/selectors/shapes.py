@@ -4,8 +4,6 @@ Times are aware datetimes in UTC, and durations are in seconds. Rates are fracti
 was counted: unknown is not zero.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any

@@ -1,7 +1,5 @@
 """Turns alert rows into the signals that a teacher sees, orders them, and reads their changes."""
 
-from __future__ import annotations
-
 import datetime as dt
 import unicodedata
 from collections import Counter

@@ -1,7 +1,5 @@
 """Queries about one student: activity over time, episodes, interventions and ratings."""
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Queries for a class's trends by day or week, and for its CSV export. Nothing is grouped by teacher."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Visits to a student for which the teacher has not yet recorded whether they helped."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from django.db.models import Exists, OuterRef, Q, QuerySet

@@ -1,7 +1,5 @@
 """The two short polls that all classroom WebSockets share: one for changed alerts, one for changed seats."""
 
-from __future__ import annotations
-
 import datetime as dt
 from dataclasses import dataclass, field, replace
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """The access log: who has looked at which student. The law or parents may require this record."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable
 from typing import Any

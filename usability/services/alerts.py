@@ -7,13 +7,11 @@ An alert tracks the teacher's response, while its frustration event tracks the s
 therefore never ends the episode; only evidence does.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 import uuid
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from django.db import transaction
 from django.db.models import F, Q
@@ -41,7 +39,6 @@ from usability.services.routing import classroom_of
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
 
-_T = TypeVar("_T")
 
 UNDO_WITHIN = dt.timedelta(seconds=10)
 # The undo button is shown for `UNDO_WITHIN`. The server allows this much extra for the request to arrive.
@@ -311,7 +308,7 @@ def take_tap(
     return [one for one in step_with_each(seen, step) if one is not None]
 
 
-def step_with_each(alerts: Iterable[TeacherDashboardAlert], step: Callable[[uuid.UUID], _T]) -> list[_T]:
+def step_with_each[T](alerts: Iterable[TeacherDashboardAlert], step: Callable[[uuid.UUID], T]) -> list[T]:
     """Call `step` for each alert in one transaction, with no other step in between, and return the results.
 
     An alert whose step raises `Conflict`, because it has closed or has nothing to undo, is skipped. If every

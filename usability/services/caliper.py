@@ -1,7 +1,5 @@
 """Recording Caliper envelopes. Their events become metrics and ratings, and nothing else is kept."""
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from dataclasses import asdict, dataclass
@@ -68,7 +66,7 @@ def _record(envelopes: list[_Envelope], app_name: str, committed: direct.Committ
             validate_values([metric for _, metric in one.metrics], received_at=received_at, rules=rules)
             for one in envelopes
         ]
-        accepted = list(map(_accepted_digests, envelopes, batches))
+        accepted = list(map(_accepted_digests, envelopes, batches, strict=True))
         claims = iter(direct.claim(f"c:app:{app_name}", list(chain.from_iterable(accepted))))
         results, new_batches, ratings, left_out = [], [], [], Counter[str]()
         for one, validated, digests in zip(envelopes, batches, accepted, strict=True):

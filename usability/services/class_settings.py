@@ -4,8 +4,6 @@ Each change to the detection settings creates a new version of the class's detec
 kept for back-tests.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from dataclasses import dataclass

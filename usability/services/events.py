@@ -1,7 +1,5 @@
 """Recording, acknowledging and resolving frustration events outside the detection worker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from django.db import transaction

@@ -5,8 +5,6 @@ A hand is all of one student's pending requests in one app. It is raised again i
 because the change of class may be a mistake. The student's screen shows the state of the new alert.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from typing import TYPE_CHECKING
 

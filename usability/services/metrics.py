@@ -1,7 +1,5 @@
 """Recording metrics from Python code, with the same validation as ingest but without its buffer."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Per-classroom sequence numbers (`seq`), which order the changes that dashboards follow."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from django.db import connection

@@ -5,8 +5,6 @@ draft, shadow, active or retired. Versions are numbered per scope, which is a cl
 an app (or all of them). The worker reads the active versions every second.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Mapping
 from typing import Any

@@ -5,8 +5,6 @@ baselines, app health counts) identify nobody and are not erased. The access log
 are kept for legal reasons, with the pseudonym only.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Generator, Iterator
@@ -47,7 +45,7 @@ GONE_A_CALL = 200
 DAY = dt.timedelta(days=1)
 
 
-def export_pupil(student_id: str, *, who: Any) -> Generator[bytes, None, None]:
+def export_pupil(student_id: str, *, who: Any) -> Generator[bytes]:
     """Log the access and return the student's data as JSON lines. Raises `NotFound`.
 
     Each line is one stored row, such as `{"record": "metric", …}`. Rows are read in batches, so memory use
@@ -139,7 +137,7 @@ def _querysets_of(student_id: str) -> list[tuple[str, QuerySet[Any]]]:
     ]
 
 
-def _export_lines(student_id: str) -> Generator[bytes, None, None]:
+def _export_lines(student_id: str) -> Generator[bytes]:
     looks = StudentAccess.objects.filter(student_id=student_id).order_by("at", "id")
     for kind, rows in [*_querysets_of(student_id), ("look", looks)]:
         for row in _iterate_in_batches(rows):

@@ -1,7 +1,5 @@
 """Students' ratings of apps, and the session tokens with which their browsers send them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 

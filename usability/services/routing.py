@@ -1,7 +1,5 @@
 """Choosing the classroom for an alert or event that names none, by the same rule as ingest."""
 
-from __future__ import annotations
-
 from usability.ingest.roster import Roster, look_up
 from usability.models import Classroom
 

@@ -3,8 +3,6 @@
 Both use the same origin, so a timestamp falls into the same bucket with either kind of storage.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from functools import cache
 

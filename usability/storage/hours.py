@@ -13,8 +13,6 @@ the watermark passes it, which takes up to `SETTLED_AFTER` plus `STEP`. An hour 
 are.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import uuid

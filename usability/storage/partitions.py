@@ -7,8 +7,6 @@ after that. If no worker has run for more than `DAYS_AHEAD` days, the writer tha
 it.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from itertools import takewhile
 

@@ -1,7 +1,5 @@
 """Template tags shared by the portal's pages and the fragments pushed to them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable
 from datetime import datetime, timedelta

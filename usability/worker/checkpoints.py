@@ -1,7 +1,5 @@
 """Checkpoints: the stored states of rooms, from which a worker that takes over continues."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from typing import TYPE_CHECKING

@@ -5,8 +5,6 @@ changed class, maintain the metrics table, delete old data and start back-tests.
 owner of a partition, so only one worker runs it, and each is idempotent.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 from collections import defaultdict

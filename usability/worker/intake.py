@@ -4,8 +4,6 @@ A room follows the stream while it keeps up. A room that is far behind leaves th
 table instead, which keeps memory bounded.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import uuid

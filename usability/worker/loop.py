@@ -23,8 +23,6 @@ Most classrooms of a city have no lesson at any given time. For those, the worke
 advances the room's clock now and then.
 """
 
-from __future__ import annotations
-
 import contextlib
 import datetime as dt
 import logging

@@ -7,9 +7,8 @@ liveness row. From the number of those rows, a worker computes its fair share of
 over any surplus.
 """
 
-from __future__ import annotations
-
 import datetime as dt
+from collections.abc import Generator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from operator import attrgetter
@@ -21,7 +20,7 @@ from usability.models import DetectionWorker, StreamPartition
 from usability.stream_partition import PARTITIONS
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterator, Mapping
+    from collections.abc import Collection, Mapping
 
 # The tolerated clock skew between components. A time further ahead than this means that a clock has been set
 # back.
@@ -81,7 +80,7 @@ def release(name: str) -> None:
 
 
 @contextmanager
-def fenced(name: str, leases: Collection[Lease]) -> Iterator[None]:
+def fenced(name: str, leases: Collection[Lease]) -> Generator[None]:
     """Open a transaction during which the worker keeps these partitions. Raises `Fenced` if it has lost one."""
     with _transaction(), connection.cursor() as cursor:
         cursor.execute(
@@ -136,7 +135,7 @@ def _lease_is_valid_sql() -> str:
 
 
 @contextmanager
-def _transaction() -> Iterator[None]:
+def _transaction() -> Generator[None]:
     """Open a transaction that PostgreSQL aborts if the worker hangs, since its row locks would block a takeover."""
     is_its_own = not connection.in_atomic_block
     with transaction.atomic(), connection.cursor() as cursor:

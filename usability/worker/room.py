@@ -1,7 +1,5 @@
 """A *room*, which is a classroom that a worker has in memory, and the fold of one slice of its rows."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from bisect import bisect_right

@@ -9,8 +9,6 @@ and how far detection has got, in the same transaction as the decisions. A secon
 disagree with it.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import time

@@ -3,8 +3,6 @@
 xAPI 1.0.3, part two, section 2.4.4; IEEE 9274.1.1, section 4.2.2.3.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from usability.xapi import values

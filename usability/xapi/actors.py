@@ -3,8 +3,6 @@
 xAPI 1.0.3, part two, section 2.4.2; IEEE 9274.1.1, section 4.2.2.1.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -6,8 +6,6 @@ clock or a backlog, and the two can be told apart over time: a slow clock's lag 
 backlog's lag shrinks as it is worked off.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass

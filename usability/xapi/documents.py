@@ -5,8 +5,6 @@ The ETag is the SHA-1 of the content, as 1.0.3 requires. See xAPI 1.0.3, part th
 IEEE 9274.1.1, sections 4.1.4 and 4.1.6.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import hashlib
 import uuid

@@ -12,8 +12,6 @@ The timestamp is compared separately, because the store sets it if the client om
 two, section 2.3.1; IEEE 9274.1.1, sections 4.2.6 and 4.2.7.
 """
 
-from __future__ import annotations
-
 from hashlib import sha256
 from typing import Any
 

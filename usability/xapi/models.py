@@ -5,8 +5,6 @@ kept only for `XAPI_KEPT`, and only the app's own keys can read them (a student'
 student's documents). Such text is never copied into a metric.
 """
 
-from __future__ import annotations
-
 import uuid
 from enum import StrEnum
 

@@ -4,8 +4,6 @@ See RFC 2046, section 5.1, and for the headers xAPI 1.0.3, part three, section 1
 MiB before it gets here, and may have at most `PARTS_LIMIT` parts.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

@@ -8,8 +8,6 @@ Learning content typically sends one statement per request, so small concurrent 
 its tokens, share a transaction (`GroupCommit`).
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import hashlib
 import uuid
@@ -187,7 +185,7 @@ def _check_attachments(
     takes time proportional to its size. Each is therefore verified once per request, and `signed` caches its
     claims by digest.
     """
-    claims = Claims()
+    claims: Claims = frozenset()
     for index, attachment in enumerate(attachments_of(found)):
         place = (*loc, "attachments", index)
         sha2 = attachment["sha2"].lower()
@@ -202,7 +200,7 @@ def _check_attachments(
             signatures.check_type(attachment, place)
             claims = claims or signatures.claims_of(found)
             if sha2 not in signed:
-                signed[sha2] = Claims()  # stays empty if the next line rejects the signature
+                signed[sha2] = frozenset()  # stays empty if the next line rejects the signature
                 signed[sha2] = signatures.signed_claims(content, place, version)
             if not signed[sha2]:
                 raise InvalidValue(place, "this signature was refused with an earlier statement")

@@ -10,10 +10,8 @@ In terms of the scopes of xAPI 1.0.3, part three, section 4.2, this is `statemen
 (the launch data).
 """
 
-from __future__ import annotations
-
 import datetime as dt
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -156,7 +154,7 @@ def check_document(pupil: Principal, owner: Owner, document_id: str | None, *, i
 
 
 @contextmanager
-def within_document_quota(pupil: Principal) -> Iterator[None]:
+def within_document_quota(pupil: Principal) -> Generator[None]:
     """Serialise a change to the student's documents, and roll it back if it grows them beyond a limit.
 
     Raises permission-denied in that case. A change that adds nothing is always allowed, so that a student who

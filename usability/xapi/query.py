@@ -6,8 +6,6 @@ order without an update. Only when the voiding statement is deleted is its targe
 `stays_voided`.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ Each raises `InvalidValue` with the parameter's location if the value is invalid
 returns None if the parameter is absent.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import datetime as dt

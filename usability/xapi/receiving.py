@@ -3,8 +3,6 @@
 It converts errors to problems, passes new metrics to detection, and reports the outcome in response headers.
 """
 
-from __future__ import annotations
-
 from asgiref.sync import async_to_sync
 from django.core.handlers.asgi import ASGIRequest
 from django.db import DataError

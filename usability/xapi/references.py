@@ -4,8 +4,6 @@ All of a statement's keys are stored in one indexed array, so any combination of
 containment test. See xAPI 1.0.3, part three, section 2.1.3; IEEE 9274.1.1, section 4.1.6.1.
 """
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Iterator
 from enum import StrEnum

@@ -3,8 +3,6 @@
 See xAPI 1.0.3, part three, section 2.1.3 (format), and part two, section 4.2 (language maps).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -7,8 +7,6 @@ See xAPI 1.0.3, part two, section 2.6; IEEE 9274.1.1, section 4.2.8; RFC 7515 (c
 RS384, RS512).
 """
 
-from __future__ import annotations
-
 import base64
 from hashlib import sha256
 from typing import Any
@@ -31,7 +29,7 @@ ALGORITHMS: dict[str, type[hashes.HashAlgorithm]] = {
 }
 KEY_BITS_LIMIT = 8_192
 
-Claims = frozenset[tuple[str, object]]
+type Claims = frozenset[tuple[str, object]]
 
 
 def is_signature(attachment: dict[str, Any]) -> bool:

@@ -3,8 +3,6 @@
 See xAPI 1.0.3, part two, sections 2.2 to 2.4; IEEE 9274.1.1, section 4.2.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -11,8 +11,6 @@ Lookups by statement id give the app as `(SELECT %s)`, which hides it from the p
 than the statistics, it would expect no rows, and scan all of the app's statements in `statement_by_time`.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from collections.abc import Mapping, Sequence

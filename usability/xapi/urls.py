@@ -1,7 +1,5 @@
 """The URLs under /xapi/, each with an optional trailing slash."""
 
-from __future__ import annotations
-
 from django.urls import re_path
 
 from usability.xapi.resources.about import About

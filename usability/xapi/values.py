@@ -7,14 +7,12 @@ Sources: xAPI 1.0.3, part two, sections 2.2, 2.4 and 4; IEEE 9274.1.1-2023, sect
 times: RFC 3339; language tags: RFC 5646; durations: ISO 8601:2004, section 4.4.3.2.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Collection
 from typing import Any
 
-Place = tuple[str | int, ...]
+type Place = tuple[str | int, ...]
 
 IRI_LIMIT = 4_000
 SHOWN_LIMIT = 60

@@ -5,8 +5,6 @@ version is rejected. That response names the version that the caller last used, 
 each expect their own version there.
 """
 
-from __future__ import annotations
-
 import re
 from collections import OrderedDict
 from enum import Enum

@@ -7,8 +7,6 @@ restricted by `pupils`. Errors are problem documents, as in the rest of the API.
 See xAPI 1.0.3, part three, sections 1, 3 and 4; IEEE 9274.1.1, section 4.1.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from contextlib import nullcontext

@@ -42,7 +42,7 @@ class Nodes:
         self.leader = ""
         self.next_search_s = self.no_leader_until_s = 0.0
 
-    def in_turn(self) -> "itertools.cycle[str]":
+    def in_turn(self) -> itertools.cycle[str]:
         """Return the URLs in an endless cycle, from the one to try first."""
         first = self.urls.index(self.leader) if self.leader else self._preferred
         return itertools.cycle(self.urls[first:] + self.urls[:first])

@@ -45,7 +45,7 @@ LEADER_TIMEOUT_S = 1.0
 
 A leader whose disk hangs still answers probes, long after the others have replaced it.
 """
-_IsAbandoned = Callable[[Exception], bool]
+type _IsAbandoned = Callable[[Exception], bool]
 """Called between attempts with the failure so far. It returns whether nobody is waiting for the response any more."""
 
 
@@ -280,7 +280,7 @@ class AsyncNodeClient:
         try:
             answer = await self._ask_one(url, "GET", "/status", b"", LOOK_TIMEOUT_S, may_leave=False)
             return protocol.decode_plain(answer)
-        except (NotAvailable, OutcomeUnknown, msgspec.MsgspecError):
+        except NotAvailable, OutcomeUnknown, msgspec.MsgspecError:
             return None
 
     async def _ask(

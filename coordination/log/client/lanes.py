@@ -26,7 +26,7 @@ A heartbeat renews its lease from the moment it is applied, starting a task agai
 remembers the token that completed it.
 """
 
-Outcomes = list[Accepted | Rejected]
+type Outcomes = list[Accepted | Rejected]
 
 
 def body_of(
@@ -51,7 +51,7 @@ class Submission(msgspec.Struct):
 
     commands: Sequence[AnyCommand]
     owner: str
-    answer: "asyncio.Future[Outcomes]"
+    answer: asyncio.Future[Outcomes]
     arrived_s: float
     deadline_s: float
     sent_to: str = ""

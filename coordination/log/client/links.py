@@ -26,7 +26,7 @@ LOOK_EVERY_S = 0.5
 LOOK_PATH = "/healthz"
 """The liveness probe. Only the node's event loop is involved, so silence means it is hung or unreachable."""
 
-Answer = tuple[int, bytes]
+type Answer = tuple[int, bytes]
 """The status code and body of a response."""
 
 
@@ -74,7 +74,7 @@ class Links:
             self._release(url, link)
         return answer
 
-    def _suspect(self, url: str, link: "_Link") -> None:
+    def _suspect(self, url: str, link: _Link) -> None:
         """Mark `link` as slow to respond, and start probing its node. All slow requests share one probe."""
         self._silent.setdefault(url, set()).add(link)
         if url not in self._probes:
@@ -87,7 +87,7 @@ class Links:
             while silent:
                 try:
                     await self.ask(url, "GET", LOOK_PATH, "", b"", LOOK_TIMEOUT_S)
-                except (NotAvailable, OutcomeUnknown):
+                except NotAvailable, OutcomeUnknown:
                     for link in tuple(silent):
                         link.give_up(ConnectionAbortedError)
                     silent.clear()
@@ -105,7 +105,7 @@ class Links:
         self._open.clear()
         self._idle.clear()
 
-    def _take_idle(self, url: str) -> "_Link | None":
+    def _take_idle(self, url: str) -> _Link | None:
         idle = self._idle.get(url)
         while idle:
             link = idle.pop()  # most recently used first, so that surplus connections age out
@@ -114,7 +114,7 @@ class Links:
             self._forget(link)
         return None
 
-    async def _connect(self, url: str, timeout_s: float) -> "_Link":
+    async def _connect(self, url: str, timeout_s: float) -> _Link:
         parts = urlsplit(url)
         is_secure = parts.scheme == "https"
         port = parts.port or (443 if is_secure else 80)
@@ -131,7 +131,7 @@ class Links:
         self._open.add(link)
         return link
 
-    def _release(self, url: str, link: "_Link") -> None:
+    def _release(self, url: str, link: _Link) -> None:
         idle = self._idle.setdefault(url, deque())
         if link.is_usable and len(idle) < KEPT_MAX:
             link.used_s = time.monotonic()
@@ -144,7 +144,7 @@ class Links:
         for link in self._idle.pop(url, ()):
             self._forget(link)
 
-    def _forget(self, link: "_Link") -> None:
+    def _forget(self, link: _Link) -> None:
         link.end()
         self._open.discard(link)
 
@@ -167,7 +167,7 @@ class _Link(asyncio.Protocol):
         """Whether the connection is ready for a request and not closing."""
         return self.is_reusable and not self._transport.is_closing()
 
-    def ask(self, method: str, path: str, authorization: str, body: bytes) -> "asyncio.Future[Answer]":
+    def ask(self, method: str, path: str, authorization: str, body: bytes) -> asyncio.Future[Answer]:
         """Send one request, and return a future for its response or a ConnectionError."""
         self.is_reusable = False
         self._parts, self._size_bytes = [], 0
@@ -199,7 +199,7 @@ class _Link(asyncio.Protocol):
         """Parse response data. Malformed or unsolicited data aborts the connection."""
         try:
             self._parser.feed_data(data)
-        except (httptools.HttpParserError, httptools.HttpParserUpgrade):
+        except httptools.HttpParserError, httptools.HttpParserUpgrade:
             self.end()
 
     def connection_lost(self, exc: Exception | None) -> None:

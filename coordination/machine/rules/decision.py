@@ -39,8 +39,8 @@ class EndRevision:
     """
 
 
-Decision = Generator[AnyEvent | ClockMoved | EndRevision, None, Value | Refusal]
-Effects = Generator[AnyEvent, None, None]
+type Decision = Generator[AnyEvent | ClockMoved | EndRevision, None, Value | Refusal]
+type Effects = Generator[AnyEvent]
 
 NAME = re.compile(r"[A-Za-z0-9._:/-]{1,255}")
 MAX_ID = 255

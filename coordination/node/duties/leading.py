@@ -6,9 +6,9 @@ from coordination.log.contract import LEADER, SoftState
 from coordination.machine.commands import AnyCommand
 from coordination.machine.outcomes import Accepted, Rejected
 
-Submit = Callable[[Sequence[AnyCommand]], list[Accepted | Rejected]]
-ReadBarrier = Callable[[], None]
-Status = Callable[[], SoftState]
+type Submit = Callable[[Sequence[AnyCommand]], list[Accepted | Rejected]]
+type ReadBarrier = Callable[[], None]
+type Status = Callable[[], SoftState]
 
 ACTOR = "coordinator"
 

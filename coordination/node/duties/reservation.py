@@ -1,7 +1,7 @@
 """The rules by which a leader reserves a database that its cluster was not the last to write to."""
 
 import time
-from collections.abc import Iterator
+from collections.abc import Generator
 from contextlib import contextmanager
 
 from django.db import Error as DatabaseError
@@ -59,7 +59,7 @@ class Reservation:
         return self._replica.read(lambda state: state.has_begun)
 
     @contextmanager
-    def noting_outages(self) -> Iterator[None]:
+    def noting_outages(self) -> Generator[None]:
         """After a database error, let the database's own cluster go first: it could not renew its reservation."""
         try:
             yield

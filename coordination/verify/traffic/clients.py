@@ -106,7 +106,7 @@ class Traffic:
         except TimeoutError:
             return
 
-    def client(self, name: str) -> "Client":
+    def client(self, name: str) -> Client:
         """Return a new client, with a random generator seeded from the run's seed and `name`."""
         return Client(self, random.Random(f"{self.seed} {name}"))
 

@@ -42,7 +42,7 @@ async def watch_stream(traffic: Traffic, name: str, after: int, at: int) -> None
             response = await traffic.api.events(traffic.watched_to[name], at)
             async with response:
                 await _read_stream(traffic, name, response)
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             await asyncio.sleep(WATCH_PAUSE_S)
 
 

@@ -1,7 +1,5 @@
 """`manage.py create_api_key`: create an API key and print it once."""
 
-from __future__ import annotations
-
 import json
 from argparse import ArgumentParser
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """`manage.py demo`: run the demo's traffic until stopped. Needs `demo_setup` first; `up` runs both."""
 
-from __future__ import annotations
-
 import os
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """`manage.py demo_setup`: create the demo's users, classes and keys, and write demo.json and demo.env."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """`manage.py prepare`: set up the database, in one process, before `up` starts the site."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.core.management import call_command

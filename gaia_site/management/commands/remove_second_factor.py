@@ -1,7 +1,5 @@
 """`manage.py remove_second_factor`: the last resort for a user who lost their device and recovery codes."""
 
-from __future__ import annotations
-
 from argparse import ArgumentParser
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`manage.py up`: run the whole system on this machine, with no prior setup. `make run` calls it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from django.conf import settings

@@ -1,7 +1,5 @@
 """`manage.py web`: the web process, with HTTP and WebSockets at one address."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from argparse import ArgumentParser

@@ -4,8 +4,6 @@ See 1EdTech Caliper Analytics 1.2, sections 3 (events) and 4 (envelope). An even
 and action. Only ids, times, scores and selections are read, never responses, comments, names or extensions.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -147,7 +145,7 @@ def _translate(
         return LeftOut("unknown_event", "detection does not use events with this type and action")
     try:
         at = moment(event["eventTime"], ("eventTime",)) + skew
-    except (InvalidValue, OverflowError):
+    except InvalidValue, OverflowError:
         return LeftOut("bad_time", "eventTime is not an RFC 3339 timestamp")
     learner = entities.student_of(event.get("actor"))
     app = app_name or _app_of(event)
@@ -200,7 +198,7 @@ class _Event:
         }
 
 
-Translator = Callable[[_Event], Metric | Rating | LeftOut]
+type Translator = Callable[[_Event], Metric | Rating | LeftOut]
 
 
 def _id(entity: Any) -> str:
@@ -305,7 +303,7 @@ def _as_number(value: Any) -> float | None:
     """Parse a scale value, or return None. Caliper specifies strings, but some sensors send numbers."""
     try:
         number = float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return None
     return number if _is_number(number) else None
 

@@ -1,7 +1,5 @@
 """Conversion of IRIs and account names into valid GAIA ids."""
 
-from __future__ import annotations
-
 import re
 from hashlib import sha256
 from itertools import islice

@@ -4,8 +4,6 @@ A verb is identified by the last part of its IRI, whichever vocabulary it comes 
 names, descriptions and extensions are never read.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +13,7 @@ from usability.ingest.adapters.ids import item_id, last_part, student_id
 from usability.ingest.decode import APP_NAME_LIMIT, NUMBER_LIMIT, is_id
 from usability.xapi import values
 
-Metric = dict[str, Any]
+type Metric = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +62,7 @@ def metric_of(statement: dict[str, Any], *, app_name: str) -> Metric | LeftOut:
     }
 
 
-MetricParts = tuple[str, float, dict[str, Any]]
+type MetricParts = tuple[str, float, dict[str, Any]]
 
 
 def _answer(statement: dict[str, Any]) -> MetricParts | LeftOut:

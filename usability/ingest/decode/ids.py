@@ -1,7 +1,5 @@
 """The restricted alphabet of ids, and the length that each kind of id may have."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ A well-formed body takes a fast path: msgspec decodes it in one call. Anything e
 so that a malformed metric does not cost the others.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import re
@@ -90,7 +88,7 @@ def parse_document(body: bytes) -> Parsed:
             batch = _batch_of(envelope.metrics, ("body", "metrics"))
             return _with_envelope(batch, envelope.batch_id, envelope.sent_at)
         return Parsed([_metric_decoder.decode(body)], [-1], 1, ("body",), [])
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         document, was_cut = _parse_leniently(body)
         batch = _parse_item_by_item(document)
         if was_cut and not batch.metrics:
@@ -225,7 +223,7 @@ def parse_lines(body: bytes) -> Parsed:
 def _parse_line(line: bytes, index: int) -> Metric | Rejection:
     try:
         return _metric_decoder.decode(line)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except msgspec.MsgspecError, UnicodeDecodeError, RecursionError:
         pass
     try:
         document, was_cut = _parse_leniently(line)

@@ -1,7 +1,5 @@
 """The shape of a metric and of a batch, before and after validation."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -43,8 +41,8 @@ Number = Annotated[int, Meta(ge=0, le=int(NUMBER_LIMIT))] | Annotated[float, Met
 # first.
 Value = Annotated[float, Meta(ge=-NUMBER_LIMIT, le=NUMBER_LIMIT)]
 Moment = Annotated[dt.datetime, Meta(tz=True)]
-Place = tuple[str | int, ...]
-Sitting = tuple[str, str, str | None]
+type Place = tuple[str | int, ...]
+type Sitting = tuple[str, str, str | None]
 """The source of a metric: (student id, app name, the app's session id)."""
 
 

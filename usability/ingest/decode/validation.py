@@ -4,8 +4,6 @@ Metrics are checked in chunks against ids that passed before. Only a chunk with 
 metric at a time. The current time and the caller's permissions are passed in as arguments.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import re
 from collections.abc import Callable, Collection
@@ -240,7 +238,7 @@ def _event_time_by_age_us(metric: Metric, received_us: int) -> int:
     return received_us
 
 
-Violation = tuple[Place, str, str]
+type Violation = tuple[Place, str, str]
 # The rejections that depend on more than the body and the caller. `repeats` must know each of them.
 UNKNOWN_TYPE: Violation = (
     ("metric_type",),

@@ -1,7 +1,5 @@
 """`manage.py backtest`: replay stored metrics with other parameters, and compare with the current ones."""
 
-from __future__ import annotations
-
 import datetime as dt
 import json
 import os

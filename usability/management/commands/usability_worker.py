@@ -1,7 +1,5 @@
 """`manage.py usability_worker`: run one detection worker until it is stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -17,8 +17,6 @@ A "place" is a student's enrollment in a class. The rules are:
   from a school that the file does not name is refused, because two schools' exports may use the same ids.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 
 from usability.roster.parse import RosterFile

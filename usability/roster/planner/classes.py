@@ -1,7 +1,5 @@
 """Planning the schools and their classes."""
 
-from __future__ import annotations
-
 from usability.roster.parse import Class, Issue, RosterError
 from usability.roster.plan import ClassRow, Ending, SchoolRow
 from usability.roster.planner.draft import TAKEN, Draft, is_past, record_comparison

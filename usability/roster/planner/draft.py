@@ -1,7 +1,5 @@
 """A plan in the making, with the facts about the roster and the database that all its parts need."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Callable
 from typing import Any
@@ -9,7 +7,7 @@ from typing import Any
 from usability.models import Classroom, School
 from usability.policies import zone_of
 from usability.roster.parse import Enrolled, Role, RosterFile
-from usability.roster.plan import Change, Concern, Diff, IgnoredRow, Plan, T
+from usability.roster.plan import Change, Concern, Diff, IgnoredRow, Plan
 
 TAKEN = (
     "belongs to a {0} of another school with a different name; "
@@ -20,7 +18,7 @@ PUPIL_ROLES = frozenset({"student"})
 TEACHER_ROLES = frozenset({"teacher", "aide"})
 
 # Maps a sourcedId to a stable pseudonym. It is keyed, so it cannot be traced back without the key.
-Pseudonym = Callable[[str], str]
+type Pseudonym = Callable[[str], str]
 
 
 class Draft:
@@ -122,7 +120,7 @@ class Draft:
         return self.named_schools | {self.school_of(key) or "" for key in enrolled_in}
 
 
-def record_comparison(diff: Diff[T], key: Any, row: T, differs: dict[str, bool]) -> None:
+def record_comparison[T](diff: Diff[T], key: Any, row: T, differs: dict[str, bool]) -> None:
     """Record an existing row in `diff` as changed or unchanged."""
     fields = tuple(name for name, is_other in differs.items() if is_other)
     if fields:

@@ -1,7 +1,5 @@
 """Which of the file's enrollments are in effect today."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Planning the students' places in classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

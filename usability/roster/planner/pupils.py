@@ -1,7 +1,5 @@
 """Planning the students and their pseudonyms."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Planning the teachers' accounts, and which classes each of them has."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from django.contrib.auth import get_user_model
@@ -15,7 +13,7 @@ from usability.roster.planner.draft import TEACHER_ROLES, Draft, is_past, record
 
 _RANK: dict[str, int] = {TeacherRole.LEAD: 0, TeacherRole.CO_TEACHER: 1, TeacherRole.ASSISTANT: 2}
 # The existing teacher assignments of imported classes, by (class sourcedId, username).
-Taught = dict[tuple[str, str], ClassroomTeacher]
+type Taught = dict[tuple[str, str], ClassroomTeacher]
 
 
 def plan_teachers(draft: Draft, rows: list[Enrolled]) -> None:

@@ -4,8 +4,6 @@ Teachers' actions are respected. A dismissed alert stays dismissed for the rest 
 alert is reopened if the episode is still going on five minutes later, or if the student asks for help again.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from typing import Any

@@ -1,7 +1,5 @@
 """Writing a batch of decisions: numbering them, and leaving out those that must not or cannot be stored."""
 
-from __future__ import annotations
-
 import datetime as dt
 import logging
 import uuid
@@ -47,7 +45,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("gaia.detection")
 
-Numbered = tuple[uuid.UUID, int, WritableDecision]
+type Numbered = tuple[uuid.UUID, int, WritableDecision]
 """A decision, with its classroom and its sequence number in that classroom."""
 
 DECISIONS = Counter("gaia_detection_decisions_total", "Decisions of detection that were written", ["kind"])

@@ -1,7 +1,5 @@
 """What the decisions about a whole class do to its card, which is an alert without a student or an event."""
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from typing import TYPE_CHECKING

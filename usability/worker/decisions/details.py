@@ -1,7 +1,5 @@
 """The `details` of events and alerts, which the API returns exactly as stored."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

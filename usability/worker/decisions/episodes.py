@@ -4,8 +4,6 @@ An episode has one event and one alert, whose ids are derived from the episode's
 which decisions have been written. A recovery has only an alert.
 """
 
-from __future__ import annotations
-
 import datetime as dt
 import uuid
 from functools import partial

@@ -1,7 +1,5 @@
 """The decisions that can be written, and the id of the alert that each is about."""
 
-from __future__ import annotations
-
 import uuid
 from dataclasses import dataclass
 

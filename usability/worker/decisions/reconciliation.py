@@ -4,8 +4,6 @@ After a takeover, the past may be replayed under a changed policy and yield diff
 become `Lost`, `Held` and `HeldCard` decisions.
 """
 
-from __future__ import annotations
-
 import uuid
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The About resource, which lists the supported xAPI versions (xAPI 1.0.3, part three, section 2.8)."""
 
-from __future__ import annotations
-
 from django.http import HttpResponse
 
 from usability.xapi.versions import SUPPORTED

@@ -1,7 +1,5 @@
 """The Activities resource (xAPI 1.0.3, part three, section 2.5)."""
 
-from __future__ import annotations
-
 from django.http import HttpResponse
 
 from usability.xapi import query, query_params

@@ -1,7 +1,5 @@
 """The Agents resource (xAPI 1.0.3, part three, section 2.4)."""
 
-from __future__ import annotations
-
 from django.http import HttpResponse
 
 from usability.xapi import actors, query_params

@@ -3,8 +3,6 @@
 See xAPI 1.0.3, part three, sections 2.2, 2.3, 2.6 and 2.7.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any, ClassVar
 

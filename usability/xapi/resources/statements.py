@@ -1,7 +1,5 @@
 """The Statements resource: PUT and POST store, GET queries (xAPI 1.0.3, part three, section 2.1)."""
 
-from __future__ import annotations
-
 import datetime as dt
 from collections.abc import Sequence
 from itertools import chain
