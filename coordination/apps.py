@@ -8,7 +8,6 @@ class CoordinationConfig(AppConfig):
 
     name = "coordination"
     verbose_name = "Coordination"
-    default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
         """Register the system checks."""

@@ -10,7 +10,6 @@ class SiteConfig(AppConfig):
     name = "gaia_site"
     label = "gaia_site"
     verbose_name = "Access"
-    default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
         """Register the system checks."""

@@ -126,7 +126,7 @@ def _database(url: str) -> dict[str, object]:
 
 
 DATABASES = {"default": _database(GAIA.database_url)} if GAIA.database_url else {}
-DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+DATABASE_ROUTERS = [] if GAIA.database_url else ["gaia_site.database.absent.NoTables"]
 
 if GAIA.redis_url:
     # The pub/sub layer survives a Redis restart without consumers noticing. It carries only hints.

@@ -4,7 +4,7 @@ import time
 from typing import Any
 
 import psycopg
-from django.db.backends.postgresql import base
+from django.db.backends.postgresql import base, features
 from psycopg_pool import PoolTimeout
 
 from gaia_site.database import adapters
@@ -27,12 +27,22 @@ class Cursor(base.ServerBindingCursor):
         return super().execute(query, params, **options)
 
 
+class DatabaseFeatures(features.DatabaseFeatures):
+    """What the schema may use on every supported version of PostgreSQL."""
+
+    # They need PostgreSQL 18. Django would ask the server during the system checks that precede a command, so a worker
+    # could not start during an outage.
+    supports_virtual_generated_columns = False
+
+
 class DatabaseWrapper(base.DatabaseWrapper):
     """Django's wrapper, except that it fails fast instead of waiting for the pool while PostgreSQL is down.
 
     Those waits would add up: a request connects several times, and sockets and the fast path queue for a few
     threads.
     """
+
+    features_class = DatabaseFeatures
 
     def get_connection_params(self) -> dict[str, Any]:
         """Return Django's parameters, with our cursor class."""

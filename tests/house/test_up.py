@@ -36,6 +36,7 @@ from tests.running import (
     STOP_TIMEOUT_S,
     UNMEASURED,
     Up,
+    free_port,
     inherited,
     status_of,
 )
@@ -423,6 +424,25 @@ def test_command_without_a_database_says_to_start_the_system(data: Path, argumen
 
     assert (done.returncode, "Traceback" in done.stderr) == (1, False)
     assert "`make run` in another terminal" in done.stderr
+
+
+@pytest.mark.parametrize("database", ["not set", "down"])
+def test_system_checks_need_no_database(data: Path, database: str) -> None:
+    """They precede most commands, among them the worker, which has to start during an outage."""
+    url = f"postgresql://127.0.0.1:{free_port()}/gaia" if database == "down" else ""
+    environment = inherited() | {"GAIA_DATA_DIR": str(data), "DATABASE_URL": url, "SECRET_KEY": "k" * 50}
+
+    done = subprocess.run(
+        [sys.executable, "manage.py", "check"],
+        cwd=ROOT,
+        env=environment,
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+    )
+
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 def test_up_reports_a_port_in_use_and_suggests_another(up: Callable[..., Up]) -> None:
