@@ -1,5 +1,6 @@
-"""`.ci/venv`, which every `make` runs first: supported Python versions and interrupted installs."""
+"""`.ci/venv`, which every `make` runs first: the choice of Python, and interrupted installs."""
 
+import os
 import platform
 import re
 import shutil
@@ -14,6 +15,7 @@ from packaging.utils import canonicalize_name
 
 from tests.running import ROOT, inherited
 
+PYTHON = (ROOT / ".python-version").read_text().strip()
 LOCKED = [
     Requirement(line)
     for lock in ("requirements.txt", "requirements-dev.txt")
@@ -21,19 +23,81 @@ LOCKED = [
 ]
 
 
-def test_half_created_virtualenv_is_rebuilt(tmp_path: Path) -> None:
-    checkout = tmp_path / "a checkout"
-    shutil.copytree(ROOT / ".ci", checkout / ".ci")
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A checkout without dependencies."""
+    folder = tmp_path / "a checkout"
+    shutil.copytree(ROOT / ".ci", folder / ".ci")
+    shutil.copy(ROOT / ".python-version", folder)
     for name in ("requirements.txt", "requirements-dev.txt"):
-        (checkout / name).touch()
+        (folder / name).touch()
+    return folder
+
+
+def install(
+    checkout: Path, *arguments: str, path: str = os.environ["PATH"]
+) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(
+        ["sh", ".ci/venv", *arguments],
+        cwd=checkout,
+        env=inherited() | {"PATH": path},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+
+
+def write_old_python(program: Path) -> None:
+    """Write a program that runs this Python, but reports version 3.11.2."""
+    pretend = "import sys; sys.version_info = (3, 11, 2)"
+    program.parent.mkdir(exist_ok=True)
+    program.unlink(missing_ok=True)
+    program.write_text(
+        f"""#!/bin/sh
+case $1 in
+--version) echo Python 3.11.2 ;;
+-c) exec "{sys.executable}" -c "{pretend}; $2" ;;
+*) exec "{sys.executable}" "$@" ;;
+esac"""
+    )
+    program.chmod(0o755)
+
+
+def test_half_created_virtualenv_is_rebuilt(checkout: Path) -> None:
     subprocess.run([sys.executable, "-m", "venv", "--without-pip", checkout / ".venv"], check=True)
 
-    done = subprocess.run(
-        ["sh", ".ci/venv", sys.executable], cwd=checkout, capture_output=True, text=True, check=False
-    )
+    done = install(checkout, sys.executable)
 
     assert done.returncode == 0, done.stderr
     assert (checkout / ".venv" / ".installed").exists()
+
+
+def test_old_virtualenv_is_rebuilt_with_the_newer_python_beside_an_old_python3(checkout: Path) -> None:
+    programs, in_venv = checkout / "bin", checkout / ".venv/bin/python"
+    in_venv.parent.mkdir(parents=True)
+    write_old_python(in_venv)
+    write_old_python(programs / "python3")
+    (programs / f"python{PYTHON}").symlink_to(Path(sys.executable).resolve())
+
+    done = install(checkout, path=f"{programs}:{os.environ['PATH']}")
+
+    assert done.returncode == 0, done.stderr
+    assert in_venv.resolve() == Path(sys.executable).resolve()
+
+
+def test_old_python_is_refused_with_both_versions(checkout: Path) -> None:
+    write_old_python(checkout / "old")
+
+    done = install(checkout, "./old")
+
+    assert done.returncode == 1
+    assert f"needs Python {PYTHON} or newer, and found Python 3.11.2" in done.stderr
+    assert not (checkout / ".venv").exists()
+
+
+def test_every_file_that_requires_a_python_names_the_same_one() -> None:
+    assert f'requires-python = ">={PYTHON}"' in (ROOT / "pyproject.toml").read_text()
+    assert f"FROM python:{PYTHON}-" in (ROOT / "deploy/Dockerfile").read_text()
 
 
 def test_suite_ignores_inherited_proxy_and_libpq_variables() -> None:
@@ -62,18 +126,15 @@ def test_make_check_runs_no_script_with_a_hard_coded_shebang_path() -> None:
     assert [program.name for program in programs if program.read_bytes().startswith(b"#!")] == []
 
 
-@pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
-def test_lock_files_satisfy_every_supported_python_version(python: str) -> None:
-    """Only the requirements of the releases installed here can be checked."""
-    on_it = {"python_version": python, "python_full_version": f"{python}.0", "extra": ""}
-    pins = [pin for pin in LOCKED if not pin.marker or pin.marker.evaluate(on_it)]
+def test_lock_files_hold_everything_that_their_packages_need() -> None:
+    """They are installed with `--no-deps`, so pip would not notice."""
+    pins = [pin for pin in LOCKED if not pin.marker or pin.marker.evaluate()]
     locked = {pin.name: str(pin.specifier).removeprefix("==") for pin in pins}
-    of_both = {pin.name for pin in pins if not pin.marker or pin.marker.evaluate()}
     missing = []
-    for installed in map(distribution, of_both):
+    for installed in map(distribution, locked):
         for needed in map(Requirement, installed.requires or []):
             version = locked.get(canonicalize_name(needed.name))
-            if needed.marker and not needed.marker.evaluate(on_it):
+            if needed.marker and not needed.marker.evaluate({"extra": ""}):
                 continue
             if version is None or not needed.specifier.contains(version, prereleases=True):
                 missing.append(f"{installed.name} needs {needed}")

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
 
+import google_crc32c
 import pytest
 
 from coordination.log.contract import MemberSettings
@@ -14,6 +15,8 @@ from coordination.log.disk import DataDirectory
 from coordination.log.journal import JournalDamaged
 from coordination.log.replica import Replica
 from coordination.log.snapshot import (
+    CHECKSUM,
+    HEADER,
     IncomingSnapshot,
     Snapshot,
     SnapshotDamaged,
@@ -47,6 +50,16 @@ def test_snapshot_with_any_changed_byte_is_refused() -> None:
     for at in range(len(data)):
         with pytest.raises(SnapshotDamaged):
             decode(data[:at] + bytes([data[at] ^ 0x40]) + data[at + 1 :], CLUSTER)
+
+
+@pytest.mark.parametrize("declared", [0, 999, 1001])
+def test_snapshot_with_a_valid_checksum_but_a_wrong_size_in_its_header_is_refused(declared: int) -> None:
+    data = encode(Snapshot(17, 3, bytes(1000)), CLUSTER)
+    *start, _, packed_bytes = HEADER.unpack_from(data)
+    forged = HEADER.pack(*start, declared, packed_bytes) + data[HEADER.size : -CHECKSUM.size]
+
+    with pytest.raises(SnapshotDamaged, match="header declares"):
+        decode(forged + CHECKSUM.pack(google_crc32c.value(forged)), CLUSTER)
 
 
 def test_truncated_or_extended_snapshot_is_refused() -> None:
