@@ -62,7 +62,7 @@ def describe_machine() -> dict[str, object]:
     return {
         "bench": "machine",
         "cpu": model,
-        "cores": os.cpu_count(),
+        "cores": os.process_cpu_count(),
         "memory_gib": round(pages * size / 2**30, 1),
         "system": platform.platform(),
         "python": platform.python_version(),

@@ -17,8 +17,13 @@ from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import django
+
 from bench.figures import report
 from bench.system import running_system
+lazy from usability.models import Classroom, Enrollment, School, Student
+lazy from usability.recordings.importing import import_metrics
+lazy from usability.simulator import KINDS, LESSON_S, ClassSimulator
 
 ROOT = Path(__file__).resolve().parent.parent
 CLASSES = 10
@@ -30,8 +35,6 @@ def lesson_metrics(
     pupils: list[str], start: datetime, count: int, seed: int
 ) -> Iterator[tuple[int, dict[str, object]]]:
     """Yield `count` metrics from consecutive lessons of one class, as (Unix time in ms, metric)."""
-    from usability.simulator import KINDS, LESSON_S, ClassSimulator  # noqa: PLC0415
-
     made = 0
     while made < count:
         start_ms = int(start.timestamp() * 1000)
@@ -48,15 +51,9 @@ def lesson_metrics(
 def fill(metrics: int) -> None:
     """Create the classes and import about `metrics` simulated metrics.
 
-    This runs in a subprocess that has the settings of the running system. Models can only be imported after
-    `django.setup()`.
+    This runs in a subprocess that has the settings of the running system.
     """
-    import django  # noqa: PLC0415
-
     django.setup()
-    from usability.models import Classroom, Enrollment, School, Student  # noqa: PLC0415
-    from usability.recordings.importing import import_metrics  # noqa: PLC0415
-
     school = School.objects.create(name="Bench school")
     start = datetime.now(UTC) - timedelta(days=6)
     for number in range(CLASSES):

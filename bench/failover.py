@@ -66,7 +66,8 @@ def false_elections(cluster: Cluster, busy_s: float) -> int:
     settle(cluster)
     before = cluster.highest("term")
     burning = [
-        subprocess.Popen([sys.executable, "-c", BURN, str(busy_s)]) for _ in range(os.cpu_count() or 1)
+        subprocess.Popen([sys.executable, "-c", BURN, str(busy_s)])
+        for _ in range(os.process_cpu_count() or 1)
     ]
     try:
         for process in burning:

@@ -27,11 +27,13 @@ from collections.abc import Generator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from itertools import chain, count
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import django
 import msgspec
 import psutil
+from django.conf import settings
+from django.utils import timezone
 from prometheus_client import REGISTRY
 
 from bench.connection import Connection
@@ -42,9 +44,8 @@ from bench.school import PUPILS_A_CLASS, new_classes
 from bench.system import running_system
 from gaia_site.runtime import tune_gc
 from usability.simulator import ClassSimulator
-
-if TYPE_CHECKING:
-    from usability.worker.loop import Worker
+lazy from usability.management.commands.usability_worker import REST_S
+lazy from usability.worker.loop import Worker
 
 APP = "simulated-maths"
 BATCH_EVERY_S = 2.0
@@ -118,8 +119,6 @@ def observations_read() -> float:
 
 def work(worker: Worker, seconds: float) -> None:
     """Step the worker for `seconds`, as `manage.py usability_worker` does."""
-    from usability.management.commands.usability_worker import REST_S  # noqa: PLC0415
-
     ends_s = time.monotonic() + seconds
     while time.monotonic() < ends_s:
         if not worker.step():
@@ -173,11 +172,6 @@ def measure_stall(worker: Worker, seconds: float) -> None:
 def measure(options: argparse.Namespace) -> None:
     """Set up Django, run a worker in this process, and report the figures."""
     django.setup()
-    from django.conf import settings  # noqa: PLC0415
-    from django.utils import timezone  # noqa: PLC0415
-
-    from usability.worker.loop import Worker  # noqa: PLC0415
-
     with ThreadPoolExecutor(1) as sweeper:
         worker = Worker("bench", redis_url=settings.GAIA.redis_url, clock=timezone.now, sweeper=sweeper)
         tune_gc()

@@ -17,8 +17,10 @@ import random
 import time
 from collections.abc import Callable
 
+import django
 import psycopg
 from uuid_utils.compat import uuid7
+lazy from rest_framework import serializers
 
 from bench.figures import report
 from bench.ingest import (
@@ -30,6 +32,7 @@ from bench.ingest import (
     raw_copy,
 )
 from bench.system import running_system
+lazy from usability.models import UsabilityMetric
 
 BENCH = "inserts"
 INSERT = (
@@ -65,9 +68,6 @@ def by_unnest(database_url: str, seconds: float) -> float:
 
 def by_serializers(seconds: float) -> float:
     """Return rows per second for parsing a request body, validating it with DRF and `bulk_create`."""
-    from rest_framework import serializers  # noqa: PLC0415  needs django.setup() first
-
-    from usability.models import UsabilityMetric  # noqa: PLC0415
 
     class MetricSerializer(serializers.Serializer):
         student_id = serializers.CharField(max_length=50)
@@ -100,8 +100,6 @@ def main(seconds: float, runs: int, database_url: str) -> None:
             "DATABASE_URL": facts["database_url"],
             "REDIS_URL": facts["redis_url"],
         }
-        import django  # noqa: PLC0415  imported once the environment points at the system
-
         django.setup()
         peers: dict[str, Callable[[], float]] = {
             "COPY alone": lambda: raw_copy(ours.database_url, seconds, 1),

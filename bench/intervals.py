@@ -6,8 +6,6 @@ passes them to the functions that production uses. The correlations are assumpti
 Run: python -m bench.intervals [--trials 2000]
 """
 
-# ruff: noqa: PLC0415  Django code can only be imported once it is set up
-
 import argparse
 import os
 from collections import Counter
@@ -16,15 +14,16 @@ from datetime import date
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import django
 
 from bench.figures import report
 from usability.proportions import Share
-
-if TYPE_CHECKING:
-    from usability.effect_measures import BeforeAfter
+lazy from usability import effects
+lazy from usability.backtest.compare import Label, precision_of
+lazy from usability.effect_measures import UNCORRECTED, WORKING, BeforeAfter, MeasureSeries
+lazy from usability.portal.trend_charts import _share_finding
 
 type Trial = Callable[[Random], dict[str, bool]]
 USUAL = 0.5
@@ -39,8 +38,6 @@ def clustered(rng: Random, share: float, n: int, correlation: float) -> Share:
 
 def moment(rng: Random, rise: float = 0, pupils: int = 1) -> BeforeAfter:
     """Draw the answers around a moment."""
-    from usability.effect_measures import BeforeAfter
-
     return BeforeAfter(
         *(clustered(rng, share, pupils * rng.randint(10, 40), 0.2) for share in (USUAL, USUAL + rise))
     )
@@ -53,9 +50,6 @@ def is_missed(share: Share) -> bool:
 
 def visit(rng: Random, *, correlation: float, rise: float = 0) -> dict[str, bool]:
     """Judge one visit. Each half minute repeats the last with probability `correlation` (a Markov chain)."""
-    from usability import effects
-    from usability.effect_measures import WORKING, MeasureSeries
-
     series, luck = MeasureSeries(WORKING), rng.random()
     for place in range(-20, 20):
         luck = luck if rng.random() < correlation else rng.random()
@@ -70,9 +64,6 @@ def typing(rng: Random, *, correlation: float, rise: float = 0) -> dict[str, boo
 
     The pupil's accuracy varies by up to 20 points, and stays the same with probability `correlation`.
     """
-    from usability import effects
-    from usability.effect_measures import UNCORRECTED, MeasureSeries
-
     series, luck = MeasureSeries(UNCORRECTED), rng.uniform(-2 / 3, 2 / 3)
     for place in range(-20, 20):
         luck = luck if rng.random() < correlation else rng.uniform(-2 / 3, 2 / 3)
@@ -84,16 +75,12 @@ def typing(rng: Random, *, correlation: float, rise: float = 0) -> dict[str, boo
 
 def compared_visit(rng: Random, *, controls: int, rise: float = 0) -> dict[str, bool]:
     """Compare one visit with unhelped moments."""
-    from usability import effects
-
     compared = effects.comparison_of_visit(moment(rng, rise), [moment(rng) for _ in range(controls)])
     return {"called": compared in (effects.MORE, effects.LESS)}
 
 
 def help_kind(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
     """Compare a kind of help with as many unhelped moments."""
-    from usability import effects
-
     own, others = ([moment(rng, by) for _ in range(visits)] for by in (rise, 0))
     is_called = effects.comparison_of_visits(own, others) != effects.LIKE
     return {"missed": is_missed(effects.average_of(own).before), "called": is_called}
@@ -101,8 +88,6 @@ def help_kind(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
 
 def with_whole_class(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
     """Judge a kind of help that once went to a whole class of 25, and otherwise to single pupils."""
-    from usability import effects
-
     own = [moment(rng, rise, pupils=25), *(moment(rng, rise) for _ in range(visits - 1))]
     is_called = effects.verdict_of_visits(own) != effects.UNCLEAR
     return {"missed": is_missed(effects.average_of(own).before), "called": is_called}
@@ -110,9 +95,6 @@ def with_whole_class(rng: Random, *, visits: int, rise: float = 0) -> dict[str, 
 
 def unequal_pupils(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bool]:
     """Judge a kind of help for steady pupils who get between 10 % and 70 % right."""
-    from usability import effects
-    from usability.effect_measures import BeforeAfter
-
     own = [
         BeforeAfter(*(clustered(rng, level + by, rng.randint(10, 40), 0.02) for by in (0, rise)))
         for level in (rng.uniform(0.1, 0.7) for _ in range(visits))
@@ -122,8 +104,6 @@ def unequal_pupils(rng: Random, *, visits: int, rise: float = 0) -> dict[str, bo
 
 def precision(rng: Random, *, pupils: int) -> dict[str, bool]:
     """Estimate a back-test's precision from up to 20 labelled alerts for each pupil."""
-    from usability.backtest.compare import Label, precision_of
-
     shares = [clustered(rng, USUAL, rng.randint(1, 20), 0.3) for _ in range(pupils)]
     found = precision_of(
         Label(str(pupil), "", "", 0, is_problem=place < share.right)
@@ -135,8 +115,6 @@ def precision(rng: Random, *, pupils: int) -> dict[str, bool]:
 
 def trend(rng: Random, *, days: int, rise: float = 0) -> dict[str, bool]:
     """Choose the title of the trend chart for a class of 25 whose lessons differ."""
-    from usability.portal.trend_charts import _share_finding
-
     shares = [clustered(rng, USUAL + rise * (day >= days / 2), 25, 0.1) for day in range(days)]
     spans: Any = [SimpleNamespace(starts_on=date.min, with_signal=one.right, pupils=one.n) for one in shares]
     title, _ = _share_finding(spans, "day")

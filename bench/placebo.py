@@ -11,25 +11,25 @@ ten minutes into right ones.
 Run: python -m bench.placebo [--lessons 24] [--trials 10]
 """
 
-# ruff: noqa: PLC0415  Django code can only be imported once the system and its database are running
-
 import argparse
 import os
 import random
 from collections import Counter
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from uuid import UUID
 
 import django
+from django.contrib.auth import get_user_model
 from django.db import connection, transaction
 
 from bench.figures import report
 from bench.system import running_system
 from usability.simulator import KINDS
-
-if TYPE_CHECKING:
-    from gaia_site.demo.past import Shown
+lazy from gaia_site.demo import past
+lazy from gaia_site.demo.past import Shown
+lazy from usability import selectors, services
+lazy from usability.models import Intervention
 
 _CORRECT_ANSWERS = """
 UPDATE usability_metrics SET metric_value = 1, metadata = metadata || '{"correct": true}'
@@ -42,12 +42,6 @@ def trial(
     demo: dict[str, Any], term: dict[datetime, Shown], seed: int, *, helps: bool
 ) -> Counter[tuple[str, str]]:
     """Run one trial and count its verdicts, for single visits and for the trends page's kinds of help."""
-    from django.contrib.auth import get_user_model
-
-    from gaia_site.demo import past
-    from usability import selectors, services
-    from usability.models import Intervention
-
     teacher = get_user_model().objects.get(username=demo["logins"]["teacher"]["username"])
     rng = random.Random(seed)
     with transaction.atomic(), connection.cursor() as cursor:
@@ -89,8 +83,6 @@ def main() -> None:
     with running_system(FRUSTRATION_DETECTION_ENABLED="false") as (system, demo):
         os.environ |= {"GAIA_DATA_DIR": str(system.data), "DJANGO_SETTINGS_MODULE": "gaia_site.settings"}
         django.setup()
-        from gaia_site.demo import past
-
         today = datetime.now(UTC).replace(hour=9, minute=0, second=0, microsecond=0)
         begins = [today - timedelta(days=back) for back in range(options.lessons, 0, -1)]
         term = {

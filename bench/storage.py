@@ -31,10 +31,25 @@ from unittest import mock
 
 import django
 import psycopg
+from django.core.management import call_command
 
 from bench.figures import percentile, report
 from bench.school import PUPILS
 from gaia_site.embedded.servers import servers_in
+lazy from usability.ingest.rows import rows_of_class
+lazy from usability.models import (
+    Classroom,
+    ClassroomTeacher,
+    Enrollment,
+    FrustrationEvent,
+    TeacherDashboardAlert,
+)
+lazy from usability.selectors.classrooms import classroom_metrics, snapshots, struggling
+lazy from usability.selectors.live import live_class
+lazy from usability.selectors.students import student_page
+lazy from usability.snapshots import take_due, take_snapshot
+lazy from usability.storage import hours, partitions
+lazy from usability.storage.partitions import create_days
 
 BENCH = "storage"
 APP = "fractions-lab"
@@ -135,8 +150,6 @@ def running_database(folder: Path, url: str = "") -> Generator[str]:
             "GAIA_DATA_DIR": str(folder / "data"),
         }
         django.setup()
-        from django.core.management import call_command  # noqa: PLC0415  needs django.setup() first
-
         call_command("migrate", verbosity=0)
         yield url
     finally:
@@ -155,8 +168,6 @@ def lesson_begin(day: dt.date, lesson: int) -> dt.datetime:
 
 def build(url: str, rows: int, today: dt.date) -> float:
     """Fill the database and return the metrics stored per second."""
-    from usability.storage.partitions import create_days  # noqa: PLC0415
-
     days = [first_day(today) + dt.timedelta(days=n) for n in range(DAYS)]
     *whole, newest = days
     create_days(days)
@@ -201,8 +212,6 @@ def fill_day(
 @contextmanager
 def timescale_jobs_afterwards(url: str, now: dt.datetime) -> Generator[None]:
     """Switch off TimescaleDB's policies, and after the block do once what they would have done by `now`."""
-    from usability.storage import hours, partitions  # noqa: PLC0415
-
     with psycopg.connect(url, autocommit=True, cursor_factory=psycopg.ClientCursor) as connection:
         connection.execute(
             "SELECT alter_job(job_id, scheduled => false) FROM timescaledb_information.jobs"
@@ -221,8 +230,6 @@ def timescale_jobs_afterwards(url: str, now: dt.datetime) -> Generator[None]:
 
 def add_signals(now: dt.datetime) -> None:
     """Add two ended episodes per student, and an open episode with an alert for every eighth student."""
-    from usability.models import Enrollment, FrustrationEvent, TeacherDashboardAlert  # noqa: PLC0415
-
     rng = random.Random(7)
     events, alerts = [], []
     for number, enrollment in enumerate(Enrollment.objects.order_by("student_id").iterator()):
@@ -263,8 +270,6 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 
     Returns the metrics counted, the total seconds, and the seconds of the longest step.
     """
-    from usability.storage import hours  # noqa: PLC0415
-
     mark = hours.MetricHoursMark.objects
     rows, longest_s = 0, 0.0
     begun = time.perf_counter()
@@ -280,8 +285,6 @@ def count_hours(now: dt.datetime) -> tuple[int, float, float]:
 @contextmanager
 def without_hourly_aggregates() -> Generator[None]:
     """Make queries ignore the hourly aggregates for the duration of the block."""
-    from usability.storage import hours  # noqa: PLC0415
-
     counted = hours.whole_hours
     hours.whole_hours = lambda *_: None
     try:
@@ -296,12 +299,6 @@ type Query = Callable[[Any, Any, str], object]
 
 def queries(now: dt.datetime) -> dict[str, Query]:
     """Return the queries to measure, by name."""
-    from usability.ingest.rows import rows_of_class  # noqa: PLC0415
-    from usability.models import Classroom  # noqa: PLC0415
-    from usability.selectors.classrooms import classroom_metrics, snapshots, struggling  # noqa: PLC0415
-    from usability.selectors.live import live_class  # noqa: PLC0415
-    from usability.selectors.students import student_page  # noqa: PLC0415
-    from usability.snapshots import take_due, take_snapshot  # noqa: PLC0415
 
     def since(**length: float) -> dict[str, dt.datetime]:
         return {"since": now - dt.timedelta(**length), "until": now}
@@ -362,8 +359,6 @@ def pupils_of(classroom: Any) -> range:
 
 def time_queries(now: dt.datetime, lesson: int) -> dict[str, list[float]]:
     """Return each query's latencies in ms. Every call picks a random class in `lesson` and a student in it."""
-    from usability.models import ClassroomTeacher  # noqa: PLC0415
-
     taught = list(ClassroomTeacher.objects.select_related("classroom", "user"))
     _numbers.update((one.classroom_id, int(one.classroom.name.removeprefix("class-"))) for one in taught)
     at_work = [one for one in taught if _numbers[one.classroom_id] % LESSONS_A_DAY == lesson]
@@ -407,8 +402,6 @@ def measure(folder: Path, rows: int, database_url: str) -> None:
     """Build the database unless it exists, run the queries, and report."""
     lesson = LESSONS_A_DAY - 1
     with running_database(folder, database_url) as url:
-        from usability.storage import hours, partitions  # noqa: PLC0415
-
         with psycopg.connect(url) as connection:
             newest = connection.execute('SELECT max("timestamp") FROM usability_metrics').fetchone()[0]
         is_empty = newest is None

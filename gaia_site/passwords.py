@@ -27,7 +27,7 @@ from django.http import HttpRequest
 from gaia_site.database.background import release_connection
 from gaia_site.database.compiled import Parameter, compiled_once
 
-_turns = threading.Semaphore(os.cpu_count() or 1)
+_turns = threading.Semaphore(os.process_cpu_count() or 1)
 
 
 @contextmanager

@@ -101,7 +101,7 @@ class HintSubscriber:
         layer = get_channel_layer()
         self._channel = await new_channel_in(layer, GROUP)
         self._joined.set()
-        while not _is_cancelled():
+        while True:
             with suppress(TypeError, ValueError):  # ignore foreign messages
                 hint = await layer.receive(self._channel)
                 self._missed_probes = 0
@@ -110,7 +110,7 @@ class HintSubscriber:
 
     async def _probe(self) -> None:
         """Send empty hints to detect outages, since a subscriber is not told when the broker fails."""
-        while not _is_cancelled():
+        while True:
             await asyncio.sleep(PROBE_EVERY_S)
             self._missed_probes += 1
             if self._joined.is_set():
@@ -119,9 +119,3 @@ class HintSubscriber:
                     # costs no round trip.
                     await get_channel_layer().group_add(GROUP, self._channel)
                     await _send({})
-
-
-def _is_cancelled() -> bool:
-    """Return whether this task is being cancelled. redis-py uses `wait_for`, which can lose that before Python 3.12."""
-    task = asyncio.current_task()
-    return task is not None and task.cancelling() > 0

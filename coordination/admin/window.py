@@ -7,7 +7,7 @@ calling a service, which submits commands to the log.
 import re
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import islice
+from itertools import batched
 from typing import Any
 from urllib.parse import urlencode
 
@@ -167,8 +167,8 @@ class Window(window.Window):
         `verb` returns a result or a CoordinationError for each row. This stops as soon as the log is
         unavailable, because every remaining batch would wait for its own timeout.
         """
-        by, changed, refusals, remaining = caller_in_admin(request.user), 0, [], iter(rows)
-        while part := list(islice(remaining, size)):
+        by, changed, refusals = caller_in_admin(request.user), 0, []
+        for part in map(list, batched(rows, size, strict=False)):
             try:
                 answers = verb(part, by)
             except (NotAvailable, OutcomeUnknown) as error:

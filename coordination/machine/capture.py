@@ -7,7 +7,7 @@ call `keep_*` to copy it into the capture. Joined together, the pieces equal
 """
 
 from collections.abc import Generator, Iterable, Iterator, Sized
-from itertools import islice
+from itertools import batched
 from typing import Any
 
 import msgspec
@@ -132,6 +132,5 @@ def _remembered(entry: tuple[bytes, Any]) -> Remembered:
 
 def _array[Record](sized: Sized, records: Iterable[Record]) -> Iterator[bytes]:
     yield array_header(len(sized))
-    remaining = iter(records)
-    while piece := list(islice(remaining, PIECE_RECORDS)):
+    for piece in batched(records, PIECE_RECORDS, strict=False):
         yield _encode(piece)[len(array_header(len(piece))) :]

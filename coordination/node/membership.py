@@ -7,6 +7,8 @@ Otherwise they are only the first addresses to contact, and the log defines the 
 import time
 from collections.abc import Sequence
 
+lazy import dns.resolver  # every process imports this module, but few use DNS
+
 from coordination.log.contract import Peer
 from coordination.log.members import FILE_NAME as MEMBERS_FILE
 from gaia_site.env import DiscoveryType, Environment, split_address
@@ -130,8 +132,6 @@ def resolve(name: str, port: int) -> list[Peer]:
 
 
 def _answers(name: str, kind: str) -> list:
-    import dns.resolver  # noqa: PLC0415  every process imports this module, but few use DNS
-
     try:
         # Unlike the system's resolver, dnspython completes a short name only if asked to.
         return list(dns.resolver.resolve(name, kind, lifetime=DNS_TIMEOUT_S, search=True))

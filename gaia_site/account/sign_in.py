@@ -50,7 +50,7 @@ _guard = threading.Lock()
 _attempt_locks: WeakValueDictionary[tuple[str, str], threading.Lock] = WeakValueDictionary()
 _slots_by_network: WeakValueDictionary[str, threading.Semaphore] = WeakValueDictionary()
 _strangers = threading.BoundedSemaphore(STRANGERS_MAX)
-_strangers_cores = threading.BoundedSemaphore(max(1, (os.cpu_count() or 1) - 1))
+_strangers_cores = threading.BoundedSemaphore(max(1, (os.process_cpu_count() or 1) - 1))
 
 
 def remember_browser(answer: HttpResponse, request: HttpRequest, user: User) -> None:

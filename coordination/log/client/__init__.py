@@ -12,9 +12,12 @@ import asyncio
 import functools
 import threading
 
+lazy from django.conf import settings  # the rest of this package needs no Django
+
 from coordination.log.client.attempts import ATTEMPT_TIMEOUT_S
 from coordination.log.client.batching import AsyncNodeClient
 from coordination.log.client.blocking import NodeClient
+lazy from gaia_site.database.background import release_connection
 
 __all__ = ["ATTEMPT_TIMEOUT_S", "AsyncNodeClient", "NodeClient", "async_node_client", "node_client"]
 
@@ -31,10 +34,6 @@ def node_client() -> NodeClient:
 
     The caller is about to wait for a node, so its database connection is first returned to the pool.
     """
-    from django.conf import settings  # noqa: PLC0415  the rest of this package needs no Django
-
-    from gaia_site.database.background import release_connection  # noqa: PLC0415
-
     release_connection()
     settings.GAIA.require("CLUSTER_SECRET")
     with _guard:
@@ -49,8 +48,6 @@ def async_node_client() -> AsyncNodeClient:
     loop = asyncio.get_running_loop()
     client = _async_clients.get(loop)
     if client is None:
-        from django.conf import settings  # noqa: PLC0415
-
         settings.GAIA.require("CLUSTER_SECRET")
         for closed in [known for known in _async_clients if known.is_closed()]:
             del _async_clients[closed]

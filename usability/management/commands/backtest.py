@@ -85,7 +85,7 @@ class Command(BaseCommand):
         parser.add_argument(
             "--processes",
             type=int,
-            default=min(4, os.cpu_count() or 1),
+            default=min(4, os.process_cpu_count() or 1),
             metavar="N",
             help=f"how many processes to use at most, from 1 to {PROCESSES_MAX} (default: one per CPU, up to 4)",
         )
