@@ -7,6 +7,7 @@ from typing import Any
 
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.options import SOURCE_MODEL_VAR
 from django.core.exceptions import BadRequest, ValidationError
 from django.db.models import Field
 from django.http import HttpRequest, QueryDict
@@ -58,6 +59,17 @@ def _without_nul(query: QueryDict) -> QueryDict:
     return QueryDict(query.urlencode().replace("%00", "%EF%BF%BD"))
 
 
+def _without_source_model(form: QueryDict) -> QueryDict:
+    """Drop the name of the model from whose page a popup was opened.
+
+    Django builds that model's form to find a group of choices for the new row, and raises if the name is
+    malformed or the model is read-only. None of our choices are grouped.
+    """
+    kept = form.copy()
+    del kept[SOURCE_MODEL_VAR]
+    return kept
+
+
 class AdminSite(admin.AdminSite):
     """An admin site that answers 400 to a malformed selection or date, and finds nothing for a query with NUL."""
 
@@ -83,6 +95,8 @@ class AdminSite(admin.AdminSite):
             if isinstance(owner, admin.ModelAdmin):
                 _check_selection(request.POST, owner.opts.pk)
                 _check_dates(request.GET)
+                if SOURCE_MODEL_VAR in request.POST:
+                    request.POST = _without_source_model(request.POST)
             return view(request, *args, **kwargs)
 
         return super().admin_view(checked, cacheable)

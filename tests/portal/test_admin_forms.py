@@ -400,3 +400,12 @@ def test_classes_of_one_name_are_offered_with_their_schools(operator, classroom,
 
     assert f">{classroom.name} ({classroom.school.name})</option>" in page
     assert f">{classroom.name} (Uphill)</option>" in page
+
+
+@pytest.mark.parametrize("source", ["usability.classroom", "usability.frustrationevent", "classroom"])
+def test_popup_saves_whatever_model_it_names_as_its_source(operator, source):
+    form = {"name": "Hillside", "time_zone": "UTC", "_popup": 1, "_source_model": source}
+
+    answer = operator.post(reverse("admin:usability_school_add"), form)
+
+    assert str(School.objects.get(name="Hillside").pk) in answer.context["popup_response_data"]
