@@ -18,7 +18,7 @@ from gaia_site.admin_site.site import can_hold
 def save_changed(obj: Model, form: forms.ModelForm, *, change: bool) -> None:
     """Save a new row, or only the columns of an existing row that the form changed.
 
-    Raise `DatabaseError` if the row has been deleted in the meantime, instead of recreating it.
+    Raise `ObjectNotUpdated` if the row has been deleted in the meantime, instead of recreating it.
     """
     obj.save(update_fields=[*form.changed_data, "updated_at"] if change else None)
 

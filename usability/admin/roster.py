@@ -10,7 +10,8 @@ from zoneinfo import available_timezones
 from asgiref.sync import sync_to_async
 from django import forms
 from django.contrib import admin, messages
-from django.db import DatabaseError, IntegrityError, transaction
+from django.core.exceptions import ObjectNotUpdated
+from django.db import IntegrityError, transaction
 from django.db.models import Count, OuterRef, Prefetch, QuerySet, Subquery
 from django.db.models.functions import Coalesce
 from django.http import HttpRequest, HttpResponseRedirect, StreamingHttpResponse
@@ -112,9 +113,7 @@ class RosterAdmin(admin.ModelAdmin):
         """Report a conflict that only the database can detect, such as a seat assigned in the meantime."""
         try:
             return super().changeform_view(request, *args, **kwargs)
-        except DatabaseError as error:
-            if type(error) not in (IntegrityError, DatabaseError):  # a plain one: `save` found no row
-                raise
+        except IntegrityError, ObjectNotUpdated:
             messages.error(
                 request,
                 "Nothing was saved: a seat is taken, or a person has been added or removed in the meantime.",
@@ -170,6 +169,12 @@ class EnrollmentForm(ChosenForm):
                     f" At this school, today is {today}."
                 )
         return ended_on
+
+    def validate_constraints(self) -> None:
+        """Leave the constraints to the database, which checks them when the whole class is saved.
+
+        Django compares each row with the stored ones, so it would reject a seat that another row gives up.
+        """
 
 
 class EnrollmentFormSet(NamedFormSet):
@@ -248,10 +253,12 @@ class ClassroomAdmin(RosterAdmin):
             .prefetch_related("teachers__user")
         )
 
-    def response_action(self, request: HttpRequest, queryset: QuerySet) -> HttpResponseBase | None:
+    def response_action(
+        self, request: HttpRequest, queryset: QuerySet, **kwargs: Any
+    ) -> HttpResponseBase | None:
         """Delete the selected classes in one transaction, as Django does for a single class."""
         with transaction.atomic():
-            return super().response_action(request, queryset)
+            return super().response_action(request, queryset, **kwargs)
 
     def get_deleted_objects(self, objs: Any, request: HttpRequest) -> tuple[Any, Any, set[str], list[str]]:
         """Present undeletable related rows, such as alerts, as protected.
