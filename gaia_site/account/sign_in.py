@@ -34,7 +34,6 @@ from django.core.exceptions import ValidationError
 from django.db.models.signals import pre_save
 from django.dispatch import receiver
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.shortcuts import redirect
 from django.utils.translation import gettext as _
 
 from gaia_site.account import halfway
@@ -178,9 +177,9 @@ class AdminSignIn(PasswordStep):
     next_page = "admin:index"
 
     def get(self, request: HttpRequest, *args: Any, **kwargs: Any) -> HttpResponse:
-        """Show the form, or redirect staff who are already signed in."""
+        """Show the form, or send staff who are already signed in on to the next page."""
         if admin.site.has_permission(request):
-            return redirect("admin:index")
+            return HttpResponseRedirect(self.get_success_url())
         if request.htmx:
             return HttpResponse(status=401, headers=LOAD_ANEW)
         return super().get(request, *args, **kwargs)

@@ -191,6 +191,16 @@ def test_session_cookie_with_a_nul_byte_is_treated_as_anonymous(client):
     assert answer["Location"].startswith("/admin/login/")
 
 
+@pytest.mark.parametrize(
+    ("wanted", "reached"),
+    [("/admin/auth/user/", "/admin/auth/user/"), ("//evil.example/", "/admin/"), ("", "/admin/")],
+)
+def test_admin_sign_in_page_sends_signed_in_staff_to_the_next_page_on_this_site(
+    admin_client, wanted, reached
+):
+    assert admin_client.get("/admin/login/", {"next": wanted})["Location"] == reached
+
+
 def test_sign_in_after_an_abandoned_code_step_lasts_eight_hours(phone, django_user_model):
     django_user_model.objects.create_user("bob", password=RIGHT["password"])
     client = halfway()
