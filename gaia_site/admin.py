@@ -4,8 +4,7 @@ from typing import Any, ClassVar
 
 from django import forms
 from django.apps import apps
-from django.contrib import admin
-from django.contrib.admin.widgets import AdminSplitDateTime
+from django.contrib import admin, messages
 from django.contrib.auth.models import User
 from django.db import transaction
 from django.db.models import QuerySet
@@ -28,15 +27,6 @@ admin.site.unregister(User)
 admin.site.register(User, PersonAdmin)
 
 
-class NamedDateTime(AdminSplitDateTime):
-    """Django's split date and time widget, with an accessible label for each part."""
-
-    def __init__(self, attrs: dict[str, Any] | None = None) -> None:
-        super().__init__(attrs)
-        for part, name in zip(self.widgets, ("Date", "Time"), strict=True):
-            part.attrs["aria-label"] = name
-
-
 class NewKeyForm(forms.ModelForm):
     """The form for a new key."""
 
@@ -53,7 +43,6 @@ class NewKeyForm(forms.ModelForm):
     class Meta:
         model = ApiKey
         fields: ClassVar = ["name", "owner", "scopes", "app_name", "allowed_origins", "expires_at"]
-        widgets: ClassVar = {"expires_at": NamedDateTime}
 
     def clean_owner(self) -> User:
         """Require an active owner."""
@@ -160,5 +149,7 @@ class ApiKeyAdmin(RowPage):
             with transaction.atomic():
                 revoke_key(key)
                 self.log_change(request, key, "Revoked.")
-        self.message_user(request, f"{len(alive)} key{'s' if len(alive) != 1 else ''} revoked.")
+        self.message_user(
+            request, f"{len(alive)} key{'s' if len(alive) != 1 else ''} revoked.", messages.SUCCESS
+        )
         return None

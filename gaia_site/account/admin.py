@@ -168,7 +168,9 @@ class PersonAdmin(RowPage, UserAdmin):
         if "confirmed" not in request.POST:
             return self._ask(request, "remove_second_factor", "Remove the second factor?", rows)
         count = sum(remove_factor(user, by=request.user) for user in rows)
-        self.message_user(request, f"{count} second factor{'s' if count != 1 else ''} removed.")
+        self.message_user(
+            request, f"{count} second factor{'s' if count != 1 else ''} removed.", messages.SUCCESS
+        )
         return None
 
     @admin.action(description="Lock out: for a stolen account", permissions=["change"])
@@ -183,7 +185,9 @@ class PersonAdmin(RowPage, UserAdmin):
         for user in rows:
             lock_out(user, by=request.user)
         locked = f"{len(rows)} user{'s' if len(rows) != 1 else ''}"
-        self.message_user(request, f"{locked} locked out. They need a new password to sign in again.")
+        self.message_user(
+            request, f"{locked} locked out. They need a new password to sign in again.", messages.SUCCESS
+        )
         return None
 
     def _ask(self, request: HttpRequest, action: str, title: str, rows: list[User]) -> HttpResponse:

@@ -33,13 +33,17 @@ class RelatedLink:
     address: str
 
 
-def _verb(action: str, description: str) -> Verb:
-    word, _, effect = description.partition(": ")
-    return Verb(action, word, effect)
+def _verb(action: admin.Action) -> Verb:
+    word, _, effect = str(action.description).partition(": ")
+    return Verb(action.name, word, effect)
 
 
 class RowPage(admin.ModelAdmin):
-    """A ModelAdmin whose change page has a button per action, run on that row with the list's permissions."""
+    """A ModelAdmin whose change page has a button per action, run on that row with the list's permissions.
+
+    Django's `ActionLocation.CHANGE_FORM` does not suit these actions. It offers the same ones for every row,
+    and it expects other field names than the list does, so a confirmation page could not serve both.
+    """
 
     def actions_for(self, request: HttpRequest, row: Any) -> list[str]:
         """Return the actions to offer for `row`. The service behind an action decides whether it is allowed."""
@@ -67,14 +71,14 @@ class RowPage(admin.ModelAdmin):
         if (row := kwargs.get("obj")) is not None:
             offered = self.actions_for(request, row)
             context["verbs"] = [
-                _verb(action, str(description))
-                for _, action, description in self.get_actions(request).values()
-                if action in offered
+                _verb(action) for action in self.get_actions(request).values() if action.name in offered
             ]
             context["related_links"] = self.related_links(request, row)
         return super().render_change_form(request, context, *args, **kwargs)
 
-    def response_action(self, request: HttpRequest, queryset: QuerySet[Any]) -> HttpResponse | None:
+    def response_action(
+        self, request: HttpRequest, queryset: QuerySet[Any], **kwargs: Any
+    ) -> HttpResponse | None:
         """Run an action on the selected rows, even those that no longer match the filter, like a claimed task."""
         is_from_list = "object_id" not in request.resolver_match.kwargs
         if is_from_list and request.POST.get("select_across", "") in ("", "0"):
@@ -83,7 +87,7 @@ class RowPage(admin.ModelAdmin):
                 gone = f"The selected {self.opts.verbose_name_plural} no longer exist."
                 messages.warning(request, f"{gone} Nothing was changed.")
                 return None
-        return super().response_action(request, queryset)
+        return super().response_action(request, queryset, **kwargs)
 
     def change_view(self, request: HttpRequest, object_id: str, *args: Any, **kwargs: Any) -> HttpResponse:
         """Show the change page, or run a button's action and return to the page, or to the list if the row is gone."""

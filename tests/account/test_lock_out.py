@@ -41,6 +41,7 @@ def test_lock_out_works_from_the_users_change_page(ada, as_ada, admin_client):
     answer = admin_client.post(page, {"action": "lock_out", "_selected_action": ada.pk, "confirmed": 1})
 
     assert answer["Location"] == page
+    assert '<li class="success">1 user locked out.' in admin_client.get(page).text
     assert not is_signed_in(as_ada)
 
 
