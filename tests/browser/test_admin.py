@@ -19,6 +19,7 @@ PAGES = [
     "/admin/",
     f"{ADMIN}claudesession/",
     f"{ADMIN}distributedtask/",
+    f"{ADMIN}distributedtask/?status__exact=pending",
     f"{ADMIN}distributedlock/",
     f"{ADMIN}lesson/",
     f"{ADMIN}projectionstate/",
@@ -127,7 +128,7 @@ def choose(page: Page, model: str, asked: str, action: str) -> None:
     page.locator("input.action-select").check()
     page.get_by_label("Action:").select_option(action)
     with page.expect_navigation():
-        page.get_by_role("button", name="Go", exact=True).click()
+        page.get_by_role("button", name="Run", exact=True).click()
 
 
 def is_listed(page: Page, model: str, asked: str) -> bool:
@@ -245,6 +246,50 @@ def test_admin_list_on_a_phone_is_above_the_fold_with_filters_collapsed(phone: P
     assert broken_rules(phone) == []
 
 
+def test_form_rows_fit_their_card_on_a_phone(phone: Page, demo: Demo) -> None:
+    phone.goto(f"/admin/usability/classroom/{demo.classroom_id}/change/")
+
+    cut_off = phone.locator(".aligned .form-row").evaluate_all(
+        "rows => rows.filter(row => row.scrollWidth > row.clientWidth).map(row => row.className)"
+    )
+
+    assert cut_off == []
+
+
+def test_filters_are_in_a_card_beside_the_list(desk: Page) -> None:
+    desk.goto("/admin/auth/user/")
+    table, filters = (desk.locator(part).bounding_box() for part in (".results", "#changelist-filter"))
+
+    assert filters["x"] - (table["x"] + table["width"]) >= 16
+
+
+def test_buttons_of_a_row_are_below_its_title(desk: Page) -> None:
+    desk.goto("/admin/usability/student/")
+    desk.locator("#result_list tbody a").first.click()
+    title, buttons = (desk.locator(part).bounding_box() for part in (".titles", ".row-tools"))
+
+    assert buttons["y"] >= title["y"] + title["height"]
+
+
+def test_tabs_and_counters_are_not_underlined(desk: Page) -> None:
+    desk.goto(f"{ADMIN}claudesession/")
+
+    for links in (".tabs a", ".ops-counts a"):
+        expect(desk.locator(links).first).to_have_css("text-decoration-line", "none")
+
+
+def test_permission_date_and_time_pickers_have_enough_contrast_in_dark_mode(phone: Page) -> None:
+    phone.goto("/admin/auth/group/add/")
+    expect(phone.locator(".selector-chosen")).to_be_visible()
+    assert broken_rules(phone) == []
+
+    phone.goto("/admin/gaia_site/apikey/add/")
+    for opener in ("#calendarlink0", "#clocklink0"):
+        phone.locator(opener).click()
+        assert broken_rules(phone) == []
+        phone.keyboard.press("Escape")
+
+
 def test_operator_pauses_and_resumes_a_session(desk: Page, demo: Demo) -> None:
     name = a_session(demo)
 
@@ -262,6 +307,7 @@ def test_operator_cancels_a_task_with_a_reason_and_requeues_it(desk: Page, demo:
 
     choose(desk, "distributedtask", task, "cancel")
     assert broken_rules(desk) == []
+    expect(desk.locator("ol.breadcrumbs [aria-current=page]")).to_have_text("Cancel these tasks?")
     give_reason(desk, "Cancel tasks")
     eventually(lambda: answer(demo, f"tasks/{task}")[1]["status"] == "cancelled")
 
