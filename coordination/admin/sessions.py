@@ -111,8 +111,9 @@ class AttemptInline(admin.TabularInline):
         """Return the latest ATTEMPTS_SHOWN attempts of the session being viewed."""
         match = request.resolver_match
         session_id = match.kwargs.get("object_id") if match else None
-        last = TaskAttempt.objects.filter(session_id=session_id).order_by("-started_at")[:ATTEMPTS_SHOWN]
-        shown = TaskAttempt.objects.filter(pk__in=list(last.values_list("pk", flat=True)))
+        attempts = super().get_queryset(request)
+        last = attempts.filter(session_id=session_id)[:ATTEMPTS_SHOWN]
+        shown = attempts.filter(pk__in=list(last.values_list("pk", flat=True)))
         return shown.select_related("task").defer("task__task_data", "task__result")
 
 

@@ -56,6 +56,19 @@ def test_invalid_teacher_id_shows_a_field_error(operator, classroom, given):
     assert "Select a valid choice" in page.text
 
 
+def test_session_page_lists_the_newest_attempt_first(operator):
+    session = ClaudeSession.objects.create(session_name="east/1", tier="worker", provider="claude")
+    task = DistributedTask.objects.create(idempotency_key="key", task_type="survey")
+    for number in (1, 2):
+        TaskAttempt.objects.create(
+            task=task, session=session, attempt_number=number, claim_token=number, started_at=timezone.now()
+        )
+
+    page = operator.get(form_of(session))
+
+    assert re.findall(r'field-attempt_number">\s*<p>(\d)', page.text) == ["2", "1"]
+
+
 def test_session_form_queries_do_not_grow_with_attempts_or_lessons(operator):
     session = ClaudeSession.objects.create(session_name="east/1", tier="worker", provider="claude")
     project = Project.objects.create(name="gaia")
