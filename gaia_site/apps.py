@@ -2,6 +2,8 @@
 
 from django.apps import AppConfig
 from django.contrib.admin import apps as admin_apps
+from django.contrib.postgres.signals import register_type_handlers
+from django.db.backends.signals import connection_created
 
 
 class SiteConfig(AppConfig):
@@ -12,8 +14,11 @@ class SiteConfig(AppConfig):
     verbose_name = "Access"
 
     def ready(self) -> None:
-        """Register the system checks."""
+        """Register the system checks, and keep new connections from running queries of their own."""
         from gaia_site import checks  # noqa: F401, PLC0415  importing registers them
+
+        # Array fields require django.contrib.postgres, whose receiver looks up hstore and citext. We use neither.
+        connection_created.disconnect(register_type_handlers)
 
 
 class AdminConfig(admin_apps.SimpleAdminConfig):

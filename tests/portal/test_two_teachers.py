@@ -83,7 +83,7 @@ class Lesson(RuleBasedStateMachine):
         self.classroom, self.clients, self.clock = classroom, clients, Clock()
         monkeypatch.setattr(timezone, "now", self.clock)
         self.pages, self.sent, self.toasts = {}, [], []
-        self.start = transaction.savepoint()
+        self.start = transaction.savepoint_create()
 
     def teardown(self):
         transaction.savepoint_rollback(self.start)

@@ -97,7 +97,7 @@ class InformationSystem(RuleBasedStateMachine):
         self.assistants: set[Pair] = set()
         self.sent: set[str] = set()
         self.classes_told: set[str] = set()
-        self.savepoint = transaction.savepoint()
+        self.savepoint = transaction.savepoint_create()
 
     def teardown(self) -> None:
         transaction.savepoint_rollback(self.savepoint)
