@@ -490,14 +490,14 @@ root.addEventListener("click", (event) => {
 // ---- actions: htmx posts the form and shows the response as a toast; then the picture is fetched at once
 
 // An undo button disappears with its toast. Park the keyboard focus on the container until the card is back.
-toasts.addEventListener("htmx:beforeRequest", () => { if (toasts.querySelector(":focus-visible")) toasts.focus(); });
+toasts.addEventListener("htmx:before:request", () => { if (toasts.querySelector(":focus-visible")) toasts.focus(); });
 
-document.body.addEventListener("htmx:afterRequest", (event) => {
-  if (event.detail.requestConfig.verb === "get") return;
-  const pressed = event.detail.requestConfig.elt; // an undo button has already been removed, with its toast
-  const card = pressed.closest("[data-card]")?.dataset.card ?? pressed.closest("[data-about]")?.dataset.about;
+document.addEventListener("htmx:finally:request", (event) => {
+  // Not `sourceElement`: if that has been removed, as an undo is with its toast, htmx puts the target in its place.
+  const { form } = event.detail.ctx.request;
+  const card = form.closest("[data-card]")?.dataset.card ?? form.closest("[data-about]")?.dataset.about;
   if (card) tapped.push(card);
-  const menu = event.target.closest?.("details");
+  const menu = form.closest("details");
   if (menu) shut(menu); // a choice has been made
   if (timer !== null) { clearTimeout(timer); timer = null; }
   refresh();

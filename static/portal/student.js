@@ -5,16 +5,17 @@
 const now = document.getElementById("now");
 let opened = null; // the card whose menu is open
 
-now.addEventListener("htmx:beforeSwap", () => {
+now.addEventListener("htmx:before:swap", () => {
   opened = now.querySelector("details[open]")?.closest("[data-card]").dataset.card ?? null;
 });
 
-now.addEventListener("htmx:afterSwap", () => {
+now.addEventListener("htmx:after:swap", ({ detail: { ctx } }) => {
+  if (ctx.target !== now || ctx.swap === "none") return; // a button's toast, or an error page that is not shown
   const menu = opened === null ? null : now.querySelector(`[data-card="${CSS.escape(opened)}"] details`);
   if (menu) menu.open = true;
   if (document.activeElement === document.body) (menu?.querySelector("summary") ?? now).focus({ preventScroll: true });
 });
 
-now.addEventListener("htmx:afterRequest", (event) => {
+now.addEventListener("htmx:finally:request", (event) => {
   event.target.closest("details")?.removeAttribute("open"); // a choice has been made
 });

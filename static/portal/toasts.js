@@ -22,17 +22,24 @@ document.addEventListener("click", (event) => {
   else lastTap = tap;
 }, { capture: true });
 
-// Listen on the XHR itself. The card that sent it may be gone when it ends, and htmx's events then do not bubble up.
-document.body.addEventListener("htmx:beforeSend", ({ detail: { xhr, requestConfig: { verb, path } } }) => {
-  if (verb === "get") return; // a failed GET only misses a refresh; the action before it succeeded
-  for (const toast of [...toasts.children]) if (toast.dataset.failed === path) toast.remove(); // this is a retry
-  xhr.addEventListener("loadend", () => {
-    if (xhr.status === 200 || xhr.getResponseHeader("HX-Refresh")) return;
-    // Without a message from the server the outcome is unknown: the action may have succeeded and its response been
-    // lost.
-    showToast(xhr.getResponseHeader("X-Toast") || toasts.dataset.unanswered).dataset.failed = path;
-  });
+// Listen on the document. The card that sent a request may be gone when it ends, and htmx then fires its events there.
+document.addEventListener("htmx:before:request", (event) => {
+  const { sourceElement, request } = event.detail.ctx;
+  // This tap has waited for an earlier one, and its button has gone meanwhile.
+  if (!sourceElement.isConnected) { event.preventDefault(); return; }
+  for (const toast of [...toasts.children]) if (toast.dataset.failed === request.action) toast.remove(); // this is a retry
 });
+
+document.addEventListener("htmx:after:request", ({ detail: { ctx } }) => {
+  if (ctx.response.status !== 200 && !ctx.hx.refresh) showFailure(ctx);
+});
+document.addEventListener("htmx:error", ({ detail: { ctx } }) => showFailure(ctx));
+
+function showFailure(ctx) {
+  if (ctx?.request.method !== "POST") return; // a failed GET only misses a refresh; the action before it succeeded
+  // Without a message from the server the outcome is unknown: the action may have succeeded and its response been lost.
+  showToast(ctx.response?.headers.get("X-Toast") || toasts.dataset.unanswered).dataset.failed = ctx.request.action;
+}
 
 function showToast(text) {
   const toast = document.createElement("div");

@@ -1,8 +1,9 @@
 // When a refresh of the admin's counters fails, replace the stale numbers with a notice until the next one succeeds.
 "use strict";
 
-for (const failure of ["htmx:responseError", "htmx:sendError", "htmx:timeout"]) {
-  document.addEventListener(failure, ({ target: part }) => {
+for (const failure of ["htmx:response:error", "htmx:error"]) {
+  document.addEventListener(failure, ({ detail: { ctx: { target: part, hx } } }) => {
+    if (hx?.refresh) return; // signed out, and the page is about to reload
     part.replaceChildren(document.getElementById("unanswered").content.cloneNode(true), part.lastElementChild);
   });
 }

@@ -11,6 +11,7 @@ from playwright.sync_api import Browser, Page, expect
 
 from tests.browser.conftest import TIMEOUT_MS, Demo
 from tests.browser.test_accessibility import broken_rules
+from tests.browser.test_live_class import held_back
 from tests.polling import eventually
 
 ADMIN = "/admin/coordination/"
@@ -196,6 +197,18 @@ def test_admin_index_shows_no_answer_instead_of_healthy_while_polls_fail(desk: P
 
     desk.unroute("**/needs-now/")
     expect(part).to_contain_text(re.compile("tasks? waiting"))
+
+
+def test_admin_index_shows_no_answer_when_a_poll_times_out(desk: Page) -> None:
+    desk.clock.install()
+    desk.route("**/needs-now/", held_back)
+    with desk.expect_request("**/needs-now/"):
+        desk.goto("/admin/")
+        desk.clock.run_for(5_000)
+
+    desk.clock.run_for(10_000)
+
+    expect(desk.locator("#needs-now")).to_contain_text("Could not refresh")
 
 
 def test_fleet_counts_show_no_answer_while_polls_fail(desk: Page) -> None:

@@ -7,11 +7,13 @@ from typing import Any
 
 import pytest
 from django.template.loader import render_to_string
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page, Route, expect
 
 from tests.browser.conftest import Demo, signed_in
 from tests.browser.pages import click_in_time, until
 from tests.browser.test_accessibility import broken_rules
+from tests.browser.test_live_class import held_back
+from tests.polling import eventually
 from tests.portal.test_charts import trends
 from usability.portal.trend_charts import charts_of
 from usability.portal.words import FAMILIES, HELP_KINDS
@@ -95,6 +97,40 @@ def test_back_to_the_previous_trends_period_shows_the_whole_page(teacher: Page, 
 
     expect(teacher.get_by_role("link", name="8 weeks")).to_have_attribute("aria-current", "page")
     expect(teacher.get_by_role("link", name="Live class")).to_be_visible()
+
+
+def test_choosing_a_trends_period_leaves_nothing_in_web_storage(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    year = teacher.get_by_role("link", name="School year")
+
+    year.click()
+
+    expect(year).to_have_attribute("aria-current", "page")
+    assert teacher.evaluate("({ ...localStorage, ...sessionStorage })") == {}
+
+
+def test_trends_period_that_fails_to_load_changes_neither_page_nor_address(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    teacher.route("**/trends/?*", lambda period: period.fulfill(status=502, body="<h1>A proxy's page</h1>"))
+    teacher.evaluate("window.ended = 0; addEventListener('htmx:finally:request', () => { ended += 1; })")
+
+    teacher.get_by_role("link", name="School year").click()
+    until(teacher, "ended === 1")
+
+    expect(teacher.get_by_role("link", name="8 weeks")).to_have_attribute("aria-current", "page")
+    assert teacher.evaluate("location.search") == ""
+
+
+def test_choosing_a_trends_period_aborts_the_request_for_the_previous_one(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}trends/")
+    teacher.route("**/trends/?period=days", held_back)
+    year = teacher.get_by_role("link", name="School year")
+    teacher.get_by_role("link", name="2 weeks, by day").click()
+
+    with teacher.expect_event("requestfailed"):
+        year.click()
+
+    expect(year).to_have_attribute("aria-current", "page")
 
 
 def a_full_year() -> str:
@@ -182,6 +218,34 @@ def test_budget_preview_updates_while_typing(teacher: Page, demo: Demo) -> None:
     teacher.get_by_label("at most at once").fill("")
 
     expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
+
+
+def test_budget_preview_catches_up_with_the_last_entry_on_a_slow_network(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    held: list[Route] = []
+    teacher.route("**/*burst=*", lambda preview: held.append(preview), times=1)  # noqa: PLW0108  Playwright marks its handlers
+    burst = teacher.get_by_label("at most at once")
+    for entry in ("7", "8", ""):
+        burst.evaluate("(field, entry) => { field.value = entry; }", entry)
+        burst.dispatch_event("change")
+    eventually(lambda: teacher.evaluate("true") and held, "the first request", 15)
+
+    held[0].continue_()
+
+    expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
+
+
+def test_budget_preview_follows_an_entry_that_was_kept_over_a_pause(teacher: Page, demo: Demo) -> None:
+    # As on a busy device, where a timer set while the page loads fires only after DOMContentLoaded.
+    teacher.add_init_script("const real = setTimeout; window.setTimeout = (run, ms = 500) => real(run, ms)")
+    with demo.with_new_class() as own:
+        teacher.goto(f"{own.live_path}settings/")
+        teacher.get_by_label("at most at once").fill("")
+
+        with teacher.expect_navigation():
+            teacher.locator("#pause-form button").click()
+
+        expect(teacher.locator("#budget-hint")).to_contain_text("Fill in all three numbers")
 
 
 def test_back_to_the_settings_shows_what_a_co_teacher_has_saved_since(teacher: Page, demo: Demo) -> None:

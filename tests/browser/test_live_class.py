@@ -385,7 +385,7 @@ def test_double_tap_that_closes_a_card_does_not_act_on_the_next(
     buttons = page.locator("#signals [data-verb=dismiss]")
     expect(buttons).to_have_count(2)
     expect(page.locator("#rest li")).to_have_count(len(demo.student_ids) - 2)
-    page.evaluate("window.taps = 0; addEventListener('htmx:beforeSend', () => { taps += 1; })")
+    page.evaluate("window.taps = 0; addEventListener('htmx:before:request', () => { taps += 1; })")
     buttons.first.hover()
     box, began_s = buttons.first.bounding_box(), time.time()
 
@@ -401,7 +401,7 @@ def test_double_tap_on_i_helped_does_not_act_on_a_card(teacher: Page, demo: Demo
     asking(page, demo, demo.student_ids[0])
     expect(page.locator("#rest li")).to_have_count(len(demo.student_ids) - 1)
     page.evaluate(
-        "window.taps = 0; addEventListener('htmx:confirm', (e) => { taps += 1; e.preventDefault(); })"
+        "window.taps = 0; addEventListener('htmx:config:request', (e) => { taps += 1; e.preventDefault(); })"
     )
     take_aim(page)
     began_s = time.time()
@@ -892,7 +892,7 @@ def test_failed_refresh_shows_offline_even_while_the_socket_is_open(teacher: Pag
 
 def test_tap_that_times_out_shows_a_no_answer_toast(page_of_pupil: Page) -> None:
     page = page_of_pupil
-    page.evaluate("htmx.config.timeout = 100")
+    page.evaluate("htmx.config.defaultTimeout = 100")
     page.route("**/on-my-way/", held_back)
 
     page.get_by_role("button", name="On my way").click()
@@ -910,6 +910,43 @@ def test_tap_with_a_lost_response_or_504_shows_a_no_answer_toast(
     page.get_by_role("button", name="On my way").click()
 
     expect(page.locator("#toasts")).to_contain_text("No response from the server")
+
+
+@pytest.mark.parametrize("status", [429, 502])
+def test_error_page_of_a_tap_is_not_shown_among_the_toasts(page_of_pupil: Page, status: int) -> None:
+    page = page_of_pupil
+    page.route("**/on-my-way/", lambda tap: tap.fulfill(status=status, body="<h1>A proxy's page</h1>"))
+
+    with page.expect_response("**/fragment/**"):
+        page.get_by_role("button", name="On my way").click()
+
+    expect(page.locator("#toasts > *")).to_have_text([re.compile("No response from the server")])
+
+
+def test_error_page_of_a_refresh_changes_neither_the_cards_nor_the_focus(page_of_pupil: Page) -> None:
+    page = page_of_pupil
+    page.route("**/fragment/**", lambda refresh: refresh.fulfill(status=502, body="<h1>A proxy's page</h1>"))
+    page.evaluate("window.ended = 0; addEventListener('htmx:finally:request', () => { ended += 1; })")
+
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")
+    until(page, "ended === 1")
+
+    expect(page.locator("#now")).to_contain_text("Asked for help")
+    expect(page.locator("#now")).not_to_be_focused()
+
+
+@pytest.mark.parametrize("address", ["", "students/{}/"], ids=["live", "student"])
+def test_menu_closes_even_if_its_tap_is_lost(teacher: Page, demo: Demo, address: str) -> None:
+    page, pupil = opened(teacher, demo), demo.student_ids[0]
+    asking(page, demo, pupil)
+    page.goto(demo.live_path + address.format(pupil))
+    page.route("**/helped/", lambda tap: tap.abort())
+    page.locator("[data-card]").get_by_text("I helped").click()
+
+    page.get_by_role("button", name="Explained it").click()
+
+    expect(page.locator("#toasts")).to_contain_text("No response from the server")
+    expect(page.get_by_role("button", name="Explained it")).to_be_hidden()
 
 
 def test_toast_of_a_failed_tap_has_another_colour_than_a_confirmation(page_of_pupil: Page) -> None:
@@ -940,7 +977,7 @@ def test_successful_retry_replaces_the_no_answer_toast(page_of_pupil: Page) -> N
 def on_its_way(button: Locator, address: str) -> Route:
     """Tap the button and return its request, which stays pending until the test releases it."""
     page, kept = button.page, []
-    page.evaluate("htmx.config.timeout = 0")
+    page.evaluate("htmx.config.defaultTimeout = 0")
     page.route(address, lambda request: kept.append(request))  # noqa: PLW0108  Playwright marks its handlers
     button.dispatch_event("click")  # This does not move the focus, like a tap in Safari on a tablet.
     eventually(lambda: page.evaluate("true") and kept, address, 15)
@@ -957,6 +994,36 @@ def test_lost_tap_shows_a_toast_even_if_its_card_has_gone(teacher: Page, demo: D
     tap.abort()
 
     expect(page.locator("#toasts")).to_contain_text("No response from the server")
+
+
+def test_second_tap_on_a_pending_undo_is_not_sent(page_of_pupil: Page) -> None:
+    page = page_of_pupil
+    page.get_by_role("button", name="On my way").click()
+    button = page.locator("#toasts").get_by_role("button", name="Undo")
+    undo = on_its_way(button, "**/undo/")
+    page.evaluate("""() => {
+        const real = fetch;
+        window.undos = 0;
+        window.fetch = (address, options) => { undos += address.endsWith("/undo/"); return real(address, options); };
+    }""")
+
+    button.dispatch_event("click")
+    undo.continue_()
+
+    expect(page.locator("#toasts > *")).to_have_text([re.compile("Undone")])
+    assert page.evaluate("undos") == 0
+
+
+def test_last_of_the_choices_made_during_a_pending_tap_is_sent_next(page_of_pupil: Page) -> None:
+    page, kinds = page_of_pupil, page_of_pupil.locator("#now [name=kind]")
+    tap, last = on_its_way(kinds.nth(0), "**/helped/"), kinds.nth(2).get_attribute("value")
+    kinds.nth(1).dispatch_event("click")
+    kinds.nth(2).dispatch_event("click")
+
+    with page.expect_request("**/helped/") as sent:
+        tap.continue_()
+
+    assert sent.value.post_data_json["kind"] == last
 
 
 def test_toast_does_not_expire_while_its_undo_is_pending(page_of_pupil: Page) -> None:

@@ -340,7 +340,7 @@ def test_double_tap_does_not_hit_the_undo_that_appears_under_the_finger(
 ) -> None:
     button, undo = live.locator("#rest button").nth(1), live.get_by_role("button", name="Undo")
     button.evaluate("(one) => scrollBy(0, one.getBoundingClientRect().y - (innerHeight - 68))")
-    live.evaluate("window.taps = 0; addEventListener('htmx:beforeSend', () => { taps += 1; })")
+    live.evaluate("window.taps = 0; addEventListener('htmx:before:request', () => { taps += 1; })")
     box, began_s = button.bounding_box(), time.time()
     x, y = box["x"] + 40, box["y"] + 20
 
@@ -360,7 +360,7 @@ def test_double_tap_on_undo_does_not_hit_the_button_that_its_toast_covered(live:
     live.locator("#rest button").nth(1).evaluate(
         f"(one) => scrollBy(0, one.getBoundingClientRect().y - {box['y']})"
     )
-    live.evaluate("window.taps = 0; addEventListener('htmx:beforeSend', () => { taps += 1; })")
+    live.evaluate("window.taps = 0; addEventListener('htmx:before:request', () => { taps += 1; })")
     x, y, began_s = box["x"] + box["width"] - 10, box["y"] + 20, time.time()
 
     click_in_time(live, x, y, times=1, apart_ms=0, began_s=began_s)
@@ -378,7 +378,7 @@ def test_i_helped_ignores_a_tap_only_if_its_row_has_just_moved(
     rows = live.locator("#rest li")
     live.evaluate("document.body.style.paddingBottom = '100vh'; scrollBy(0, topOf('rest'))")
     live.evaluate(
-        """window.taps = 0; addEventListener("htmx:beforeSend", () => { taps += 1; });
+        """window.taps = 0; addEventListener("htmx:before:request", () => { taps += 1; });
         new MutationObserver(() => { window.redrawnAt ??= performance.timeOrigin + performance.now(); })
           .observe(document.querySelector(".rest"), { childList: true })"""
     )
@@ -397,7 +397,7 @@ def test_touch_on_a_card_is_ignored_only_if_the_card_has_just_moved(live: Page, 
     cards = [card_of(live, asking(live, demo, pupil)) for pupil in demo.student_ids[:2]]
     box = cards[0].get_by_role("button", name="On my way").bounding_box()
     live.evaluate(
-        """window.taps = 0; addEventListener("htmx:beforeSend", () => { taps += 1; });
+        """window.taps = 0; addEventListener("htmx:before:request", () => { taps += 1; });
         new MutationObserver(() => { window.redrawnAt ??= performance.timeOrigin + performance.now(); })
           .observe(document.getElementById("signals"), { childList: true })"""
     )
@@ -456,6 +456,22 @@ def test_live_page_works_without_abort_signal_timeout_as_in_safari_15(teacher: P
 
     expect(page.locator(".tally__help dd")).to_have_text("1")
     expect(page.locator("#note-offline")).to_be_hidden()
+
+
+def test_trends_period_and_back_work_without_newer_apis_as_in_safari_15(teacher: Page, demo: Demo) -> None:
+    teacher.add_init_script(
+        """delete window.navigation; delete Document.parseHTMLUnsafe; delete Document.prototype.adoptedStyleSheets;
+        delete Document.prototype.startViewTransition; delete Element.prototype.moveBefore"""
+    )
+    teacher.goto(f"{demo.live_path}trends/")
+    year = teacher.get_by_role("link", name="School year")
+    year.click()
+    expect(year).to_have_attribute("aria-current", "page")
+
+    teacher.go_back()
+
+    expect(teacher.get_by_role("link", name="8 weeks")).to_have_attribute("aria-current", "page")
+    expect(teacher.get_by_role("link", name="Live class")).to_be_visible()
 
 
 def as_safari_15(sheet: Route) -> None:

@@ -12,6 +12,7 @@ from django.urls import reverse
 from django.utils import timezone
 from django.utils.translation import gettext as _
 from django.views.decorators.http import require_GET, require_http_methods, require_POST
+from django_htmx.http import push_url
 
 from gaia_site import spreadsheets
 from usability import selectors, services
@@ -49,7 +50,10 @@ def trends(request: HttpRequest, classroom_id: UUID) -> HttpResponse:
         **trend_charts.charts_of(data),
         "section": "trends",
     }
-    return render(request, "portal/_trends.html" if request.htmx else "portal/trends.html", context)
+    if not request.htmx:
+        return render(request, "portal/trends.html", context)
+    # With `hx-push-url` on the link, a failed request would change the address too.
+    return push_url(render(request, "portal/_trends.html", context), request.get_full_path())
 
 
 CSV_HEADER = (
