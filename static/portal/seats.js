@@ -25,7 +25,9 @@ function renderSeat(button, input, place) {
   button.append(label);
   button.classList.toggle("seat-empty", !input);
   button.setAttribute("aria-pressed", String(Boolean(input) && input === picked));
-  button.setAttribute("aria-label", input ? `${input.dataset.name}, ${place}` : `${place}, ${form.dataset.free}`);
+  // The label begins with the visible text, so that it can be spoken to voice control (WCAG 2.5.3).
+  button.setAttribute("aria-label", `${label.textContent}, ${input ? place : form.dataset.free}`);
+  button.title = input?.dataset.name ?? "";
 }
 
 function show() {
