@@ -373,7 +373,7 @@ def entries(page: Page) -> dict[str, list[str]]:
 def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=A1]")
-    name = (seat.get_attribute("aria-label") or "").split(",")[0]
+    name = seat.get_attribute("title") or ""
     row = len(teacher.locator("[data-place^=A]").all())
 
     seat.focus()
@@ -387,7 +387,15 @@ def test_student_can_be_reseated_by_keyboard_with_each_step_announced(teacher: P
     expect(teacher.locator("#seat-changes")).to_contain_text("1 changes not saved")
     teacher.get_by_role("button", name="Save seats").click()
     teacher.wait_for_url("**/?saved=seats")
-    assert (teacher.locator(f"[data-place=A{row}]").get_attribute("aria-label") or "").startswith(name)
+    expect(teacher.locator(f"[data-place=A{row}]")).to_have_accessible_description(name)
+
+
+def test_seat_is_named_by_its_visible_text_and_described_by_the_full_name(teacher: Page, demo: Demo) -> None:
+    teacher.goto(f"{demo.live_path}settings/")
+    seat = teacher.get_by_role("button").filter(has_text="Ada B.")
+
+    expect(seat).to_have_accessible_name(f"Ada B., {seat.get_attribute('data-place')}")
+    expect(seat).to_have_accessible_description("Ada Brandt")
 
 
 def test_dragging_swaps_seats_and_dropping_outside_the_map_changes_nothing(teacher: Page, demo: Demo) -> None:
@@ -410,7 +418,7 @@ def test_dragging_swaps_seats_and_dropping_outside_the_map_changes_nothing(teach
 def test_escape_cancels_a_seat_move_and_delete_unseats_the_student(teacher: Page, demo: Demo) -> None:
     teacher.goto(f"{demo.live_path}settings/")
     seat = teacher.locator("[data-place=B1]")
-    name = (seat.get_attribute("aria-label") or "").split(",")[0]
+    name = seat.get_attribute("title") or ""
 
     seat.focus()
     teacher.keyboard.press("Enter")
