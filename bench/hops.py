@@ -22,6 +22,7 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -34,7 +35,7 @@ from bench.log import sync_ms
 from bench.nodes import SECRET
 from coordination.log import protocol
 from coordination.log.client import AsyncNodeClient
-from coordination.log.contract import Answer, Committed, MemberSettings, Outcome, Peer
+from coordination.log.contract import LEADER, Answer, Committed, MemberSettings, Outcome, Peer, SoftState
 from coordination.log.disk import DataDirectory
 from coordination.log.replica import Replica as Log
 from coordination.log.transport import PeerLinks
@@ -95,6 +96,12 @@ class InstantMember:
 
     def read(self, question: object) -> int:
         return 1
+
+    def reading(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def soft_state(self) -> SoftState:
+        return SoftState("n0", LEADER, term=1, cluster_id="bench")
 
 
 async def serve_forever(port: int, is_ready: threading.Event) -> None:

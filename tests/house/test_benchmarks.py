@@ -1,4 +1,4 @@
-"""A check that every benchmark still imports. They are run only by hand, so breakage would go unnoticed."""
+"""Checks that the benchmarks still work. They are run only by hand, so breakage would go unnoticed."""
 
 import asyncio
 import json
@@ -17,14 +17,10 @@ from bench.workers import Notifications, report_waits
 ROOT = Path(__file__).resolve().parents[2]
 
 
-def test_every_benchmark_can_be_imported() -> None:
-    names = [
-        f"bench.{path.stem}" for path in sorted((ROOT / "bench").glob("*.py")) if path.stem != "__main__"
-    ]
+def output_of_python(*arguments: str) -> str:
     without_settings = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
-
-    loaded = subprocess.run(
-        [sys.executable, "-c", f"import {', '.join(names)}"],
+    done = subprocess.run(
+        [sys.executable, *arguments],
         cwd=ROOT,
         env=without_settings,
         capture_output=True,
@@ -32,8 +28,24 @@ def test_every_benchmark_can_be_imported() -> None:
         timeout=60,
         check=False,
     )
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
-    assert loaded.returncode == 0, loaded.stderr
+
+def test_every_benchmark_can_be_imported() -> None:
+    names = [
+        f"bench.{path.stem}" for path in sorted((ROOT / "bench").glob("*.py")) if path.stem != "__main__"
+    ]
+
+    output_of_python("-c", f"import {', '.join(names)}")
+
+
+def test_benchmark_that_stubs_a_member_measures_every_stage() -> None:
+    """Its stub is not type-checked, so only a run shows that it still fits the node."""
+    lines = output_of_python("-c", "from bench import hops; hops.RUNS, hops.CLAIMS = 1, 5; hops.main()")
+
+    measured = {figure["figure"] for figure in map(json.loads, lines.splitlines()) if figure["value"] > 0}
+    assert measured >= {"client", "node", "frame", "leader", "follower", "commit"}
 
 
 async def test_alert_latency_report_counts_only_the_current_round(capsys: pytest.CaptureFixture[str]) -> None:
