@@ -243,27 +243,30 @@ def test_beacon_can_pass_a_session_token_in_the_query_string(site: Web, server: 
 # ---------------------------------------------------------------- validate_only
 
 
-def test_validate_only_stores_no_rows_counts_students_or_batch_id(site: Web, server: Caller) -> None:
+def test_validate_only_stores_no_rows_counts_students_or_batch_id(site: Web, owner: Any) -> None:
+    # This test uses its own app, because the web process may still hold counts from other tests.
+    server = Caller(site.url, a_key(owner, app_name="harps")[1])
+    counts = AppHealthCount.objects.filter(app_name="harps")
     body = {
         "batch_id": "b-1",
         "metrics": [
-            of_ada(),
-            of_ada(metric_type="help_request", metric_value=1),
-            of_ada(metric_type="feeling"),
+            of_ada(app_name="harps"),
+            of_ada(app_name="harps", metric_type="help_request", metric_value=1),
+            of_ada(app_name="harps", metric_type="feeling"),
         ],
     }
 
     answers = [server("POST", "usability/metrics?validate_only=1", body) for _ in range(2)]
-    late = server("POST", "usability/metrics", [metric(student_id="bo")])
+    late = server("POST", "usability/metrics", [metric(app_name="harps", student_id="bo")])
 
     for answer in answers:
         assert (answer.status, answer.json()["accepted"], answer.json()["duplicate"]) == (200, 2, False)
         assert [one["loc"] for one in answer.json()["rejected"]] == [["body", "metrics", 2, "metric_type"]]
         assert "help_requests" not in answer.json()
     assert late.status == 202
-    eventually(lambda: AppHealthCount.objects.filter(measure="accepted").exists(), "the counts", 20)
+    eventually(counts.filter(measure="accepted").exists, "the counts", 20)
     assert list(UsabilityMetric.objects.values_list("student_id", flat=True)) == ["bo"]
-    assert not AppHealthCount.objects.filter(measure="rejected").exists()
+    assert not counts.filter(measure="rejected").exists()
     assert not IngestBatch.objects.filter(batch_id="b-1").exists()
     assert not HelpRequest.objects.exists()
     assert not Student.objects.filter(student_id="ada").exists()
