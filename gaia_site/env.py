@@ -11,8 +11,10 @@ import ipaddress
 import json
 import os
 import re
+import sys
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
+from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -23,7 +25,7 @@ from psycopg import ProgrammingError
 from psycopg.conninfo import conninfo_to_dict
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable, Collection, Mapping
 
 
 class SettingError(Exception):
@@ -545,14 +547,39 @@ def _load_file(path: Path) -> None:
     except OSError as error:
         raise SettingError(f"{path} cannot be read ({error.strerror}).") from error
     names = {declared.metadata["variable"].name for declared in fields(Environment)}
-    for binding in parse_stream(io.StringIO(text)):
+    bindings = list(parse_stream(io.StringIO(text)))
+    # Beside the setting itself, a similar name is taken to be another program's.
+    unset = names - {binding.key for binding in bindings}
+    for binding in bindings:
         written, name = binding.original.string, binding.key or ""
         line = binding.original.line + written[: -len(written.lstrip())].count("\n")
         if binding.error or (name and binding.value is None):
             raise SettingError(f"{path}, line {line}: expected NAME=value, with its quotes closed.")
         if name not in names and name.upper() in names:
             raise SettingError(f"{path}, line {line}: expected {name.upper()} in capitals, found {name}.")
+        if name not in names and (meant := _similar_name(name.upper(), unset)):
+            _warn_once(f"{path}, line {line}: {name} is not a setting of GAIA. Did you mean {meant}?")
     load_dotenv(stream=io.StringIO(text))
+
+
+_SIMILAR_LENGTH_MIN = 4  # a shorter name is one character away from too many others
+
+
+def _similar_name(written: str, names: Collection[str]) -> str:
+    """Return the name from which `written` differs by one added, dropped, changed or moved character, or ""."""
+
+    def shortened(name: str) -> set[str]:
+        return {name[:place] + name[place + 1 :] for place in range(len(name) + 1)}
+
+    variants = shortened(written)
+    similar = (name for name in names if len(name) >= _SIMILAR_LENGTH_MIN and variants & shortened(name))
+    return min(similar, default="")
+
+
+@cache
+def _warn_once(message: str) -> None:
+    """Write to standard error, because logging is not set up yet. `up` loads the settings twice."""
+    sys.stderr.write(f"{message}\n")
 
 
 def _parsed(variable: Variable, text: str) -> Any:

@@ -254,6 +254,57 @@ def test_setting_in_lower_case_is_rejected_but_the_variable_of_another_program_i
         load(folder)
 
 
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("DATABSE_URL", "DATABASE_URL"),
+        ("HTTPS_ONLLY", "HTTPS_ONLY"),
+        ("REDIS_URI", "REDIS_URL"),
+        ("PROT", "PORT"),
+        ("allowed_host", "ALLOWED_HOSTS"),
+    ],
+)
+def test_misspelt_setting_is_reported_once_without_its_value(
+    folder: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    written: str,
+    meant: str,
+) -> None:
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    (folder / ".env").write_text(f"NODES=3\n{written}=hush\n")
+
+    load(folder)
+    found = load(folder, after_up=False)
+
+    assert found.nodes == 3
+    assert capsys.readouterr() == (
+        "",
+        f"{folder / '.env'}, line 2: {written} is not a setting of GAIA. Did you mean {meant}?\n",
+    )
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "DATABASE_USER=gaia",
+        "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT=http://collector",
+        "COMPOSE_PROFILES=all",
+        "PW=hush",
+        "REDIS_URI=redis://theirs\nREDIS_URL=redis://ours",
+    ],
+)
+def test_variable_of_another_program_is_not_reported(
+    folder: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, text: str
+) -> None:
+    monkeypatch.setattr(os, "environ", os.environ.copy())
+    (folder / ".env").write_text(text)
+
+    load(folder)
+
+    assert capsys.readouterr().err == ""
+
+
 def test_dotenv_is_not_read_by_a_process_that_has_inherited_its_settings(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
