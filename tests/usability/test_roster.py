@@ -1839,6 +1839,27 @@ def test_delta_with_a_future_term_reports_when_a_bulk_import_is_needed(run: Any)
     assert run(zipped(delta, "delta"))["bulk_needed_on"] == "2099-09-01"
 
 
+def test_class_with_a_term_that_a_bulk_file_lacks_is_imported_and_reported(run: Any) -> None:
+    told = run(zipped(with_next_years_class("y2,y3")))
+
+    (row,) = (row for row in told["skipped"] if row["file"] == "classes.csv")
+    assert row["sourced_id"] == "c3"
+    assert "no term has the sourcedId y3," in row["reason"]
+    assert ("c3", "S-001") in places()
+
+
+@pytest.mark.parametrize("mode", ["absent", "delta"])
+def test_unknown_term_is_not_reported_unless_the_file_lists_all_terms(run: Any, mode: str) -> None:
+    files = edited("classes", "8C Science,o1,,", "8C Science,o1,y1,")
+    if mode == "delta":
+        files["academicSessions"] = "sourcedId,status,dateLastModified,endDate\n"
+    modes = dict.fromkeys(BULK, "bulk") | {"academicSessions": mode}
+
+    told = run(zipped(files, manifest=manifest(modes)))
+
+    assert [row for row in told["skipped"] if row["file"] == "classes.csv"] == []
+
+
 def test_class_whose_terms_are_over_is_not_created(run: Any) -> None:
     files = edited("classes", "8C Science,o1,,", "8C Science,o1,y1,")
     files["academicSessions"] = "sourcedId,title,endDate\ny1,Last year,2020-07-01\n"
@@ -1903,6 +1924,32 @@ def test_column_names_match_regardless_of_case_and_underscores(
     otherwise = {name: f"{spelt(header)}\n{rows}" for name, (header, _, rows) in parts.items()}
 
     assert parse.read_roster(written(zipped(otherwise))) == parse.read_roster(written(zipped(files)))
+
+
+@pytest.mark.parametrize(
+    ("file", "column", "written_as"),
+    [("users", "enabledUser", "enabled"), ("enrollments", "beginDate", "startDate")],
+)
+def test_column_that_oneroster_does_not_define_is_reported(
+    run: Any, written: Any, file: str, column: str, written_as: str
+) -> None:
+    raw, out = zipped(edited(file, column, written_as)), io.StringIO()
+
+    told = run(raw)
+    call_command("import_roster", str(written(raw)), stdout=out)
+
+    assert told["applied"]
+    assert [row["file"] for row in told["skipped"] if row["line"] == 1] == [f"{file}.csv"]
+    assert f"skipped {file}.csv, line 1: the column '{written_as}' is ignored" in out.getvalue()
+
+
+@pytest.mark.parametrize("column", ["email", "Middle_Name", "metadata.house", ""])
+def test_unused_standard_or_extension_column_is_not_reported(run: Any, column: str) -> None:
+    users = BULK["users"].replace("\n", ",\n").replace(",\n", f",{column}\n", 1)
+
+    told = run(zipped(BULK | {"users": users}))
+
+    assert [row for row in told["skipped"] if row["line"] == 1] == []
 
 
 def test_trailing_empty_columns_are_ignored(written: Any) -> None:

@@ -44,6 +44,26 @@ NEVER_EMPTY = {
     "users": "take teachers off their archived classes",
 }
 
+# The columns that OneRoster 1.2 or 1.1 defines, whether GAIA reads them or not. An extension's begin with EXTENSION.
+COMMON_COLUMNS = "sourcedId status dateLastModified"
+STANDARD_COLUMNS = {
+    "orgs": "name type identifier parentSourcedId",
+    "academicSessions": "title type startDate endDate parentSourcedId schoolYear",
+    "courses": "schoolYearSourcedId title courseCode grades orgSourcedId subjects subjectCodes",
+    "classes": (
+        "title grades courseSourcedId classCode classType location schoolSourcedId termSourcedIds subjects"
+        " subjectCodes periods"
+    ),
+    "users": (
+        "enabledUser orgSourcedIds role username userIds givenName familyName middleName identifier email sms phone"
+        " agentSourcedIds grades password userMasterIdentifier resourceSourcedIds preferredGivenName"
+        " preferredMiddleName preferredFamilyName primaryOrgSourcedId pronouns"
+    ),
+    "roles": "userSourcedId roleType role beginDate endDate orgSourcedId userProfileSourcedId",
+    "enrollments": "classSourcedId schoolSourcedId userSourcedId role primary beginDate endDate",
+}
+EXTENSION = "metadata."
+
 Mode = Literal["bulk", "delta", "absent"]
 
 
@@ -178,7 +198,7 @@ class Table[R]:
 
 @dataclass(frozen=True, slots=True)
 class RosterFile:
-    """The files of a roster zip that the import uses."""
+    """The files of a roster zip that the import uses, and their columns that may be misnamed."""
 
     orgs: Table[Org]
     sessions: Table[Session]
@@ -187,14 +207,19 @@ class RosterFile:
     users: Table[User]
     roles: Table[Role]
     enrollments: Table[Enrolled]
+    unknown_columns: tuple[Issue, ...]
 
 
 class _Issues:
-    """A collector of errors, so that they are reported together and can be fixed in one go."""
+    """A collector of errors, so that they are reported together and can be fixed in one go.
+
+    It also collects unknown columns, which are not errors.
+    """
 
     def __init__(self) -> None:
         self.found = 0
         self.first: list[Issue] = []
+        self.unknown_columns: list[Issue] = []
 
     def add(self, file: str, line: int, column: str, msg: str) -> None:
         self.found += 1
@@ -378,7 +403,8 @@ def read_roster(path: Path) -> RosterFile:
     issues.stop_if_any()
     tables = {name: _parse_table(name, modes[name], texts, issues) for name in READ}
     issues.stop_if_any()
-    return RosterFile(**{"sessions" if name == "academicSessions" else name: t for name, t in tables.items()})
+    tables["sessions"] = tables.pop("academicSessions")
+    return RosterFile(**tables, unknown_columns=tuple(issues.unknown_columns))
 
 
 # ---------------------------------------------------------------- the zip
@@ -535,6 +561,7 @@ def _parse_csv(
                 header = [cell.strip() for cell in cells]
                 if not _check_header(file, begun, header, needed, issues):
                     return []
+                issues.unknown_columns += _unknown_columns(file, begun, header)
             elif len(cells) != len(header):
                 issues.add(file, begun, "", f"has {len(cells)} columns, but the header has {len(header)}")
             elif len(rows) >= ROWS_LIMIT:
@@ -568,6 +595,20 @@ def _check_header(file: str, line: int, header: list[str], needed: tuple[str, ..
     for column in missing:
         issues.add(file, line, column, "is missing")
     return issues.found == before
+
+
+def _unknown_columns(file: str, line: int, header: list[str]) -> list[Issue]:
+    """Return the columns that OneRoster does not define. Each may be an optional column under a wrong name."""
+    standard = STANDARD_COLUMNS.get(file.removesuffix(".csv"))
+    if standard is None:  # the manifest has no optional columns
+        return []
+    known = set(map(_normalise_column, f"{COMMON_COLUMNS} {standard}".split()))
+    why = "is ignored, because OneRoster has no such column in this file; check its name"
+    return [
+        Issue(file, line, "", f"the column {_quote_value(column)} {why}")
+        for column in header
+        if (key := _normalise_column(column)) and key not in known and not key.startswith(EXTENSION)
+    ]
 
 
 def _quote_value(value: str) -> str:

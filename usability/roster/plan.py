@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 # What a skipped row asks the admin to look at, most urgent first. A routine row, such as an enrollment that has
 # ended, asks for nothing.
-Concern = Literal["access", "account", "pseudonym", "identifier", "class", "routine"]
+Concern = Literal["column", "access", "account", "pseudonym", "identifier", "class", "routine"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +101,7 @@ class Diff[T]:
 
 @dataclass(frozen=True, slots=True)
 class IgnoredRow:
-    """A row of the roster that has no effect, with the reason."""
+    """A row of the roster that has no effect, with the reason. `sourced_id` is empty for a header."""
 
     file: str
     line: int
@@ -110,7 +110,8 @@ class IgnoredRow:
     concern: Concern = "routine"
 
     def __str__(self) -> str:
-        return f"{self.file}, line {self.line}, {self.sourced_id}: {self.reason}"
+        sourced_id = f", {self.sourced_id}" if self.sourced_id else ""
+        return f"{self.file}, line {self.line}{sourced_id}: {self.reason}"
 
 
 @dataclass(slots=True)

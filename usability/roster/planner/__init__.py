@@ -20,7 +20,7 @@ A "place" is a student's enrollment in a class. The rules are:
 import datetime as dt
 
 from usability.roster.parse import RosterFile
-from usability.roster.plan import Plan
+from usability.roster.plan import IgnoredRow, Plan
 from usability.roster.planner.classes import plan_classes, plan_schools
 from usability.roster.planner.draft import PUPIL_ROLES, TEACHER_ROLES, Draft, Pseudonym
 from usability.roster.planner.enrollments import current_enrollments, future_dates
@@ -35,6 +35,9 @@ def plan_import(roster: RosterFile, *, now: dt.datetime, pseudonym: Pseudonym) -
     Raises `RosterError` if a teacher's username is unusable, or if a student or class has another's sourcedId.
     """
     draft = Draft(roster, now, pseudonym)
+    draft.plan.skipped += [
+        IgnoredRow(issue.file, issue.line, "", issue.msg, "column") for issue in roster.unknown_columns
+    ]
     plan_schools(draft)
     plan_classes(draft)
     enrolled = current_enrollments(draft)

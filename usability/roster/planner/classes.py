@@ -41,6 +41,7 @@ def plan_classes(draft: Draft) -> None:
             why = "stays archived: the delta lacks its terms and enrols nobody in it"
             draft.skip("classes.csv", row, why, "class")
         else:
+            _report_unknown_terms(draft, row)
             _plan_class(draft, row)
     fully_listed = draft.gone_schools | (draft.scope if table.mode == "bulk" else set())
     for key, stored in draft.classes.items():
@@ -63,6 +64,14 @@ def _staying_archived(draft: Draft) -> set[str]:
     terms = draft.roster.sessions.rows.keys()
     lacking_terms = {key for key, row in draft.roster.classes.rows.items() if not terms >= set(row.terms)}
     return (archived & lacking_terms) - attended
+
+
+def _report_unknown_terms(draft: Draft, row: Class) -> None:
+    """Report the class's terms that the file should have, but lacks. Only a bulk file lists all terms."""
+    terms = draft.roster.sessions
+    if terms.mode == "bulk" and (unknown := [term for term in row.terms if term not in terms.rows]):
+        why = f"no term has the sourcedId {' or '.join(unknown)}, so the class is imported without a start or an end"
+        draft.skip("classes.csv", row, why, "class")
 
 
 def _plan_class(draft: Draft, row: Class) -> None:
