@@ -248,7 +248,10 @@ class NodeInterface:
     async def _snapshot(self, rest: str, body: bytes) -> Response:
         """Trigger a snapshot on this node."""
         applied_index = await self._committed(self._member.take_snapshot)
-        return _packed({"node_id": self._member.status().node_id, "applied_index": applied_index})
+        status = self._member.status()
+        return _packed(
+            {"node_id": status.node_id, "cluster_id": status.cluster_id, "applied_index": applied_index}
+        )
 
     async def _committed(self, ask: Callable[[Answer], None]) -> object:
         """Return the result of a request to the member. Raises NotAvailable for any outcome but `Committed`."""

@@ -240,7 +240,7 @@ def remove_member(node_id: str) -> ClusterStatus:
 
 
 def take_snapshot() -> list[dict[str, Any]]:
-    """Make every reachable node take a snapshot. Return each node's id and how far it has applied the log."""
+    """Make every reachable node take a snapshot. Return each node's id, cluster id and applied index."""
     return node_client().snapshot()
 
 

@@ -393,6 +393,23 @@ def test_snapshot_fails_if_a_member_does_not_confirm_it(fake_status, monkeypatch
     assert "node_id=n0" in out.getvalue()
 
 
+@pytest.mark.usefixtures("live_node")
+def test_snapshot_fails_if_a_node_of_another_cluster_has_a_members_name(monkeypatch):
+    ours = node_client().status()
+    other = Cluster(1, database_url=None)
+    try:
+        stranger = other.start().client()
+        theirs = stranger.status()
+        ours["members"][0]["id"] = theirs["node_id"]
+        monkeypatch.setattr(node_client(), "statuses", lambda: {"ours": ours})
+        monkeypatch.setattr(node_client(), "snapshot", stranger.snapshot)
+
+        with pytest.raises(CommandError, match=f"{theirs['cluster_id']}.*CLUSTER_NODE_URLS"):
+            run_cluster_command("snapshot")
+    finally:
+        other.close()
+
+
 @pytest.mark.parametrize(("target", "is_unknown"), [("n1", True), ("n2", False), ("nobody", False)])
 def test_unanswered_transfer_is_unknown_only_if_the_target_could_lead(
     fake_status, monkeypatch, target, is_unknown

@@ -72,7 +72,10 @@ HELP = {
     ),
     "snapshot": (
         "take a snapshot on every reachable node",
-        "Make every reachable node take a snapshot now. Exits with 1 if any member does not confirm it.",
+        (
+            "Make every reachable node take a snapshot now. Exits with 1 if any member does not confirm it, or if the"
+            " nodes that respond do not all belong to one cluster."
+        ),
     ),
     "transfer": ("transfer leadership to another member", "Transfer leadership to another member."),
     "backup": (
@@ -245,7 +248,15 @@ def _remove(options: dict[str, Any]) -> list[dict[str, Any]]:
 def _snapshot(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
     taken = take_snapshot()
     yield from taken
-    silent = {member.id for member in cluster_status().members} - {snapshot["node_id"] for snapshot in taken}
+    status = cluster_status()
+    # Node ids repeat from cluster to cluster. A node of an earlier release does not name its cluster.
+    clusters = {status.cluster_id, *(snapshot.get("cluster_id", status.cluster_id) for snapshot in taken)}
+    if len(clusters) > 1:
+        raise CommandError(
+            f"the nodes do not all belong to one cluster: their cluster ids are {sorted(clusters)}. "
+            "Check that CLUSTER_NODE_URLS lists only this cluster's members."
+        )
+    silent = {member.id for member in status.members} - {snapshot["node_id"] for snapshot in taken}
     if silent:
         raise CommandError(
             f"the snapshot was not confirmed by {', '.join(sorted(silent))}. "
