@@ -1,11 +1,14 @@
 """Measurement of a call's memory use, isolated from the other threads of the test process."""
 
-import gc
 import multiprocessing
+import pickle
 import sys
 import tracemalloc
 from collections.abc import Callable
+from multiprocessing.connection import Connection
 from typing import NamedTuple
+
+import django
 
 PATIENCE_S = 60
 
@@ -18,21 +21,14 @@ class Taken(NamedTuple):
 
 
 def taken_by(call: Callable[[], object]) -> Taken:
-    """Measure `call` in a forked process. The call must therefore not use the database.
+    """Measure `call`, a module's function or a `partial` of one, in a new process. It must not use the database.
 
-    `tracemalloc` counts all threads, and a forked child has only the thread that forked.
+    `tracemalloc` counts all threads, and the new process has only one. It is not forked, because it would
+    inherit the locks that the other threads hold.
     """
-    forking = multiprocessing.get_context("fork")
-    ours, theirs = forking.Pipe(duplex=False)
-
-    def measure() -> None:
-        sys.settrace(None)  # coverage tracing allocates memory too
-        gc.freeze()  # do not finalize garbage inherited from the parent
-        tracemalloc.start()
-        call()
-        theirs.send(tracemalloc.get_traced_memory())
-
-    child = forking.Process(target=measure)
+    spawning = multiprocessing.get_context("spawn")
+    ours, theirs = spawning.Pipe(duplex=False)
+    child = spawning.Process(target=_measure, args=(pickle.dumps(call), theirs))
     child.start()
     theirs.close()  # so that `recv` raises if the call does
     try:
@@ -42,3 +38,12 @@ def taken_by(call: Callable[[], object]) -> Taken:
         child.kill()
         child.join()
         ours.close()
+
+
+def _measure(pickled: bytes, parent: Connection) -> None:
+    django.setup()  # before unpickling, which imports the call's module and so perhaps models
+    call = pickle.loads(pickled)
+    sys.settrace(None)  # coverage tracing allocates memory too
+    tracemalloc.start()
+    call()
+    parent.send(tracemalloc.get_traced_memory())

@@ -4,6 +4,7 @@ import contextlib
 import gzip
 import time
 import zlib
+from functools import partial
 from itertools import cycle, islice
 
 import msgspec
@@ -93,13 +94,13 @@ def test_text_check_uses_no_memory_per_value():
     raw = b"[" + b"[]," * 50_000 + f'"\\{NUL}"]'.encode()  # It looks like a NUL, which forces the walk.
     value = msgspec.json.decode(raw)
 
-    assert taken_by(lambda: check_text(raw, value)).most_bytes < 100_000
+    assert taken_by(partial(check_text, raw, value)).most_bytes < 100_000
 
 
 def test_depth_check_uses_less_memory_than_two_copies_of_the_body():
     raw = b"[" + b"[]," * 50_000 + b"1]"
 
-    assert taken_by(lambda: needs_text_check(raw)).most_bytes < 2 * len(raw)
+    assert taken_by(partial(needs_text_check, raw)).most_bytes < 2 * len(raw)
 
 
 MISLEADING = st.text('[]{}"\\a', max_size=6)
@@ -158,15 +159,16 @@ def test_gzip_is_inflated():
     assert inflate(gzip.compress(b"[1]"), "gzip") == b"[1]"
 
 
+def refuse_to_inflate(bomb):
+    with pytest.raises(Problem) as caught:
+        inflate(bomb, "gzip")
+    assert caught.value.slug == "payload-too-large"
+
+
 def test_gzip_bomb_is_refused_in_bounded_memory():
     bomb = gzip.compress(b"0" * (50 * 1024 * 1024))
 
-    def refuse():
-        with pytest.raises(Problem) as caught:
-            inflate(bomb, "gzip")
-        assert caught.value.slug == "payload-too-large"
-
-    assert taken_by(refuse).most_bytes < 4 * LIMIT_BYTES
+    assert taken_by(partial(refuse_to_inflate, bomb)).most_bytes < 4 * LIMIT_BYTES
 
 
 def test_body_that_inflates_to_exactly_the_limit_is_accepted():
@@ -251,7 +253,7 @@ def test_stored_bytes_counts_exponents_only_outside_strings(texts: list[str]) ->
 def test_stored_bytes_measures_a_string_of_escapes_in_little_memory() -> None:
     encoded = msgspec.json.encode("\n" * 500_000)
 
-    assert taken_by(lambda: stored_bytes(encoded)).most_bytes < 4 * len(encoded)
+    assert taken_by(partial(stored_bytes, encoded)).most_bytes < 4 * len(encoded)
 
 
 @pytest.mark.django_db

@@ -7,6 +7,7 @@ import re
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from operator import itemgetter
 from typing import Any
 
@@ -161,7 +162,7 @@ def test_item_id_keeps_the_path_and_numeric_ids_but_no_free_text(iri: str, reada
 def test_item_id_of_an_iri_with_many_parameters_uses_bounded_memory() -> None:
     iri = "a:b?" + "id=1&" * 100_000
 
-    assert taken_by(lambda: item_id(iri)).most_bytes < 4 * len(iri)
+    assert taken_by(partial(item_id, iri)).most_bytes < 4 * len(iri)
 
 
 def test_item_ids_differ_when_only_dropped_query_parameters_differ() -> None:

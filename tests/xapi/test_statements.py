@@ -204,12 +204,13 @@ def test_statements_beyond_the_page_byte_limit_are_not_fetched(
     assert most_bytes < 3_000_000  # The statements total 9 MB. Other threads are traced too.
 
 
-def test_computing_search_keys_does_not_retain_the_iris_in_memory() -> None:
-    def read_many() -> None:
-        for number in range(2_000):
-            references.keys_of(statement(object={"id": f"a:{number:03000}"}))
+def compute_many_search_keys() -> None:
+    for number in range(2_000):
+        references.keys_of(statement(object={"id": f"a:{number:03000}"}))
 
-    assert taken_by(read_many).kept_bytes < 1_000_000  # The IRIs total 6 MB.
+
+def test_computing_search_keys_does_not_retain_the_iris_in_memory() -> None:
+    assert taken_by(compute_many_search_keys).kept_bytes < 1_000_000  # The IRIs total 6 MB.
 
 
 def test_long_urls_invalid_at_their_end_are_refused_in_linear_time(store: Store) -> None:
