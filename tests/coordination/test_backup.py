@@ -42,12 +42,29 @@ def back_up(settings, file: Path, *urls: str) -> None:
 
 def test_backup_comes_from_the_most_up_to_date_node(live_node, scripted, settings, tmp_path):
     """The first node in the list may have been removed or cut off long ago."""
-    removed = scripted((200, {"node_id": "removed", "revision": 1, "stale": "no leader is known"}))
+    removed = scripted(
+        (
+            200,
+            live_node.client().status()
+            | {"node_id": "removed", "revision": 1, "stale": "no leader is known"},
+        )
+    )
     (last,) = live_node.client().submit([register("backed-up")])
 
     back_up(settings, tmp_path / "backup", removed.url, *live_node.urls)
 
     assert codec.decode_snapshot(unpacked((tmp_path / "backup").read_bytes())).revision >= last.revision
+
+
+def test_backup_fails_if_a_node_of_another_cluster_responds(live_node, scripted, settings, tmp_path):
+    """Its revision may be the highest, and the file would then hold the wrong cluster."""
+    live_node.client().submit([register("backed-up")])
+    stranger = scripted((200, live_node.client().status() | {"cluster_id": "theirs", "revision": 2**62}))
+
+    with pytest.raises(CommandError, match=r"do not all belong to one cluster.*theirs"):
+        back_up(settings, tmp_path / "backup", *live_node.urls, stranger.url)
+
+    assert not (tmp_path / "backup").exists()
 
 
 def test_backup_fails_if_only_an_empty_node_responds(scripted, settings, tmp_path):

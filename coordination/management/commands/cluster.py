@@ -245,17 +245,21 @@ def _remove(options: dict[str, Any]) -> list[dict[str, Any]]:
     return _members_of(remove_member(options["node_id"]))
 
 
+def _require_one_cluster(cluster_ids: set[str]) -> None:
+    """Raise CommandError if there are several. Node ids do not show that, as they repeat from cluster to cluster."""
+    if len(cluster_ids) > 1:
+        raise CommandError(
+            f"the nodes do not all belong to one cluster: their cluster ids are {sorted(cluster_ids)}. "
+            "Check that CLUSTER_NODE_URLS lists only this cluster's members."
+        )
+
+
 def _snapshot(options: dict[str, Any]) -> Iterable[dict[str, Any]]:
     taken = take_snapshot()
     yield from taken
     status = cluster_status()
-    # Node ids repeat from cluster to cluster. A node of an earlier release does not name its cluster.
-    clusters = {status.cluster_id, *(snapshot.get("cluster_id", status.cluster_id) for snapshot in taken)}
-    if len(clusters) > 1:
-        raise CommandError(
-            f"the nodes do not all belong to one cluster: their cluster ids are {sorted(clusters)}. "
-            "Check that CLUSTER_NODE_URLS lists only this cluster's members."
-        )
+    # A node of an earlier release does not name its cluster, and one that has yet to join knows of none.
+    _require_one_cluster({status.cluster_id, *(one.get("cluster_id") or status.cluster_id for one in taken)})
     silent = {member.id for member in status.members} - {snapshot["node_id"] for snapshot in taken}
     if silent:
         raise CommandError(
@@ -274,6 +278,7 @@ def _backup(options: dict[str, Any]) -> list[dict[str, Any]]:
     seen = {url: status for url, status in statuses.items() if status["revision"]}
     if not seen:
         raise NotAvailable("nothing to back up: no node that holds any state responded")
+    _require_one_cluster({status["cluster_id"] for status in seen.values()})
     best = max(seen, key=lambda url: (seen[url]["revision"], not seen[url]["stale"]))
     content = packed(NodeClient([best], settings.GAIA.cluster_secret).state())
     path: Path = options["file"]
