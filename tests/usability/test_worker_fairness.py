@@ -15,7 +15,7 @@ from django.utils import timezone
 from prometheus_client import REGISTRY
 from usability_lessons import APP, Clock, Lesson, arriving, run_until, worker_at
 
-from tests.plans import execute, most_read, rows_read
+from tests.plans import execute, most_read, rows_read, use_scratch_table
 from usability.detection.registry import DETECTORS
 from usability.ingest import rows as stored_rows
 from usability.ingest.endpoint import _conninfo
@@ -28,9 +28,11 @@ from usability.models import (
     StreamPartition,
     Student,
 )
+from usability.policies import to_ms
 from usability.worker import intake, limits
 from usability.worker import loop as worker_module
 from usability.worker import room as room_module
+from usability.worker.hands import raised_hands
 
 pytestmark = pytest.mark.usefixtures("days")
 
@@ -347,15 +349,148 @@ def keys(lesson: Lesson, student_id: str, count: int, *, begin_s: float, within_
         lesson.does(begin_s + within_s * number / count, student_id, "keypress", 3)
 
 
+def asks_for_help(lesson: Lesson, seconds: float, student_id: str) -> None:
+    """Add a help request as ingest does, which stores a `HelpRequest` with the metric."""
+    asked = lesson.does(seconds, student_id, "help_request")
+    HelpRequest.objects.create(
+        id=asked.id,
+        student_id=student_id,
+        app_name=APP,
+        classroom=lesson.classroom,
+        requested_at=asked.timestamp,
+    )
+
+
+def slow_pager(monkeypatch: pytest.MonkeyPatch, now: dt.datetime):
+    """Return a worker with small pages that has time for one turn a step, and the list of its slices."""
+    clock = Clock(now)
+    slices = fold_slowly(monkeypatch, clock)
+    for name, bound in {"STEP_ROWS": 80, "SLICE_MIN": 1, "PAGE_ROWS": 200, "BUSY_ROWS": 500}.items():
+        monkeypatch.setattr(limits, name, bound)
+    return worker_at(clock), slices
+
+
+def lagging_classes(school, monkeypatch: pytest.MonkeyPatch, count: int):
+    """Return lessons whose backlog a slow worker has begun to page through, the worker and its slices."""
+    begin = begin_of_lesson()
+    lessons = [busy_class(school, f"r{number}", begin) for number in range(count)]
+    for lesson in lessons:
+        lesson.store()
+    worker, slices = slow_pager(monkeypatch, begin + dt.timedelta(seconds=70))
+    for _ in range(count):
+        worker.step()
+    slices.clear()
+    return lessons, worker, slices
+
+
+def test_help_request_behind_a_backlog_does_not_wait_for_the_backlogs_of_other_classes(room, monkeypatch):
+    lessons, worker, slices = lagging_classes(room.school, monkeypatch, 8)
+    asking = lessons[5]
+    asks_for_help(asking, 69, "r5")
+    asking.store()
+
+    for _ in range(22):  # a thousand rows in slices of 80, and a short slice at the start of each page
+        worker.step()
+
+    assert told(student_id="r5", event_type="help")
+    assert sum(one != asking.classroom.pk for one in slices) >= 20, "the other classes still have turns"
+
+
+def test_class_is_urgent_only_until_it_reaches_a_help_request_that_gets_no_card(room, monkeypatch):
+    lessons, worker, _ = lagging_classes(room.school, monkeypatch, 3)
+    asks_for_help(lessons[0], 15, "r0")  # Its metric is not stored.
+    asking, was_urgent = worker.rooms[lessons[0].classroom.pk], []
+
+    for _ in range(12):
+        worker.step()
+        was_urgent.append(asking.is_urgent)
+
+    assert asking.is_behind
+    assert was_urgent[0]
+    assert not was_urgent[-1]
+
+
+def test_urgent_classes_share_the_rows_of_a_step(room, monkeypatch):
+    """With a whole step for each, a request behind a short backlog would wait for all the long ones."""
+    lessons, worker, _ = lagging_classes(room.school, monkeypatch, 2)
+    for number, lesson in enumerate(lessons):
+        asks_for_help(lesson, 69, f"r{number}")
+    before = intake.waiting_count(worker.rooms.values())
+
+    worker.step()
+
+    assert before - intake.waiting_count(worker.rooms.values()) == limits.STEP_ROWS // 2
+
+
+def test_urgent_classes_keep_no_other_class_from_its_pages(room, monkeypatch):
+    begin = begin_of_lesson()
+    for number in range(8):
+        lesson = busy_class(room.school, f"r{number}", begin)
+        asks_for_help(lesson, 69, f"r{number}")
+        lesson.store()
+    Lesson(room, begin).answers("p1", "++++++------", every_s=4).store()
+    worker, _ = slow_pager(monkeypatch, lesson.at(70))
+
+    for _ in range(5):
+        worker.step()
+
+    assert told(student_id="p1")
+
+
+def test_waiting_rows_are_bounded_when_every_lagging_class_has_a_help_request(room, monkeypatch):
+    """A class stops being urgent at the start of its page, and keeps the rest of it."""
+    begin = begin_of_lesson()
+    for number in range(20):
+        lesson = class_of_one(room.school, f"r{number}", begin)
+        keys(lesson, f"r{number}", 220, begin_s=5, within_s=20)
+        asks_for_help(lesson, 5, f"r{number}")
+        lesson.store()
+    (worker, _), waiting = slow_pager(monkeypatch, lesson.at(70)), []
+
+    for _ in range(25):
+        worker.step()
+        waiting.append(intake.waiting_count(worker.rooms.values()))
+
+    assert limits.BUSY_ROWS < max(waiting) < 2 * limits.BUSY_ROWS + limits.PAGE_ROWS
+
+
+@pytest.mark.parametrize("random_page_cost", [1.1, 4])
+@pytest.mark.parametrize("planned_at", [0, 300, 20_000], ids="planned at {} rows".format)
+def test_help_button_in_a_loop_neither_slows_the_search_for_requests_nor_hides_another_class(
+    room, other_room, planned_at, random_page_cost
+):
+    now, table = timezone.now(), HelpRequest._meta.db_table
+
+    def ask(classroom: Classroom, count: int, ago_s: int) -> None:
+        execute(
+            f"INSERT INTO {table} (id, classroom_id)"
+            " SELECT (%s || lpad(to_hex(n), 12, '0'))::uuid, %s FROM generate_series(1, %s) n",
+            stored_rows.least_id(now - dt.timedelta(seconds=ago_s)).hex[:20],
+            classroom.pk,
+            count,
+        )
+
+    def search() -> dict[uuid.UUID, int]:
+        return raised_hands([room.pk, other_room.pk], now)
+
+    use_scratch_table(table)
+    execute(f"SET LOCAL random_page_cost = {random_page_cost}")
+    ask(room, planned_at, ago_s=30)
+    execute(f"ANALYZE {table}")
+    most_read(table, search)
+    ask(other_room, 1, ago_s=20)
+    ask(other_room, 1, ago_s=-3600)  # from a clock that is far ahead
+    ask(room, 20_000, ago_s=10)
+
+    assert search() == {room.pk: to_ms(now) - 10_000, other_room.pk: to_ms(now) - 20_000}
+    assert most_read(table, search) <= 2
+
+
 def test_stored_flood_neither_delays_classmates_nor_buries_a_help_request(room, monkeypatch):
     in_miniature(monkeypatch)
     lesson = Lesson(room, begin_of_lesson())
     lesson.does(20, "p1", "help_request")
-    lesson.does(25, "p0", "help_request")
-    asked = lesson.rows[-1]
-    HelpRequest.objects.create(
-        id=asked.id, student_id="p0", app_name=asked.app_name, classroom=room, requested_at=asked.timestamp
-    )
+    asks_for_help(lesson, 25, "p0")
     keys(lesson, "p0", 2_000, begin_s=30)
     lesson.does(40, "p2", "help_request")
     lesson.store()
@@ -845,15 +980,8 @@ def test_help_request_during_a_takeover_gets_its_class_loaded_next(room, monkeyp
     worker.step()
     last = max(lessons, key=lambda lesson: lesson.classroom.pk)
     student_id = Enrollment.objects.get(classroom=last.classroom).student_id
-    asked = last.does(50, student_id, "help_request")
+    asks_for_help(last, 50, student_id)
     last.store()
-    HelpRequest.objects.create(
-        id=asked.id,
-        student_id=student_id,
-        app_name=APP,
-        classroom=last.classroom,
-        requested_at=asked.timestamp,
-    )
 
     run_until(worker, clock, last.at(51), step_s=1)
 

@@ -287,6 +287,11 @@ class HelpRequest(models.Model):
         indexes = [
             models.Index(fields=["requested_at"], name="help_request_by_age"),
             models.Index(fields=["app_name", "requested_at"], name="help_request_of_app"),
+            models.Index(
+                fields=["classroom", "id"],
+                condition=models.Q(alert=None, done_at=None),
+                name="help_request_without_card",
+            ),
         ]
 
     def __str__(self) -> str:

@@ -44,12 +44,23 @@ class Intake:
             room.set_up_rows = len(room.waiting)
 
     def catch_up(self, rooms: Collection[Room], now: dt.datetime) -> None:
-        """Read the next page of rooms that are behind, in turn, until the step's time or row budget is used up."""
-        behind = [room for room in rooms if room.unread_after is not None]
-        if not behind or waiting_count(filter(_holds_up_pages, rooms)) >= limits.BUSY_ROWS:
-            return
+        """Read the next pages of rooms that are behind, those of urgent rooms first.
+
+        Urgent rooms and the others each have their own share of the waiting rows, so neither can shut the other
+        out. The limits are on the total as well, because a room takes its rows along when its urgency changes.
+        """
+        holding = list(filter(_holds_up_pages, rooms))
+        others = [room for room in holding if not room.is_urgent]
+        if waiting_count(holding) < 2 * limits.BUSY_ROWS:
+            self._read_pages((room for room in holding if room.is_urgent), now)
+        if waiting_count(others) < limits.BUSY_ROWS and waiting_count(holding) < 3 * limits.BUSY_ROWS:
+            self._read_pages(others, now)
+
+    def _read_pages(self, rooms: Iterable[Room], now: dt.datetime) -> None:
+        """Read a page of each room that needs one, in turn, until the time or row budget is used up."""
+        due = (room for room in rooms if room.unread_after is not None and not room.waiting)
         rows_read, ends_s = 0, self._monotonic_s() + limits.TURNS_S
-        for room in sorted((room for room in behind if not room.waiting), key=attrgetter("paged_s")):
+        for room in sorted(due, key=attrgetter("paged_s")):
             self._read_page(room, now)
             rows_read += len(room.waiting)
             if rows_read >= limits.STEP_ROWS or self._monotonic_s() >= ends_s:

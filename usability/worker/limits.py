@@ -18,7 +18,7 @@ TURNS_S = 0.1
 # short it is: the state of the whole class is unpacked and packed again.
 TURNS_SHARING = 8
 # While BUSY_ROWS rows are waiting, a room with FAR_BEHIND_ROWS of them leaves the stream. No further pages
-# are read while the rooms that are paging or new hold BUSY_ROWS.
+# are read while the rooms that are paging or new hold BUSY_ROWS, or twice that for a room with a help request.
 BUSY_ROWS = 50_000
 FAR_BEHIND_ROWS = 5_000
 # If this many rows are waiting nonetheless, every room with more than a minimal slice leaves the stream, and

@@ -15,8 +15,9 @@ table.
 
 No classroom can stall the others. A step folds a bounded slice of the waiting rows, shared among the rooms,
 so leases are renewed in time whatever the backlog. Rooms that keep up are folded in every step, and the
-others take turns in the remaining time, like sparse and heavy flows in RFC 8290, section 3. A room that is
-far behind leaves the stream (usability.worker.intake). A flood from one student is skipped
+others take turns in the remaining time, like sparse and heavy flows in RFC 8290, section 3. Among those,
+a room with a help request in its backlog goes first, because the fold cannot skip ahead to the request. A room
+that is far behind leaves the stream (usability.worker.intake). A flood from one student is skipped
 (usability.worker.floods), and if a detector fails on an observation, only that observation is dropped.
 
 Most classrooms of a city have no lesson at any given time. For those, the worker reads nothing and only
@@ -43,10 +44,11 @@ from gaia_site.database.plans import prefer_index_scans
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
 from usability.ingest.stream import KEEP_MS
-from usability.models import HELP_RUNS_OUT, Classroom, DetectionWorker, HelpRequest
+from usability.models import Classroom, DetectionWorker
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
 from usability.stream_partition import partition_of
 from usability.worker import checkpoints, decisions, limits, ownership
+from usability.worker.hands import raised_hands
 from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
 from usability.worker.room import FoldResult, Room, fold_slice, has_clock_jumped_back
@@ -221,6 +223,7 @@ class Worker:
         if self._renewals.fires(ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
             self._renew(now)
         self._set_up_next(now)
+        self._find_urgent_rooms(now)
         self._intake.catch_up(self.rooms.values(), now)
         if self._stop_if_stalled():
             return True
@@ -310,8 +313,7 @@ class Worker:
 
     def _by_urgency(self, classroom_ids: list[uuid.UUID], now: dt.datetime) -> list[uuid.UUID]:
         """Sort classrooms: first those with a help request that has no card yet, then those that are in a lesson."""
-        hands = HelpRequest.objects.filter(alert=None, done_at=None, requested_at__gte=now - HELP_RUNS_OUT)
-        with_hands = set(hands.values_list("classroom", flat=True).distinct())
+        with_hands = raised_hands(classroom_ids, now)
         if self._activity_reads.fires(ACTIVITY_EVERY_S):
             self._in_a_lesson = classrooms_with_metrics(since=now - IN_A_LESSON)
         return sorted(classroom_ids, key=lambda one: (one not in with_hands, one not in self._in_a_lesson))
@@ -349,6 +351,13 @@ class Worker:
         self._intake.begin(room, now)
 
     # ------------------------------------------------------------ before a fold
+
+    def _find_urgent_rooms(self, now: dt.datetime) -> None:
+        """Tell each room that is behind how far it has to get to reach its help requests."""
+        if behind := [room for room in self.rooms.values() if room.is_behind]:
+            hands = raised_hands([room.classroom_id for room in behind], now)
+            for room in behind:
+                room.hand_ms = hands.get(room.classroom_id, 0)
 
     def _runnable_rooms(self) -> list[Room]:
         at_s = self._monotonic_s()
@@ -406,11 +415,7 @@ class Worker:
         max_rows = max(
             limits.SLICE_MIN, limits.STEP_ROWS // max(1, sum(1 for room in working if room.waiting))
         )
-        turn_size = max(max_rows, limits.STEP_ROWS // limits.TURNS_SHARING)
-        slices = (
-            (room, max_rows + room.set_up_rows if room.left_behind_s is None else turn_size)
-            for room in self._in_fold_order(_skip_idle(rooms, until_ms) if is_watermark_due else rooms)
-        )
+        slices = self._slices(_skip_idle(rooms, until_ms) if is_watermark_due else rooms, max_rows)
         folded = [result for room, size in slices if (result := self._fold_room(room, until_ms, size))]
         folded = _with_reconciliation(folded)
         advancing = rooms if is_watermark_due else [result.room for result in folded if result.decisions]
@@ -428,22 +433,35 @@ class Worker:
         self._checkpoint_overdue()
         return any(result.decisions for result in folded)
 
-    def _in_fold_order(self, rooms: list[Room]) -> Iterator[Room]:
-        """Yield the rooms that keep up, then those that are behind, longest waiting first, while time remains.
+    def _slices(self, rooms: list[Room], max_rows: int) -> Iterator[tuple[Room, int]]:
+        """Yield each room to fold, with the size of its slice. A room that keeps up gets `max_rows`.
+
+        Those rooms come first. The ones that are behind follow, longest waiting first, while time remains. Urgent
+        ones go before the others and share a whole step's rows, but at least one of each kind has a turn.
 
         Of the lagging rooms whose classroom row was found locked, only one is tried. Its slice may be folded
         in vain, and a roster import locks many classrooms at once.
         """
         behind = [room for room in rooms if room.left_behind_s is not None]
-        free = [room for room in behind if room.locked_since_s is None]
+        free = sorted(
+            (room for room in behind if room.locked_since_s is None), key=attrgetter("left_behind_s")
+        )
         locked = [room for room in behind if room.locked_since_s is not None]
-        yield from (room for room in rooms if room.left_behind_s is None)
-        yield from sorted(locked, key=attrgetter("backoff_until_s"))[:1]
+        turn_size = max(max_rows, limits.STEP_ROWS // limits.TURNS_SHARING)
+        yield from ((room, max_rows + room.set_up_rows) for room in rooms if room.left_behind_s is None)
+        if locked:
+            yield min(locked, key=attrgetter("backoff_until_s")), turn_size
+        urgent, others = (
+            [room for room in free if room.is_urgent],
+            [room for room in free if not room.is_urgent],
+        )
+        urgent_size = max(turn_size, limits.STEP_ROWS // max(1, len(urgent)))
         ends_s = self._monotonic_s() + limits.TURNS_S
-        for room in sorted(free, key=attrgetter("left_behind_s")):
-            yield room
-            if self._monotonic_s() >= ends_s:
-                return
+        for queue, size in ((urgent, urgent_size), (others, turn_size)):
+            for room in queue:
+                yield room, size
+                if self._monotonic_s() >= ends_s:
+                    break
 
     def _write(self, folded: list[FoldResult], partitions: set[int], now: dt.datetime) -> list[FoldResult]:
         """Write the decisions and the partitions' watermarks in one transaction. Return the results to adopt."""

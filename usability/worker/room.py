@@ -47,6 +47,7 @@ class Room:
     - `set_up_rows`: how many rows it read when it was set up, until its first slice has been tried.
     - `worked_s`: when it last had anything to fold.
     - `left_behind_s`: when it got its last slice, if that slice left rows waiting.
+    - `hand_ms`: the receipt time of the latest help request without a card that was found while it was behind.
     """
 
     classroom_id: uuid.UUID
@@ -66,6 +67,7 @@ class Room:
     left_stream_at: dt.datetime | None = None
     paged_s: float = float("-inf")
     left_behind_s: float | None = None
+    hand_ms: int = 0
     locked_since_s: float | None = None
     backoff_until_s: float = float("-inf")
     clock_reset_s: float = float("-inf")
@@ -73,6 +75,16 @@ class Room:
 
     def __post_init__(self) -> None:
         self.key = self.classroom_id.bytes
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether its last slice left rows waiting, or it has pages to read."""
+        return self.left_behind_s is not None or self.unread_after is not None
+
+    @property
+    def is_urgent(self) -> bool:
+        """Whether a help request waits behind the room's backlog."""
+        return self.state.clock_ms < self.hand_ms
 
     @property
     def overlap_since(self) -> dt.datetime | None:
