@@ -428,10 +428,12 @@ def test_urgent_classes_keep_no_other_class_from_its_pages(room, monkeypatch):
         lesson = busy_class(room.school, f"r{number}", begin)
         asks_for_help(lesson, 69, f"r{number}")
         lesson.store()
-    Lesson(room, begin).answers("p1", "++++++------", every_s=4).store()
+    calm = Lesson(room, begin).answers("p1", "++++++------", every_s=4)
+    keys(calm, "p2", 200, begin_s=1)  # The answers are on the second page, when the urgent classes hold theirs.
+    calm.store()
     worker, _ = slow_pager(monkeypatch, lesson.at(70))
 
-    for _ in range(5):
+    for _ in range(30):  # two hundred rows in slices of ten
         worker.step()
 
     assert told(student_id="p1")
