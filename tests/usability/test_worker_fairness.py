@@ -429,7 +429,8 @@ def test_urgent_classes_keep_no_other_class_from_its_pages(room, monkeypatch):
         asks_for_help(lesson, 69, f"r{number}")
         lesson.store()
     calm = Lesson(room, begin).answers("p1", "++++++------", every_s=4)
-    keys(calm, "p2", 200, begin_s=1)  # The answers are on the second page, when the urgent classes hold theirs.
+    # This puts the answers on the second page, which is due when the urgent classes hold theirs.
+    keys(calm, "p2", 200, begin_s=1)
     calm.store()
     worker, _ = slow_pager(monkeypatch, lesson.at(70))
 

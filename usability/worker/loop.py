@@ -451,10 +451,8 @@ class Worker:
         yield from ((room, max_rows + room.set_up_rows) for room in rooms if room.left_behind_s is None)
         if locked:
             yield min(locked, key=attrgetter("backoff_until_s")), turn_size
-        urgent, others = (
-            [room for room in free if room.is_urgent],
-            [room for room in free if not room.is_urgent],
-        )
+        urgent = [room for room in free if room.is_urgent]
+        others = [room for room in free if not room.is_urgent]
         urgent_size = max(turn_size, limits.STEP_ROWS // max(1, len(urgent)))
         ends_s = self._monotonic_s() + limits.TURNS_S
         for queue, size in ((urgent, urgent_size), (others, turn_size)):
