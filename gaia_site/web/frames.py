@@ -167,8 +167,8 @@ class SocketProtocol(ws_protocol.WebSocketProtocol):
         if self.state in (self.STATE_CONNECTING, self.STATE_OPEN):
             super().handle_reply(message)
 
-    def serverClose(self, code: int | None = None) -> None:  # noqa: N802  daphne's name
-        """Begin the closing handshake."""
+    def serverClose(self, code: int | None = None, reason: str | None = None) -> None:  # noqa: N802  daphne's name
+        """Begin the closing handshake. No reason is sent: GAIA's close codes say why."""
         self.sendCloseFrame(code=code or self.CLOSE_STATUS_CODE_NORMAL)
 
 
