@@ -2,13 +2,13 @@
 
 import multiprocessing
 import pickle
-import sys
 import tracemalloc
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from typing import NamedTuple
 
 import django
+from coverage import Coverage
 
 PATIENCE_S = 60
 
@@ -43,7 +43,8 @@ def taken_by(call: Callable[[], object]) -> Taken:
 def _measure(pickled: bytes, parent: Connection) -> None:
     django.setup()  # before unpickling, which imports the call's module and so perhaps models
     call = pickle.loads(pickled)
-    sys.settrace(None)  # coverage tracing allocates memory too
+    if coverage := Coverage.current():
+        coverage.stop()  # it allocates memory too, the first time that it sees a file
     tracemalloc.start()
     call()
     parent.send(tracemalloc.get_traced_memory())
