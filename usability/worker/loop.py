@@ -223,8 +223,7 @@ class Worker:
         if self._renewals.fires(ownership.RENEW_EVERY_S if self.held else ownership.ASK_EVERY_S):
             self._renew(now)
         self._set_up_next(now)
-        self._find_urgent_rooms(now)
-        self._intake.catch_up(self.rooms.values(), now)
+        self._catch_up(now)
         if self._stop_if_stalled():
             return True
         is_behind = any(room.waiting for room in self._runnable_rooms())
@@ -352,12 +351,13 @@ class Worker:
 
     # ------------------------------------------------------------ before a fold
 
-    def _find_urgent_rooms(self, now: dt.datetime) -> None:
-        """Tell each room that is behind how far it has to get to reach its help requests."""
+    def _catch_up(self, now: dt.datetime) -> None:
+        """If any rooms are behind, find the help requests in their backlogs and read their next pages."""
         if behind := [room for room in self.rooms.values() if room.is_behind]:
             hands = raised_hands([room.classroom_id for room in behind], now)
             for room in behind:
                 room.hand_ms = hands.get(room.classroom_id, 0)
+            self._intake.catch_up(self.rooms.values(), now)
 
     def _runnable_rooms(self) -> list[Room]:
         at_s = self._monotonic_s()
