@@ -16,7 +16,7 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, publish_rows
 
 from usability.ingest.buffer import COMMIT_TIMEOUT_S, QUEUED_MAX_S
-from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of
+from usability.ingest.stream import FIELD, KEEP_ENTRIES, key_of, observation_of
 from usability.models import UsabilityMetric
 from usability.worker import floods, stored_stream
 from usability.worker.stored_stream import REDIS_RETRY_S, SWEEP_EVERY_S, StoredStream, StreamReader
@@ -438,6 +438,25 @@ def test_malformed_stream_entry_is_skipped_and_flagged_as_a_gap(own_redis, lesso
 
     assert len(rows) == 1
     assert reader.has_gap
+
+
+@pytest.mark.parametrize(
+    ("metadata", "item"),
+    [({"item": "8", "skill": 8, "attempt": "2", "late": None}, "8"), (["item"], "")],
+    ids=["wrong types", "not an object"],
+)
+def test_streamed_row_with_malformed_metadata_is_delivered_with_the_usable_part(
+    own_redis, lesson, metadata, item
+):
+    stream = StoredStream(own_redis.url, Clock(lesson.begin).monotonic_s)
+    stream.follow([3])
+    stream.read([lesson.classroom.pk.bytes], lesson.at(1), block_ms=0)
+    lesson.does(2, "p1", "hint").metadata = metadata
+    publish_rows(own_redis.client, kept(lesson.rows), 1)
+
+    (found,) = map(observation_of, stream.read([lesson.classroom.pk.bytes], lesson.at(3), block_ms=0))
+
+    assert (found.item, found.skill, found.attempt, found.late) == (item, "", None, False)
 
 
 def test_seen_ids_expire(lesson):

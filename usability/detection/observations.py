@@ -4,7 +4,6 @@ Typed text never gets here: every string is an id from a restricted alphabet, va
 """
 
 from collections.abc import Mapping
-from typing import Any
 
 import msgspec
 
@@ -40,12 +39,40 @@ class Observation(msgspec.Struct, frozen=True, array_like=True, gc=False):
     sdk: str = ""  # the version of gaia.js, set on the first metric of each batch it sends
 
 
-_SHAPES: dict[str, type] = {
-    **dict.fromkeys(("item", "skill", "element", "sdk"), str),
-    **dict.fromkeys(("correct", "similar", "is_bottom", "late"), bool),
-    **dict.fromkeys(("hint_level", "attempt", "duration_ms"), int),
-}
-"""The metadata keys that are copied to an observation, with the type each must have."""
+class TypedMetadata(msgspec.Struct, frozen=True, gc=False):
+    """The metadata keys that are copied to an observation, with the type each must have."""
+
+    item: str = ""
+    skill: str = ""
+    element: str = ""
+    correct: bool | None = None
+    similar: bool | None = None
+    is_bottom: bool | None = None
+    hint_level: int | float | None = None
+    attempt: int | float | None = None
+    duration_ms: int | float | None = None
+    late: bool = False
+    sdk: str = ""
+
+
+NO_METADATA = TypedMetadata()
+
+
+def typed_metadata(metadata: Mapping[str, object]) -> TypedMetadata:
+    """Convert stored metadata, ignoring unknown keys and values of the wrong type."""
+    try:
+        return msgspec.convert(metadata, TypedMetadata)
+    except msgspec.ValidationError:
+        fitting = {name: value for name, value in metadata.items() if _fits(name, value)}
+        return msgspec.convert(fitting, TypedMetadata)
+
+
+def _fits(name: str, value: object) -> bool:
+    try:
+        msgspec.convert({name: value}, TypedMetadata)
+    except msgspec.ValidationError:
+        return False
+    return True
 
 
 def from_metric(
@@ -60,25 +87,49 @@ def from_metric(
     session_id: str = "",
     metadata: Mapping[str, object] | None = None,
 ) -> Observation:
-    """Build an observation from a stored metric. The fields are the API's, with times in Unix ms.
+    """Build an observation from a stored metric. The fields are the API's, with times in Unix ms."""
+    typed = typed_metadata(metadata) if metadata else NO_METADATA
+    return from_typed_metric(
+        id, student_id, app_name, metric_type, float(metric_value), at_ms, received_ms, session_id, typed
+    )
+
+
+def from_typed_metric(
+    id: str,  # noqa: A002  the field's name in the API
+    student_id: str,
+    app_name: str,
+    metric_type: str,
+    value: float,
+    at_ms: int,
+    received_ms: int,
+    session_id: str,
+    metadata: TypedMetadata,
+) -> Observation:
+    """Like `from_metric`, for metadata that was decoded straight into its type.
 
     An `answer` takes `correct` from its metadata. Without that key, it is right if its value is 1.
     """
-    given: dict[str, Any] = {"correct": metric_value >= 0.5} if metric_type == "answer" else {}
-    for name, value in (metadata or {}).items():
-        shape = _SHAPES.get(name)
-        if type(value) is shape:
-            given[name] = value
-        elif shape is int and type(value) is float:
-            given[name] = int(value)
+    correct = metadata.correct
+    if correct is None and metric_type == "answer":
+        correct = value >= 0.5
     return Observation(
         id,
         student_id,
         app_name,
         metric_type,
-        float(metric_value),
+        value,
         min(at_ms, received_ms),
         received_ms,
         session_id,
-        **given,
+        metadata.item,
+        metadata.skill,
+        metadata.element,
+        correct,
+        metadata.similar,
+        metadata.is_bottom,
+        None if metadata.hint_level is None else int(metadata.hint_level),
+        None if metadata.attempt is None else int(metadata.attempt),
+        None if metadata.duration_ms is None else int(metadata.duration_ms),
+        metadata.late,
+        sdk=metadata.sdk,
     )

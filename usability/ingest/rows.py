@@ -16,6 +16,7 @@ import msgspec
 from django.db import connection
 
 from gaia_site.database.plans import prefer_index_scans
+from usability.detection.observations import TypedMetadata, typed_metadata
 from usability.ingest.stream import StreamRow
 from usability.querysets import CLOCKS_APART, OLDEST_THAT_COUNTS, TIMESTAMP_AFTER_RECEIPT, moment_of
 
@@ -226,6 +227,10 @@ def _stream_row(row: tuple[Any, ...]) -> StreamRow:
     return StreamRow(*fields)
 
 
-def _decode_metadata(metadata: Any) -> dict[str, Any] | None:
-    """Return jsonb as a dictionary. Django's cursor returns it as text, a plain psycopg cursor decoded."""
-    return msgspec.json.decode(metadata) if isinstance(metadata, str) else metadata
+def _decode_metadata(metadata: Any) -> TypedMetadata | None:
+    """Convert jsonb, which Django's cursor returns as text and a plain psycopg cursor decoded.
+
+    Anything but a JSON object is ignored, because an error here would stop the detection of every class.
+    """
+    decoded = msgspec.json.decode(metadata) if isinstance(metadata, str) else metadata
+    return typed_metadata(decoded) if isinstance(decoded, dict) else None

@@ -19,14 +19,14 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 import redis.asyncio
 from prometheus_client import Counter
 from redis.exceptions import RedisError
 
-from usability.detection.observations import Observation, from_metric
+from usability.detection.observations import NO_METADATA, Observation, TypedMetadata, from_typed_metric
 
 if TYPE_CHECKING:
     from usability.ingest.copy import Encoded
@@ -66,7 +66,7 @@ class StreamRow(msgspec.Struct, array_like=True, gc=False):
     metric_value: float
     at_us: int
     session_id: str | None = None
-    metadata: dict[str, Any] | None = None
+    metadata: TypedMetadata | None = None
 
     @property
     def received_ms(self) -> int:
@@ -133,16 +133,16 @@ def decode_entry(payload: bytes) -> Entry:
 def observation_of(row: StreamRow) -> Observation:
     """Convert a row to the observation that detectors see."""
     digits = row.id.hex()  # formatting with uuid.UUID would double the cost of this function
-    return from_metric(
-        id=f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}",
-        student_id=row.student_id,
-        app_name=row.app_name,
-        metric_type=row.metric_type,
-        metric_value=row.metric_value,
-        at_ms=row.at_us // 1000,
-        received_ms=row.received_ms,
-        session_id=row.session_id or "",
-        metadata=row.metadata,
+    return from_typed_metric(
+        f"{digits[:8]}-{digits[8:12]}-{digits[12:16]}-{digits[16:20]}-{digits[20:]}",
+        row.student_id,
+        row.app_name,
+        row.metric_type,
+        row.metric_value,
+        row.at_us // 1000,
+        row.received_ms,
+        row.session_id or "",
+        row.metadata or NO_METADATA,
     )
 
 
