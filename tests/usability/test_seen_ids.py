@@ -29,7 +29,7 @@ def pack(seen: SeenIds) -> None:
 def packed(ids: list[bytes]) -> SeenIds:
     seen = SeenIds()
     for one in ids:
-        seen.slice_of(one).add(one)
+        seen.slice_of(one)[one] = None
     pack(seen)
     pack(seen)
     return seen
@@ -47,7 +47,7 @@ def test_seen_ids_behave_like_a_set_whenever_they_are_packed(additions_and_packs
             pack(seen)
         else:
             assert (one in seen.slice_of(one)) == (one in model)
-            seen.slice_of(one).add(one)
+            seen.slice_of(one)[one] = None
             model.add(one)
 
     assert seen.unknown_in(b"".join(sorted(stored))) == sorted(stored - model)
@@ -68,7 +68,7 @@ def test_packed_id_is_found_and_an_id_one_bit_apart_is_not():
 def test_count_since_leaves_out_earlier_ids_whether_or_not_they_are_packed():
     seen = packed([id_at(1), id_at(10), id_at(20)])
     for one in (id_at(2), id_at(30)):
-        seen.slice_of(one).add(one)
+        seen.slice_of(one)[one] = None
 
     assert seen.count_since(at(10)) == 3
 

@@ -1,7 +1,7 @@
 """A compact, exact set of the ids of the rows that a worker has already delivered to detection.
 
 An id is a UUIDv7 that starts with the receipt time, so ids are grouped into time slices by prefix. A slice is
-a `set` while it is in use, and is otherwise packed into one sorted byte string, which takes a sixth of the
+a hash table while it is in use, and is otherwise packed into one sorted byte string, which takes a sixth of the
 memory. A Bloom filter would not do, because a false positive would keep a row from ever reaching detection.
 """
 
@@ -16,22 +16,25 @@ from usability.ingest.rows import ID_BYTES, ids_in
 # so a slice spans 256 ms.
 SLICE_BYTES = 5
 
+type Slice = dict[bytes, None]
+"""The ids of a slice, as keys. Unlike a set, it keeps their order of arrival, which is nearly sorted already."""
+
 
 class SeenIds:
     """A set of row ids that can be packed, and that expires ids by receipt time."""
 
     def __init__(self) -> None:
-        self._in_use: dict[bytes, set[bytes]] = {}  # the slices that were used since the last `pack`
-        self._cooling: dict[bytes, set[bytes]] = {}  # those that were used just before it
+        self._in_use: dict[bytes, Slice] = {}  # the slices that were used since the last `pack`
+        self._cooling: dict[bytes, Slice] = {}  # those that were used just before it
         self._packed: dict[bytes, bytes] = {}
 
-    def slice_of(self, row_id: bytes) -> set[bytes]:
-        """Return the mutable set for the slice that `row_id` falls into. It is valid until the next `pack`."""
+    def slice_of(self, row_id: bytes) -> Slice:
+        """Return the mutable slice that `row_id` falls into. It is valid until the next `pack`."""
         name = row_id[:SLICE_BYTES]
         ids = self._in_use.get(name)
         if ids is None:
-            cooling = self._cooling.pop(name, set())
-            ids = self._in_use[name] = cooling or set(ids_in(self._packed.pop(name, b"")))
+            cooling = self._cooling.pop(name, None)
+            ids = self._in_use[name] = cooling or dict.fromkeys(ids_in(self._packed.pop(name, b"")))
         return ids
 
     def count_since(self, moment: dt.datetime) -> int:

@@ -36,10 +36,10 @@ from usability.ingest.stream import (
 )
 from usability.querysets import OLDEST_THAT_COUNTS
 from usability.worker import floods
-from usability.worker.seen_ids import SeenIds
+from usability.worker.seen_ids import SLICE_BYTES, SeenIds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Callable, Collection, Iterable
     from concurrent.futures import Executor, Future
 
 log = logging.getLogger("gaia.detection")
@@ -281,7 +281,7 @@ class StoredStream:
         for row in rows:
             seen = self._seen.slice_of(row.id)
             if row.id not in seen:
-                seen.add(row.id)
+                seen[row.id] = None
                 new.append(row)
                 if row.received_ms >= lately_ms:
                     self._floods.admits(row)
@@ -308,7 +308,7 @@ class StoredStream:
             self._is_missing_rows = True
             return []
         self._floods.advance(at_s)
-        rows = self._keep_unseen(_of_classes(streamed, classroom_ids))
+        rows = self._keep_unseen(streamed, classroom_ids)
         READ.labels("stream").inc(len(rows))
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
@@ -408,16 +408,22 @@ class StoredStream:
         stored = rows_with_ids(
             [uuid.UUID(bytes=key) for key in unknown], at_oldest=since - OLDEST_THAT_COUNTS
         )
-        rows = self._keep_unseen(_of_classes(stored, classroom_ids))
+        rows = self._keep_unseen(stored, classroom_ids)
         READ.labels("rows").inc(len(rows))
         return rows
 
-    def _keep_unseen(self, rows: Iterable[StreamRow]) -> list[StreamRow]:
-        fresh = []
+    def _keep_unseen(self, rows: list[StreamRow], classroom_ids: Collection[bytes]) -> list[StreamRow]:
+        """Record and return the rows of these classrooms that are new and within the flood limit."""
+        fresh, slice_name = [], None
         for row in rows:
-            seen = self._seen.slice_of(row.id)
+            if row.classroom_id not in classroom_ids:
+                continue
+            if slice_name is None or not row.id.startswith(
+                slice_name
+            ):  # neighbours nearly always share a slice
+                slice_name, seen = row.id[:SLICE_BYTES], self._seen.slice_of(row.id)
             if row.id not in seen and self._floods.admits(row):
-                seen.add(row.id)
+                seen[row.id] = None
                 fresh.append(row)
         return fresh
 
@@ -425,7 +431,3 @@ class StoredStream:
         """Compact the seen ids, and drop those too old for any sweep or page to return again."""
         oldest = min(min(self.settled or now, now) - REMEMBER, keep_from)
         self._seen.pack(oldest=oldest, newest=now + REMEMBER_AHEAD)
-
-
-def _of_classes(rows: list[StreamRow], classroom_ids: Collection[bytes]) -> Iterator[StreamRow]:
-    return (row for row in rows if row.classroom_id in classroom_ids)
