@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from django.contrib.postgres.aggregates import ArrayAgg
 from django.db import connection
-from django.db.models import Q
+from django.db.models import Q, StringAgg, Value
 
 from gaia_site.database.compiled import Parameter, compiled_once
 from gaia_site.database.plans import without_prepared_statements
@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     """Stored profiles by classroom and then by app. None stands for every classroom, and "" for every app."""
     Profiles = tuple[Profile, Mapping[str, Profile]]
     """A classroom's general profile, and the profiles of the apps that have a different one there."""
+    UuidArray = str
+    """The text of a PostgreSQL `uuid[]`."""
 
 log = logging.getLogger("gaia.detection")
 
@@ -63,6 +65,7 @@ _PARTS = frozenset({"detectors", "episodes", "class_stuck", "late_s"})
 # The fields of a stored profile that detection depends on, plus its id for logging.
 _CACHE_KEY_FIELDS = (
     "id",
+    "classroom_id",
     "app_name",
     "version",
     "parameters",
@@ -74,8 +77,18 @@ _CACHE_KEY_FIELDS = (
 # How many classrooms with their own settings have their profiles cached. This is more than one worker can
 # have active.
 CLASSES_KEPT = 2_048
+# How many rosters are cached. A worker shares the entries with its rooms, so each adds only its key.
+ROSTERS_KEPT = 4_096
 # How many time zones are cached. The IANA database has about 600 names.
 ZONES_KEPT = 1_024
+
+# The query of `_profiles_in`. It runs every second, so it returns each classroom's profiles as a finished cache key.
+_ACTIVE_PROFILES = f"""
+SELECT classroom_id, json_object_agg(app_name, fields ORDER BY app_name)::text
+FROM (SELECT {", ".join(_CACHE_KEY_FIELDS)} FROM usability_detectorprofile
+  WHERE state = 'active' AND (classroom_id = ANY(%(classrooms)s) OR classroom_id IS NULL)) fields
+GROUP BY 1
+"""  # noqa: S608 - constants alone
 
 # The query of `_muted_periods`. It runs every second, so it returns one row per classroom, and it starts from the
 # alert steps, which are far fewer than the alerts.
@@ -181,11 +194,12 @@ def room_policies(
     reuses those in its `recent` controls, unless one of its own lessons has started or ended since.
     """
     since = since or now - REBUILD
-    rooms = _classroom_controls(classroom_ids=list(classroom_ids))
+    classrooms = _uuid_array(classroom_ids)
+    rooms = _classroom_controls(classroom_ids=classrooms)
     ends_ms = {one: to_ms(ends_at) if ends_at else 0 for one, _, ends_at, _ in rooms}
-    profiles = _profiles_in(classroom_ids, trying)
-    answered = _muted_periods(classroom_ids, since, now)
-    enrolled, snoozed = _enrolled_and_snoozed(classroom_ids, now)
+    profiles = _profiles_in(classrooms, trying)
+    answered = _muted_periods(classrooms, since, now)
+    enrolled, snoozed = _enrolled_and_snoozed(classrooms, now)
     away = {
         one: had.elsewhere for one, had in (recent or {}).items() if had.lesson_ends_ms == ends_ms.get(one)
     }
@@ -207,6 +221,11 @@ def room_policies(
         )
         for one, paused_until, _, time_zone in rooms
     }
+
+
+def _uuid_array(classroom_ids: Iterable[uuid.UUID]) -> UuidArray:
+    """Format ids as a query parameter. Psycopg would take several times as long, and again for each query."""
+    return "{" + ",".join([one.hex for one in classroom_ids]) + "}"
 
 
 @compiled_once
@@ -235,17 +254,23 @@ def _lessons_elsewhere(
 
 
 def _enrolled_and_snoozed(
-    classroom_ids: Collection[uuid.UUID], now: dt.datetime
+    classrooms: UuidArray, now: dt.datetime
 ) -> tuple[dict[uuid.UUID, frozenset[str]], dict[uuid.UUID, dict[str, int]]]:
     """Return, by classroom, the enrolled students and the time (Unix ms) at which each current snooze ends."""
-    rows = _rosters(classroom_ids=list(classroom_ids), now=now)
-    enrolled = {one: frozenset(pupils) for one, pupils, _, _ in rows}
+    rows = _rosters(classroom_ids=classrooms, now=now)
+    enrolled = {one: _roster_of(pupils) for one, pupils, _, _ in rows}
     return enrolled, {one: dict(zip(who, map(to_ms, ends), strict=True)) for one, _, who, ends in rows if who}
+
+
+@lru_cache(maxsize=ROSTERS_KEPT)
+def _roster_of(text: str) -> frozenset[str]:
+    """Split a text of student ids. Rosters are read every second, and hardly ever change."""
+    return frozenset(text.split())
 
 
 @compiled_once
 def _rosters(*, classroom_ids: Parameter, now: Parameter) -> QuerySet[Enrollment]:
-    """The query runs every second, so it returns one row per classroom."""
+    """The query runs every second, so it returns one row per classroom, with the students as one text."""
     is_snoozed = Q(snoozed_until__gt=now)
     return (
         Enrollment.objects.current()
@@ -253,7 +278,7 @@ def _rosters(*, classroom_ids: Parameter, now: Parameter) -> QuerySet[Enrollment
         .order_by()
         .values_list("classroom_id")
         .annotate(
-            pupils=ArrayAgg("student_id"),
+            pupils=StringAgg("student_id", Value(" ")),  # a constraint keeps spaces out of ids
             snoozed=ArrayAgg("student_id", filter=is_snoozed),
             ends=ArrayAgg("snoozed_until", filter=is_snoozed),
         )
@@ -261,7 +286,7 @@ def _rosters(*, classroom_ids: Parameter, now: Parameter) -> QuerySet[Enrollment
 
 
 def _muted_periods(
-    classroom_ids: Collection[uuid.UUID], since: dt.datetime, now: dt.datetime
+    classrooms: UuidArray, since: dt.datetime, now: dt.datetime
 ) -> dict[uuid.UUID, dict[str, Interval]]:
     """Return, by classroom, the period in which each episode or class-wide card must not interrupt the teacher.
 
@@ -270,7 +295,7 @@ def _muted_periods(
     snoozed.
     """
     params = {
-        "classrooms": list(classroom_ids),
+        "classrooms": classrooms,
         "verbs": AlertVerb.values,
         "since": since,
         # A period that has just ended still matters to a worker that lags by minutes.
@@ -331,19 +356,21 @@ def _by_scope(rows: Iterable[DetectorProfile]) -> ByScope:
     return found
 
 
-def _profiles_in(
-    classroom_ids: Collection[uuid.UUID], trying: DetectorProfile | None
-) -> dict[uuid.UUID | None, Profiles]:
+def _profiles_in(classrooms: UuidArray, trying: DetectorProfile | None) -> dict[uuid.UUID | None, Profiles]:
     """Return the profiles of each classroom that has its own, and under None those of all other classrooms."""
-    places = _by_scope([*_active_for(classroom_ids), *([trying] if trying else [])])
-    own = {one: _cache_key_of(rows) for one, rows in places.items() if one}
-    common = _cache_key_of(places.get(None, {}))
-    return {one: _profiles_of(text, common) for one, text in (own | {None: "{}"}).items()}
+    # A cached plan would compare each stored profile with every one of the classrooms.
+    with without_prepared_statements(), connection.cursor() as cursor:
+        cursor.execute(_ACTIVE_PROFILES, {"classrooms": classrooms})
+        texts = dict(cursor.fetchall())
+    if trying:
+        texts[trying.classroom_id] = _cache_key_with(trying, texts.get(trying.classroom_id, "{}"))
+    common = texts.get(None, "{}")
+    return {one: _profiles_of(text, common) for one, text in (texts | {None: "{}"}).items()}
 
 
 def help_lifetimes(scopes: Collection[tuple[uuid.UUID, str]]) -> dict[tuple[uuid.UUID, str], dt.timedelta]:
     """Return how long an unanswered help request lasts in each (classroom, app)."""
-    profiles = _profiles_in({classroom_id for classroom_id, _ in scopes}, None)
+    profiles = _profiles_in(_uuid_array({classroom_id for classroom_id, _ in scopes}), None)
     found = {}
     for classroom_id, app_name in scopes:
         general, by_app = profiles.get(classroom_id, profiles[None])
@@ -352,15 +379,17 @@ def help_lifetimes(scopes: Collection[tuple[uuid.UUID, str]]) -> dict[tuple[uuid
     return found
 
 
-def _cache_key_of(rows: ByApp) -> str:
-    fields = {
-        app_name: {name: getattr(row, name) for name in _CACHE_KEY_FIELDS} for app_name, row in rows.items()
-    }
-    return json.dumps(fields, default=str)
+def _cache_key_with(row: DetectorProfile, text: str) -> str:
+    """Return the cache key `text` with `row` in place of its profile for the same app."""
+    fields = {name: getattr(row, name) for name in _CACHE_KEY_FIELDS}
+    return json.dumps(json.loads(text) | {row.app_name: fields}, default=str)
 
 
 def _rows_from_cache_key(text: str) -> ByApp:
-    return {app_name: DetectorProfile(**fields) for app_name, fields in json.loads(text).items()}
+    rows = {app_name: DetectorProfile(**fields) for app_name, fields in json.loads(text).items()}
+    for row in rows.values():
+        row.alerts_per_10_min = float(row.alerts_per_10_min)  # PostgreSQL writes infinity as a JSON string
+    return rows
 
 
 @lru_cache(maxsize=CLASSES_KEPT)

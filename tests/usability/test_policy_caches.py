@@ -1,6 +1,7 @@
-"""A worker's caches of profiles and lessons, which are needed every second: cheap, yet missing no change."""
+"""A worker's caches of profiles, rosters and lessons, which are needed every second: cheap, yet missing no change."""
 
 import datetime as dt
+import math
 
 import pytest
 from django.db import connection
@@ -12,7 +13,7 @@ from usability import services
 from usability.detection import engine
 from usability.detection.budget import LESSON_KNOWN_AFTER_MS, Interval
 from usability.detection.policy import DEFAULT, Profile
-from usability.models import DetectorProfile, Enrollment, School
+from usability.models import DetectorProfile, Enrollment, School, Student
 from usability.policies import CLASSES_KEPT, effective_profile, profile_of, room_policies, to_ms
 from usability.worker.loop import LESSONS_EVERY_S
 
@@ -75,6 +76,25 @@ def test_unusable_profile_falls_back_to_the_default_and_is_logged_once(room, cap
 
     assert [policy_of(room).profile for _ in range(3)] == [DEFAULT] * 3
     assert [one.profile for one in caplog.records if one.msg == "profile_unusable"] == [str(row.pk)]
+
+
+def test_profile_with_an_infinite_budget_is_read_like_its_row(room):
+    row = DetectorProfile.objects.create(classroom=room, alerts_per_10_min=math.inf)
+
+    assert policy_of(room).profile == profile_of(row)
+
+
+def test_unchanged_roster_is_served_from_the_cache(room):
+    assert policy_of(room).roster is policy_of(room).roster
+
+
+def test_enrollment_updated_in_place_takes_effect_at_once(room):
+    newcomer = Student.objects.create(student_id="newcomer")
+    before = policy_of(room).roster
+
+    Enrollment.objects.filter(student="p1").update(student=newcomer)
+
+    assert policy_of(room).roster == before - {"p1"} | {newcomer.student_id}
 
 
 def test_unknown_time_zone_falls_back_to_utc_and_is_logged_once(room, caplog):
