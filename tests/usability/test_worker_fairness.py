@@ -457,6 +457,21 @@ def test_waiting_rows_are_bounded_when_every_lagging_class_has_a_help_request(ro
     assert limits.BUSY_ROWS < max(waiting) < 2 * limits.BUSY_ROWS + limits.PAGE_ROWS
 
 
+@pytest.mark.parametrize(("short_of_the_cap", "is_read"), [(1, True), (0, False)])
+def test_ordinary_class_gets_no_page_while_urgent_classes_hold_the_cap_on_all_paged_rows(
+    room, monkeypatch, short_of_the_cap, is_read
+):
+    """Classes that become urgent take their rows along, so together they can exceed their own share."""
+    _, worker, _ = lagging_classes(room.school, monkeypatch, 2)
+    urgent, ordinary = (one for one in worker.rooms.values() if one.unread_after is not None)
+    urgent.hand_ms = urgent.state.clock_ms + 1
+    urgent.waiting, ordinary.waiting = urgent.waiting[:1] * (3 * limits.BUSY_ROWS - short_of_the_cap), []
+
+    worker._intake.catch_up([urgent, ordinary], timezone.now())
+
+    assert bool(ordinary.waiting) is is_read
+
+
 @pytest.mark.parametrize("random_page_cost", [1.1, 4])
 @pytest.mark.parametrize("planned_at", [0, 300, 20_000], ids="planned at {} rows".format)
 def test_help_button_in_a_loop_neither_slows_the_search_for_requests_nor_hides_another_class(
