@@ -473,31 +473,29 @@ class Worker:
             done = [
                 result for result in folded if not result.decisions or result.room.classroom_id in written
             ]
-            new_clocks_ms = {result.room.classroom_id: result.state.clock_ms for result in done}
-            ownership.advance_watermarks(
-                {number: self._watermark_of(number, new_clocks_ms) for number in partitions}
-            )
+            new_clocks_ms = {result.room.key: result.state.clock_ms for result in done}
+            ownership.advance_watermarks(self._watermarks_of(partitions, new_clocks_ms))
         for classroom_id in decided.keys() - written:
             self.rooms[classroom_id].back_off(self._monotonic_s())
         return done
 
-    def _watermark_of(self, partition: int, new_clocks_ms: Mapping[uuid.UUID, int]) -> dt.datetime:
-        """Return a partition's watermark: the earliest clock of its rooms.
+    def _watermarks_of(
+        self, partitions: set[int], new_clocks_ms: Mapping[bytes, int]
+    ) -> dict[int, dt.datetime]:
+        """Return each partition's watermark: the earliest clock of its rooms.
 
-        `new_clocks_ms` has the clocks about to be written.
+        `new_clocks_ms` has the clocks about to be written, by `Room.key`.
 
         A successor assumes that older decisions are written, so a room that is not loaded yet holds the
         watermark back.
         """
-        if any(_partition(classroom_id) == partition for classroom_id in self._to_set_up):
-            return self.held[partition].watermark or from_ms(0)
-        return from_ms(
-            min(
-                new_clocks_ms.get(room.classroom_id, room.state.clock_ms)
-                for room in self.rooms.values()
-                if room.partition == partition
-            )
-        )
+        loading = partitions.intersection(map(_partition, self._to_set_up))
+        clocks_ms: dict[int, list[int]] = {number: [] for number in partitions - loading}
+        for room in self.rooms.values():
+            if room.partition in clocks_ms:
+                clocks_ms[room.partition].append(new_clocks_ms.get(room.key, room.state.clock_ms))
+        held_back = {number: self.held[number].watermark or from_ms(0) for number in loading}
+        return held_back | {number: from_ms(min(of_rooms)) for number, of_rooms in clocks_ms.items()}
 
     def _fold_room(self, room: Room, now_ms: int, max_rows: int) -> FoldResult | None:
         """Fold the room's next slice. If that raises, schedule the room to be rebuilt and return None."""
@@ -543,7 +541,7 @@ class Worker:
         rows = [checkpoints.row_of(room.state, self._clock()) for room in rooms]
         partitions = {room.partition for room in rooms}
         with ownership.fenced(self.name, [self.held[number] for number in partitions]):
-            ownership.advance_watermarks({number: self._watermark_of(number, {}) for number in partitions})
+            ownership.advance_watermarks(self._watermarks_of(partitions, {}))
             checkpoints.store(rows)
         for room in rooms:
             room.checkpoint_due_s = self._monotonic_s() + IDLE_CHECKPOINT_EVERY_S
