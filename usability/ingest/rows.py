@@ -14,6 +14,7 @@ from typing import Any
 
 import msgspec
 from django.db import connection
+from psycopg.pq import Format
 
 from gaia_site.database.plans import prefer_index_scans
 from usability.detection.observations import TypedMetadata, typed_metadata
@@ -178,6 +179,7 @@ def ids_received(
         [metric_type for _, metric_type in without],
     ]
     with connection.cursor() as cursor:
+        cursor.cursor.format = Format.BINARY  # as text, the megabytes of ids would be sent in hexadecimal
         cursor.execute(
             f"SELECT string_agg(uuid_send(id), '' ORDER BY id) FROM (SELECT id {received} LIMIT %s) found",  # noqa: S608 - constants alone
             [*params, plausible + 1],
