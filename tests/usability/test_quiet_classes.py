@@ -10,7 +10,9 @@ from django.utils import timezone
 from usability_lessons import Clock, Lesson, arriving, run_until, worker_at
 
 from usability.models import Classroom, RoomCheckpoint, StreamPartition, TeacherDashboardAlert
+from usability.stream_partition import PARTITIONS
 from usability.worker import loop as workers
+from usability.worker.classrooms import classrooms_in
 from usability.worker.duties import SNAPSHOTS_FOR_S
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -174,3 +176,24 @@ def test_class_that_becomes_active_loads_only_its_own_policy(room, other_room, l
     run_until(worker, clock, lesson.at(10.9), step_s=0.3, before_step=arriving(lesson.rows + other.rows))
 
     assert asked == [[room.pk], [other_room.pk]]
+
+
+def test_unchanged_list_of_classes_is_served_from_the_cache(room, other_room):
+    first = classrooms_in(range(PARTITIONS))
+
+    room.save()  # This moves the row within the table.
+
+    assert classrooms_in(range(PARTITIONS)) is first
+
+
+def test_worker_loads_a_class_that_is_no_longer_archived(room, lesson):
+    Classroom.objects.update(is_archived=True)
+    clock = Clock(lesson.begin)
+    worker = worker_at(clock)
+    run_until(worker, clock, lesson.at(5))
+    while_archived = set(worker.rooms)
+
+    Classroom.objects.update(is_archived=False)
+    run_until(worker, clock, lesson.at(7), step_s=1)
+
+    assert (while_archived, set(worker.rooms)) == (set(), {room.pk})

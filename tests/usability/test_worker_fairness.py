@@ -32,6 +32,7 @@ from usability.policies import to_ms
 from usability.worker import intake, limits
 from usability.worker import loop as worker_module
 from usability.worker import room as room_module
+from usability.worker.classrooms import partition_of_classroom
 from usability.worker.hands import raised_hands
 
 pytestmark = pytest.mark.usefixtures("days")
@@ -745,9 +746,7 @@ def test_partition_cursor_does_not_advance_past_a_lagging_class(room, monkeypatc
     monkeypatch.setattr(limits, "SLICE_MIN", 5)
     monkeypatch.setattr(limits, "FEW_ROWS", 1)
     ids = (uuid.UUID(int=number) for number in itertools.count(1))
-    in_same_partition = (
-        one for one in ids if worker_module._partition(one) == worker_module._partition(room.pk)
-    )
+    in_same_partition = (one for one in ids if partition_of_classroom(one) == partition_of_classroom(room.pk))
     Classroom.objects.create(pk=next(in_same_partition), school=room.school, name="A class that keeps up")
     lesson = Lesson(room, begin_of_lesson())
     for number in range(50):

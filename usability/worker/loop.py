@@ -31,7 +31,6 @@ import math
 import time
 import uuid
 from dataclasses import dataclass
-from functools import cache
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
@@ -44,10 +43,10 @@ from gaia_site.database.plans import prefer_index_scans
 from usability.detection import classroom as room_fold
 from usability.ingest.rows import SETTLE, classrooms_with_metrics, least_id
 from usability.ingest.stream import KEEP_MS
-from usability.models import Classroom, DetectionWorker
+from usability.models import DetectionWorker
 from usability.policies import REBUILD, RoomPolicy, from_ms, room_policies, to_ms
-from usability.stream_partition import partition_of
 from usability.worker import checkpoints, decisions, limits, ownership
+from usability.worker.classrooms import classrooms_in, partition_of_classroom
 from usability.worker.hands import raised_hands
 from usability.worker.intake import Intake, waiting_count
 from usability.worker.ownership import CLOCK_AHEAD, Fenced, Lease
@@ -260,15 +259,12 @@ class Worker:
             held = ownership.renew(self.name, held.keys() - surplus, now=now)
         gained = [lease for number, lease in held.items() if self._epoch(number) != lease.epoch]
         kept = {number: lease for number, lease in held.items() if self._epoch(number) == lease.epoch}
-        archived_by_id = dict(Classroom.objects.order_by().values_list("pk", "is_archived"))
-        wanted = {
-            classroom_id
-            for classroom_id, is_archived in archived_by_id.items()
-            if not is_archived and _partition(classroom_id) in held
-        }
+        classrooms = classrooms_in(held)
         for room in list(self.rooms.values()):
-            is_obsolete = room.classroom_id not in (archived_by_id if room.state.desks else wanted)
-            if room.partition not in kept or is_obsolete:
+            is_wanted = room.classroom_id in classrooms.current or (
+                room.state.desks and room.classroom_id in classrooms.archived
+            )
+            if room.partition not in kept or not is_wanted:
                 del self.rooms[room.classroom_id]
         self.held = held
         HELD.set(len(held))
@@ -276,7 +272,7 @@ class Worker:
         if gained:
             self._stream.sweep_from(now - SETTLE)
             log.info("partitions_taken", extra={"worker": self.name, "partitions": sorted(self.held)})
-        missing = sorted(wanted - self.rooms.keys())
+        missing = sorted(classrooms.current.difference(self.rooms))
         self._to_set_up = {
             classroom_id: self._to_set_up.get(classroom_id, float("-inf")) for classroom_id in missing
         }
@@ -306,7 +302,7 @@ class Worker:
                 if waiting_count(self.rooms.values()) >= most_rows or self._monotonic_s() > ends_s:
                     return
                 del self._to_set_up[classroom_id]
-                lease = self.held.get(_partition(classroom_id))
+                lease = self.held.get(partition_of_classroom(classroom_id))
                 if lease is not None and classroom_id in policies:
                     self._set_up_room(classroom_id, lease, policies[classroom_id], now)
 
@@ -489,7 +485,7 @@ class Worker:
         A successor assumes that older decisions are written, so a room that is not loaded yet holds the
         watermark back.
         """
-        loading = partitions.intersection(map(_partition, self._to_set_up))
+        loading = partitions.intersection(map(partition_of_classroom, self._to_set_up))
         clocks_ms: dict[int, list[int]] = {number: [] for number in partitions - loading}
         for room in self.rooms.values():
             if room.partition in clocks_ms:
@@ -591,8 +587,3 @@ def _report_left_out(room: Room, left_out: room_fold.LeftOut) -> None:
     LEFT_OUT.inc()
     about = {"classroom": str(room.classroom_id), "metric_type": left_out.metric_type}
     log.error("observation_left_out", extra={**about, "error": left_out.error})
-
-
-@cache  # called for every classroom once a second
-def _partition(classroom_id: uuid.UUID) -> int:
-    return partition_of(classroom_id=str(classroom_id), student_id="")
