@@ -434,7 +434,7 @@ def test_malformed_stream_entry_is_skipped_and_flagged_as_a_gap(own_redis, lesso
     publish_rows(own_redis.client, [lesson.does(1, "p1", "hint")], 1)
     reader.has_gap = False
 
-    rows = reader.read(1)
+    rows = list(reader.rows_in(reader.read(1)))
 
     assert len(rows) == 1
     assert reader.has_gap

@@ -15,6 +15,7 @@ import time
 import uuid
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain, starmap
 from typing import TYPE_CHECKING, Any
 
 import msgspec
@@ -39,7 +40,7 @@ from usability.worker import floods
 from usability.worker.seen_ids import SLICE_BYTES, SeenIds
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable
+    from collections.abc import Callable, Collection, Iterable, Iterator
     from concurrent.futures import Executor, Future
 
 log = logging.getLogger("gaia.detection")
@@ -67,6 +68,9 @@ PACK_EVERY_S = 1.0
 READ = Counter("gaia_detection_rows_total", "Metrics handed to detection", ["source"])
 GAPS = Counter("gaia_detection_stream_gaps_total", "Gaps in the numbering of the stream, refilled from rows")
 STREAM_UP = Gauge("gaia_detection_stream_up", "Whether the stream is being read (else rows are polled)")
+
+type Message = tuple[int, bytes]
+"""An entry of the stream before it is decoded: (partition, payload)."""
 
 
 class StreamReader:
@@ -104,24 +108,31 @@ class StreamReader:
             except (RedisError, OSError) as error:
                 self._handle_connection_loss(error)
 
-    def read(self, block_ms: int) -> list[StreamRow]:
-        """Return the new rows, waiting up to `block_ms` for the first. Returns nothing while Redis is down."""
+    def read(self, block_ms: int) -> list[Message]:
+        """Return the new messages, waiting up to `block_ms` for the first. Returns nothing while Redis is down."""
         if not self._positions or not self._connect():
             return []
-        rows: list[StreamRow] = []
+        messages: list[Message] = []
         try:
             # To Redis, 0 means block forever, and even the shortest wait lasts until its next tick, 0.1 s.
             # None does not block.
-            rows += self._read_page(block_ms or None)
-            for _ in range(PAGES_A_READ if rows else 0):
+            messages += self._read_page(block_ms or None)
+            for _ in range(PAGES_A_READ if messages else 0):
                 more = self._read_page(None)
                 if not more:
                     break
-                rows += more
+                messages += more
             self._probe()
         except (RedisError, OSError) as error:
             self._handle_connection_loss(error)
-        return rows
+        return messages
+
+    def rows_in(self, messages: list[Message]) -> Iterator[StreamRow]:
+        """Return the rows of `messages`. Their gaps show in `has_gap` once the iterator is exhausted.
+
+        Messages are decoded one at a time, so that the caller gets each row while it is still in the CPU cache.
+        """
+        return chain.from_iterable(starmap(self._rows_of, messages))
 
     def rewind_recreated(self, now: dt.datetime) -> None:
         """Rewind to the start of any stream that was recreated with ids below the current position.
@@ -143,7 +154,7 @@ class StreamReader:
             self._client.close()
         self._client, self.is_up = None, False
 
-    def _read_page(self, block_ms: int | None) -> list[StreamRow]:
+    def _read_page(self, block_ms: int | None) -> list[Message]:
         assert self._client is not None
         # Any, because redis-py's types cover every protocol version and decoding option at once.
         keys: dict[Any, Any] = {
@@ -151,16 +162,16 @@ class StreamReader:
         }
         found: Any = self._client.xread(keys, count=ENTRIES_A_READ, block=block_ms) or []
         partitions = {key_of(partition).encode(): partition for partition in self._positions}
-        rows: list[StreamRow] = []
-        for key, messages in found:
-            for position, fields in messages:
+        messages: list[Message] = []
+        for key, entries in found:
+            for position, fields in entries:
                 self._positions[partitions[key]] = position.decode()
-                rows += self._rows_of(partitions[key], fields)
-        return rows
+                messages.append((partitions[key], fields.get(FIELD, b"")))
+        return messages
 
-    def _rows_of(self, partition: int, fields: dict[bytes, bytes]) -> list[StreamRow]:
+    def _rows_of(self, partition: int, payload: bytes) -> list[StreamRow]:
         try:
-            entry = decode_entry(fields.get(FIELD, b""))
+            entry = decode_entry(payload)
         except msgspec.DecodeError:
             # The entry is foreign or from another version. A sweep will find its rows in the table.
             log.warning("stream_entry_unreadable", extra={"partition": partition})
@@ -301,14 +312,14 @@ class StoredStream:
         time `keep_from`, for later calls of `mark_seen`. Raises django.db.Error if the database is unavailable.
         """
         at_s = self._monotonic_s()  # the monotonic time of `now`, so taken before waiting for Redis
-        streamed = self._reader.read(block_ms)
+        messages = self._reader.read(block_ms)
         waited_s = self._monotonic_s() - at_s
         if waited_s > KEEP_MS / 1000:
             # Discard this read, or the entries still in the stream would overtake those it has dropped.
             self._is_missing_rows = True
             return []
         self._floods.advance(at_s)
-        rows = self._keep_unseen(streamed, classroom_ids)
+        rows = self._keep_unseen(self._reader.rows_in(messages), classroom_ids)
         READ.labels("stream").inc(len(rows))
         self._is_missing_rows |= self._reader.has_gap
         self._reader.has_gap = False
@@ -412,7 +423,7 @@ class StoredStream:
         READ.labels("rows").inc(len(rows))
         return rows
 
-    def _keep_unseen(self, rows: list[StreamRow], classroom_ids: Collection[bytes]) -> list[StreamRow]:
+    def _keep_unseen(self, rows: Iterable[StreamRow], classroom_ids: Collection[bytes]) -> list[StreamRow]:
         """Record and return the rows of these classrooms that are new and within the flood limit."""
         fresh, slice_name = [], None
         for row in rows:
