@@ -2,7 +2,7 @@
 
 import gc
 import tracemalloc
-import zlib
+from compression import zstd
 from pathlib import Path
 
 import msgspec
@@ -13,11 +13,8 @@ from bench import detection as bench
 from tests.detection.lesson import START_MS, Pupil, run
 from usability.detection import classroom
 from usability.detection.answer_times import ITEMS_KEPT, times_of, with_time
-from usability.detection.desk import Desk
-from usability.detection.packing import needs_dictionary
 from usability.detection.phrases import PHRASES
 from usability.detection.policy import DEFAULT
-from usability.detection.student import Record
 from usability.simulator import KINDS
 
 PUPIL_BYTES = 4096
@@ -35,8 +32,7 @@ def all_wrong(observations):
 
 
 def forbid_decompressing(monkeypatch):
-    monkeypatch.delattr(zlib, "decompress")
-    monkeypatch.delattr(zlib, "decompressobj")
+    monkeypatch.delattr(zstd, "decompress")
 
 
 @pytest.fixture
@@ -111,18 +107,15 @@ def test_desk_compressed_against_its_record_unpacks_unchanged(crowded, monkeypat
 
     (usual,) = run(Pupil().answers("-----").does(100, "keypress"), until_s=110)[0].desks.values()
 
-    assert needs_dictionary(large.payload)
+    assert large.is_compressed
     assert large.unpacked() == usual.unpacked()
 
 
-def test_snapshot_can_be_decompressed_without_preset_dictionaries(crowded):
-    (desk,) = crowded.desks.values()
+def test_snapshot_made_with_other_phrases_is_refused(crowded, monkeypatch):
+    snapshot = classroom.encode(crowded)
+    monkeypatch.setattr("usability.detection.snapshot._PHRASES_CRC", 1)
 
-    ((_, payload, _, record, _),) = msgspec.msgpack.decode(classroom.encode(crowded))["desks"]
-
-    assert needs_dictionary(desk.record)
-    assert msgspec.msgpack.decode(zlib.decompress(payload), type=Desk).seen_ms == desk.unpacked().seen_ms
-    assert msgspec.msgpack.decode(zlib.decompress(record), type=Record) == desk.unpacked().student.record
+    assert classroom.decode(snapshot) is None
 
 
 def test_desk_restored_from_a_snapshot_is_no_larger_than_before(crowded):
@@ -137,7 +130,7 @@ def test_every_preset_phrase_occurs_in_the_detection_source():
     files = Path(classroom.__file__).parent.rglob("*.py")
     source = "".join(file.read_text() for file in files if file.name != "phrases.py")
 
-    assert [phrase for phrase in msgspec.msgpack.decode(PHRASES) if phrase not in source] == []
+    assert [phrase for phrase in msgspec.msgpack.decode(PHRASES.dict_content) if phrase not in source] == []
 
 
 def test_keystrokes_are_folded_without_decompressing_the_record(monkeypatch):

@@ -2,18 +2,17 @@
 
 Between steps a desk is two byte strings, the payload and the student's record; as Python objects it
 is five times as large. A step unpacks the desks it needs and repacks those it has changed. The record is
-always compressed, with `PHRASES` as the preset dictionary if it has an open episode. The payload is needed
-for every observation, so it is compressed only while the desk would exceed 4 KiB, as with several open
-episodes. The very largest payloads use the record as their dictionary.
+always compressed. The payload is needed more often, so it is compressed only while the desk would exceed 4 KiB,
+as with several open episodes.
 """
 
-import zlib
+from compression import zstd
 from typing import Any
 
 import msgspec
 
 from usability.detection.observations import Observation
-from usability.detection.packing import compressed, decompressed, encoded, needs_dictionary
+from usability.detection.packing import as_dictionary, compressed, decompressed, encoded
 from usability.detection.phrases import PHRASES
 from usability.detection.student import StudentState
 
@@ -42,9 +41,9 @@ class Desk(msgspec.Struct, array_like=True, gc=False):
         payload = encoded(self)
         student.kept_record, student.plan = record, plan
         is_large = len(payload) + len(record) + student.has_episode * EPISODES_BYTES > LARGE_BYTES
-        return PackedDesk(
-            key, _compress_payload(payload, record) if is_large else payload, is_large, record, plan
-        )
+        if is_large:
+            payload = compressed(payload, dictionary=_dictionary_from(record))
+        return PackedDesk(key, payload, is_large, record, plan)
 
 
 class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -59,38 +58,17 @@ class PackedDesk(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def unpacked(self) -> Desk:
         """Return a new `Desk`, which the caller may modify."""
-        desk = _DESK.decode(self._decompressed_payload() if self.is_compressed else self.payload)
+        payload = self.payload
+        if self.is_compressed:
+            payload = decompressed(payload, dictionary=_dictionary_from(self.record))
+        desk = _DESK.decode(payload)
         desk.student.kept_record, desk.student.plan = self.record, self.plan
         return desk
 
-    def for_snapshot(self) -> PackedDesk:
-        """Return the form for a snapshot, without preset dictionaries, so that `PHRASES` is free to change."""
-        payload, record = self.payload, self.record
-        if self.is_compressed and needs_dictionary(payload):
-            payload = compressed(self._decompressed_payload())
-        if needs_dictionary(record):
-            record = compressed(decompressed(record, dictionary=PHRASES))
-        return PackedDesk(self.key, payload, self.is_compressed, record)
 
-    def _decompressed_payload(self) -> bytes:
-        if needs_dictionary(self.payload):
-            return decompressed(self.payload, dictionary=_dictionary_from(self.record))
-        return zlib.decompress(self.payload)
-
-
-def _compress_payload(payload: bytes, record: bytes) -> bytes:
-    """Compress `payload`, using `record` as the dictionary if it is otherwise too large.
-
-    Most of the payload's ids and names also occur in the record, but using it is several times slower.
-    """
-    plain = compressed(payload)
-    if len(plain) + len(record) <= LARGE_BYTES:
-        return plain
-    return compressed(payload, dictionary=_dictionary_from(record))
-
-
-def _dictionary_from(record: bytes) -> bytes:
-    return PHRASES + decompressed(record, dictionary=PHRASES)
+def _dictionary_from(record: bytes) -> zstd.ZstdDict:
+    """Return the dictionary for a payload. Most of its ids and names also occur in the record."""
+    return as_dictionary(PHRASES.dict_content + decompressed(record, dictionary=PHRASES))
 
 
 _DESK = msgspec.msgpack.Decoder(Desk)

@@ -1,18 +1,16 @@
 """Compact encodings for the state that is kept in memory."""
 
-import zlib
+from compression import zstd
 from hashlib import blake2b
 
 import msgspec
 
 BUFFER_BYTES = 4096  # initial size of the encoding buffer, which grows if needed
-# The highest of zlib's fast levels. On a few KiB it is as fast as level 1, and the result is 4 % smaller.
+# Zstandard's default. On a record of a few KiB it is 2.5 times as fast as zlib's fast levels, and a little smaller.
 COMPRESSION_LEVEL = 3
-# For large records, with about four open episodes. It takes twice as long and saves another 5 %.
-THOROUGH_LEVEL = 6
+# For large records, with about four open episodes. It takes twice as long and saves another 3 %.
+THOROUGH_LEVEL = 5
 THOROUGH_FROM_BYTES = 15_000
-# The zlib headers that have the FDICT flag set, one for each of the four level classes (RFC 1950, 2.2).
-_HEADERS_WITH_DICTIONARY = (b"\x78\x3f", b"\x78\x7d", b"\x78\xbb", b"\x78\xf9")
 _ENCODER = msgspec.msgpack.Encoder()
 
 
@@ -27,25 +25,20 @@ def encoded(value: object) -> bytes:
     return bytes(buffer)
 
 
-def compressed(payload: bytes, *, dictionary: bytes = b"") -> bytes:
-    """Compress `payload` with zlib, using `dictionary` as the preset dictionary if given (RFC 1950, 2.2)."""
-    if not dictionary:
-        return zlib.compress(payload, COMPRESSION_LEVEL)
+def compressed(payload: bytes, *, dictionary: zstd.ZstdDict) -> bytes:
+    """Compress `payload` with Zstandard, as if it followed the text of `dictionary` (RFC 8878, section 5)."""
     level = THOROUGH_LEVEL if len(dictionary) + len(payload) > THOROUGH_FROM_BYTES else COMPRESSION_LEVEL
-    compressor = zlib.compressobj(level, zdict=dictionary)
-    return compressor.compress(payload) + compressor.flush()
+    return zstd.compress(payload, level, zstd_dict=dictionary.as_prefix)
 
 
-def decompressed(packed: bytes, *, dictionary: bytes = b"") -> bytes:
-    """Reverse `compressed`, given the same dictionary if it used one. Raises `zlib.error` for other input."""
-    if needs_dictionary(packed):
-        return zlib.decompressobj(zdict=dictionary).decompress(packed)
-    return zlib.decompress(packed)
+def decompressed(packed: bytes, *, dictionary: zstd.ZstdDict) -> bytes:
+    """Reverse `compressed`, given the same dictionary. Raises `zstd.ZstdError` if `packed` is malformed."""
+    return zstd.decompress(packed, zstd_dict=dictionary.as_prefix)
 
 
-def needs_dictionary(packed: bytes) -> bool:
-    """Return whether `packed` needs a preset dictionary to be decompressed."""
-    return packed.startswith(_HEADERS_WITH_DICTIONARY)
+def as_dictionary(text: bytes) -> zstd.ZstdDict:
+    """Return a dictionary whose content is `text`, which must have at least eight bytes."""
+    return zstd.ZstdDict(text, is_raw=True)
 
 
 def digest(*names: str) -> int:

@@ -1,9 +1,9 @@
-"""The strings common in episode evidence, used as zlib's preset dictionary for a student's record.
+"""The strings common in episode evidence, used as the compression dictionary for a student's record.
 
-Snapshots do not depend on the dictionary, so it may change at any time. A missing phrase only costs memory.
+A missing phrase only costs memory. Any change makes existing snapshots unusable, like a detector's new version.
 """
 
-from usability.detection.packing import encoded
+from usability.detection.packing import as_dictionary, encoded
 
 # One line per kind of finding: its key, the fixed parts of its sentence, and the names of its parameters,
 # numbers and thresholds. Frequent ones come last, where back-references are shorter.
@@ -23,4 +23,6 @@ low_recent_success| of the last | answers right|right|given|at_skill|answers|low
 error_streak| in a row|count|noun|wrong answers|on_item|hints_opened|item|hints|errors_in_a_row|warn|strong
 answer|hesitation|idle|progress|accuracy|guessing|pause|medium|high|critical|hint|completion|typing
 """
-PHRASES = encoded([phrase for line in _LINES.strip().splitlines() for phrase in line.split("|")])
+PHRASES = as_dictionary(
+    encoded([phrase for line in _LINES.strip().splitlines() for phrase in line.split("|")])
+)

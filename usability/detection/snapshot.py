@@ -1,20 +1,24 @@
 """The serialised form of a classroom's state, which a worker stores as a checkpoint."""
 
-import zlib
+from binascii import crc32
+from compression import zstd
 
 import msgspec
 
 from usability.detection.class_stuck import ClassCard, Topic
 from usability.detection.desk import PackedDesk
+from usability.detection.phrases import PHRASES
 from usability.detection.registry import DETECTORS
 from usability.detection.state import ClassroomState, add_desk
 
-FORMAT = 10  # snapshot format; snapshots in any other format are ignored
+FORMAT = 11  # snapshot format; snapshots in any other format are ignored
+_PHRASES_CRC = crc32(PHRASES.dict_content)
 
 
 class _Stored(msgspec.Struct):
     format: int
     detectors: list[tuple[str, int]]
+    phrases: int
     room: ClassroomState
     desks: list[PackedDesk]
     cards: list[ClassCard]
@@ -27,10 +31,11 @@ def encode(state: ClassroomState) -> bytes:
         {
             "format": FORMAT,
             "detectors": [(detector.name, detector.version) for detector in DETECTORS],
+            "phrases": _PHRASES_CRC,
             "room": msgspec.structs.replace(
                 state, desks={}, apps_of={}, agenda=[], cards={}, cards_closed_ms={}
             ),
-            "desks": [desk.for_snapshot() for desk in state.desks.values()],
+            "desks": [msgspec.structs.replace(desk, plan=None) for desk in state.desks.values()],
             "cards": list(state.cards.values()),
             "cards_closed": list(state.cards_closed_ms.items()),
         }
@@ -45,14 +50,14 @@ def decode(payload: bytes) -> ClassroomState | None:
     try:
         stored = msgspec.msgpack.decode(payload, type=_Stored)
         detectors = [(detector.name, detector.version) for detector in DETECTORS]
-        if stored.format != FORMAT or stored.detectors != detectors:
+        if (stored.format, stored.detectors, stored.phrases) != (FORMAT, detectors, _PHRASES_CRC):
             return None
         state = stored.room
         for desk in stored.desks:
             unpacked = desk.unpacked()
             unpacked.student.decode_parts()  # decode everything now, so that bad data cannot break a later step
-            add_desk(state, unpacked.packed(desk.key) if unpacked.student.has_episode else desk)
-    except msgspec.DecodeError, zlib.error:
+            add_desk(state, desk)
+    except msgspec.DecodeError, zstd.ZstdError:
         return None
     state.cards = {card.topic: card for card in stored.cards}
     state.cards_closed_ms = dict(stored.cards_closed)

@@ -116,7 +116,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
         return self.kept_record
 
     def decode_parts(self) -> None:
-        """Decode the notes and record now. Raises `msgspec.DecodeError` or `zlib.error` if they are invalid."""
+        """Decode the notes and record now. Raises `msgspec.DecodeError` or `zstd.ZstdError` if they are invalid."""
         self.kept_notes, self.kept_record = self.notes, self.record
 
     def encode_parts(self) -> bytes:
@@ -124,8 +124,7 @@ class StudentState(msgspec.Struct, array_like=True, gc=False):
         if type(self.kept_notes) is Notes:
             self.kept_notes = encoded(self.kept_notes)
         if not isinstance(self.kept_record, bytes):
-            phrases = PHRASES if self.has_episode else b""
-            self.kept_record = compressed(encoded(self.kept_record), dictionary=phrases)
+            self.kept_record = compressed(encoded(self.kept_record), dictionary=PHRASES)
         return self.kept_record
 
     def states_holding(self, name: str) -> msgspec.Struct:
